@@ -1,7 +1,7 @@
 //! POSIX access control lists: what they grant, and how they and the permission bits follow each
 //! other. Pure decisions.
 //!
-//! Hosts of earlier versions know nothing of ACLs and obey the permission bits of the descriptor.
+//! Hosts of earlier versions know nothing of ACLs and obey the permission bits of the inode.
 //! So those never grant anybody more than the list does, and `stat` on this host shows what the
 //! list makes of them. Such a host may change the bits: the list says which bits it was written
 //! with, and a class whose bits are others by now has been changed by `chmod` there.
@@ -97,7 +97,7 @@ pub fn with_mode(acl: &Acl, mode: u32) -> Acl {
     changed(acl, mode, CLASSES)
 }
 
-/// The list of a file whose descriptor has the permission bits `mode`: a host that knows no ACLs
+/// The list of a file whose inode has the permission bits `mode`: a host that knows no ACLs
 /// may have changed them since.
 pub fn current(acl: &Acl, mode: u32) -> Acl {
     changed(acl, mode, (acl.mode ^ mode) & CLASSES)

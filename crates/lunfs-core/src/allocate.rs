@@ -1,8 +1,8 @@
-//! Space: which blocks of the clusters this host holds are free, reserved or in use. `seek` looks
+//! Space: which blocks of the groups this host holds are free, reserved or in use. `seek` looks
 //! for more where there is none left.
 //!
 //! Invariants:
-//! - A block is reserved only in a cluster whose lock this host holds, under a read guard that
+//! - A block is reserved only in a group whose lock this host holds, under a read guard that
 //!   lasts until the reservation is committed or dropped: the lock cannot leave meanwhile.
 //! - A block is in use or reserved or quarantined, or free; a freed block leaves quarantine only
 //!   when the record that frees it is durable and no in-place write is under way.
@@ -16,7 +16,7 @@ use std::rc::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::{Bitmap, BlockNo, Cluster, Geometry, Lock, LockObject, RECORD};
+use lunfs_format::{Bitmap, BlockNo, Geometry, Group, Lock, LockObject, RECORD};
 
 pub(crate) use self::rooms::{Room, Sums};
 use self::rooms::{Rooms, Wanted};
@@ -27,19 +27,19 @@ use crate::error::{Error, Kind, Result};
 use crate::locks::{ReadGuard, Wish, WishKind};
 use crate::volume::Volume;
 
-/// Clusters read in one search for a free one, and at once.
+/// Groups read in one search for a free one, and at once.
 const SEARCH_MAX: usize = 4096;
 pub(crate) const PEEKS: usize = 32;
-/// How long a search in vain is not repeated, unless there are more clusters. Who needs space asks
+/// How long a search in vain is not repeated, unless there are more groups. Who needs space asks
 /// the hosts that have it meanwhile.
 const VAIN: Duration = Duration::from_secs(1);
-/// Clusters of other hosts whose free space is read again each time it is asked for.
+/// Groups of other hosts whose free space is read again each time it is asked for.
 const RENEWED: u64 = 64;
-/// Clusters that one extension of the frontier initialises.
-const FRONTIER_STEP: u64 = 64;
+/// Groups that one extension of the initialised limit initialises.
+const INIT_LIMIT_STEP: u64 = 64;
 
 struct Space {
-    /// Which time of holding this cluster it is; frees of an earlier time are in its header
+    /// Which time of holding this group it is; frees of an earlier time are in its header
     /// already.
     epoch: u64,
     /// In use, reserved or quarantined.
@@ -48,12 +48,12 @@ struct Space {
     next: u32,
 }
 
-/// Blocks of a group, which is what a file block takes.
+/// Blocks of a group, which is what an extent takes.
 const GROUP: u32 = 64;
 
 impl Space {
     /// Where `len` blocks go. What is small goes beside what is small, so that groups of 64 stay
-    /// whole for file blocks while many small things come and go.
+    /// whole for extents while many small things come and go.
     fn place(&mut self, len: u32) -> Option<u32> {
         let group = |from| self.busy.find_group(from);
         let whole = || group(self.next).or_else(|| group(0));
@@ -74,11 +74,11 @@ pub struct Allocator {
     epochs: u64,
     /// Where the next renewal of what was seen begins.
     renewed: u64,
-    /// Where this host begins to look for clusters.
+    /// Where this host begins to look for groups.
     home: u64,
     /// What there was no space for when last somebody looked.
     missed: Wanted,
-    /// The last search for a free cluster in vain: for what, among how many, and when.
+    /// The last search for a free group in vain: for what, among how many, and when.
     vain: Option<(Wanted, u64, Instant)>,
 }
 
@@ -99,17 +99,17 @@ impl Allocator {
         }
     }
 
-    /// A cluster's lock was taken.
-    pub fn held(&mut self, cluster: &Cluster) {
-        self.rooms.set(cluster.index, Room::new(cluster.bitmap.count_free()));
+    /// A group's lock was taken.
+    pub fn held(&mut self, group: &Group) {
+        self.rooms.set(group.index, Room::new(group.bitmap.count_free()));
         self.epochs += 1;
-        let space = Space { epoch: self.epochs, busy: cluster.bitmap.clone(), next: 0 };
-        self.held.insert(cluster.index, space);
+        let space = Space { epoch: self.epochs, busy: group.bitmap.clone(), next: 0 };
+        self.held.insert(group.index, space);
     }
 
-    /// A cluster's lock was given up.
+    /// A group's lock was given up.
     pub fn gave(&mut self, lock: BlockNo) {
-        if let Some(index) = self.geometry.cluster_of(lock) {
+        if let Some(index) = self.geometry.group_of(lock) {
             self.held.remove(&index);
             if self.current == Some(index) {
                 self.current = None;
@@ -122,12 +122,12 @@ impl Allocator {
         self.rooms.seen()
     }
 
-    /// What is free and available on a volume of which so many clusters are initialised.
+    /// What is free and available on a volume of which so many groups are initialised.
     pub fn space(&self, initialised: u64) -> Sums {
-        self.rooms.sums(self.geometry.cluster_count.saturating_sub(initialised))
+        self.rooms.sums(self.geometry.group_count.saturating_sub(initialised))
     }
 
-    /// Remembers what a cluster had free when it was read.
+    /// Remembers what a group had free when it was read.
     pub fn saw(&mut self, index: u64, room: Room) {
         // Its lock may have been taken since.
         if !self.held.contains_key(&index) {
@@ -135,14 +135,14 @@ impl Allocator {
         }
     }
 
-    /// Remembers that a cluster could not be read, which counts as full; `true`: that is new.
+    /// Remembers that a group could not be read, which counts as full; `true`: that is new.
     pub fn could_not_see(&mut self, index: u64) -> bool {
         let is_new = self.rooms.get(index).is_none_or(|room| room.free > 0);
         self.saw(index, Room::new(0));
         is_new
     }
 
-    /// Clusters never read so far, and the next few whose reading is to be renewed.
+    /// Groups never read so far, and the next few whose reading is to be renewed.
     pub fn unread(&mut self, initialised: u64) -> Vec<u64> {
         let (from, to) = (self.renewed, self.renewed + RENEWED.min(initialised));
         self.renewed = if initialised == 0 { 0 } else { to % initialised };
@@ -168,13 +168,13 @@ impl Allocator {
         start
     }
 
-    /// The time of holding the cluster of this block.
+    /// The time of holding the group of this block.
     pub fn epoch_of(&self, start: BlockNo) -> u64 {
-        let index = self.geometry.cluster_of(start);
+        let index = self.geometry.group_of(start);
         index.and_then(|i| self.held.get(&i)).map_or(0, |space| space.epoch)
     }
 
-    /// A freed run whose record is durable may be handed out again. If the cluster was given away
+    /// A freed run whose record is durable may be handed out again. If the group was given away
     /// meanwhile and came back, its header had the run free already, and it may be in use again.
     pub fn give_back_freed(&mut self, run: Freed) {
         if self.epoch_of(run.start) == run.epoch {
@@ -184,8 +184,8 @@ impl Allocator {
 
     /// Blocks that nobody refers to may be handed out again.
     pub fn give_back(&mut self, start: BlockNo, len: u64) {
-        let Some(index) = self.geometry.cluster_of(start) else { return };
-        let first = start.0 - self.geometry.cluster_start(index).0;
+        let Some(index) = self.geometry.group_of(start) else { return };
+        let first = start.0 - self.geometry.group_start(index).0;
         if let Some(space) = self.held.get_mut(&index) {
             let (first, len) = (first as u32, len as u32);
             space.busy.set_run(first, len, false);
@@ -199,7 +199,7 @@ impl Allocator {
         self.rooms.get(index).is_none_or(|room| self.rooms.allow(room, wanted))
     }
 
-    /// The clusters here that may have a place for this.
+    /// The groups here that may have a place for this.
     fn here(&self, wanted: Wanted) -> Vec<u64> {
         self.held.keys().copied().filter(|index| self.may_have(*index, wanted)).collect()
     }
@@ -223,7 +223,7 @@ impl Allocator {
             let (kept, more) = (missed.kept, wanted.kept);
             let is_less = missed.len <= wanted.len
                 && kept.blocks <= more.blocks
-                && kept.clusters <= more.clusters;
+                && kept.groups <= more.groups;
             is_less && among == initialised && now.since(at) < VAIN
         })
     }
@@ -236,7 +236,7 @@ pub struct Freed {
     pub start: BlockNo,
     /// Blocks.
     pub len: u64,
-    /// Time of holding its cluster when it was freed.
+    /// Time of holding its group when it was freed.
     pub epoch: u64,
 }
 
@@ -248,7 +248,7 @@ pub struct Reservation {
     pub len: u64,
     /// Version that what is stored there starts above.
     pub birth: u64,
-    /// Keeps the cluster's lock here.
+    /// Keeps the group's lock here.
     pub guard: ReadGuard,
     volume: Weak<Volume>,
     committed: bool,
@@ -289,7 +289,7 @@ impl Volume {
             if let Some(reservation) = self.reserve_held(wanted) {
                 return self.refuse_known(reservation);
             }
-            if !self.take_cluster(wanted).await? {
+            if !self.take_group(wanted).await? {
                 self.alloc.borrow_mut().missed = wanted;
                 return Err(Error::new(Kind::NoSpace, "no run of free blocks is left"));
             }
@@ -297,7 +297,7 @@ impl Volume {
     }
 
     /// Refuses space that only a damaged bitmap can call free: this host knows an object there. It
-    /// stays set aside as long as the cluster is here, so that the next try goes elsewhere.
+    /// stays set aside as long as the group is here, so that the next try goes elsewhere.
     fn refuse_known(&self, reserved: Reservation) -> Result<Reservation> {
         let run = reserved.start..reserved.start.plus(reserved.len);
         let known = self.cache.borrow().first_in(run.clone());
@@ -320,7 +320,7 @@ impl Volume {
     }
 
     fn reserve_in(&self, index: u64, wanted: Wanted) -> Option<Reservation> {
-        let lock = self.members.geometry().cluster_start(index);
+        let lock = self.members.geometry().group_start(index);
         let guard = self.locks.get(lock)?.try_read()?;
         let offset = self.alloc.borrow_mut().take(index, wanted)?;
         self.alloc.borrow_mut().current = Some(index);
@@ -341,14 +341,14 @@ impl Volume {
 
     /// Refuses a run that a damaged block names and that no allocation can have given.
     pub(crate) fn check_run(&self, start: BlockNo, len: u64) -> Result<()> {
-        let blocks = u64::from(self.sb.cluster_blocks);
+        let blocks = u64::from(self.sb.group_blocks);
         let offset = self
             .members
             .geometry()
-            .cluster_of(start)
-            .map(|index| start.0 - self.members.geometry().cluster_start(index).0);
+            .group_of(start)
+            .map(|index| start.0 - self.members.geometry().group_start(index).0);
         match offset {
-            // A cluster's first two blocks are its lock and its header.
+            // A group's first two blocks are its lock and its header.
             Some(offset) if offset >= 2 && offset.saturating_add(len) <= blocks => Ok(()),
             _ => {
                 let what = format!("{len} blocks at {start} are not blocks of a cluster");
@@ -357,13 +357,13 @@ impl Volume {
         }
     }
 
-    fn cluster_wish(&self, index: u64) -> Wish {
-        let addr = self.members.geometry().cluster_start(index);
-        Wish { addr, birth: 0, kind: WishKind::Cluster }
+    fn group_wish(&self, index: u64) -> Wish {
+        let addr = self.members.geometry().group_start(index);
+        Wish { addr, birth: 0, kind: WishKind::Group }
     }
 
-    /// Takes one more cluster that nobody holds, with a place for this.
-    async fn take_cluster(&self, wanted: Wanted) -> Result<bool> {
+    /// Takes one more group that nobody holds, with a place for this.
+    async fn take_group(&self, wanted: Wanted) -> Result<bool> {
         let initialised = self.initialised().await?;
         if !self.alloc.borrow().is_vain(wanted, initialised, self.device.now()) {
             if self.take_elsewhere(wanted, initialised).await? {
@@ -371,7 +371,7 @@ impl Volume {
             }
             self.alloc.borrow_mut().vain = Some((wanted, initialised, self.device.now()));
         }
-        self.extend_frontier(false).await
+        self.extend_init_limit(false).await
     }
 
     async fn take_elsewhere(&self, wanted: Wanted, initialised: u64) -> Result<bool> {
@@ -391,10 +391,10 @@ impl Volume {
         Ok(false)
     }
 
-    /// Takes a cluster after a look at it, if nobody was faster.
+    /// Takes a group after a look at it, if nobody was faster.
     async fn take_if_free(&self, index: u64, look: Result<bool>) -> Result<bool> {
         let taken = match look {
-            Ok(true) => self.try_take(self.cluster_wish(index)).await.map(|guard| guard.is_some()),
+            Ok(true) => self.try_take(self.group_wish(index)).await.map(|guard| guard.is_some()),
             look => look,
         };
         let mut alloc = self.alloc.borrow_mut();
@@ -415,14 +415,14 @@ impl Volume {
         Ok(false)
     }
 
-    /// Reads a cluster's header without its lock: a hint.
+    /// Reads a group's header without its lock: a hint.
     async fn looks_free(&self, index: u64, wanted: Wanted) -> Result<bool> {
-        let Some((lock, cluster)) = self.peek_cluster(index).await? else {
+        let Some((lock, group)) = self.peek_group(index).await? else {
             self.alloc.borrow_mut().saw(index, Room::new(0));
             return Ok(false);
         };
-        let Some(cluster) = cluster else { return Ok(false) };
-        let room = Room::of(&cluster.bitmap, wanted.len);
+        let Some(group) = group else { return Ok(false) };
+        let room = Room::of(&group.bitmap, wanted.len);
         self.alloc.borrow_mut().saw(index, room);
         let is_allowed = self.alloc.borrow().rooms.allow(room, wanted);
         let held = lock.holder.is_some_and(|h| {
@@ -431,36 +431,36 @@ impl Volume {
         Ok(is_allowed && !held)
     }
 
-    /// Lock and header of a cluster for files as they are on the disk: a hint. The header may be
+    /// Lock and header of a group for files as they are on the disk: a hint. The header may be
     /// one that cannot be decoded.
-    pub(crate) async fn peek_cluster(&self, index: u64) -> Result<Option<(Lock, Option<Cluster>)>> {
-        let start = self.members.geometry().cluster_start(index);
+    pub(crate) async fn peek_group(&self, index: u64) -> Result<Option<(Lock, Option<Group>)>> {
+        let start = self.members.geometry().group_start(index);
         let (lock, body) = self.read_lock(start).await?;
-        let header = || Cluster::decode(&body, self.sb.volume, start.plus(1)).ok();
-        Ok(lock.filter(|lock| lock.object == LockObject::Cluster).map(|lock| (lock, header())))
+        let header = || Group::decode(&body, self.sb.volume, start.plus(1)).ok();
+        Ok(lock.filter(|lock| lock.object == LockObject::Group).map(|lock| (lock, header())))
     }
 
-    /// Clusters that were ever initialised.
+    /// Groups that were ever initialised.
     pub(crate) async fn initialised(&self) -> Result<u64> {
-        let at = lunfs_format::FRONTIER_LOCK;
+        let at = lunfs_format::INIT_LIMIT_LOCK;
         let bytes = self.device.read_record(at.offset()).await?;
         let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, at)
             .map_err(|e| Error::corrupt(at, &e))?;
-        if lock.payload > self.sb.cluster_count {
+        if lock.payload > self.sb.group_count {
             let why = format!("the frontier {} is behind the last cluster", lock.payload);
             return Err(Error::damaged(at, why));
         }
         Ok(lock.payload)
     }
 
-    /// Initialises more clusters under the frontier's lock, held exclusively on this host too: two
-    /// tasks that both did it would write over clusters that are in use already. `false`: the
+    /// Initialises more groups under the initialised limit's lock, held exclusively on this host too: two
+    /// tasks that both did it would write over groups that are in use already. `false`: the
     /// volume has no more, or another host is at it and `wait` is not allowed.
-    pub(crate) async fn extend_frontier(&self, wait: bool) -> Result<bool> {
-        let at = lunfs_format::FRONTIER_LOCK;
+    pub(crate) async fn extend_init_limit(&self, wait: bool) -> Result<bool> {
+        let at = lunfs_format::INIT_LIMIT_LOCK;
         let wish = Wish { addr: at, birth: 0, kind: WishKind::System };
         let seen = self.initialised().await?;
-        if seen >= self.sb.cluster_count {
+        if seen >= self.sb.group_count {
             return Ok(false);
         }
         let guard = if wait {
@@ -473,20 +473,20 @@ impl Volume {
         };
         let lock = guard.entry.held().expect("just taken");
         let from = lock.payload;
-        let to = (from + FRONTIER_STEP).min(self.sb.cluster_count);
+        let to = (from + INIT_LIMIT_STEP).min(self.sb.group_count);
         // Another task or host may have been faster: then there is more already.
         if from == seen {
             for index in from..to {
-                for (block, bytes) in crate::format::empty_cluster(&self.sb, index) {
+                for (block, bytes) in crate::format::empty_group(&self.sb, index) {
                     self.device.write(block, bytes, true).await?;
                 }
             }
         }
-        // A crash before this leaves clusters initialised that nobody believes in: the next host
-        // does it again. Nobody uses them before the frontier says so.
+        // A crash before this leaves groups initialised that nobody believes in: the next host
+        // does it again. Nobody uses them before the initialised limit says so.
         let payload = if from == seen { to } else { from };
         let raised = Lock { payload, ..lock };
-        let none = lunfs_format::Stamp::default();
+        let none = lunfs_format::Lvb::default();
         let new =
             crate::lock::released(&raised, self.members.me().slot, None, none, self.device.nonce());
         self.swap_held(at, &lock, &new).await?;
@@ -494,13 +494,13 @@ impl Volume {
         Ok(payload > seen)
     }
 
-    /// Writes back the files that have space reserved in this cluster; `false`: not all could be.
-    pub(crate) async fn write_back_users(&self, cluster: BlockNo) -> Result<bool> {
+    /// Writes back the files that have space reserved in this group; `false`: not all could be.
+    pub(crate) async fn write_back_users(&self, group: BlockNo) -> Result<bool> {
         let users: Vec<_> = self
             .inodes
             .borrow()
             .values()
-            .filter(|inode| inode.reserves_in(cluster))
+            .filter(|inode| inode.reserves_in(group))
             .map(|inode| inode.id)
             .collect();
         let mut all = true;
@@ -522,20 +522,20 @@ mod tests {
 
     const BLOCKS: u32 = 8192;
 
-    fn one_cluster() -> Allocator {
-        let small = Sizes { cluster_blocks: Some(BLOCKS), ..Sizes::default() };
+    fn one_group() -> Allocator {
+        let small = Sizes { group_blocks: Some(BLOCKS), ..Sizes::default() };
         let geometry = Geometry::plan(1 << 32, 512, small).expect("fits");
         let mut alloc = Allocator::new(geometry, 0);
-        alloc.held(&Cluster::new(0, BLOCKS));
+        alloc.held(&Group::new(0, BLOCKS));
         alloc
     }
 
     /// Large and small files of a busy volume come and go at four fifths full. When small runs
-    /// went wherever the last search had ended, one file block of fourteen found no place though a
+    /// went wherever the last search had ended, one extent of fourteen found no place though a
     /// fifth of the volume was free.
     #[test]
-    fn what_is_small_leaves_whole_groups_to_file_blocks() {
-        let mut alloc = one_cluster();
+    fn what_is_small_leaves_whole_groups_to_extents() {
+        let mut alloc = one_group();
         let mut there: Vec<(u32, u32)> = Vec::new();
         let (mut dice, mut tried, mut refused) = (0x9E37_79B9_7F4A_7C15_u64, 0, 0);
         let mut roll = |below: u32| {
@@ -556,7 +556,7 @@ mod tests {
                 }
             } else {
                 let (start, len) = there.swap_remove(roll(there.len() as u32) as usize);
-                let first = alloc.geometry.cluster_start(0);
+                let first = alloc.geometry.group_start(0);
                 alloc.give_back(first.plus(u64::from(start)), u64::from(len));
             }
         }

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use lunfs_format::{
-    BlockNo, Content, Descriptor, EntryBytes, FileKind as Stored, Node, Opener, RangeLock, Tree,
+    BlockNo, Content, EntryBytes, FileKind as Stored, Inode, Node, Opener, RangeLock, Tree,
 };
 
 use crate::allocate::Purpose;
@@ -19,10 +19,10 @@ use crate::tree::{self, NodeStore, NodeStoreMut};
 use crate::types::{Attr, Boxed, FileId, FileKind, SetAttr, XattrMode};
 use crate::volume::Volume;
 
-/// Bytes of extended attributes that a descriptor keeps in itself.
+/// Bytes of extended attributes that an inode keeps in itself.
 const XATTRS_INLINE: usize = 1000;
-/// Blocks of a descriptor: its lock and its body.
-const DESCRIPTOR_BLOCKS: u64 = 2;
+/// Blocks of an inode: its lock and its body.
+const INODE_BLOCKS: u64 = 2;
 /// Bytes of one piece of a value.
 const PIECE: usize = 1024;
 /// Largest value in bytes.
@@ -36,7 +36,7 @@ const NAMES_FROM: &[u8] = &[1];
 pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 
 impl Volume {
-    pub(crate) fn attr_of(&self, id: FileId, body: &Descriptor) -> Attr {
+    pub(crate) fn attr_of(&self, id: FileId, body: &Inode) -> Attr {
         Attr {
             id,
             kind: FileKind::of(body.kind).unwrap_or(FileKind::File),
@@ -58,10 +58,10 @@ impl Volume {
 
     /// What a program is told of the blocks of a file. Some take one with less than its size for
     /// sparse, and one with none for a hole: so what is not written back counts, and the
-    /// descriptor, where it holds the contents.
-    fn blocks_of(&self, id: FileId, body: &Descriptor) -> u64 {
+    /// inode, where it holds the contents.
+    fn blocks_of(&self, id: FileId, body: &Inode) -> u64 {
         let is_inside = matches!(&body.content, Content::Bytes(bytes) if !bytes.is_empty());
-        let own = if is_inside { body.blocks + DESCRIPTOR_BLOCKS } else { body.blocks };
+        let own = if is_inside { body.blocks + INODE_BLOCKS } else { body.blocks };
         let pending = self.inodes.borrow().get(&id).map_or(0, |inode| inode.growth());
         own.saturating_add_signed(pending)
     }
@@ -128,10 +128,10 @@ impl Volume {
                 let now = self.device.wall();
                 if let Some(mtime) = set.mtime {
                     let inode = self.inode(held.id);
-                    inode.change(|| self.cached_descriptor(held.id.addr), |p| p.body.mtime = mtime);
+                    inode.change(|| self.cached_inode(held.id.addr), |p| p.body.mtime = mtime);
                 }
                 self.inode(file).change(
-                    || self.cached_descriptor(file.addr),
+                    || self.cached_inode(file.addr),
                     |p| {
                         apply(&mut p.body, &set);
                         p.body.ctime = set.ctime.unwrap_or(now);
@@ -251,7 +251,7 @@ impl Volume {
     pub(crate) async fn edit_attributes(
         &self,
         file: FileId,
-        mut body: Descriptor,
+        mut body: Inode,
         edits: &[Edit],
         purpose: Purpose,
     ) -> Result<()> {
@@ -259,11 +259,11 @@ impl Volume {
         let mut store = tx.tree(file.addr);
         edit(&mut store, &mut body.xattrs, edits).await?;
         body.blocks = body.blocks.saturating_add_signed(store.nodes);
-        tx.put_descriptor(file.addr, body);
+        tx.put_inode(file.addr, body);
         tx.finish().await
     }
 
-    /// The same where the tree stays in the descriptor: one more change that is pending. `false`:
+    /// The same where the tree stays in the inode: one more change that is pending. `false`:
     /// it does not, and nothing was changed.
     pub(crate) async fn edit_inside(&self, file: FileId, edits: &[Edit]) -> Result<bool> {
         let mut xattrs = self.current(file).xattrs;
@@ -275,8 +275,8 @@ impl Volume {
             other => other?,
         }
         let inode = self.inode(file);
-        inode.change(|| self.cached_descriptor(file.addr), |p| p.body.xattrs = xattrs);
-        if inode.is_changed_from(&self.cached_descriptor(file.addr)) {
+        inode.change(|| self.cached_inode(file.addr), |p| p.body.xattrs = xattrs);
+        if inode.is_changed_from(&self.cached_inode(file.addr)) {
             self.note_dirty();
         }
         Ok(true)
@@ -301,7 +301,7 @@ impl Volume {
     }
 }
 
-/// A tree inside a descriptor has nowhere to put a node.
+/// A tree inside an inode has nowhere to put a node.
 struct NoRoom;
 
 impl NodeStore for NoRoom {
@@ -344,7 +344,7 @@ fn of_disk(disk: Attr, top: &Attr) -> Attr {
     }
 }
 
-fn apply(body: &mut Descriptor, set: &SetAttr) {
+fn apply(body: &mut Inode, set: &SetAttr) {
     if let Some(mode) = set.mode {
         body.mode = mode & 0o7777;
     }
@@ -357,7 +357,7 @@ fn apply(body: &mut Descriptor, set: &SetAttr) {
     if let Some(atime) = set.atime {
         body.atime = atime;
     }
-    assert!(body.kind != Stored::Void, "a deleted file has no attributes to set");
+    assert!(body.kind != Stored::Deleted, "a deleted file has no attributes to set");
 }
 
 /// What makes `value` of the pieces that an attribute has.

@@ -52,7 +52,7 @@ counters! {
     in_doubt_lost,
     /// Times the lease ended and the host later went on.
     resumes,
-    /// Pulses that succeeded.
+    /// Heartbeats that succeeded.
     pulses,
     /// Locks taken by compare-and-write.
     locks_acquired,
@@ -80,6 +80,6 @@ counters! {
     nodes_forgotten,
     /// Layers that were merged with the one above or below.
     layers_merged,
-    /// File blocks of which a merge copied some grains.
+    /// Extents of which a merge copied some grains.
     merges_copied,
 }

@@ -9,7 +9,7 @@
 //! | `truncate` | setting the size |
 //! | `holes` | allocating ahead, punching, finding data and holes |
 //!
-//! A file is made of file blocks of 64 grains. Its map has an entry for each file block: a run of
+//! A file is made of extents of 64 grains. Its map has an entry for each extent: a run of
 //! blocks, and a mask that says which of its grains hold data.
 //!
 //! Invariants:
@@ -18,7 +18,7 @@
 //! - What lies beyond the end of a file is never trusted: whoever raises the size zeroes or
 //!   overwrites it up to the end of its grain first.
 //! - Who changes the size or gives up blocks of a file has its write guard, and is alone. Writes
-//!   that do neither go on beside each other, each file block in turns, so a grain has one owner.
+//!   that do neither go on beside each other, each extent in turns, so a grain has one owner.
 
 mod holes;
 mod plan;
@@ -30,11 +30,11 @@ mod write;
 use std::rc::Rc;
 
 use futures_util::future::join_all;
-use lunfs_format::{BLOCK, BlockNo, Content, Descriptor, FileKind, MapEntry, Tree};
+use lunfs_format::{BLOCK, BlockNo, Content, FileKind, Inode, MapEntry, Tree};
 
 use crate::disk::{Patch, Stack, must_be_file};
 use crate::error::{Error, Kind, Result};
-use crate::inode::{Delta, EMPTY_ENTRY, Inode};
+use crate::inode::{Delta, EMPTY_ENTRY, InodeState};
 use crate::tree::{self, NodeStore};
 use crate::types::{Boxed, FileId};
 use crate::view::View;
@@ -43,10 +43,10 @@ use crate::volume::Volume;
 pub use transfer::{Piece, Transfer};
 pub(crate) use turns::{Turn, Turns};
 
-/// Bytes of a file that its descriptor keeps in itself.
+/// Bytes of a file that its inode keeps in itself.
 const INLINE_MAX: u64 = 2048;
-/// Bytes of a file block.
-pub(crate) const FILE_BLOCK: u64 = 64 * GRAIN;
+/// Bytes of an extent.
+pub(crate) const EXTENT: u64 = 64 * GRAIN;
 /// Bytes of a grain.
 pub(crate) const GRAIN: u64 = BLOCK as u64;
 /// Largest size of a file.
@@ -58,10 +58,10 @@ fn to_usize(n: u64) -> usize {
     usize::try_from(n).expect("lengths fit the address space")
 }
 
-/// Part of one file block.
+/// Part of one extent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
-    /// Which file block.
+    /// Which extent.
     pub index: u64,
     /// First byte in it,
     pub from: u64,
@@ -69,12 +69,12 @@ pub(crate) struct Part {
     pub to: u64,
 }
 
-/// The file blocks that a byte range touches.
+/// The extents that a byte range touches.
 fn parts(at: u64, len: u64) -> impl Iterator<Item = Part> {
     let end = at + len;
-    (at / FILE_BLOCK..end.div_ceil(FILE_BLOCK)).map(move |index| {
-        let start = index * FILE_BLOCK;
-        Part { index, from: at.max(start) - start, to: end.min(start + FILE_BLOCK) - start }
+    (at / EXTENT..end.div_ceil(EXTENT)).map(move |index| {
+        let start = index * EXTENT;
+        Part { index, from: at.max(start) - start, to: end.min(start + EXTENT) - start }
     })
 }
 
@@ -94,7 +94,7 @@ fn own_patches(entry: &MapEntry, wanted: &std::ops::Range<u64>) -> Vec<Patch> {
 }
 
 /// Refuses what has no bytes to read or write.
-fn may_have_map(body: &Descriptor) -> Result<()> {
+fn may_have_map(body: &Inode) -> Result<()> {
     match body.kind {
         FileKind::File | FileKind::Layer => Ok(()),
         FileKind::Directory => Err(Kind::IsDirectory.into()),
@@ -103,7 +103,7 @@ fn may_have_map(body: &Descriptor) -> Result<()> {
 }
 
 /// The same for writing: what is frozen is somebody's snapshot.
-fn may_change(id: FileId, body: &Descriptor) -> Result<()> {
+fn may_change(id: FileId, body: &Inode) -> Result<()> {
     may_have_map(body)?;
     if body.layer.frozen || body.top.is_some() {
         return Err(Error::damaged(id.addr.plus(1), "a frozen layer was to be written to"));
@@ -122,7 +122,7 @@ impl View<'_> {
     }
 }
 
-/// The entry of a file block, as the map has it.
+/// The entry of an extent, as the map has it.
 pub(crate) async fn entry_in(
     store: &impl NodeStore,
     id: FileId,
@@ -239,7 +239,7 @@ impl Volume {
             if from >= to {
                 continue;
             }
-            let dst = to_usize(part.index * FILE_BLOCK + from - at);
+            let dst = to_usize(part.index * EXTENT + from - at);
             let src = to_usize(from - patch.from * GRAIN);
             let n = to_usize(to - from);
             out[dst..dst + n].copy_from_slice(&data[src..src + n]);
@@ -261,7 +261,7 @@ impl Volume {
     }
 
     /// Gives up the run of an entry. What it hid of the layers below stays hidden.
-    fn drop_run(&self, inode: &Inode, id: FileId, index: u64, old: &MapEntry, zero: bool) {
+    fn drop_run(&self, inode: &InodeState, id: FileId, index: u64, old: &MapEntry, zero: bool) {
         let entry = MapEntry { zero, ..EMPTY_ENTRY };
         self.change_entry(inode, id, index, entry, old.block.map(|b| (b, old.grains)));
     }
@@ -270,14 +270,14 @@ impl Volume {
     /// transaction knows must have been written back before.
     fn change_entry(
         &self,
-        inode: &Inode,
+        inode: &InodeState,
         id: FileId,
         index: u64,
         entry: MapEntry,
         run: Option<(BlockNo, u8)>,
     ) {
         inode.change(
-            || self.cached_descriptor(id.addr),
+            || self.cached_inode(id.addr),
             |p| {
                 let replaced = run.map(|(b, n)| (b, u64::from(n))).into_iter().collect();
                 // It shows nothing that was not there before: its record waits for no other flush.
@@ -317,11 +317,11 @@ impl Volume {
     }
 }
 
-/// A file block's number and its entry, as the map has them.
+/// An extent's number and its entry, as the map has them.
 pub(crate) fn entry_of(id: FileId, key: &[u8], value: &[u8]) -> Result<(u64, MapEntry)> {
     let index = key.try_into().ok().map(u64::from_be_bytes);
     // Behind the largest file lies nothing, and no arithmetic reaches there.
-    let index = index.filter(|index| *index <= SIZE_MAX / FILE_BLOCK);
+    let index = index.filter(|index| *index <= SIZE_MAX / EXTENT);
     let index = index.ok_or_else(|| Error::damaged(id.addr, "its map has a key of no file"))?;
     let entry = MapEntry::decode(value)
         .map_err(|e| Error::damaged(id.addr, format!("entry {index} of its map: {e}")))?;

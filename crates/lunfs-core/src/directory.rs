@@ -18,7 +18,7 @@ mod target;
 use std::hash::Hasher;
 use std::ops::Bound;
 
-use lunfs_format::{Content, Descriptor, EntryValue, LockObject, Tree};
+use lunfs_format::{Content, EntryValue, Inode, LockObject, Tree};
 
 use crate::allocate::Purpose;
 use crate::data::Held;
@@ -32,7 +32,7 @@ use crate::types::{Attr, Boxed, DirEntry, FileId, FileKind};
 use crate::view::View;
 use crate::volume::Volume;
 
-/// Bytes of entries that a directory keeps in its descriptor.
+/// Bytes of entries that a directory keeps in its inode.
 const ENTRIES_INLINE: usize = 2400;
 /// Longest name in bytes.
 const NAME_MAX: usize = 255;
@@ -53,17 +53,17 @@ enum Removal {
 /// A directory being changed: its new body and how its entries change.
 pub(crate) struct Dir {
     id: FileId,
-    body: Descriptor,
+    body: Inode,
     entries: Tree,
 }
 
 impl Dir {
-    pub(crate) fn into_body(self) -> Descriptor {
-        Descriptor { content: Content::Tree(self.entries), ..self.body }
+    pub(crate) fn into_body(self) -> Inode {
+        Inode { content: Content::Tree(self.entries), ..self.body }
     }
 }
 
-fn entries_of(body: &Descriptor) -> Tree {
+fn entries_of(body: &Inode) -> Tree {
     match &body.content {
         Content::Tree(tree) => tree.clone(),
         Content::Empty | Content::Bytes(_) => Tree::Empty,
@@ -201,7 +201,7 @@ impl Volume {
         Ok(())
     }
 
-    fn touch(&self, body: &mut Descriptor) {
+    fn touch(&self, body: &mut Inode) {
         let now = self.device.wall();
         (body.mtime, body.ctime) = (now, now);
     }
@@ -243,8 +243,8 @@ impl Volume {
                 }
                 body.nlink += 1;
                 body.ctime = self.device.wall();
-                tx.put_descriptor(dir.addr, parent.into_body());
-                tx.put_descriptor(file.addr, body);
+                tx.put_inode(dir.addr, parent.into_body());
+                tx.put_inode(file.addr, body);
                 tx.finish().await?;
                 if inode.unnamed.replace(false) {
                     inode.unlinked.set(false);
@@ -258,7 +258,7 @@ impl Volume {
 
     pub(crate) async fn write_back_all(&self, guards: &[WriteGuard]) -> Result<()> {
         for guard in guards {
-            if guard.entry.object == LockObject::Descriptor {
+            if guard.entry.object == LockObject::Inode {
                 self.write_back(guard).await?;
             }
         }
@@ -350,9 +350,9 @@ impl Volume {
             fewer_links(&mut parent)?;
         }
         self.drop_link(&mut tx, id, &mut body)?;
-        tx.put_descriptor(dir.addr, parent.into_body());
+        tx.put_inode(dir.addr, parent.into_body());
         let last = body.nlink == 0;
-        tx.put_descriptor(id.addr, body);
+        tx.put_inode(id.addr, body);
         tx.finish().await?;
         self.gone_if(last, id);
         log_deleted(name, &snapshots);
@@ -360,7 +360,7 @@ impl Volume {
     }
 
     /// Takes a link from a body; the last one lists the file as an orphan.
-    fn drop_link(&self, tx: &mut Transaction<'_>, id: FileId, body: &mut Descriptor) -> Result<()> {
+    fn drop_link(&self, tx: &mut Transaction<'_>, id: FileId, body: &mut Inode) -> Result<()> {
         let directory = body.kind == lunfs_format::FileKind::Directory;
         let fewer = body.nlink.checked_sub(1);
         let fewer = fewer.ok_or_else(|| Error::damaged(id.addr, "it has a name but no links"))?;

@@ -58,7 +58,7 @@ pub use space::{DiskSpace, SnapshotSpace};
 pub(crate) use stack::{Patch, Stack};
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, Content, Descriptor, FileKind, Layer, LayerRef, Tree, Version};
+use lunfs_format::{BlockNo, Content, FileKind, Inode, Layer, LayerRef, Tree, Version};
 
 use crate::error::{Error, Kind, Result};
 use crate::locks::{ReadGuard, Wish, WriteGuard};
@@ -241,7 +241,7 @@ impl Volume {
 
     /// A layer says how many are below it, at most: merges make less of them. Where that keeps
     /// another one from being put above it, they are counted.
-    async fn count_depth(&self, id: FileId, body: &mut Descriptor) -> Result<()> {
+    async fn count_depth(&self, id: FileId, body: &mut Inode) -> Result<()> {
         if body.layer.depth >= LAYERS_MAX {
             let stack = self.stack_from(id, body.layer.below, body.layer.visible).await?;
             body.layer.depth = u32::try_from(stack.ids().len()).unwrap_or(u32::MAX);
@@ -250,7 +250,7 @@ impl Volume {
     }
 
     /// A layer to be made above `below`, which shows up to its size.
-    fn new_layer(&self, size: u64, below: Option<(FileId, &Descriptor)>) -> Result<Descriptor> {
+    fn new_layer(&self, size: u64, below: Option<(FileId, &Inode)>) -> Result<Inode> {
         let now = self.device.wall();
         let depth = below.map_or(0, |(_, body)| body.layer.depth.saturating_add(1));
         if depth > LAYERS_MAX {
@@ -265,7 +265,7 @@ impl Volume {
             ancestors::listing([id.into()].into_iter().chain(ancestors::listed(body)))
         });
         let below = below.map(|(id, _)| LayerRef::from(id));
-        Ok(Descriptor {
+        Ok(Inode {
             version: Version::default(),
             owner: BlockNo(0),
             kind: FileKind::Layer,
@@ -298,7 +298,7 @@ impl Volume {
     }
 
     /// A layer has a child more.
-    fn add_child(layer: &mut Descriptor, child: FileId) -> Result<()> {
+    fn add_child(layer: &mut Inode, child: FileId) -> Result<()> {
         let more = layer.layer.children.checked_add(1);
         layer.layer.children = more.ok_or(Kind::TooManyLinks)?;
         layer.layer.combine(child.into());
@@ -306,7 +306,7 @@ impl Volume {
     }
 
     /// Takes a name from a layer; who has nothing left is listed as an orphan.
-    fn drop_name(&self, tx: &mut Transaction<'_>, id: FileId, body: &mut Descriptor) -> Result<()> {
+    fn drop_name(&self, tx: &mut Transaction<'_>, id: FileId, body: &mut Inode) -> Result<()> {
         let fewer = body.layer.names.checked_sub(1);
         body.layer.names = fewer.ok_or_else(|| miscounted(id, "names"))?;
         list_if_unused(tx, id, body);
@@ -318,7 +318,7 @@ impl Volume {
         &self,
         tx: &mut Transaction<'_>,
         id: FileId,
-        body: &mut Descriptor,
+        body: &mut Inode,
         child: FileId,
     ) -> Result<()> {
         let fewer = body.layer.children.checked_sub(1);
@@ -334,14 +334,14 @@ impl Volume {
     }
 }
 
-fn list_if_unused(tx: &mut Transaction<'_>, id: FileId, body: &Descriptor) {
+fn list_if_unused(tx: &mut Transaction<'_>, id: FileId, body: &Inode) {
     if body.layer.names == 0 && body.layer.children == 0 {
         tx.list_orphan(Orphan::File(id));
     }
 }
 
 /// Only the layer above needs this one: they can become one.
-fn list_if_loose(tx: &mut Transaction<'_>, id: FileId, body: &Descriptor) {
+fn list_if_loose(tx: &mut Transaction<'_>, id: FileId, body: &Inode) {
     if body.layer.names == 0 && body.layer.children == 1 {
         tx.list_orphan(Orphan::Layer(id));
     }
@@ -354,7 +354,7 @@ fn take_guard(guards: &mut Vec<WriteGuard>, id: FileId) -> Result<WriteGuard> {
 }
 
 /// A disk writes to what it names as its top: that must be nobody else's.
-fn check_top(id: FileId, body: &Descriptor) -> Result<()> {
+fn check_top(id: FileId, body: &Inode) -> Result<()> {
     let layer = &body.layer;
     let is_top = body.kind == FileKind::Layer && !layer.frozen;
     if is_top && (layer.names, layer.children) == (1, 0) {
@@ -366,10 +366,10 @@ fn check_top(id: FileId, body: &Descriptor) -> Result<()> {
 /// Nobody outside has a layer, but for who opened a file on one host that was made a disk on
 /// another one. Nor a void body, but for who still knows a deleted file whose lock could not be
 /// made void yet.
-pub(crate) fn must_be_file(body: &Descriptor) -> Result<()> {
+pub(crate) fn must_be_file(body: &Inode) -> Result<()> {
     let why = match body.kind {
         FileKind::Layer => "the file was made a disk since it was opened: open it again",
-        FileKind::Void => "the file was deleted",
+        FileKind::Deleted => "the file was deleted",
         _ => return Ok(()),
     };
     Err(Error::new(Kind::Stale, why))

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use lunfs_format::{Pulse, SlotNo, Timestamp};
+use lunfs_format::{Heartbeat, SlotNo, Timestamp};
 
 /// A moment on this host's clock: nanoseconds of `CLOCK_BOOTTIME`, which also runs while the
 /// machine is suspended. Moments of different hosts cannot be compared.
@@ -84,18 +84,18 @@ pub struct Capabilities {
 }
 
 /// A future of the core: it lives on the core's thread.
-pub type Answer<T> = LocalBoxFuture<'static, T>;
+pub type IoFuture<T> = LocalBoxFuture<'static, T>;
 
 /// The shared disk. Offsets and lengths are in bytes and multiples of 512. What is no multiple of
 /// the device's unit takes longer, and leaves the bytes beside it to whoever changes them.
 ///
 /// Writes carry the moment after which they must not be handed to the device (`until`): the
 /// implementation looks at the clock again at its lowest layer, at each submission (R1).
-pub trait Disk {
+pub trait Lun {
     /// What the device says of itself.
     fn capabilities(&self) -> Capabilities;
     /// Reads `len` bytes.
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>>;
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>>;
     /// Writes; with `fua` it is durable when answered. Where that takes a flush, it may fail
     /// (`Unflushed`). Tears between logical blocks.
     fn write(
@@ -104,10 +104,10 @@ pub trait Disk {
         data: Vec<u8>,
         fua: bool,
         until: Instant,
-    ) -> Answer<Result<(), IoError>>;
+    ) -> IoFuture<Result<(), IoError>>;
     /// Makes every write answered before this call durable. `Unflushed`, if it or an earlier flush
     /// has failed, also one beneath a write with `fua` or a compare-and-write.
-    fn flush(&self) -> Answer<Result<(), IoError>>;
+    fn flush(&self) -> IoFuture<Result<(), IoError>>;
     /// Atomically replaces a logical block of the volume if it is `expect`; durable when answered.
     /// Where that takes a flush, it may fail (`Unflushed`).
     fn compare_and_write(
@@ -116,14 +116,14 @@ pub trait Disk {
         expect: Vec<u8>,
         new: Vec<u8>,
         until: Instant,
-    ) -> Answer<Result<Compared, IoError>>;
+    ) -> IoFuture<Result<Compared, IoError>>;
     /// Tells the device that a range is not in use. What it reads afterwards is undefined.
-    fn unmap(&self, at: u64, len: u64, until: Instant) -> Answer<Result<(), IoError>>;
+    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>>;
 }
 
 /// What can be said at once, without waiting, of the program that runs a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum ProcessState {
     /// Proven gone, and every write it submitted has landed or never will.
     Gone,
     /// It exists.
@@ -139,27 +139,27 @@ pub struct FenceError(pub String);
 
 /// Makes sure that a host can no longer write.
 pub trait Fence {
-    /// Takes the life mark of `slot` for this program; `false`: another program has it.
+    /// Takes the liveness lock of `slot` for this program; `false`: another program has it.
     fn enter(&self, slot: SlotNo) -> Result<bool, FenceError>;
-    /// Gives the life mark back; only before the slot was ever ours.
+    /// Gives the liveness lock back; only before the slot was ever ours.
     fn leave(&self, slot: SlotNo);
-    /// Looks at the life mark of `slot`.
-    fn life(&self, slot: SlotNo) -> Life;
+    /// Looks at the liveness lock of `slot`.
+    fn process_state(&self, slot: SlotNo) -> ProcessState;
     /// Has this volume no other program, as far as marks tell, than that of slot `own`?
     fn is_alone(&self, own: SlotNo, slots: u32) -> bool {
         let mut others = (0..slots).map(SlotNo).filter(|slot| *slot != own);
-        others.all(|slot| self.life(slot) == Life::Gone)
+        others.all(|slot| self.process_state(slot) == ProcessState::Gone)
     }
     /// Stops the program that `victim` describes and waits until all it submitted has landed or
     /// never will. `Ok` is the proof that replay waits for (R4).
-    fn fence(&self, victim: &Pulse) -> Answer<Result<(), FenceError>>;
-    /// Waits for a while for the end of the program that `victim` describes, whose life mark is
+    fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>>;
+    /// Waits for a while for the end of the program that `victim` describes, whose liveness lock is
     /// free or ours. Stops nobody. `Ok` proves the same as a fence.
-    fn ended(&self, victim: &Pulse) -> Answer<Result<(), FenceError>>;
-    /// Does another program keep that of `victim` from writing its pulse, the record at `at`, by
+    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>>;
+    /// Does another program keep that of `victim` from writing its heartbeat, the record at `at`, by
     /// holding the lock of the storage's unit around it? `false` if that of `victim` holds such a
     /// lock itself among the `slots`: nobody who runs does so for longer than a write takes.
-    fn is_blocked(&self, _victim: &Pulse, _at: u64, _slots: Range<u64>) -> bool {
+    fn is_blocked(&self, _victim: &Heartbeat, _at: u64, _slots: Range<u64>) -> bool {
         false
     }
     /// Name of the method, for people: `image file`, ...
@@ -171,12 +171,12 @@ pub trait Clock {
     /// Now.
     fn now(&self) -> Instant;
     /// Ends at `at` or later.
-    fn sleep_until(&self, at: Instant) -> Answer<()>;
+    fn sleep_until(&self, at: Instant) -> IoFuture<()>;
     /// The time of day, for file times only; nothing is decided by it.
     fn wall(&self) -> Timestamp;
 
     /// Ends after `d`.
-    fn sleep(&self, d: Duration) -> Answer<()> {
+    fn sleep(&self, d: Duration) -> IoFuture<()> {
         self.sleep_until(self.now() + d)
     }
 }
@@ -191,7 +191,7 @@ pub trait Rng {
 #[derive(Clone)]
 pub struct Env {
     /// The shared disk.
-    pub disk: Rc<dyn Disk>,
+    pub lun: Rc<dyn Lun>,
     /// The fence.
     pub fence: Rc<dyn Fence>,
     /// The clock.

@@ -1,38 +1,38 @@
 //! An empty volume.
 
 use lunfs_format::{
-    BLOCK, Block, BlockNo, COMPAT_SERIALS, Cluster, Content, DOORBELLS, Descriptor, Doorbell,
-    FRONTIER_LOCK, FileKind, Geometry, HEARTBEAT_START, Incarnation, Lock, LockMode, LockObject,
-    Pulse, RECORD, RENAME_LOCK, SUPERBLOCK_COPIES, Sizes, SlotNo, Stamp, Superblock, Timing, Tree,
-    Version, VolumeId, stored_checksum,
+    BLOCK, Block, BlockNo, COMPAT_SERIALS, Content, DOORBELLS, Doorbell, FileKind, Geometry, Group,
+    HEARTBEAT_START, Heartbeat, INIT_LIMIT_LOCK, Incarnation, Inode, Lock, LockMode, LockObject,
+    Lvb, RECORD, RENAME_LOCK, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock, Timing, Tree, Version,
+    VolumeId, stored_checksum,
 };
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::types::Boxed;
 
-/// Clusters that format initialises; others follow when they are needed.
-const CLUSTERS_FIRST: u64 = 64;
+/// Groups that format initialises; others follow when they are needed.
+const GROUPS_FIRST: u64 = 64;
 
 /// How to format.
 #[derive(Clone, Debug)]
 pub struct FormatOptions {
     /// Name of the volume, at most 64 bytes.
     pub label: String,
-    /// Timing of pulses.
+    /// Timing of heartbeats.
     pub timing: Timing,
     /// Sizes that are wished for.
     pub sizes: Sizes,
 }
 
-fn lock(object: LockObject, birth: u64, stamp: Stamp, payload: u64, nonce: u64) -> Lock {
+fn lock(object: LockObject, birth: u64, lvb: Lvb, payload: u64, nonce: u64) -> Lock {
     Lock {
         mode: LockMode::Free,
         object,
         holder: None,
         generation: Version { birth, count: 1 },
         nonce,
-        stamp,
+        lvb,
         giver: None,
         payload,
     }
@@ -45,26 +45,26 @@ pub(crate) fn lock_block(volume: VolumeId, at: BlockNo, lock: &Lock) -> Vec<u8> 
     block
 }
 
-fn stamp_of(version: Version, body: &Block) -> Stamp {
-    Stamp { version, checksum: stored_checksum(body) }
+fn lvb_of(version: Version, body: &Block) -> Lvb {
+    Lvb { version, checksum: stored_checksum(body) }
 }
 
-fn cluster_with(sb: &Superblock, index: u64, used: u32, version: u64) -> Vec<(BlockNo, Vec<u8>)> {
-    let at = sb.geometry().cluster_start(index);
-    let mut cluster = Cluster::new(index, sb.cluster_blocks);
-    cluster.version = Version { birth: 0, count: version };
-    cluster.owner = at;
+fn group_with(sb: &Superblock, index: u64, used: u32, version: u64) -> Vec<(BlockNo, Vec<u8>)> {
+    let at = sb.geometry().group_start(index);
+    let mut group = Group::new(index, sb.group_blocks);
+    group.version = Version { birth: 0, count: version };
+    group.owner = at;
     if used > 0 {
-        cluster.bitmap.set_run(2, used, true);
+        group.bitmap.set_run(2, used, true);
     }
-    let body = cluster.encode(sb.volume, at.plus(1));
-    let lock = lock(LockObject::Cluster, 0, stamp_of(cluster.version, &body), 0, 0);
+    let body = group.encode(sb.volume, at.plus(1));
+    let lock = lock(LockObject::Group, 0, lvb_of(group.version, &body), 0, 0);
     vec![(at.plus(1), body.to_vec()), (at, lock_block(sb.volume, at, &lock))]
 }
 
-/// Body and lock of an empty cluster, in the order to write them.
-pub(crate) fn empty_cluster(sb: &Superblock, index: u64) -> Vec<(BlockNo, Vec<u8>)> {
-    cluster_with(sb, index, 0, 1)
+/// Body and lock of an empty group, in the order to write them.
+pub(crate) fn empty_group(sb: &Superblock, index: u64) -> Vec<(BlockNo, Vec<u8>)> {
+    group_with(sb, index, 0, 1)
 }
 
 /// Body and lock of an empty directory at `at`, in the order to write them.
@@ -76,7 +76,7 @@ pub(crate) fn empty_directory(
     nonce: u64,
 ) -> Vec<(BlockNo, Vec<u8>)> {
     let version = Version { birth, count: 1 };
-    let body = Descriptor {
+    let body = Inode {
         version,
         owner: at,
         kind: FileKind::Directory,
@@ -100,7 +100,7 @@ pub(crate) fn empty_directory(
         xattrs: Tree::Empty,
     }
     .encode(volume, at.plus(1));
-    let lock = lock(LockObject::Descriptor, birth, stamp_of(version, &body), 0, nonce);
+    let lock = lock(LockObject::Inode, birth, lvb_of(version, &body), 0, nonce);
     vec![(at.plus(1), body.to_vec()), (at, lock_block(volume, at, &lock))]
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn random16(env: &Env) -> [u8; 16] {
 }
 
 fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
-    let device = env.disk.capabilities();
+    let device = env.lun.capabilities();
     let geometry = Geometry::plan(device.size, device.logical_block, options.sizes)
         .map_err(|e| Error::new(Kind::Invalid, e.to_string()))?;
     let now = env.clock.wall();
@@ -125,12 +125,12 @@ fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
         ro_compat: 0,
         incompat: 0,
         logical_block: geometry.logical_block,
-        cluster_blocks: geometry.cluster_blocks,
+        group_blocks: geometry.group_blocks,
         slot_count: geometry.slot_count,
         volume_blocks: geometry.volume_blocks,
-        cluster_count: geometry.cluster_count,
-        clusters_start: geometry.clusters_start,
-        root: geometry.cluster_start(0).plus(2),
+        group_count: geometry.group_count,
+        groups_start: geometry.groups_start,
+        root: geometry.group_start(0).plus(2),
         root_birth: 1,
         created_seconds: u64::try_from(now.seconds).unwrap_or(0),
         hash_key: random16(env),
@@ -150,36 +150,36 @@ pub fn format_volume<'a>(
         }
         let sb = plan(env, options)?;
         let write =
-            |at: BlockNo, data: Vec<u8>| env.disk.write(at.offset(), data, false, Instant::FAR);
+            |at: BlockNo, data: Vec<u8>| env.lun.write(at.offset(), data, false, Instant::FAR);
         // First the old superblocks go: a crash from here on leaves no volume rather than half of
         // two.
         for at in SUPERBLOCK_COPIES {
             write(at, vec![0; BLOCK]).await?;
         }
-        env.disk.flush().await?;
+        env.lun.flush().await?;
         write(HEARTBEAT_START, heartbeats(env, &sb)).await?;
-        let clusters = sb.cluster_count.min(CLUSTERS_FIRST);
-        let frontier = lock(LockObject::System, 0, Stamp::default(), clusters, env.rng.next());
-        write(FRONTIER_LOCK, lock_block(sb.volume, FRONTIER_LOCK, &frontier)).await?;
-        let rename = lock(LockObject::System, 0, Stamp::default(), 0, env.rng.next());
+        let groups = sb.group_count.min(GROUPS_FIRST);
+        let init_limit = lock(LockObject::System, 0, Lvb::default(), groups, env.rng.next());
+        write(INIT_LIMIT_LOCK, lock_block(sb.volume, INIT_LIMIT_LOCK, &init_limit)).await?;
+        let rename = lock(LockObject::System, 0, Lvb::default(), 0, env.rng.next());
         write(RENAME_LOCK, lock_block(sb.volume, RENAME_LOCK, &rename)).await?;
         let now = env.clock.wall();
         let root = empty_directory(sb.volume, sb.root, sb.root_birth, now, env.rng.next());
         for (at, bytes) in root {
             write(at, bytes).await?;
         }
-        for index in 0..clusters {
+        for index in 0..groups {
             let blocks =
-                if index == 0 { cluster_with(&sb, 0, 2, 2) } else { empty_cluster(&sb, index) };
+                if index == 0 { group_with(&sb, 0, 2, 2) } else { empty_group(&sb, index) };
             for (at, bytes) in blocks {
                 write(at, bytes).await?;
             }
         }
-        env.disk.flush().await?;
+        env.lun.flush().await?;
         for at in SUPERBLOCK_COPIES {
             write(at, sb.encode(at).to_vec()).await?;
         }
-        env.disk.flush().await?;
+        env.lun.flush().await?;
         Ok(sb)
     })
 }
@@ -190,8 +190,8 @@ fn heartbeats(env: &Env, sb: &Superblock) -> Vec<u8> {
     let mut bytes = vec![0; geometry.slot_len() * geometry.slot_count as usize];
     for slot in (0..geometry.slot_count).map(SlotNo) {
         let at = geometry.slot_len() * slot.0 as usize;
-        let pulse = Pulse::free(slot, Incarnation(1), env.rng.next());
-        bytes[at..at + RECORD].copy_from_slice(&pulse.encode(sb.volume)[..]);
+        let heartbeat = Heartbeat::free(slot, Incarnation(1), env.rng.next());
+        bytes[at..at + RECORD].copy_from_slice(&heartbeat.encode(sb.volume)[..]);
         for entry in 0..DOORBELLS {
             let at = at + step * (entry as usize + 1);
             let bell = Doorbell::empty(env.rng.next());
@@ -207,7 +207,7 @@ pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
         let mut kind = Kind::Corrupt;
         let mut whys = Vec::new();
         for at in SUPERBLOCK_COPIES {
-            match env.disk.read(at.offset(), BLOCK).await {
+            match env.lun.read(at.offset(), BLOCK).await {
                 Ok(bytes) => match Superblock::decode(&bytes, at) {
                     Ok(sb) => return check(env, sb),
                     Err(e) => whys.push(format!("block {at}: {e}")),
@@ -224,7 +224,7 @@ pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
 }
 
 fn check(env: &Env, sb: Superblock) -> Result<Superblock> {
-    let device = env.disk.capabilities();
+    let device = env.lun.capabilities();
     if device.size / (BLOCK as u64) < sb.volume_blocks {
         return Err(Error::new(
             Kind::Invalid,

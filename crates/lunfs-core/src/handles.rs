@@ -30,7 +30,7 @@ impl Volume {
                 let _operation = self.lifecycle.operation()?;
                 self.read_object(addr).await?
             };
-            let lock = lock.filter(|lock| lock.object == LockObject::Descriptor);
+            let lock = lock.filter(|lock| lock.object == LockObject::Inode);
             let file = FileId { addr, birth: lock.ok_or_else(gone)?.generation.birth };
             let attr = self.getattr(file).await?;
             // The lists of orphans are directories that no path leads to.

@@ -10,10 +10,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use lunfs_format::{BlockNo, Content, Descriptor, Holder, MapEntry, Tree};
+use lunfs_format::{BlockNo, Content, Holder, Inode, MapEntry, Tree};
 
 use crate::allocate::{Purpose, Reservation};
-use crate::data::{FILE_BLOCK, Turns};
+use crate::data::{EXTENT, Turns};
 use crate::error::{Error, Result};
 use crate::locks::{Wish, WriteGuard};
 use crate::openers::Handles;
@@ -29,7 +29,7 @@ pub struct WriteBackLimits {
     /// Changed in memory before they are written back.
     ///
     /// There is always space for that: a leaf has about 150 entries, whose runs take more than half
-    /// a cluster, and each cluster keeps more blocks for metadata than a leaf can be split into.
+    /// a group, and each group keeps more blocks for metadata than a leaf can be split into.
     pub pending: usize,
     /// In one transaction.
     pub together: usize,
@@ -74,13 +74,13 @@ impl Delta {
 /// Changes that are not in a transaction yet.
 pub struct Pending {
     /// The body as it will be, but for the map.
-    pub body: Descriptor,
-    /// Changed map entries by file block.
+    pub body: Inode,
+    /// Changed map entries by extent.
     pub deltas: BTreeMap<u64, Delta>,
 }
 
 /// A file that this host uses.
-pub struct Inode {
+pub struct InodeState {
     /// The file.
     pub id: FileId,
     /// Open handles on this host.
@@ -97,7 +97,7 @@ pub struct Inode {
     pub unnamed: Cell<bool>,
     /// Changes that are not in a transaction yet.
     pub pending: RefCell<Option<Pending>>,
-    /// Who writes to which of its file blocks.
+    /// Who writes to which of its extents.
     pub turns: Turns,
     /// Writes that somebody else makes, and may have been answered already.
     pub lent: Cell<u32>,
@@ -105,14 +105,14 @@ pub struct Inode {
     pub elsewhere: Cell<Elsewhere>,
 }
 
-impl Inode {
-    /// Does it have space reserved in the cluster with this lock?
-    pub fn reserves_in(&self, cluster: BlockNo) -> bool {
+impl InodeState {
+    /// Does it have space reserved in the group with this lock?
+    pub fn reserves_in(&self, group: BlockNo) -> bool {
         self.pending.borrow().as_ref().is_some_and(|p| {
             p.deltas
                 .values()
                 .flat_map(|d| d.reserved.iter().chain(&d.outgrown))
-                .any(|r| r.guard.entry.addr == cluster)
+                .any(|r| r.guard.entry.addr == group)
         })
     }
 
@@ -122,7 +122,7 @@ impl Inode {
         pending.as_ref().map_or(0, |p| p.deltas.values().map(Delta::growth).sum())
     }
 
-    /// Has this file block another run than any transaction knows?
+    /// Has this extent another run than any transaction knows?
     pub fn has_moved(&self, index: u64) -> bool {
         let pending = self.pending.borrow();
         let delta = pending.as_ref().and_then(|p| p.deltas.get(&index));
@@ -135,7 +135,7 @@ impl Inode {
     }
 
     /// Is what is pending something else than `written`? If not, it is forgotten.
-    pub fn is_changed_from(&self, written: &Descriptor) -> bool {
+    pub fn is_changed_from(&self, written: &Inode) -> bool {
         let mut pending = self.pending.borrow_mut();
         if pending.as_ref().is_some_and(|p| p.deltas.is_empty() && p.body == *written) {
             *pending = None;
@@ -152,7 +152,7 @@ impl Inode {
     /// Changes the pending body, which starts as `current`.
     pub fn change<T>(
         &self,
-        current: impl FnOnce() -> Descriptor,
+        current: impl FnOnce() -> Inode,
         f: impl FnOnce(&mut Pending) -> T,
     ) -> T {
         let mut pending = self.pending.borrow_mut();
@@ -164,12 +164,12 @@ impl Inode {
 
 impl Volume {
     /// The file's entry among those in use.
-    pub(crate) fn inode(&self, id: FileId) -> Rc<Inode> {
+    pub(crate) fn inode(&self, id: FileId) -> Rc<InodeState> {
         self.inodes
             .borrow_mut()
             .entry(id)
             .or_insert_with(|| {
-                Rc::new(Inode {
+                Rc::new(InodeState {
                     id,
                     handles: Handles::default(),
                     written: Cell::new(None),
@@ -189,7 +189,7 @@ impl Volume {
     /// Forgets files that nobody has open and that have nothing pending.
     pub(crate) fn trim_inodes(&self) {
         // Data that was overwritten in place leaves no delta: fsync must still flush it.
-        let is_needed = |inode: &Rc<Inode>| {
+        let is_needed = |inode: &Rc<InodeState>| {
             let unflushed = inode.written.get().is_some_and(|w| !self.device.is_flushed_after(w));
             unflushed
                 || inode.handles.is_needed()
@@ -206,13 +206,13 @@ impl Volume {
     }
 
     /// The body with pending changes, of a file whose lock this host holds.
-    pub(crate) fn current(&self, id: FileId) -> Descriptor {
+    pub(crate) fn current(&self, id: FileId) -> Inode {
         if let Some(inode) = self.inodes.borrow().get(&id)
             && let Some(pending) = inode.pending.borrow().as_ref()
         {
             return pending.body.clone();
         }
-        self.cached_descriptor(id.addr)
+        self.cached_inode(id.addr)
     }
 
     /// A flush shared by all who ask while it waits its turn. Returns once a flush that began after
@@ -248,7 +248,7 @@ impl Volume {
             let Some(pending) = pending.as_ref() else { return Ok(()) };
             // A size that grows within a grain brings no delta, but zeroes or data below it: they
             // must be there when the record with the new size is durable.
-            let grows = pending.body.size > self.cached_descriptor(id.addr).size;
+            let grows = pending.body.size > self.cached_inode(id.addr).size;
             let below = inode.written.get().filter(|_| grows);
             pending.deltas.values().map(|d| d.complete).max().max(below)
         };
@@ -272,11 +272,11 @@ impl Volume {
     }
 
     /// One transaction of deltas; the last one carries the body. `true`: more are left.
-    async fn write_back_some(&self, inode: &Inode) -> Result<bool> {
+    async fn write_back_some(&self, inode: &InodeState) -> Result<bool> {
         let deltas = {
             let mut pending = inode.pending.borrow_mut();
             let Some(p) = pending.as_mut() else { return Ok(false) };
-            let is_cut = p.body.size < self.cached_descriptor(inode.id.addr).size;
+            let is_cut = p.body.size < self.cached_inode(inode.id.addr).size;
             let keys = p.deltas.keys().copied();
             // A file is cut from its end.
             let mut keys: Vec<u64> = if is_cut { keys.rev().collect() } else { keys.collect() };
@@ -296,7 +296,7 @@ impl Volume {
     /// Logs as many of these deltas as one transaction has room for. `true`: more are left.
     async fn log_deltas(
         &self,
-        inode: &Inode,
+        inode: &InodeState,
         mut deltas: Vec<(u64, Delta)>,
     ) -> std::result::Result<bool, (Vec<(u64, Delta)>, Error)> {
         let lock = inode.id.addr;
@@ -315,7 +315,7 @@ impl Volume {
         for (index, delta) in &deltas {
             let runs = delta.reserved.iter().map(|r| r.start);
             let runs = runs.chain(delta.replaced.iter().map(|(start, _)| *start));
-            headers.extend(runs.filter_map(|start| self.members.geometry().cluster_of(start)));
+            headers.extend(runs.filter_map(|start| self.members.geometry().group_of(start)));
             // Entries far apart in a large map each change a path of their own.
             let worst = headers.len() as u64 + tree::NODES_TOUCHED_MAX as u64;
             if logged > 0 && !tx.has_room(worst) {
@@ -345,7 +345,7 @@ impl Volume {
                 body.content = Content::Tree(map);
             }
             body.blocks = body.blocks.saturating_add_signed(blocks);
-            end_between(&self.cached_descriptor(lock), &mut body, &p.deltas);
+            end_between(&self.cached_inode(lock), &mut body, &p.deltas);
             (body, !p.deltas.is_empty())
         };
         for (start, len) in deltas.iter().flat_map(|(_, d)| &d.replaced) {
@@ -365,7 +365,7 @@ impl Volume {
                 tx.use_reserved(reserved);
             }
         }
-        tx.put_descriptor(lock, body);
+        tx.put_inode(lock, body);
         tx.apply();
         if !more {
             *inode.pending.borrow_mut() = None;
@@ -380,21 +380,21 @@ impl Volume {
 /// in between leaves a shorter file, without holes where data was written and without valid grains
 /// beyond its end. One that falls covers what is not taken away yet, and what is below still shows
 /// there: a crash leaves no hole in what remains.
-fn end_between(old: &Descriptor, new: &mut Descriptor, left: &BTreeMap<u64, Delta>) {
+fn end_between(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, Delta>) {
     let (Some((first, _)), Some((last, _))) = (left.first_key_value(), left.last_key_value())
     else {
         return;
     };
     if new.size < old.size {
-        new.size = ((last + 1) * FILE_BLOCK).clamp(new.size, old.size);
+        new.size = ((last + 1) * EXTENT).clamp(new.size, old.size);
         new.layer.visible = old.layer.visible.min(new.size);
     } else {
-        new.size = (first * FILE_BLOCK).clamp(old.size, new.size);
+        new.size = (first * EXTENT).clamp(old.size, new.size);
     }
 }
 
 /// Makes deltas pending again that no transaction has.
-fn put_back(inode: &Inode, deltas: Vec<(u64, Delta)>) {
+fn put_back(inode: &InodeState, deltas: Vec<(u64, Delta)>) {
     if let Some(pending) = inode.pending.borrow_mut().as_mut() {
         for (index, delta) in deltas {
             pending.deltas.entry(index).or_insert(delta);

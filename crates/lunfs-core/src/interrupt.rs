@@ -4,7 +4,7 @@
 //! lose what it writes. So it is never dropped. It gives up where it waits for a lock of a file or
 //! directory, before it has changed anything under it, and its program is told when it has ended.
 //!
-//! The wait for a cluster has a bound of its own, and so has a takeover that is under way.
+//! The wait for a group has a bound of its own, and so has a takeover that is under way.
 
 use std::cell::Cell;
 use std::future::poll_fn;

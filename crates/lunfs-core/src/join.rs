@@ -5,12 +5,12 @@
 //! | `journal` | a place for the journal of a host that brought none |
 //!
 //! ```text
-//! life mark -> slot Free->Joining -> pulses begin -> journal named in the pulse
-//!           -> its cluster taken -> orphan directory, journal header -> Live
+//! liveness lock -> slot Free->Joining -> heartbeats begin -> journal named in the heartbeat
+//!           -> its group taken -> orphan directory, journal header -> Live
 //! ```
 //!
 //! Each arrow is durable before the next begins. A crash between any two leaves a slot that others
-//! recover; a journal cluster that was named but not taken is simply not a journal: its lock says
+//! recover; a journal group that was named but not taken is simply not a journal: its lock says
 //! so.
 
 mod journal;
@@ -19,7 +19,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_util::future::{Either, select};
-use lunfs_format::{BLOCK, BlockNo, Cluster, JOURNAL_ORPHANS, JOURNAL_RING, PulseState};
+use lunfs_format::{BLOCK, BlockNo, Group, HeartbeatState, JOURNAL_ORPHANS, JOURNAL_RING};
 
 use crate::allocate::Allocator;
 use crate::device::{Device, HANG_MAX, Settled};
@@ -90,12 +90,12 @@ impl Volume {
             }
         });
         let is_set_up = Cell::new(false);
-        let pulses = Box::pin(volume.members.heartbeat_loop(|| is_set_up.get()));
-        let done = match select(setup, pulses).await {
-            Either::Left((Ok(true), pulses)) => {
+        let heartbeats = Box::pin(volume.members.heartbeat_loop(|| is_set_up.get()));
+        let done = match select(setup, heartbeats).await {
+            Either::Left((Ok(true), heartbeats)) => {
                 is_set_up.set(true);
-                volume.members.pulse_now.notify_one();
-                volume.hear_all(pulses).await.map(|()| true)
+                volume.members.heartbeat_now.notify_one();
+                volume.hear_all(heartbeats).await.map(|()| true)
             }
             Either::Left((done, _)) => done,
             Either::Right(((), setup)) => match volume.device.stopped() {
@@ -104,7 +104,7 @@ impl Volume {
             },
         };
         if !done? {
-            // What the recovery left to do is listed in the journal's cluster: whoever comes there
+            // What the recovery left to do is listed in the journal's group: whoever comes there
             // does it. The tasks would keep this volume in memory.
             drop(volume.lifecycle.to_run.borrow_mut().take());
             return Ok(None);
@@ -118,10 +118,10 @@ impl Volume {
         Ok(Some(volume))
     }
 
-    /// Ends when every pulse so far was answered.
-    async fn hear_all(&self, pulses: impl Future<Output = ()> + Unpin) -> Result<()> {
+    /// Ends when every heartbeat so far was answered.
+    async fn hear_all(&self, heartbeats: impl Future<Output = ()> + Unpin) -> Result<()> {
         let late = self.device.sleep(HANG_MAX);
-        if let Either::Right(_) = select(pulses, late).await {
+        if let Either::Right(_) = select(heartbeats, late).await {
             return Err(self.device.self_fence("a pulse of this host has been hanging for 30 s"));
         }
         self.device.stopped().map_or(Ok(()), |why| Err(Error::new(Kind::Stopped, why)))
@@ -134,33 +134,31 @@ impl Volume {
         self.members.announce(self.members.intent.get()).await?;
         let seen = self.members.region.scan(&self.device).await?;
         self.members.refuse_twin(&seen)?;
-        for pulse in seen.iter().filter_map(|s| s.pulse.as_ref()) {
-            self.members.observe(pulse, self.device.now());
+        for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {
+            self.members.observe(heartbeat, self.device.now());
         }
-        let cluster = match journal {
-            Some(cluster) if self.members.is_journal_of(cluster, self.members.slot()).await? => {
-                cluster
-            }
+        let group = match journal {
+            Some(group) if self.members.is_journal_of(group, self.members.slot()).await? => group,
             Some(_) | None => match self.new_journal().await {
                 Err(e) if e.kind == Kind::NoSpace => match self.ask_for_a_journal().await? {
-                    Some(cluster) => cluster,
+                    Some(group) => group,
                     None if self.recover_anybody().await? => return Ok(false),
                     None => return Err(e),
                 },
                 made => made?,
             },
         };
-        let place = self.members.journal_place(cluster);
+        let place = self.members.journal_place(group);
         let header = newest_header(&self.device, &place).await?;
-        let orphans = cluster.plus(JOURNAL_ORPHANS);
+        let orphans = group.plus(JOURNAL_ORPHANS);
         if header.is_none() {
             // No header was ever written, so nothing was ever listed either.
-            self.init_orphans(cluster).await?;
+            self.init_orphans(group).await?;
             // What a file left in the first block of the ring could be a damaged record of ours.
-            let ring = cluster.plus(JOURNAL_RING);
+            let ring = group.plus(JOURNAL_RING);
             self.device.write(ring, vec![0; BLOCK], false).await?;
         }
-        let directory = self.orphan_directory(cluster).await?.ok_or_else(|| {
+        let directory = self.orphan_directory(group).await?.ok_or_else(|| {
             Error::damaged(orphans, "the lock of an orphan directory is not here")
         })?;
         let _ = self.orphans_cell.set(directory);
@@ -168,8 +166,8 @@ impl Volume {
             &self.device,
             self.sb.volume,
             self.members.me(),
-            cluster,
-            u64::from(self.sb.cluster_blocks),
+            group,
+            u64::from(self.sb.group_blocks),
             header.map_or(0, |h| h.version.count),
         )
         .await?;
@@ -177,19 +175,19 @@ impl Volume {
         self.members.has_journal.set(true);
         self.members.recover_strangers(&seen).await?;
         self.members.progress.set(1);
-        self.members.announce(Intent { state: PulseState::Live, journal: Some(cluster) }).await?;
+        self.members.announce(Intent { state: HeartbeatState::Live, journal: Some(group) }).await?;
         Ok(true)
     }
 
     /// Makes an empty orphan directory: its lock first, ours, then the body it covers.
     ///
-    /// Its place may have been another object's while the cluster served for files: it is born
-    /// after all of them, as the header that the cluster had then says.
-    async fn init_orphans(&self, cluster: BlockNo) -> Result<()> {
-        let at = cluster.plus(JOURNAL_ORPHANS);
-        let bytes = self.device.read(cluster.plus(1), 1).await?;
-        let header = Cluster::decode(&bytes, self.sb.volume, cluster.plus(1))
-            .map_err(|e| Error::corrupt(cluster.plus(1), &e))?;
+    /// Its place may have been another object's while the group served for files: it is born
+    /// after all of them, as the header that the group had then says.
+    async fn init_orphans(&self, group: BlockNo) -> Result<()> {
+        let at = group.plus(JOURNAL_ORPHANS);
+        let bytes = self.device.read(group.plus(1), 1).await?;
+        let header = Group::decode(&bytes, self.sb.volume, group.plus(1))
+            .map_err(|e| Error::corrupt(group.plus(1), &e))?;
         let birth = header.version.count + 1;
         let found = match self.read_lock(at).await {
             Ok((lock, _)) => lock,

@@ -76,13 +76,13 @@ pub use format::{FormatOptions, format_volume, read_superblock};
 pub use inode::WriteBackLimits;
 pub use interrupt::Interrupt;
 pub use lunfs_format::Access;
-pub use membership::{claim, keep_hosts_out, last_word, liveness};
+pub use membership::{claim, exit_record, keep_hosts_out, liveness};
 pub use openers::Sharing;
 pub use overlay::Overlay;
 pub use page_cache::{CHANGING, PageCache};
 pub use privileges::Writer;
-pub use range_locks::{RangeWish, Turn};
-pub use resignature::{end_lives, resignature};
+pub use range_locks::{RangeRequest, Turn};
+pub use resignature::{mark_slots_dead, resignature};
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,
     MountOptions, New, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,

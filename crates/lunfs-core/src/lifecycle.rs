@@ -27,7 +27,7 @@ pub enum Phase {
     Closing,
     /// None is under way: requests of others are not served any more.
     Drained,
-    /// The slot becomes free: no pulse begins any more.
+    /// The slot becomes free: no heartbeat begins any more.
     Leaving,
     /// It is free, and nothing of ours reaches the disk.
     Ended,

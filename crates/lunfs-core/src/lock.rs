@@ -14,7 +14,7 @@
 //!   slot's; each change raises the generation.
 //! - The disk is the truth: a lock that names us is ours, whether we remember it or not.
 
-use lunfs_format::{Holder, Lock, LockMode, LockObject, SlotNo, Stamp, Version};
+use lunfs_format::{Holder, Lock, LockMode, LockObject, Lvb, SlotNo, Version};
 
 /// What a lock that was read means to us.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,22 +43,22 @@ pub fn judge(lock: &Lock, me: Holder, incarnation_of: impl Fn(SlotNo) -> Option<
             Some(now) if holder.incarnation.0 < now => Judged::Stale(holder),
             Some(_) | None => Judged::Held(holder),
         },
-        (LockMode::Void, _) => Judged::Gone,
+        (LockMode::Deleted, _) => Judged::Gone,
         (LockMode::Exclusive, None)
         | (LockMode::Shared | LockMode::MultiWriter | LockMode::Frozen, _) => Judged::Unsupported,
     }
 }
 
-/// The first image of the lock of a new descriptor: it names its maker, so whoever finds the object
+/// The first image of the lock of a new inode: it names its maker, so whoever finds the object
 /// has to ask, and the maker places the body before it gives the lock.
 pub fn prepared(birth: u64, me: Holder, nonce: u64) -> Lock {
     Lock {
         mode: LockMode::Exclusive,
-        object: LockObject::Descriptor,
+        object: LockObject::Inode,
         holder: Some(me),
         generation: Version { birth, count: 1 },
         nonce,
-        stamp: Stamp::default(),
+        lvb: Lvb::default(),
         giver: None,
         payload: 0,
     }
@@ -77,19 +77,13 @@ pub fn acquired(lock: &Lock, me: Holder, nonce: u64) -> Lock {
 }
 
 /// The image that gives the lock up, to `successor` or to nobody.
-pub fn released(
-    lock: &Lock,
-    me: SlotNo,
-    successor: Option<Holder>,
-    stamp: Stamp,
-    nonce: u64,
-) -> Lock {
+pub fn released(lock: &Lock, me: SlotNo, successor: Option<Holder>, lvb: Lvb, nonce: u64) -> Lock {
     Lock {
         mode: if successor.is_some() { LockMode::Exclusive } else { LockMode::Free },
         holder: successor,
         generation: lock.generation.next(),
         nonce,
-        stamp,
+        lvb,
         giver: successor.map(|_| me),
         ..*lock
     }
@@ -103,7 +97,7 @@ pub fn given_back(before: &Lock, mine: &Lock, me: Holder, nonce: u64) -> Lock {
         Some(dead) if dead != me => {
             Lock { holder: Some(dead), generation: mine.generation.next(), nonce, ..*mine }
         }
-        Some(_) | None => released(mine, me.slot, None, mine.stamp, nonce),
+        Some(_) | None => released(mine, me.slot, None, mine.lvb, nonce),
     }
 }
 
@@ -135,13 +129,13 @@ pub const RELEASE: [ReleaseStep; 4] =
     [ReleaseStep::WriteBack, ReleaseStep::Commit, ReleaseStep::Place, ReleaseStep::Give];
 
 /// The image that says that the object is gone for good.
-pub fn voided(lock: &Lock, nonce: u64) -> Lock {
+pub fn deleted(lock: &Lock, nonce: u64) -> Lock {
     Lock {
-        mode: LockMode::Void,
+        mode: LockMode::Deleted,
         holder: None,
         generation: lock.generation.next(),
         nonce,
-        stamp: Stamp::default(),
+        lvb: Lvb::default(),
         giver: None,
         ..*lock
     }
@@ -154,12 +148,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_goes_back_with_the_stamp_that_bound() {
+    fn a_lock_goes_back_with_the_lvb_that_bound() {
         let (me, dead) = (holder(1, 1), holder(2, 5));
         let made = prepared(7, dead, 1);
-        let free = released(&made, dead.slot, None, Stamp { checksum: 9, ..made.stamp }, 2);
+        let free = released(&made, dead.slot, None, Lvb { checksum: 9, ..made.lvb }, 2);
         let back = given_back(&free, &acquired(&free, me, 3), me, 4);
-        assert_eq!((back.mode, back.holder, back.stamp), (free.mode, None, free.stamp));
+        assert_eq!((back.mode, back.holder, back.lvb), (free.mode, None, free.lvb));
         let back = given_back(&made, &acquired(&made, me, 3), me, 4);
         assert_eq!((back.mode, back.holder), (made.mode, Some(dead)));
         assert!(back.generation > acquired(&made, me, 3).generation);
@@ -172,11 +166,11 @@ mod tests {
     fn held_by(holder: Holder) -> Lock {
         Lock {
             mode: LockMode::Exclusive,
-            object: LockObject::Descriptor,
+            object: LockObject::Inode,
             holder: Some(holder),
             generation: Version { birth: 4, count: 9 },
             nonce: 1,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: 0,
         }
@@ -186,8 +180,8 @@ mod tests {
     fn only_a_lock_that_was_given_up_may_be_a_later_one() {
         let (me, other) = (holder(1, 1), holder(2, 5));
         let mine = acquired(&prepared(7, other, 1), me, 2);
-        let given = released(&mine, me.slot, Some(other), Stamp::default(), 3);
-        let later = released(&given, other.slot, None, Stamp::default(), 4);
+        let given = released(&mine, me.slot, Some(other), Lvb::default(), 3);
+        let later = released(&given, other.slot, None, Lvb::default(), 4);
         assert!(is_given_on(&given, me, &later));
         assert!(!is_given_on(&given, me, &mine), "an older one");
         assert!(!is_given_on(&given, me, &Lock { nonce: 9, ..given }), "another one of that time");
@@ -219,9 +213,9 @@ mod tests {
         let lock = held_by(holder(5, 8));
         let changes = [
             acquired(&lock, holder(1, 1), 2),
-            released(&lock, SlotNo(5), None, Stamp::default(), 2),
-            released(&lock, SlotNo(5), Some(holder(1, 1)), Stamp::default(), 2),
-            voided(&lock, 2),
+            released(&lock, SlotNo(5), None, Lvb::default(), 2),
+            released(&lock, SlotNo(5), Some(holder(1, 1)), Lvb::default(), 2),
+            deleted(&lock, 2),
         ];
         for change in changes {
             assert!(change.generation > lock.generation);
@@ -232,7 +226,7 @@ mod tests {
     #[test]
     fn a_handed_over_lock_names_its_successor() {
         let given =
-            released(&held_by(holder(5, 8)), SlotNo(5), Some(holder(1, 1)), Stamp::default(), 2);
+            released(&held_by(holder(5, 8)), SlotNo(5), Some(holder(1, 1)), Lvb::default(), 2);
         assert_eq!(given.mode, LockMode::Exclusive);
         assert_eq!((given.holder, given.giver), (Some(holder(1, 1)), Some(SlotNo(5))));
     }

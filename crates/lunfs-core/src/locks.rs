@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_format::{
-    BLOCK, BlockNo, Lock, LockObject, RECORD, Stamp, VolumeId, kind, kind_of, peek_header,
+    BLOCK, BlockNo, Lock, LockObject, Lvb, RECORD, VolumeId, kind, kind_of, peek_header,
     stored_checksum,
 };
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
@@ -187,7 +187,7 @@ impl Locks {
         self.entries.borrow_mut().retain(|_, e| is_needed(e));
     }
 
-    /// Held descriptor locks near `addr`, within `span` blocks, that nobody uses now.
+    /// Held inode locks near `addr`, within `span` blocks, that nobody uses now.
     fn neighbours(&self, addr: BlockNo, span: u64) -> Vec<Rc<Entry>> {
         let from = BlockNo(addr.0.saturating_sub(span));
         self.entries
@@ -195,20 +195,20 @@ impl Locks {
             .range((from, 0)..=(addr.plus(span), u64::MAX))
             .map(|(_, e)| e)
             .filter(|e| e.addr != addr && e.held.get().is_some())
-            .filter(|e| e.object == LockObject::Descriptor && Rc::strong_count(e) == 1)
+            .filter(|e| e.object == LockObject::Inode && Rc::strong_count(e) == 1)
             .take(NEIGHBOURS_MAX)
             .cloned()
             .collect()
     }
 
-    /// The held descriptor locks that were not used for longest. What a machine uses now and then
+    /// The held inode locks that were not used for longest. What a machine uses now and then
     /// is not among them, however full the memory is of what others use.
     pub fn idle(&self, count: usize, now: Instant) -> Vec<Rc<Entry>> {
         let mut idle: Vec<Rc<Entry>> = self
             .entries
             .borrow()
             .values()
-            .filter(|e| e.held.get().is_some() && e.object == LockObject::Descriptor)
+            .filter(|e| e.held.get().is_some() && e.object == LockObject::Inode)
             .filter(|e| Rc::strong_count(e) == 1 && now.since(e.used.get()) > IDLE_AGE)
             .cloned()
             .collect();
@@ -233,24 +233,24 @@ pub struct Wish {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WishKind {
     /// A file.
-    Descriptor,
-    /// A cluster.
-    Cluster,
+    Inode,
+    /// A group.
+    Group,
     /// Nothing on disk: the lock itself is all.
     System,
 }
 
 impl From<FileId> for Wish {
     fn from(id: FileId) -> Wish {
-        Wish { addr: id.addr, birth: id.birth, kind: WishKind::Descriptor }
+        Wish { addr: id.addr, birth: id.birth, kind: WishKind::Inode }
     }
 }
 
 impl Wish {
     fn object(self) -> LockObject {
         match self.kind {
-            WishKind::Descriptor => LockObject::Descriptor,
-            WishKind::Cluster => LockObject::Cluster,
+            WishKind::Inode => LockObject::Inode,
+            WishKind::Group => LockObject::Group,
             WishKind::System => LockObject::System,
         }
     }
@@ -324,9 +324,9 @@ fn is_damaged(bytes: &[u8], volume: VolumeId, addr: BlockNo) -> bool {
 }
 
 /// Is this body the one that the stamp describes?
-pub fn stamp_matches(stamp: &Stamp, body: &[u8]) -> bool {
-    peek_header(body).is_ok_and(|h| h.version == stamp.version)
-        && stored_checksum(body) == stamp.checksum
+pub fn lvb_matches(lvb: &Lvb, body: &[u8]) -> bool {
+    peek_header(body).is_ok_and(|h| h.version == lvb.version)
+        && stored_checksum(body) == lvb.checksum
 }
 
 #[cfg(test)]
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn a_lock_that_nobody_here_uses_is_forgotten() {
         let (locks, now) = (Locks::default(), Instant(5));
-        let make = |addr| locks.entry(BlockNo(addr), 1, LockObject::Descriptor);
+        let make = |addr| locks.entry(BlockNo(addr), 1, LockObject::Inode);
         let _used = make(1);
         make(2);
         make(3).contended_until.set(now + CONTENDED);

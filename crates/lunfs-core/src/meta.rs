@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select};
-use lunfs_format::{Block, BlockNo, Cluster, Descriptor, Node, NodeBlock, Version, VolumeId};
+use lunfs_format::{Block, BlockNo, Group, Inode, Node, NodeBlock, Version, VolumeId};
 use tokio::sync::Notify;
 
 use crate::error::Result;
@@ -30,10 +30,10 @@ const FORGET_WAIT: Duration = Duration::from_secs(1);
 /// A decoded metadata block.
 #[derive(Clone, Debug)]
 pub enum Meta {
-    /// Header of a cluster.
-    Cluster(Rc<Cluster>),
-    /// Body of a descriptor.
-    Descriptor(Rc<Descriptor>),
+    /// Header of a group.
+    Group(Rc<Group>),
+    /// Body of an inode.
+    Inode(Rc<Inode>),
     /// Node of a tree.
     Node(Rc<Node>),
 }
@@ -53,13 +53,13 @@ impl Cached {
     /// The image of this block as it goes to disk.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
         match &self.meta {
-            Meta::Cluster(cluster) => {
-                let mut image = Cluster::clone(cluster);
+            Meta::Group(group) => {
+                let mut image = Group::clone(group);
                 (image.version, image.owner) = (self.version, self.lock);
                 image.encode(volume, at)
             }
-            Meta::Descriptor(descriptor) => {
-                let mut image = Descriptor::clone(descriptor);
+            Meta::Inode(inode) => {
+                let mut image = Inode::clone(inode);
                 (image.version, image.owner) = (self.version, self.lock);
                 image.encode(volume, at)
             }
@@ -107,8 +107,8 @@ impl Cache {
         self.forget(at);
         self.by_lock.entry(cached.lock).or_default().insert(at);
         match cached.meta {
-            Meta::Cluster(_) => {}
-            Meta::Descriptor(_) => self.bodies += 1,
+            Meta::Group(_) => {}
+            Meta::Inode(_) => self.bodies += 1,
             Meta::Node(_) => self.nodes += 1,
         }
         self.blocks.insert(at, cached);
@@ -143,8 +143,8 @@ impl Cache {
     fn take(&mut self, at: BlockNo) -> Option<Cached> {
         let old = self.blocks.remove(&at)?;
         match old.meta {
-            Meta::Cluster(_) => {}
-            Meta::Descriptor(_) => self.bodies -= 1,
+            Meta::Group(_) => {}
+            Meta::Inode(_) => self.bodies -= 1,
             Meta::Node(_) => self.nodes -= 1,
         }
         Some(old)
@@ -171,7 +171,7 @@ impl Cache {
         self.blocks.range(range).next().map(|(at, _)| *at)
     }
 
-    /// Cached bodies of descriptors.
+    /// Cached bodies of inodes.
     pub fn bodies(&self) -> usize {
         self.bodies
     }

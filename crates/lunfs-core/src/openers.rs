@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use lunfs_format::{Access, Descriptor, EntryBytes, Holder, Opener, Tree};
+use lunfs_format::{Access, EntryBytes, Holder, Inode, Opener, Tree};
 
 pub(crate) use deleted::Deleted;
 
@@ -105,7 +105,7 @@ impl Handles {
     }
 
     /// A file without a name may be opened only beside a handle that is open already.
-    fn must_be_linked(&self, body: &Descriptor) -> Result<()> {
+    fn must_be_linked(&self, body: &Inode) -> Result<()> {
         if body.nlink == 0 && self.all.get() == self.opening.get() {
             return Err(Error::new(Kind::Stale, "the file was deleted"));
         }
@@ -151,7 +151,7 @@ pub struct Seen(BTreeMap<FileId, Option<Vec<Opener>>>);
 
 impl Seen {
     /// Takes note of a body that was read without its lock.
-    pub fn note(&mut self, file: FileId, body: &Descriptor) {
+    pub fn note(&mut self, file: FileId, body: &Inode) {
         let openers = inline_openers(&body.xattrs);
         if openers.as_ref().is_some_and(Vec::is_empty) {
             self.0.remove(&file);
@@ -166,7 +166,7 @@ impl Seen {
     }
 }
 
-/// The records in a tree that fits its descriptor.
+/// The records in a tree that fits its inode.
 fn inline_openers(xattrs: &Tree) -> Option<Vec<Opener>> {
     let opener = |(key, value): &(EntryBytes, EntryBytes)| Opener::decode(key, value).ok();
     match xattrs {

@@ -1,24 +1,24 @@
 //! What has no name any more but still has space: deleted files that are open or not yet emptied,
-//! freed runs in clusters that another host held, and layers that are to be merged.
+//! freed runs in groups that another host held, and layers that are to be merged.
 //!
-//! Each host lists its orphans in a directory of its own, inside its journal's cluster. Invariants:
+//! Each host lists its orphans in a directory of its own, inside its journal's group. Invariants:
 //! - An orphan is listed by the transaction that takes its last reference, and unlisted by the one
 //!   that frees it: a crash leaks nothing (R12).
-//! - A deleted file's lock becomes void, durably, before its descriptor's blocks are free: whoever
+//! - A deleted file's lock becomes void, durably, before its inode's blocks are free: whoever
 //!   still knows its address finds no file there.
 //! - Orphans of a dead host are moved to the recoverer's own list, then treated as its own.
 
 use std::ops::Bound;
 
 use lunfs_format::{
-    BlockNo, Content, Descriptor, FileKind, JOURNAL_ORPHANS, LockMode, MapEntry, Pulse, PulseState,
-    SlotNo, Tree, Version,
+    BlockNo, Content, FileKind, Heartbeat, HeartbeatState, Inode, JOURNAL_ORPHANS, LockMode,
+    MapEntry, SlotNo, Tree, Version,
 };
 
 use crate::allocate::Purpose;
 use crate::data::Held;
 use crate::error::{Error, Kind, Result};
-use crate::lock::voided;
+use crate::lock::deleted;
 use crate::locks::{Wish, WishKind, WriteGuard};
 use crate::tree;
 use crate::types::FileId;
@@ -101,8 +101,10 @@ impl Volume {
     ) -> Result<u64> {
         let mut adopted = 0;
         let is_left = async || {
-            let pulse = self.members.region.pulse(&self.device, slot).await?;
-            Ok::<_, Error>(pulse.state == PulseState::Free && pulse.incarnation.0 == incarnation)
+            let heartbeat = self.members.region.heartbeat(&self.device, slot).await?;
+            Ok::<_, Error>(
+                heartbeat.state == HeartbeatState::Free && heartbeat.incarnation.0 == incarnation,
+            )
         };
         // It may be long since somebody saw that the slot is free. Whoever lives there by now needs
         // that lock for all that it gives up.
@@ -178,20 +180,20 @@ impl Volume {
     pub(crate) fn has_orphans(&self) -> bool {
         let own = self.own_orphans();
         self.locks.get(own.addr).is_some_and(|e| e.held().is_some())
-            && self.cached_descriptor(own.addr).size > 0
+            && self.cached_inode(own.addr).size > 0
     }
 
-    /// Frees a listed run; its cluster may have to come from another host.
+    /// Frees a listed run; its group may have to come from another host.
     async fn free_listed(&self, start: BlockNo, len: u64) -> Result<()> {
-        let Some(index) = self.members.geometry().cluster_of(start) else {
+        let Some(index) = self.members.geometry().group_of(start) else {
             let own = self.own_orphans().addr;
             return Err(Error::damaged(own, format!("it lists a run at {start}, in no cluster")));
         };
-        let addr = self.members.geometry().cluster_start(index);
+        let addr = self.members.geometry().group_start(index);
         // One that is ours already must not be waited for: what has space reserved in it may itself
         // need a block of it to be written back.
         if self.locks.get(addr).is_none_or(|entry| entry.held().is_none()) {
-            drop(self.hold(Wish { addr, birth: 0, kind: WishKind::Cluster }).await?);
+            drop(self.hold(Wish { addr, birth: 0, kind: WishKind::Group }).await?);
         }
         let mut tx = self.begin(8, Purpose::Metadata).await?;
         let orphan = Orphan::Run { start, len };
@@ -228,7 +230,7 @@ impl Volume {
         if closed.is_empty() { Ok(()) } else { self.reap(id).await }
     }
 
-    /// Frees a file without links: contents, attributes, then the descriptor itself.
+    /// Frees a file without links: contents, attributes, then the inode itself.
     pub(crate) async fn reap(&self, id: FileId) -> Result<()> {
         match self.give_up_layers(id).await {
             // The disk is gone, or another task has just given them up: the disk itself will tell.
@@ -241,10 +243,10 @@ impl Volume {
         }
         let guard = match self.hold(Wish::from(id)).await {
             Ok(guard) => guard,
-            Err(e) if e.kind == Kind::Stale => return self.reap_void(id).await,
+            Err(e) if e.kind == Kind::Stale => return self.reap_deleted(id).await,
             Err(e) => return Err(e),
         };
-        let body = self.cached_descriptor(id.addr);
+        let body = self.cached_inode(id.addr);
         if body.top.is_some() {
             return Err(Error::damaged(id.addr, "a disk that is listed as an orphan has a top"));
         }
@@ -268,7 +270,7 @@ impl Volume {
         }
         self.void(&guard, id).await?;
         drop(guard);
-        self.reap_void(id).await
+        self.reap_deleted(id).await
     }
 
     /// Frees some of a deleted file's contents; `false`: nothing is left.
@@ -315,7 +317,7 @@ impl Volume {
         }
         body.size = 0;
         body.blocks = 0;
-        tx.put_descriptor(id.addr, body);
+        tx.put_inode(id.addr, body);
         tx.finish().await?;
         Ok(true)
     }
@@ -324,8 +326,8 @@ impl Volume {
     async fn void(&self, guard: &WriteGuard, id: FileId) -> Result<()> {
         let mut tx = self.begin(2, Purpose::Metadata).await?;
         let old = self.current(id);
-        let body = Descriptor {
-            kind: FileKind::Void,
+        let body = Inode {
+            kind: FileKind::Deleted,
             nlink: 0,
             size: 0,
             blocks: 0,
@@ -335,14 +337,14 @@ impl Volume {
             version: Version::default(),
             ..old
         };
-        tx.put_descriptor(id.addr, body);
+        tx.put_inode(id.addr, body);
         tx.finish().await?;
         self.journal().commit(&self.device).await?;
         self.journal().place_locks(&self.device, &[id.addr].into()).await?;
         // A crash before the next write leaves a stale lock over a void body; after it the lock
         // says the same. Only then may the blocks serve for anything else.
         let Some(lock) = guard.entry.held() else { return Ok(()) };
-        self.swap_held(id.addr, &lock, &voided(&lock, self.device.nonce())).await?;
+        self.swap_held(id.addr, &lock, &deleted(&lock, self.device.nonce())).await?;
         guard.entry.set_held(None);
         self.cache.borrow_mut().forget_lock(id.addr);
         self.locks.forget(id.addr);
@@ -351,19 +353,19 @@ impl Volume {
         Ok(())
     }
 
-    /// Frees the blocks of a descriptor whose lock is void, or whose body is.
-    async fn reap_void(&self, id: FileId) -> Result<()> {
+    /// Frees the blocks of an inode whose lock is void, or whose body is.
+    async fn reap_deleted(&self, id: FileId) -> Result<()> {
         let (lock, _) = self.read_object(id.addr).await?;
         // No such lock: it was freed, and its place serves for something else.
         let Some(lock) = lock.filter(|l| l.generation.birth == id.birth) else { return Ok(()) };
-        if lock.mode != LockMode::Void {
+        if lock.mode != LockMode::Deleted {
             // Its host died between body and lock: nobody else takes a void body, so nobody holds
             // it.
-            self.swap_lock(id.addr, &lock, &voided(&lock, self.device.nonce())).await?;
+            self.swap_lock(id.addr, &lock, &deleted(&lock, self.device.nonce())).await?;
         }
         let mut tx = self.begin(8, Purpose::Metadata).await?;
         tx.unlist_orphan(self.own_orphans().addr, Orphan::File(id));
-        tx.free_descriptor(id.addr);
+        tx.free_inode(id.addr);
         let done = tx.finish().await;
         self.freed_once(Orphan::File(id), done).await
     }
@@ -386,14 +388,19 @@ impl Volume {
     /// Takes over what is still listed of slots that nobody lives in: their last host left or was
     /// recovered before all of it was freed, and nobody may ever come there again.
     pub(crate) async fn adopt_left(&self) -> Result<()> {
-        for pulse in
-            self.members.region.scan(&self.device).await?.into_iter().filter_map(|seen| seen.pulse)
+        for heartbeat in self
+            .members
+            .region
+            .scan(&self.device)
+            .await?
+            .into_iter()
+            .filter_map(|seen| seen.heartbeat)
         {
-            match self.adopt_left_in(&pulse).await {
+            match self.adopt_left_in(&heartbeat).await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 // One damaged journal is no reason to leave what others had listed.
                 Err(e) => {
-                    let slot = pulse.slot.0;
+                    let slot = heartbeat.slot.0;
                     tracing::warn!(event = "adopt", slot, error = %e, "orphans stay listed");
                 }
                 Ok(()) => {}
@@ -402,30 +409,31 @@ impl Volume {
         Ok(())
     }
 
-    async fn adopt_left_in(&self, pulse: &Pulse) -> Result<()> {
-        let Some(cluster) = pulse.journal.filter(|_| pulse.state == PulseState::Free) else {
+    async fn adopt_left_in(&self, heartbeat: &Heartbeat) -> Result<()> {
+        let Some(group) = heartbeat.journal.filter(|_| heartbeat.state == HeartbeatState::Free)
+        else {
             return Ok(());
         };
-        if !self.members.is_journal_of(cluster, pulse.slot).await? {
+        if !self.members.is_journal_of(group, heartbeat.slot).await? {
             return Ok(());
         }
         // A hint: whoever takes it looks again.
-        let at = cluster.plus(JOURNAL_ORPHANS);
+        let at = group.plus(JOURNAL_ORPHANS);
         let (_, body) = self.read_lock(at).await?;
-        let body = Descriptor::decode(&body, self.sb.volume, at.plus(1));
+        let body = Inode::decode(&body, self.sb.volume, at.plus(1));
         if body.is_ok_and(|body| body.size > 0) {
-            self.adopt_from(cluster, pulse.slot, pulse.incarnation.0).await?;
+            self.adopt_from(group, heartbeat.slot, heartbeat.incarnation.0).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn adopt_from(&self, cluster: BlockNo, slot: SlotNo, life: u64) -> Result<()> {
-        // Who died while it joined may have named a cluster that another host took: what is listed
+    pub(crate) async fn adopt_from(&self, group: BlockNo, slot: SlotNo, life: u64) -> Result<()> {
+        // Who died while it joined may have named a group that another host took: what is listed
         // there may be open, or this is our own list.
-        if !self.members.is_journal_of(cluster, slot).await? {
+        if !self.members.is_journal_of(group, slot).await? {
             return Ok(());
         }
-        if let Some(directory) = self.orphan_directory(cluster).await?
+        if let Some(directory) = self.orphan_directory(group).await?
             && self.adopt_orphans(directory, slot, life).await? > 0
         {
             self.reap_own().await?;
@@ -433,9 +441,9 @@ impl Volume {
         Ok(())
     }
 
-    /// The orphan directory in a journal's cluster, if it was ever initialised.
-    pub(crate) async fn orphan_directory(&self, cluster: BlockNo) -> Result<Option<FileId>> {
-        let addr = cluster.plus(JOURNAL_ORPHANS);
+    /// The orphan directory in a journal's group, if it was ever initialised.
+    pub(crate) async fn orphan_directory(&self, group: BlockNo) -> Result<Option<FileId>> {
+        let addr = group.plus(JOURNAL_ORPHANS);
         let (lock, _) = self.read_object(addr).await?;
         Ok(lock.map(|l| FileId { addr, birth: l.generation.birth }))
     }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::env::{Answer, Capabilities, Compared, Disk, Instant, IoError};
+use crate::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
 
 /// The smallest unit in which any disk is written.
 const SECTOR: usize = 512;
@@ -13,14 +13,14 @@ type Written = Rc<RefCell<BTreeMap<u64, Box<[u8]>>>>;
 
 /// A disk, with what was written in memory.
 pub struct Overlay {
-    below: Rc<dyn Disk>,
+    below: Rc<dyn Lun>,
     /// Sectors, by their offsets.
     written: Written,
 }
 
 impl Overlay {
     /// Covers a disk that nobody else changes.
-    pub fn new(below: Rc<dyn Disk>) -> Overlay {
+    pub fn new(below: Rc<dyn Lun>) -> Overlay {
         Overlay { below, written: Rc::default() }
     }
 }
@@ -41,12 +41,12 @@ fn put(written: &Written, at: u64, data: &[u8]) {
     }
 }
 
-impl Disk for Overlay {
+impl Lun for Overlay {
     fn capabilities(&self) -> Capabilities {
         self.below.capabilities()
     }
 
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let (read, written) = (self.below.read(at, len), Rc::clone(&self.written));
         // A block that cannot be read can be once it was written.
         let covered = self.written.borrow().range(at..at + len as u64).count() * SECTOR;
@@ -63,7 +63,7 @@ impl Disk for Overlay {
         data: Vec<u8>,
         _fua: bool,
         _until: Instant,
-    ) -> Answer<Result<(), IoError>> {
+    ) -> IoFuture<Result<(), IoError>> {
         let written = Rc::clone(&self.written);
         Box::pin(async move {
             put(&written, at, &data);
@@ -71,7 +71,7 @@ impl Disk for Overlay {
         })
     }
 
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -81,7 +81,7 @@ impl Disk for Overlay {
         expect: Vec<u8>,
         new: Vec<u8>,
         _until: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         let (read, written) = (self.below.read(at, expect.len()), Rc::clone(&self.written));
         Box::pin(async move {
             let mut found = read.await?;
@@ -95,7 +95,7 @@ impl Disk for Overlay {
         })
     }
 
-    fn unmap(&self, _at: u64, _len: u64, _until: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, _at: u64, _len: u64, _until: Instant) -> IoFuture<Result<(), IoError>> {
         Box::pin(async { Ok(()) })
     }
 }

@@ -53,8 +53,8 @@ impl Elsewhere {
     /// Takes note of the lock as it is on disk. `binds`: its stamp describes the body.
     fn note(&mut self, lock: &Lock, binds: bool) {
         let is_same = self.seen.is_none_or(|seen| {
-            let has_stamp = lock.stamp != lunfs_format::Stamp::default();
-            seen == *lock || (binds && has_stamp && seen.stamp == lock.stamp)
+            let has_lvb = lock.lvb != lunfs_format::Lvb::default();
+            seen == *lock || (binds && has_lvb && seen.lvb == lock.lvb)
         });
         self.changes += u64::from(!is_same);
         self.seen = Some(*lock);
@@ -77,7 +77,7 @@ impl Volume {
 
     /// Whether a lock can be released only after cached pages were taken back.
     pub(crate) fn has_pages(&self, entry: &Entry) -> bool {
-        entry.object == LockObject::Descriptor
+        entry.object == LockObject::Inode
             && self.cached_pages().is_some_and(|pages| pages.has_pages(file_of(entry)))
     }
 

@@ -4,7 +4,7 @@
 //! The rules are those of the Linux kernel for local file systems. It applies them by itself only
 //! to what passes its page cache.
 
-use lunfs_format::{Descriptor, FileKind, Tree};
+use lunfs_format::{FileKind, Inode, Tree};
 
 use crate::data::Held;
 use crate::error::{Kind, Result};
@@ -66,7 +66,7 @@ impl Volume {
                 let mode = writer.leaves(body.mode, body.gid);
                 if mode != body.mode {
                     self.inode(file).change(
-                        || self.cached_descriptor(file.addr),
+                        || self.cached_inode(file.addr),
                         |p| (p.body.mode, p.body.ctime) = (mode, now),
                     );
                     self.note_dirty();
@@ -104,15 +104,15 @@ impl Volume {
     /// Does the file lose any, as it is now or in the last transaction? The caller has a guard of
     /// it.
     async fn loses_privileges(&self, file: FileId, writer: Writer) -> Result<bool> {
-        let (body, written) = (self.current(file), self.cached_descriptor(file.addr));
+        let (body, written) = (self.current(file), self.cached_inode(file.addr));
         if body.kind != FileKind::File {
             return Ok(false);
         }
-        let loses = |body: &Descriptor| writer.leaves(body.mode, body.gid) != body.mode;
+        let loses = |body: &Inode| writer.leaves(body.mode, body.gid) != body.mode;
         Ok(loses(&body) || loses(&written) || self.has_capability(file, &body).await?)
     }
 
-    async fn has_capability(&self, file: FileId, body: &Descriptor) -> Result<bool> {
+    async fn has_capability(&self, file: FileId, body: &Inode) -> Result<bool> {
         if body.xattrs == Tree::Empty {
             return Ok(false);
         }

@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Invariants:
-//! - No two lockers have conflicting locks, held or granted. Locks of `fcntl` and of `flock` do not
+//! - No two lock owners have conflicting locks, held or granted. Locks of `fcntl` and of `flock` do not
 //!   see each other.
-//! - What one locker holds does not overlap. What touches, in one mode and through one open file,
+//! - What one lock owner holds does not overlap. What touches, in one mode and through one open file,
 //!   is one entry.
 //! - Nobody waits who could be granted: whoever takes something out grants (`grant`).
 
@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use image::ImageUse;
 use lunfs_format::{
-    DecodeError, Entry, Holder, LockCall, Locker, RangeLock, RangeMode, RangeState,
+    DecodeError, Entry, Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState,
 };
 
 /// Who is gone, with what it had locked of a file.
@@ -31,7 +31,7 @@ pub enum Gone {
     /// A process has closed the file, through whichever handle: its locks of `fcntl`.
     Process(u64),
     /// An open file: all that is left of what was locked through it. The kernel tells of it late,
-    /// and may have given its number as a locker to another open file by then.
+    /// and may have given its number as a lock owner to another open file by then.
     Handle(u64),
 }
 
@@ -39,7 +39,7 @@ impl Gone {
     /// Does it take this with it?
     pub fn has(self, lock: &RangeLock) -> bool {
         let is_its = match self {
-            Gone::Process(id) => (lock.locker.id, lock.call) == (id, LockCall::Fcntl),
+            Gone::Process(id) => (lock.lock_owner.id, lock.call) == (id, LockCall::Fcntl),
             Gone::Handle(handle) => lock.handle == handle,
         };
         is_its && lock.state == RangeState::Held
@@ -55,7 +55,7 @@ pub struct RangeLocks {
 /// May these two not be held at the same time?
 pub fn conflict(a: &RangeLock, b: &RangeLock) -> bool {
     a.call == b.call
-        && a.locker != b.locker
+        && a.lock_owner != b.lock_owner
         && overlap(a, b)
         && (a.mode, b.mode) != (RangeMode::Read, RangeMode::Read)
 }
@@ -122,7 +122,7 @@ impl RangeLocks {
         }
     }
 
-    /// A locker has the lock from now on, in place of what it had there.
+    /// A lock owner has the lock from now on, in place of what it had there.
     pub fn lock(&mut self, wish: &RangeLock) {
         self.unlock(wish);
         let mut lock = RangeLock { state: RangeState::Held, ..*wish };
@@ -140,7 +140,7 @@ impl RangeLocks {
         self.entries.insert(number, lock);
     }
 
-    /// A locker has nothing in the range any more. Locks that go beyond it keep the rest.
+    /// A lock owner has nothing in the range any more. Locks that go beyond it keep the rest.
     pub fn unlock(&mut self, range: &RangeLock) {
         let is_cut = |lock: &RangeLock| is_held_by(lock, range) && overlap(lock, range);
         let cut: Vec<_> = self.entries.extract_if(.., |_, lock| is_cut(lock)).collect();
@@ -160,7 +160,7 @@ impl RangeLocks {
 
     /// Somebody on a host is gone. What was waited for is not touched.
     pub fn leave(&mut self, host: Holder, gone: Gone) {
-        self.entries.retain(|_, lock| lock.locker.host != host || !gone.has(lock));
+        self.entries.retain(|_, lock| lock.lock_owner.host != host || !gone.has(lock));
     }
 
     /// A request that has to wait; returns its number.
@@ -203,7 +203,7 @@ impl RangeLocks {
 
     /// Forgets all of hosts whose life is over.
     pub fn forget(&mut self, is_over: impl Fn(Holder) -> bool) {
-        self.entries.retain(|_, lock| !is_over(lock.locker.host));
+        self.entries.retain(|_, lock| !is_over(lock.lock_owner.host));
     }
 
     fn next_number(&self) -> u64 {
@@ -216,22 +216,22 @@ impl RangeLocks {
     }
 }
 
-/// Does the locker of `of` hold this, by the same call?
+/// Does the lock owner of `of` hold this, by the same call?
 fn is_held_by(lock: &RangeLock, of: &RangeLock) -> bool {
-    lock.state == RangeState::Held && (lock.locker, lock.call) == (of.locker, of.call)
+    lock.state == RangeState::Held && (lock.lock_owner, lock.call) == (of.lock_owner, of.call)
 }
 
 /// Would somebody who begins to wait for `others` wait for itself? `waits_for`: for whom each one
 /// waits now.
 pub fn is_circle(
-    locker: Locker,
-    others: Vec<Locker>,
-    waits_for: impl Fn(Locker) -> Vec<Locker>,
+    lock_owner: LockOwner,
+    others: Vec<LockOwner>,
+    waits_for: impl Fn(LockOwner) -> Vec<LockOwner>,
 ) -> bool {
     let mut to_see = others;
     let mut seen = BTreeSet::new();
     while let Some(other) = to_see.pop() {
-        if other == locker {
+        if other == lock_owner {
             return true;
         }
         if seen.insert(other) {

@@ -3,7 +3,7 @@
 //! | module | what it holds |
 //! |---|---|
 //! | `image` | the locks of exports |
-//! | `lockers` | what this host knows of its own programs: what they have, who waits, who is gone |
+//! | `lock_owners` | what this host knows of its own programs: what they have, who waits, who is gone |
 //!
 //! Invariants:
 //! - The table of a file is read and changed only under the file's lock. A program is told before
@@ -15,7 +15,7 @@
 //!   has the table next.
 
 mod image;
-mod lockers;
+mod lock_owners;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -23,11 +23,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use lunfs_format::{Holder, LockCall, Locker, RangeLock, RangeMode, RangeState, Request};
+use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState, Request};
 use tokio::sync::oneshot;
 
-pub(crate) use lockers::Lockers;
-pub use lockers::Turn;
+pub(crate) use lock_owners::LockOwners;
+pub use lock_owners::Turn;
 
 use crate::allocate::Purpose;
 use crate::attributes::Edit;
@@ -56,7 +56,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// What a program wants to lock, to unlock, or to know about.
 #[derive(Clone, Copy, Debug)]
-pub struct RangeWish {
+pub struct RangeRequest {
     /// First byte.
     pub first: u64,
     /// Last byte.
@@ -84,11 +84,11 @@ enum Asked {
 }
 
 impl Volume {
-    fn range_lock(&self, wish: &RangeWish) -> RangeLock {
+    fn range_lock(&self, wish: &RangeRequest) -> RangeLock {
         RangeLock {
             first: wish.first,
             last: wish.last,
-            locker: Locker { host: self.members.me(), id: wish.id },
+            lock_owner: LockOwner { host: self.members.me(), id: wish.id },
             handle: wish.handle,
             pid: wish.pid,
             call: wish.call,
@@ -101,14 +101,14 @@ impl Volume {
     pub fn lock_range<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeWish,
+        wish: &'a RangeRequest,
         turn: &'a Rc<Turn>,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let lock = self.range_lock(wish);
-            self.lockers.borrow_mut().begin(file, &lock, turn);
+            self.lock_owners.borrow_mut().begin(file, &lock, turn);
             let done = self.ask_until_had(file, &lock, turn).await;
-            if self.lockers.borrow_mut().end(file, turn) {
+            if self.lock_owners.borrow_mut().end(file, turn) {
                 // It failed, and what it left in the table is in the way of others.
                 self.settle_soon(file);
             }
@@ -152,7 +152,7 @@ impl Volume {
             None => table.prepare(lock),
         }
         let hosts: BTreeSet<Holder> =
-            table.in_the_way(lock).map(|other| other.locker.host).collect();
+            table.in_the_way(lock).map(|other| other.lock_owner.host).collect();
         if number.is_some() {
             return Asked::Waits(hosts);
         }
@@ -166,7 +166,7 @@ impl Volume {
             let refused = Asked::Refused(Kind::Locked);
             return if unseen.is_empty() { refused } else { Asked::Look(unseen) };
         }
-        if lock.call == LockCall::Fcntl && self.lockers.borrow().is_circle(lock, table) {
+        if lock.call == LockCall::Fcntl && self.lock_owners.borrow().is_circle(lock, table) {
             return Asked::Refused(Kind::Deadlock);
         }
         turn.set_number(table.queue(lock));
@@ -220,10 +220,14 @@ impl Volume {
     }
 
     /// Gives up what a program has locked in a range of a file.
-    pub fn unlock_range<'a>(&'a self, file: FileId, wish: &'a RangeWish) -> Boxed<'a, Result<()>> {
+    pub fn unlock_range<'a>(
+        &'a self,
+        file: FileId,
+        wish: &'a RangeRequest,
+    ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let range = self.range_lock(wish);
-            if !self.lockers.borrow().has(file, wish.id, wish.call) {
+            if !self.lock_owners.borrow().has(file, wish.id, wish.call) {
                 return Ok(());
             }
             match self.change_range_locks(file, |table| table.unlock(&range)).await {
@@ -238,7 +242,7 @@ impl Volume {
     /// goes on where it takes longer than a program can be kept in its close.
     pub fn leave_ranges(&self, file: FileId, gone: Gone) -> Boxed<'_, ()> {
         Box::pin(async move {
-            if !self.lockers.borrow_mut().leave(file, gone) {
+            if !self.lock_owners.borrow_mut().leave(file, gone) {
                 return;
             }
             let (done, ended) = oneshot::channel::<()>();
@@ -254,7 +258,7 @@ impl Volume {
     pub fn find_range_lock<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeWish,
+        wish: &'a RangeRequest,
     ) -> Boxed<'a, Result<Option<RangeLock>>> {
         Box::pin(async move {
             let lock = self.range_lock(wish);
@@ -264,8 +268,9 @@ impl Volume {
                     table.in_the_way(&lock).min_by_key(|other| other.first).copied()
                 };
                 match self.change_range_locks(file, first).await? {
-                    Some(other) if !seen.contains(&other.locker.host) => {
-                        self.look_at_lives(BTreeSet::from([other.locker.host]), &mut seen).await?;
+                    Some(other) if !seen.contains(&other.lock_owner.host) => {
+                        self.look_at_lives(BTreeSet::from([other.lock_owner.host]), &mut seen)
+                            .await?;
                     }
                     found => return Ok(found),
                 }
@@ -283,7 +288,7 @@ impl Volume {
 
     /// What programs of this host have locked and wait for, with the addresses of the files.
     pub fn own_range_locks(&self) -> Vec<(FileId, RangeLock)> {
-        self.lockers.borrow().all()
+        self.lock_owners.borrow().all()
     }
 
     /// Changes the range locks of a file. `change` sees them without those of the dead, and of
@@ -297,7 +302,7 @@ impl Volume {
             let held = self.hold(file).await;
             let guard = match held.and_then(|it| must_be_file(&self.current(file)).map(|()| it)) {
                 Err(e) if e.kind == Kind::Stale => {
-                    self.lockers.borrow_mut().forget(file);
+                    self.lock_owners.borrow_mut().forget(file);
                     return Err(e);
                 }
                 held => held?,
@@ -307,14 +312,14 @@ impl Volume {
             let old = RangeLocks::decode(&entries).map_err(corrupt)?;
             let mut new = old.clone();
             new.forget(|host| self.members.is_over(host));
-            let gone = self.lockers.borrow_mut().tidy(file, self.members.me(), &mut new);
+            let gone = self.lock_owners.borrow_mut().tidy(file, self.members.me(), &mut new);
             let done = change(&mut new);
             let granted = new.grant();
             if let Err(e) = self.put_range_locks(&guard, file, (&old, &new)).await {
-                self.lockers.borrow_mut().put_back(file, gone);
+                self.lock_owners.borrow_mut().put_back(file, gone);
                 return Err(e);
             }
-            self.lockers.borrow_mut().note(file, self.members.me(), &new);
+            self.lock_owners.borrow_mut().note(file, self.members.me(), &new);
             self.tell_granted(file, &new, &granted);
             Ok(done)
         })
@@ -354,11 +359,11 @@ impl Volume {
         let hosts: BTreeSet<Holder> = granted
             .iter()
             .filter_map(|number| table.get(*number))
-            .map(|lock| lock.locker.host)
+            .map(|lock| lock.lock_owner.host)
             .collect();
         for host in hosts {
             if host == self.members.me() {
-                self.lockers.borrow().wake(file);
+                self.lock_owners.borrow().wake(file);
                 continue;
             }
             self.spawn_service(move |volume| async move {
@@ -375,8 +380,8 @@ impl Volume {
 
     /// Another host says that it granted something to a program of this one.
     pub(crate) fn look_at_ranges(&self, locks: &[lunfs_format::BlockNo]) {
-        for file in self.lockers.borrow().files_at(locks) {
-            if !self.lockers.borrow().wake(file) {
+        for file in self.lock_owners.borrow().files_at(locks) {
+            if !self.lock_owners.borrow().wake(file) {
                 // To one that has given up meanwhile: it must not stay in the way.
                 self.settle_soon(file);
             }

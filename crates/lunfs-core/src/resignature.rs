@@ -17,7 +17,9 @@
 //! it is known as a copy. Whoever begins again finds one of these states, and one whole superblock
 //! throughout.
 
-use lunfs_format::{BLOCK, Pulse, PulseState, RECORD, SUPERBLOCK_COPIES, Superblock, VolumeId};
+use lunfs_format::{
+    BLOCK, Heartbeat, HeartbeatState, RECORD, SUPERBLOCK_COPIES, Superblock, VolumeId,
+};
 
 use crate::device::Device;
 use crate::env::{Env, Instant};
@@ -42,28 +44,28 @@ pub fn resignature<'a>(
         let _alone = keep_hosts_out(env, identity, others_are_gone).await?;
         let before = read_superblock(env).await?;
         let [first, second] = SUPERBLOCK_COPIES;
-        let bytes = env.disk.read(first.offset(), BLOCK).await.unwrap_or_default();
+        let bytes = env.lun.read(first.offset(), BLOCK).await.unwrap_or_default();
         if Superblock::decode(&bytes, first).is_err() {
             // The second copy is all there is: it must not be written before there is another one.
             write(env, first.offset(), before.encode(first).to_vec()).await?;
-            env.disk.flush().await?;
+            env.lun.flush().await?;
         }
         let after = before.with_identity(VolumeId(random16(env)));
         for copy in [second, first] {
             write(env, copy.offset(), after.encode(copy).to_vec()).await?;
             // A crash here finds a whole copy, whichever of the two was torn.
-            env.disk.flush().await?;
+            env.lun.flush().await?;
         }
         // A crash before this finds slots of the original's hosts in a volume that is not theirs.
         // The other way round it would find a copy that nothing tells from the original.
-        end_lives(env, identity).await?;
+        mark_slots_dead(env, identity).await?;
         Ok(after)
     })
 }
 
 /// Says in each slot in use that its host is dead. The caller knows that none of them can write to
 /// this disk: it is a copy of theirs.
-pub fn end_lives<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Result<()>> {
+pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Result<()>> {
     Box::pin(async move {
         let superblock = read_superblock(env).await?;
         let region = Region { volume: superblock.volume, geometry: superblock.geometry() };
@@ -72,12 +74,12 @@ pub fn end_lives<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Result<(
         device.set_lease(Instant::FAR);
         let seen = region.scan(&device).await?;
         // Also of a host that was dead already: nobody need ask what became of its machine.
-        let is_in_use = |pulse: &&Pulse| pulse.state != PulseState::Free;
-        for pulse in seen.iter().filter_map(|slot| slot.pulse.as_ref()).filter(is_in_use) {
-            let dead = Pulse {
-                state: PulseState::Dead,
+        let is_in_use = |heartbeat: &&Heartbeat| heartbeat.state != HeartbeatState::Free;
+        for heartbeat in seen.iter().filter_map(|slot| slot.heartbeat.as_ref()).filter(is_in_use) {
+            let dead = Heartbeat {
+                state: HeartbeatState::Dead,
                 claimer: None,
-                counter: pulse.counter + 1,
+                counter: heartbeat.counter + 1,
                 nonce: env.rng.next(),
                 program_only: true,
                 io_clean: true,
@@ -87,16 +89,16 @@ pub fn end_lives<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Result<(
                 pid_start: 0,
                 boot: identity.boot,
                 machine: identity.machine_on(superblock.volume),
-                ..pulse.clone()
+                ..heartbeat.clone()
             };
             let mut block = vec![0; superblock.logical_block as usize];
             block[..RECORD].copy_from_slice(&dead.encode(superblock.volume)[..]);
-            write(env, region.geometry.slot_offset(pulse.slot), block).await?;
+            write(env, region.geometry.slot_offset(heartbeat.slot), block).await?;
         }
-        Ok(env.disk.flush().await?)
+        Ok(env.lun.flush().await?)
     })
 }
 
 async fn write(env: &Env, at: u64, bytes: Vec<u8>) -> Result<()> {
-    Ok(env.disk.write(at, bytes, true, Instant::FAR).await?)
+    Ok(env.lun.write(at, bytes, true, Instant::FAR).await?)
 }

@@ -1,4 +1,4 @@
-//! What a mounted host does all the time: pulse, answer its doorbell, watch its neighbours, commit,
+//! What a mounted host does all the time: heartbeat, answer its doorbell, watch its neighbours, commit,
 //! checkpoint, write back.
 
 use std::rc::Rc;
@@ -32,9 +32,9 @@ const WRITE_BACK_AGE: Duration = Duration::from_millis(400);
 const TRIM_AGE: Duration = Duration::from_secs(5);
 /// Cached bodies above which idle locks are released.
 const BODIES_MAX: usize = 60_000;
-/// Locks released at once for that: pulses wait behind their compare-and-writes.
+/// Locks released at once for that: heartbeats wait behind their compare-and-writes.
 const RELEASED_MAX: usize = 256;
-/// Slots read by each, and by each rare, scan; and how many pulses lie between them.
+/// Slots read by each, and by each rare, scan; and how many heartbeats lie between them.
 const SCAN: (u32, u64) = (64, 5);
 const SCAN_ALL: u64 = 60;
 

@@ -4,14 +4,14 @@
 //! - Nothing of a transaction is visible before `finish`, and all of it after: the part that
 //!   changes the cache and the compound never waits.
 //! - Space comes from reservations and goes back in the same transaction that drops the last
-//!   reference. Where the cluster of a freed run is another host's, the run is listed in this
+//!   reference. Where the group of a freed run is another host's, the run is listed in this
 //!   host's orphan directory instead, in the same transaction, and freed later: an operation never
-//!   waits for a cluster.
+//!   waits for a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use lunfs_format::{BlockNo, Cluster, Content, Descriptor, Node, Tree, Version};
+use lunfs_format::{BlockNo, Content, Group, Inode, Node, Tree, Version};
 
 use crate::allocate::{Freed, Purpose, Reservation};
 use crate::error::{Error, Kind, Result};
@@ -24,7 +24,7 @@ use crate::privileges::SET_IDS;
 use crate::tree::{self, NodeStore, NodeStoreMut};
 use crate::volume::Volume;
 
-/// Images that one operation may need beyond those it names: headers of clusters and the path in
+/// Images that one operation may need beyond those it names: headers of groups and the path in
 /// the orphan directory.
 const SLACK: u64 = 24;
 
@@ -40,7 +40,7 @@ pub struct Transaction<'v> {
     births: BTreeMap<BlockNo, u64>,
     reservations: Vec<Reservation>,
     freed: Vec<Run>,
-    /// Freed runs whose clusters the guards below keep here.
+    /// Freed runs whose groups the guards below keep here.
     direct: Vec<Run>,
     guards: BTreeMap<u64, ReadGuard>,
     gone: BTreeSet<BlockNo>,
@@ -63,7 +63,7 @@ impl Volume {
     /// Begins a transaction that will log about `blocks` images, and whose nodes serve `purpose`.
     pub(crate) async fn begin(&self, blocks: u64, purpose: Purpose) -> Result<Transaction<'_>> {
         // Where all is cached, a task of thousands of transactions would never wait for anything,
-        // and this host has to pulse.
+        // and this host has to heartbeat.
         others_first().await;
         let admission = self.journal().admit(&self.device, blocks + SLACK).await?;
         Ok(Transaction {
@@ -106,18 +106,18 @@ impl Volume {
 }
 
 impl<'v> Transaction<'v> {
-    /// The new body of a descriptor whose write guard the caller has.
-    pub fn put_descriptor(&mut self, lock: BlockNo, descriptor: Descriptor) {
-        let meta = Meta::Descriptor(Rc::new(descriptor));
+    /// The new body of an inode whose write guard the caller has.
+    pub fn put_inode(&mut self, lock: BlockNo, inode: Inode) {
+        let meta = Meta::Inode(Rc::new(inode));
         self.changes.insert(lock.plus(1), Change { meta, lock });
     }
 
-    /// The body of a new descriptor, at a reserved place.
-    pub fn put_new_descriptor(&mut self, reserved: Reservation, descriptor: Descriptor) {
+    /// The body of a new inode, at a reserved place.
+    pub fn put_new_inode(&mut self, reserved: Reservation, inode: Inode) {
         let lock = reserved.start;
         self.births.insert(lock.plus(1), reserved.birth);
         self.reservations.push(reserved);
-        self.put_descriptor(lock, descriptor);
+        self.put_inode(lock, inode);
     }
 
     /// Reserved blocks that hold file contents from now on.
@@ -130,8 +130,8 @@ impl<'v> Transaction<'v> {
         self.freed.push(Run { start, len, metadata: false });
     }
 
-    /// Gives up the two blocks of a descriptor whose lock is void.
-    pub fn free_descriptor(&mut self, lock: BlockNo) {
+    /// Gives up the two blocks of an inode whose lock is void.
+    pub fn free_inode(&mut self, lock: BlockNo) {
         self.freed.push(Run { start: lock, len: 2, metadata: false });
     }
 
@@ -158,7 +158,7 @@ impl<'v> Transaction<'v> {
     }
 
     /// Does what it was admitted for cover another `blocks` images, beside what it may need for
-    /// orphans? Headers of clusters are the caller's to count, but for those of new nodes.
+    /// orphans? Headers of groups are the caller's to count, but for those of new nodes.
     pub fn has_room(&self, blocks: u64) -> bool {
         let (changes, nodes) = (self.changes.len() as u64, self.reservations.len() as u64);
         changes + nodes + blocks + SLACK <= self.admission.blocks()
@@ -186,7 +186,7 @@ impl<'v> Transaction<'v> {
     /// it.
     fn check_sizes(&self) -> Result<()> {
         for (at, change) in &self.changes {
-            if let Meta::Descriptor(body) = &change.meta
+            if let Meta::Inode(body) = &change.meta
                 && !body.fits()
             {
                 return Err(Error::damaged(*at, "no room is left in a descriptor"));
@@ -198,7 +198,7 @@ impl<'v> Transaction<'v> {
     /// Makes everything visible at once. Never waits, never fails.
     pub fn apply(mut self) {
         let direct = std::mem::take(&mut self.direct);
-        let mut headers: BTreeMap<u64, Cluster> = BTreeMap::new();
+        let mut headers: BTreeMap<u64, Group> = BTreeMap::new();
         for reservation in &self.reservations {
             self.set_bits(&mut headers, reservation.start, reservation.len, true);
         }
@@ -206,9 +206,8 @@ impl<'v> Transaction<'v> {
             self.set_bits(&mut headers, run.start, run.len, false);
         }
         for (index, header) in headers {
-            let lock = self.volume.members.geometry().cluster_start(index);
-            self.changes
-                .insert(lock.plus(1), Change { meta: Meta::Cluster(Rc::new(header)), lock });
+            let lock = self.volume.members.geometry().group_start(index);
+            self.changes.insert(lock.plus(1), Change { meta: Meta::Group(Rc::new(header)), lock });
         }
         let loses_set_ids = self.loses_set_ids();
         let blocks = self.publish();
@@ -235,7 +234,7 @@ impl<'v> Transaction<'v> {
     fn loses_set_ids(&self) -> bool {
         let cache = self.volume.cache.borrow();
         let set_ids = |meta: &Meta| match meta {
-            Meta::Descriptor(body) => body.mode & SET_IDS,
+            Meta::Inode(body) => body.mode & SET_IDS,
             _ => 0,
         };
         self.changes.iter().any(|(at, change)| {
@@ -244,7 +243,7 @@ impl<'v> Transaction<'v> {
         })
     }
 
-    /// Runs whose cluster this host holds are freed now; the others are listed as orphans.
+    /// Runs whose group this host holds are freed now; the others are listed as orphans.
     fn sort_freed(&mut self) -> Result<()> {
         for run in std::mem::take(&mut self.freed) {
             self.volume.check_run(run.start, run.len)?;
@@ -252,9 +251,9 @@ impl<'v> Transaction<'v> {
                 self.gone.insert(run.start);
             }
             let index =
-                self.volume.members.geometry().cluster_of(run.start).expect("a run in a cluster");
+                self.volume.members.geometry().group_of(run.start).expect("a run in a cluster");
             if !self.guards.contains_key(&index) {
-                let lock = self.volume.members.geometry().cluster_start(index);
+                let lock = self.volume.members.geometry().group_start(index);
                 if let Some(guard) = self.volume.locks.get(lock).and_then(|e| e.try_read()) {
                     self.guards.insert(index, guard);
                 }
@@ -272,10 +271,9 @@ impl<'v> Transaction<'v> {
 
     /// Refuses a run that only a damaged block can have named: one that is free already.
     fn check_in_use(&self, run: Run) -> Result<()> {
-        let index =
-            self.volume.members.geometry().cluster_of(run.start).expect("a run in a cluster");
-        let lock = self.volume.members.geometry().cluster_start(index);
-        let header = self.volume.cached_cluster(lock);
+        let index = self.volume.members.geometry().group_of(run.start).expect("a run in a cluster");
+        let lock = self.volume.members.geometry().group_start(index);
+        let header = self.volume.cached_group(lock);
         let (first, len) = ((run.start.0 - lock.0) as u32, run.len as u32);
         let is_free = (first..first + len).any(|block| !header.bitmap.get(block));
         if is_free { Err(free_already(run)) } else { Ok(()) }
@@ -299,7 +297,7 @@ impl<'v> Transaction<'v> {
         let guard = self.volume.hold(own).await?;
         let listed = std::mem::take(&mut self.listed);
         let unlisted = std::mem::take(&mut self.unlisted);
-        let mut bodies: BTreeMap<BlockNo, Descriptor> = BTreeMap::new();
+        let mut bodies: BTreeMap<BlockNo, Inode> = BTreeMap::new();
         // First out, then in: a run that could not be freed after all stays listed.
         for (directory, orphan) in unlisted {
             let mut body = self.orphan_body(&mut bodies, directory);
@@ -312,22 +310,17 @@ impl<'v> Transaction<'v> {
             bodies.insert(own.addr, body);
         }
         for (lock, body) in bodies {
-            self.put_descriptor(lock, body);
+            self.put_inode(lock, body);
         }
         self.orphan_guard = Some(guard);
         Ok(())
     }
 
-    fn orphan_body(&self, bodies: &mut BTreeMap<BlockNo, Descriptor>, lock: BlockNo) -> Descriptor {
-        bodies.remove(&lock).unwrap_or_else(|| self.volume.cached_descriptor(lock))
+    fn orphan_body(&self, bodies: &mut BTreeMap<BlockNo, Inode>, lock: BlockNo) -> Inode {
+        bodies.remove(&lock).unwrap_or_else(|| self.volume.cached_inode(lock))
     }
 
-    async fn list_in(
-        &mut self,
-        lock: BlockNo,
-        body: &mut Descriptor,
-        orphan: Orphan,
-    ) -> Result<()> {
+    async fn list_in(&mut self, lock: BlockNo, body: &mut Inode, orphan: Orphan) -> Result<()> {
         let mut tree = content_tree(body);
         let mut store = self.orphan_tree(lock);
         let old = tree::insert(&mut store, &mut tree, ORPHANS_INLINE, &orphan.key(), &[]).await?;
@@ -339,12 +332,7 @@ impl<'v> Transaction<'v> {
         Ok(())
     }
 
-    async fn unlist_in(
-        &mut self,
-        lock: BlockNo,
-        body: &mut Descriptor,
-        orphan: Orphan,
-    ) -> Result<()> {
+    async fn unlist_in(&mut self, lock: BlockNo, body: &mut Inode, orphan: Orphan) -> Result<()> {
         let mut tree = content_tree(body);
         let mut store = self.orphan_tree(lock);
         let old = tree::remove(&mut store, &mut tree, ORPHANS_INLINE, &orphan.key()).await?;
@@ -358,7 +346,7 @@ impl<'v> Transaction<'v> {
         body.size =
             fewer.ok_or_else(|| Error::damaged(lock, "it has more entries than it says"))?;
         body.content = Content::Tree(tree);
-        // Nodes that the removal freed: their cluster may be another host's, and deciding that now
+        // Nodes that the removal freed: their group may be another host's, and deciding that now
         // would begin again. They are listed and freed later.
         for run in std::mem::take(&mut self.freed) {
             self.gone.insert(run.start);
@@ -373,13 +361,12 @@ impl<'v> Transaction<'v> {
         Ok(())
     }
 
-    fn set_bits(&self, headers: &mut BTreeMap<u64, Cluster>, start: BlockNo, len: u64, used: bool) {
+    fn set_bits(&self, headers: &mut BTreeMap<u64, Group>, start: BlockNo, len: u64, used: bool) {
         let geometry = self.volume.members.geometry();
-        let index = geometry.cluster_of(start).expect("a run in a cluster");
-        let first = geometry.cluster_start(index);
-        let header = headers
-            .entry(index)
-            .or_insert_with(|| Cluster::clone(&self.volume.cached_cluster(first)));
+        let index = geometry.group_of(start).expect("a run in a cluster");
+        let first = geometry.group_start(index);
+        let header =
+            headers.entry(index).or_insert_with(|| Group::clone(&self.volume.cached_group(first)));
         let (offset, len) = ((start.0 - first.0) as u32, len as u32);
         let once = (offset..offset + len).all(|i| header.bitmap.get(i) != used);
         // Going on would give somebody's block to somebody else.
@@ -417,8 +404,8 @@ impl<'v> Transaction<'v> {
 /// Does a layer have one child more, beside another?
 fn is_shared_anew(new: &Meta, old: Option<&Meta>) -> bool {
     let children = |meta: &Meta| match meta {
-        Meta::Descriptor(body) => body.layer.children,
-        Meta::Cluster(_) | Meta::Node(_) => 0,
+        Meta::Inode(body) => body.layer.children,
+        Meta::Group(_) | Meta::Node(_) => 0,
     };
     children(new) > old.map_or(0, children).max(1)
 }
@@ -430,11 +417,11 @@ fn free_already(run: Run) -> Error {
     ))
 }
 
-/// Bytes that the orphan directory keeps in its descriptor.
+/// Bytes that the orphan directory keeps in its inode.
 const ORPHANS_INLINE: usize = 3000;
 
 /// Takes what a body holds, as a tree.
-pub(crate) fn content_tree(body: &mut Descriptor) -> Tree {
+pub(crate) fn content_tree(body: &mut Inode) -> Tree {
     match std::mem::replace(&mut body.content, Content::Empty) {
         Content::Tree(tree) => tree,
         Content::Empty | Content::Bytes(_) => Tree::Empty,
@@ -487,17 +474,17 @@ impl NodeStoreMut for TreeOf<'_, '_> {
 }
 
 impl Volume {
-    /// The cached body of a descriptor whose lock this host holds.
-    pub(crate) fn cached_descriptor(&self, lock: BlockNo) -> Descriptor {
+    /// The cached body of an inode whose lock this host holds.
+    pub(crate) fn cached_inode(&self, lock: BlockNo) -> Inode {
         match self.cache.borrow().get(lock.plus(1)).map(|c| c.meta.clone()) {
-            Some(Meta::Descriptor(body)) => Descriptor::clone(&body),
+            Some(Meta::Inode(body)) => Inode::clone(&body),
             Some(_) | None => panic!("the body of the held lock {lock} is not cached"),
         }
     }
 
-    fn cached_cluster(&self, lock: BlockNo) -> Rc<Cluster> {
+    fn cached_group(&self, lock: BlockNo) -> Rc<Group> {
         match self.cache.borrow().get(lock.plus(1)).map(|c| c.meta.clone()) {
-            Some(Meta::Cluster(header)) => header,
+            Some(Meta::Group(header)) => header,
             Some(_) | None => panic!("the header of the held cluster {lock} is not cached"),
         }
     }

@@ -1,6 +1,6 @@
 //! The B+tree that holds directory entries, file maps, extended attributes and orphans.
 //!
-//! Bytes: docs/format.md, "Node". A tree is empty, one leaf inside its descriptor, or nodes in
+//! Bytes: docs/format.md, "Node". A tree is empty, one leaf inside its inode, or nodes in
 //! blocks of their own:
 //!
 //! ```text

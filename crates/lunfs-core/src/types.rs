@@ -1,15 +1,15 @@
 //! What callers hand in and get back.
 
 use futures_util::future::LocalBoxFuture;
-use lunfs_format::{BlockNo, Holder, LockMode, Pulse, SlotNo, Timestamp, Version, VolumeId};
+use lunfs_format::{BlockNo, Heartbeat, Holder, LockMode, SlotNo, Timestamp, Version, VolumeId};
 use siphasher::sip128::SipHasher24;
 
 /// Names one file for as long as it lives; never names another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileId {
-    /// Address of its descriptor's lock.
+    /// Address of its inode's lock.
     pub addr: BlockNo,
-    /// Birth of that descriptor.
+    /// Birth of that inode.
     pub birth: u64,
 }
 
@@ -56,7 +56,7 @@ impl FileKind {
             F::Socket => FileKind::Socket,
             F::CharDevice => FileKind::CharDevice,
             F::BlockDevice => FileKind::BlockDevice,
-            F::Void | F::Layer => return None,
+            F::Deleted | F::Layer => return None,
         })
     }
 }
@@ -224,7 +224,7 @@ pub enum XattrMode {
 /// Space of the volume in blocks of 4 KiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// All blocks that clusters offer.
+    /// All blocks that groups offer.
     pub total: u64,
     /// Those not in use, as last seen.
     pub free: u64,
@@ -235,7 +235,7 @@ pub struct Space {
     pub available_to_root: u64,
 }
 
-/// Who runs a mount; goes into its pulse.
+/// Who runs a mount; goes into its heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
     /// Random, made when the program started.
@@ -254,7 +254,7 @@ pub struct Identity {
     pub pid_start: u64,
     /// Inode of the pid namespace.
     pub pid_namespace: u64,
-    /// A parent watches this program and writes its last word.
+    /// A parent watches this program and writes its exit record.
     pub has_parent: bool,
 }
 
@@ -298,8 +298,8 @@ pub enum StopReason {
 pub struct HostStatus {
     /// The slot.
     pub slot: SlotNo,
-    /// Its pulse; `None`: corrupt.
-    pub pulse: Option<Pulse>,
+    /// Its heartbeat; `None`: corrupt.
+    pub heartbeat: Option<Heartbeat>,
     /// It is this mount.
     pub is_self: bool,
     /// Good time for which it has been silent, as far as this host watched it.

@@ -10,18 +10,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_format::{
-    BlockNo, Content, Descriptor, FileKind, Holder, Lock, LockObject, Node, NodeBlock, Tree,
-    Version,
+    BlockNo, Content, FileKind, Holder, Inode, Lock, LockObject, Node, NodeBlock, Tree, Version,
 };
 
 use crate::error::{Error, Kind, Result};
 use crate::lock::{Judged, judge};
-use crate::locks::{ReadGuard, Wish, stamp_matches};
+use crate::locks::{ReadGuard, Wish, lvb_matches};
 use crate::tree::NodeStore;
 use crate::types::FileId;
 use crate::volume::Volume;
 
-/// Bytes of map entries that a descriptor keeps in itself.
+/// Bytes of map entries that an inode keeps in itself.
 pub const MAP_INLINE: usize = 2000;
 /// Attempts without the lock before it is taken.
 const ATTEMPTS_MAX: u32 = 4;
@@ -68,7 +67,7 @@ pub struct View<'v> {
     /// Which file.
     pub id: FileId,
     /// Its body, pending changes included.
-    pub body: Rc<Descriptor>,
+    pub body: Rc<Inode>,
     hold: Hold,
 }
 
@@ -112,7 +111,7 @@ impl NodeStore for View<'_> {
 }
 
 enum Look {
-    Seen(Box<Descriptor>, Lock),
+    Seen(Box<Inode>, Lock),
     Torn,
     Take,
     Ask(Holder, Version),
@@ -121,7 +120,7 @@ enum Look {
 impl Volume {
     /// Reads a node from disk.
     pub(crate) async fn read_node(&self, lock: BlockNo, at: BlockNo) -> Result<NodeBlock> {
-        if self.members.geometry().cluster_of(at).is_none() {
+        if self.members.geometry().group_of(at).is_none() {
             return Err(Error::damaged(lock, format!("a tree points to {at}, in no cluster")));
         }
         let bytes = self.device.read(at, 1).await?;
@@ -174,7 +173,7 @@ impl Volume {
         };
         let gone = || Error::new(Kind::Stale, format!("the file at {} is gone", id.addr));
         let lock = lock.ok_or_else(gone)?;
-        if lock.generation.birth != id.birth || lock.object != LockObject::Descriptor {
+        if lock.generation.birth != id.birth || lock.object != LockObject::Inode {
             return Err(gone());
         }
         let judged = judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
@@ -188,18 +187,15 @@ impl Volume {
         if !self.is_contended(id.addr) && self.readings.borrow_mut().is_worth_the_lock(id) {
             return Ok(Look::Take);
         }
-        let Ok(body) = Descriptor::decode(&bytes, self.sb.volume, id.addr.plus(1)) else {
+        let Ok(body) = Inode::decode(&bytes, self.sb.volume, id.addr.plus(1)) else {
             return Ok(Look::Torn);
         };
-        let torn = if binds {
-            !stamp_matches(&lock.stamp, &bytes)
-        } else {
-            body.version < lock.stamp.version
-        };
+        let torn =
+            if binds { !lvb_matches(&lock.lvb, &bytes) } else { body.version < lock.lvb.version };
         if torn {
             return Ok(Look::Torn);
         }
-        if body.kind == FileKind::Void {
+        if body.kind == FileKind::Deleted {
             return Err(gone());
         }
         self.openers_seen.borrow_mut().note(id, &body);

@@ -1,6 +1,6 @@
 //! One mount of a volume: its state, and how it joins, serves and leaves.
 //!
-//! Join (join.rs), pulses and doorbells (service.rs) and unmount (leave.rs) are the same in the
+//! Join (join.rs), heartbeats and doorbells (service.rs) and unmount (leave.rs) are the same in the
 //! simulator and in a real host; the caller only polls `serve` beside its operations.
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 
 use futures_util::future::{Either, join_all, select};
-use lunfs_format::{BlockNo, Holder, PulseState, SlotNo, Superblock};
+use lunfs_format::{BlockNo, HeartbeatState, Holder, SlotNo, Superblock};
 use tokio::sync::{Mutex, Notify};
 
 use crate::allocate::{Allocator, Fruitless, Room};
@@ -17,7 +17,7 @@ use crate::counters::Counters;
 use crate::device::Device;
 use crate::disk::{Later, Stack};
 use crate::error::{Error, Kind, Result};
-use crate::inode::{Inode, WriteBackLimits};
+use crate::inode::{InodeState, WriteBackLimits};
 use crate::interrupt::Interrupt;
 use crate::journal::Journal;
 use crate::lifecycle::{Lifecycle, Phase};
@@ -26,11 +26,11 @@ use crate::membership::{Membership, Recovered};
 use crate::meta::Cache;
 use crate::openers;
 use crate::page_cache::PageCache;
-use crate::range_locks::Lockers;
+use crate::range_locks::LockOwners;
 use crate::types::{Boxed, FileId, HostStatus, LockStatus, MountOptions, Space, StopReason};
 use crate::view::Readings;
 
-/// How often an operation looks for space: what it finds may suffice for a single file block, or
+/// How often an operation looks for space: what it finds may suffice for a single extent, or
 /// another host be faster.
 const SPACE_TRIES: u32 = 16;
 
@@ -46,7 +46,7 @@ pub struct Volume {
     pub(crate) cache: RefCell<Cache>,
     pub(crate) alloc: RefCell<Allocator>,
     pub(crate) readings: RefCell<Readings>,
-    pub(crate) inodes: RefCell<BTreeMap<FileId, Rc<Inode>>>,
+    pub(crate) inodes: RefCell<BTreeMap<FileId, Rc<InodeState>>>,
     /// Files that other hosts have open for writing.
     pub(crate) openers_seen: RefCell<openers::Seen>,
     /// Deleted files, of this host and of others.
@@ -56,7 +56,7 @@ pub struct Volume {
     /// Questions at the doorbell that this host is looking at.
     pub(crate) answering: RefCell<BTreeSet<(u32, u64)>>,
     /// Programs of this host that lock files.
-    pub(crate) lockers: RefCell<Lockers>,
+    pub(crate) lock_owners: RefCell<LockOwners>,
     /// What is below the tops and in the snapshots that this host holds, and by which lock.
     pub(crate) stacks: RefCell<BTreeMap<FileId, (BlockNo, Rc<Stack>)>>,
     /// Merging is under way.
@@ -105,7 +105,7 @@ impl Volume {
             deleted: RefCell::default(),
             asking: Mutex::new(()),
             answering: RefCell::default(),
-            lockers: RefCell::default(),
+            lock_owners: RefCell::default(),
             stacks: RefCell::default(),
             merging: Mutex::new(()),
             later: RefCell::default(),
@@ -145,8 +145,8 @@ impl Volume {
     }
 
     /// Was this volume ever mounted in this incarnation of a slot?
-    pub fn has_had(&self, life: Holder) -> bool {
-        self.members.has_had(life)
+    pub fn has_had_incarnation(&self, life: Holder) -> bool {
+        self.members.has_had_incarnation(life)
     }
 
     /// What the volume says of itself.
@@ -168,7 +168,7 @@ impl Volume {
     }
 
     /// Is its lease over, so that operations wait?
-    pub fn is_suspended(&self) -> bool {
+    pub fn is_lease_expired(&self) -> bool {
         !self.device.has_lease()
     }
 
@@ -307,14 +307,13 @@ impl Volume {
         }
     }
 
-    /// Space of the volume, as last seen. A cluster that cannot be read has none.
+    /// Space of the volume, as last seen. A group that cannot be read has none.
     pub fn space(&self) -> Boxed<'_, Result<Space>> {
         Box::pin(async move {
             let initialised = self.initialised().await?;
             let to_read = self.alloc.borrow_mut().unread(initialised);
             for chunk in to_read.chunks(32) {
-                let peeks =
-                    chunk.iter().map(async |index| (*index, self.peek_cluster(*index).await));
+                let peeks = chunk.iter().map(async |index| (*index, self.peek_group(*index).await));
                 for (index, peek) in join_all(peeks).await {
                     match peek {
                         Ok(seen) => {
@@ -332,10 +331,10 @@ impl Volume {
                     }
                 }
             }
-            let per_cluster = self.sb.cluster_blocks - 2;
+            let per_group = self.sb.group_blocks - 2;
             let sums = self.alloc.borrow().space(initialised);
             Ok(Space {
-                total: self.sb.cluster_count * u64::from(per_cluster),
+                total: self.sb.group_count * u64::from(per_group),
                 free: sums.free,
                 available: sums.for_users,
                 available_to_root: sums.for_root,
@@ -349,7 +348,7 @@ impl Volume {
             let seen = self.members.region.scan(&self.device).await?;
             Ok(seen
                 .into_iter()
-                .filter(|s| s.pulse.as_ref().is_none_or(|p| p.state != PulseState::Free))
+                .filter(|s| s.heartbeat.as_ref().is_none_or(|p| p.state != HeartbeatState::Free))
                 .map(|s| HostStatus {
                     slot: s.slot,
                     is_self: s.slot == self.members.slot(),
@@ -357,7 +356,7 @@ impl Volume {
                         .members
                         .silence_of(s.slot)
                         .map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
-                    pulse: s.pulse,
+                    heartbeat: s.heartbeat,
                 })
                 .collect())
         })

@@ -1,14 +1,14 @@
 //! Plain files that become disks.
 
 use crate::support::*;
-use lunfs_core::{Kind, RangeWish, RenameMode, Result, Turn, Volume, XattrMode};
+use lunfs_core::{Kind, RangeRequest, RenameMode, Result, Turn, Volume, XattrMode};
 use lunfs_format::{LockCall, RangeMode};
 
 const MIB: u64 = 1 << 20;
-const FILE_BLOCK: u64 = 256 << 10;
+const EXTENT: u64 = 256 << 10;
 
 async fn adopt(v: &Volume, name: &str) -> Result<lunfs_core::Attr> {
-    v.adopt_disk(v.root(), name.as_bytes()).await
+    v.convert_to_disk(v.root(), name.as_bytes()).await
 }
 
 /// A file with a tree of nodes, an attribute and permissions of its own.
@@ -21,7 +21,7 @@ fn a_file_becomes_a_disk_with_all_that_it_has() {
             let plain = a.create(a.root(), b"f", file()).await.expect("makes").id;
             for n in 0..300 {
                 let data = vec![n as u8; 10];
-                a.write(plain, n * FILE_BLOCK + n, data).await.expect("writes");
+                a.write(plain, n * EXTENT + n, data).await.expect("writes");
             }
             a.set_xattr(plain, b"user.x", b"mine", XattrMode::Any).await.expect("labels");
             let before = a.getattr(plain).await.expect("is there");
@@ -34,7 +34,7 @@ fn a_file_becomes_a_disk_with_all_that_it_has() {
             a.write(disk.id, 0, b"new".to_vec()).await.expect("writes");
             assert_eq!(b.lookup(b.root(), b"f").await.expect("it has its name").id, disk.id);
             for n in 1..300 {
-                let found = b.read(disk.id, n * FILE_BLOCK + n, 10).await.expect("reads");
+                let found = b.read(disk.id, n * EXTENT + n, 10).await.expect("reads");
                 assert_eq!(found, [n as u8; 10]);
             }
             assert_eq!(b.read_snapshot(disk.id, b"s", 0, 3).await.expect("reads"), [0; 3]);
@@ -110,7 +110,7 @@ fn what_somebody_needs_as_it_is_stays_a_file() {
             refused("f", Kind::Busy).await;
             a.close(plain, Access::Write);
             // QEMU locks its images: so a machine on another host keeps its file.
-            let lock = RangeWish {
+            let lock = RangeRequest {
                 first: 100,
                 last: 100,
                 id: 1,

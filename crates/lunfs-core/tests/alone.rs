@@ -4,10 +4,10 @@ use std::rc::Rc;
 
 use crate::support::moody::{Ask, Fault, World, moody};
 use crate::support::{
-    beside, block_on, check_clean, env_with_disk, file, formatted, mount, pattern, polled, sleep,
+    beside, block_on, check_clean, env_with_lun, file, formatted, mount, pattern, polled, sleep,
 };
 use futures_util::future::{LocalBoxFuture, join, select_all};
-use lunfs_core::env::{Env, Life};
+use lunfs_core::env::{Env, ProcessState};
 use lunfs_core::{Identity, Kind, MountOptions, StopReason, Volume};
 use lunfs_format::{BlockNo, SlotNo};
 
@@ -16,9 +16,9 @@ const SLOTS: u32 = 64;
 
 /// A disk with room for a journal of each host.
 fn roomy() -> World {
-    let (env, time, ram) = env_with_disk(1 << 30);
+    let (env, time, ram) = env_with_lun(1 << 30);
     let disk = moody(ram, &time);
-    World { env: Env { disk: disk.clone(), ..env }, time, disk }
+    World { env: Env { lun: disk.clone(), ..env }, time, disk }
 }
 
 type Serving = Vec<LocalBoxFuture<'static, StopReason>>;
@@ -69,7 +69,7 @@ async fn refused(env: &Env, name: &str) -> lunfs_core::Error {
     Volume::mount(env.clone(), options).await.map(drop).expect_err("it is refused")
 }
 
-/// A new volume has 64 clusters initialised. When 63 hosts had each taken one for a journal, the
+/// A new volume has 64 groups initialised. When 63 hosts had each taken one for a journal, the
 /// next could not join, however much room there was behind them.
 #[test]
 fn every_slot_of_a_volume_can_be_joined() {
@@ -121,7 +121,8 @@ fn no_slot_is_freed_while_one_host_may_live() {
         let why = refused(&env, "next").await;
         assert_eq!(why.kind, Kind::Busy, "{why}");
         // It holds no mark back.
-        let free = (0..SLOTS).filter(|slot| env.fence.life(SlotNo(*slot)) == Life::Gone);
+        let free =
+            (0..SLOTS).filter(|slot| env.fence.process_state(SlotNo(*slot)) == ProcessState::Gone);
         assert_eq!(free.count(), hosts.len() - 1);
     });
 }

@@ -17,9 +17,9 @@ fn writes_of_a_guest_do_not_wait_for_each_other() {
             let d = disk(a, "d", 128 * MIB).await;
             a.open(d, Access::Write).await.expect("opens");
             put(a, d, 0, &pattern(4096, 1)).await;
-            // One write takes a millisecond. These are the first ones of their file blocks, for
-            // which clusters are taken; then others in the same ones, and then all in one.
-            for (step, ms) in [(FILE_BLOCK, 30), (FILE_BLOCK, 3), (GRAIN, 3)] {
+            // One write takes a millisecond. These are the first ones of their extents, for
+            // which groups are taken; then others in the same ones, and then all in one.
+            for (step, ms) in [(EXTENT, 30), (EXTENT, 3), (GRAIN, 3)] {
                 let all = (0..64).map(|n| a.write(d, n * step + ms * GRAIN, pattern(4096, 2)));
                 for written in within(&env, ms, join_all(all)).await {
                     written.expect("writes");
@@ -31,10 +31,10 @@ fn writes_of_a_guest_do_not_wait_for_each_other() {
     });
 }
 
-/// All of them find no run for the file block, since each reads the map first. Then the second one
+/// All of them find no run for the extent, since each reads the map first. Then the second one
 /// uses the run that the first one has allocated.
 #[test]
-fn first_writes_to_one_file_block_share_its_run() {
+fn first_writes_to_one_extent_share_its_run() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
         formatted(&env).await;
@@ -43,7 +43,7 @@ fn first_writes_to_one_file_block_share_its_run() {
             let d = disk(&a, "d", 128 * MIB).await;
             // So many that they need nodes.
             for n in 0..200 {
-                put(&a, d, 2 * n * FILE_BLOCK, &[1; 4096]).await;
+                put(&a, d, 2 * n * EXTENT, &[1; 4096]).await;
             }
             d
         })
@@ -52,8 +52,8 @@ fn first_writes_to_one_file_block_share_its_run() {
         let b = mount(&env, "b").await;
         left_after(&b, async {
             // It has the lock then, and read another leaf.
-            put(&b, d, 399 * FILE_BLOCK, &[1; 4096]).await;
-            let places = || (0..8u8).map(|n| (FILE_BLOCK + u64::from(n) * GRAIN, pattern(4096, n)));
+            put(&b, d, 399 * EXTENT, &[1; 4096]).await;
+            let places = || (0..8u8).map(|n| (EXTENT + u64::from(n) * GRAIN, pattern(4096, n)));
             for written in join_all(places().map(|(at, data)| b.write(d, at, data))).await {
                 written.expect("writes");
             }
@@ -118,7 +118,7 @@ fn a_run_that_was_outgrown_stays_while_somebody_reads_it() {
         let a = mount(&env, "a").await;
         let story = async {
             // Runs of small disks grow by doubling.
-            let (d, other) = (disk(&a, "d", FILE_BLOCK).await, disk(&a, "e", FILE_BLOCK).await);
+            let (d, other) = (disk(&a, "d", EXTENT).await, disk(&a, "e", EXTENT).await);
             put(&a, d, 0, &pattern(4096, 1)).await;
             let is_first = Cell::new(true);
             device.when(move |asked| {

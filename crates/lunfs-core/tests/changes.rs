@@ -193,7 +193,7 @@ async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut Vec<Model>, n: u6
             now.touch(at, at + len);
         }
         10 => {
-            let to = chance.below(5 * FILE_BLOCK);
+            let to = chance.below(5 * EXTENT);
             resize(v, id, to).await;
             now.bytes.resize(to as usize, 0);
             now.touch(size.min(to), size.max(to));
@@ -297,14 +297,14 @@ async fn compare_some(v: &Volume, ram: &Ram, chance: &mut Chance, disks: &[Model
 fn a_random_history_names_what_differs_and_nothing_untouched() {
     let seeds = std::env::var("LUNFS_DISK_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(6) {
-        let (env, time, ram) = env_with_disk(1024 * MIB);
+        let (env, time, ram) = env_with_lun(1024 * MIB);
         let mut merged = 0;
         block_on(&time, async {
             formatted(&env).await;
             on_two_hosts(&env, async |a, b| {
                 let mut chance = Chance(seed);
-                let id = disk(a, "d", 4 * FILE_BLOCK).await;
-                let now = Image { bytes: vec![0; 4 * FILE_BLOCK as usize], ..Image::default() };
+                let id = disk(a, "d", 4 * EXTENT).await;
+                let now = Image { bytes: vec![0; 4 * EXTENT as usize], ..Image::default() };
                 let mut disks = vec![Model { id, now, snapshots: BTreeMap::new() }];
                 for n in 0..200 {
                     let v = if chance.below(3) == 0 { b } else { a };

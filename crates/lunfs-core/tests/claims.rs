@@ -14,7 +14,9 @@ use futures_util::future::{Either, join, select};
 use lunfs_core::check::repair;
 use lunfs_core::env::Env;
 use lunfs_core::{Fallocate, Identity, Kind, MountOptions, SetAttr, StopReason, Volume};
-use lunfs_format::{Holder, Incarnation, Pulse, PulseState, RECORD, Sizes, SlotNo, kind, kind_of};
+use lunfs_format::{
+    Heartbeat, HeartbeatState, Holder, Incarnation, RECORD, Sizes, SlotNo, kind, kind_of,
+};
 
 /// A claimer whose replay hangs may not hand the claim back, since its writes may land: it
 /// stops, and the next one fences it first.
@@ -102,8 +104,8 @@ fn one_claimer_stops(fault: Fault) {
 fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
     let World { env, time, disk } = world();
     block_on(&time, async {
-        // So few clusters that none is kept for journals.
-        let sizes = Sizes { cluster_blocks: Some(4096), ..Sizes::default() };
+        // So few groups that none is kept for journals.
+        let sizes = Sizes { group_blocks: Some(4096), ..Sizes::default() };
         formatted_as(&env, sizes).await;
         let Death { a, b, c, victim, .. } = death_after(&env, async |a, c, (victim, own)| {
             a.sync().await.expect("works");
@@ -144,11 +146,11 @@ fn a_free_mark_says_nothing_of_a_program_of_another_boot() {
         let (slot, sb) = (SlotNo(1), a.superblock());
         let at = sb.geometry().slot_offset(slot);
         // It joined in the same moment.
-        let mut elsewhere = Pulse {
-            state: PulseState::Live,
+        let mut elsewhere = Heartbeat {
+            state: HeartbeatState::Live,
             boot: [9; 16],
             timing: sb.timing,
-            ..Pulse::free(slot, Incarnation(1), 1)
+            ..Heartbeat::free(slot, Incarnation(1), 1)
         };
         served(&[&a], async {
             for _ in 0..60 {
@@ -292,7 +294,7 @@ fn a_slot_that_cannot_be_written_holds_up_no_other() {
         let (slot, of) = (a.slot(), a.superblock().volume);
         disk.when(move |asked| {
             let is_it = asked.ask == Ask::Swap
-                && Pulse::decode(&asked.new[..RECORD.min(asked.len)], of, slot).is_ok();
+                && Heartbeat::decode(&asked.new[..RECORD.min(asked.len)], of, slot).is_ok();
             is_it.then_some(Fault::Doubt { lands: false, after: Duration::from_millis(1) })
         });
         beside(join(&mut b.serve, &mut c.serve), sleep(&env, 20_000)).await;
@@ -327,7 +329,7 @@ fn a_replay_that_goes_on_slowly_does_not_hang() {
         .await;
         let slow = Duration::from_secs(25);
         disk.when(move |asked| {
-            let is_body = asked.ask == Ask::Write && kind_of(asked.new) == Some(kind::DESCRIPTOR);
+            let is_body = asked.ask == Ask::Write && kind_of(asked.new) == Some(kind::INODE);
             is_body.then_some(Fault::Slow(slow))
         });
         let took = recovered_by_either(&env, &mut b, &mut c).await;
@@ -413,8 +415,8 @@ fn a_claim_that_is_handed_back_in_doubt_may_be_taken_at_once() {
         let after = Duration::from_secs(2);
         disk.when(move |asked| {
             let hands_back = asked.ask == Ask::Swap
-                && Pulse::decode(&asked.new[..RECORD.min(asked.len)], of, slot)
-                    .is_ok_and(|pulse| pulse.state == PulseState::Dead);
+                && Heartbeat::decode(&asked.new[..RECORD.min(asked.len)], of, slot)
+                    .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Dead);
             match asked.ask {
                 Ask::Read if journal.contains(&asked.at) => Some(Fault::Fail),
                 Ask::Swap if hands_back => Some(Fault::Doubt { lands: true, after }),
@@ -430,10 +432,11 @@ fn a_claim_that_is_handed_back_in_doubt_may_be_taken_at_once() {
 /// Has the first life of `claimer` claim a slot of the volume that `of` had mounted.
 fn claim_by_hand(disk: &Moody, of: &Volume, slot: SlotNo, claimer: SlotNo) {
     let (at, volume) = (of.superblock().geometry().slot_offset(slot), of.superblock().volume);
-    let mut pulse = Pulse::decode(&disk.ram.get(at, RECORD), volume, slot).expect("a pulse");
-    pulse.state = PulseState::Claimed;
-    pulse.claimer = Some(Holder { slot: claimer, incarnation: Incarnation(1) });
-    disk.ram.put(at, &pulse.encode(volume)[..]);
+    let mut heartbeat =
+        Heartbeat::decode(&disk.ram.get(at, RECORD), volume, slot).expect("a pulse");
+    heartbeat.state = HeartbeatState::Claimed;
+    heartbeat.claimer = Some(Holder { slot: claimer, incarnation: Incarnation(1) });
+    disk.ram.put(at, &heartbeat.encode(volume)[..]);
 }
 
 /// Two hosts that reached one disk under two names claimed each other, and both stopped. Whoever
@@ -488,7 +491,7 @@ fn a_takeover_that_is_dropped_halfway_stops_its_host() {
     });
 }
 
-/// A host died while it recovered another one, and its pulse rotted. Whoever needed a lock of
+/// A host died while it recovered another one, and its heartbeat rotted. Whoever needed a lock of
 /// the first one waited without end.
 #[test]
 fn nobody_waits_for_a_slot_whose_claimer_is_damaged() {
@@ -518,7 +521,7 @@ fn a_chain_of_dead_claimers_as_long_as_the_table_is_recovered() {
         let slots = 1024;
         formatted_as(
             &env,
-            Sizes { cluster_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() },
+            Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() },
         )
         .await;
         let a = mount(&env, "a").await;
@@ -526,9 +529,10 @@ fn a_chain_of_dead_claimers_as_long_as_the_table_is_recovered() {
         let dead: Vec<_> = (0..slots).map(SlotNo).filter(|slot| *slot != a.slot()).collect();
         for (i, slot) in dead.iter().enumerate() {
             let claimer = dead.get(i + 1).map(|next| Holder { slot: *next, incarnation: life });
-            let state = if claimer.is_some() { PulseState::Claimed } else { PulseState::Dead };
-            let pulse = Pulse { state, claimer, ..Pulse::free(*slot, life, 7) };
-            disk.ram.put(sb.geometry().slot_offset(*slot), &pulse.encode(sb.volume)[..]);
+            let state =
+                if claimer.is_some() { HeartbeatState::Claimed } else { HeartbeatState::Dead };
+            let heartbeat = Heartbeat { state, claimer, ..Heartbeat::free(*slot, life, 7) };
+            disk.ram.put(sb.geometry().slot_offset(*slot), &heartbeat.encode(sb.volume)[..]);
         }
         left_after(&a, within(&env, 600_000, taken_over(&env, &a, dead.len() as u64))).await;
         check_clean(&env).await;
@@ -581,8 +585,11 @@ fn a_claim_of_a_life_that_is_over_is_no_part_of_a_circle() {
         env.fence.leave(other);
         claim_by_hand(&disk, &a, one, other);
         let (sb, claimer) = (a.superblock(), Some(a.me()));
-        let next =
-            Pulse { state: PulseState::Claimed, claimer, ..Pulse::free(other, Incarnation(2), 7) };
+        let next = Heartbeat {
+            state: HeartbeatState::Claimed,
+            claimer,
+            ..Heartbeat::free(other, Incarnation(2), 7)
+        };
         disk.ram.put(sb.geometry().slot_offset(other), &next.encode(sb.volume)[..]);
         let recovered = within(&env, 30_000, taken_over(&env, &c.volume, 2));
         beside(&mut c.serve, recovered).await;

@@ -3,7 +3,7 @@
 
 use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::{
-    Access, Ram, block_on, check_clean, damage, directory, env, env_with_disk, file, formatted,
+    Access, Ram, block_on, check_clean, damage, directory, env, env_with_lun, file, formatted,
     left_after, made_and_left, mount, pattern, served, sleep, within,
 };
 use futures_util::future::join;
@@ -11,11 +11,11 @@ use lunfs_core::env::Instant;
 use lunfs_core::liveness::Observation;
 use lunfs_core::{Fallocate, Kind, RenameMode, SetAttr, StopReason, Volume, XattrMode};
 use lunfs_format::{
-    BLOCK, BlockNo, Cluster, Content, Descriptor, Holder, Incarnation, JOURNAL_ORPHANS, Lock,
-    LockMode, LockObject, Pulse, SlotNo, Stamp, Timing, Tree, Version, VolumeId,
+    BLOCK, BlockNo, Content, Group, Heartbeat, Holder, Incarnation, Inode, JOURNAL_ORPHANS, Lock,
+    LockMode, LockObject, Lvb, SlotNo, Timing, Tree, Version, VolumeId,
 };
 
-/// A hole over a file of terabytes without a block went through every file block that could be
+/// A hole over a file of terabytes without a block went through every extent that could be
 /// there, without ever giving others a turn: the host lost its lease over it.
 #[test]
 fn a_hole_in_nothing_takes_no_time() {
@@ -145,11 +145,11 @@ fn who_leaves_gives_up_locks_until_its_operations_ended() {
     }
 }
 
-/// The lock of a file whose descriptor is damaged stayed with whoever met it first; all others
+/// The lock of a file whose inode is damaged stayed with whoever met it first; all others
 /// waited for it instead of being told.
 #[test]
 fn a_damaged_file_is_an_error_on_every_host() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (_, id) = made_and_left(&env).await;
@@ -174,7 +174,7 @@ fn a_damaged_file_is_an_error_on_every_host() {
 #[test]
 fn a_map_that_points_nowhere_is_an_error() {
     for block in [5, 1 << 39, 2, 3] {
-        let (env, time, disk) = env_with_disk(256 << 20);
+        let (env, time, disk) = env_with_lun(256 << 20);
         block_on(&time, async {
             formatted(&env).await;
             let a = mount(&env, "a").await;
@@ -188,11 +188,11 @@ fn a_map_that_points_nowhere_is_an_error() {
             damage(&disk, &a, id, |body| {
                 let Content::Tree(Tree::Inline(node)) = &mut body.content else { panic!("a map") };
                 let entry = lunfs_format::MapEntry::decode(&node.entries[1].1).expect("an entry");
-                // Outside all clusters, across the end of its own, free.
+                // Outside all groups, across the end of its own, free.
                 let at = entry.block.expect("has one");
                 let geometry = a.superblock().geometry();
-                let cluster = geometry.cluster_of(at).expect("in one");
-                let end = geometry.cluster_start(cluster + 1);
+                let group = geometry.group_of(at).expect("in one");
+                let end = geometry.group_start(group + 1);
                 let block = match block {
                     2 => BlockNo(end.0 - 9),
                     3 => BlockNo(end.0 - 64),
@@ -205,7 +205,7 @@ fn a_map_that_points_nowhere_is_an_error() {
             served(&[&a], async {
                 let set = SetAttr { size: Some(10), ..SetAttr::default() };
                 let cut = a.setattr(id, set).await;
-                // What is free already shows when the cluster is here to free it in.
+                // What is free already shows when the group is here to free it in.
                 let found = cut.map_or_else(|e| e.kind == Kind::Corrupt, |_| block == 3);
                 assert!(found, "{block}");
                 let id = a.create(a.root(), b"g", file()).await.expect("works").id;
@@ -222,7 +222,7 @@ fn a_map_that_points_nowhere_is_an_error() {
 /// A name whose file is gone, as the target of a rename, was looked up again and again.
 #[test]
 fn a_rename_over_a_name_without_a_file_ends() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -302,7 +302,7 @@ fn a_file_with_many_attributes_can_be_deleted() {
 }
 
 /// The only host of a full volume died. Its slot was not free, a new slot had no journal, and there
-/// was no empty cluster for one: nobody could ever mount that volume again.
+/// was no empty group for one: nobody could ever mount that volume again.
 #[test]
 fn a_full_volume_whose_hosts_died_can_be_mounted() {
     let (env, time) = env(256 << 20);
@@ -352,7 +352,7 @@ async fn fill(a: &Volume, size: usize) -> u32 {
 }
 
 /// The only host of a full volume died, came back, deleted and wrote at once: no space, for as long
-/// as it went from cluster to cluster to free what was deleted.
+/// as it went from group to group to free what was deleted.
 #[test]
 fn what_was_just_deleted_is_space_for_the_next_write() {
     let (env, time) = env(256 << 20);
@@ -395,9 +395,9 @@ fn what_is_kept_for_metadata_is_free_but_not_available() {
             fill(&a, 4096).await;
             a.sync().await.expect("works");
             let space = a.space().await.expect("works");
-            let clusters = a.superblock().cluster_count;
-            assert!(space.available <= 4 * clusters, "{space:?}");
-            assert!(space.free >= 32 * clusters, "{space:?}");
+            let groups = a.superblock().group_count;
+            assert!(space.available <= 4 * groups, "{space:?}");
+            assert!(space.free >= 32 * groups, "{space:?}");
         })
         .await;
     });
@@ -407,7 +407,7 @@ fn what_is_kept_for_metadata_is_free_but_not_available() {
 /// it is gone, and the orphans of a dead host whose list's lock was read so stayed for ever.
 #[test]
 fn a_damaged_lock_is_not_a_deleted_file() {
-    let (env, time, ram) = env_with_disk(256 << 20);
+    let (env, time, ram) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -440,34 +440,32 @@ fn lock_at(disk: &Ram, volume: VolumeId, at: BlockNo) -> Lock {
     Lock::decode(&disk.get(at.offset(), 512), volume, at).expect("a lock")
 }
 
-/// A cluster that had served for files became a journal. Where a file had been deleted lay the new
+/// A group that had served for files became a journal. Where a file had been deleted lay the new
 /// host's orphan directory, born at the number of its slot's life, which was lower: generations at
 /// an address began again, and who still knew a file of that birth there would have found it.
 #[test]
 fn an_orphan_directory_is_born_after_what_lay_in_its_place() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
             let sb = a.superblock();
             let geometry = sb.geometry();
-            // The next joiner takes the last empty cluster; ours is behind it.
-            let cluster = geometry.cluster_start(sb.cluster_count - 2);
-            let at = cluster.plus(1);
+            // The next joiner takes the last empty group; ours is behind it.
+            let group = geometry.group_start(sb.group_count - 2);
+            let at = group.plus(1);
             let header = disk.get(at.offset(), BLOCK);
-            let mut header = Cluster::decode(&header, sb.volume, at).expect("a header");
+            let mut header = Group::decode(&header, sb.volume, at).expect("a header");
             header.version.count = 40;
             let body = header.encode(sb.volume, at);
             disk.put(at.offset(), &body[..]);
-            let mut lock = lock_at(&disk, sb.volume, cluster);
-            lock.stamp = Stamp {
-                version: header.version,
-                checksum: lunfs_format::stored_checksum(&body[..]),
-            };
-            disk.put(cluster.offset(), &lock.encode(sb.volume, cluster)[..]);
+            let mut lock = lock_at(&disk, sb.volume, group);
+            lock.lvb =
+                Lvb { version: header.version, checksum: lunfs_format::stored_checksum(&body[..]) };
+            disk.put(group.offset(), &lock.encode(sb.volume, group)[..]);
             let b = mount(&env, "b").await;
-            let lock = lock_at(&disk, sb.volume, cluster.plus(JOURNAL_ORPHANS));
+            let lock = lock_at(&disk, sb.volume, group.plus(JOURNAL_ORPHANS));
             assert_eq!(lock.holder, Some(b.me()));
             assert!(lock.generation.birth > 40, "{}", lock.generation);
         })
@@ -481,32 +479,33 @@ fn an_orphan_directory_is_born_after_what_lay_in_its_place() {
 #[test]
 fn an_orphan_directory_is_made_over_a_create_that_was_never_recorded() {
     // The second time somebody has called it deleted, as every host did once.
-    for mode in [LockMode::Exclusive, LockMode::Void] {
+    for mode in [LockMode::Exclusive, LockMode::Deleted] {
         joins_over_what_a_create_left(mode);
     }
 }
 
 fn joins_over_what_a_create_left(mode: LockMode) {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         let (sb, geometry) = (a.superblock().clone(), a.superblock().geometry());
-        // The next joiner takes the last empty cluster; ours is behind it.
-        let orphans = geometry.cluster_start(sb.cluster_count - 2).plus(JOURNAL_ORPHANS);
+        // The next joiner takes the last empty group; ours is behind it.
+        let orphans = geometry.group_start(sb.group_count - 2).plus(JOURNAL_ORPHANS);
         let of_the_dead = Holder { slot: SlotNo(9), incarnation: Incarnation(0) };
         let root = a.root();
         let body = disk.get(root.addr.plus(1).offset(), BLOCK);
-        let mut body = Descriptor::decode(&body, sb.volume, root.addr.plus(1)).expect("the root");
-        (body.kind, body.version) = (lunfs_format::FileKind::Void, Version { birth: 1, count: 7 });
+        let mut body = Inode::decode(&body, sb.volume, root.addr.plus(1)).expect("the root");
+        (body.kind, body.version) =
+            (lunfs_format::FileKind::Deleted, Version { birth: 1, count: 7 });
         body.content = Content::Empty;
         let lock = Lock {
             mode,
-            object: LockObject::Descriptor,
+            object: LockObject::Inode,
             holder: (mode == LockMode::Exclusive).then_some(of_the_dead),
             generation: Version { birth: 2, count: 1 },
             nonce: 77,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: 0,
         };
@@ -532,7 +531,7 @@ fn joins_over_what_a_create_left(mode: LockMode) {
 #[test]
 fn a_read_that_takes_long_is_no_silence_of_others() {
     let at = |ms: u64| Instant(ms * 1_000_000);
-    let mut live = Pulse::free(SlotNo(3), Incarnation(7), 1);
+    let mut live = Heartbeat::free(SlotNo(3), Incarnation(7), 1);
     live.timing = Timing::FAST;
     let half = live.timing.lease_ms / 2;
     for (took, is_silence) in [(half, true), (half + 1, false)] {
@@ -549,7 +548,7 @@ fn a_mount_ends_where_its_slot_cannot_be_written() {
     block_on(&time, async {
         formatted(&env).await;
         disk.when(|asked| (asked.ask == Ask::Swap).then_some(Fault::Fail));
-        let refused = lunfs_doors::mount(&env, "a").await.err().expect("no slot");
+        let refused = lunfs_testkit::mount(&env, "a").await.err().expect("no slot");
         assert_eq!(refused.kind, Kind::Io);
         assert!(refused.to_string().contains("cannot be written"), "{refused}");
         disk.well();

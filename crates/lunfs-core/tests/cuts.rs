@@ -61,8 +61,8 @@ fn die_after(disk: &Moody, count: u32) {
 /// transaction that cut the disk had more changes than one can carry.
 #[test]
 fn a_cut_disk_is_what_it_was_or_what_it_is() {
-    let (end, old) = (32 * FILE_BLOCK, 64 * FILE_BLOCK);
-    let marks = [40, 60].map(|n| n * FILE_BLOCK);
+    let (end, old) = (32 * EXTENT, 64 * EXTENT);
+    let marks = [40, 60].map(|n| n * EXTENT);
     die_at_each_record(
         async |v| {
             let d = disk(v, "d", old).await;
@@ -75,9 +75,9 @@ fn a_cut_disk_is_what_it_was_or_what_it_is() {
         async |v, d| {
             resize(v, d, end).await;
             for n in 10..20 {
-                put(v, d, n * FILE_BLOCK, &pattern(4096, 2)).await;
+                put(v, d, n * EXTENT, &pattern(4096, 2)).await;
             }
-            put(v, d, 50 * FILE_BLOCK, &pattern(4096, 2)).await;
+            put(v, d, 50 * EXTENT, &pattern(4096, 2)).await;
             v.fsync(d).await.expect("syncs");
         },
         async |v, d| {
@@ -99,7 +99,7 @@ fn a_file_that_is_cut_has_no_hole() {
         async |v| {
             let f = v.create(v.root(), b"f", file()).await.expect("creates").id;
             for n in 0..12 {
-                put(v, f, n * FILE_BLOCK, &whole(n)).await;
+                put(v, f, n * EXTENT, &whole(n)).await;
             }
             f
         },
@@ -109,8 +109,8 @@ fn a_file_that_is_cut_has_no_hole() {
         },
         async |v, f| {
             let size = v.getattr(f).await.expect("has attributes").size;
-            for n in (0..12).filter(|n| n * FILE_BLOCK + 4096 <= size) {
-                let found = v.read(f, n * FILE_BLOCK, 4096).await.expect("reads");
+            for n in (0..12).filter(|n| n * EXTENT + 4096 <= size) {
+                let found = v.read(f, n * EXTENT, 4096).await.expect("reads");
                 assert_eq!(found, whole(n), "file block {n} of {size} bytes");
             }
         },

@@ -5,18 +5,18 @@ use std::rc::Rc;
 
 use crate::support::moody::why;
 use crate::support::{
-    Ram, beside, block_on, damage, env_with_disk, file, formatted, made_and_left, mount, pattern,
+    Ram, beside, block_on, damage, env_with_lun, file, formatted, made_and_left, mount, pattern,
     served, sleep, within,
 };
 use futures_util::future::join;
-use lunfs_core::{FileId, Kind, RangeWish, Turn, Volume};
+use lunfs_core::{FileId, Kind, RangeRequest, Turn, Volume};
 use lunfs_format::{
-    Holder, Incarnation, LOCK_LAST, Lock, LockCall, LockMode, Locker, Node, RECORD, RangeLock,
+    Holder, Incarnation, LOCK_LAST, Lock, LockCall, LockMode, LockOwner, Node, RECORD, RangeLock,
     RangeMode, RangeState, SlotNo, Tree,
 };
 
-/// Overwrites a host's pulse with what is no pulse.
-fn damage_pulse(disk: &Ram, of: &Volume) {
+/// Overwrites a host's heartbeat with what is no heartbeat.
+fn damage_heartbeat(disk: &Ram, of: &Volume) {
     let at = of.superblock().geometry().slot_offset(of.slot());
     disk.put(at, &[0xA5; 512]);
 }
@@ -38,11 +38,11 @@ async fn left_behind(env: &lunfs_core::env::Env) -> (Rc<Volume>, FileId) {
 /// and the host that waited could not even be unmounted.
 #[test]
 fn what_a_damaged_slot_had_locked_is_an_error_and_no_endless_wait() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, id) = left_behind(&env).await;
-        damage_pulse(&disk, &a);
+        damage_heartbeat(&disk, &a);
         env.fence.leave(a.slot());
         let b = mount(&env, "b").await;
         let story = async {
@@ -58,38 +58,38 @@ fn what_a_damaged_slot_had_locked_is_an_error_and_no_endless_wait() {
     });
 }
 
-/// It was suspended for ever: its pulses did not fit what was on the disk, and what was on the disk
+/// It was suspended for ever: its heartbeats did not fit what was on the disk, and what was on the disk
 /// was nothing that could be judged.
 #[test]
-fn a_host_whose_own_pulse_is_damaged_stops_when_its_lease_is_over() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+fn a_host_whose_own_heartbeat_is_damaged_stops_when_its_lease_is_over() {
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         let story = async {
             sleep(&env, 2_000).await;
-            damage_pulse(&disk, &a);
+            damage_heartbeat(&disk, &a);
         };
         let stopped = within(&env, 20_000, join(a.serve(), story)).await.0;
         assert!(why(stopped).contains("is damaged on the disk"));
     });
 }
 
-/// A bad reading of another host's slot is no reason to give up: the next pulse lies over it.
+/// A bad reading of another host's slot is no reason to give up: the next heartbeat lies over it.
 #[test]
 fn a_slot_that_is_readable_again_is_waited_for_as_ever() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, id) = left_behind(&env).await;
         let at = a.superblock().geometry().slot_offset(a.slot());
-        let pulse = disk.get(at, 512);
-        damage_pulse(&disk, &a);
+        let heartbeat = disk.get(at, 512);
+        damage_heartbeat(&disk, &a);
         let b = mount(&env, "b").await;
         let story = async {
             let mended = async {
                 sleep(&env, 6_000).await;
-                disk.put(at, &pulse);
+                disk.put(at, &heartbeat);
                 env.fence.leave(a.slot());
             };
             let read = within(&env, 30_000, join(b.getattr(id), mended)).await.0;
@@ -102,7 +102,7 @@ fn a_slot_that_is_readable_again_is_waited_for_as_ever() {
 /// Programs were told of a stale handle, which a program tries again; the name is damage.
 #[test]
 fn a_name_whose_lock_is_damaged_is_damage_and_no_stale_handle() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (_, id) = made_and_left(&env).await;
@@ -136,7 +136,7 @@ async fn damaged_file(
 /// ring there.
 #[test]
 fn a_lock_that_names_no_slot_is_an_error() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let harm = |a: &Volume, id: FileId| {
@@ -160,13 +160,13 @@ fn a_lock_that_names_no_slot_is_an_error() {
 /// The same of a program that waits for a range of a file: the host that had it granted ended.
 #[test]
 fn a_program_in_no_slot_is_granted_a_lock_and_not_told() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let waits = RangeLock {
             first: 0,
             last: 9,
-            locker: Locker { host: NOBODY, id: 1 },
+            lock_owner: LockOwner { host: NOBODY, id: 1 },
             handle: 1,
             pid: 1,
             call: LockCall::Fcntl,
@@ -183,7 +183,7 @@ fn a_program_in_no_slot_is_granted_a_lock_and_not_told() {
         served(&[&a], async {
             let (call, mode) = (LockCall::Fcntl, RangeMode::Write);
             let wish =
-                RangeWish { first: 10, last: LOCK_LAST, id: 2, handle: 2, pid: 2, call, mode };
+                RangeRequest { first: 10, last: LOCK_LAST, id: 2, handle: 2, pid: 2, call, mode };
             a.lock_range(id, &wish, &Turn::new(false)).await.expect("is free");
             sleep(&env, 1_000).await;
             let all = a.range_locks(id).await.expect("are readable");

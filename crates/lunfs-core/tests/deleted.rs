@@ -264,7 +264,7 @@ fn a_host_that_hangs_keeps_its_files_until_it_is_replaced() {
 /// Questions that were not answered must not fill a doorbell, where others ask for locks.
 #[test]
 fn a_question_without_an_answer_is_withdrawn() {
-    let (env, time, ram) = env_with_disk(512 << 20);
+    let (env, time, ram) = env_with_lun(512 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);

@@ -12,7 +12,7 @@ const BLOCK: u64 = 4096;
 
 #[test]
 fn a_map_says_which_layer_has_what_and_where() {
-    let (env, time, ram) = env_with_disk(512 * MIB);
+    let (env, time, ram) = env_with_lun(512 * MIB);
     block_on(&time, async {
         formatted(&env).await;
         on_two_hosts(&env, async |a, b| {
@@ -58,7 +58,7 @@ fn what_snapshots_take_is_told_and_what_their_deletion_frees_lies_within_the_bou
             let from = (d, Some(&b"one"[..]));
             b.clone_disk(from, b.root(), b"c", file()).await.expect("clones");
 
-            // Contents, the descriptor of the layer, and the blocks of its map.
+            // Contents, the inode of the layer, and the blocks of its map.
             let about = |blocks: u64, mib: u64| {
                 let contents = mib * MIB / BLOCK;
                 assert!((contents + 2..contents + 5).contains(&blocks), "{blocks}, not {mib} MiB");
@@ -139,14 +139,14 @@ fn a_merge_on_a_full_volume_leaves_a_disk_the_places_it_has() {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         left_after(&a, async {
-            let d = disk(&a, "d", 40 * FILE_BLOCK).await;
-            let mut expected = vec![0; 40 * FILE_BLOCK as usize];
+            let d = disk(&a, "d", 40 * EXTENT).await;
+            let mut expected = vec![0; 40 * EXTENT as usize];
             let mut write = async |block: u64, data: &[u8]| {
-                let at = block * FILE_BLOCK;
+                let at = block * EXTENT;
                 put(&a, d, at, data).await;
                 expected[at as usize..][..data.len()].copy_from_slice(data);
             };
-            write(10, &pattern(30 * FILE_BLOCK as usize, 1)).await;
+            write(10, &pattern(30 * EXTENT as usize, 1)).await;
             a.snapshot(d, b"s").await.expect("freezes");
             for block in 0..11 {
                 write(block, &[2; GRAINS]).await;
@@ -154,8 +154,8 @@ fn a_merge_on_a_full_volume_leaves_a_disk_the_places_it_has() {
             write(11, &[3; GRAINS]).await;
             let full = a.create(a.root(), b"full", file()).await.expect("makes").id;
             let mut end = 0;
-            while a.write(full, end, vec![4; FILE_BLOCK as usize]).await.is_ok() {
-                end += FILE_BLOCK;
+            while a.write(full, end, vec![4; EXTENT as usize]).await.is_ok() {
+                end += EXTENT;
             }
             a.open(d, Access::Write).await.expect("opens");
             // The merge comes as far as to the second block that both layers have.

@@ -209,16 +209,16 @@ fn a_volume_knows_which_hosts_have_had_it() {
         on_two_hosts(&env, async |a, b| {
             let next =
                 |life: Holder| Holder { incarnation: Incarnation(life.incarnation.0 + 1), ..life };
-            assert!(b.has_had(a.me()), "b has seen it");
-            assert!(!b.has_had(b.me()), "it left nothing yet");
-            assert!(!b.has_had(next(b.me())) && !b.has_had(next(a.me())));
+            assert!(b.has_had_incarnation(a.me()), "b has seen it");
+            assert!(!b.has_had_incarnation(b.me()), "it left nothing yet");
+            assert!(!b.has_had_incarnation(next(b.me())) && !b.has_had_incarnation(next(a.me())));
             let free = Holder { slot: SlotNo(9), incarnation: Incarnation(1) };
-            assert!(!b.has_had(free), "nobody was there yet");
+            assert!(!b.has_had_incarnation(free), "nobody was there yet");
         })
         .await;
         let c = mount(&env, "c").await;
         let before = Holder { incarnation: Incarnation(c.me().incarnation.0 - 1), ..c.me() };
-        left_after(&c, async { assert!(c.has_had(before)) }).await;
+        left_after(&c, async { assert!(c.has_had_incarnation(before)) }).await;
     });
 }
 
@@ -303,7 +303,7 @@ fn a_deleted_disk_that_is_still_open_takes_no_snapshot() {
 /// make a host wait for itself.
 #[test]
 fn a_disk_with_a_wrong_top_or_user_is_an_error() {
-    type Change = fn(&mut lunfs_format::Descriptor, FileId, FileId);
+    type Change = fn(&mut lunfs_format::Inode, FileId, FileId);
     let changes: [Change; 4] = [
         |body, disk, _| body.top = Some(LayerRef { addr: disk.addr, birth: disk.birth }),
         |body, _, plain| body.top = Some(LayerRef { addr: plain.addr, birth: plain.birth }),
@@ -314,7 +314,7 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
         },
     ];
     for change in changes {
-        let (env, time, ram) = env_with_disk(64 * MIB);
+        let (env, time, ram) = env_with_lun(64 * MIB);
         block_on(&time, async {
             formatted(&env).await;
             let a = mount(&env, "a").await;
@@ -349,15 +349,15 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
 /// layer and was taken for the map of both: a guest read zeroes where it had data.
 #[test]
 fn a_map_that_leads_into_that_of_another_layer_is_an_error() {
-    let (env, time, ram) = env_with_disk(256 * MIB);
+    let (env, time, ram) = env_with_lun(256 * MIB);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         let (d, [lower, upper]) = left_after(&a, async {
-            let d = disk(&a, "d", 100 * FILE_BLOCK).await;
+            let d = disk(&a, "d", 100 * EXTENT).await;
             for (grain, name) in [b"lower", b"upper"].into_iter().enumerate() {
                 for block in 0..100 {
-                    put(&a, d, block * FILE_BLOCK + grain as u64 * GRAIN, &[7; 4096]).await;
+                    put(&a, d, block * EXTENT + grain as u64 * GRAIN, &[7; 4096]).await;
                 }
                 a.snapshot(d, name).await.expect("freezes");
             }
@@ -370,7 +370,7 @@ fn a_map_that_leads_into_that_of_another_layer_is_an_error() {
         damage(&ram, &a, lower, |body| body.content = map.expect("it has one"));
         let a = mount(&env, "a").await;
         left_after(&a, async {
-            let read = a.read(d, FILE_BLOCK, 4096).await.map(drop);
+            let read = a.read(d, EXTENT, 4096).await.map(drop);
             let error = read.expect_err("whose is it?");
             assert_eq!(error.kind, Kind::Corrupt, "{error}");
             assert!(error.what.contains("it is a node of"), "{error}");
@@ -409,7 +409,7 @@ async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut BTreeMap<String, 
             }
         }
         12..=13 => {
-            let to = chance.below(5 * FILE_BLOCK);
+            let to = chance.below(5 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
             v.setattr(id, set).await.expect("cuts or grows");
             model.bytes.resize(to as usize, 0);
@@ -465,8 +465,8 @@ fn a_random_history_of_disks_is_that_of_a_model() {
             formatted(&env).await;
             on_two_hosts(&env, async |a, b| {
                 let mut chance = Chance(seed);
-                let id = disk(a, "d", 4 * FILE_BLOCK).await;
-                let bytes = vec![0; 4 * FILE_BLOCK as usize];
+                let id = disk(a, "d", 4 * EXTENT).await;
+                let bytes = vec![0; 4 * EXTENT as usize];
                 let first = Model { id, bytes, snapshots: BTreeMap::new() };
                 let mut disks = BTreeMap::from([("d".to_owned(), first)]);
                 for n in 0..150 {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use crate::support::moody::{Ask, Asked, Fault, World, moody, why, world};
 use crate::support::{
-    Access, beside, block_on, check_clean, env_with_disk, file, formatted, journal_headers,
+    Access, beside, block_on, check_clean, env_with_lun, file, formatted, journal_headers,
     left_after, mount, pattern, sleep, taken_over,
 };
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{SetAttr, StopReason};
-use lunfs_format::{Pulse, PulseState, RECORD, SlotNo, VolumeId, kind, kind_of};
+use lunfs_format::{Heartbeat, HeartbeatState, RECORD, SlotNo, VolumeId, kind, kind_of};
 
 /// What a device that failed to flush still has is not known. Nothing is acknowledged after
 /// that, and the host stops.
@@ -34,10 +34,10 @@ fn a_failed_flush_stops_the_host() {
 }
 
 /// An image file's compare-and-write is flushed by its host, and a flush that failed says so
-/// once: the next one says that all is well. The host found its pulse on the disk, took it for a
+/// once: the next one says that all is well. The host found its heartbeat on the disk, took it for a
 /// good one, flushed again and acknowledged what a power loss then took.
 #[test]
-fn a_pulse_whose_flush_failed_stops_the_host() {
+fn a_heartbeat_whose_flush_failed_stops_the_host() {
     let World { env, time, disk } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -107,7 +107,7 @@ fn a_failed_write_stops_the_host() {
     });
 }
 
-/// Pulses go out, but nobody answers the doorbell: others would wait for ever.
+/// Heartbeats go out, but nobody answers the doorbell: others would wait for ever.
 #[test]
 fn a_host_whose_doorbell_hangs_gives_itself_up() {
     let World { env, time, disk } = world();
@@ -128,7 +128,7 @@ fn a_host_whose_doorbell_hangs_gives_itself_up() {
     });
 }
 
-/// Pulses go out and the doorbell is read, but a record never ends: others would wait for
+/// Heartbeats go out and the doorbell is read, but a record never ends: others would wait for
 /// ever for what this host has to make durable first.
 #[test]
 fn a_host_whose_commits_hang_gives_itself_up() {
@@ -162,7 +162,7 @@ fn a_path_that_fails_for_a_while_suspends_and_stops_nobody() {
             sleep(&env, 10_000).await;
             disk.when(|_| Some(Fault::Fail));
             sleep(&env, 10_000).await;
-            assert!(a.is_suspended());
+            assert!(a.is_lease_expired());
             disk.well();
             a.getattr(id).await.expect("works again");
             assert_eq!(a.counters().resumes, 1);
@@ -244,8 +244,8 @@ fn a_miscompare_that_cannot_be_looked_at_stops_its_holder() {
 /// Is this the compare-and-write that frees the slot of `volume`?
 fn frees_slot(asked: Asked<'_>, of: VolumeId, slot: SlotNo) -> bool {
     asked.ask == Ask::Swap
-        && Pulse::decode(&asked.new[..RECORD.min(asked.len)], of, slot)
-            .is_ok_and(|pulse| pulse.state == PulseState::Free)
+        && Heartbeat::decode(&asked.new[..RECORD.min(asked.len)], of, slot)
+            .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Free)
 }
 
 /// The compare-and-write that frees a slot was in doubt; before the host looked, another one had
@@ -280,10 +280,10 @@ fn a_host_that_leaves_in_doubt_may_be_followed_at_once() {
     });
 }
 
-/// A pulse was under way when its host left. Answered with a doubt, it looked, found the slot free
+/// A heartbeat was under way when its host left. Answered with a doubt, it looked, found the slot free
 /// before the host knew that it had freed it, and called that a foreign hand.
 #[test]
-fn a_pulse_that_is_overtaken_by_its_hosts_leaving_stops_nobody() {
+fn a_heartbeat_that_is_overtaken_by_its_hosts_leaving_stops_nobody() {
     let World { env, time, disk } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -291,10 +291,10 @@ fn a_pulse_that_is_overtaken_by_its_hosts_leaving_stops_nobody() {
         let (slot, of) = (a.slot(), a.superblock().volume);
         let at = a.superblock().geometry().slot_offset(slot);
         let leave = async {
-            let [pulse, free] = [100, 300].map(Duration::from_millis);
+            let [heartbeat, free] = [100, 300].map(Duration::from_millis);
             disk.when(move |asked| {
                 let is_free = frees_slot(asked, of, slot);
-                let after = if is_free { free } else { pulse };
+                let after = if is_free { free } else { heartbeat };
                 let is_it = asked.ask == Ask::Swap && asked.at == at;
                 is_it.then_some(Fault::Doubt { lands: is_free, after })
             });
@@ -307,7 +307,7 @@ fn a_pulse_that_is_overtaken_by_its_hosts_leaving_stops_nobody() {
     });
 }
 
-/// The device stalled for longer than the lease at the very last write of an unmount. Pulses had
+/// The device stalled for longer than the lease at the very last write of an unmount. Heartbeats had
 /// ended by then, so the lease never opened again, and unmount waited for ever.
 #[test]
 fn an_unmount_ends_although_its_last_write_stalls() {
@@ -431,7 +431,7 @@ fn a_journal_without_its_newest_header_is_not_taken_for_empty() {
     });
 }
 
-/// A slot whose pulse has rotted is neither free nor live: nobody takes it.
+/// A slot whose heartbeat has rotted is neither free nor live: nobody takes it.
 #[test]
 fn a_slot_that_cannot_be_read_is_taken_by_nobody() {
     let World { env, time, disk } = world();
@@ -503,8 +503,8 @@ fn a_copy_of_an_image_in_use_is_a_volume_whose_hosts_died() {
             a.write(id, 0, pattern(10_000, 1)).await.expect("works");
             a.fsync(id).await.expect("works");
             let copy = Rc::new(disk.ram.copy());
-            let fence = env_with_disk(0).0.fence;
-            let copied = Env { disk: moody(copy, &time), fence, ..env.clone() };
+            let fence = env_with_lun(0).0.fence;
+            let copied = Env { lun: moody(copy, &time), fence, ..env.clone() };
             let c = mount(&copied, "c").await;
             beside(c.serve(), async {
                 let id = c.lookup(root, b"f").await.expect("was synced").id;

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use crate::support::{
-    Ram, block_on, env_with_disk, file, formatted, journal_headers, left_after, mount, pattern,
+    Ram, block_on, env_with_lun, file, formatted, journal_headers, left_after, mount, pattern,
     served, taken_over, within,
 };
 use lunfs_core::check::{self, GivenUp, Options};
@@ -61,13 +61,13 @@ async fn is_whole(v: &Volume, number: u32) -> bool {
 /// again, nor anything else on the volume.
 #[test]
 fn one_bad_block_of_a_journal_costs_at_most_what_was_in_it() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         let written = died(&env, &disk).await;
         let mut refused = 0;
         for bad in written.iter().step_by(written.len() / 12) {
             let copy = Rc::new(disk.copy());
-            let env = Env { disk: Rc::clone(&copy) as _, ..env.clone() };
+            let env = Env { lun: Rc::clone(&copy) as _, ..env.clone() };
             copy.put(bad.offset(), &DAMAGED);
             let given_up = give_up(&env).await;
             refused += given_up.len();
@@ -87,7 +87,7 @@ fn one_bad_block_of_a_journal_costs_at_most_what_was_in_it() {
             .await;
             env.fence.leave(b.slot());
             assert!(whole + 1 >= FILES, "block {bad}: {whole} of {FILES} files");
-            let report = check::check(&*env.disk, &Options::default()).await.expect("checks");
+            let report = check::check(&*env.lun, &Options::default()).await.expect("checks");
             let is_unsafe = |what: &str| what.contains("twice") || what.contains("is free in");
             let errors = report.errors().filter(|error| is_unsafe(&error.what));
             assert_eq!(errors.count(), 0, "block {bad}: {:#?}", report.findings);
@@ -98,7 +98,7 @@ fn one_bad_block_of_a_journal_costs_at_most_what_was_in_it() {
 
 #[test]
 fn a_journal_that_can_be_replayed_is_not_given_up() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         died(&env, &disk).await;
         let before = disk.copy();
@@ -109,7 +109,7 @@ fn a_journal_that_can_be_replayed_is_not_given_up() {
 
 #[test]
 fn no_journal_is_given_up_while_a_host_lives() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         let written = died(&env, &disk).await;
         disk.put(written[0].offset(), &DAMAGED);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::moody::{Ask, Fault, Moody, World, world};
 use crate::support::{
-    Ram, beside, block_on, check_clean, check_mounted, directory, env_with_disk, file, formatted,
+    Ram, beside, block_on, check_clean, check_mounted, directory, env_with_lun, file, formatted,
     journal_headers, left_after, mount, pattern, served, sleep, within,
 };
 use futures_util::future::join;
@@ -242,7 +242,7 @@ fn a_misread_lock_of_the_volume_is_damage_and_no_stale_handle() {
 /// As long as nobody holds the lock, its stamp tells.
 #[test]
 fn a_body_older_than_its_free_lock_is_not_shown() {
-    let (env, time, ram) = env_with_disk(512 << 20);
+    let (env, time, ram) = env_with_lun(512 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
@@ -274,7 +274,7 @@ fn a_body_older_than_its_free_lock_is_not_shown() {
 /// place now.
 #[test]
 fn a_handle_of_a_deleted_file_does_not_show_the_next_one_there() {
-    let (env, time, _) = env_with_disk(512 << 20);
+    let (env, time, _) = env_with_lun(512 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
@@ -307,7 +307,7 @@ fn a_handle_of_a_deleted_file_does_not_show_the_next_one_there() {
 /// again.
 #[test]
 fn a_ring_that_was_lost_is_repeated() {
-    let (env, time, ram) = env_with_disk(512 << 20);
+    let (env, time, ram) = env_with_lun(512 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);

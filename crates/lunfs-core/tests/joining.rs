@@ -11,8 +11,8 @@ use crate::support::{
 };
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, MountOptions, Result, Volume};
-use lunfs_doors::Marks;
-use lunfs_format::{BLOCK, JOURNAL_ORPHANS, Pulse, PulseState, RECORD, SlotNo};
+use lunfs_format::{BLOCK, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, RECORD, SlotNo};
+use lunfs_testkit::Marks;
 
 /// Mounts on a machine that began anew, or on another one.
 async fn mount_after_boot(env: &Env, name: &str) -> Result<Rc<Volume>> {
@@ -55,7 +55,7 @@ fn a_host_of_a_machine_that_is_gone_keeps_nobody_out() {
 
 /// Compare-and-write of two machines on one device is none, and neither sees the other's marks.
 #[test]
-fn nobody_joins_beside_a_host_that_pulses_on_another_machine() {
+fn nobody_joins_beside_a_host_that_heartbeats_on_another_machine() {
     let World { env, time, .. } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -92,8 +92,8 @@ async fn joins_elsewhere(world: &World, spoil: impl AsyncFnOnce(&Volume)) {
 
 fn journal_of(disk: &crate::support::Ram, of: &Volume) -> u64 {
     let at = of.superblock().geometry().slot_offset(of.slot());
-    let pulse = Pulse::decode(&disk.get(at, RECORD), of.superblock().volume, of.slot());
-    pulse.expect("a pulse").journal.expect("it has one").offset()
+    let heartbeat = Heartbeat::decode(&disk.get(at, RECORD), of.superblock().volume, of.slot());
+    heartbeat.expect("a pulse").journal.expect("it has one").offset()
 }
 
 /// Each mount took the lowest slot with a journal. One damaged block there, and every mount from
@@ -153,7 +153,8 @@ fn a_free_slot_that_cannot_be_written_keeps_nobody_out() {
         assert_eq!(b.slot(), SlotNo(1));
         left_after(&b, async {
             disk.well();
-            let late = Pulse::decode(&tried.borrow()[..RECORD], of, SlotNo(0)).expect("a pulse");
+            let late =
+                Heartbeat::decode(&tried.borrow()[..RECORD], of, SlotNo(0)).expect("a pulse");
             assert_eq!(late.pid, 0, "nobody would be ended for it");
             disk.ram.put(bad, &tried.borrow());
             within(&env, 10_000, crate::support::taken_over(&env, &b, 1)).await;
@@ -225,7 +226,7 @@ fn one_header_of_a_journal_is_enough() {
     });
 }
 
-/// A further host had no place for its journal, and read all clusters one after the other, twice in
+/// A further host had no place for its journal, and read all groups one after the other, twice in
 /// each of twelve rounds: a mount of a large volume took hours to say so.
 #[test]
 fn a_host_without_a_place_for_its_journal_is_told_so_soon() {
@@ -242,13 +243,13 @@ fn a_host_without_a_place_for_its_journal_is_told_so_soon() {
                 }
             }
             a.sync().await.expect("works");
-            // As many clusters as a large volume has take as long.
+            // As many groups as a large volume has take as long.
             let slow = Fault::Slow(Duration::from_millis(100));
             disk.when(move |asked| {
                 (asked.ask == Ask::Read && asked.len == 2 * BLOCK).then_some(slow)
             });
             // Dead hosts would get the time to prove that they live: two silences.
-            let refused = within(&env, 24_000 + 15_000, lunfs_doors::mount(&env, "b")).await;
+            let refused = within(&env, 24_000 + 15_000, lunfs_testkit::mount(&env, "b")).await;
             assert_eq!(refused.map(drop).expect_err("there is no place").kind, Kind::NoSpace);
             disk.well();
         })
@@ -274,10 +275,10 @@ fn slots_have_the_plain_machine_id_only_beside_a_host_of_3d66919() {
         let (of, geometry) = (a.superblock().volume, a.superblock().geometry());
         let slot = |number| {
             let bytes = disk.ram.get(geometry.slot_offset(SlotNo(number)), RECORD);
-            Pulse::decode(&bytes, of, SlotNo(number)).expect("a pulse")
+            Heartbeat::decode(&bytes, of, SlotNo(number)).expect("a pulse")
         };
-        let put = |pulse: &Pulse| {
-            disk.ram.put(geometry.slot_offset(pulse.slot), &pulse.encode(of)[..]);
+        let put = |heartbeat: &Heartbeat| {
+            disk.ram.put(geometry.slot_offset(heartbeat.slot), &heartbeat.encode(of)[..]);
         };
         let show = |numbers: &[u32]| numbers.iter().all(|number| slot(*number).machine == ID);
         beside(a.serve(), async {
@@ -287,10 +288,10 @@ fn slots_have_the_plain_machine_id_only_beside_a_host_of_3d66919() {
                 assert!(!show(&[0]) && !show(&[1]), "no such host is there");
 
                 let free = slot(2);
-                let state = PulseState::Live;
+                let state = HeartbeatState::Live;
                 let (run, timing) = ([7; 16], slot(0).timing);
                 assert!(env.fence.enter(SlotNo(2)).expect("a mark"));
-                put(&Pulse { state, machine: ID, run, timing, ..free.clone() });
+                put(&Heartbeat { state, machine: ID, run, timing, ..free.clone() });
                 // Shorter than a silence after which it would be fenced.
                 sleep(&env, 8_000).await;
                 assert!(show(&[0, 1]), "it must be able to fence both");

@@ -2,17 +2,17 @@
 //! Each ended the program of a host, and of each that came after it.
 
 use crate::support::{
-    Ram, Time, block_on, damage, directory, env_with_disk, file, formatted, left_after, mount,
+    Ram, Time, block_on, damage, directory, env_with_lun, file, formatted, left_after, mount,
     pattern, served, sleep,
 };
 use lunfs_core::env::Env;
 use lunfs_core::{Error, FileId, Kind, Seek, SetAttr, Volume, XattrMode};
 use lunfs_format::{
-    BLOCK, BlockNo, Cluster, Content, Descriptor, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader,
-    Node, RecordEntry, RecordHead, Tree, kind, kind_of, stored_checksum,
+    BLOCK, BlockNo, Content, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Node,
+    RecordEntry, RecordHead, Tree, kind, kind_of, stored_checksum,
 };
 
-/// A directory `d` and in it a file `f` of several file blocks; nobody has the volume mounted.
+/// A directory `d` and in it a file `f` of several extents; nobody has the volume mounted.
 struct Sample {
     env: Env,
     time: Time,
@@ -22,7 +22,7 @@ struct Sample {
 }
 
 fn sample() -> Sample {
-    let (env, time, disk) = env_with_disk(64 << 20);
+    let (env, time, disk) = env_with_lun(64 << 20);
     let (d, f) = block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -42,7 +42,7 @@ fn sample() -> Sample {
 /// What `work` meets on the sample after a body was changed. The host goes on afterwards.
 fn met<T>(
     is_directory: bool,
-    change: impl FnOnce(&mut Descriptor),
+    change: impl FnOnce(&mut Inode),
     work: impl AsyncFnOnce(&Volume, FileId, FileId) -> T,
 ) -> T {
     let Sample { env, time, disk, d, f } = sample();
@@ -79,7 +79,7 @@ fn a_directory_that_counts_too_few_entries_is_an_error() {
 
 #[test]
 fn a_map_with_a_key_of_no_file_is_an_error() {
-    let last = |body: &mut Descriptor| {
+    let last = |body: &mut Inode| {
         let Content::Tree(Tree::Inline(node)) = &mut body.content else { panic!("a map") };
         node.entries.last_mut().expect("entries").0 = u64::MAX.to_be_bytes()[..].into();
     };
@@ -95,10 +95,10 @@ fn a_map_with_a_key_of_no_file_is_an_error() {
 /// What a record was to hold did not fit into its block: the service that writes records ended, and
 /// the host with it.
 #[test]
-fn a_descriptor_without_room_is_an_error_before_it_is_in_a_record() {
-    let fill = |body: &mut Descriptor| {
+fn an_inode_without_room_is_an_error_before_it_is_in_a_record() {
+    let fill = |body: &mut Inode| {
         let hole = |n: u64| (n.to_be_bytes()[..].into(), [0; 16][..].into());
-        // More than a map keeps in its descriptor: it was made by nobody.
+        // More than a map keeps in its inode: it was made by nobody.
         let entries = (0..120).map(hole).collect();
         body.content = Content::Tree(Tree::Inline(Node { level: 0, entries }));
     };
@@ -129,13 +129,13 @@ fn a_bitmap_that_calls_a_block_in_use_free_gives_it_to_nobody_who_can_know() {
     block_on(&time, async {
         let a = mount(&env, "a").await;
         let geometry = a.superblock().geometry();
-        let start = geometry.cluster_start(geometry.cluster_of(f.addr).expect("in one"));
+        let start = geometry.group_start(geometry.group_of(f.addr).expect("in one"));
         let at = start.plus(1);
         let bytes = disk.get(at.offset(), BLOCK);
-        let mut cluster = Cluster::decode(&bytes, a.superblock().volume, at).expect("a header");
-        cluster.bitmap.set_run((d.addr.0 - start.0) as u32, 4, false);
-        cluster.version = cluster.version.next();
-        disk.put(at.offset(), &cluster.encode(a.superblock().volume, at)[..]);
+        let mut group = Group::decode(&bytes, a.superblock().volume, at).expect("a header");
+        group.bitmap.set_run((d.addr.0 - start.0) as u32, 4, false);
+        group.version = group.version.next();
+        disk.put(at.offset(), &group.encode(a.superblock().volume, at)[..]);
         served(&[&a], async {
             // Both are held here.
             a.setattr(d, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await.expect("works");
@@ -159,7 +159,7 @@ fn a_bitmap_that_calls_a_block_in_use_free_gives_it_to_nobody_who_can_know() {
 /// An image that names one block and lies in the journal for another would be written there.
 #[test]
 fn a_journal_that_names_another_block_than_its_image_is_not_replayed() {
-    let (env, time, disk) = env_with_disk(64 << 20);
+    let (env, time, disk) = env_with_lun(64 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -171,9 +171,9 @@ fn a_journal_that_names_another_block_than_its_image_is_not_replayed() {
         .await;
         env.fence.leave(slot);
         let (at, _) = crate::support::journal_headers(&disk, &a)[0];
-        let cluster = BlockNo(at.0 - at.0 % 1024);
+        let group = BlockNo(at.0 - at.0 % 1024);
         drop(a);
-        let ring = (JOURNAL_RING..1024).map(|offset| cluster.plus(offset));
+        let ring = (JOURNAL_RING..1024).map(|offset| group.plus(offset));
         let is_head =
             |at: &BlockNo| kind_of(&disk.get(at.offset(), BLOCK)) == Some(kind::JOURNAL_RECORD);
         for at in ring.filter(is_head) {
@@ -197,7 +197,7 @@ fn a_journal_that_names_another_block_than_its_image_is_not_replayed() {
 
 #[test]
 fn a_journal_that_begins_behind_its_ring_is_not_replayed() {
-    let (env, time, disk) = env_with_disk(64 << 20);
+    let (env, time, disk) = env_with_lun(64 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;

@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use crate::support::moody::{Ask, moody};
 use crate::support::{
-    block_on, check_clean, env_with_disk, file, formatted, left_after, mount, on_two_hosts,
-    pattern, sleep,
+    block_on, check_clean, env_with_lun, file, formatted, left_after, mount, on_two_hosts, pattern,
+    sleep,
 };
 use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{Attr, Fallocate, FileId, Kind, SetAttr, Volume};
-use lunfs_format::{BLOCK, FRONTIER_LOCK, Lock, RECORD, kind, kind_of};
+use lunfs_format::{BLOCK, INIT_LIMIT_LOCK, Lock, RECORD, kind, kind_of};
 
 async fn allocate(host: &Volume, id: FileId, at: u64, len: u64) {
     let mode = Fallocate::Allocate { keep_size: false };
@@ -24,7 +24,7 @@ async fn allocate(host: &Volume, id: FileId, at: u64, len: u64) {
 #[test]
 fn many_files_are_deleted_with_few_flushes() {
     const COUNT: u64 = 300;
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -52,7 +52,7 @@ fn many_files_are_deleted_with_few_flushes() {
 /// else that the guest asked of its disk.
 #[test]
 fn a_large_discard_costs_few_flushes() {
-    let (env, time, disk) = env_with_disk(1 << 30);
+    let (env, time, disk) = env_with_lun(1 << 30);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -75,7 +75,7 @@ fn a_large_discard_costs_few_flushes() {
 /// with zeroes where its data had been.
 #[test]
 fn who_has_a_file_as_a_disk_does_not_make_it_longer() {
-    let (env, time, _) = env_with_disk(256 << 20);
+    let (env, time, _) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -97,36 +97,36 @@ fn who_has_a_file_as_a_disk_does_not_make_it_longer() {
     });
 }
 
-/// A host looked for clusters among the first 4096 from where it began. Once it had those, a single
+/// A host looked for groups among the first 4096 from where it began. Once it had those, a single
 /// write initialised all the rest of the volume, and found none.
 #[test]
 fn a_large_volume_grows_as_it_is_used() {
-    let (env, time, disk) = env_with_disk(40 << 30);
+    let (env, time, disk) = env_with_lun(40 << 30);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
-        let frontier = || {
-            let lock = disk.get(FRONTIER_LOCK.offset(), RECORD);
-            Lock::decode(&lock, a.superblock().volume, FRONTIER_LOCK).expect("a lock").payload
+        let init_limit = || {
+            let lock = disk.get(INIT_LIMIT_LOCK.offset(), RECORD);
+            Lock::decode(&lock, a.superblock().volume, INIT_LIMIT_LOCK).expect("a lock").payload
         };
         left_after(&a, async {
             let id = a.create(a.root(), b"disk", file()).await.expect("works").id;
             let all = 16_500_u64 << 20;
             allocate(&a, id, 0, all).await;
             allocate(&a, id, all, 64 << 20).await;
-            // Not all of a cluster is room for file blocks.
+            // Not all of a group is room for extents.
             let used = (all + (64 << 20)) / (4 << 20);
-            assert!((used..used * 5 / 4).contains(&frontier()), "{} for {used}", frontier());
+            assert!((used..used * 5 / 4).contains(&init_limit()), "{} for {used}", init_limit());
         })
         .await;
     });
 }
 
-/// Each look for space brought two clusters of another host, and an operation looked 16 times: a
+/// Each look for space brought two groups of another host, and an operation looked 16 times: a
 /// large allocation ended with "no space" on an empty volume.
 #[test]
 fn a_large_allocation_takes_all_the_space_of_another_host() {
-    let (env, time, _) = env_with_disk(1 << 30);
+    let (env, time, _) = env_with_lun(1 << 30);
     block_on(&time, async {
         formatted(&env).await;
         on_two_hosts(&env, async |a, b| {
@@ -143,10 +143,10 @@ fn a_large_allocation_takes_all_the_space_of_another_host() {
 }
 
 /// What a host knew of a large file was in its memory, so to delete it took thousands of
-/// transactions without any wait: no pulse, and others killed the host.
+/// transactions without any wait: no heartbeat, and others killed the host.
 #[test]
 fn who_deletes_a_large_file_lets_others_have_their_turn() {
-    let (env, time, _) = env_with_disk(20 << 30);
+    let (env, time, _) = env_with_lun(20 << 30);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -177,11 +177,11 @@ fn who_deletes_a_large_file_lets_others_have_their_turn() {
 /// disk: to copy one of many TiB took gigabytes, and the kernel ended machines for want of them.
 #[test]
 fn the_map_of_a_large_disk_does_not_stay_in_memory() {
-    const FILE_BLOCK: u64 = 256 << 10;
+    const EXTENT: u64 = 256 << 10;
     const COUNT: u64 = 4_000;
-    let (env, time, ram) = env_with_disk(2 << 30);
+    let (env, time, ram) = env_with_lun(2 << 30);
     let disk = moody(ram.clone(), &time);
-    let env = Env { disk: disk.clone(), ..env };
+    let env = Env { lun: disk.clone(), ..env };
     let nodes = Rc::new(Cell::new(0));
     let count = nodes.clone();
     disk.when(move |asked| {
@@ -200,13 +200,13 @@ fn the_map_of_a_large_disk_does_not_stay_in_memory() {
                 // Half of them where they were before, out of order.
                 for i in (0..COUNT).map(|i| i * 7 % COUNT).filter(|i| round == 0 || i % 2 == 0) {
                     let data = pattern(4096, round ^ i as u8);
-                    a.write(id, i * FILE_BLOCK, data).await.expect("writes");
+                    a.write(id, i * EXTENT, data).await.expect("writes");
                 }
                 // Some changes are in place already, and others are not.
                 sleep(&env, 3_000).await;
                 nodes.set(0);
                 for i in 0..COUNT {
-                    let found = a.read(id, i * FILE_BLOCK, 4096).await.expect("reads");
+                    let found = a.read(id, i * EXTENT, 4096).await.expect("reads");
                     let last = if i % 2 == 0 { round } else { 0 };
                     assert!(
                         found == pattern(4096, last ^ i as u8),
@@ -249,7 +249,7 @@ async fn seen_during<T>(
 /// host. The same was true of a hole as large.
 #[test]
 fn others_have_a_large_file_while_it_is_cut() {
-    let (env, time, _) = env_with_disk(20 << 30);
+    let (env, time, _) = env_with_lun(20 << 30);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;

@@ -11,7 +11,7 @@ use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::*;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{Fallocate, FileId, SetAttr, Volume};
-use lunfs_format::{BLOCK, BlockNo, Descriptor, kind, kind_of};
+use lunfs_format::{BLOCK, BlockNo, Inode, kind, kind_of};
 
 /// A deletion is followed up within so many milliseconds.
 const FOLLOWED_UP: u64 = 15_000;
@@ -34,10 +34,10 @@ fn a_deleted_snapshot_costs_nothing_any_more() {
             expected.resize(8 * MIB as usize, 0);
             let before = free(a).await;
             for round in 0..4u8 {
-                // Some file blocks are only in the snapshot, some only above it, some are mixed.
+                // Some extents are only in the snapshot, some only above it, some are mixed.
                 a.snapshot(d, b"s").await.expect("freezes");
                 for n in 0..6u64 {
-                    let at = n * 3 * FILE_BLOCK + u64::from(round) * 5000;
+                    let at = n * 3 * EXTENT + u64::from(round) * 5000;
                     let data = pattern(9000, round ^ n as u8);
                     put(a, d, at, &data).await;
                     expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
@@ -110,7 +110,7 @@ async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut BTreeMap<String, 
             }
         }
         11..=12 => {
-            let to = chance.below(6 * FILE_BLOCK);
+            let to = chance.below(6 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
             v.setattr(id, set).await.expect("cuts or grows");
             model.bytes.resize(to as usize, 0);
@@ -171,8 +171,8 @@ fn a_random_history_with_merges_is_that_of_a_model() {
             formatted(&env).await;
             on_two_hosts(&env, async |a, b| {
                 let mut chance = Chance(seed);
-                let id = disk(a, "d", 4 * FILE_BLOCK).await;
-                let bytes = vec![0; 4 * FILE_BLOCK as usize];
+                let id = disk(a, "d", 4 * EXTENT).await;
+                let bytes = vec![0; 4 * EXTENT as usize];
                 let first = Model { id, bytes, snapshots: BTreeMap::new() };
                 let mut disks = BTreeMap::from([("d".to_owned(), first)]);
                 for n in 0..150 {
@@ -213,7 +213,7 @@ fn what_is_cut_off_during_a_merge_does_not_come_back() {
                 }
                 sleep(&env, pause % 4 * 3).await;
                 let size = expected.len();
-                let cut = FILE_BLOCK as usize * 2 + 5000 + pause as usize;
+                let cut = EXTENT as usize * 2 + 5000 + pause as usize;
                 for size in [cut, size] {
                     let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
                     a.setattr(d, set).await.expect("cuts and grows");
@@ -231,14 +231,14 @@ fn what_is_cut_off_during_a_merge_does_not_come_back() {
     });
 }
 
-/// Every file block of a disk is mixed: what is in its snapshot, and a grain above it.
+/// Every extent of a disk is mixed: what is in its snapshot, and a grain above it.
 async fn mixed(v: &Volume, blocks: u64) -> (FileId, Vec<u8>) {
-    let d = disk(v, "d", blocks * FILE_BLOCK).await;
-    let mut expected = pattern((blocks * FILE_BLOCK) as usize, 1);
+    let d = disk(v, "d", blocks * EXTENT).await;
+    let mut expected = pattern((blocks * EXTENT) as usize, 1);
     put(v, d, 0, &expected).await;
     v.snapshot(d, b"s").await.expect("freezes");
     for block in 0..blocks {
-        let at = block * FILE_BLOCK + block % 64 * GRAIN;
+        let at = block * EXTENT + block % 64 * GRAIN;
         let data = pattern(GRAIN as usize, block as u8 ^ 7);
         put(v, d, at, &data).await;
         expected[at as usize..(at + GRAIN) as usize].copy_from_slice(&data);
@@ -342,10 +342,10 @@ fn a_clone_that_is_made_behind_a_merge_shows_what_was_merged() {
                     let name = format!("f{n}");
                     a.create(a.root(), name.as_bytes(), file()).await.expect("makes a file");
                 }
-                let d = disk(a, "d", 20 * FILE_BLOCK).await;
+                let d = disk(a, "d", 20 * EXTENT).await;
                 put(a, d, 0, &pattern(GRAIN as usize, 1)).await;
                 a.snapshot(d, b"s").await.expect("freezes");
-                let mut expected = pattern(20 * FILE_BLOCK as usize, 2);
+                let mut expected = pattern(20 * EXTENT as usize, 2);
                 put(a, d, GRAIN, &expected[GRAIN as usize..]).await;
                 expected[..GRAIN as usize].copy_from_slice(&pattern(GRAIN as usize, 1));
                 a.snapshot(d, b"upper").await.expect("freezes");
@@ -375,7 +375,7 @@ fn only_the_user_of_a_disk_merges_below_it() {
             assert_eq!(bytes(a, d).await, expected);
             b.delete_snapshot(d, b"s").await.expect("deletes");
             for n in 0..90u64 {
-                let at = n * 50_001 % (20 * FILE_BLOCK - 100);
+                let at = n * 50_001 % (20 * EXTENT - 100);
                 put(a, d, at, &[n as u8; 100]).await;
                 expected[at as usize..at as usize + 100].fill(n as u8);
                 sleep(&env, 1000).await;
@@ -389,7 +389,7 @@ fn only_the_user_of_a_disk_merges_below_it() {
 }
 
 #[test]
-fn a_guest_waits_for_one_file_block_at_most() {
+fn a_guest_waits_for_one_extent_at_most() {
     let (env, time) = env(1024 * MIB);
     block_on(&time, async {
         formatted(&env).await;
@@ -401,7 +401,7 @@ fn a_guest_waits_for_one_file_block_at_most() {
             let mut n = 0u64;
             while a.counters().layers_merged == 0 {
                 n += 1;
-                let at = n * 5_000_011 % (150 * FILE_BLOCK - 3000);
+                let at = n * 5_000_011 % (150 * EXTENT - 3000);
                 let began = env.clock.now();
                 put(a, d, at, &[n as u8; 3000]).await;
                 longest = longest.max(env.clock.now().since(began).as_millis());
@@ -430,7 +430,7 @@ fn a_merge_that_fails_at_any_read_is_done_later() {
             let a = mount(&env, "a").await;
             let (d, mut expected) = left_after(&a, async {
                 let (d, mut expected) = mixed(&a, 8).await;
-                let size = 3 * FILE_BLOCK + 5000;
+                let size = 3 * EXTENT + 5000;
                 resize(&a, d, size).await;
                 expected.truncate(size as usize);
                 (d, expected)
@@ -450,8 +450,8 @@ fn a_merge_that_fails_at_any_read_is_done_later() {
                 while b.counters().layers_merged == 0 {
                     sleep(&env, 1_000).await;
                 }
-                resize(&b, d, 8 * FILE_BLOCK).await;
-                expected.resize(8 * FILE_BLOCK as usize, 0);
+                resize(&b, d, 8 * EXTENT).await;
+                expected.resize(8 * EXTENT as usize, 0);
                 assert!(bytes(&b, d).await == expected, "after read {nth} had failed");
             })
             .await;
@@ -466,12 +466,12 @@ fn a_merge_that_fails_at_any_read_is_done_later() {
 }
 
 /// All frozen layers, as they lie on the disk.
-fn frozen(ram: &Ram, of: &Volume) -> Vec<Descriptor> {
+fn frozen(ram: &Ram, of: &Volume) -> Vec<Inode> {
     let blocks = (0..64 << 10).map(BlockNo);
     let bodies = blocks.filter_map(|at| {
         let bytes = ram.get(at.offset(), BLOCK);
-        let is_body = kind_of(&bytes) == Some(kind::DESCRIPTOR);
-        is_body.then(|| Descriptor::decode(&bytes, of.superblock().volume, at).ok()).flatten()
+        let is_body = kind_of(&bytes) == Some(kind::INODE);
+        is_body.then(|| Inode::decode(&bytes, of.superblock().volume, at).ok()).flatten()
     });
     bodies.filter(|body| body.layer.frozen).collect()
 }
@@ -488,13 +488,13 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
             formatted(&env).await;
             let a = mount(&env, "a").await;
             let (d, expected) = left_after(&a, async {
-                let d = disk(&a, "d", 600 * FILE_BLOCK).await;
+                let d = disk(&a, "d", 600 * EXTENT).await;
                 for block in 0..600 {
-                    put(&a, d, block * FILE_BLOCK, &pattern(GRAIN as usize, block as u8)).await;
+                    put(&a, d, block * EXTENT, &pattern(GRAIN as usize, block as u8)).await;
                 }
                 a.snapshot(d, b"s").await.expect("freezes");
                 put(&a, d, 0, &pattern(GRAIN as usize, 9)).await;
-                resize(&a, d, 170 * FILE_BLOCK + 5000).await;
+                resize(&a, d, 170 * EXTENT + 5000).await;
                 (d, bytes(&a, d).await)
             })
             .await;
@@ -509,7 +509,7 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
                     let is_needed = asked.ask == Ask::Read
                         && matches!(
                             kind_of(&ram.get(asked.at, BLOCK)),
-                            Some(kind::NODE | kind::CLUSTER)
+                            Some(kind::NODE | kind::GROUP)
                         );
                     reads.set(reads.get() + u32::from(is_needed));
                     if reads.get() > nth && fails_until.get() == Instant::FAR {

@@ -231,7 +231,7 @@ fn space_allocated_ahead_is_allocated() {
 }
 
 /// Archivers take a file without blocks for a hole: GNU tar with -S stored zeroes for what had been
-/// written a second ago, or lay in the descriptor.
+/// written a second ago, or lay in the inode.
 #[test]
 fn a_file_with_contents_has_blocks() {
     with_volume(async |v| {
@@ -264,7 +264,7 @@ fn what_was_allocated_in_vain_is_given_back() {
     });
 }
 
-/// Punching costs what is there, not what the range says: this one has 2^38 file blocks.
+/// Punching costs what is there, not what the range says: this one has 2^38 extents.
 #[test]
 fn a_huge_sparse_file_is_punched_at_once() {
     with_volume(async |v| {

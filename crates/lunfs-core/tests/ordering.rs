@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::support::disks::{self, FILE_BLOCK, put};
+use crate::support::disks::{self, EXTENT, put};
 use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::{
     beside, block_on, check_clean, file, formatted, left_after, made_and_left, mount, pattern,
@@ -328,11 +328,11 @@ fn what_a_merge_copied_is_durable_before_a_map_shows_it() {
             formatted(&env).await;
             let a = mount(&env, "a").await;
             let (d, expected) = beside(a.serve(), async {
-                let d = disks::disk(&a, "d", 4 * FILE_BLOCK).await;
-                let mut expected = pattern(4 * FILE_BLOCK as usize, 1);
+                let d = disks::disk(&a, "d", 4 * EXTENT).await;
+                let mut expected = pattern(4 * EXTENT as usize, 1);
                 put(&a, d, 0, &expected).await;
                 a.snapshot(d, b"s").await.expect("freezes");
-                for at in (0..4).map(|n| n * FILE_BLOCK + 3000) {
+                for at in (0..4).map(|n| n * EXTENT + 3000) {
                     let data = pattern(9000, 2);
                     put(&a, d, at, &data).await;
                     expected[at as usize..][..data.len()].copy_from_slice(&data);

@@ -5,16 +5,16 @@ use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::*;
 use lunfs_core::{FileId, Kind, SetAttr, Volume};
 use lunfs_format::{
-    BellState, Content, Descriptor, Doorbell, JOURNAL_ORPHANS, Lock, Node, Pulse, RECORD, Request,
+    BellState, Content, Doorbell, Heartbeat, Inode, JOURNAL_ORPHANS, Lock, Node, RECORD, Request,
     Tree,
 };
 
 /// The directory in which a host lists its orphans.
 fn orphans_of(disk: &Ram, host: &Volume) -> FileId {
     let sb = host.superblock();
-    let pulse = disk.get(sb.geometry().slot_offset(host.slot()), RECORD);
-    let pulse = Pulse::decode(&pulse, sb.volume, host.slot()).expect("a pulse");
-    let addr = pulse.journal.expect("has a journal").plus(JOURNAL_ORPHANS);
+    let heartbeat = disk.get(sb.geometry().slot_offset(host.slot()), RECORD);
+    let heartbeat = Heartbeat::decode(&heartbeat, sb.volume, host.slot()).expect("a pulse");
+    let addr = heartbeat.journal.expect("has a journal").plus(JOURNAL_ORPHANS);
     let lock = Lock::decode(&disk.get(addr.offset(), RECORD), sb.volume, addr).expect("a lock");
     FileId { addr, birth: lock.generation.birth }
 }
@@ -25,7 +25,7 @@ fn ask_for_orphans(disk: &Ram, host: &Volume, ringer: &Volume) {
     let (sb, entry) = (host.superblock(), 6);
     let bell = Doorbell {
         state: BellState::Rung,
-        request: Request::HandOver,
+        request: Request::Transfer,
         ringer: ringer.me(),
         target_incarnation: host.me().incarnation,
         nonce: 77,
@@ -36,19 +36,19 @@ fn ask_for_orphans(disk: &Ram, host: &Volume, ringer: &Volume) {
 }
 
 /// With its orphan directory a host gave up the locks of idle files beside it. One of them had a
-/// change to write back that freed a run in another host's cluster: that had to be listed, and
+/// change to write back that freed a run in another host's group: that had to be listed, and
 /// waited for the directory, which its own task had.
 #[test]
 fn a_host_that_is_asked_for_its_orphan_directory_goes_on() {
-    // Four clusters: one for the files of each host, and one for each journal.
-    let (env, time, disk) = env_with_disk(24 << 20);
+    // Four groups: one for the files of each host, and one for each journal.
+    let (env, time, disk) = env_with_lun(24 << 20);
     block_on(&time, async {
         formatted(&env).await;
         on_two_hosts(&env, async |b, a| {
             let f = a.create(a.root(), b"f", file()).await.expect("creates").id;
-            let cluster = u64::from(a.superblock().cluster_blocks);
+            let group = u64::from(a.superblock().group_blocks);
             let orphans = orphans_of(&disk, a).addr;
-            assert!(f.addr.0.abs_diff(orphans.0) <= cluster, "{} is far from {orphans}", f.addr);
+            assert!(f.addr.0.abs_diff(orphans.0) <= group, "{} is far from {orphans}", f.addr);
             b.write(f, 0, pattern(3000, 1)).await.expect("writes to its own cluster");
             b.fsync(f).await.expect("syncs");
             // A longer run takes the place of that one.
@@ -67,7 +67,7 @@ fn a_host_that_is_asked_for_its_orphan_directory_goes_on() {
 /// was thrown away, every five seconds, before anybody looked whether it had a name.
 #[test]
 fn a_file_that_is_listed_by_mistake_loses_nothing() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -118,8 +118,8 @@ fn a_deleted_file_whose_lock_is_not_void_yet_is_gone() {
             sleep(&env, 1_000).await;
             disk.well();
             let body = disk.ram.get(f.addr.plus(1).offset(), 4096);
-            let body = Descriptor::decode(&body, a.superblock().volume, f.addr.plus(1));
-            assert_eq!(body.expect("a body").kind, lunfs_format::FileKind::Void);
+            let body = Inode::decode(&body, a.superblock().volume, f.addr.plus(1));
+            assert_eq!(body.expect("a body").kind, lunfs_format::FileKind::Deleted);
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
             assert_eq!(a.setattr(f, set).await.expect_err("it is gone").kind, Kind::Stale);
             assert_eq!(a.getattr(f).await.expect_err("it is gone").kind, Kind::Stale);

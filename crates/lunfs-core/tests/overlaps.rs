@@ -121,7 +121,7 @@ fn the_end_of_a_flush_says_nothing_about_a_later_one() {
             let is_placing = Rc::new(Cell::new(false));
             let seen = is_placing.clone();
             disk.when(move |asked| {
-                let is_body = kind_of(asked.new) == Some(kind::DESCRIPTOR);
+                let is_body = kind_of(asked.new) == Some(kind::INODE);
                 seen.set(seen.get() || (asked.ask == Ask::Write && is_body));
                 match asked.ask {
                     Ask::Flush => Some(Fault::Slow(Duration::from_millis(300))),

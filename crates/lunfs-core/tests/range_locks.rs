@@ -6,26 +6,26 @@ use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::*;
 use futures_util::future::{join, join_all};
 use lunfs_core::range_lock::{Gone, ImageUse};
-use lunfs_core::{FileId, Kind, RangeWish, Result, Turn, Volume, XattrMode};
+use lunfs_core::{FileId, Kind, RangeRequest, Result, Turn, Volume, XattrMode};
 use lunfs_format::{LOCK_LAST, LockCall, RangeLock, RangeMode};
 
 const READ: RangeMode = RangeMode::Read;
 const WRITE: RangeMode = RangeMode::Write;
 
 /// A program by its number, and what it wants.
-fn wish(id: u64, (first, last): (u64, u64), mode: RangeMode) -> RangeWish {
-    RangeWish { first, last, id, handle: id, pid: 100 + id as u32, call: LockCall::Fcntl, mode }
+fn wish(id: u64, (first, last): (u64, u64), mode: RangeMode) -> RangeRequest {
+    RangeRequest { first, last, id, handle: id, pid: 100 + id as u32, call: LockCall::Fcntl, mode }
 }
 
-fn flock(id: u64, mode: RangeMode) -> RangeWish {
-    RangeWish { call: LockCall::Flock, ..wish(id, (0, LOCK_LAST), mode) }
+fn flock(id: u64, mode: RangeMode) -> RangeRequest {
+    RangeRequest { call: LockCall::Flock, ..wish(id, (0, LOCK_LAST), mode) }
 }
 
-async fn try_lock(v: &Volume, file: FileId, wish: RangeWish) -> Result<()> {
+async fn try_lock(v: &Volume, file: FileId, wish: RangeRequest) -> Result<()> {
     v.lock_range(file, &wish, &Turn::new(false)).await
 }
 
-async fn lock(v: &Volume, file: FileId, wish: RangeWish) -> Result<()> {
+async fn lock(v: &Volume, file: FileId, wish: RangeRequest) -> Result<()> {
     v.lock_range(file, &wish, &Turn::new(true)).await
 }
 
@@ -65,7 +65,7 @@ fn what_a_program_has_locked_is_refused_on_every_host() {
         assert_eq!((found.first, found.last, found.pid), (100, 109, 101));
         a.unlock_range(f, &wish(1, (0, LOCK_LAST), READ)).await.expect("unlocks");
         let found = a.find_range_lock(f, &wish(3, (0, LOCK_LAST), WRITE)).await.expect("looks");
-        assert_eq!(found.expect("that of b").locker.host, b.me());
+        assert_eq!(found.expect("that of b").lock_owner.host, b.me());
         // The same number on another host is another program.
         refused(try_lock(a, f, wish(1, (105, 105), WRITE)).await);
     });
@@ -433,7 +433,7 @@ fn locks_of_a_file_that_is_gone_are_gone() {
 }
 
 /// The last blocks are for what was accepted. Who locks ranges until they do not fit the
-/// descriptor is refused, and can give all of them up.
+/// inode is refused, and can give all of them up.
 #[test]
 fn a_full_volume_refuses_locks_that_need_space() {
     let (env, time) = env(64 << 20);

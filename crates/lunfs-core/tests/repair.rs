@@ -1,15 +1,15 @@
 //! Damage that can be mended without guessing, and is: `lunfs check --repair`.
 
 use crate::support::{
-    Ram, beside, block_on, check_clean, env_with_disk, file, formatted, left_after, mount, pattern,
+    Ram, beside, block_on, check_clean, env_with_lun, file, formatted, left_after, mount, pattern,
     taken_over, within,
 };
 use lunfs_core::check::{self, Repair};
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, Volume};
 use lunfs_format::{
-    BlockNo, Cluster, DOORBELLS, Holder, Incarnation, Lock, LockObject, Pulse, PulseState, RECORD,
-    SUPERBLOCK_COPIES, SlotNo, Stamp, Superblock, kind, peek_header,
+    BlockNo, DOORBELLS, Group, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, LockObject,
+    Lvb, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock, kind, peek_header,
 };
 
 async fn repaired(env: &Env) -> Vec<Repair> {
@@ -18,7 +18,7 @@ async fn repaired(env: &Env) -> Vec<Repair> {
 
 async fn superblock(env: &Env) -> Superblock {
     let at = SUPERBLOCK_COPIES[1];
-    Superblock::decode(&env.disk.read(at.offset(), 4096).await.expect("reads"), at).expect("whole")
+    Superblock::decode(&env.lun.read(at.offset(), 4096).await.expect("reads"), at).expect("whole")
 }
 
 /// Writes a synced file and returns what must be there.
@@ -34,11 +34,11 @@ async fn read_it(v: &Volume) -> Vec<u8> {
     v.read(id, 0, 300_000).await.expect("reads")
 }
 
-/// A host that died, whose pulse was damaged afterwards: its journal says which life it was, and
+/// A host that died, whose heartbeat was damaged afterwards: its journal says which life it was, and
 /// what it had made durable is there once somebody has replayed it.
 #[test]
-fn a_dead_hosts_damaged_pulse_is_made_anew_and_its_journal_replayed() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+fn a_dead_hosts_damaged_heartbeat_is_made_anew_and_its_journal_replayed() {
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -47,7 +47,7 @@ fn a_dead_hosts_damaged_pulse_is_made_anew_and_its_journal_replayed() {
         let at = a.superblock().geometry().slot_offset(a.slot());
         disk.put(at, &[7; 512]);
         let done = repaired(&env).await;
-        let [Repair::Pulse { slot, has_died: true, .. }] = done[..] else { panic!("{done:?}") };
+        let [Repair::Heartbeat { slot, has_died: true, .. }] = done[..] else { panic!("{done:?}") };
         assert_eq!(slot, a.slot());
         is_replayed(&env, &wanted).await;
     });
@@ -57,7 +57,7 @@ fn a_dead_hosts_damaged_pulse_is_made_anew_and_its_journal_replayed() {
 /// of the superblock: nothing is lost, and everybody can join again.
 #[test]
 fn damaged_meeting_places_are_made_anew() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -79,17 +79,17 @@ fn damaged_meeting_places_are_made_anew() {
     });
 }
 
-/// Lets the header of a cluster say something else, with everything around it right.
-async fn edit_bitmap(env: &Env, disk: &Ram, index: u64, edit: impl Fn(&mut Cluster)) {
+/// Lets the header of a group say something else, with everything around it right.
+async fn edit_bitmap(env: &Env, disk: &Ram, index: u64, edit: impl Fn(&mut Group)) {
     let sb = superblock(env).await;
-    let at = sb.geometry().cluster_start(index);
+    let at = sb.geometry().group_start(index);
     let mut header =
-        Cluster::decode(&disk.get(at.plus(1).offset(), 4096), sb.volume, at.plus(1)).expect("one");
+        Group::decode(&disk.get(at.plus(1).offset(), 4096), sb.volume, at.plus(1)).expect("one");
     edit(&mut header);
     let body = header.encode(sb.volume, at.plus(1));
     disk.put(at.plus(1).offset(), &body[..]);
     let mut lock = Lock::decode(&disk.get(at.offset(), 512), sb.volume, at).expect("a lock");
-    lock.stamp.checksum = lunfs_format::stored_checksum(&body[..]);
+    lock.lvb.checksum = lunfs_format::stored_checksum(&body[..]);
     disk.put(at.offset(), &lock.encode(sb.volume, at)[..]);
 }
 
@@ -97,7 +97,7 @@ async fn edit_bitmap(env: &Env, disk: &Ram, index: u64, edit: impl Fn(&mut Clust
 /// blocks that it called used although nothing has them were lost for ever.
 #[test]
 fn a_bitmap_that_lies_is_counted_anew() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -106,11 +106,11 @@ fn a_bitmap_that_lies_is_counted_anew() {
         })
         .await;
         env.fence.leave(a.slot());
-        // The root's descriptor is in use, the end of a cluster that was never used is not.
+        // The root's inode is in use, the end of a group that was never used is not.
         edit_bitmap(&env, &disk, 0, |header| header.bitmap.set_run(2, 2, false)).await;
         edit_bitmap(&env, &disk, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
         let options = check::Options { offline: true, progress: None };
-        let report = check::check(&*env.disk, &options).await.expect("checks");
+        let report = check::check(&*env.lun, &options).await.expect("checks");
         assert_eq!(report.errors().count(), 2, "{:#?}", report.findings);
         assert_eq!(repaired(&env).await.len(), 2);
         check_clean(&env).await;
@@ -142,7 +142,7 @@ async fn write_some_more(v: &Volume) {
 
 #[test]
 fn nothing_is_repaired_while_somebody_has_it_mounted() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -161,16 +161,16 @@ fn nothing_is_repaired_while_somebody_has_it_mounted() {
     });
 }
 
-/// Where the cluster begins that has this block.
-fn cluster_of(v: &Volume, block: BlockNo) -> BlockNo {
+/// Where the group begins that has this block.
+fn group_of(v: &Volume, block: BlockNo) -> BlockNo {
     let geometry = v.superblock().geometry();
-    geometry.cluster_start(geometry.cluster_of(block).expect("in a cluster"))
+    geometry.group_start(geometry.group_of(block).expect("in a cluster"))
 }
 
 /// Both headers of the journal are gone: nobody knows which life it was, or what it had synced.
 #[test]
 fn what_would_be_a_guess_is_left_alone() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -185,27 +185,27 @@ fn what_would_be_a_guess_is_left_alone() {
         assert_eq!(repaired(&env).await, []);
         assert_eq!(disk.get(at, 512), [7; 512]);
         // Nobody sees any more that the slot had a journal. It is no slot without one all the same.
-        disk.put(cluster_of(&a, headers[0].0).offset(), &[7; 512]);
+        disk.put(group_of(&a, headers[0].0).offset(), &[7; 512]);
         assert_eq!(repaired(&env).await, []);
         assert_eq!(disk.get(at, 512), [7; 512]);
     });
 }
 
-/// A host died with synced work in its journal. Its pulse rotted, and the lock that says whose
+/// A host died with synced work in its journal. Its heartbeat rotted, and the lock that says whose
 /// journal that is: the slot was made free, as one that never had a journal, and the work was lost.
 #[test]
 fn a_dead_hosts_journal_is_found_without_its_lock() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         let wanted = beside(a.serve(), write_some(&a)).await;
         env.fence.leave(a.slot());
         let header = crate::support::journal_headers(&disk, &a)[0].0;
-        disk.put(cluster_of(&a, header).offset(), &[7; 512]);
+        disk.put(group_of(&a, header).offset(), &[7; 512]);
         disk.put(a.superblock().geometry().slot_offset(a.slot()), &[7; 512]);
         let done = repaired(&env).await;
-        let [Repair::Journal { .. }, Repair::Pulse { has_died: true, .. }] = done[..] else {
+        let [Repair::Journal { .. }, Repair::Heartbeat { has_died: true, .. }] = done[..] else {
             panic!("{done:?}")
         };
         assert_eq!(repaired(&env).await, []);
@@ -228,7 +228,7 @@ fn a_file_that_a_whole_directory_of_the_past_lacks_is_not_freed() {
 
 /// Has the root directory lose a name, with the last writes of the blocks that `lost` chooses.
 fn lose_a_name(lost: impl Fn(BlockNo, BlockNo) -> Vec<BlockNo>) {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -279,11 +279,11 @@ fn node_that_differs(one: &Ram, other: &Ram) -> BlockNo {
     leaf
 }
 
-/// The storage lost the last writes of a cluster's header. The repair counted its blocks and went
+/// The storage lost the last writes of a group's header. The repair counted its blocks and went
 /// on from the old version: new files were born before deleted ones that had lain in their place.
 #[test]
 fn a_header_of_the_past_goes_on_behind_all_that_came_since() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -291,8 +291,8 @@ fn a_header_of_the_past_goes_on_behind_all_that_came_since() {
             left_after(&a, async { a.create(a.root(), b"first", file()).await.expect("works").id })
                 .await;
         env.fence.leave(a.slot());
-        let cluster = cluster_of(&a, first.addr);
-        let header = cluster.plus(1).offset();
+        let group = group_of(&a, first.addr);
+        let header = group.plus(1).offset();
         let past = disk.get(header, 4096);
         let b = mount(&env, "b").await;
         let deleted = left_after(&b, async {
@@ -312,7 +312,7 @@ fn a_header_of_the_past_goes_on_behind_all_that_came_since() {
         let c = mount(&env, "c").await;
         left_after(&c, async {
             let new = c.create(c.root(), b"new", file()).await.expect("works").id;
-            assert_eq!(cluster_of(&c, new.addr), cluster);
+            assert_eq!(group_of(&c, new.addr), group);
             assert!(new.birth > deleted.birth, "{new:?} is no younger than {deleted:?}");
         })
         .await;
@@ -321,16 +321,16 @@ fn a_header_of_the_past_goes_on_behind_all_that_came_since() {
 }
 
 /// A power loss tears the header that a repair writes, where logical blocks have 512 bytes; and a
-/// lock rots. Nothing could be allocated or freed in such a cluster any more.
+/// lock rots. Nothing could be allocated or freed in such a group any more.
 #[test]
-fn a_cluster_with_a_torn_header_or_a_damaged_lock_is_made_anew() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+fn a_group_with_a_torn_header_or_a_damaged_lock_is_made_anew() {
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
         let wanted = left_after(&a, write_some(&a)).await;
         env.fence.leave(a.slot());
-        let start = |index| a.superblock().geometry().cluster_start(index);
+        let start = |index| a.superblock().geometry().group_start(index);
         disk.put(start(0).plus(1).offset() + 512, &[7; 512]);
         disk.put(start(1).offset(), &[7; 512]);
         assert_eq!(repaired(&env).await.len(), 2);
@@ -350,27 +350,27 @@ fn a_cluster_with_a_torn_header_or_a_damaged_lock_is_made_anew() {
 /// without a header. That was taken for damage after the repair, and its slot was never free again.
 #[test]
 fn who_was_joining_in_a_circle_of_claims_is_recovered() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let sb = superblock(&env).await;
-        let journal = sb.geometry().cluster_start(40);
+        let journal = sb.geometry().group_start(40);
         let lock = Lock::decode(&disk.get(journal.offset(), RECORD), sb.volume, journal);
         let taken = Lock {
             object: LockObject::Journal,
             payload: 9,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             ..lock.expect("a lock")
         };
         disk.put(journal.offset(), &taken.encode(sb.volume, journal)[..]);
         for (slot, claimer, journal) in [(9, 10, Some(journal)), (10, 9, None)] {
-            let pulse = Pulse {
-                state: PulseState::Claimed,
+            let heartbeat = Heartbeat {
+                state: HeartbeatState::Claimed,
                 claimer: Some(Holder { slot: SlotNo(claimer), incarnation: Incarnation(1) }),
                 journal,
-                ..Pulse::free(SlotNo(slot), Incarnation(1), 7)
+                ..Heartbeat::free(SlotNo(slot), Incarnation(1), 7)
             };
-            disk.put(sb.geometry().slot_offset(SlotNo(slot)), &pulse.encode(sb.volume)[..]);
+            disk.put(sb.geometry().slot_offset(SlotNo(slot)), &heartbeat.encode(sb.volume)[..]);
         }
         assert_eq!(repaired(&env).await.len(), 2);
         let a = mount(&env, "a").await;

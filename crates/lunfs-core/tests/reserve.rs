@@ -5,16 +5,16 @@ use crate::support::{beside, block_on, env, file, formatted, mount, pattern, ser
 use lunfs_core::{Fallocate, FileId, Kind, Volume};
 use lunfs_format::BLOCK;
 
-const FILE_BLOCK: u64 = 256 << 10;
+const EXTENT: u64 = 256 << 10;
 const MIB: u64 = 1 << 20;
 const ALLOCATE: Fallocate = Fallocate::Allocate { keep_size: false };
 
 /// Takes space for a file until there is none; returns the blocks it got.
 async fn take_all(host: &Volume, id: FileId) -> u64 {
     for i in 0.. {
-        if let Err(e) = host.fallocate(id, i * FILE_BLOCK, FILE_BLOCK, ALLOCATE).await {
+        if let Err(e) = host.fallocate(id, i * EXTENT, EXTENT, ALLOCATE).await {
             assert_eq!(e.kind, Kind::NoSpace, "{e}");
-            return i * FILE_BLOCK / BLOCK as u64;
+            return i * EXTENT / BLOCK as u64;
         }
     }
     unreachable!("a volume has an end")

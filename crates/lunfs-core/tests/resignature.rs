@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::support::{
-    Ram, block_on, check_clean, env_with_disk, file, formatted, left_after, mount, served,
+    Ram, block_on, check_clean, env_with_lun, file, formatted, left_after, mount, served,
 };
-use lunfs_core::env::{Answer, Capabilities, Compared, Disk, Env, Instant, IoError};
+use lunfs_core::env::{Capabilities, Compared, Env, Instant, IoError, IoFuture, Lun};
 use lunfs_core::{Identity, read_superblock, resignature};
 use lunfs_format::{RECORD, SUPERBLOCK_COPIES, Superblock};
 
@@ -16,11 +16,11 @@ struct Failing {
     left: Cell<u32>,
 }
 
-impl Disk for Failing {
+impl Lun for Failing {
     fn capabilities(&self) -> Capabilities {
         self.disk.capabilities()
     }
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         self.disk.read(at, len)
     }
     fn write(
@@ -29,7 +29,7 @@ impl Disk for Failing {
         data: Vec<u8>,
         fua: bool,
         until: Instant,
-    ) -> Answer<Result<(), IoError>> {
+    ) -> IoFuture<Result<(), IoError>> {
         let Some(left) = self.left.get().checked_sub(1) else {
             return Box::pin(async { Err(IoError::Failed("no power".into())) });
         };
@@ -40,7 +40,7 @@ impl Disk for Failing {
         }
         self.disk.write(at, data, fua, until)
     }
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         self.disk.flush()
     }
     fn compare_and_write(
@@ -49,10 +49,10 @@ impl Disk for Failing {
         expect: Vec<u8>,
         new: Vec<u8>,
         until: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         self.disk.compare_and_write(at, expect, new, until)
     }
-    fn unmap(&self, at: u64, len: u64, until: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.disk.unmap(at, len, until)
     }
 }
@@ -64,7 +64,7 @@ fn copies(disk: &Ram) -> [Option<Superblock>; 2] {
 
 #[test]
 fn a_copy_is_one_volume_or_the_other_whenever_its_resignature_is_interrupted() {
-    let (env, time, original) = env_with_disk(256 << 20);
+    let (env, time, original) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -86,7 +86,7 @@ fn a_copy_is_one_volume_or_the_other_whenever_its_resignature_is_interrupted() {
                 copy.put(SUPERBLOCK_COPIES[0].offset(), &[7; 4096]);
             }
             let failing = Rc::new(Failing { disk: copy.clone(), left: Cell::new(writes) });
-            let env = Env { disk: failing.clone(), ..env.clone() };
+            let env = Env { lun: failing.clone(), ..env.clone() };
             let done = resignature(&env, &Identity::default(), false).await;
             assert_eq!(done.is_ok(), writes == 4 + damaged, "{done:?}");
             let [first, second] = copies(&copy);

@@ -9,7 +9,7 @@ use crate::support::{
     polled, sleep, within,
 };
 use futures_util::future::{LocalBoxFuture, join};
-use lunfs_core::{FileId, Kind, RangeWish, RenameMode, StopReason, Turn, Volume};
+use lunfs_core::{FileId, Kind, RangeRequest, RenameMode, StopReason, Turn, Volume};
 use lunfs_format::{LOCK_LAST, LockCall, RangeMode, SlotNo};
 
 /// Who goes on, what he wants, and what serves him.
@@ -48,7 +48,7 @@ async fn hangs(world: &World) -> Survivor {
 
 async fn flock(v: &Volume, file: FileId) -> lunfs_core::Result<()> {
     let (id, call, mode) = (7, LockCall::Flock, RangeMode::Write);
-    let wish = RangeWish { first: 0, last: LOCK_LAST, id, handle: id, pid: 1, call, mode };
+    let wish = RangeRequest { first: 0, last: LOCK_LAST, id, handle: id, pid: 1, call, mode };
     v.lock_range(file, &wish, &Turn::new(false)).await
 }
 
@@ -91,7 +91,7 @@ fn who_asks_for_what_a_silent_host_uses_waits_until_it_is_known() {
 /// A host was silent and could not be fenced, and then it went on. It was taken for one that nobody
 /// can recover as long as it lived: when it died, who asked for what it had used did not wait.
 #[test]
-fn who_was_silent_and_pulses_again_is_not_dead() {
+fn who_was_silent_and_heartbeats_again_is_not_dead() {
     let World { mut env, time, .. } = world();
     let fence = Refusing::put_before(&mut env);
     block_on(&time, async {

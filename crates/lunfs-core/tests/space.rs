@@ -6,24 +6,23 @@ use std::rc::Rc;
 
 use crate::support::moody::{Ask, Fault, World, moody, world};
 use crate::support::{
-    Ram, beside, block_on, directory, env, env_with_disk, file, formatted, formatted_as,
-    left_after, mount, on_two_hosts, pattern, served, sleep, within,
+    Ram, beside, block_on, directory, env, env_with_lun, file, formatted, formatted_as, left_after,
+    mount, on_two_hosts, pattern, served, sleep, within,
 };
 use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, SetAttr, Volume, XattrMode};
 use lunfs_format::{
-    BLOCK, BlockNo, Cluster, FRONTIER_LOCK, Lock, LockMode, LockObject, RECORD, Sizes, Stamp,
-    Version,
+    BLOCK, BlockNo, Group, INIT_LIMIT_LOCK, Lock, LockMode, LockObject, Lvb, RECORD, Sizes, Version,
 };
 
-const FILE_BLOCK: u64 = 256 << 10;
+const EXTENT: u64 = 256 << 10;
 
-/// File blocks of which only a grain is written, as many as a descriptor's map holds by itself.
+/// Extents of which only a grain is written, as many as an inode's map holds by itself.
 async fn fill_map(host: &Volume, id: FileId) -> u64 {
     let mut before = 0;
     for i in 0.. {
-        host.write(id, i * FILE_BLOCK, pattern(4096, 1)).await.expect("writes");
+        host.write(id, i * EXTENT, pattern(4096, 1)).await.expect("writes");
         host.fsync(id).await.expect("syncs");
         let blocks = host.getattr(id).await.expect("attrs").blocks;
         if blocks - before > 64 {
@@ -41,7 +40,7 @@ async fn file_with_full_map(host: &Volume, dir: FileId) -> (FileId, u64) {
     host.unlink(dir, b"probe").await.expect("works");
     let large = host.create(dir, b"large", file()).await.expect("works").id;
     for i in 0..entries {
-        host.write(large, i * FILE_BLOCK, pattern(4096, 2)).await.expect("works");
+        host.write(large, i * EXTENT, pattern(4096, 2)).await.expect("works");
     }
     (large, entries)
 }
@@ -97,9 +96,9 @@ fn attributes_leave_what_accepted_writes_need() {
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
             a.setattr(spare, nothing).await.expect("gives up its data, and nothing else");
             a.sync().await.expect("works");
-            a.write(large, entries * FILE_BLOCK, pattern(4096, 4)).await.expect("has space");
+            a.write(large, entries * EXTENT, pattern(4096, 4)).await.expect("has space");
             fill_with_attributes(a, &named, 1_600).await;
-            let read = b.read(large, entries * FILE_BLOCK, 4096);
+            let read = b.read(large, entries * EXTENT, 4096);
             assert!(within(&env, 60_000, read).await.expect("reads") == pattern(4096, 4));
             a.unlink(dir, b"full").await.expect("a full volume can be emptied");
         })
@@ -107,16 +106,16 @@ fn attributes_leave_what_accepted_writes_need() {
     });
 }
 
-/// On a full volume another host asks for the only cluster with free blocks, in which a file
+/// On a full volume another host asks for the only group with free blocks, in which a file
 /// here has space reserved. Its map needs one more block when it is written back, and nobody may
-/// reserve any there while the cluster is to be given up: both waited for ever.
+/// reserve any there while the group is to be given up: both waited for ever.
 #[test]
-fn a_cluster_that_cannot_be_given_yet_stays_useful() {
+fn a_group_that_cannot_be_given_yet_stays_useful() {
     let (env, time) = env(264 << 20);
     block_on(&time, async {
-        // Four clusters, of which journals take three.
+        // Four groups, of which journals take three.
         let sizes =
-            Sizes { cluster_blocks: Some(16 << 10), slot_count: Some(64), ..Sizes::default() };
+            Sizes { group_blocks: Some(16 << 10), slot_count: Some(64), ..Sizes::default() };
         formatted_as(&env, sizes).await;
         on_two_hosts(&env, async |a, b| {
             let c = mount(&env, "c").await;
@@ -136,34 +135,34 @@ fn a_cluster_that_cannot_be_given_yet_stays_useful() {
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
             a.setattr(spare, nothing).await.expect("gives up its data, and nothing else");
             a.sync().await.expect("works");
-            a.write(large, entries * FILE_BLOCK, pattern(4096, 2)).await.expect("has space");
+            a.write(large, entries * EXTENT, pattern(4096, 2)).await.expect("has space");
             let made = b.create(others, b"x", file());
             within(&env, 60_000, made).await.expect("gets space in the end");
-            let data = a.read(large, entries * FILE_BLOCK, 4096).await.expect("works");
+            let data = a.read(large, entries * EXTENT, 4096).await.expect("works");
             assert_eq!(data, pattern(4096, 2));
         })
         .await;
     });
 }
 
-/// A host had listed runs in a cluster that another one could not give away yet. Freeing them waits
-/// for that cluster, which may take long; a search for space took "it goes on" for an answer in
+/// A host had listed runs in a group that another one could not give away yet. Freeing them waits
+/// for that group, which may take long; a search for space took "it goes on" for an answer in
 /// every one of its rounds, asked nobody else, and said "no space" while a third host had empty
-/// clusters.
+/// groups.
 #[test]
 fn who_waits_for_its_own_freed_space_asks_others_all_the_same() {
-    let (env, time, ram) = env_with_disk(64 << 20);
+    let (env, time, ram) = env_with_lun(64 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let disk = moody(ram, &time);
-        let a = mount(&Env { disk: disk.clone(), ..env.clone() }, "a").await;
+        let a = mount(&Env { lun: disk.clone(), ..env.clone() }, "a").await;
         let mut serve_a = Box::pin(a.serve());
         let b = beside(&mut serve_a, mount(&env, "b")).await;
         let mut serve_ab = Box::pin(join(serve_a, b.serve()));
         let c = beside(&mut serve_ab, mount(&env, "c")).await;
         let root = a.root();
         let story = async {
-            // Most of a cluster of a's, with room for one file block more.
+            // Most of a group of a's, with room for one extent more.
             let shared = a.create(root, b"shared", file()).await.expect("works").id;
             let other = a.create(root, b"other", file()).await.expect("works").id;
             a.write(shared, 0, pattern(13 << 18, 1)).await.expect("works");
@@ -191,12 +190,12 @@ fn who_waits_for_its_own_freed_space_asks_others_all_the_same() {
     });
 }
 
-/// A cluster was seen to be free; before its lock was taken, a new host had made it its journal.
-/// "No such file", said the lock that was not the cluster's any more, and the write of a living
+/// A group was seen to be free; before its lock was taken, a new host had made it its journal.
+/// "No such file", said the lock that was not the group's any more, and the write of a living
 /// file was refused as if that were deleted; what was pending was dropped at unmount without a
 /// word.
 #[test]
-fn a_cluster_that_becomes_a_journal_is_no_deleted_file() {
+fn a_group_that_becomes_a_journal_is_no_deleted_file() {
     let World { env, time, disk } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -208,18 +207,17 @@ fn a_cluster_that_becomes_a_journal_is_no_deleted_file() {
             let is_made = made.clone();
             disk.when(move |asked| {
                 let at = BlockNo(asked.at / BLOCK as u64);
-                let is_lock =
-                    geometry.cluster_of(at).map(|i| geometry.cluster_start(i)) == Some(at);
+                let is_lock = geometry.group_of(at).map(|i| geometry.group_start(i)) == Some(at);
                 if asked.ask != Ask::Read || !is_lock || is_made.get() {
                     return None;
                 }
                 let lock = Lock::decode(&ram.get(asked.at, 512), volume, at).ok()?;
-                let is_free = lock.object == LockObject::Cluster && lock.holder.is_none();
+                let is_free = lock.object == LockObject::Group && lock.holder.is_none();
                 *looks.borrow_mut().entry(at).or_insert(0) += u32::from(is_free);
                 if looks.borrow()[&at] == 2 {
-                    let (object, stamp) = (LockObject::Journal, Stamp::default());
+                    let (object, lvb) = (LockObject::Journal, Lvb::default());
                     let generation = lock.generation.next();
-                    let lock = Lock { object, stamp, generation, payload: 5, ..lock };
+                    let lock = Lock { object, lvb, generation, payload: 5, ..lock };
                     ram.put(asked.at, &lock.encode(volume, at)[..]);
                     is_made.set(true);
                 }
@@ -235,9 +233,9 @@ fn a_cluster_that_becomes_a_journal_is_no_deleted_file() {
 }
 
 /// One header that the device could not read made `df` fail, while searches for space left that
-/// cluster out.
+/// group out.
 #[test]
-fn a_cluster_that_cannot_be_read_has_no_space() {
+fn a_group_that_cannot_be_read_has_no_space() {
     let World { env, time, disk } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -248,13 +246,13 @@ fn a_cluster_that_cannot_be_read_has_no_space() {
             let geometry = a.superblock().geometry();
             let before = a.space().await.expect("works");
             let free = |i: &u64| {
-                let at = geometry.cluster_start(*i).plus(1);
+                let at = geometry.group_start(*i).plus(1);
                 let bytes = disk.ram.get(at.offset(), BLOCK);
-                let header = Cluster::decode(&bytes, a.superblock().volume, at);
+                let header = Group::decode(&bytes, a.superblock().volume, at);
                 header.is_ok_and(|header| header.is_empty())
             };
-            let index = (1..a.superblock().cluster_count).find(free).expect("an empty one");
-            let lost = geometry.cluster_start(index).offset();
+            let index = (1..a.superblock().group_count).find(free).expect("an empty one");
+            let lost = geometry.group_start(index).offset();
             disk.when(move |asked| {
                 (asked.ask == Ask::Read && asked.at == lost).then_some(Fault::Fail)
             });
@@ -262,55 +260,55 @@ fn a_cluster_that_cannot_be_read_has_no_space() {
             for _ in 0..8 {
                 after = a.space().await.expect("all but one can be read");
             }
-            assert_eq!(before.free - after.free, u64::from(geometry.cluster_blocks) - 2);
+            assert_eq!(before.free - after.free, u64::from(geometry.group_blocks) - 2);
         })
         .await;
     });
 }
 
-/// Has every cluster of which nobody has anything look as if these blocks were in use.
+/// Has every group of which nobody has anything look as if these blocks were in use.
 fn make_used(ram: &Ram, v: &Volume, is_used: impl Fn(u32) -> bool) {
     let (sb, version) = (v.superblock(), Version { birth: 0, count: 1 });
-    let blocks = sb.geometry().cluster_blocks;
-    let mut like = Cluster { version, ..Cluster::new(0, blocks) };
+    let blocks = sb.geometry().group_blocks;
+    let mut like = Group { version, ..Group::new(0, blocks) };
     for block in (2..blocks).filter(|block| is_used(*block)) {
         like.bitmap.set_run(block, 1, true);
     }
-    for index in 0..sb.cluster_count {
-        let at = sb.geometry().cluster_start(index);
+    for index in 0..sb.group_count {
+        let at = sb.geometry().group_start(index);
         let lock = Lock::decode(&ram.get(at.offset(), RECORD), sb.volume, at);
-        let header = Cluster::decode(&ram.get(at.plus(1).offset(), BLOCK), sb.volume, at.plus(1));
-        if lock.is_ok_and(|lock| lock.holder.is_some() || lock.object != LockObject::Cluster)
+        let header = Group::decode(&ram.get(at.plus(1).offset(), BLOCK), sb.volume, at.plus(1));
+        if lock.is_ok_and(|lock| lock.holder.is_some() || lock.object != LockObject::Group)
             || header.is_ok_and(|header| !header.is_empty())
         {
             continue;
         }
-        let header = Cluster { owner: at, index, ..like.clone() };
+        let header = Group { owner: at, index, ..like.clone() };
         let lock = Lock {
             mode: LockMode::Free,
-            object: LockObject::Cluster,
+            object: LockObject::Group,
             holder: None,
             generation: version,
             nonce: 1,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: 0,
         };
         ram.put(at.offset(), &lock.encode(sb.volume, at)[..]);
         ram.put(at.plus(1).offset(), &header.encode(sb.volume, at.plus(1))[..]);
     }
-    let at = FRONTIER_LOCK;
+    let at = INIT_LIMIT_LOCK;
     let lock = Lock::decode(&ram.get(at.offset(), RECORD), sb.volume, at).expect("a lock");
-    let lock = Lock { payload: sb.cluster_count, ..lock };
+    let lock = Lock { payload: sb.group_count, ..lock };
     ram.put(at.offset(), &lock.encode(sb.volume, at)[..]);
 }
 
-/// A cluster with enough free blocks was taken for a file block, however those lay. On a volume
-/// full of small things one write took all clusters, from all hosts, and looked through more and
+/// A group with enough free blocks was taken for an extent, however those lay. On a volume
+/// full of small things one write took all groups, from all hosts, and looked through more and
 /// more of them each time.
 #[test]
-fn a_file_block_takes_no_cluster_that_has_no_place_for_it() {
-    let (env, time, ram) = env_with_disk(512 << 20);
+fn an_extent_takes_no_group_that_has_no_place_for_it() {
+    let (env, time, ram) = env_with_lun(512 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -318,24 +316,24 @@ fn a_file_block_takes_no_cluster_that_has_no_place_for_it() {
             let id = a.create(a.root(), b"f", file()).await.expect("works").id;
             make_used(&ram, &a, |block| block % 32 == 0);
             fill_file(&a, id, 0, 256 << 10).await;
-            let clusters = a.superblock().geometry();
-            let is_cluster = |at: BlockNo| {
-                clusters.cluster_of(at).is_some_and(|index| clusters.cluster_start(index) == at)
+            let groups = a.superblock().geometry();
+            let is_group = |at: BlockNo| {
+                groups.group_of(at).is_some_and(|index| groups.group_start(index) == at)
             };
-            let held = a.locks().iter().filter(|lock| is_cluster(lock.addr)).count();
-            assert!(held < 4, "{held} of {} clusters", a.superblock().cluster_count);
+            let held = a.locks().iter().filter(|lock| is_group(lock.addr)).count();
+            assert!(held < 4, "{held} of {} clusters", a.superblock().group_count);
         })
         .await;
     });
 }
 
-/// Who found no space read the headers of all clusters five times before it said so, and guests
+/// Who found no space read the headers of all groups five times before it said so, and guests
 /// that wait for space try again and again.
 #[test]
-fn a_search_for_space_in_vain_reads_each_cluster_about_once() {
-    let (env, time, ram) = env_with_disk(100 << 30);
+fn a_search_for_space_in_vain_reads_each_group_about_once() {
+    let (env, time, ram) = env_with_lun(100 << 30);
     let disk = moody(ram.clone(), &time);
-    let env = Env { disk: disk.clone(), ..env };
+    let env = Env { lun: disk.clone(), ..env };
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -347,12 +345,12 @@ fn a_search_for_space_in_vain_reads_each_cluster_about_once() {
             let count = reads.clone();
             disk.when(move |asked| {
                 let at = BlockNo(asked.at / BLOCK as u64);
-                let is_cluster = asked.ask == Ask::Read && geometry.cluster_of(at).is_some();
-                count.set(count.get() + u64::from(is_cluster));
+                let is_group = asked.ask == Ask::Read && geometry.group_of(at).is_some();
+                count.set(count.get() + u64::from(is_group));
                 None
             });
             a.write(id, end << 18, pattern(1 << 18, 1)).await.expect_err("there is no space");
-            let all = a.superblock().cluster_count;
+            let all = a.superblock().group_count;
             assert!(reads.get() < all * 2, "{} reads of {all} clusters", reads.get());
         })
         .await;

@@ -5,23 +5,25 @@ use std::time::Duration;
 
 use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::{
-    Access, beside, block_on, check_clean, directory, env, env_with_disk, file, formatted,
+    Access, beside, block_on, check_clean, directory, env, env_with_lun, file, formatted,
     left_after, mount, pattern, sleep, taken_over, within,
 };
 use futures_util::future::{Either, join, join_all, select};
 use lunfs_core::env::Env;
 use lunfs_core::{SetAttr, Volume};
-use lunfs_format::{BlockNo, HEARTBEAT_START, Lock, Pulse, PulseState, RECORD, kind, kind_of};
+use lunfs_format::{
+    BlockNo, HEARTBEAT_START, Heartbeat, HeartbeatState, Lock, RECORD, kind, kind_of,
+};
 
 async fn disk_lock(env: &Env, v: &Volume, at: BlockNo) -> Option<Lock> {
-    let b = env.disk.read(at.offset(), 512).await.expect("works");
+    let b = env.lun.read(at.offset(), 512).await.expect("works");
     Lock::decode(&b, v.superblock().volume, at).ok()
 }
 
-/// Two writers of one host ran out of clusters together. Both initialised the same 64; the slower
-/// one wrote over a cluster that the faster one had taken, and another host could take it too.
+/// Two writers of one host ran out of groups together. Both initialised the same 64; the slower
+/// one wrote over a group that the faster one had taken, and another host could take it too.
 #[test]
-fn two_tasks_do_not_both_initialise_the_same_clusters() {
+fn two_tasks_do_not_both_initialise_the_same_groups() {
     let (env, time) = env(1 << 30);
     block_on(&time, async {
         formatted(&env).await;
@@ -35,7 +37,7 @@ fn two_tasks_do_not_both_initialise_the_same_clusters() {
                     a.create(a.root(), format!("f{i}").as_bytes(), file()).await.expect("works").id,
                 );
             }
-            // 8 writers, 40 MiB each: more than the 64 clusters of 4 MiB that format made.
+            // 8 writers, 40 MiB each: more than the 64 groups of 4 MiB that format made.
             let writers = ids.iter().map(|id| {
                 let a = &a;
                 async move {
@@ -101,7 +103,7 @@ fn a_cut_file_that_grows_again_gives_its_old_tail_back() {
 /// fsync then knew of nothing to flush.
 #[test]
 fn fsync_after_reopening_flushes_what_was_overwritten() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -134,7 +136,7 @@ fn a_suspended_host_answers_nothing_from_its_cache() {
         let work = async { a.create(a.root(), b"f", file()).await.expect("works").id };
         let id = beside(a.serve(), work).await;
         sleep(&env, 30_000).await;
-        assert!(a.is_suspended());
+        assert!(a.is_lease_expired());
         let five_seconds = || env.clock.sleep(std::time::Duration::from_secs(5));
         let answer = select(Box::pin(a.getattr(id)), five_seconds()).await;
         assert!(matches!(answer, Either::Right(_)), "answered from the cache after the lease");
@@ -144,10 +146,10 @@ fn a_suspended_host_answers_nothing_from_its_cache() {
     });
 }
 
-/// A run freed in a cluster that another host holds is listed, and was freed only at the next
+/// A run freed in a group that another host holds is listed, and was freed only at the next
 /// mount.
 #[test]
-fn space_in_another_hosts_clusters_comes_back_while_mounted() {
+fn space_in_another_hosts_groups_comes_back_while_mounted() {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
@@ -221,18 +223,18 @@ fn orphans_of_two_dead_hosts_are_freed_once() {
     });
 }
 
-/// A host died while it joined. It had named a cluster for its journal that another host took just
+/// A host died while it joined. It had named a group for its journal that another host took just
 /// then. Whoever recovered it adopted what that living host had listed, and freed a file that was
 /// open there; the living host itself waited for its own list for ever.
 #[test]
 fn what_a_living_host_has_listed_is_not_that_of_a_joiner_who_named_its_journal() {
-    let (env, time, ram) = env_with_disk(512 << 20);
+    let (env, time, ram) = env_with_lun(512 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
-        let pulse_of = |v: &Volume| {
+        let heartbeat_of = |v: &Volume| {
             let bytes = ram.get(HEARTBEAT_START.plus(v.slot().0.into()).offset(), RECORD);
-            Pulse::decode(&bytes, v.superblock().volume, v.slot()).expect("a pulse")
+            Heartbeat::decode(&bytes, v.superblock().volume, v.slot()).expect("a pulse")
         };
         let work = async {
             let deleted = a.create(a.root(), b"deleted", file()).await.expect("works").id;
@@ -242,8 +244,8 @@ fn what_a_living_host_has_listed_is_not_that_of_a_joiner_who_named_its_journal()
             a.sync().await.expect("works");
             // As the joiner left its slot.
             env.fence.leave(b.slot());
-            let mut joining = pulse_of(&b);
-            (joining.state, joining.journal) = (PulseState::Joining, pulse_of(&a).journal);
+            let mut joining = heartbeat_of(&b);
+            (joining.state, joining.journal) = (HeartbeatState::Joining, heartbeat_of(&a).journal);
             let at = HEARTBEAT_START.plus(b.slot().0.into()).offset();
             ram.put(at, &joining.encode(b.superblock().volume)[..]);
             taken_over(&env, &a, 1).await;

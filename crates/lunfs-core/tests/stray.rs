@@ -8,7 +8,7 @@ use crate::support::moody::{Ask, Asked, Fault, World, why, world};
 use crate::support::{beside, block_on, directory, file, formatted, left_after, mount, sleep};
 use futures_util::future::{Either, join, select};
 use lunfs_core::{Kind, SetAttr};
-use lunfs_format::{Pulse, PulseState, RECORD, kind, kind_of};
+use lunfs_format::{Heartbeat, HeartbeatState, RECORD, kind, kind_of};
 
 fn changes_a_lock(asked: Asked<'_>) -> bool {
     asked.ask == Ask::Swap && kind_of(asked.new) == Some(kind::LOCK)
@@ -64,10 +64,10 @@ fn a_lock_of_nobody_that_cannot_be_written_stops_nobody() {
     });
 }
 
-/// A pulse whose write failed could land when another host had the slot, who was told that he was
+/// A heartbeat whose write failed could land when another host had the slot, who was told that he was
 /// dead.
 #[test]
-fn a_pulse_whose_write_failed_stops_its_host() {
+fn a_heartbeat_whose_write_failed_stops_its_host() {
     let World { env, time, disk } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -77,10 +77,10 @@ fn a_pulse_whose_write_failed_stops_its_host() {
     });
 }
 
-/// Where the storage writes a whole slot at once, a request at a doorbell carries the pulse beside
-/// it. Its write failed, and could put back an earlier pulse of a host that lived.
+/// Where the storage writes a whole slot at once, a request at a doorbell carries the heartbeat beside
+/// it. Its write failed, and could put back an earlier heartbeat of a host that lived.
 #[test]
-fn a_ring_whose_write_failed_stops_its_host_if_it_carried_a_pulse() {
+fn a_ring_whose_write_failed_stops_its_host_if_it_carried_a_heartbeat() {
     for (fault, stops) in [(Fault::Stray, false), (Fault::StrayUnit, true)] {
         let World { env, time, disk } = world();
         block_on(&time, async {
@@ -103,10 +103,10 @@ fn a_ring_whose_write_failed_stops_its_host_if_it_carried_a_pulse() {
     }
 }
 
-/// A pulse was under way when its host left, and nobody heard that it had failed: it landed over
-/// the pulse of the next host in that slot, who was told that he was dead.
+/// A heartbeat was under way when its host left, and nobody heard that it had failed: it landed over
+/// the heartbeat of the next host in that slot, who was told that he was dead.
 #[test]
-fn a_pulse_that_fails_while_its_host_leaves_is_heard() {
+fn a_heartbeat_that_fails_while_its_host_leaves_is_heard() {
     let World { env, time, disk } = world();
     block_on(&time, async {
         formatted(&env).await;
@@ -140,8 +140,8 @@ fn who_gives_up_leaving_writes_nothing_any_more() {
         let story = async {
             disk.when(move |asked| {
                 let is_free = asked.ask == Ask::Swap
-                    && Pulse::decode(&asked.new[..RECORD.min(asked.len)], of, slot)
-                        .is_ok_and(|pulse| pulse.state == PulseState::Free);
+                    && Heartbeat::decode(&asked.new[..RECORD.min(asked.len)], of, slot)
+                        .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Free);
                 is_free.then_some(Fault::Hang)
             });
             let left = select(Box::pin(a.unmount()), Box::pin(sleep(&env, 1_000))).await;

@@ -15,7 +15,7 @@ async fn moved(env: &Env, v: &Volume, at: u64, bytes: &[u8]) -> Transfer {
     for piece in &transfer.pieces {
         let (some, behind) = rest.split_at(piece.len as usize);
         let place = piece.at.expect("what is written has a place");
-        env.disk.write(place, some.to_vec(), false, transfer.until).await.expect("writes");
+        env.lun.write(place, some.to_vec(), false, transfer.until).await.expect("writes");
         rest = behind;
     }
     transfer
@@ -74,7 +74,7 @@ fn what_is_moved_from_a_disk_is_what_it_shows() {
             for piece in &transfer.pieces {
                 let len = piece.len as usize;
                 match piece.at {
-                    Some(at) => found.extend(env.disk.read(at, len).await.expect("reads")),
+                    Some(at) => found.extend(env.lun.read(at, len).await.expect("reads")),
                     None => found.resize(found.len() + len, 0),
                 }
             }
@@ -124,7 +124,7 @@ fn what_a_merge_copied_is_recorded_before_a_guest_writes_to_it() {
                 let d = disk(&a, "d", 16 * MIB).await;
                 for (blocks, grains) in [(below, 8), (above, 6)] {
                     for n in 0..blocks {
-                        put(&a, d, n * FILE_BLOCK, &pattern(grains << 12, 1)).await;
+                        put(&a, d, n * EXTENT, &pattern(grains << 12, 1)).await;
                     }
                     if grains == 8 {
                         a.snapshot(d, b"s").await.expect("freezes");
@@ -138,14 +138,14 @@ fn what_a_merge_copied_is_recorded_before_a_guest_writes_to_it() {
                         break;
                     }
                     // Whoever may not move bytes writes as others do.
-                    put(&a, d, 40 * FILE_BLOCK, &[3; 4096]).await;
+                    put(&a, d, 40 * EXTENT, &[3; 4096]).await;
                     let has_begun = a.counters().merges_copied > 0;
                     for n in (0..later).filter(|_| has_begun) {
-                        put(&a, d, (n + 16) * FILE_BLOCK, &pattern(64 << 12, 3)).await;
+                        put(&a, d, (n + 16) * EXTENT, &pattern(64 << 12, 3)).await;
                     }
                     sleep(&env, 1).await;
                 }
-                put(&a, d, 40 * FILE_BLOCK, &[3; 4096]).await;
+                put(&a, d, 40 * EXTENT, &[3; 4096]).await;
                 moved(&env, &a, 7 << 12, &pattern(4096, 2)).await.wrote();
                 device.hang_records();
                 d

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use crate::support::{
-    Ram, Time, beside, block_on, directory, env, env_with_disk, file, formatted_as, left_after,
+    Ram, Time, beside, block_on, directory, env, env_with_lun, file, formatted_as, left_after,
     mount, on_two_hosts, pattern, sleep,
 };
 use futures_util::future::{join, join_all};
@@ -162,7 +162,7 @@ fn two_hosts_on_a_full_volume_both_get_on() {
     });
 }
 
-/// A host had filled the volume and deleted everything again: it held every cluster, empty as they
+/// A host had filled the volume and deleted everything again: it held every group, empty as they
 /// were, and no other host found one for its journal.
 #[test]
 fn who_once_filled_the_volume_locks_nobody_out() {
@@ -205,7 +205,7 @@ fn blocks_of_kind(disk: &Ram, from: u64, to: u64, kind: u16) -> Vec<u64> {
 /// drop what was acknowledged after it, so nothing is replayed, and the claim is handed back.
 #[test]
 fn a_journal_that_is_broken_in_its_middle_is_not_replayed() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted_as(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
@@ -240,7 +240,7 @@ fn a_journal_that_is_broken_in_its_middle_is_not_replayed() {
 /// acknowledged; everything before it is.
 #[test]
 fn a_torn_last_record_ends_the_journal() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted_as(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
@@ -275,7 +275,7 @@ fn a_torn_last_record_ends_the_journal() {
 /// The array goes back to an earlier time under a running host. It stops and says so.
 #[test]
 fn a_host_whose_disk_goes_back_in_time_stops() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted_as(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::{
-    Ram, block_on, check_clean, check_mounted, env_with_disk, file, formatted, journal_headers,
+    Ram, block_on, check_clean, check_mounted, env_with_lun, file, formatted, journal_headers,
     left_after, mount, pattern, served, sleep, taken_over, within,
 };
 use futures_util::future::join;
@@ -32,8 +32,8 @@ async fn died(env: &Env, disk: &Ram, times: u32) -> ([BlockNo; 2], BlockNo) {
     .await;
     env.fence.leave(a.slot());
     let headers = journal_headers(disk, &a);
-    let cluster = BlockNo(headers[0].0.0 - headers[0].0.0 % 1024);
-    ([headers[0].0, headers[1].0], cluster.plus(JOURNAL_RING))
+    let group = BlockNo(headers[0].0.0 - headers[0].0.0 % 1024);
+    ([headers[0].0, headers[1].0], group.plus(JOURNAL_RING))
 }
 
 /// The same; then both headers are damaged. Returns the next host, and the first block of the ring.
@@ -51,7 +51,7 @@ async fn read(v: &Volume, name: &str) -> Vec<u8> {
 /// Everybody who asked for what the dead host had locked waited for ever.
 #[test]
 fn what_a_host_had_locked_that_cannot_be_recovered_is_an_error() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         let (b, ring) = left_behind(&env, &disk, 3).await;
         disk.put(ring.offset(), &DAMAGED);
@@ -74,7 +74,7 @@ fn what_a_host_had_locked_that_cannot_be_recovered_is_an_error() {
 /// directory no host could read, before and after a host had tried to recover it.
 #[test]
 fn a_journal_that_recovery_refuses_is_an_error_of_the_check() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         let (_, ring) = died(&env, &disk, 3).await;
         check_mounted(&env).await;
@@ -91,7 +91,7 @@ fn a_journal_that_recovery_refuses_is_an_error_of_the_check() {
 }
 
 async fn must_be_refused(env: &Env) {
-    let report = check::check(&*env.disk, &check::Options::default()).await.expect("checks");
+    let report = check::check(&*env.lun, &check::Options::default()).await.expect("checks");
     let errors: Vec<String> = report.errors().map(ToString::to_string).collect();
     let [error] = &errors[..] else { panic!("{errors:#?}") };
     assert!(error.contains("cannot be replayed: record 1 in the journal"), "{error}");
@@ -99,7 +99,7 @@ async fn must_be_refused(env: &Env) {
 
 #[test]
 fn a_signal_ends_the_wait_for_another_host() {
-    let (env, time, _) = env_with_disk(256 << 20);
+    let (env, time, _) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -128,7 +128,7 @@ fn a_signal_ends_the_wait_for_another_host() {
 fn a_journal_is_replayed_by_its_records_when_both_headers_are_damaged() {
     // Once with the first record of that life still there, and once long behind it.
     for times in [3, 400] {
-        let (env, time, disk) = env_with_disk(256 << 20);
+        let (env, time, disk) = env_with_lun(256 << 20);
         block_on(&time, async {
             let (b, _) = left_behind(&env, &disk, times).await;
             left_after(&b, async {
@@ -218,7 +218,7 @@ fn a_header_that_an_earlier_life_seems_to_have_written_is_damage() {
         block_on(&world.time, async {
             let env = &world.env;
             let b = read_only_host(&world, lost).await;
-            let report = check::check(&*env.disk, &check::Options::default()).await;
+            let report = check::check(&*env.lun, &check::Options::default()).await;
             let report = report.expect("checks");
             assert!(report.errors().any(|error| error.what.contains("of its header")), "{lost:?}");
             let done = check::repair(env, &Identity::default(), false).await.expect("repairs");
@@ -275,7 +275,7 @@ fn a_bad_block_that_holds_nothing_of_its_own_hides_no_journal() {
 /// according to the older one was written over by then, and nothing was replayed.
 #[test]
 fn a_header_whose_first_record_is_gone_hides_no_records() {
-    let (env, time, disk) = env_with_disk(256 << 20);
+    let (env, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&env).await;
         let a = mount(&env, "a").await;
@@ -311,7 +311,7 @@ fn a_header_whose_first_record_is_gone_hides_no_records() {
 #[test]
 fn a_journal_without_headers_that_lacks_a_record_is_not_replayed() {
     for times in [6, 400] {
-        let (env, time, disk) = env_with_disk(256 << 20);
+        let (env, time, disk) = env_with_lun(256 << 20);
         block_on(&time, async {
             let (b, ring) = left_behind(&env, &disk, times).await;
             let volume = b.superblock().volume;

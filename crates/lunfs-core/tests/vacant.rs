@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use crate::support::{beside, block_on, env, env_with_disk, formatted, mount};
-use lunfs_core::env::{Answer, Env, Fence, FenceError, Life};
+use crate::support::{beside, block_on, env, env_with_lun, formatted, mount};
+use lunfs_core::env::{Env, Fence, FenceError, IoFuture, ProcessState};
 use lunfs_core::{Identity, Kind, MountOptions, Volume, keep_hosts_out};
-use lunfs_doors::Marks;
-use lunfs_format::{ClaimFailure, Pulse, PulseState, RECORD, SlotNo};
+use lunfs_format::{ClaimFailure, Heartbeat, HeartbeatState, RECORD, SlotNo};
+use lunfs_testkit::Marks;
 
 const ELSEWHERE: [u8; 16] = [9; 16];
 
@@ -20,13 +20,13 @@ impl Fence for OfOneMachine {
     fn leave(&self, slot: SlotNo) {
         self.0.leave(slot);
     }
-    fn life(&self, slot: SlotNo) -> Life {
-        self.0.life(slot)
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
+        self.0.process_state(slot)
     }
-    fn fence(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         self.0.fence(victim)
     }
-    fn ended(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         let is_here = victim.machine == Identity::default().machine;
         let proof = if is_here { Ok(()) } else { Err(FenceError("it is elsewhere".into())) };
         Box::pin(async { proof })
@@ -94,7 +94,7 @@ fn nobody_mounts_what_is_just_written_over() {
         let identity = Identity::default();
         let alone = keep_hosts_out(&env, &identity, false).await.expect("nobody is there");
         assert!(env.clock.now().since(began).as_secs() < 1);
-        let late = lunfs_doors::mount(&env, "b").await.err().expect("there is no slot");
+        let late = lunfs_testkit::mount(&env, "b").await.err().expect("there is no slot");
         assert_eq!(late.kind, Kind::Busy);
         formatted(&env).await;
         drop(alone);
@@ -106,15 +106,16 @@ fn nobody_mounts_what_is_just_written_over() {
 /// and a repair could have written beside it.
 #[test]
 fn a_host_that_could_not_be_fenced_may_still_write() {
-    let (far, time, disk) = env_with_disk(256 << 20);
+    let (far, time, disk) = env_with_lun(256 << 20);
     block_on(&time, async {
         formatted(&far).await;
         let a = mount_elsewhere(&far).await;
         let (volume, slot) = (a.superblock().volume, a.slot());
         let at = a.superblock().geometry().slot_offset(slot);
-        let mut pulse = Pulse::decode(&disk.get(at, RECORD), volume, slot).expect("a heartbeat");
-        (pulse.state, pulse.claim_failure) = (PulseState::Dead, ClaimFailure::Fence);
-        disk.put(at, &pulse.encode(volume)[..]);
+        let mut heartbeat =
+            Heartbeat::decode(&disk.get(at, RECORD), volume, slot).expect("a heartbeat");
+        (heartbeat.state, heartbeat.claim_failure) = (HeartbeatState::Dead, ClaimFailure::Fence);
+        disk.put(at, &heartbeat.encode(volume)[..]);
         let here = on_another_machine(&far);
         let refused = refusal(&here, false).await.expect("nobody knows");
         assert!(refused.contains("\"far\" of another machine"), "{refused}");

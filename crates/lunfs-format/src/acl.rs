@@ -54,7 +54,7 @@ pub struct AclEntry {
 /// An access control list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
-    /// Permission bits that the descriptor got together with this list. Zero in default lists.
+    /// Permission bits that the inode got together with this list. Zero in default lists.
     pub mode: u32,
     /// In the order of their tags.
     pub entries: Vec<AclEntry>,

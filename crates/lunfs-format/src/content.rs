@@ -1,6 +1,6 @@
-//! What a descriptor holds in its area: bytes, or where a tree starts.
+//! What an inode holds in its area: bytes, or where a tree starts.
 //!
-//! Bytes: docs/format.md#descriptor.
+//! Bytes: docs/format.md#inode.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
@@ -20,13 +20,13 @@ pub enum Tree {
     /// It has no entries.
     #[default]
     Empty,
-    /// Its root node lies in the descriptor.
+    /// Its root node lies in the inode.
     Inline(Node),
     /// Its root node lies in a block of its own.
     Root(BlockNo),
 }
 
-/// What a descriptor holds besides extended attributes.
+/// What an inode holds besides extended attributes.
 ///
 /// `Empty` and `Tree(Tree::Empty)` are the same bytes and read back as `Empty`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]

@@ -53,10 +53,10 @@ numbered! {
     /// What is asked for.
     pub enum Request, "request" {
         /// Hand the locks over to the ringer, by name.
-        HandOver = 1,
+        Transfer = 1,
         /// Let go of the locks: the ringer only wants to read what they cover.
         LetGo = 2,
-        /// Put what was freed into the headers of its clusters: the ringer looks for free space.
+        /// Put what was freed into the headers of its groups: the ringer looks for free space.
         ShowSpace = 3,
         /// Look at the range locks of these files: a program of yours was granted one.
         LookAtRanges = 4,
@@ -86,7 +86,7 @@ impl Doorbell {
     pub fn empty(nonce: u64) -> Doorbell {
         Doorbell {
             state: BellState::Empty,
-            request: Request::HandOver,
+            request: Request::Transfer,
             ringer: Holder::default(),
             target_incarnation: Incarnation(0),
             nonce,
@@ -153,7 +153,7 @@ impl Doorbell {
     fn check(&self) -> Result<(), DecodeError> {
         let counts = match (self.state, self.request) {
             (BellState::Empty, _) => 0..=DOORBELL_LOCKS,
-            (_, Request::HandOver | Request::LetGo | Request::LookAtRanges) => 1..=DOORBELL_LOCKS,
+            (_, Request::Transfer | Request::LetGo | Request::LookAtRanges) => 1..=DOORBELL_LOCKS,
             (_, Request::ShowSpace) => 0..=0,
         };
         require(is_slot(self.ringer.slot), "ringer_slot", self.ringer.slot.0)?;

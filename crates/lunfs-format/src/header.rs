@@ -24,16 +24,16 @@ const VERSION_END: u64 = 1 << 63;
 pub mod kind {
     /// A superblock.
     pub const SUPERBLOCK: u16 = 1;
-    /// A pulse.
-    pub const PULSE: u16 = 2;
+    /// A heartbeat.
+    pub const HEARTBEAT: u16 = 2;
     /// A doorbell entry.
     pub const DOORBELL: u16 = 3;
     /// A lock.
     pub const LOCK: u16 = 4;
-    /// A cluster header.
-    pub const CLUSTER: u16 = 5;
-    /// A descriptor.
-    pub const DESCRIPTOR: u16 = 6;
+    /// A group header.
+    pub const GROUP: u16 = 5;
+    /// An inode.
+    pub const INODE: u16 = 6;
     /// A node of a tree.
     pub const NODE: u16 = 7;
     /// A journal header.
@@ -81,7 +81,7 @@ pub struct Header {
     pub kind: u16,
     /// The volume that it belongs to.
     pub volume: VolumeId,
-    /// The block that it was written for; for pulses and doorbells the address in the heartbeat
+    /// The block that it was written for; for heartbeats and doorbells the address in the heartbeat
     /// region.
     pub address: u64,
     /// Its version, or the generation of a lock.
@@ -99,7 +99,7 @@ pub fn kind_of(bytes: &[u8]) -> Option<u16> {
 /// What the header of any structure says; only the checksum and the format are checked.
 pub fn peek_header(bytes: &[u8]) -> Result<Header, DecodeError> {
     let size = match kind_of(bytes) {
-        Some(kind::PULSE | kind::DOORBELL | kind::LOCK) => RECORD,
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD,
         _ => BLOCK,
     };
     let header = checked_header(bytes.get(..size).ok_or(DecodeError::BadLength)?)?;

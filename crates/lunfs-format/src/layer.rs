@@ -1,6 +1,6 @@
 //! What disks and layers say of each other: references, counts, snapshots.
 //!
-//! Bytes: docs/format.md#descriptor and docs/format.md#snapshot.
+//! Bytes: docs/format.md#inode and docs/format.md#snapshot.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{I64, U32, U64};
@@ -141,7 +141,7 @@ impl Snapshot {
     fn check(&self) -> Result<(), DecodeError> {
         require(self.layer.addr.0 != 0, "layer", self.layer.addr.0)?;
         require(self.origin.addr.0 != 0, "origin", self.origin.addr.0)?;
-        require(self.size <= crate::descriptor::SIZE_MAX, "size", self.size)?;
+        require(self.size <= crate::inode::SIZE_MAX, "size", self.size)?;
         require(self.created.nanos < NANOS_PER_SECOND, "created_nanos", self.created.nanos)
     }
 }

@@ -29,11 +29,11 @@ pub struct Layout {
 pub const ALL: [Layout; 17] = [
     crate::header::LAYOUT,
     crate::superblock::LAYOUT,
-    crate::pulse::LAYOUT,
+    crate::heartbeat::LAYOUT,
     crate::doorbell::LAYOUT,
     crate::lock::LAYOUT,
-    crate::cluster::LAYOUT,
-    crate::descriptor::LAYOUT,
+    crate::group::LAYOUT,
+    crate::inode::LAYOUT,
     crate::layer::SNAPSHOT_LAYOUT,
     crate::range_lock::LAYOUT,
     crate::opener::LAYOUT,
@@ -43,7 +43,7 @@ pub const ALL: [Layout; 17] = [
     crate::journal::RECORD_LAYOUT,
     crate::journal::ENTRY_LAYOUT,
     crate::signature::LAYOUT,
-    crate::descriptor::ENTRY_VALUE_LAYOUT,
+    crate::inode::ENTRY_VALUE_LAYOUT,
 ];
 
 /// The bits of a map entry: name, first bit, the bit behind the last.

@@ -20,9 +20,9 @@ raw! {
         holder_slot: U32,
         holder_incarnation: U64,
         nonce: U64,
-        stamp_birth: U64,
-        stamp_version: U64,
-        stamp_checksum: U32,
+        lvb_birth: U64,
+        lvb_version: U64,
+        lvb_checksum: U32,
         giver_slot: U32,
         payload: U64,
         holders: [u8; 256] = zero,
@@ -51,18 +51,18 @@ numbered! {
         /// Nobody may change it.
         Frozen = 5,
         /// There is no object here any more.
-        Void = 6,
+        Deleted = 6,
     }
 }
 
 numbered! {
     /// What a lock covers.
     pub enum LockObject, "object" {
-        /// A cluster of files.
-        Cluster = 1,
+        /// A group of files.
+        Group = 1,
         /// A file, directory, symlink or device node.
-        Descriptor = 2,
-        /// A cluster that is a journal.
+        Inode = 2,
+        /// A group that is a journal.
         Journal = 3,
         /// Something of the whole volume.
         System = 4,
@@ -71,7 +71,7 @@ numbered! {
 
 /// What the body was when no one held the lock exclusively. All zero: there is no stamp yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Stamp {
+pub struct Lvb {
     /// Version of the body.
     pub version: Version,
     /// Checksum field of the body.
@@ -92,10 +92,10 @@ pub struct Lock {
     /// Random at each write.
     pub nonce: u64,
     /// What the body was when no one held the lock exclusively.
-    pub stamp: Stamp,
+    pub lvb: Lvb,
     /// Who handed the lock to its holder; none: it was taken.
     pub giver: Option<SlotNo>,
-    /// Frontier: clusters initialised. Journal: the slot.
+    /// Initialised limit: groups initialised. Journal: the slot.
     pub payload: u64,
 }
 
@@ -123,9 +123,9 @@ impl Lock {
             holder,
             generation: raw.header.version(),
             nonce: raw.nonce.get(),
-            stamp: Stamp {
-                version: Version { birth: raw.stamp_birth.get(), count: raw.stamp_version.get() },
-                checksum: raw.stamp_checksum.get(),
+            lvb: Lvb {
+                version: Version { birth: raw.lvb_birth.get(), count: raw.lvb_version.get() },
+                checksum: raw.lvb_checksum.get(),
             },
             giver: raw.giver_slot.get().checked_sub(1).map(SlotNo),
             payload: raw.payload.get(),
@@ -149,9 +149,9 @@ impl Lock {
             raw.holder_slot = holder.slot.0.into();
             raw.holder_incarnation = holder.incarnation.0.into();
             raw.nonce = self.nonce.into();
-            raw.stamp_birth = self.stamp.version.birth.into();
-            raw.stamp_version = self.stamp.version.count.into();
-            raw.stamp_checksum = self.stamp.checksum.into();
+            raw.lvb_birth = self.lvb.version.birth.into();
+            raw.lvb_version = self.lvb.version.count.into();
+            raw.lvb_checksum = self.lvb.checksum.into();
             raw.giver_slot = self.giver.map_or(0, |giver| giver.0 + 1).into();
             raw.payload = self.payload.into();
         })
@@ -182,7 +182,7 @@ mod tests {
             mode: LockMode::Free,
             object: LockObject::System,
             holder: None,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             ..samples::lock()
         }

@@ -1,12 +1,12 @@
-//! A map entry: where one file block lies.
+//! A map entry: where one extent lies.
 //!
 //! Bytes: docs/format.md#map-entry.
 
 use crate::error::{DecodeError, must_be_valid, require};
 use crate::units::BlockNo;
 
-/// Blocks of a file block, and the grains that a map entry knows of.
-pub const FILE_BLOCK_BLOCKS: u32 = 64;
+/// Blocks of an extent, and the grains that a map entry knows of.
+pub const EXTENT_BLOCKS: u32 = 64;
 
 /// Name of each field, its first bit and the bit behind its last.
 pub(crate) const BITS: [(&str, u32, u32); 5] = [
@@ -22,16 +22,16 @@ const GRAINS_BIT: u32 = 41;
 const RESERVED_BIT: u32 = 47;
 const LEN: usize = 16;
 
-/// Where one file block lies.
+/// Where one extent lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapEntry {
-    /// First block of the run that holds the file block.
+    /// First block of the run that holds the extent.
     pub block: Option<BlockNo>,
     /// Grains that are not valid read zero and never show the layer below.
     pub zero: bool,
     /// Length of the run in grains: 1 to 64.
     pub grains: u8,
-    /// Bit g: grain g of the file block is valid in the run.
+    /// Bit g: grain g of the extent is valid in the run.
     pub mask: u64,
 }
 

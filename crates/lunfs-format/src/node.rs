@@ -1,4 +1,4 @@
-//! A node of a tree: sorted entries in a block, or inside a descriptor.
+//! A node of a tree: sorted entries in a block, or inside an inode.
 //!
 //! Invariants: keys rise strictly; above level 0 there is an entry, the first key is empty and
 //! each value is the address of a child.
@@ -16,7 +16,7 @@ use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 
 /// Bytes that the entries of a node may take in a block.
 pub const NODE_CAPACITY: usize = 4024;
-/// Bytes before the entries of a node inside a descriptor.
+/// Bytes before the entries of a node inside an inode.
 pub const INLINE_HEADER: usize = 8;
 
 /// Bytes of an entry besides its key and value.
@@ -63,7 +63,7 @@ impl Node {
         self.entries.iter().map(|(key, value)| ENTRY_OVERHEAD + key.len() + value.len()).sum()
     }
 
-    /// Reads a node inside a descriptor.
+    /// Reads a node inside an inode.
     pub(crate) fn decode_inline(bytes: &[u8]) -> Result<Node, DecodeError> {
         let (level, rest) = U16::read_from_prefix(bytes).map_err(|_| DecodeError::BadLength)?;
         let (count, rest) = U16::read_from_prefix(rest).map_err(|_| DecodeError::BadLength)?;
@@ -72,7 +72,7 @@ impl Node {
         Node::read(level.get(), count.get(), entries)
     }
 
-    /// Appends the node as it lies inside a descriptor.
+    /// Appends the node as it lies inside an inode.
     pub(crate) fn encode_inline(&self, out: &mut Vec<u8>) {
         out.extend(self.level.to_le_bytes());
         out.extend((self.entries.len() as u16).to_le_bytes());

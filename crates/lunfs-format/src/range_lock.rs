@@ -20,7 +20,7 @@ raw! {
     RawRangeLock, LAYOUT, "Range lock" {
         first: U64,
         last: U64,
-        locker: U64,
+        lock_owner: U64,
         handle: U64,
         incarnation: U64,
         slot: U32,
@@ -65,7 +65,7 @@ numbered! {
 
 /// Who has a range lock: a process or an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Locker {
+pub struct LockOwner {
     /// Its host.
     pub host: Holder,
     /// How that host's kernel calls it.
@@ -80,7 +80,7 @@ pub struct RangeLock {
     /// Last byte.
     pub last: u64,
     /// Who has it.
-    pub locker: Locker,
+    pub lock_owner: LockOwner,
     /// How its host calls the open file through which it was asked for. It goes with that file.
     pub handle: u64,
     /// The process that asked for it, for people.
@@ -126,10 +126,10 @@ impl RangeLock {
         let raw = RawRangeLock {
             first: self.first.into(),
             last: self.last.into(),
-            locker: self.locker.id.into(),
+            lock_owner: self.lock_owner.id.into(),
             handle: self.handle.into(),
-            incarnation: self.locker.host.incarnation.0.into(),
-            slot: self.locker.host.slot.0.into(),
+            incarnation: self.lock_owner.host.incarnation.0.into(),
+            slot: self.lock_owner.host.slot.0.into(),
             pid: self.pid.into(),
             call: self.call.number(),
             mode: self.mode.number(),
@@ -148,7 +148,7 @@ impl RangeLock {
         let lock = RangeLock {
             first: raw.first.get(),
             last: raw.last.get(),
-            locker: Locker { host, id: raw.locker.get() },
+            lock_owner: LockOwner { host, id: raw.lock_owner.get() },
             handle: raw.handle.get(),
             pid: raw.pid.get(),
             call: LockCall::from_number(raw.call)?,
@@ -162,7 +162,7 @@ impl RangeLock {
     fn check(&self) -> Result<(), DecodeError> {
         require(self.first <= self.last, "first", self.first)?;
         require(self.last <= LOCK_LAST, "last", self.last)?;
-        require(is_slot(self.locker.host.slot), "slot", self.locker.host.slot.0)
+        require(is_slot(self.lock_owner.host.slot), "slot", self.lock_owner.host.slot.0)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The signature by which other programs see that a disk is in use.
 //!
 //! libblkid, and with it `wipefs`, `lsblk`, udev and every `mkfs`, does not know lunfs. It knows
-//! the first version of Oracle's cluster file system, which no kernel mounts any more, 8 KiB behind
+//! the first version of Oracle's group file system, which no kernel mounts any more, 8 KiB behind
 //! the start of a disk: a place where no such file system ever had its header, so that nothing but
 //! libblkid believes it. Its label says what is there.
 //!

@@ -8,7 +8,7 @@ use crate::error::{DecodeError, must_be_valid, require};
 use crate::geometry::{Geometry, PlanError};
 use crate::header::{Heading, RawHeader, Structure, kind, make, open};
 use crate::layout::{Layout, raw};
-use crate::map_entry::FILE_BLOCK_BLOCKS;
+use crate::map_entry::EXTENT_BLOCKS;
 use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 
 /// Where the two copies of the superblock lie.
@@ -30,17 +30,17 @@ raw! {
         incompat: U64,
         label: [u8; 64],
         logical_block: U32,
-        file_block_blocks: U32,
-        cluster_blocks: U32,
+        extent_blocks: U32,
+        group_blocks: U32,
         slot_count: U32,
         volume_blocks: U64,
-        cluster_count: U64,
-        clusters_start: U64,
+        group_count: U64,
+        groups_start: U64,
         root: U64,
         root_birth: U64,
         created_seconds: U64,
         hash_key: [u8; 16],
-        pulse_ms: U32,
+        heartbeat_ms: U32,
         lease_ms: U32,
         claim_ms: U32,
         reserved1: U32 = zero,
@@ -61,31 +61,31 @@ impl Structure for RawSuperblock {
 /// How fast hosts notice that another one is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Timing {
-    /// One pulse each so many milliseconds.
-    pub pulse_ms: u32,
-    /// How long a good pulse lets a host write.
+    /// One heartbeat each so many milliseconds.
+    pub heartbeat_ms: u32,
+    /// How long a good heartbeat lets a host write.
     pub lease_ms: u32,
     /// Silence after which a host whose fence is not proven is fenced and claimed.
     pub claim_ms: u32,
 }
 
-/// Shortest pause between two pulses.
-const PULSE_MS_MIN: u32 = 100;
+/// Shortest pause between two heartbeats.
+const HEARTBEAT_MS_MIN: u32 = 100;
 /// Longest silence before a host is claimed.
 const CLAIM_MS_MAX: u32 = 3_600_000;
 
 impl Timing {
     /// For devices that answer quickly.
-    pub const FAST: Timing = Timing { pulse_ms: 1000, lease_ms: 4000, claim_ms: 12000 };
+    pub const FAST: Timing = Timing { heartbeat_ms: 1000, lease_ms: 4000, claim_ms: 12000 };
     /// For devices that pause for seconds when a path fails.
-    pub const CALM: Timing = Timing { pulse_ms: 1000, lease_ms: 4000, claim_ms: 16000 };
+    pub const CALM: Timing = Timing { heartbeat_ms: 1000, lease_ms: 4000, claim_ms: 16000 };
 
-    /// Hosts that pulse without a pause, or find a dead one only after hours, serve nobody: no
+    /// Hosts that heartbeat without a pause, or find a dead one only after hours, serve nobody: no
     /// volume was made like that.
     fn check(self) -> Result<(), DecodeError> {
-        require(self.pulse_ms >= PULSE_MS_MIN, "pulse_ms", self.pulse_ms)?;
+        require(self.heartbeat_ms >= HEARTBEAT_MS_MIN, "heartbeat_ms", self.heartbeat_ms)?;
         require(self.claim_ms <= CLAIM_MS_MAX, "claim_ms", self.claim_ms)?;
-        require(self.lease_ms > self.pulse_ms, "lease_ms", self.lease_ms)?;
+        require(self.lease_ms > self.heartbeat_ms, "lease_ms", self.lease_ms)?;
         require(self.claim_ms > self.lease_ms, "claim_ms", self.claim_ms)
     }
 }
@@ -107,16 +107,16 @@ pub struct Superblock {
     pub incompat: u64,
     /// Unit of compare-and-write in bytes: 512 or 4096.
     pub logical_block: u32,
-    /// Blocks of a cluster.
-    pub cluster_blocks: u32,
+    /// Blocks of a group.
+    pub group_blocks: u32,
     /// Slots of the heartbeat region.
     pub slot_count: u32,
     /// Blocks of the volume.
     pub volume_blocks: u64,
-    /// Whole clusters that fit.
-    pub cluster_count: u64,
-    /// First block of cluster 0.
-    pub clusters_start: BlockNo,
+    /// Whole groups that fit.
+    pub group_count: u64,
+    /// First block of group 0.
+    pub groups_start: BlockNo,
     /// Address of the root directory's lock.
     pub root: BlockNo,
     /// Birth of the root directory.
@@ -140,8 +140,8 @@ impl Superblock {
             // The other fields may mean something else now.
             return Err(DecodeError::UnknownFeatures { incompat: incompat & !INCOMPAT_KNOWN });
         }
-        let file_block_blocks = raw.file_block_blocks.get();
-        require(file_block_blocks == FILE_BLOCK_BLOCKS, "file_block_blocks", file_block_blocks)?;
+        let extent_blocks = raw.extent_blocks.get();
+        require(extent_blocks == EXTENT_BLOCKS, "extent_blocks", extent_blocks)?;
         raw.header.require_no_owner()?;
         require(raw.header.birth == 0, "birth", raw.header.birth)?;
         require(raw.header.version == raw.geometry_epoch, "version", raw.header.version)?;
@@ -153,17 +153,17 @@ impl Superblock {
             ro_compat: raw.ro_compat.get(),
             incompat,
             logical_block: raw.logical_block.get(),
-            cluster_blocks: raw.cluster_blocks.get(),
+            group_blocks: raw.group_blocks.get(),
             slot_count: raw.slot_count.get(),
             volume_blocks: raw.volume_blocks.get(),
-            cluster_count: raw.cluster_count.get(),
-            clusters_start: BlockNo(raw.clusters_start.get()),
+            group_count: raw.group_count.get(),
+            groups_start: BlockNo(raw.groups_start.get()),
             root: BlockNo(raw.root.get()),
             root_birth: raw.root_birth.get(),
             created_seconds: raw.created_seconds.get(),
             hash_key: raw.hash_key,
             timing: Timing {
-                pulse_ms: raw.pulse_ms.get(),
+                heartbeat_ms: raw.heartbeat_ms.get(),
                 lease_ms: raw.lease_ms.get(),
                 claim_ms: raw.claim_ms.get(),
             },
@@ -194,17 +194,17 @@ impl Superblock {
             }
             put_text(&mut raw.label, &self.label);
             raw.logical_block = self.logical_block.into();
-            raw.file_block_blocks = FILE_BLOCK_BLOCKS.into();
-            raw.cluster_blocks = self.cluster_blocks.into();
+            raw.extent_blocks = EXTENT_BLOCKS.into();
+            raw.group_blocks = self.group_blocks.into();
             raw.slot_count = self.slot_count.into();
             raw.volume_blocks = self.volume_blocks.into();
-            raw.cluster_count = self.cluster_count.into();
-            raw.clusters_start = self.clusters_start.0.into();
+            raw.group_count = self.group_count.into();
+            raw.groups_start = self.groups_start.0.into();
             raw.root = self.root.0.into();
             raw.root_birth = self.root_birth.into();
             raw.created_seconds = self.created_seconds.into();
             raw.hash_key = self.hash_key;
-            raw.pulse_ms = self.timing.pulse_ms.into();
+            raw.heartbeat_ms = self.timing.heartbeat_ms.into();
             raw.lease_ms = self.timing.lease_ms.into();
             raw.claim_ms = self.timing.claim_ms.into();
             raw.geometry_epoch = self.geometry_epoch.into();
@@ -223,11 +223,11 @@ impl Superblock {
     pub fn geometry(&self) -> Geometry {
         Geometry {
             logical_block: self.logical_block,
-            cluster_blocks: self.cluster_blocks,
+            group_blocks: self.group_blocks,
             slot_count: self.slot_count,
             volume_blocks: self.volume_blocks,
-            cluster_count: self.cluster_count,
-            clusters_start: self.clusters_start,
+            group_count: self.group_count,
+            groups_start: self.groups_start,
         }
     }
 
@@ -240,22 +240,22 @@ impl Superblock {
         let expected = Geometry::of(
             self.volume_blocks,
             self.logical_block,
-            self.cluster_blocks,
+            self.group_blocks,
             self.slot_count,
         );
         let expected = expected.map_err(|error| match error {
             PlanError::BadLogicalBlock { found } => DecodeError::field("logical_block", found),
-            PlanError::BadClusterBlocks { found } => DecodeError::field("cluster_blocks", found),
+            PlanError::BadGroupBlocks { found } => DecodeError::field("group_blocks", found),
             PlanError::BadSlotCount { found } => DecodeError::field("slot_count", found),
             PlanError::TooSmall { .. } | PlanError::TooLarge { .. } => {
                 DecodeError::field("volume_blocks", self.volume_blocks)
             }
         })?;
-        let fits = self.cluster_count == expected.cluster_count;
-        require(fits, "cluster_count", self.cluster_count)?;
-        let follows = self.clusters_start == expected.clusters_start;
-        require(follows, "clusters_start", self.clusters_start.0)?;
-        require(expected.cluster_of(self.root).is_some(), "root", self.root.0)?;
+        let fits = self.group_count == expected.group_count;
+        require(fits, "group_count", self.group_count)?;
+        let follows = self.groups_start == expected.groups_start;
+        require(follows, "groups_start", self.groups_start.0)?;
+        require(expected.group_of(self.root).is_some(), "root", self.root.0)?;
         require(self.geometry_epoch > 0, "geometry_epoch", self.geometry_epoch)?;
         self.timing.check()
     }
@@ -332,20 +332,20 @@ mod tests {
     fn a_geometry_that_does_not_follow_is_refused() {
         for (field, value) in [
             ("logical_block", 1024),
-            ("file_block_blocks", 32),
-            ("cluster_blocks", 1025),
-            ("cluster_blocks", 512),
+            ("extent_blocks", 32),
+            ("group_blocks", 1025),
+            ("group_blocks", 512),
             ("slot_count", 32),
             ("slot_count", 1023),
             ("volume_blocks", 5000),
             ("volume_blocks", u64::MAX),
-            ("cluster_count", 0),
-            ("cluster_count", u64::MAX),
-            ("clusters_start", 0),
+            ("group_count", 0),
+            ("group_count", u64::MAX),
+            ("groups_start", 0),
             ("root", 0),
             ("root", u64::MAX),
-            ("pulse_ms", 0),
-            ("pulse_ms", 99),
+            ("heartbeat_ms", 0),
+            ("heartbeat_ms", 99),
             ("claim_ms", 3_600_001),
             ("lease_ms", 1000),
             ("claim_ms", 4000),
@@ -357,16 +357,16 @@ mod tests {
     #[test]
     fn a_volume_with_large_logical_blocks_survives_the_disk() {
         let geometry = {
-            let sizes = Sizes { cluster_blocks: Some(4096), ..Sizes::default() };
+            let sizes = Sizes { group_blocks: Some(4096), ..Sizes::default() };
             Geometry::plan(1 << 40, 4096, sizes).unwrap()
         };
         let superblock = Superblock {
             logical_block: 4096,
-            cluster_blocks: 4096,
+            group_blocks: 4096,
             volume_blocks: geometry.volume_blocks,
-            cluster_count: geometry.cluster_count,
-            clusters_start: geometry.clusters_start,
-            root: geometry.cluster_start(1),
+            group_count: geometry.group_count,
+            groups_start: geometry.groups_start,
+            root: geometry.group_start(1),
             ..samples::superblock()
         };
         for at in SUPERBLOCK_COPIES {

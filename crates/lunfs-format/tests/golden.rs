@@ -29,9 +29,9 @@ fn a_superblock_is_golden() {
 }
 
 #[test]
-fn a_pulse_is_golden() {
-    is_golden("pulse", samples::pulse().encode(VOLUME).as_slice());
-    let free = Pulse::free(SlotNo(7), Incarnation(3), 42);
+fn a_heartbeat_is_golden() {
+    is_golden("pulse", samples::heartbeat().encode(VOLUME).as_slice());
+    let free = Heartbeat::free(SlotNo(7), Incarnation(3), 42);
     is_golden("pulse_free", free.encode(VOLUME).as_slice());
 }
 
@@ -51,12 +51,12 @@ fn a_lock_is_golden() {
 }
 
 #[test]
-fn a_cluster_is_golden() {
-    is_golden("cluster", samples::cluster().encode(VOLUME, AT).as_slice());
+fn a_group_is_golden() {
+    is_golden("cluster", samples::group().encode(VOLUME, AT).as_slice());
 }
 
 #[test]
-fn a_descriptor_is_golden() {
+fn an_inode_is_golden() {
     is_golden("directory", samples::directory().encode(VOLUME, AT).as_slice());
     is_golden("symlink", samples::symlink().encode(VOLUME, AT).as_slice());
     is_golden("disk", samples::disk().encode(VOLUME, AT).as_slice());

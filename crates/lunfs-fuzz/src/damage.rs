@@ -7,7 +7,7 @@
 //!         what    flags      place      one     other
 //! ```
 
-use lunfs_format::{BLOCK, Lock, RECORD, Stamp, VolumeId, layout, peek_header, stored_checksum};
+use lunfs_format::{BLOCK, Lock, Lvb, RECORD, VolumeId, layout, peek_header, stored_checksum};
 
 use crate::history::{History, Place};
 use crate::input::Choices;
@@ -134,7 +134,7 @@ fn change(
             bytes_of(image, place)[keep.min(place.len)..].copy_from_slice(&old);
         }
         7 => {
-            for same in places.iter().filter(|p| p.cluster() == place.cluster()) {
+            for same in places.iter().filter(|p| p.group() == place.group()) {
                 copy(past, *same, image, *same);
             }
             return false;
@@ -257,6 +257,6 @@ fn vouch(image: &mut Image, volume: VolumeId, place: Place, flags: u8) {
     let Ok(header) = peek_header(slice_of(image, place)) else { return };
     let Ok(mut lock) = Lock::decode(&image.block(at)[..RECORD], volume, at) else { return };
     let checksum = stored_checksum(slice_of(image, place));
-    lock.stamp = Stamp { version: header.version, checksum };
+    lock.lvb = Lvb { version: header.version, checksum };
     image.block_mut(at)[..RECORD].copy_from_slice(&lock.encode(volume, at)[..]);
 }

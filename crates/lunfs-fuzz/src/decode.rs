@@ -7,9 +7,9 @@
 //! byte for byte: one value has one image.
 
 use lunfs_format::{
-    Acl, BLOCK, BlockNo, Cluster, Descriptor, Doorbell, EntryValue, JournalHeader, LayerRef, Lock,
-    MapEntry, NodeBlock, Opener, Pulse, RECORD, RangeLock, RecordHead, SlotNo, Snapshot,
-    Superblock, VolumeId, kind, kind_of, peek_header,
+    Acl, BLOCK, BlockNo, Doorbell, EntryValue, Group, Heartbeat, Inode, JournalHeader, LayerRef,
+    Lock, MapEntry, NodeBlock, Opener, RECORD, RangeLock, RecordHead, SlotNo, Snapshot, Superblock,
+    VolumeId, kind, kind_of, peek_header,
 };
 
 use crate::seal::dress;
@@ -19,9 +19,9 @@ const VOLUME: VolumeId = VolumeId(*b"sample volume 01");
 const AT: BlockNo = BlockNo(2051);
 const SLOT: SlotNo = SlotNo(7);
 const ENTRY: u32 = 6;
-/// Addresses in the heartbeat region: eight records a slot, the pulse first.
-const PULSE_ADDRESS: u64 = 7 * 8;
-const BELL_ADDRESS: u64 = PULSE_ADDRESS + 1 + ENTRY as u64;
+/// Addresses in the heartbeat region: eight records a slot, the heartbeat first.
+const HEARTBEAT_ADDRESS: u64 = 7 * 8;
+const BELL_ADDRESS: u64 = HEARTBEAT_ADDRESS + 1 + ENTRY as u64;
 
 macro_rules! golden {
     ($($name:literal),*) => {
@@ -69,8 +69,8 @@ pub fn superblock(input: &[u8]) {
     let bytes = dressed(input, BLOCK, kind::SUPERBLOCK, 0);
     if let Ok(value) = Superblock::decode(&bytes, BlockNo(0)) {
         let geometry = value.geometry();
-        assert!(geometry.cluster_of(value.root).is_some());
-        let end = geometry.cluster_start(geometry.cluster_count);
+        assert!(geometry.group_of(value.root).is_some());
+        let end = geometry.group_start(geometry.group_count);
         assert!(end.0 <= geometry.volume_blocks, "a cluster ends behind the volume");
         is_same(&bytes, &value.encode(BlockNo(0))[..]);
     }
@@ -80,14 +80,14 @@ pub fn superblock_seeds() -> Vec<Vec<u8>> {
     golden!("superblock")
 }
 
-pub fn pulse(input: &[u8]) {
-    let bytes = dressed(input, RECORD, kind::PULSE, PULSE_ADDRESS);
-    if let Ok(value) = Pulse::decode(&bytes, VOLUME, SLOT) {
+pub fn heartbeat(input: &[u8]) {
+    let bytes = dressed(input, RECORD, kind::HEARTBEAT, HEARTBEAT_ADDRESS);
+    if let Ok(value) = Heartbeat::decode(&bytes, VOLUME, SLOT) {
         is_same(&bytes, &value.encode(VOLUME)[..]);
     }
 }
 
-pub fn pulse_seeds() -> Vec<Vec<u8>> {
+pub fn heartbeat_seeds() -> Vec<Vec<u8>> {
     golden!("pulse", "pulse_free")
 }
 
@@ -113,25 +113,25 @@ pub fn lock_seeds() -> Vec<Vec<u8>> {
     golden!("lock")
 }
 
-pub fn cluster(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::CLUSTER, AT.0);
-    if let Ok(value) = Cluster::decode(&bytes, VOLUME, AT) {
+pub fn group(input: &[u8]) {
+    let bytes = dressed(input, BLOCK, kind::GROUP, AT.0);
+    if let Ok(value) = Group::decode(&bytes, VOLUME, AT) {
         is_same(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
-pub fn cluster_seeds() -> Vec<Vec<u8>> {
+pub fn group_seeds() -> Vec<Vec<u8>> {
     golden!("cluster")
 }
 
-pub fn descriptor(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::DESCRIPTOR, AT.0);
-    if let Ok(value) = Descriptor::decode(&bytes, VOLUME, AT) {
+pub fn inode(input: &[u8]) {
+    let bytes = dressed(input, BLOCK, kind::INODE, AT.0);
+    if let Ok(value) = Inode::decode(&bytes, VOLUME, AT) {
         is_same(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
-pub fn descriptor_seeds() -> Vec<Vec<u8>> {
+pub fn inode_seeds() -> Vec<Vec<u8>> {
     golden!("directory", "symlink")
 }
 

@@ -18,21 +18,21 @@ use lunfs_core::{
     XattrMode, format_volume,
 };
 use lunfs_format::{
-    BlockNo, FRONTIER_LOCK, HEARTBEAT_START, RECORD, RENAME_LOCK, SUPERBLOCK_COPIES, Sizes,
+    BlockNo, HEARTBEAT_START, INIT_LIMIT_LOCK, RECORD, RENAME_LOCK, SUPERBLOCK_COPIES, Sizes,
     Superblock, Timing,
 };
 
 use crate::world::{Image, World};
 
-/// Clusters of the volume: files, three journals, and some room.
-const CLUSTERS: usize = 7;
-const CLUSTER_BLOCKS: usize = 1024;
+/// Groups of the volume: files, three journals, and some room.
+const GROUPS: usize = 7;
+const GROUP_BLOCKS: usize = 1024;
 /// Slots whose records may be damaged.
 const SLOTS: u64 = 6;
 const SECTOR: usize = 512;
 /// Who the contents of disks belong to: clones show those of others.
 pub const DISKS: FileId = FileId { addr: BlockNo(0), birth: 0 };
-/// Bytes of a disk: six file blocks.
+/// Bytes of a disk: six extents.
 const DISK: u64 = 6 << 18;
 
 /// Where a structure or a block of contents lies: in all snapshots the same.
@@ -47,9 +47,9 @@ pub struct Place {
 }
 
 impl Place {
-    /// Which cluster it lies in, counted from the start of the disk.
-    pub fn cluster(&self) -> u64 {
-        self.block.0 / CLUSTER_BLOCKS as u64
+    /// Which group it lies in, counted from the start of the disk.
+    pub fn group(&self) -> u64 {
+        self.block.0 / GROUP_BLOCKS as u64
     }
 }
 
@@ -75,7 +75,7 @@ pub struct Host {
 
 /// Mounts as a host of this name.
 pub async fn mount(world: &World, name: &str) -> lunfs_core::Result<Host> {
-    let volume = lunfs_doors::mount(&world.env(), name).await?;
+    let volume = lunfs_testkit::mount(&world.env(), name).await?;
     let served = volume.clone();
     Ok(Host { volume, serving: Box::pin(async move { served.serve().await }) })
 }
@@ -117,7 +117,7 @@ pub fn sector_of(id: FileId, sector: u64) -> [u8; SECTOR] {
 impl History {
     /// Makes it. The same each time.
     pub fn make() -> History {
-        let blocks = 2048 + CLUSTERS * CLUSTER_BLOCKS;
+        let blocks = 2048 + GROUPS * GROUP_BLOCKS;
         let world = World::new(Image::blank(blocks));
         let blank = world.medium.image();
         let (superblock, snapshots) = world.run(story(&world));
@@ -126,26 +126,27 @@ impl History {
         let journals: BTreeSet<u64> = (0..SLOTS).filter_map(|slot| journal(&world, slot)).collect();
         let geometry = superblock.geometry();
         let in_journal = |place: &&Place| {
-            geometry.cluster_of(place.block).is_some_and(|index| journals.contains(&index))
+            geometry.group_of(place.block).is_some_and(|index| journals.contains(&index))
         };
         let journal = places.iter().filter(in_journal).copied().collect();
         History { snapshots, places, journal, superblock }
     }
 }
 
-/// The cluster of the journal that a slot names at the end.
+/// The group of the journal that a slot names at the end.
 fn journal(world: &World, slot: u64) -> Option<u64> {
     let image = world.medium.image();
     let superblock = Superblock::decode(image.block(BlockNo(0)), BlockNo(0)).ok()?;
     let bytes = image.block(HEARTBEAT_START.plus(slot));
     let slot = lunfs_format::SlotNo(u32::try_from(slot).ok()?);
-    let pulse = lunfs_format::Pulse::decode(&bytes[..RECORD], superblock.volume, slot).ok()?;
-    superblock.geometry().cluster_of(pulse.journal?)
+    let heartbeat =
+        lunfs_format::Heartbeat::decode(&bytes[..RECORD], superblock.volume, slot).ok()?;
+    superblock.geometry().group_of(heartbeat.journal?)
 }
 
 /// Records of the heartbeat region, system locks and superblocks.
 fn records(snapshots: &[Image]) -> Vec<Place> {
-    let blocks = SUPERBLOCK_COPIES.into_iter().chain([FRONTIER_LOCK, RENAME_LOCK]);
+    let blocks = SUPERBLOCK_COPIES.into_iter().chain([INIT_LIMIT_LOCK, RENAME_LOCK]);
     let whole = blocks.map(|block| Place { block, offset: 0, len: lunfs_format::BLOCK });
     let slots = (0..SLOTS).flat_map(|slot| {
         let block = HEARTBEAT_START.plus(slot);
@@ -155,7 +156,7 @@ fn records(snapshots: &[Image]) -> Vec<Place> {
     whole.chain(slots).filter(|_| !never).collect()
 }
 
-/// Everything in clusters that was written at any time.
+/// Everything in groups that was written at any time.
 fn structures(blank: &Image, snapshots: &[Image]) -> Vec<Place> {
     let was_written = |block: &BlockNo| snapshots.iter().any(|s| !s.is_shared(blank, *block));
     let blocks = (2048..blank.blocks()).map(BlockNo).filter(was_written);
@@ -167,7 +168,7 @@ async fn story(world: &World) -> (Superblock, Vec<Image>) {
         label: "fuzz".into(),
         timing: Timing::FAST,
         sizes: Sizes {
-            cluster_blocks: u32::try_from(CLUSTER_BLOCKS).ok(),
+            group_blocks: u32::try_from(GROUP_BLOCKS).ok(),
             // Whoever joins reads all slots: few make more inputs.
             slot_count: Some(64),
             ..Sizes::default()

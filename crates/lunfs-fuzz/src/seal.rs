@@ -7,7 +7,7 @@ const MAGIC: &[u8; 4] = b"LNFS";
 /// Bytes of the structure that starts here: of a record, or of a block.
 pub fn length(bytes: &[u8]) -> usize {
     match kind_of(bytes) {
-        Some(kind::PULSE | kind::DOORBELL | kind::LOCK) => RECORD.min(bytes.len()),
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD.min(bytes.len()),
         _ => BLOCK.min(bytes.len()),
     }
 }

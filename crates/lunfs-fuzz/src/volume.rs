@@ -75,7 +75,7 @@ fn looks_shorter(before: &Image, after: &Image, places: &[Place]) -> bool {
     let changed: Vec<&Place> =
         places.iter().filter(|p| before.block(p.block) != after.block(p.block)).collect();
     let is_last = |place: &&Place| {
-        let here = places.iter().filter(|other| other.cluster() == place.cluster());
+        let here = places.iter().filter(|other| other.group() == place.group());
         record(place).is_some() && record(place) == here.filter_map(record).max()
     };
     changed.len() > 1 && changed.iter().any(is_last)
@@ -85,8 +85,8 @@ fn looks_shorter(before: &Image, after: &Image, places: &[Place]) -> bool {
 /// the orphan directory.
 fn is_log(history: &History, place: &Place) -> bool {
     let geometry = history.superblock.geometry();
-    let Some(index) = geometry.cluster_of(place.block) else { return false };
-    let offset = place.block.0 - geometry.cluster_start(index).0;
+    let Some(index) = geometry.group_of(place.block) else { return false };
+    let offset = place.block.0 - geometry.group_start(index).0;
     JOURNAL_HEADERS.contains(&offset) || offset >= JOURNAL_RING
 }
 

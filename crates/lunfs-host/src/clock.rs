@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lunfs_core::env::{Answer, Clock, Instant};
+use lunfs_core::env::{Clock, Instant, IoFuture};
 use lunfs_format::Timestamp;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -27,7 +27,7 @@ impl Clock for HostClock {
         boottime()
     }
 
-    fn sleep_until(&self, at: Instant) -> Answer<()> {
+    fn sleep_until(&self, at: Instant) -> IoFuture<()> {
         Box::pin(async move {
             loop {
                 let now = boottime();

@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - The copy is open for reading only.
-//! - While it is mounted so, this program shares all life marks of the copy: nobody of this
+//! - While it is mounted so, this program shares all liveness locks of the copy: nobody of this
 //!   machine can mount it for writing, format or repair it under the reader.
 //! - No host writes a heartbeat to it. If one does, the source is not a copy but a volume in use,
 //!   perhaps by another machine or under another name: what is read of it may belong to other
@@ -24,12 +24,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::env::{Answer, Env, Fence, FenceError, Life};
+use lunfs_core::env::{Env, Fence, FenceError, IoFuture, ProcessState};
 use lunfs_core::{Identity, Overlay};
-use lunfs_format::{Pulse, PulseState, SLOT_COUNT_MAX, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo};
 
 use crate::clock::{HostClock, boottime};
-use crate::disk::{Carrier, Source, SourceKind, UringDisk};
+use crate::disk::{Carrier, Source, SourceKind, UringLun};
 use crate::elsewhere::{Elsewhere, hosts_elsewhere};
 use crate::error::{HostError, Result};
 use crate::fence::lives;
@@ -56,7 +56,7 @@ pub struct OpenCopy {
 pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> {
     let source = Arc::new(source);
     let shown = source.path().display();
-    let shared = ofd::try_share(&*source, ofd::LIFE_BASE, SLOT_COUNT_MAX.into())
+    let shared = ofd::try_share(&*source, ofd::LIVENESS_BASE, SLOT_COUNT_MAX.into())
         .map_err(|e| HostError::io(format!("cannot take the life marks of {shown}"), e))?;
     if !shared {
         return Err(HostError::new(format!(
@@ -65,15 +65,15 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
     }
     let heartbeats = CopiedHeartbeats::of(&source)?;
     heartbeats.must_be_silent(identity)?;
-    let copy = UringDisk::start(Arc::clone(&source))?;
+    let copy = UringLun::start(Arc::clone(&source))?;
     let carrier = copy.carrier();
     let env = Env {
-        disk: Rc::new(Overlay::new(Rc::new(copy))),
+        lun: Rc::new(Overlay::new(Rc::new(copy))),
         fence: Rc::new(NobodyElse::default()),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),
     };
-    lunfs_core::end_lives(&env, identity).await.map_err(|e| HostError::new(e.to_string()))?;
+    lunfs_core::mark_slots_dead(&env, identity).await.map_err(|e| HostError::new(e.to_string()))?;
     Ok(OpenCopy { env, source, carrier, heartbeats })
 }
 
@@ -83,7 +83,7 @@ const LOOK: Duration = Duration::from_millis(100);
 /// The heartbeats in a copy, as they were when it was opened.
 pub struct CopiedHeartbeats {
     heartbeats: Heartbeats,
-    first: Arc<[Pulse]>,
+    first: Arc<[Heartbeat]>,
 }
 
 impl CopiedHeartbeats {
@@ -103,17 +103,17 @@ impl CopiedHeartbeats {
             _ => Vec::new(),
         };
         let is_image = self.heartbeats.source().kind() == SourceKind::Image;
-        let may_live = |pulse: &&Pulse| {
-            let has_ended = if pulse.boot == identity.boot {
-                pulse.pid_namespace == identity.pid_namespace && !lives(pulse)
+        let may_live = |heartbeat: &&Heartbeat| {
+            let has_ended = if heartbeat.boot == identity.boot {
+                heartbeat.pid_namespace == identity.pid_namespace && !lives(heartbeat)
             } else {
                 // No other machine can reach it.
                 is_image
             };
-            let is_in_use = !matches!(pulse.state, PulseState::Free | PulseState::Dead);
-            is_in_use && !has_ended && original.iter().all(|host| host.run != pulse.run)
+            let is_in_use = !matches!(heartbeat.state, HeartbeatState::Free | HeartbeatState::Dead);
+            is_in_use && !has_ended && original.iter().all(|host| host.run != heartbeat.run)
         };
-        let leases = self.first.iter().filter(may_live).map(|pulse| pulse.timing.lease_ms);
+        let leases = self.first.iter().filter(may_live).map(|heartbeat| heartbeat.timing.lease_ms);
         let Some(lease) = leases.max() else { return Ok(()) };
         let (began, lease) = (boottime(), Duration::from_millis(lease.into()));
         loop {
@@ -133,7 +133,7 @@ impl CopiedHeartbeats {
 
     /// Waits until a host writes a heartbeat to the copy; returns what that means.
     pub async fn changed(&self) -> String {
-        let pause = Duration::from_millis(self.heartbeats.superblock().timing.pulse_ms.into());
+        let pause = Duration::from_millis(self.heartbeats.superblock().timing.heartbeat_ms.into());
         loop {
             tokio::time::sleep(pause).await;
             let (heartbeats, first) = (self.heartbeats.clone(), Arc::clone(&self.first));
@@ -144,8 +144,9 @@ impl CopiedHeartbeats {
         }
     }
 
-    fn in_use_by(&self, host: &Pulse) -> String {
-        let (shown, Pulse { name, slot, .. }) = (self.heartbeats.source().path().display(), host);
+    fn in_use_by(&self, host: &Heartbeat) -> String {
+        let (shown, Heartbeat { name, slot, .. }) =
+            (self.heartbeats.source().path().display(), host);
         format!(
             "{shown} is not a copy but a volume in use: host {name:?} (slot {slot}) writes to it"
         )
@@ -170,15 +171,15 @@ impl Fence for NobodyElse {
         }
     }
 
-    fn life(&self, slot: SlotNo) -> Life {
-        if self.own.get() == Some(slot) { Life::Present } else { Life::Gone }
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
+        if self.own.get() == Some(slot) { ProcessState::Present } else { ProcessState::Gone }
     }
 
-    fn fence(&self, _victim: &Pulse) -> Answer<std::result::Result<(), FenceError>> {
+    fn fence(&self, _victim: &Heartbeat) -> IoFuture<std::result::Result<(), FenceError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn ended(&self, _victim: &Pulse) -> Answer<std::result::Result<(), FenceError>> {
+    fn ended(&self, _victim: &Heartbeat) -> IoFuture<std::result::Result<(), FenceError>> {
         Box::pin(async { Ok(()) })
     }
 

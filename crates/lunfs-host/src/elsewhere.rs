@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use lunfs_format::{Pulse, PulseState, SLOT_COUNT_MAX, SlotNo, VolumeId};
+use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
 
 use crate::clock::boottime;
 use crate::disk::{Access, FileKey, Source};
 use crate::error::Result;
-use crate::fence::{Inner, life_byte, lives};
+use crate::fence::{Inner, liveness_byte, lives};
 use crate::heartbeats::Heartbeats;
 use crate::identity::identity;
 use crate::ofd;
@@ -48,7 +48,7 @@ pub enum Elsewhere {
     /// take the other for dead.
     SameDisk(String),
     /// These hosts use the original, of which the source is a copy.
-    Copied(Vec<Pulse>),
+    Copied(Vec<Heartbeat>),
     /// It uses another disk with the same identity. Either may be the copy.
     Twin(String),
 }
@@ -92,22 +92,25 @@ pub(crate) fn other_disk_in_use(source: &Arc<Source>) -> Option<String> {
 fn look(here: &Heartbeats, fence: &Inner) -> Result<Option<Elsewhere>> {
     let disks = disks_in_use(here.source().file_key()?);
     let neighbours: Vec<Neighbour> = disks.iter().filter_map(|disk| examine(disk, here)).collect();
-    let is_hidden = |pulse: &Pulse| {
-        pulse.state != PulseState::Free
-            && fence.check_kin(pulse).is_ok()
-            && lives(pulse)
-            && matches!(fence.is_marked(pulse.slot), Ok(false))
+    let is_hidden = |heartbeat: &Heartbeat| {
+        heartbeat.state != HeartbeatState::Free
+            && fence.check_kin(heartbeat).is_ok()
+            && lives(heartbeat)
+            && matches!(fence.is_marked(heartbeat.slot), Ok(false))
     };
     Ok(judge(&neighbours, here.read_all().into_iter().filter(is_hidden).collect()))
 }
 
 /// `hidden`: hosts in the slots here whose processes live, without a lock here.
-fn judge(neighbours: &[Neighbour], hidden: Vec<Pulse>) -> Option<Elsewhere> {
+fn judge(neighbours: &[Neighbour], hidden: Vec<Heartbeat>) -> Option<Elsewhere> {
     if let Some(same) = neighbours.iter().find(|it| !it.is_other_disk) {
         return Some(Elsewhere::SameDisk(format!("the same disk as {}", same.shown())));
     }
-    let uses_original = |pulse: &Pulse| neighbours.iter().any(|it| it.host.run == pulse.run);
-    if let Some(Pulse { name, pid, .. }) = hidden.iter().find(|pulse| !uses_original(pulse)) {
+    let uses_original =
+        |heartbeat: &Heartbeat| neighbours.iter().any(|it| it.host.run == heartbeat.run);
+    if let Some(Heartbeat { name, pid, .. }) =
+        hidden.iter().find(|heartbeat| !uses_original(heartbeat))
+    {
         return Some(Elsewhere::SameDisk(format!(
             "the same disk as another device, which {name:?} (process {pid}) has mounted"
         )));
@@ -123,7 +126,7 @@ fn judge(neighbours: &[Neighbour], hidden: Vec<Pulse>) -> Option<Elsewhere> {
 struct Neighbour {
     path: PathBuf,
     pid: u32,
-    host: Pulse,
+    host: Heartbeat,
     /// It is proven that it uses another disk.
     is_other_disk: bool,
     has_same_identity: bool,
@@ -140,7 +143,7 @@ impl Neighbour {
 /// nobody from other volumes, and what the slots here say of its host still counts.
 fn examine(disk: &DiskInUse, here: &Heartbeats) -> Option<Neighbour> {
     let timing = here.superblock().timing;
-    let patience = Duration::from_millis(timing.pulse_ms.into()) * HEARTBEATS;
+    let patience = Duration::from_millis(timing.heartbeat_ms.into()) * HEARTBEATS;
     let (disk, here) = (disk.clone(), here.clone());
     within(patience + ANSWER_MAX, move || {
         let there = heartbeats_at(&disk.link)?;
@@ -169,7 +172,7 @@ fn are_two_disks(
 ) -> Option<bool> {
     let (first, began) = (there.read(slot), boottime());
     while boottime().since(began) <= patience {
-        if !ofd::held_alone(&**there.source(), life_byte(slot)).unwrap_or(true) {
+        if !ofd::held_alone(&**there.source(), liveness_byte(slot)).unwrap_or(true) {
             return None;
         }
         let (before, copy, after) = (there.read(slot), here.read(slot), there.read(slot));
@@ -238,7 +241,7 @@ fn disks_of(pid: u32) -> Vec<DiskInUse> {
 fn slot_locked(line: &str) -> Option<SlotNo> {
     let fields: Vec<&str> = line.strip_prefix("lock:")?.split_ascii_whitespace().collect();
     let [_, "OFDLCK", _, "WRITE", _, _, start, end] = fields[..] else { return None };
-    let slot = start.parse::<u64>().ok()?.checked_sub(ofd::LIFE_BASE)?;
+    let slot = start.parse::<u64>().ok()?.checked_sub(ofd::LIVENESS_BASE)?;
     let slot = u32::try_from(slot).ok().filter(|slot| start == end && *slot < SLOT_COUNT_MAX)?;
     Some(SlotNo(slot))
 }

@@ -17,8 +17,8 @@ fn geometry() -> Geometry {
     Geometry::plan(1 << 30, 512, Sizes::default()).unwrap()
 }
 
-fn volume(id: VolumeId, pulse: &Pulse) -> Scratch {
-    scratch::volume(id, geometry(), pulse)
+fn volume(id: VolumeId, heartbeat: &Heartbeat) -> Scratch {
+    scratch::volume(id, geometry(), heartbeat)
 }
 
 fn open(path: &Path) -> Arc<Source> {
@@ -28,7 +28,7 @@ fn open(path: &Path) -> Arc<Source> {
 /// Holds the liveness lock of `SLOT` until it is dropped.
 fn locked(scratch: &Scratch) -> fs::File {
     let file = scratch.open();
-    assert!(ofd::try_lock(&file, life_byte(SLOT)).unwrap());
+    assert!(ofd::try_lock(&file, liveness_byte(SLOT)).unwrap());
     file
 }
 
@@ -46,7 +46,7 @@ fn end(mut process: Child) {
 #[test]
 fn a_host_that_has_the_disk_under_another_name_is_named() {
     let host = sleeper();
-    let scratch = volume(VolumeId(random_bytes()), &scratch::pulse_of(SLOT, host.id()));
+    let scratch = volume(VolumeId(random_bytes()), &scratch::heartbeat_of(SLOT, host.id()));
     let look = || match hosts_elsewhere(&open(scratch.path())).unwrap() {
         Some(Elsewhere::SameDisk(named)) => Some(named),
         other => {
@@ -67,16 +67,16 @@ fn a_host_that_has_the_disk_under_another_name_is_named() {
 #[test]
 fn a_disk_whose_heartbeats_show_here_as_well_is_the_same() {
     let (id, host) = (VolumeId(random_bytes()), sleeper());
-    let pulse = scratch::pulse_of(SLOT, host.id());
-    let scratch = volume(id, &pulse);
+    let heartbeat = scratch::heartbeat_of(SLOT, host.id());
+    let scratch = volume(id, &heartbeat);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return end(host) };
     let lock = locked(&scratch);
     let writer = scratch.open();
     let (stop, stopped) = channel::<()>();
     let heartbeats = std::thread::spawn(move || {
         for counter in 2.. {
-            let pulse = Pulse { counter, ..pulse.clone() };
-            writer.write_all_at(&pulse.encode(id)[..], geometry().slot_offset(SLOT)).unwrap();
+            let heartbeat = Heartbeat { counter, ..heartbeat.clone() };
+            writer.write_all_at(&heartbeat.encode(id)[..], geometry().slot_offset(SLOT)).unwrap();
             let pause = stopped.recv_timeout(Duration::from_millis(100));
             if pause != Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
                 return;
@@ -95,12 +95,12 @@ fn a_disk_whose_heartbeats_show_here_as_well_is_the_same() {
 #[test]
 fn a_copy_is_known_by_the_host_of_its_original() {
     let (id, host) = (VolumeId(random_bytes()), sleeper());
-    let pulse = scratch::pulse_of(SLOT, host.id());
-    let original = volume(id, &Pulse { counter: 7, ..pulse.clone() });
-    let (copy, other) = (volume(id, &pulse), volume(VolumeId(random_bytes()), &pulse));
+    let heartbeat = scratch::heartbeat_of(SLOT, host.id());
+    let original = volume(id, &Heartbeat { counter: 7, ..heartbeat.clone() });
+    let (copy, other) = (volume(id, &heartbeat), volume(VolumeId(random_bytes()), &heartbeat));
     let lock = locked(&original);
     match hosts_elsewhere(&open(copy.path())).unwrap() {
-        Some(Elsewhere::Copied(hosts)) => assert_eq!(hosts, [pulse]),
+        Some(Elsewhere::Copied(hosts)) => assert_eq!(hosts, [heartbeat]),
         found => panic!("{found:?}"),
     }
     drop(lock);
@@ -114,8 +114,8 @@ fn a_copy_is_known_by_the_host_of_its_original() {
 fn of_two_disks_with_one_identity_one_is_mounted() {
     let id = VolumeId(random_bytes());
     let [one, two] = [7, 8].map(|counter| {
-        let dead = Pulse { pid: 0, counter, ..scratch::pulse_of(SLOT, 1) };
-        volume(id, &Pulse { state: PulseState::Dead, ..dead })
+        let dead = Heartbeat { pid: 0, counter, ..scratch::heartbeat_of(SLOT, 1) };
+        volume(id, &Heartbeat { state: HeartbeatState::Dead, ..dead })
     });
     let fence = |scratch: &Scratch| {
         ImageFence::of_mount(open(scratch.path()), identity(false).unwrap(), Vec::new())
@@ -138,7 +138,7 @@ fn of_two_disks_with_one_identity_one_is_mounted() {
 #[test]
 fn liveness_locks_are_found_in_what_the_kernel_shows() {
     let line = |kind: &str, first: u64, last: u64| {
-        let (first, last) = (ofd::LIFE_BASE + first, ofd::LIFE_BASE + last);
+        let (first, last) = (ofd::LIVENESS_BASE + first, ofd::LIVENESS_BASE + last);
         format!("lock:\t1: OFDLCK  ADVISORY  {kind} -1 fe:00:10010978 {first} {last}")
     };
     assert_eq!(slot_locked(&line("WRITE", 3, 3)), Some(SlotNo(3)));

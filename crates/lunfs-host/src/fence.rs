@@ -1,6 +1,6 @@
 //! The fence of images and of devices used by one machine: marks and pidfds.
 //!
-//! Every program holds the life mark of its slot on the open file description that carries its
+//! Every program holds the liveness lock of its slot on the open file description that carries its
 //! I/O (ofd.rs). So a free mark means: the program is gone, and all it submitted has landed or
 //! never will. A held mark of a silent program means: verify that its process is the one the slot
 //! describes, kill it, and wait until the mark is free.
@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::Identity;
-use lunfs_core::env::{Answer, Fence, FenceError, Life};
-use lunfs_format::{Holder, Pulse, PulseState, SlotNo};
+use lunfs_core::env::{Fence, FenceError, IoFuture, ProcessState};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -48,7 +48,7 @@ const POLL: Duration = Duration::from_millis(2);
 /// How long a killed program may take to end and its I/O to land.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 
-/// The fence by life marks and pidfds.
+/// The fence by liveness locks and pidfds.
 pub struct ImageFence {
     inner: Rc<Inner>,
 }
@@ -89,8 +89,8 @@ impl ImageFence {
     }
 
     /// The same of a copy whose original these hosts use: they write nothing here.
-    pub fn of_copy(source: Arc<Source>, identity: Identity, copied: &[Pulse]) -> ImageFence {
-        let copied = copied.iter().map(|pulse| pulse.run).collect();
+    pub fn of_copy(source: Arc<Source>, identity: Identity, copied: &[Heartbeat]) -> ImageFence {
+        let copied = copied.iter().map(|heartbeat| heartbeat.run).collect();
         ImageFence { inner: Rc::new(Inner { copied, ..Inner::new(source, identity) }) }
     }
 }
@@ -98,7 +98,7 @@ impl ImageFence {
 impl Fence for ImageFence {
     fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
         let take = || {
-            ofd::try_lock(&*self.inner.source, life_byte(slot))
+            ofd::try_lock(&*self.inner.source, liveness_byte(slot))
                 .map_err(|e| FenceError(format!("cannot take the life mark of slot {slot}: {e}")))
         };
         let mut taken = take()?;
@@ -127,7 +127,7 @@ impl Fence for ImageFence {
     }
 
     fn leave(&self, slot: SlotNo) {
-        if let Err(e) = ofd::unlock(&*self.inner.source, life_byte(slot)) {
+        if let Err(e) = ofd::unlock(&*self.inner.source, liveness_byte(slot)) {
             tracing::warn!(event = "life_mark", %slot, "cannot give the life mark back: {e}");
         }
         if self.inner.own.get() == Some(slot) {
@@ -137,24 +137,25 @@ impl Fence for ImageFence {
 
     /// Speaks for programs of this boot of this machine only: the core asks for no others. (A
     /// host of another machine leaves no mark here.)
-    fn life(&self, slot: SlotNo) -> Life {
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
         match self.inner.is_marked(slot) {
-            Ok(true) => Life::Present,
-            Ok(false) => Life::Gone,
+            Ok(true) => ProcessState::Present,
+            Ok(false) => ProcessState::Gone,
             Err(e) => {
                 tracing::warn!(event = "life_mark", %slot, "cannot look at the life mark: {e}");
-                Life::Unknown
+                ProcessState::Unknown
             }
         }
     }
 
     /// All marks at once: it is asked at each deletion.
     fn is_alone(&self, _: SlotNo, slots: u32) -> bool {
-        let others = ofd::held_elsewhere(&*self.inner.source, life_byte(SlotNo(0)), slots.into());
+        let others =
+            ofd::held_elsewhere(&*self.inner.source, liveness_byte(SlotNo(0)), slots.into());
         matches!(others, Ok(None))
     }
 
-    fn fence(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         let (inner, victim) = (Rc::clone(&self.inner), victim.clone());
         Box::pin(async move {
             let outcome = inner.fence(&victim).await;
@@ -167,7 +168,7 @@ impl Fence for ImageFence {
         })
     }
 
-    fn ended(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         let (inner, victim) = (Rc::clone(&self.inner), victim.clone());
         Box::pin(async move {
             inner.judge_free_mark(&victim)?;
@@ -176,7 +177,7 @@ impl Fence for ImageFence {
     }
 
     /// If nobody can tell, it is not said to be silent: a fence that is wrong loses data.
-    fn is_blocked(&self, victim: &Pulse, at: u64, slots: Range<u64>) -> bool {
+    fn is_blocked(&self, victim: &Heartbeat, at: u64, slots: Range<u64>) -> bool {
         self.inner.is_blocked(victim, at, &slots).unwrap_or_else(|e| {
             let slot = victim.slot;
             tracing::warn!(event = "life_mark", %slot, "cannot tell who has the slot's unit: {e}");
@@ -192,9 +193,9 @@ impl Fence for ImageFence {
     }
 }
 
-/// Where the life mark of a slot is.
-pub(crate) fn life_byte(slot: SlotNo) -> u64 {
-    ofd::LIFE_BASE + u64::from(slot.0)
+/// Where the liveness lock of a slot is.
+pub(crate) fn liveness_byte(slot: SlotNo) -> u64 {
+    ofd::LIVENESS_BASE + u64::from(slot.0)
 }
 
 impl Inner {
@@ -203,11 +204,11 @@ impl Inner {
         if self.own.get() == Some(slot) {
             return Ok(true);
         }
-        ofd::held_alone(&*self.source, life_byte(slot))
+        ofd::held_alone(&*self.source, liveness_byte(slot))
     }
 
     /// A program that cannot be told from here is not ended from here either.
-    fn is_blocked(&self, victim: &Pulse, at: u64, slots: &Range<u64>) -> io::Result<bool> {
+    fn is_blocked(&self, victim: &Heartbeat, at: u64, slots: &Range<u64>) -> io::Result<bool> {
         if self.check_kin(victim).is_err() || !self.source.is_unit_marked(at)? {
             return Ok(false);
         }
@@ -215,7 +216,7 @@ impl Inner {
         Ok(!ofd::process_holds(victim.pid, &marks)?)
     }
 
-    async fn fence(&self, victim: &Pulse) -> Result<(), FenceError> {
+    async fn fence(&self, victim: &Heartbeat) -> Result<(), FenceError> {
         let slot = victim.slot;
         let looked = |e| FenceError(format!("cannot look at the life mark of slot {slot}: {e}"));
         if self.own.get() == Some(slot) {
@@ -247,7 +248,7 @@ impl Inner {
     ///
     /// An exit record does not help: it says that the kernel there had answered every request. A
     /// write that it had answered with an error may still wait in a controller or an iSCSI queue.
-    fn judge_free_mark(&self, victim: &Pulse) -> Result<(), FenceError> {
+    fn judge_free_mark(&self, victim: &Heartbeat) -> Result<(), FenceError> {
         let life = Holder { slot: victim.slot, incarnation: victim.incarnation };
         let is_known = self.source.kind() == SourceKind::Image
             || self.is_of_this_boot(victim)
@@ -258,22 +259,22 @@ impl Inner {
         Err(refuse(victim, &is_elsewhere(victim, life)))
     }
 
-    pub(crate) fn is_of_this_boot(&self, pulse: &Pulse) -> bool {
-        pulse.boot == self.identity.boot
+    pub(crate) fn is_of_this_boot(&self, heartbeat: &Heartbeat) -> bool {
+        heartbeat.boot == self.identity.boot
     }
 
     pub(crate) fn kind(&self) -> SourceKind {
         self.source.kind()
     }
 
-    fn is_of_this_machine(&self, victim: &Pulse) -> bool {
+    fn is_of_this_machine(&self, victim: &Heartbeat) -> bool {
         let volume = superblock(&self.source).map(|superblock| superblock.volume);
         volume.is_some_and(|volume| victim.machine == self.identity.machine_on(volume))
     }
 
     /// A free mark whose process lives: it has its mark elsewhere, because it reaches the disk
     /// under another name (a loop device and its image, two paths). Its writes are not over.
-    async fn wait_for_end(&self, victim: &Pulse) -> Result<(), FenceError> {
+    async fn wait_for_end(&self, victim: &Heartbeat) -> Result<(), FenceError> {
         if self.copied.contains(&victim.run) || self.check_kin(victim).is_err() {
             return Ok(());
         }
@@ -294,7 +295,7 @@ impl Inner {
 
     /// Can the victim's process be told from here? Its boot is one of this kernel, whatever machine
     /// id its file system has.
-    pub(crate) fn check_kin(&self, victim: &Pulse) -> Result<(), FenceError> {
+    pub(crate) fn check_kin(&self, victim: &Heartbeat) -> Result<(), FenceError> {
         let us = &self.identity;
         let differs = if victim.boot != us.boot {
             "its boot id is not ours, but its life mark is held on this machine"
@@ -310,7 +311,7 @@ impl Inner {
         Err(refuse(victim, differs))
     }
 
-    async fn wait_for_free_mark(&self, victim: &Pulse) -> Result<(), FenceError> {
+    async fn wait_for_free_mark(&self, victim: &Heartbeat) -> Result<(), FenceError> {
         let began = boottime();
         while self.is_marked(victim.slot).unwrap_or(true) {
             if boottime().since(began) > self.drain_max {
@@ -330,9 +331,9 @@ impl Inner {
 }
 
 /// Why nothing here proves the end of a host, and what an administrator can do.
-fn is_elsewhere(victim: &Pulse, life: Holder) -> String {
+fn is_elsewhere(victim: &Heartbeat, life: Holder) -> String {
     let (found, cure) = match victim.state {
-        PulseState::Dead | PulseState::Claimed => (
+        HeartbeatState::Dead | HeartbeatState::Claimed => (
             "it died on another machine, or on one that cannot be told from this one, and what it \
              wrote last may still land on this block device",
             "mount the volume there, which recovers it",
@@ -350,8 +351,8 @@ fn is_elsewhere(victim: &Pulse, life: Holder) -> String {
     )
 }
 
-fn refuse(victim: &Pulse, why: &str) -> FenceError {
-    let Pulse { slot, name, pid, .. } = victim;
+fn refuse(victim: &Heartbeat, why: &str) -> FenceError {
+    let Heartbeat { slot, name, pid, .. } = victim;
     FenceError(format!("host {name:?} (slot {slot}, process {pid}) cannot be fenced: {why}"))
 }
 
@@ -370,7 +371,7 @@ enum Found {
 /// The order makes it free of races: the start time is read after the pidfd was opened. If the
 /// number was given to another process before that, the start time differs; if it is after, the
 /// pidfd still names the old one, and the signal finds nobody.
-fn open_verified(victim: &Pulse) -> Result<Found, FenceError> {
+fn open_verified(victim: &Heartbeat) -> Result<Found, FenceError> {
     let pid = i32::try_from(victim.pid).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| refuse(victim, "its process number makes no sense"))?;
     let process = match pidfd_open(pid, PidfdFlags::empty()) {
@@ -387,7 +388,7 @@ fn open_verified(victim: &Pulse) -> Result<Found, FenceError> {
 }
 
 /// Is the victim's process there, and has it not ended?
-pub(crate) fn lives(victim: &Pulse) -> bool {
+pub(crate) fn lives(victim: &Heartbeat) -> bool {
     let process = match open_verified(victim) {
         Ok(Found::Process(process)) => process,
         Ok(Found::Gone | Found::Another) => return false,

@@ -25,11 +25,11 @@ fn impatient(path: &Path) -> ImageFence {
 }
 
 /// What the slot of a program of this machine says.
-fn pulse_of(pid: u32) -> Pulse {
-    scratch::pulse_of(SLOT, pid)
+fn heartbeat_of(pid: u32) -> Heartbeat {
+    scratch::heartbeat_of(SLOT, pid)
 }
 
-/// A host in another process that holds the life mark of `SLOT` and does nothing.
+/// A host in another process that holds the liveness lock of `SLOT` and does nothing.
 fn silent_host(scratch: &Scratch) -> Child {
     let name = "fence::tests::a_silent_program_holds_its_mark_until_killed";
     let mut child = spawn_child(name, scratch.path().to_str().unwrap());
@@ -51,28 +51,28 @@ fn a_silent_program_holds_its_mark_until_killed() {
     let scratch = Scratch::image("kill", 1 << 20);
     let mut host = silent_host(&scratch);
     let fence = fence_on(scratch.path());
-    assert_eq!(fence.life(SLOT), Life::Present);
+    assert_eq!(fence.process_state(SLOT), ProcessState::Present);
     assert!(!fence.enter(SLOT).unwrap(), "the slot has a program");
 
     // Stopped, as after SIGSTOP or in a debugger: it cannot react, and must die nevertheless.
     let pid = Pid::from_child(&host);
     rustix::process::kill_process(pid, Signal::STOP).unwrap();
-    block_on(fence.fence(&pulse_of(host.id()))).unwrap();
-    assert_eq!(fence.life(SLOT), Life::Gone);
+    block_on(fence.fence(&heartbeat_of(host.id()))).unwrap();
+    assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
     let status = host.wait().unwrap();
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(libc::SIGKILL));
     assert!(fence.enter(SLOT).unwrap());
 }
 
 /// A host was stopped while it rang another one, and held the lock of that one's slot. The healthy
-/// one could not pulse, and was killed.
+/// one could not heartbeat, and was killed.
 #[test]
 fn a_program_is_blocked_by_the_lock_of_another_one_only() {
     let scratch = Scratch::image("blocked", 1 << 20);
     // It holds the lock of the record at 4096 itself.
     let mut host = silent_host(&scratch);
     let (fence, other) = (fence_on(scratch.path()), scratch.open());
-    let victim = pulse_of(host.id());
+    let victim = heartbeat_of(host.id());
     let is_blocked = |at, first| fence.is_blocked(&victim, at, first..1 << 20);
     assert!(!is_blocked(8192, 8192), "nobody has its lock");
     assert!(ofd::try_lock_range(&other, ofd::CAW_BASE + 8192, 4096).unwrap());
@@ -88,14 +88,14 @@ fn only_a_verified_process_is_killed() {
     let scratch = Scratch::image("verify", 1 << 20);
     let mut host = silent_host(&scratch);
     let fence = fence_on(scratch.path());
-    let right = pulse_of(host.id());
+    let right = heartbeat_of(host.id());
     let wrong = [
-        ("start", Pulse { pid_start: right.pid_start + 1, ..right.clone() }, "another process"),
-        ("no start", Pulse { pid_start: 0, ..right.clone() }, "does not say"),
-        ("no pid", Pulse { pid: 0, ..right.clone() }, "does not say"),
-        ("boot", Pulse { boot: [1; 16], ..right.clone() }, "boot id"),
-        ("namespace", Pulse { pid_namespace: 1, ..right.clone() }, "pid namespace"),
-        ("ourselves", pulse_of(std::process::id()), "this program"),
+        ("start", Heartbeat { pid_start: right.pid_start + 1, ..right.clone() }, "another process"),
+        ("no start", Heartbeat { pid_start: 0, ..right.clone() }, "does not say"),
+        ("no pid", Heartbeat { pid: 0, ..right.clone() }, "does not say"),
+        ("boot", Heartbeat { boot: [1; 16], ..right.clone() }, "boot id"),
+        ("namespace", Heartbeat { pid_namespace: 1, ..right.clone() }, "pid namespace"),
+        ("ourselves", heartbeat_of(std::process::id()), "this program"),
     ];
     for (case, victim, reason) in wrong {
         let refused = block_on(fence.fence(&victim)).unwrap_err().to_string();
@@ -110,26 +110,26 @@ fn only_a_verified_process_is_killed() {
 fn a_free_mark_needs_no_process() {
     let scratch = Scratch::image("free", 1 << 20);
     let fence = fence_on(scratch.path());
-    assert_eq!(fence.life(SLOT), Life::Gone);
-    let rebooted = Pulse { boot: [9; 16], pid: 0, ..pulse_of(1) };
+    assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
+    let rebooted = Heartbeat { boot: [9; 16], pid: 0, ..heartbeat_of(1) };
     block_on(fence.fence(&rebooted)).unwrap();
 
     assert!(fence.enter(SLOT).unwrap());
-    assert_eq!(fence.life(SLOT), Life::Present, "one's own mark counts");
+    assert_eq!(fence.process_state(SLOT), ProcessState::Present, "one's own mark counts");
     assert!(block_on(fence.fence(&rebooted)).is_err(), "nobody fences himself");
     fence.leave(SLOT);
-    assert_eq!(fence.life(SLOT), Life::Gone);
+    assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
 }
 
 #[test]
 fn io_that_does_not_land_is_not_fenced() {
     let scratch = Scratch::image("stuck", 1 << 20);
     let held = scratch.open();
-    assert!(ofd::try_lock(&held, life_byte(SLOT)).unwrap());
+    assert!(ofd::try_lock(&held, liveness_byte(SLOT)).unwrap());
     let mut gone = std::process::Command::new("true").spawn().unwrap();
     gone.wait().unwrap();
     let fence = impatient(scratch.path());
-    let refused = block_on(fence.fence(&pulse_of(gone.id()))).unwrap_err().to_string();
+    let refused = block_on(fence.fence(&heartbeat_of(gone.id()))).unwrap_err().to_string();
     assert!(refused.contains("not landed"), "{refused}");
 }
 
@@ -139,10 +139,10 @@ fn a_free_mark_on_a_device_proves_nothing_of_another_machine() {
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     let fence = fence_on(&device.node);
     let mut gone = std::process::Command::new("true").spawn().unwrap();
-    let dead = pulse_of(gone.id());
+    let dead = heartbeat_of(gone.id());
     gone.wait().unwrap();
     block_on(fence.fence(&dead)).unwrap();
-    let elsewhere = Pulse { machine: [7; 16], boot: [7; 16], ..pulse_of(1) };
+    let elsewhere = Heartbeat { machine: [7; 16], boot: [7; 16], ..heartbeat_of(1) };
     let refused = block_on(fence.fence(&elsewhere)).unwrap_err().to_string();
     assert!(refused.contains("another machine"), "{refused}");
 
@@ -151,14 +151,14 @@ fn a_free_mark_on_a_device_proves_nothing_of_another_machine() {
     // Or it is the snapshot of a LUN, shown to another server: `--gone` was all that it was told.
     assert!(refused.contains("`--copy`") && refused.contains("`lunfs resignature"), "{refused}");
     // Its parent saw that all requests were answered, one of them perhaps with an error.
-    let recorded = Pulse { state: PulseState::Dead, io_clean: true, ..elsewhere.clone() };
+    let recorded = Heartbeat { state: HeartbeatState::Dead, io_clean: true, ..elsewhere.clone() };
     let refused = block_on(fence.fence(&recorded)).unwrap_err().to_string();
     assert!(refused.contains("died") && refused.contains("`--gone 5/1`"), "{refused}");
     let source = Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
     let off = Holder { slot: SLOT, incarnation: Incarnation(1) };
     let fence = ImageFence::new(source, identity(false).unwrap(), vec![off]);
     block_on(fence.fence(&elsewhere)).unwrap();
-    let next = Pulse { incarnation: Incarnation(2), ..elsewhere };
+    let next = Heartbeat { incarnation: Incarnation(2), ..elsewhere };
     assert!(block_on(fence.fence(&next)).is_err());
 }
 
@@ -168,7 +168,7 @@ fn a_free_mark_on_a_device_proves_nothing_of_another_machine() {
 fn a_free_mark_of_a_living_process_is_no_fence() {
     let scratch = Scratch::image("two-names", 1 << 20);
     let mut host = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-    let victim = pulse_of(host.id());
+    let victim = heartbeat_of(host.id());
     let fence = impatient(scratch.path());
     let refused = block_on(fence.fence(&victim)).unwrap_err().to_string();
     assert!(refused.contains("another name"), "{refused}");

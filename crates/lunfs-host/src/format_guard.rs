@@ -74,13 +74,13 @@ pub fn user_of(source: &Source) -> Result<Option<String>> {
     }
 }
 
-/// The first slot whose life mark is held.
+/// The first slot whose liveness lock is held.
 fn host_on(source: &Source) -> Result<Option<u64>> {
-    let marked = ofd::held_elsewhere(source, ofd::LIFE_BASE, u64::from(SLOT_COUNT_MAX));
+    let marked = ofd::held_elsewhere(source, ofd::LIVENESS_BASE, u64::from(SLOT_COUNT_MAX));
     let marked = marked.map_err(|e| {
         HostError::io(format!("cannot see the life marks of {}", source.path().display()), e)
     })?;
-    Ok(marked.map(|byte| byte - ofd::LIFE_BASE))
+    Ok(marked.map(|byte| byte - ofd::LIVENESS_BASE))
 }
 
 /// The same of an open source.

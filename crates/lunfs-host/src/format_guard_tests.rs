@@ -116,7 +116,7 @@ fn a_lunfs_volume_is_named_by_its_label_even_from_its_second_copy() {
 fn a_host_that_has_it_mounted_is_seen() {
     let scratch = Scratch::image("mounted", SIZE);
     let host = scratch.open();
-    assert!(ofd::try_lock(&host, ofd::LIFE_BASE + 17).unwrap());
+    assert!(ofd::try_lock(&host, ofd::LIVENESS_BASE + 17).unwrap());
     let found = what_is_there(scratch.path()).unwrap().unwrap();
     assert!(found.contains("slot 17"), "{found}");
     drop(host);
@@ -156,14 +156,14 @@ fn hosts_on_an_image_are_seen_from_its_loop_device() {
     let scratch = Scratch::image("beneath", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     let host = scratch.open();
-    assert!(ofd::try_lock(&host, ofd::LIFE_BASE + 2).unwrap());
+    assert!(ofd::try_lock(&host, ofd::LIVENESS_BASE + 2).unwrap());
     assert!(foreign_user(&device.node).unwrap().unwrap().contains("slot 2"));
     drop(host);
     assert_eq!(foreign_user(&device.node).unwrap(), None);
 
     // A host on the device itself is no foreigner.
     let source = Source::open(&device.node, Access::ReadWrite).unwrap();
-    assert!(ofd::try_lock(&source, ofd::LIFE_BASE).unwrap());
+    assert!(ofd::try_lock(&source, ofd::LIVENESS_BASE).unwrap());
     assert_eq!(foreign_user(&device.node).unwrap(), None);
     assert!(in_use(&device.node).unwrap().unwrap().contains("slot 0"));
     // On a second loop device of the same image it is one.

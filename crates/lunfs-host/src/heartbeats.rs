@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use lunfs_format::{BLOCK, Pulse, PulseState, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock};
+use lunfs_format::{
+    BLOCK, Heartbeat, HeartbeatState, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock,
+};
 
 use crate::disk::Source;
 
@@ -32,27 +34,27 @@ impl Heartbeats {
     }
 
     /// What a slot says now. `None`: it cannot be read, or is damaged.
-    pub fn read(&self, slot: SlotNo) -> Option<Pulse> {
+    pub fn read(&self, slot: SlotNo) -> Option<Heartbeat> {
         let geometry = self.superblock.geometry();
         if slot.0 >= geometry.slot_count {
             return None;
         }
         let bytes = self.source.read_now(geometry.slot_offset(slot), RECORD).ok()?;
-        Pulse::decode(&bytes, self.superblock.volume, slot).ok()
+        Heartbeat::decode(&bytes, self.superblock.volume, slot).ok()
     }
 
     /// What all slots say now that can be read.
-    pub fn read_all(&self) -> Vec<Pulse> {
+    pub fn read_all(&self) -> Vec<Heartbeat> {
         self.read_first(self.superblock.slot_count)
     }
 
-    fn read_first(&self, count: u32) -> Vec<Pulse> {
+    fn read_first(&self, count: u32) -> Vec<Heartbeat> {
         let slots: Vec<SlotNo> = (0..count).map(SlotNo).collect();
         slots.chunks(SLOTS_AT_ONCE).flat_map(|slots| self.read_some(slots)).collect()
     }
 
     /// Neighbouring slots.
-    fn read_some(&self, slots: &[SlotNo]) -> Vec<Pulse> {
+    fn read_some(&self, slots: &[SlotNo]) -> Vec<Heartbeat> {
         let geometry = self.superblock.geometry();
         let len = geometry.slot_len();
         let Ok(bytes) = self.source.read_now(geometry.slot_offset(slots[0]), len * slots.len())
@@ -62,28 +64,31 @@ impl Heartbeats {
         };
         let records = slots.iter().zip(bytes.chunks_exact(len));
         let decode = |(slot, bytes): (&SlotNo, &[u8])| {
-            Pulse::decode(&bytes[..RECORD], self.superblock.volume, *slot).ok()
+            Heartbeat::decode(&bytes[..RECORD], self.superblock.volume, *slot).ok()
         };
         records.filter_map(decode).collect()
     }
 
     /// All slots that were ever used, and as many behind them as are read at once. A host that
     /// joins takes one of these: of the free slots the first, or one with a journal.
-    pub fn read_used(&self) -> Vec<Pulse> {
-        let mut pulses = self.read_all();
-        let is_new = |pulse: &Pulse| pulse.state == PulseState::Free && pulse.journal.is_none();
-        let used = pulses.iter().rposition(|pulse| !is_new(pulse)).map_or(0, |last| last + 1);
-        pulses.truncate(used + SLOTS_AT_ONCE);
-        pulses
+    pub fn read_used(&self) -> Vec<Heartbeat> {
+        let mut heartbeats = self.read_all();
+        let is_new = |heartbeat: &Heartbeat| {
+            heartbeat.state == HeartbeatState::Free && heartbeat.journal.is_none()
+        };
+        let used =
+            heartbeats.iter().rposition(|heartbeat| !is_new(heartbeat)).map_or(0, |last| last + 1);
+        heartbeats.truncate(used + SLOTS_AT_ONCE);
+        heartbeats
     }
 
     /// The first of these slots that a host has written since `before` was read. That its host is
     /// dead may also be written by the parent of one that ended before.
-    pub fn changed_since(&self, before: &[Pulse]) -> Option<Pulse> {
+    pub fn changed_since(&self, before: &[Heartbeat]) -> Option<Heartbeat> {
         let count = before.last().map_or(0, |last| last.slot.0 + 1);
-        let was = |now: &Pulse| before.iter().find(|pulse| pulse.slot == now.slot);
-        let is_written = |now: &Pulse| {
-            now.state != PulseState::Dead && was(now).is_some_and(|before| before != now)
+        let was = |now: &Heartbeat| before.iter().find(|heartbeat| heartbeat.slot == now.slot);
+        let is_written = |now: &Heartbeat| {
+            now.state != HeartbeatState::Dead && was(now).is_some_and(|before| before != now)
         };
         self.read_first(count).into_iter().find(is_written)
     }

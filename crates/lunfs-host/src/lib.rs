@@ -19,7 +19,7 @@
 //! | `elsewhere`, `copy` | copies of a volume in use: how they are known, and mounted |
 //! | `heartbeats` | the slots of a volume, read by programs that are no hosts of it |
 //! | `presence` | whether a host lives, seen from outside |
-//! | `parent` | the small program that outlives the daemon and writes its last word |
+//! | `parent` | the small program that outlives the daemon and writes its exit record |
 //! | `child` | programs that end when we do |
 //! | `image_format` | what a file is, by its first and last bytes |
 //! | `format_guard` | what would be lost, and who uses a source |
@@ -30,7 +30,7 @@
 //! A daemon is put together like this, all on one thread, inside a `LocalSet`:
 //!
 //! ```text
-//! UringDisk::open -> ImageFence::new(disk.source(), ..) -> Env { disk, fence, clock, rng }
+//! UringDisk::open -> ImageFence::new(disk.source(), ..) -> Env { lun: disk, fence, clock, rng }
 //!   -> Volume::mount -> parent::announce -> serve_mount -> Ending -> process::exit
 //! ```
 //!

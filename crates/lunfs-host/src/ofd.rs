@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The two ranges are apart: who is stopped inside a compare-and-write, or alive for years, must
-//! not keep others from its pulse record.
+//! not keep others from its heartbeat record.
 
 use std::fs;
 use std::io;
@@ -21,8 +21,8 @@ use std::os::fd::{AsFd, AsRawFd};
 
 /// First byte of the compare-and-write marks.
 pub const CAW_BASE: u64 = 1 << 61;
-/// First byte of the life marks.
-pub const LIFE_BASE: u64 = 1 << 62;
+/// First byte of the liveness locks.
+pub const LIVENESS_BASE: u64 = 1 << 62;
 
 /// Takes the mark at `byte` for this description; `false`: another description has it.
 /// Taking it again is fine.
@@ -134,25 +134,32 @@ mod tests {
     fn marks_of_two_descriptions_exclude_each_other() {
         let scratch = Scratch::image("marks", 4096);
         let (a, b) = (scratch.open(), scratch.open());
-        assert!(try_lock(&a, LIFE_BASE + 3).unwrap());
-        assert!(try_lock(&a, LIFE_BASE + 3).unwrap(), "one's own mark is no obstacle");
-        assert!(!try_lock(&b, LIFE_BASE + 3).unwrap());
-        assert!(try_lock(&b, LIFE_BASE + 4).unwrap());
+        assert!(try_lock(&a, LIVENESS_BASE + 3).unwrap());
+        assert!(try_lock(&a, LIVENESS_BASE + 3).unwrap(), "one's own mark is no obstacle");
+        assert!(!try_lock(&b, LIVENESS_BASE + 3).unwrap());
+        assert!(try_lock(&b, LIVENESS_BASE + 4).unwrap());
         let shown = |bytes| process_holds(std::process::id(), &bytes).unwrap();
-        assert!(shown(LIFE_BASE..LIFE_BASE + 4) && !shown(CAW_BASE..LIFE_BASE));
-        assert_eq!(held_elsewhere(&b, LIFE_BASE, 1024).unwrap(), Some(LIFE_BASE + 3));
-        assert_eq!(held_elsewhere(&a, LIFE_BASE, 1024).unwrap(), Some(LIFE_BASE + 4));
-        assert_eq!(held_elsewhere(&a, LIFE_BASE + 3, 1).unwrap(), None, "own marks are not seen");
+        assert!(shown(LIVENESS_BASE..LIVENESS_BASE + 4) && !shown(CAW_BASE..LIVENESS_BASE));
+        assert_eq!(held_elsewhere(&b, LIVENESS_BASE, 1024).unwrap(), Some(LIVENESS_BASE + 3));
+        assert_eq!(held_elsewhere(&a, LIVENESS_BASE, 1024).unwrap(), Some(LIVENESS_BASE + 4));
+        assert_eq!(
+            held_elsewhere(&a, LIVENESS_BASE + 3, 1).unwrap(),
+            None,
+            "own marks are not seen"
+        );
         let (c, d) = (scratch.open(), scratch.open());
-        assert!(!try_share(&c, LIFE_BASE, 8).unwrap(), "somebody has one of them alone");
-        assert!(try_share(&c, LIFE_BASE + 8, 8).unwrap());
-        assert!(try_share(&d, LIFE_BASE + 8, 8).unwrap());
-        assert!(!try_lock(&a, LIFE_BASE + 9).unwrap());
-        assert!(!held_alone(&a, LIFE_BASE + 9).unwrap() && held_alone(&b, LIFE_BASE + 3).unwrap());
+        assert!(!try_share(&c, LIVENESS_BASE, 8).unwrap(), "somebody has one of them alone");
+        assert!(try_share(&c, LIVENESS_BASE + 8, 8).unwrap());
+        assert!(try_share(&d, LIVENESS_BASE + 8, 8).unwrap());
+        assert!(!try_lock(&a, LIVENESS_BASE + 9).unwrap());
+        assert!(
+            !held_alone(&a, LIVENESS_BASE + 9).unwrap()
+                && held_alone(&b, LIVENESS_BASE + 3).unwrap()
+        );
         drop((c, d));
-        unlock(&a, LIFE_BASE + 3).unwrap();
-        assert!(try_lock(&b, LIFE_BASE + 3).unwrap());
+        unlock(&a, LIVENESS_BASE + 3).unwrap();
+        assert!(try_lock(&b, LIVENESS_BASE + 3).unwrap());
         drop(b);
-        assert_eq!(held_elsewhere(&a, LIFE_BASE, 1024).unwrap(), None);
+        assert_eq!(held_elsewhere(&a, LIVENESS_BASE, 1024).unwrap(), None);
     }
 }

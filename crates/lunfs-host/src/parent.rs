@@ -1,14 +1,14 @@
-//! The small parent that outlives the daemon and writes its last word.
+//! The small parent that outlives the daemon and writes its exit record.
 //!
 //! ```text
-//!  daemon joins -> announces itself over a pipe -> dies -> its life mark is free -> last word
+//!  daemon joins -> announces itself over a pipe -> dies -> its liveness lock is free -> exit record
 //!                         |                         |             |
 //!                      (closed)                  (exit 0)       (15 s)
 //!                    never joined                unmounted      not drained: nothing is said
 //! ```
 //!
-//! The last word replaces the wait for silence, never the fence. It is written after the
-//! lease, against R1: sound only because it replaces exactly the image that was just read. A pulse
+//! The exit record replaces the wait for silence, never the fence. It is written after the
+//! lease, against R1: sound only because it replaces exactly the image that was just read. A heartbeat
 //! still in flight then miscompares, and a claim makes it miscompare.
 //!
 //! Plain blocking code with an open file description of its own: nothing here may hang with the
@@ -22,15 +22,17 @@ use std::thread;
 use std::time::Duration;
 
 use lunfs_core::env::{Compared, Instant};
-use lunfs_core::last_word::{LastWord, Say, Why};
-use lunfs_format::{Incarnation, Pulse, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId};
+use lunfs_core::exit_record::{ExitRecord, Say, Why};
+use lunfs_format::{
+    Heartbeat, Incarnation, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
+};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::boottime;
 use crate::disk::{Access, Exchange, FileKey, Source, compare_and_write_now};
 use crate::error::{HostError, Result};
-use crate::fence::life_byte;
+use crate::fence::liveness_byte;
 use crate::fusectl::KernelSide;
 use crate::mount_table::mounted_at;
 use crate::ofd;
@@ -38,9 +40,9 @@ use crate::rng::random_bytes;
 
 /// How long the I/O of a dead daemon may take to land.
 const DRAIN_MAX: Duration = Duration::from_secs(15);
-/// Pause between two looks at the life mark.
+/// Pause between two looks at the liveness lock.
 const POLL: Duration = Duration::from_millis(5);
-/// Attempts to write the last word; each ends by another's image or by an error.
+/// Attempts to write the exit record; each ends by another's image or by an error.
 const ATTEMPTS_MAX: u32 = 20;
 /// Pause after an attempt that an error ended.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -66,7 +68,7 @@ pub enum Ended {
     /// It ended before it had a slot.
     NeverJoined(ExitStatus),
     /// It died; its slot now says so, and others need not wait.
-    LastWord,
+    ExitRecord,
     /// It died; its slot is no longer its own to speak for.
     NothingToSay(Why),
 }
@@ -78,7 +80,7 @@ pub fn announce(mut parent: impl Write, announcement: &Announcement) -> Result<(
     parent.write_all(&line).map_err(|e| HostError::io("cannot tell the parent our slot", e))
 }
 
-/// In the parent: waits for the daemon's end and writes its last word, if it has one. The parent
+/// In the parent: waits for the daemon's end and writes its exit record, if it has one. The parent
 /// keeps no file open meanwhile: what holds the source can be unmounted as soon as the daemon has
 /// ended.
 pub fn watch(
@@ -126,7 +128,7 @@ pub fn abort_after(daemon: OwnedFd, point: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes the last word of a dead daemon once its I/O has drained.
+/// Writes the exit record of a dead daemon once its I/O has drained.
 pub fn speak_for(source: &Source, of: &Announcement) -> Result<Ended> {
     let slot = SlotNo(of.slot);
     wait_until_drained(source, slot)?;
@@ -138,16 +140,16 @@ pub fn speak_for(source: &Source, of: &Announcement) -> Result<Ended> {
         )));
     }
     let place = Place { at: geometry.slot_offset(slot), volume: superblock.volume, slot };
-    let mut parent = LastWord::new(of.run, Incarnation(of.incarnation));
+    let mut parent = ExitRecord::new(of.run, Incarnation(of.incarnation));
     for _ in 0..ATTEMPTS_MAX {
         let (image, found) = place.read(source, superblock.logical_block)?;
         let word = match parent.look(&found, u64::from_le_bytes(random_bytes())) {
             Say::Word(word) => word,
-            Say::Said => return Ok(Ended::LastWord),
+            Say::Said => return Ok(Ended::ExitRecord),
             Say::Nothing(why) => return Ok(Ended::NothingToSay(why)),
         };
         match compare_and_write_now(source, &place.exchange(image, &word)) {
-            Ok(Compared::Written) => return Ok(Ended::LastWord),
+            Ok(Compared::Written) => return Ok(Ended::ExitRecord),
             Ok(Compared::Miscompare) => {}
             Err(e) => {
                 tracing::warn!(event = "last_word_retry", %slot, "{e}");
@@ -161,11 +163,11 @@ pub fn speak_for(source: &Source, of: &Announcement) -> Result<Ended> {
     )))
 }
 
-/// A free life mark is the proof: the last reference to the daemon's description is gone.
+/// A free liveness lock is the proof: the last reference to the daemon's description is gone.
 fn wait_until_drained(source: &Source, slot: SlotNo) -> Result<()> {
     let began = boottime();
     loop {
-        let held = ofd::held_elsewhere(source, life_byte(slot), 1)
+        let held = ofd::held_elsewhere(source, liveness_byte(slot), 1)
             .map_err(|e| HostError::io(format!("cannot see the life mark of slot {slot}"), e))?;
         if held.is_none() {
             return Ok(());
@@ -207,7 +209,7 @@ fn read_superblock(source: &Source, volume: VolumeId) -> Result<Superblock> {
     })
 }
 
-/// The pulse of one slot on the disk.
+/// The heartbeat of one slot on the disk.
 struct Place {
     at: u64,
     volume: VolumeId,
@@ -215,17 +217,17 @@ struct Place {
 }
 
 impl Place {
-    fn read(&self, source: &Source, logical_block: u32) -> Result<(Vec<u8>, Pulse)> {
+    fn read(&self, source: &Source, logical_block: u32) -> Result<(Vec<u8>, Heartbeat)> {
         let slot = self.slot;
         let image = source
             .read_now(self.at, logical_block as usize)
             .map_err(|e| HostError::io(format!("cannot read the pulse of slot {slot}"), e))?;
-        let pulse = Pulse::decode(&image[..RECORD], self.volume, slot)
+        let heartbeat = Heartbeat::decode(&image[..RECORD], self.volume, slot)
             .map_err(|e| HostError::new(format!("the pulse of slot {slot} is corrupt: {e}")))?;
-        Ok((image, pulse))
+        Ok((image, heartbeat))
     }
 
-    fn exchange(&self, expect: Vec<u8>, word: &Pulse) -> Exchange {
+    fn exchange(&self, expect: Vec<u8>, word: &Heartbeat) -> Exchange {
         let mut new = vec![0; expect.len()];
         new[..RECORD].copy_from_slice(&word.encode(self.volume)[..]);
         Exchange { at: self.at, expect, new, until: Instant::FAR }

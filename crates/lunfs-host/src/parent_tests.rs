@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
-use lunfs_format::{Geometry, Holder, PulseState, Sizes, Timing};
+use lunfs_format::{Geometry, HeartbeatState, Holder, Sizes, Timing};
 
 use super::*;
 use crate::scratch::{self, Scratch, child_argument, hear, say, spawn_child};
@@ -16,16 +16,16 @@ fn announcement() -> Announcement {
     Announcement { volume: VOLUME.0, slot: SLOT.0, incarnation: 4, run: RUN }
 }
 
-fn live() -> Pulse {
-    Pulse {
-        state: PulseState::Live,
+fn live() -> Heartbeat {
+    Heartbeat {
+        state: HeartbeatState::Live,
         run: RUN,
         name: "host1".into(),
         counter: 100,
         progress: 50,
         has_parent: true,
         timing: Timing::FAST,
-        ..Pulse::free(SLOT, Incarnation(4), 1)
+        ..Heartbeat::free(SLOT, Incarnation(4), 1)
     }
 }
 
@@ -33,15 +33,15 @@ fn geometry() -> Geometry {
     Geometry::plan(1 << 30, 512, Sizes::default()).unwrap()
 }
 
-/// A volume whose slot holds `pulse`.
-fn volume_with(pulse: &Pulse) -> Scratch {
-    scratch::volume(VOLUME, geometry(), pulse)
+/// A volume whose slot holds `heartbeat`.
+fn volume_with(heartbeat: &Heartbeat) -> Scratch {
+    scratch::volume(VOLUME, geometry(), heartbeat)
 }
 
-fn pulse_in(scratch: &Scratch) -> Pulse {
+fn heartbeat_in(scratch: &Scratch) -> Heartbeat {
     let mut bytes = [0; RECORD];
     scratch.open().read_exact_at(&mut bytes, geometry().slot_offset(SLOT)).unwrap();
-    Pulse::decode(&bytes, VOLUME, SLOT).unwrap()
+    Heartbeat::decode(&bytes, VOLUME, SLOT).unwrap()
 }
 
 fn open(scratch: &Scratch) -> Source {
@@ -62,28 +62,28 @@ fn said_by_daemon() -> Vec<u8> {
 #[test]
 fn nobody_speaks_for_a_slot_that_is_not_his_any_more() {
     let by = Some(Holder { slot: SlotNo(1), incarnation: Incarnation(1) });
-    let claimed = Pulse { state: PulseState::Claimed, claimer: by, ..live() };
+    let claimed = Heartbeat { state: HeartbeatState::Claimed, claimer: by, ..live() };
     let cases = [
-        (Pulse { run: [1; 16], ..live() }, Why::OtherProgram),
-        (Pulse { incarnation: Incarnation(5), ..live() }, Why::NewLife),
-        (Pulse { state: PulseState::Free, ..live() }, Why::Over(PulseState::Free)),
-        (Pulse { state: PulseState::Dead, ..live() }, Why::Over(PulseState::Dead)),
-        (claimed, Why::Over(PulseState::Claimed)),
+        (Heartbeat { run: [1; 16], ..live() }, Why::OtherProgram),
+        (Heartbeat { incarnation: Incarnation(5), ..live() }, Why::NewLife),
+        (Heartbeat { state: HeartbeatState::Free, ..live() }, Why::Over(HeartbeatState::Free)),
+        (Heartbeat { state: HeartbeatState::Dead, ..live() }, Why::Over(HeartbeatState::Dead)),
+        (claimed, Why::Over(HeartbeatState::Claimed)),
     ];
     for (found, why) in cases {
         let scratch = volume_with(&found);
         let ended = speak_for(&open(&scratch), &announcement()).unwrap();
         assert_eq!(ended, Ended::NothingToSay(why));
-        assert_eq!(pulse_in(&scratch), found, "nothing was written");
+        assert_eq!(heartbeat_in(&scratch), found, "nothing was written");
     }
 }
 
 #[test]
-fn a_killed_daemon_gets_its_last_word_after_its_mark_is_free() {
+fn a_killed_daemon_gets_its_exit_record_after_its_mark_is_free() {
     let name = "parent::tests::a_killed_daemon_gets_its_last_word_after_its_mark_is_free";
     if let Some(path) = child_argument() {
         let source = Source::open(Path::new(&path), Access::ReadWrite).unwrap();
-        assert!(ofd::try_lock(&source, life_byte(SLOT)).unwrap());
+        assert!(ofd::try_lock(&source, liveness_byte(SLOT)).unwrap());
         say("marked");
         loop {
             std::thread::park();
@@ -94,9 +94,9 @@ fn a_killed_daemon_gets_its_last_word_after_its_mark_is_free() {
     hear(&mut daemon, "marked");
     daemon.kill().unwrap();
     let ended = watched(&mut daemon, &scratch, &said_by_daemon());
-    assert_eq!(ended, Ended::LastWord);
-    let found = pulse_in(&scratch);
-    assert!(found.state == PulseState::Dead && found.program_only && found.io_clean);
+    assert_eq!(ended, Ended::ExitRecord);
+    let found = heartbeat_in(&scratch);
+    assert!(found.state == HeartbeatState::Dead && found.program_only && found.io_clean);
     assert_eq!((found.counter, found.name.as_str()), (101, "host1"));
 }
 
@@ -111,7 +111,7 @@ fn a_clean_end_needs_no_word_and_a_daemon_that_never_joined_has_none() {
         let ended = watched(&mut failed, &scratch, heard.as_bytes());
         assert!(matches!(ended, Ended::NeverJoined(_)), "{heard:?}: {ended:?}");
     }
-    assert_eq!(pulse_in(&scratch), live());
+    assert_eq!(heartbeat_in(&scratch), live());
 }
 
 #[test]
@@ -124,12 +124,12 @@ fn another_volume_on_the_same_source_is_left_alone() {
 /// The image was replaced by a copy under its name, which names the same run: the copy's slot was
 /// told that its host is dead, and hosts of the original had to wait.
 #[test]
-fn a_copy_under_the_name_of_the_source_gets_no_last_word() {
+fn a_copy_under_the_name_of_the_source_gets_no_exit_record() {
     let (original, copy) = (volume_with(&live()), volume_with(&live()));
     let file = open(&original).file_key().unwrap();
     assert_eq!(file, file.to_string().parse().unwrap());
     let mut failed = Command::new("false").spawn().unwrap();
     let refused = watch(&mut failed, (copy.path(), file), said_by_daemon().as_slice());
     assert!(refused.unwrap_err().to_string().contains("was replaced"));
-    assert_eq!(pulse_in(&copy), live());
+    assert_eq!(heartbeat_in(&copy), live());
 }

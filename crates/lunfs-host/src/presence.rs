@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_format::{Pulse, PulseState};
+use lunfs_format::{Heartbeat, HeartbeatState};
 
 use crate::clock::boottime;
 use crate::disk::{Access, Source, SourceKind};
@@ -20,9 +20,9 @@ const LOOK: Duration = Duration::from_millis(100);
 /// What is known of a host whose slot says that it lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Its program is there, or it pulses.
+    /// Its program is there, or it heartbeats.
     Live(&'static str),
-    /// It does not pulse, and may be dead.
+    /// It does not heartbeat, and may be dead.
     Silent(&'static str),
     /// Its program has ended.
     Dead(&'static str),
@@ -48,7 +48,7 @@ impl Presence {
 /// What can be seen of a host from outside.
 #[derive(Clone, Copy, Debug)]
 struct Signs {
-    /// A program here has its life mark.
+    /// A program here has its liveness lock.
     is_marked: bool,
     /// Its slot names this boot of this machine.
     is_of_this_boot: bool,
@@ -76,34 +76,39 @@ fn judge(signs: Signs) -> Presence {
 }
 
 /// Looks at the hosts of the volume on `source` whose slots say that they live. Others have none.
-/// Takes some pulse intervals where a host shows no other sign of life.
-pub fn presences(source: &Path, pulses: &[Pulse]) -> Result<Vec<Option<Presence>>> {
+/// Takes some heartbeat intervals where a host shows no other sign of life.
+pub fn presences(source: &Path, heartbeats: &[Heartbeat]) -> Result<Vec<Option<Presence>>> {
     let source = Arc::new(Source::open(source, Access::ReadOnly)?);
     let inner = Inner::new(Arc::clone(&source), identity(false)?);
-    let mut signs: Vec<Option<Signs>> = pulses.iter().map(|pulse| inner.signs(pulse)).collect();
+    let mut signs: Vec<Option<Signs>> =
+        heartbeats.iter().map(|heartbeat| inner.signs(heartbeat)).collect();
     let is_open = |signs: &Option<Signs>| {
         let is_gone = |signs: &Signs| signs.is_of_this_boot && !signs.has_process;
         signs.as_ref().is_some_and(|signs| !signs.is_marked && !signs.has_pulsed && !is_gone(signs))
     };
-    let Some(heartbeats) = Heartbeats::of(&source) else { return Ok(vec![None; pulses.len()]) };
-    let longest = pulses.iter().map(|pulse| pulse.timing.pulse_ms).max().unwrap_or_default();
+    let Some(region) = Heartbeats::of(&source) else { return Ok(vec![None; heartbeats.len()]) };
+    let longest =
+        heartbeats.iter().map(|heartbeat| heartbeat.timing.heartbeat_ms).max().unwrap_or_default();
     let (began, patience) = (boottime(), Duration::from_millis(longest.into()) * 5 / 2);
     while signs.iter().any(is_open) && boottime().since(began) < patience {
         std::thread::sleep(LOOK);
-        for (pulse, signs) in pulses.iter().zip(&mut signs).filter(|(_, signs)| is_open(signs)) {
-            let now = heartbeats.read(pulse.slot);
-            signs.as_mut().expect("it is open").has_pulsed = now.is_some_and(|now| now != *pulse);
+        for (heartbeat, signs) in
+            heartbeats.iter().zip(&mut signs).filter(|(_, signs)| is_open(signs))
+        {
+            let now = region.read(heartbeat.slot);
+            signs.as_mut().expect("it is open").has_pulsed =
+                now.is_some_and(|now| now != *heartbeat);
         }
     }
     Ok(signs.into_iter().map(|signs| signs.map(judge)).collect())
 }
 
 impl Inner {
-    fn signs(&self, pulse: &Pulse) -> Option<Signs> {
-        matches!(pulse.state, PulseState::Joining | PulseState::Live).then(|| Signs {
-            is_marked: self.is_marked(pulse.slot).unwrap_or(false),
-            is_of_this_boot: self.is_of_this_boot(pulse),
-            has_process: self.check_kin(pulse).is_ok() && lives(pulse),
+    fn signs(&self, heartbeat: &Heartbeat) -> Option<Signs> {
+        matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live).then(|| Signs {
+            is_marked: self.is_marked(heartbeat.slot).unwrap_or(false),
+            is_of_this_boot: self.is_of_this_boot(heartbeat),
+            has_process: self.check_kin(heartbeat).is_ok() && lives(heartbeat),
             is_image: self.kind() == SourceKind::Image,
             has_pulsed: false,
         })
@@ -115,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_live_only_if_it_pulses_or_its_program_is_seen() {
+    fn a_host_is_live_only_if_it_heartbeats_or_its_program_is_seen() {
         let nothing = Signs {
             is_marked: false,
             is_of_this_boot: false,

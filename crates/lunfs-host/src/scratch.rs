@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use lunfs_format::{
-    Geometry, Incarnation, Pulse, PulseState, SUPERBLOCK_COPIES, SlotNo, Superblock, Timing,
-    VolumeId,
+    Geometry, Heartbeat, HeartbeatState, Incarnation, SUPERBLOCK_COPIES, SlotNo, Superblock,
+    Timing, VolumeId,
 };
 
 use crate::identity::{identity, process_start};
@@ -61,12 +61,12 @@ pub fn superblock(volume: VolumeId, geometry: Geometry) -> Superblock {
         ro_compat: 0,
         incompat: 0,
         logical_block: geometry.logical_block,
-        cluster_blocks: geometry.cluster_blocks,
+        group_blocks: geometry.group_blocks,
         slot_count: geometry.slot_count,
         volume_blocks: geometry.volume_blocks,
-        cluster_count: geometry.cluster_count,
-        clusters_start: geometry.clusters_start,
-        root: geometry.clusters_start.plus(2),
+        group_count: geometry.group_count,
+        groups_start: geometry.groups_start,
+        root: geometry.groups_start.plus(2),
         root_birth: 1,
         created_seconds: 1,
         hash_key: [3; 16],
@@ -76,19 +76,19 @@ pub fn superblock(volume: VolumeId, geometry: Geometry) -> Superblock {
 }
 
 /// An image with a volume of which there is the superblock and one slot.
-pub fn volume(volume: VolumeId, geometry: Geometry, pulse: &Pulse) -> Scratch {
+pub fn volume(volume: VolumeId, geometry: Geometry, heartbeat: &Heartbeat) -> Scratch {
     let scratch = Scratch::image("volume", 1 << 30);
     let (file, at) = (scratch.open(), SUPERBLOCK_COPIES[0]);
     file.write_all_at(superblock(volume, geometry).encode(at).as_slice(), at.offset()).unwrap();
-    file.write_all_at(&pulse.encode(volume)[..], geometry.slot_offset(pulse.slot)).unwrap();
+    file.write_all_at(&heartbeat.encode(volume)[..], geometry.slot_offset(heartbeat.slot)).unwrap();
     scratch
 }
 
 /// What the slot of a host says that is a process of this machine.
-pub fn pulse_of(slot: SlotNo, pid: u32) -> Pulse {
+pub fn heartbeat_of(slot: SlotNo, pid: u32) -> Heartbeat {
     let us = identity(false).unwrap();
-    Pulse {
-        state: PulseState::Live,
+    Heartbeat {
+        state: HeartbeatState::Live,
         name: "victim".into(),
         run: us.run,
         boot: us.boot,
@@ -97,7 +97,7 @@ pub fn pulse_of(slot: SlotNo, pid: u32) -> Pulse {
         pid_start: process_start(pid).ok().flatten().unwrap_or(1),
         pid_namespace: us.pid_namespace,
         timing: Timing::FAST,
-        ..Pulse::free(slot, Incarnation(1), 1)
+        ..Heartbeat::free(slot, Incarnation(1), 1)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The life of one mount: from the first pulse after joining to the end of the process.
+//! The life of one mount: from the first heartbeat after joining to the end of the process.
 //!
 //! ```text
 //!                 ready                    umount(8), signal, control: unmount
@@ -71,7 +71,7 @@ pub async fn serve_mount(
     about: About,
     ready: impl FnOnce(&Mount),
 ) -> Result<Ending> {
-    // First of all: pulses. The lease that joining got is short.
+    // First of all: heartbeats. The lease that joining got is short.
     let mut serving = start_serving(&volume);
     match start(&volume, fuse, about) {
         Ok(mut session) => {

@@ -12,7 +12,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_core::env::{Disk, Instant, IoError};
+use lunfs_core::env::{Instant, IoError, Lun};
 use lunfs_format::{
     BLOCK, BlockNo, COMPAT_SERIALS, HEARTBEAT_START, SIGNATURE, SUPERBLOCK_COPIES, Superblock,
 };
@@ -24,7 +24,7 @@ const TAIL: u64 = 1 << 20;
 
 /// For a host that has just mounted the volume. Whoever does this writes the same bytes, where
 /// nobody else writes: a host that is taken over meanwhile does no harm by it.
-pub async fn keep(disk: Rc<dyn Disk>, superblock: Superblock) {
+pub async fn keep(disk: Rc<dyn Lun>, superblock: Superblock) {
     let until = boottime() + Duration::from_millis(superblock.timing.lease_ms.into());
     match refresh(&*disk, &superblock, until).await {
         Ok(0) => {}
@@ -40,7 +40,7 @@ pub async fn keep(disk: Rc<dyn Disk>, superblock: Superblock) {
 /// Writes the signature where it is not, and zeroes where other programs may see something else.
 /// Returns how many blocks were written.
 pub async fn refresh(
-    disk: &dyn Disk,
+    disk: &dyn Lun,
     superblock: &Superblock,
     until: Instant,
 ) -> Result<usize, IoError> {
@@ -65,7 +65,7 @@ pub async fn refresh(
 }
 
 /// Clears what lies in front of the heartbeat region, and the end of the disk.
-pub async fn clear(disk: &dyn Disk) -> Result<(), IoError> {
+pub async fn clear(disk: &dyn Lun) -> Result<(), IoError> {
     let write = |at: u64, len: usize| disk.write(at, vec![0; len], false, Instant::FAR);
     // First the superblocks: a crash from here on leaves no volume, not one without locks.
     for copy in SUPERBLOCK_COPIES {

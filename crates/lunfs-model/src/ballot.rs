@@ -17,7 +17,7 @@
 //!
 //! Abstracted as in `hosts`: no clock, writes land at any time, deaths at any time. Numbers of
 //! ballots are bounded, and so are rounds. What the model does not have: locks under a mutex of
-//! plain reads and writes, and pulses.
+//! plain reads and writes, and heartbeats.
 
 use stateright::{Model, Property};
 

@@ -93,7 +93,7 @@ where
     (first, second)
 }
 
-/// Ticks that stand for the shipped timing: a lease of two pulses, the wait that follows from it.
+/// Ticks that stand for the shipped timing: a lease of two heartbeats, the wait that follows from it.
 fn timing(fence: timing::Fence, wait: u8, pause: Option<u8>, late: Option<u8>) -> Protocol {
     Protocol::Timing(Timing {
         lease: 2,
@@ -101,7 +101,7 @@ fn timing(fence: timing::Fence, wait: u8, pause: Option<u8>, late: Option<u8>) -
         fence,
         pause,
         late,
-        pulses: 2,
+        heartbeats: 2,
         goes_back: false,
         slow_looks: true,
     })
@@ -112,7 +112,7 @@ fn hosts(count: u8, locks: u8, faults: u8, fence: hosts::Fence) -> Hosts {
         answers: false,
         blocks_fail: false,
         leaves: false,
-        pulses: false,
+        heartbeats: false,
         ..Hosts::new(count, locks, faults, fence)
     }
 }
@@ -149,7 +149,7 @@ fn of_single_steps() -> Vec<Case> {
         case("parents", true, Hosts { parents: true, ..two(1) }),
         case("power", true, Hosts { power: true, leaves: true, slots: 3, ..hosts(1, 1, 2, Mark) }),
         case("leaves", true, Hosts { leaves: true, ..two(1) }),
-        case("pulses", false, Hosts { pulses: true, ..two(1) }),
+        case("pulses", false, Hosts { heartbeats: true, ..two(1) }),
         case("answers of who leaves", false, Hosts { answers: true, leaves: true, ..two(1) }),
     ]
 }
@@ -177,7 +177,7 @@ fn of_merged_steps() -> Vec<Case> {
         case("kept claims", false, Hosts { blocks_fail: true, ..three(3) }),
         case("three hosts with parents", false, Hosts { parents: true, ..hosts(3, 1, 1, Mark) }),
         case("three hosts that leave", false, Hosts { leaves: true, ..hosts(3, 1, 1, Mark) }),
-        case("three hosts that pulse", false, Hosts { pulses: true, ..hosts(3, 1, 1, Mark) }),
+        case("three hosts that pulse", false, Hosts { heartbeats: true, ..hosts(3, 1, 1, Mark) }),
         case(
             "answers of two hosts",
             false,
@@ -204,7 +204,7 @@ fn of_merging() -> Vec<Case> {
         case("merging: deaths", two(1)),
         case("merging: parents", Hosts { parents: true, ..two(1) }),
         case("merging: leaves", Hosts { leaves: true, ..two(1) }),
-        case("merging: pulses", Hosts { pulses: true, ..two(1) }),
+        case("merging: pulses", Hosts { heartbeats: true, ..two(1) }),
         case("merging: answers", Hosts { answers: true, blocks_fail: true, ..two(1) }),
         case("merging: reservation", hosts(2, 1, 1, Reservation)),
         case("merging: blocks that fail", Hosts { blocks_fail: true, ..two(2) }),

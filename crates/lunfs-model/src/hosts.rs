@@ -2,7 +2,7 @@
 //!
 //! What the guards are, the core decides: `lock::judge`, `acquired`, `released`, `RELEASE`;
 //! `claim::judge`, `claimed`, `freed`, `handed_back`, `STEPS`, `end`, `leaving`, `is_due`;
-//! `settle::answered`, `looked`; `replay::decide`; `Liveness::attempt`, `found`; `last_word`.
+//! `settle::answered`, `looked`; `replay::decide`; `Liveness::attempt`, `found`; `exit_record`.
 //!
 //! What is abstracted, and why nothing is lost by it:
 //!
@@ -85,8 +85,8 @@ pub struct Hosts {
     pub power: bool,
     /// Hosts leave of their own will.
     pub leaves: bool,
-    /// Hosts pulse; otherwise only slots change that somebody takes over.
-    pub pulses: bool,
+    /// Hosts heartbeat; otherwise only slots change that somebody takes over.
+    pub heartbeats: bool,
     /// Which steps are taken by themselves.
     pub grain: Grain,
     /// In merged steps: a lock given to a host may reach it after its giver took that host over.
@@ -129,8 +129,8 @@ pub enum Action {
     SendRelease(Life, u8, Option<Life>),
     /// The release goes on.
     GoOn(Life),
-    /// A pulse is sent.
-    Pulse(Life),
+    /// A heartbeat is sent.
+    Heartbeat(Life),
     /// The own slot is looked at.
     LookAtOwn(Life),
     /// Another's slot is looked at, and claimed.
@@ -194,7 +194,7 @@ impl Hosts {
             blocks_fail: true,
             power: false,
             leaves: true,
-            pulses: true,
+            heartbeats: true,
             grain: Grain::Every,
             late_gifts: true,
         }
@@ -242,7 +242,7 @@ impl Hosts {
             }
             return;
         }
-        if self.pulses || state.slots[me.slot as usize] != program.confirmed {
+        if self.heartbeats || state.slots[me.slot as usize] != program.confirmed {
             actions.push(Action::LookAtOwn(me));
         }
         if state.faults > 0 {
@@ -256,8 +256,8 @@ impl Hosts {
             self.answers(state, me, Task::Leave, op, actions);
             return;
         }
-        if self.pulses && program.doubt.is_none() {
-            actions.push(Action::Pulse(me));
+        if self.heartbeats && program.doubt.is_none() {
+            actions.push(Action::Heartbeat(me));
         }
         // Whoever keeps a claim is unmounted once the storage is well.
         if self.leaves || program.kept.is_some() || me.slot >= self.hosts {
@@ -381,7 +381,7 @@ impl Hosts {
             Action::SendRelease(me, lock, to) => state.release(state.at(me)?, lock as usize, to)?,
             Action::ChangeAndRelease(..) => unreachable!("that is two steps"),
             Action::GoOn(me) => state.go_on(state.at(me)?)?,
-            Action::Pulse(me) => state.pulse(state.at(me)?)?,
+            Action::Heartbeat(me) => state.heartbeat(state.at(me)?)?,
             Action::LookAtOwn(me) => state.look_at_own(state.at(me)?)?,
             Action::Claim(me, slot) => state.claim(state.at(me)?, state.slots[slot as usize]),
             Action::Suspect { by, slot, .. } => {

@@ -1,11 +1,11 @@
 //! Small images of slots and locks, and what they stand for.
 //!
-//! The decisions of the core take and give `Pulse` and `Lock`. A state of a model keeps of them
-//! only what a decision looks at; `pulse` and `lock` make the whole again.
+//! The decisions of the core take and give `Heartbeat` and `Lock`. A state of a model keeps of them
+//! only what a decision looks at; `heartbeat` and `lock` make the whole again.
 
 use lunfs_format::{
-    BlockNo, Holder, Incarnation, Lock, LockMode, LockObject, Pulse, PulseState, SlotNo, Stamp,
-    Timing, Version,
+    BlockNo, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, LockMode, LockObject, Lvb,
+    SlotNo, Timing, Version,
 };
 
 /// One life of one slot; a program and the life that it lives are one.
@@ -61,7 +61,7 @@ pub struct SlotImage {
     pub says: Says,
     /// Does a parent watch its program?
     pub has_parent: bool,
-    /// Tells images apart that say the same: counter and nonce of the pulse.
+    /// Tells images apart that say the same: counter and nonce of the heartbeat.
     pub nonce: u8,
 }
 
@@ -71,41 +71,41 @@ impl SlotImage {
         Life { slot: self.slot, life: self.life }
     }
 
-    /// The pulse that this stands for.
-    pub fn pulse(self) -> Pulse {
+    /// The heartbeat that this stands for.
+    pub fn heartbeat(self) -> Heartbeat {
         let incarnation = Incarnation(u64::from(self.life));
         let nonce = u64::from(self.nonce);
-        let mut pulse = Pulse::free(SlotNo(u32::from(self.slot)), incarnation, nonce);
-        pulse.timing = Timing::FAST;
-        pulse.run = self.of_life().run();
-        pulse.has_parent = self.has_parent;
-        pulse.state = match self.says {
-            Says::Free => PulseState::Free,
-            Says::Live => PulseState::Live,
+        let mut heartbeat = Heartbeat::free(SlotNo(u32::from(self.slot)), incarnation, nonce);
+        heartbeat.timing = Timing::FAST;
+        heartbeat.run = self.of_life().run();
+        heartbeat.has_parent = self.has_parent;
+        heartbeat.state = match self.says {
+            Says::Free => HeartbeatState::Free,
+            Says::Live => HeartbeatState::Live,
             Says::Claimed(by) => {
-                pulse.claimer = Some(by.holder());
-                PulseState::Claimed
+                heartbeat.claimer = Some(by.holder());
+                HeartbeatState::Claimed
             }
-            Says::Dead => PulseState::Dead,
+            Says::Dead => HeartbeatState::Dead,
         };
-        pulse
+        heartbeat
     }
 
-    /// What remains of a pulse; `nonce` of the pulse must be small.
-    pub fn of(pulse: &Pulse) -> SlotImage {
-        let says = match (pulse.state, pulse.claimer) {
-            (PulseState::Free, _) => Says::Free,
-            (PulseState::Joining | PulseState::Live, _) => Says::Live,
-            (PulseState::Claimed, Some(by)) => Says::Claimed(Life::of(by)),
-            (PulseState::Claimed, None) => unreachable!("no claim without claimer"),
-            (PulseState::Dead, _) => Says::Dead,
+    /// What remains of a heartbeat; `nonce` of the heartbeat must be small.
+    pub fn of(heartbeat: &Heartbeat) -> SlotImage {
+        let says = match (heartbeat.state, heartbeat.claimer) {
+            (HeartbeatState::Free, _) => Says::Free,
+            (HeartbeatState::Joining | HeartbeatState::Live, _) => Says::Live,
+            (HeartbeatState::Claimed, Some(by)) => Says::Claimed(Life::of(by)),
+            (HeartbeatState::Claimed, None) => unreachable!("no claim without claimer"),
+            (HeartbeatState::Dead, _) => Says::Dead,
         };
         SlotImage {
-            slot: pulse.slot.0 as u8,
-            life: pulse.incarnation.0 as u8,
+            slot: heartbeat.slot.0 as u8,
+            life: heartbeat.incarnation.0 as u8,
             says,
-            has_parent: pulse.has_parent,
-            nonce: pulse.nonce as u8,
+            has_parent: heartbeat.has_parent,
+            nonce: heartbeat.nonce as u8,
         }
     }
 }
@@ -130,11 +130,11 @@ impl LockImage {
     pub fn lock(self) -> Lock {
         Lock {
             mode: if self.holder.is_some() { LockMode::Exclusive } else { LockMode::Free },
-            object: LockObject::Descriptor,
+            object: LockObject::Inode,
             holder: self.holder.map(Life::holder),
             generation: version(self.generation),
             nonce: 0,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: 0,
         }
@@ -161,7 +161,7 @@ mod tests {
         let by = Life { slot: 2, life: 3 };
         for says in [Says::Free, Says::Live, Says::Claimed(by), Says::Dead] {
             let image = SlotImage { slot: 1, life: 4, says, has_parent: true, nonce: 9 };
-            assert_eq!(SlotImage::of(&image.pulse()), image);
+            assert_eq!(SlotImage::of(&image.heartbeat()), image);
         }
         for holder in [None, Some(by)] {
             let image = LockImage { holder, generation: 7 };

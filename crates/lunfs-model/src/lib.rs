@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `image` | small images of slots and locks, and the core's values that they stand for |
 //! | `explore` | every state: safety by stateright, goals over the whole graph |
-//! | `hosts` | locks, takeovers, replay, last words, kept claims; no clock |
+//! | `hosts` | locks, takeovers, replay, exit records, kept claims; no clock |
 //! | `timing` | leases, silence, and what each fence needs |
 //! | `ballot` | a sketch: claims on a device without compare-and-write |
 //! | `cases` | what is explored, and what must come of it |

@@ -1,11 +1,11 @@
-//! One host that pulses and writes, one that watches it: what the lease and the wait promise.
+//! One host that heartbeats and writes, one that watches it: what the lease and the wait promise.
 //!
 //! Guards: `Liveness::attempt`, `written`, `found`; `lease_is_open`, `extended`; `Observation`;
-//! `claim::judge`. Time passes in ticks of one pulse interval; everything else happens between two
+//! `claim::judge`. Time passes in ticks of one heartbeat interval; everything else happens between two
 //! ticks in any order, as often as it likes. Clocks that run at different speeds are left out: they
 //! stretch the wait by a factor (docs/protocol.md), and do not change what follows what.
 //!
-//! Pulses land and are answered at any time, also long after they were sent, or never. The writer
+//! Heartbeats land and are answered at any time, also long after they were sent, or never. The writer
 //! looks at the gate, then pauses, then submits; then the write is under way. What a fence needs is
 //! a bound on one or the other:
 //!
@@ -22,7 +22,7 @@ use std::time::Duration;
 use lunfs_core::claim::{Evidence, Verdict, judge};
 use lunfs_core::env::Instant;
 use lunfs_core::liveness::{Found, Liveness, Observation, extended, lease_is_open};
-use lunfs_format::{Pulse, Timing as Declared};
+use lunfs_format::{Heartbeat, Timing as Declared};
 use stateright::{Model, Property};
 
 use crate::explore::{Goal, Goals};
@@ -42,7 +42,7 @@ pub enum Fence {
     Mark,
     /// The device refuses.
     Reservation,
-    /// The machine is reset that many ticks after its last good pulse was answered.
+    /// The machine is reset that many ticks after its last good heartbeat was answered.
     Watchdog(u8),
     /// Nothing.
     Time,
@@ -61,15 +61,15 @@ pub struct Timing {
     pub pause: Option<u8>,
     /// Longest time that a write is under way; none: any.
     pub late: Option<u8>,
-    /// Pulses under way at once.
-    pub pulses: u8,
+    /// Heartbeats under way at once.
+    pub heartbeats: u8,
     /// The device may once show an older image of the slot.
     pub goes_back: bool,
     /// Time may pass while the other host reads the slot.
     pub slow_looks: bool,
 }
 
-/// A pulse under way.
+/// A heartbeat under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Flight {
     /// What it replaces.
@@ -154,8 +154,8 @@ pub struct State {
 pub enum Action {
     /// Time passes.
     Tick,
-    /// A pulse is sent.
-    Pulse,
+    /// A heartbeat is sent.
+    Heartbeat,
     /// One lands.
     Land(Flight),
     /// One is answered "written".
@@ -174,7 +174,7 @@ pub enum Action {
     LoseWrite,
     /// The other host begins to read the slot.
     Look,
-    /// The read is answered; `well`: its own pulses went well.
+    /// The read is answered; `well`: its own heartbeats went well.
     Seen {
         /// Did they?
         well: bool,
@@ -200,17 +200,18 @@ fn in_ticks(time: Duration) -> u8 {
 }
 
 impl Timing {
-    fn pulse(&self, nonce: u8) -> Pulse {
-        let mut pulse =
-            SlotImage { slot: 0, life: 1, says: Says::Live, has_parent: false, nonce }.pulse();
+    fn heartbeat(&self, nonce: u8) -> Heartbeat {
+        let mut heartbeat =
+            SlotImage { slot: 0, life: 1, says: Says::Live, has_parent: false, nonce }.heartbeat();
         let (lease, wait) = (u32::from(self.lease), u32::from(self.wait));
-        pulse.timing = Declared { pulse_ms: TICK, lease_ms: lease * TICK, claim_ms: wait * TICK };
-        pulse
+        heartbeat.timing =
+            Declared { heartbeat_ms: TICK, lease_ms: lease * TICK, claim_ms: wait * TICK };
+        heartbeat
     }
 
-    /// What the host knows of its pulses, as the core keeps it, and the images in doubt.
-    fn liveness(&self, state: &State) -> (Liveness, Vec<Pulse>) {
-        let mut liveness = Liveness::new(self.pulse(state.confirmed));
+    /// What the host knows of its heartbeats, as the core keeps it, and the images in doubt.
+    fn liveness(&self, state: &State) -> (Liveness, Vec<Heartbeat>) {
+        let mut liveness = Liveness::new(self.heartbeat(state.confirmed));
         let images = state
             .doubts
             .iter()
@@ -221,7 +222,7 @@ impl Timing {
 
     /// What the observer has seen, as the core keeps it: the looks that lead there, made again.
     fn observation(&self, watch: Watch) -> Observation {
-        let seen = self.pulse(watch.seen);
+        let seen = self.heartbeat(watch.seen);
         let at = |good: u8| ago(watch.age + (watch.good - good));
         let mut made = Observation::first(seen.clone(), at(0));
         let gap = watch.good - watch.tail;
@@ -239,7 +240,7 @@ impl Timing {
     }
 
     /// The image `nonce` was confirmed: the lease may be longer.
-    fn good_pulse(&self, state: &mut State, nonce: u8, until: Instant) {
+    fn good_heartbeat(&self, state: &mut State, nonce: u8, until: Instant) {
         if nonce != state.confirmed {
             state.before = Some(state.confirmed);
         }
@@ -305,12 +306,12 @@ impl Timing {
         let image = match seen {
             Some(nonce) => {
                 let doubt = state.doubts.iter().position(|(n, _)| *n == nonce);
-                doubt.map_or_else(|| self.pulse(nonce), |at| images[at].clone())
+                doubt.map_or_else(|| self.heartbeat(nonce), |at| images[at].clone())
             }
-            None => claimed(self.pulse(0)),
+            None => claimed(self.heartbeat(0)),
         };
         match liveness.found(&image) {
-            Found::Ours(until) => self.good_pulse(state, seen.expect("ours"), until),
+            Found::Ours(until) => self.good_heartbeat(state, seen.expect("ours"), until),
             Found::Unchanged if state.went_back => state.broken = Some(Broken::Unnoticed),
             Found::Unchanged => {}
             Found::Foreign(_) | Found::BackInTime => self.end(state),
@@ -326,7 +327,7 @@ impl Timing {
             return Some(());
         };
         let mut observation = self.observation(watch);
-        observation.look(&self.pulse(nonce), ago(age), ago(0), well);
+        observation.look(&self.heartbeat(nonce), ago(age), ago(0), well);
         let is_new = nonce != watch.seen;
         state.watch = Some(Watch {
             seen: nonce,
@@ -338,7 +339,7 @@ impl Timing {
     }
 
     fn claim(&self, state: &mut State) -> Option<()> {
-        let there = self.pulse(state.slot?);
+        let there = self.heartbeat(state.slot?);
         let silent = self.is_ripe(state);
         let evidence = Evidence { gone: None, silent, claimer_over: false };
         if judge(&there, evidence) == Verdict::Leave {
@@ -382,7 +383,7 @@ impl Timing {
     fn apply(&self, state: &mut State, action: &Action) -> Option<()> {
         match action {
             Action::Tick => self.tick(state)?,
-            Action::Pulse => {
+            Action::Heartbeat => {
                 let nonce = state.fresh();
                 state.doubts.push((nonce, 0));
                 let expect = state.confirmed;
@@ -402,7 +403,7 @@ impl Timing {
                 let (mut liveness, images) = self.liveness(state);
                 let at = state.doubts.iter().position(|(nonce, _)| *nonce == flight.nonce)?;
                 let until = liveness.written(&images[at])?;
-                self.good_pulse(state, flight.nonce, until);
+                self.good_heartbeat(state, flight.nonce, until);
             }
             Action::Lose(flight) => state.flights.retain(|f| f != flight),
             Action::LookAtOwn => self.look_at_own(state)?,
@@ -433,11 +434,11 @@ impl Timing {
     }
 }
 
-fn claimed(mut pulse: Pulse) -> Pulse {
+fn claimed(mut heartbeat: Heartbeat) -> Heartbeat {
     let by = crate::image::Life { slot: 1, life: 1 };
-    pulse.state = lunfs_format::PulseState::Claimed;
-    pulse.claimer = Some(by.holder());
-    pulse
+    heartbeat.state = lunfs_format::HeartbeatState::Claimed;
+    heartbeat.claimer = Some(by.holder());
+    heartbeat
 }
 
 impl State {
@@ -458,7 +459,7 @@ impl State {
         self.nonces().into_iter().map(|nonce| *nonce).max().unwrap_or_default() + 1
     }
 
-    /// Numbers nonces as they are met, and drops pulses that can only miscompare, and answers to
+    /// Numbers nonces as they are met, and drops heartbeats that can only miscompare, and answers to
     /// what is not in doubt any more.
     fn normal(mut self) -> State {
         let (there, doubts) = (self.slot, self.doubts.clone());
@@ -516,8 +517,8 @@ impl Model for Timing {
             });
         }
         if !state.is_over {
-            if state.doubts.len() < self.pulses as usize {
-                actions.push(Action::Pulse);
+            if state.doubts.len() < self.heartbeats as usize {
+                actions.push(Action::Heartbeat);
             }
             actions.push(Action::LookAtOwn);
             if self.goes_back && !state.went_back && state.before.is_some() {

@@ -18,16 +18,16 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{
-    BLOCK, BlockNo, Geometry, Holder, Incarnation, Lock, Pulse, PulseState, RECORD, SlotNo,
+    BLOCK, BlockNo, Geometry, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, RECORD, SlotNo,
     Superblock, VolumeId,
 };
 
-use crate::disk::SharedDisk;
+use crate::disk::SharedLun;
 use crate::disk::faults::Request;
 use crate::disk::watch::{Landing, Submission, Watch};
 use crate::executor::Owner;
 use crate::finding::Findings;
-use crate::story::pulse;
+use crate::story::heartbeat;
 use crate::trace::Trace;
 use lease::Leases;
 use one_writer::By;
@@ -44,11 +44,11 @@ pub(crate) struct Known {
 pub(crate) enum Place {
     /// A superblock or nothing.
     Outside,
-    /// The pulse of a slot.
-    Pulse(SlotNo),
+    /// The heartbeat of a slot.
+    Heartbeat(SlotNo),
     /// A doorbell entry of a slot.
     Doorbell(SlotNo),
-    /// A block of the system area or of a cluster.
+    /// A block of the system area or of a group.
     Block(BlockNo),
 }
 
@@ -62,7 +62,7 @@ type IsAlone = Box<dyn Fn(Owner) -> bool>;
 pub struct Checkers {
     findings: Rc<Findings>,
     trace: Rc<Trace>,
-    disk: RefCell<Weak<SharedDisk>>,
+    disk: RefCell<Weak<SharedLun>>,
     known: Cell<Option<Known>>,
     leases: Leases,
     writer: one_writer::OneWriter,
@@ -94,7 +94,7 @@ impl Checkers {
     ///
     /// # Panics
     /// If there is no superblock.
-    pub fn begin(&self, disk: &Rc<SharedDisk>) {
+    pub fn begin(&self, disk: &Rc<SharedLun>) {
         let block = disk.peek(0, BLOCK);
         let superblock = Superblock::decode(&block, BlockNo(0)).expect("format wrote a superblock");
         *self.disk.borrow_mut() = Rc::downgrade(disk);
@@ -111,7 +111,7 @@ impl Checkers {
         *self.on_claim.borrow_mut() = Some(Box::new(act));
     }
 
-    /// Who holds so many life marks that nobody else can have the volume.
+    /// Who holds so many liveness locks that nobody else can have the volume.
     pub fn know_marks(&self, is_alone: impl Fn(Owner) -> bool + 'static) {
         *self.is_alone.borrow_mut() = Some(Box::new(is_alone));
     }
@@ -143,12 +143,12 @@ impl Checkers {
 impl Known {
     fn place(&self, at: u64) -> Place {
         let start = self.geometry.slot_offset(SlotNo(0));
-        let end = self.geometry.clusters_start.offset();
+        let end = self.geometry.groups_start.offset();
         if (start..end).contains(&at) {
             let len = self.geometry.slot_len() as u64;
             let slot = SlotNo(u32::try_from((at - start) / len).unwrap_or(u32::MAX));
-            let is_pulse = (at - start).is_multiple_of(len);
-            return if is_pulse { Place::Pulse(slot) } else { Place::Doorbell(slot) };
+            let is_heartbeat = (at - start).is_multiple_of(len);
+            return if is_heartbeat { Place::Heartbeat(slot) } else { Place::Doorbell(slot) };
         }
         let block = BlockNo(at / BLOCK as u64);
         if block.0 == 0 || block.0 == 256 { Place::Outside } else { Place::Block(block) }
@@ -165,7 +165,7 @@ pub(crate) struct Life {
 /// The disk in one moment as the checkers see it; what was decoded once is remembered.
 pub(crate) struct View {
     pub known: Known,
-    disk: Rc<SharedDisk>,
+    disk: Rc<SharedLun>,
     lives: RefCell<Vec<(SlotNo, Option<Life>)>>,
     locks: RefCell<Vec<(BlockNo, Option<Lock>)>>,
 }
@@ -185,7 +185,7 @@ fn remembered<K: Copy + PartialEq, V: Clone>(
 }
 
 impl View {
-    fn new(known: Known, disk: Rc<SharedDisk>) -> View {
+    fn new(known: Known, disk: Rc<SharedLun>) -> View {
         View { known, disk, lives: RefCell::default(), locks: RefCell::default() }
     }
 
@@ -196,9 +196,10 @@ impl View {
         }
         remembered(&self.lives, slot, || {
             let at = self.known.geometry.slot_offset(slot);
-            let decode = |bytes: &[u8]| Pulse::decode(&bytes[..RECORD], self.known.volume, slot);
-            let pulse = self.disk.look(at, decode).ok()?;
-            Some(Life { incarnation: pulse.incarnation, claimer: pulse.claimer })
+            let decode =
+                |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], self.known.volume, slot);
+            let heartbeat = self.disk.look(at, decode).ok()?;
+            Some(Life { incarnation: heartbeat.incarnation, claimer: heartbeat.claimer })
         })
     }
 
@@ -247,8 +248,8 @@ impl Checkers {
     fn tell(&self, landing: &Landing<'_>, known: &Known) {
         let (time, owner) = (landing.time, landing.owner);
         match known.place(landing.at) {
-            Place::Pulse(slot) => {
-                let decode = |bytes| pulse(bytes, known.volume, slot);
+            Place::Heartbeat(slot) => {
+                let decode = |bytes| heartbeat(bytes, known.volume, slot);
                 if let Some(after) = decode(landing.after) {
                     let before = landing.before.and_then(decode);
                     self.trace.story.slot(time, owner, (before.as_ref(), &after));
@@ -267,11 +268,11 @@ impl Checkers {
             self.tell(landing, known);
         }
         if landing.request == Request::Compare
-            && let Place::Pulse(slot) = known.place(landing.at)
+            && let Place::Heartbeat(slot) = known.place(landing.at)
         {
-            self.leases.pulse_landed(landing, slot, known);
-            let pulse = Pulse::decode(&landing.after[..RECORD], known.volume, slot);
-            if pulse.is_ok_and(|pulse| pulse.state == PulseState::Claimed)
+            self.leases.heartbeat_landed(landing, slot, known);
+            let heartbeat = Heartbeat::decode(&landing.after[..RECORD], known.volume, slot);
+            if heartbeat.is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Claimed)
                 && let Some(act) = self.on_claim.borrow().as_ref()
             {
                 act(landing.owner);

@@ -44,7 +44,7 @@ use reply::{Wait, reply};
 use spoiled::Spoiled;
 use watch::{Landing, Submission, Watch};
 
-pub use handle::HostDisk;
+pub use handle::HostLun;
 
 /// Longest time for which requests of a dead program still land.
 pub const DRAIN_MAX: u64 = 300 * MILLISECOND;
@@ -78,7 +78,7 @@ impl Inner {
 }
 
 /// The shared disk.
-pub struct SharedDisk {
+pub struct SharedLun {
     executor: Rc<Executor>,
     trace: Rc<Trace>,
     chance: Chance,
@@ -115,15 +115,15 @@ pub struct Model {
     pub latency: Latency,
 }
 
-impl SharedDisk {
+impl SharedLun {
     /// A disk without faults.
     pub fn new(
         executor: &Rc<Executor>,
         trace: &Rc<Trace>,
         chance: Chance,
         model: Model,
-    ) -> Rc<SharedDisk> {
-        Rc::new(SharedDisk {
+    ) -> Rc<SharedLun> {
+        Rc::new(SharedLun {
             executor: Rc::clone(executor),
             trace: Rc::clone(trace),
             chance,
@@ -523,7 +523,7 @@ impl SharedDisk {
     }
 }
 
-impl Due for SharedDisk {
+impl Due for SharedLun {
     fn due(self: Rc<Self>, (number, epoch): (u64, u32)) {
         let Some(step) = self.next_step(number, epoch) else { return };
         match step {

@@ -1,4 +1,4 @@
-//! The fence of image files: a life mark per slot, and a kill that cannot miss.
+//! The fence of image files: a liveness lock per slot, and a kill that cannot miss.
 //!
 //! The real one holds a lock on the open file through which all its I/O goes, so the mark is free
 //! exactly when the program is dead and its I/O drained.
@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use lunfs_core::env::{Fence, FenceError, Life};
-use lunfs_format::{Pulse, SlotNo};
+use lunfs_core::env::{Fence, FenceError, ProcessState};
+use lunfs_format::{Heartbeat, SlotNo};
 
 use crate::disk::faults::MILLISECOND;
 use crate::executor::Owner;
@@ -44,17 +44,17 @@ impl Fence for HostFence {
         self.world.leave(slot, self.owner);
     }
 
-    fn life(&self, slot: SlotNo) -> Life {
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
         if self.world.chance.hits(self.world.disk.rates().life_unknown) {
-            return Life::Unknown;
+            return ProcessState::Unknown;
         }
         match self.world.program_of(slot) {
-            None => Life::Gone,
-            Some(_) => Life::Present,
+            None => ProcessState::Gone,
+            Some(_) => ProcessState::Present,
         }
     }
 
-    fn fence(&self, victim: &Pulse) -> LocalBoxFuture<'static, Result<(), FenceError>> {
+    fn fence(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
         let (world, by) = (Rc::clone(&self.world), self.owner);
         let (slot, run) = (victim.slot, victim.run);
         let fails = self.fails();
@@ -78,7 +78,7 @@ impl Fence for HostFence {
         })
     }
 
-    fn ended(&self, victim: &Pulse) -> LocalBoxFuture<'static, Result<(), FenceError>> {
+    fn ended(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
         let marked = self.world.program_of(victim.slot);
         let proven = self.fails().and_then(|()| match marked.is_none_or(|by| by == self.owner) {
             true => Ok(()),
@@ -87,7 +87,7 @@ impl Fence for HostFence {
         Box::pin(async { proven })
     }
 
-    fn is_blocked(&self, victim: &Pulse, at: u64, slots: Range<u64>) -> bool {
+    fn is_blocked(&self, victim: &Heartbeat, at: u64, slots: Range<u64>) -> bool {
         self.world.disk.is_blocked(self.world.program_of(victim.slot), at, &slots)
     }
 

@@ -3,12 +3,12 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use lunfs_core::env::{Clock, Compared, Disk, Instant, IoError};
-use lunfs_core::last_word::{LastWord, Say};
+use lunfs_core::env::{Clock, Compared, Instant, IoError, Lun};
+use lunfs_core::exit_record::{ExitRecord, Say};
 use lunfs_core::{Identity, MountOptions, StopReason, Volume, WriteBackLimits};
-use lunfs_format::{Pulse, RECORD};
+use lunfs_format::{Heartbeat, RECORD};
 
-use crate::disk::HostDisk;
+use crate::disk::HostLun;
 use crate::disk::faults::{MILLISECOND, SECOND};
 use crate::executor::Owner;
 use crate::workload;
@@ -16,8 +16,8 @@ use crate::world::{Death, Program, World};
 
 /// Owners above this number are parents; they have no slot of their own.
 const PARENTS: u32 = 1_000_000;
-/// Attempts of a parent to write its last word.
-const LAST_WORD_ATTEMPTS: u32 = 5;
+/// Attempts of a parent to write its exit record.
+const EXIT_RECORD_ATTEMPTS: u32 = 5;
 
 /// What the keeper of a host shall do.
 #[derive(Debug, Default)]
@@ -207,7 +207,7 @@ pub fn session<T: 'static, F: Future<Output = T>>(
     result.borrow_mut().take()
 }
 
-/// The parent of a dead program writes its last word, once its I/O is drained.
+/// The parent of a dead program writes its exit record, once its I/O is drained.
 async fn speak(world: &Rc<World>, host: usize, owner: Owner, program: &Program) {
     let Some(me) = program.me.get() else { return };
     while !world.disk.is_drained(owner) {
@@ -216,19 +216,19 @@ async fn speak(world: &Rc<World>, host: usize, owner: Owner, program: &Program) 
     world.executor.sleep(world.chance.below(SECOND / 5)).await;
     let parent = Owner(PARENTS + owner.0);
     let clock = world.clock(host);
-    let disk = HostDisk::new(&world.disk, parent, clock);
+    let disk = HostLun::new(&world.disk, parent, clock);
     let Some((volume, geometry)) = world.checkers.volume() else { return };
     let at = geometry.slot_offset(me.slot);
-    let mut parent_of = LastWord::new(program.run, me.incarnation);
-    for _ in 0..LAST_WORD_ATTEMPTS {
+    let mut parent_of = ExitRecord::new(program.run, me.incarnation);
+    for _ in 0..EXIT_RECORD_ATTEMPTS {
         let Ok(found) = disk.read(at, geometry.logical_block as usize).await else { continue };
-        let Ok(pulse) = Pulse::decode(&found[..RECORD], volume, me.slot) else { return };
-        let Say::Word(word) = parent_of.look(&pulse, world.chance.next()) else { return };
+        let Ok(heartbeat) = Heartbeat::decode(&found[..RECORD], volume, me.slot) else { return };
+        let Say::Word(word) = parent_of.look(&heartbeat, world.chance.next()) else { return };
         let mut new = found.clone();
         new[..RECORD].copy_from_slice(&word.encode(volume)[..]);
         match disk.compare_and_write(at, found, new, Instant::FAR).await {
             Ok(Compared::Written) => {
-                world.meet(|met| met.last_words += 1);
+                world.meet(|met| met.exit_records += 1);
                 world.note(parent, "last word", u64::from(me.slot.0), "");
                 return;
             }

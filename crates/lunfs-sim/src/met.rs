@@ -63,8 +63,8 @@ met! {
     chained_deaths,
     /// Requests to the disk.
     requests,
-    /// Last words of parents.
-    last_words,
+    /// Exit records of parents.
+    exit_records,
     /// Walks over the whole volume.
     walks,
     /// Operations of workers that succeeded.
@@ -99,7 +99,7 @@ met! {
     ranges_locked,
     /// Locks of ranges that were refused or given up.
     ranges_refused,
-    /// Lockers whose host had died with what was locked then.
+    /// Lock owners whose host had died with what was locked then.
     ranges_of_the_dead,
     /// Bytes compared with the model.
     bytes_checked,

@@ -291,13 +291,16 @@ impl Run<'_> {
         if self.is_over() {
             return;
         }
-        let pulses = |owner: &Owner| {
+        let heartbeats = |owner: &Owner| {
             let program = world.program(*owner);
             let volume = program.volume.borrow();
             volume.as_ref().map(|volume| volume.counters().pulses)
         };
-        let then: Vec<(Owner, u64)> =
-            world.alive().into_iter().filter_map(|owner| Some((owner, pulses(&owner)?))).collect();
+        let then: Vec<(Owner, u64)> = world
+            .alive()
+            .into_iter()
+            .filter_map(|owner| Some((owner, heartbeats(&owner)?)))
+            .collect();
         let snapshot = world.disk.snapshot();
         let passed = world.chance.between(1, 60) * SECOND;
         world.run(world.executor.now() + passed, || false);
@@ -307,7 +310,7 @@ impl Run<'_> {
         keeping.is_on.set(false);
         let bound: Vec<Owner> = then
             .iter()
-            .filter(|(owner, before)| pulses(owner).is_some_and(|now| now > *before))
+            .filter(|(owner, before)| heartbeats(owner).is_some_and(|now| now > *before))
             .map(|&(owner, _)| owner)
             .collect();
         world.meet(|met| met.returns_in_time += 1);
@@ -445,7 +448,7 @@ impl Run<'_> {
 pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
     let (owner, _) = world.new_program(0);
     let env = world.env(owner);
-    let sizes = Sizes { cluster_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
+    let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
     let options = FormatOptions { label: "simulated".to_owned(), timing, sizes };
     let formatting = async move { format_volume(&env, &options).await };
     let result = world.complete(owner, QUIET_BOUND, formatting);

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
-use lunfs_format::{BlockNo, Cluster, Lock, Pulse, RECORD, SlotNo, VolumeId, kind, kind_of};
+use lunfs_format::{BlockNo, Group, Heartbeat, Lock, RECORD, SlotNo, VolumeId, kind, kind_of};
 
 use crate::executor::Owner;
 use crate::model::content::{describe, tagged_file};
@@ -79,11 +79,11 @@ impl Story {
     }
 
     /// A slot changed.
-    pub fn slot(&self, time: u64, owner: Owner, (before, after): (Option<&Pulse>, &Pulse)) {
+    pub fn slot(&self, time: u64, owner: Owner, (before, after): (Option<&Heartbeat>, &Heartbeat)) {
         if !self.is_wanted.get() {
             return;
         }
-        let same = |before: &Pulse| {
+        let same = |before: &Heartbeat| {
             (before.state, before.incarnation, before.claimer)
                 == (after.state, after.incarnation, after.claimer)
         };
@@ -176,13 +176,13 @@ fn structure(block: u64, bytes: &[u8], volume: VolumeId) -> String {
         let by = lock.holder.map_or(String::new(), |holder| format!(" of {holder}"));
         return format!("lock {:?}{by}, generation {}", lock.mode, lock.generation);
     }
-    if let Ok(cluster) = Cluster::decode(bytes, volume, at) {
-        return format!("cluster header, version {}", cluster.version);
+    if let Ok(group) = Group::decode(bytes, volume, at) {
+        return format!("cluster header, version {}", group.version);
     }
     let name = match kind_of(bytes) {
-        Some(kind::DESCRIPTOR) => "descriptor",
+        Some(kind::INODE) => "descriptor",
         Some(kind::NODE) => "node",
-        Some(kind::CLUSTER) => "cluster header",
+        Some(kind::GROUP) => "cluster header",
         Some(kind::JOURNAL_HEADER) => "journal header",
         Some(kind::JOURNAL_RECORD) => "journal record",
         Some(kind::SUPERBLOCK) => "superblock",
@@ -200,8 +200,8 @@ fn structure(block: u64, bytes: &[u8], volume: VolumeId) -> String {
 }
 
 /// A slot as a checker decoded it.
-pub fn pulse(bytes: &[u8], volume: VolumeId, slot: SlotNo) -> Option<Pulse> {
-    Pulse::decode(bytes.get(..RECORD)?, volume, slot).ok()
+pub fn heartbeat(bytes: &[u8], volume: VolumeId, slot: SlotNo) -> Option<Heartbeat> {
+    Heartbeat::decode(bytes.get(..RECORD)?, volume, slot).ok()
 }
 
 #[cfg(test)]

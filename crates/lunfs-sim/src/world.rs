@@ -13,7 +13,7 @@ use crate::chance::Chance;
 use crate::checkers::Checkers;
 use crate::checkers::progress::Progress;
 use crate::clock::HostClock;
-use crate::disk::{HostDisk, Model as DiskModel, SharedDisk};
+use crate::disk::{HostLun, Model as DiskModel, SharedLun};
 use crate::executor::{Ended, Executor, Owner};
 use crate::fence::HostFence;
 use crate::finding::Findings;
@@ -104,7 +104,7 @@ pub struct World {
     /// What happened.
     pub trace: Rc<Trace>,
     /// The shared disk.
-    pub disk: Rc<SharedDisk>,
+    pub disk: Rc<SharedLun>,
     /// What should be on it.
     pub model: Rc<Model>,
     /// What must not be.
@@ -144,7 +144,7 @@ impl World {
         let seed = options.seed;
         let executor = Executor::new(Chance::stream(seed, "executor"));
         let trace = Rc::new(Trace::new(options.verbose));
-        let disk = SharedDisk::new(&executor, &trace, Chance::stream(seed, "disk"), options.disk);
+        let disk = SharedLun::new(&executor, &trace, Chance::stream(seed, "disk"), options.disk);
         let findings = Findings::new(&executor);
         let model = Model::new(&findings, options.hosts * options.workers);
         let chance = Chance::stream(seed, "world");
@@ -265,7 +265,7 @@ impl World {
         let host = self.program(owner).host;
         let clock = self.clock(host);
         Env {
-            disk: Rc::new(HostDisk::new(&self.disk, owner, clock)),
+            lun: Rc::new(HostLun::new(&self.disk, owner, clock)),
             fence: Rc::new(HostFence::new(self, owner)),
             clock: Rc::new(clock.clone()) as Rc<dyn Clock>,
             rng: Rc::new(self.chance.fork()),
@@ -385,7 +385,7 @@ impl World {
         self.disk.stall(owner, end);
     }
 
-    /// The program that has the life mark of `slot`: alive, or dead with I/O in flight.
+    /// The program that has the liveness lock of `slot`: alive, or dead with I/O in flight.
     pub fn program_of(&self, slot: SlotNo) -> Option<Owner> {
         let mut marks = self.marks.borrow_mut();
         let owner = *marks.get(&slot)?;
@@ -396,7 +396,7 @@ impl World {
         None
     }
 
-    /// `owner` takes the life mark of `slot`; `false`: another program has it.
+    /// `owner` takes the liveness lock of `slot`; `false`: another program has it.
     pub fn enter(&self, slot: SlotNo, owner: Owner) -> bool {
         match self.program_of(slot) {
             Some(marked) => marked == owner,
@@ -407,14 +407,14 @@ impl World {
         }
     }
 
-    /// Does `owner` hold all life marks?
+    /// Does `owner` hold all liveness locks?
     fn is_alone(&self, owner: Owner) -> bool {
         let Some((_, geometry)) = self.checkers.volume() else { return false };
         let held = self.marks.borrow().values().filter(|&&marked| marked == owner).count();
         held >= geometry.slot_count as usize
     }
 
-    /// `owner` gives the life mark of `slot` back.
+    /// `owner` gives the liveness lock of `slot` back.
     pub fn leave(&self, slot: SlotNo, owner: Owner) {
         self.marks.borrow_mut().retain(|marked, by| *marked != slot || *by != owner);
     }

@@ -1,5 +1,5 @@
 //! Storage that writes all records of a slot at once: a host that is stopped while it rings another
-//! one keeps that from its pulse.
+//! one keeps that from its heartbeat.
 
 use lunfs_sim::disk::faults::SECOND;
 use lunfs_sim::script::{Host, Sim};
@@ -27,7 +27,7 @@ fn must_write(sim: &Sim, host: Host) {
 }
 
 /// The blocked host was suspended for ever: it did not believe in the silence of others while its
-/// own pulses failed.
+/// own heartbeats failed.
 #[test]
 fn the_blocked_host_fences_the_stopped_one() {
     let sim = begin("the_blocked_host_fences_the_stopped_one");

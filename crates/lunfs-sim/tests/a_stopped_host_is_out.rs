@@ -30,7 +30,7 @@ fn a_paused_host_is_killed_and_none_of_its_bytes_land_after_takeover() {
     sim.check();
 }
 
-/// A pause shorter than the wait costs nothing: the host is suspended, pulses, and resumes.
+/// A pause shorter than the wait costs nothing: the host is suspended, heartbeats, and resumes.
 #[test]
 fn a_short_pause_costs_nothing() {
     let sim = Sim::named("a_short_pause_costs_nothing");

@@ -1,4 +1,4 @@
-//! Short scripts for the simulated cluster, each about one promise.
+//! Short scripts for the simulated group, each about one promise.
 //!
 //! One program for all of them: linking one for each file would take most of the time of a build.
 

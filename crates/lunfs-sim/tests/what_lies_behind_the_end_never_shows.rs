@@ -3,7 +3,7 @@
 use lunfs_core::{FileId, SetAttr};
 use lunfs_sim::script::{Host, Sim};
 
-const FILE_BLOCK: u64 = 256 * 1024;
+const EXTENT: u64 = 256 * 1024;
 
 /// Makes a file of sevens longer: it has sevens as far as it said, and zeroes behind.
 fn grows_over_zeroes(sim: &Sim, host: Host, file: FileId, end: u64) {
@@ -18,7 +18,7 @@ fn grows_over_zeroes(sim: &Sim, host: Host, file: FileId, end: u64) {
     assert!(behind.iter().all(|&byte| byte == 0), "old bytes behind byte {size}");
 }
 
-/// Many file blocks are written without fsync, and the host dies when some of their map entries
+/// Many extents are written without fsync, and the host dies when some of their map entries
 /// are in the journal. Entries used to go there before the size that covers them: the file was
 /// short, its map was long, and who made it longer saw the old bytes instead of zeroes.
 #[test]
@@ -30,12 +30,12 @@ fn a_crash_while_a_file_grows_leaves_no_bytes_behind_its_end() {
         let file = sim.create(owner, "file");
         sim.sync(owner, file);
         for number in 0..blocks {
-            sim.write(owner, file, number * FILE_BLOCK, &vec![7; 256 * 1024]);
+            sim.write(owner, file, number * EXTENT, &vec![7; 256 * 1024]);
         }
         sim.run_for(200_000_000);
         sim.crash(owner);
 
-        grows_over_zeroes(&sim, survivor, file, 2 * blocks * FILE_BLOCK);
+        grows_over_zeroes(&sim, survivor, file, 2 * blocks * EXTENT);
         sim.check();
     }
 }
@@ -57,7 +57,7 @@ fn a_crash_within_one_large_write_leaves_a_part_of_it_from_its_beginning() {
         sim.run_for(10_000_000 + stage * 3_000_000);
         sim.crash(owner);
 
-        grows_over_zeroes(&sim, survivor, file, 120 * FILE_BLOCK);
+        grows_over_zeroes(&sim, survivor, file, 120 * EXTENT);
         sim.check();
     }
 }

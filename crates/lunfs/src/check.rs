@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_core::check::{self, GivenUp, Repair, Report};
 use lunfs_format::BLOCK;
-use lunfs_host::disk::{Access, UringDisk};
+use lunfs_host::disk::{Access, UringLun};
 use lunfs_host::trusted_path::Held;
 use lunfs_host::{Presence, format_guard, identity};
 use serde_json::json;
@@ -114,7 +114,7 @@ fn mended_and_checked(options: &Options) -> Result<(Done, Report)> {
     let mut report = read(&source, options.offline)?;
     // Without it the report says what the slots say.
     let hosts = Reader::open(&source)
-        .and_then(|reader| hosts::presence(&source, &reader.pulses()?))
+        .and_then(|reader| hosts::presence(&source, &reader.heartbeats()?))
         .unwrap_or_default();
     for (slot, known) in &hosts {
         let is_live = matches!(known, Presence::Live(_));
@@ -131,7 +131,7 @@ fn repair(source: &Held, options: &Options) -> Result<Done> {
         bail!("{} is in use: {user}; nothing was changed", source.display());
     }
     let identity = identity(false)?;
-    let env = env(UringDisk::open(source, Access::ReadWrite)?, &identity, Vec::new());
+    let env = env(UringLun::open(source, Access::ReadWrite)?, &identity, Vec::new());
     let others_are_gone = options.others_are_gone;
     runtime::block_on(async {
         let mended = check::repair(&env, &identity, others_are_gone).await?;
@@ -144,7 +144,7 @@ fn repair(source: &Held, options: &Options) -> Result<Done> {
 }
 
 fn read(source: &Path, offline: bool) -> Result<Report> {
-    let disk = UringDisk::open(source, Access::ReadOnly)?;
+    let disk = UringLun::open(source, Access::ReadOnly)?;
     let options = check::Options { offline, progress: None };
     runtime::block_on(async { Ok(check::check(&disk, &options).await?) })
 }
@@ -223,7 +223,7 @@ fn as_json(done: &Done, report: &Report) -> serde_json::Value {
         "others": report.others,
         "blocks_used": report.blocks_used,
         "blocks_free": report.blocks_free,
-        "clusters": report.clusters,
+        "clusters": report.groups,
         "orphans": report.orphans,
         "live_slots": report.live_slots.iter().map(|slot| slot.0).collect::<Vec<_>>(),
         "pending_journals": report.pending_journals.iter().map(|slot| slot.0).collect::<Vec<_>>(),

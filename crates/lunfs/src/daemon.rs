@@ -13,7 +13,7 @@ use clap::Args;
 use lunfs_core::{MountOptions, Volume};
 use lunfs_format::Holder;
 use lunfs_host::control::About;
-use lunfs_host::disk::{Access, FileKey, Source, UringDisk};
+use lunfs_host::disk::{Access, FileKey, Source, UringLun};
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::parent::{Announcement, announce};
 use lunfs_host::text::encode;
@@ -26,7 +26,7 @@ use crate::logging::Keep;
 use crate::{logging, mount, name, runtime};
 
 /// How long a program with a defect may take to say so.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(2);
+const EXIT_RECORDS_MAX: Duration = Duration::from_secs(2);
 
 /// As `lunfs mount`, with everything decided.
 #[derive(Args)]
@@ -92,7 +92,7 @@ fn end_at_a_panic() {
     std::panic::set_hook(Box::new(move |info| {
         // Also where nobody reads what we say of it.
         let end = || {
-            std::thread::sleep(LAST_WORDS_MAX);
+            std::thread::sleep(EXIT_RECORDS_MAX);
             std::process::abort()
         };
         drop(std::thread::Builder::new().spawn(end));
@@ -104,7 +104,7 @@ fn end_at_a_panic() {
 }
 
 /// Tells when the parent is gone: stdin is a pipe that only it holds. The mount goes on without
-/// it, but nobody will speak the last word of this host.
+/// it, but nobody will speak the exit record of this host.
 fn watch_parent() {
     std::thread::spawn(|| {
         // Nothing is ever written to it.
@@ -124,7 +124,7 @@ async fn serve(options: &Options) -> Result<Ending> {
         let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
         (copy.env, copy.source, copy.carrier, Some(copy.heartbeats))
     } else {
-        let disk = UringDisk::start(Arc::new(open(options, Access::ReadWrite)?))?;
+        let disk = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
         let (opened, carrier) = (disk.source(), disk.carrier());
         let fence = ImageFence::of_mount(disk.source(), identity.clone(), options.gone.clone());
         (runtime::env_with(disk, fence), opened, carrier, None)
@@ -132,7 +132,7 @@ async fn serve(options: &Options) -> Result<Ending> {
     let read_only = options.read_only || options.copy;
     let fence = env.fence.method();
     let how = MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
-    let disk = Rc::clone(&env.disk);
+    let disk = Rc::clone(&env.lun);
     let volume = Volume::mount(env, how).await.map_err(with_advice)?;
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
     if !read_only {

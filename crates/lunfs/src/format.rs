@@ -13,7 +13,7 @@ use clap::{Args, ValueEnum};
 use lunfs_core::env::Instant;
 use lunfs_core::{FormatOptions, format_volume, keep_hosts_out};
 use lunfs_format::{Geometry, PlanError, Sizes, Superblock, Timing};
-use lunfs_host::disk::{Access, Source, UringDisk};
+use lunfs_host::disk::{Access, Source, UringLun};
 use lunfs_host::trusted_path::{Held, Target};
 use lunfs_host::{format_guard, identity, signature};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
@@ -175,7 +175,7 @@ fn plan(source: &Source, options: &Options) -> Result<Geometry, PlanError> {
 /// Slots of large blocks take 32 MiB instead of 4: a small volume has small ones.
 fn sizes(source: &Source, options: &Options) -> Sizes {
     let sizes = |logical_block| Sizes {
-        cluster_blocks: None,
+        group_blocks: None,
         slot_count: Some(options.slots),
         logical_block: Some(logical_block),
     };
@@ -203,7 +203,7 @@ fn guard(source: &Held, force: bool) -> Result<()> {
 }
 
 fn write(source: &Held, options: &Options) -> Result<Superblock> {
-    let disk = UringDisk::open(source, Access::ReadWrite)?;
+    let disk = UringLun::open(source, Access::ReadWrite)?;
     let opened = disk.source();
     let identity = identity(false)?;
     let mut env = env(disk, &identity, Vec::new());
@@ -223,14 +223,14 @@ fn write(source: &Held, options: &Options) -> Result<Superblock> {
         if let Some(Size(size)) = options.size.filter(|Size(size)| *size < len) {
             let shown = source.display();
             resize(&*opened, size).with_context(|| format!("{shown} is as it was"))?;
-            env.disk = Rc::new(UringDisk::start(Arc::new(opened.with_its_size()?))?);
+            env.lun = Rc::new(UringLun::start(Arc::new(opened.with_its_size()?))?);
         }
         if !is_cleared(source)? {
-            signature::clear(&*env.disk).await?;
+            signature::clear(&*env.lun).await?;
         }
         let superblock = format_volume(&env, &format).await?;
-        signature::refresh(&*env.disk, &superblock, Instant::FAR).await?;
-        env.disk.flush().await?;
+        signature::refresh(&*env.lun, &superblock, Instant::FAR).await?;
+        env.lun.flush().await?;
         Ok(superblock)
     })
 }
@@ -282,8 +282,8 @@ fn tell(source: &Held, superblock: &Superblock) {
     say!("{}: volume {} {label}, {size}", source.display(), superblock.volume);
     say!(
         "{} clusters of {} blocks, logical block {}, slots for {} hosts",
-        geometry.cluster_count,
-        geometry.cluster_blocks,
+        geometry.group_count,
+        geometry.group_blocks,
         geometry.logical_block,
         geometry.slot_count
     );

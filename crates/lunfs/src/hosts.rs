@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_format::{DecodeError, Pulse, SlotNo};
+use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::Request;
 use lunfs_host::{Presence, presences};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use crate::place::{self, Place};
 use crate::reader::Reader;
 
 /// A slot as it was read.
-type Slot = (SlotNo, Result<Pulse, DecodeError>);
+type Slot = (SlotNo, Result<Heartbeat, DecodeError>);
 
 /// Which volume or mount.
 #[derive(Args)]
@@ -46,39 +46,44 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn of_source(source: &Path) -> Result<Value> {
-    let pulses = Reader::open(source)?.pulses()?;
-    let known = presence(source, &pulses)?;
-    Ok(pulses.iter().map(|(slot, pulse)| row(*slot, pulse, known.get(slot))).collect())
+    let heartbeats = Reader::open(source)?.heartbeats()?;
+    let known = presence(source, &heartbeats)?;
+    Ok(heartbeats.iter().map(|(slot, heartbeat)| row(*slot, heartbeat, known.get(slot))).collect())
 }
 
 /// What can be seen of hosts whose slots say that they live.
-pub fn presence(source: &Path, pulses: &[Slot]) -> Result<BTreeMap<SlotNo, Presence>> {
-    let pulses = pulses.iter().filter_map(|(_, pulse)| pulse.as_ref().ok().cloned());
-    let pulses: Vec<Pulse> = pulses.collect();
-    let known = presences(source, &pulses)?;
-    let known = pulses.iter().zip(known);
-    Ok(known.filter_map(|(pulse, known)| Some((pulse.slot, known?))).collect())
+pub fn presence(source: &Path, heartbeats: &[Slot]) -> Result<BTreeMap<SlotNo, Presence>> {
+    let heartbeats =
+        heartbeats.iter().filter_map(|(_, heartbeat)| heartbeat.as_ref().ok().cloned());
+    let heartbeats: Vec<Heartbeat> = heartbeats.collect();
+    let known = presences(source, &heartbeats)?;
+    let known = heartbeats.iter().zip(known);
+    Ok(known.filter_map(|(heartbeat, known)| Some((heartbeat.slot, known?))).collect())
 }
 
 /// As the control socket says it; what only a mounted host can know is left out.
-fn row(slot: SlotNo, pulse: &Result<Pulse, DecodeError>, known: Option<&Presence>) -> Value {
-    match pulse {
+fn row(
+    slot: SlotNo,
+    heartbeat: &Result<Heartbeat, DecodeError>,
+    known: Option<&Presence>,
+) -> Value {
+    match heartbeat {
         Err(why) => json!({ "slot": slot.0, "state": "corrupt", "why": why.to_string() }),
-        Ok(pulse) => json!({
+        Ok(heartbeat) => json!({
             "slot": slot.0,
             "state": match known {
                 Some(known) => known.name().to_owned(),
-                None => format!("{:?}", pulse.state).to_lowercase(),
+                None => format!("{:?}", heartbeat.state).to_lowercase(),
             },
             "known_by": known.map(|known| known.reason()),
-            "name": pulse.name,
-            "incarnation": pulse.incarnation.0,
-            "counter": pulse.counter,
-            "progress": pulse.progress,
-            "pid": pulse.pid,
-            "has_parent": pulse.has_parent,
-            "claimer": pulse.claimer.map(|holder| holder.to_string()),
-            "claim_attempts": pulse.claim_attempts,
+            "name": heartbeat.name,
+            "incarnation": heartbeat.incarnation.0,
+            "counter": heartbeat.counter,
+            "progress": heartbeat.progress,
+            "pid": heartbeat.pid,
+            "has_parent": heartbeat.has_parent,
+            "claimer": heartbeat.claimer.map(|holder| holder.to_string()),
+            "claim_attempts": heartbeat.claim_attempts,
         }),
     }
 }

@@ -57,11 +57,11 @@ fn of_source(source: &Path) -> Result<Value> {
         "source": encode(source),
         "logical_block": superblock.logical_block,
         "volume_blocks": superblock.volume_blocks,
-        "cluster_blocks": superblock.cluster_blocks,
-        "pulse_ms": superblock.timing.pulse_ms,
+        "cluster_blocks": superblock.group_blocks,
+        "pulse_ms": superblock.timing.heartbeat_ms,
         "lease_ms": superblock.timing.lease_ms,
         "claim_ms": superblock.timing.claim_ms,
-        "slots_in_use": reader.pulses()?.len(),
+        "slots_in_use": reader.heartbeats()?.len(),
     }))
 }
 

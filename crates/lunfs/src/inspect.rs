@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use lunfs_format::{
-    BlockNo, Cluster, Descriptor, Doorbell, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock,
-    NodeBlock, RECORD, RecordHead, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
+    BlockNo, Doorbell, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock, NodeBlock,
+    RECORD, RecordHead, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
 
 use crate::out::{fields, say};
@@ -27,7 +27,7 @@ pub struct Options {
 enum What {
     /// Both copies of the superblock
     Superblock,
-    /// A slot of the heartbeat region: pulse and doorbells
+    /// A slot of the heartbeat region: heartbeat and doorbells
     Slot {
         /// Number of the slot
         number: u32,
@@ -77,7 +77,7 @@ fn slot(reader: &Reader, slot: SlotNo) -> Result<()> {
     if slot.0 >= geometry.slot_count {
         bail!("the volume has {} slots, there is no slot {slot}", geometry.slot_count);
     }
-    show(&format!("slot {slot}, pulse"), reader.pulse(slot)?);
+    show(&format!("slot {slot}, pulse"), reader.heartbeat(slot)?);
     let volume = reader.superblock().volume;
     for entry in 0..lunfs_format::DOORBELLS {
         let bytes = reader.bytes(geometry.doorbell_offset(slot, entry), RECORD)?;
@@ -99,8 +99,8 @@ fn block(reader: &Reader, at: BlockNo) -> Result<()> {
     match kind_of(&bytes) {
         Some(kind::SUPERBLOCK) => show(&title, Superblock::decode(&bytes, at)),
         Some(kind::LOCK) => show(&title, Lock::decode(record, volume, at)),
-        Some(kind::CLUSTER) => show(&title, Cluster::decode(&bytes, volume, at)),
-        Some(kind::DESCRIPTOR) => show(&title, Descriptor::decode(&bytes, volume, at)),
+        Some(kind::GROUP) => show(&title, Group::decode(&bytes, volume, at)),
+        Some(kind::INODE) => show(&title, Inode::decode(&bytes, volume, at)),
         Some(kind::NODE) => show(&title, NodeBlock::decode(&bytes, volume, at)),
         Some(kind::JOURNAL_HEADER) => show(&title, JournalHeader::decode(&bytes, volume, at)),
         Some(kind::JOURNAL_RECORD) => show(&title, RecordHead::decode(&bytes, volume, at)),
@@ -116,18 +116,18 @@ fn lock(reader: &Reader, at: BlockNo) -> Result<()> {
 }
 
 fn journal(reader: &Reader, slot: SlotNo) -> Result<()> {
-    let pulse = reader.pulse(slot)?.with_context(|| format!("the pulse of slot {slot}"))?;
-    let Some(cluster) = pulse.journal else {
+    let heartbeat = reader.heartbeat(slot)?.with_context(|| format!("the pulse of slot {slot}"))?;
+    let Some(group) = heartbeat.journal else {
         say!("slot {slot} has no journal");
         return Ok(());
     };
     let volume = reader.superblock().volume;
     for place in JOURNAL_HEADERS {
-        let at = cluster.plus(place);
+        let at = group.plus(place);
         show(&format!("block {at}"), JournalHeader::decode(&reader.block(at)?, volume, at));
     }
     for place in 0..reader.geometry().ring_blocks() {
-        let at = cluster.plus(JOURNAL_RING + place);
+        let at = group.plus(JOURNAL_RING + place);
         if let Ok(head) = RecordHead::decode(&reader.block(at)?, volume, at) {
             show(&format!("block {at}, ring block {place}"), Ok::<_, &str>(head));
         }

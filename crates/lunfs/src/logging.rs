@@ -3,7 +3,7 @@
 //! `LUNFS_LOG` filters both, as in `LUNFS_LOG=debug` or `LUNFS_LOG=lunfs_core=trace,info`.
 //!
 //! Who logs never waits for who reads: a terminal that stands still, or a hung journal, would stop
-//! the pulses of the host. Each place has a thread that writes there (`outlet`).
+//! the heartbeats of the host. Each place has a thread that writes there (`outlet`).
 
 mod file;
 mod outlet;

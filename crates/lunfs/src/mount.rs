@@ -6,7 +6,7 @@
 //!      |            starts      |              starts         |
 //!      |                        | <-- slot, then "ready" -----+
 //!      | <---- "mounted" -------+
-//!    exit 0                     | waits; when the daemon has died: its last word
+//!    exit 0                     | waits; when the daemon has died: its exit record
 //! ```
 //!
 //! With `--foreground` what you typed is the parent. Parent and daemon are then one process group,
@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use lunfs_format::{Holder, Pulse};
+use lunfs_format::{Heartbeat, Holder};
 use lunfs_host::disk::{Access, FileKey, Source};
 use lunfs_host::parent::{self, Ended};
 use lunfs_host::text::printable;
@@ -69,7 +69,7 @@ pub struct Options {
     #[arg(long)]
     foreground: bool,
     /// Refuse what would change files. The storage must be writable all the same: a host writes its
-    /// pulse, its locks and its journal
+    /// heartbeat, its locks and its journal
     #[arg(long)]
     read_only: bool,
     /// SOURCE is a copy of a volume, such as a snapshot of the storage: mount it read-only, as it
@@ -223,7 +223,7 @@ fn be_parent(options: &Options) -> Result<ExitCode> {
         }
     }
     if is_copy {
-        // Its slot is in memory only: nobody else waits for a last word.
+        // Its slot is in memory only: nobody else waits for an exit record.
         let status = daemon.wait()?;
         return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
@@ -234,7 +234,7 @@ fn be_parent(options: &Options) -> Result<ExitCode> {
 
 /// Refuses a source that other mounts of this machine use in a way that liveness locks do not show.
 /// Returns their hosts if it is a copy of what they use.
-fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Pulse>> {
+fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
     let shown = source.path().display();
     if let Some(user) = format_guard::foreign_user_of(source)? {
         bail!("{shown} is {user}; nothing was mounted");
@@ -255,7 +255,7 @@ fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Pulse>> {
     }
 }
 
-fn tell_copy(source: &Path, host: Option<&Pulse>) {
+fn tell_copy(source: &Path, host: Option<&Heartbeat>) {
     let source = source.display();
     let of = host.map(|host| format!(" of the volume that {:?} has mounted here", host.name));
     say_err!(
@@ -315,7 +315,7 @@ fn tell(ended: &Ended, was_mounted: bool, host: &str) -> Result<ExitCode> {
         // The daemon itself has said why.
         Ended::Clean | Ended::NeverJoined(_) => Ok(ExitCode::FAILURE),
         Ended::NothingToSay(_) if !was_mounted => Ok(ExitCode::FAILURE),
-        Ended::LastWord => bail!(
+        Ended::ExitRecord => bail!(
             "the daemon of {host} died; other hosts know, and go on. All that was made durable is \
              safe; unmount the dead mount and mount again"
         ),

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use clap::builder::{OsStringValueParser, TypedValueParser as _, ValueParser, ValueParserFactory};
 use lunfs_format::{Holder, Incarnation, SlotNo};
 
-/// As much as a pulse and a superblock have room for.
+/// As much as a heartbeat and a superblock have room for.
 const BYTES_MAX: usize = 64;
 
 /// The name of a host.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use lunfs_format::{
-    BLOCK, BlockNo, DecodeError, Geometry, Pulse, SUPERBLOCK_COPIES, SlotNo, Superblock,
+    BLOCK, BlockNo, DecodeError, Geometry, Heartbeat, SUPERBLOCK_COPIES, SlotNo, Superblock,
 };
 use lunfs_host::disk::{Access, Source};
 
@@ -48,33 +48,33 @@ impl Reader {
         read(&self.source, at, len)
     }
 
-    /// The pulse of a slot.
-    pub fn pulse(&self, slot: SlotNo) -> Result<Result<Pulse, DecodeError>> {
+    /// The heartbeat of a slot.
+    pub fn heartbeat(&self, slot: SlotNo) -> Result<Result<Heartbeat, DecodeError>> {
         let at = self.geometry().slot_offset(slot);
         let bytes = self.bytes(at, self.superblock.logical_block as usize)?;
-        Ok(self.decode_pulse(&bytes, slot))
+        Ok(self.decode_heartbeat(&bytes, slot))
     }
 
-    /// The pulses of all slots that are not free, `Err` where one cannot be understood.
-    pub fn pulses(&self) -> Result<Vec<(SlotNo, Result<Pulse, DecodeError>)>> {
+    /// The heartbeats of all slots that are not free, `Err` where one cannot be understood.
+    pub fn heartbeats(&self) -> Result<Vec<(SlotNo, Result<Heartbeat, DecodeError>)>> {
         let geometry = self.geometry();
         let slot_len = geometry.slot_len();
         let region = self.bytes(geometry.slot_offset(SlotNo(0)), slot_len * slots(&geometry))?;
         let all = (0..).map(SlotNo).zip(region.chunks_exact(slot_len));
         Ok(all
-            .map(|(slot, bytes)| (slot, self.decode_pulse(bytes, slot)))
-            .filter(|(_, pulse)| !matches!(pulse, Ok(p) if is_free(p)))
+            .map(|(slot, bytes)| (slot, self.decode_heartbeat(bytes, slot)))
+            .filter(|(_, heartbeat)| !matches!(heartbeat, Ok(p) if is_free(p)))
             .collect())
     }
 
-    fn decode_pulse(&self, bytes: &[u8], slot: SlotNo) -> Result<Pulse, DecodeError> {
+    fn decode_heartbeat(&self, bytes: &[u8], slot: SlotNo) -> Result<Heartbeat, DecodeError> {
         let record = bytes.get(..lunfs_format::RECORD).ok_or(DecodeError::BadLength)?;
-        Pulse::decode(record, self.superblock.volume, slot)
+        Heartbeat::decode(record, self.superblock.volume, slot)
     }
 }
 
-fn is_free(pulse: &Pulse) -> bool {
-    pulse.state == lunfs_format::PulseState::Free
+fn is_free(heartbeat: &Heartbeat) -> bool {
+    heartbeat.state == lunfs_format::HeartbeatState::Free
 }
 
 fn slots(geometry: &Geometry) -> usize {

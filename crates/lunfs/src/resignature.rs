@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
-use lunfs_host::disk::{Access, Source, UringDisk};
+use lunfs_host::disk::{Access, Source, UringLun};
 use lunfs_host::{Elsewhere, ImageFence, format_guard, hosts_elsewhere, identity, signature};
 
 use crate::mount::ONE_MOMENT;
@@ -55,13 +55,13 @@ fn give_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superblo
         Some(Elsewhere::Twin(_)) | None => Vec::new(),
     };
     let identity = identity(false)?;
-    let disk = UringDisk::start(source)?;
+    let disk = UringLun::start(source)?;
     let fence = ImageFence::of_copy(disk.source(), identity.clone(), &copied);
     let env = runtime::env_with(disk, fence);
     let volume = runtime::block_on(async {
         let superblock = lunfs_core::resignature(&env, &identity, others_are_gone).await?;
         // A crash before this leaves a signature that the next mount corrects.
-        signature::refresh(&*env.disk, &superblock, Instant::FAR).await?;
+        signature::refresh(&*env.lun, &superblock, Instant::FAR).await?;
         Ok(superblock)
     })?;
     Ok((volume, !copied.is_empty()))

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use lunfs_core::Identity;
 use lunfs_core::env::Env;
 use lunfs_format::Holder;
-use lunfs_host::disk::UringDisk;
+use lunfs_host::disk::UringLun;
 use lunfs_host::{HostClock, HostRng, ImageFence, Reload, Signals};
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
@@ -62,15 +62,15 @@ fn on_a_thread<T: Future<Output = Result<()>>>(
 
 /// The doors of the real world, for the program `identity`. An administrator says that the machines
 /// of the lives in `gone` are off.
-pub fn env(disk: UringDisk, identity: &Identity, gone: Vec<Holder>) -> Env {
+pub fn env(disk: UringLun, identity: &Identity, gone: Vec<Holder>) -> Env {
     let fence = ImageFence::new(disk.source(), identity.clone(), gone);
     env_with(disk, fence)
 }
 
 /// The same with this fence.
-pub fn env_with(disk: UringDisk, fence: ImageFence) -> Env {
+pub fn env_with(disk: UringLun, fence: ImageFence) -> Env {
     Env {
-        disk: Rc::new(disk),
+        lun: Rc::new(disk),
         fence: Rc::new(fence),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),

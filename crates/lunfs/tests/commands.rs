@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use lunfs_format::{BLOCK, BlockNo, Incarnation, Pulse, PulseState, SlotNo, Superblock};
+use lunfs_format::{BLOCK, BlockNo, Heartbeat, HeartbeatState, Incarnation, SlotNo, Superblock};
 
 /// A directory of one test; gone with it.
 struct Place(PathBuf);
@@ -115,20 +115,20 @@ fn format_by_force_cuts_nothing_that_somebody_has() {
     let mut bytes = vec![0; BLOCK];
     image.read_exact_at(&mut bytes, 0).expect("a read");
     let volume = Superblock::decode(&bytes, BlockNo(0)).expect("a superblock");
-    let mut pulse = Pulse {
-        state: PulseState::Live,
+    let mut heartbeat = Heartbeat {
+        state: HeartbeatState::Live,
         machine: [9; 16],
         boot: [9; 16],
         timing: volume.timing,
-        ..Pulse::free(SlotNo(1), Incarnation(1), 1)
+        ..Heartbeat::free(SlotNo(1), Incarnation(1), 1)
     };
     let at = volume.geometry().slot_offset(SlotNo(1));
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
-                pulse.counter += 1;
-                image.write_all_at(&pulse.encode(volume.volume)[..], at).expect("a write");
+                heartbeat.counter += 1;
+                image.write_all_at(&heartbeat.encode(volume.volume)[..], at).expect("a write");
                 std::thread::sleep(Duration::from_millis(200));
             }
         });
@@ -138,7 +138,7 @@ fn format_by_force_cuts_nothing_that_somebody_has() {
     });
     assert_eq!(image.metadata().expect("it is there").len(), 256 << 20);
 
-    let left = Pulse::free(SlotNo(1), Incarnation(2), 1);
+    let left = Heartbeat::free(SlotNo(1), Incarnation(2), 1);
     image.write_all_at(&left.encode(volume.volume)[..], at).expect("a write");
     place.good(&["format", "--force", "--size", "128M", "volume.img"]);
     assert_eq!(image.metadata().expect("it is there").len(), 128 << 20);

@@ -51,7 +51,7 @@ fn what_a_client_writes_is_the_file() {
     assert_eq!(client.size, 8 * MIB);
     assert!(listed(&place).contains("\"clients\":1"), "{}", listed(&place));
 
-    // Over the edges of grains, file blocks and pieces.
+    // Over the edges of grains, extents and pieces.
     let data = bytes(3 << 20);
     client.write(FUA, MIB - 5, &data).expect("a write");
     assert!(client.read(MIB - 5, 3 << 20).expect("a read") == data);
@@ -337,7 +337,7 @@ fn a_host_that_stops_leaves_its_clients() {
     let socket = export(&place, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
     client.write(FUA, 0, b"kept").expect("a write");
-    place.spoil_pulse(stage::slot_of(&place, "a"));
+    place.spoil_heartbeat(stage::slot_of(&place, "a"));
     client.must_be_left();
     a.must_end();
     assert!(!socket.exists());

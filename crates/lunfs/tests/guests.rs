@@ -24,7 +24,7 @@ fn what_a_guest_writes_is_the_file() {
     let mut guest = Guest::connect(&socket);
     assert_eq!(guest.sectors(), 8 * MIB / 512);
 
-    // Over the edges of grains, file blocks and pieces.
+    // Over the edges of grains, extents and pieces.
     let data = bytes(3 << 20);
     guest.ask(WRITE, MIB / 512 - 1, &data, 0).expect("a write");
     assert!(guest.ask(READ, MIB / 512 - 1, b"", 3 << 20).expect("a read") == data);

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Output, Stdio};
 
-use lunfs_format::{BlockNo, JOURNAL_RING, Pulse, RECORD, SlotNo, Superblock};
+use lunfs_format::{BlockNo, Heartbeat, JOURNAL_RING, RECORD, SlotNo, Superblock};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use stage::disks::{Disk, Mount};
@@ -189,7 +189,7 @@ fn a_copy_is_not_read_any_more_when_a_host_writes_to_it() {
     let slot = SlotNo(0);
     let at = volume.geometry().slot_offset(slot);
     image.read_exact_at(&mut block, at).expect("a read");
-    let mut heartbeat = Pulse::decode(&block[..RECORD], volume.volume, slot).expect("a slot");
+    let mut heartbeat = Heartbeat::decode(&block[..RECORD], volume.volume, slot).expect("a slot");
     heartbeat.counter += 1;
     image.write_all_at(&heartbeat.encode(volume.volume)[..], at).expect("a write");
 

@@ -130,7 +130,7 @@ fn the_end_of_a_mount_by_force_is_not_that_of_the_next() {
 }
 
 /// Ctrl-C ended the command, not what it had begun: the volume was mounted a moment later, with
-/// nobody who would speak its last word.
+/// nobody who would speak its exit record.
 #[test]
 fn a_mount_that_was_given_up_does_not_come() {
     let Some(place) = Place::new("given-up") else { return };
@@ -272,7 +272,7 @@ fn a_mount_whose_operations_wait_is_ended_by_force() {
     let slot = slot_of(&place, "b");
     // Stopped first: a host that saw its slot spoiled would give itself up.
     b.signal(Signal::STOP);
-    place.spoil_pulse(slot);
+    place.spoil_heartbeat(slot);
     b.kill();
 
     let dir = a.point.join("dir");
@@ -298,7 +298,7 @@ print('held', flush=True)
 sys.stdin.read()
 ";
 
-/// The healthy host could not pulse and was suspended, and never believed in the silence of the
+/// The healthy host could not heartbeat and was suspended, and never believed in the silence of the
 /// stopped one.
 #[test]
 fn a_host_that_is_kept_from_its_slot_fences_a_stopped_one() {

@@ -45,7 +45,7 @@ const CHECKED: &str = "blocks_free blocks_used can_mend clean clusters directori
                        live_slots mended orphans others pending_journals symlinks";
 const SNAPSHOT: &str = "snapshots[].allocated snapshots[].created snapshots[].freed_max \
                         snapshots[].freed_min snapshots[].id snapshots[].name snapshots[].size";
-const PULSE: &str = "hosts[].claim_attempts hosts[].claimer hosts[].counter hosts[].has_parent \
+const HEARTBEAT: &str = "hosts[].claim_attempts hosts[].claimer hosts[].counter hosts[].has_parent \
                      hosts[].incarnation hosts[].name hosts[].pid hosts[].progress hosts[].slot \
                      hosts[].state";
 
@@ -70,12 +70,12 @@ const STORY: &[(&str, i32, &[&str])] = &[
         "hosts a --json",
         0,
         &[
-            PULSE,
+            HEARTBEAT,
             "hosts[].boot hosts[].claim_failure hosts[].is_self \
       hosts[].machine hosts[].silence_ms",
         ],
     ),
-    ("hosts v.img --json", 0, &[PULSE]),
+    ("hosts v.img --json", 0, &[HEARTBEAT]),
     ("disk create a/d --size 1M --json", 0, &[DISK]),
     ("disk create a/l --size 1M --format lazy", 0, &[]),
     ("disk create a/l --size 1M", 1, &[]),

@@ -38,7 +38,7 @@ fn requests_under_way_are_taken_up_by_the_next_daemon() {
     guest.ask(WRITE, 0, &bytes(4096), 0).expect("a write");
     guest.ask(FLUSH, 0, b"", 0).expect("a flush");
     fill(&a);
-    // In file blocks that have no place yet; the second one goes over the first.
+    // In extents that have no place yet; the second one goes over the first.
     guest.begin(1, WRITE, 2048, &bytes(8192), 0);
     guest.begin(2, WRITE, 2048, &[7; 4096], 0);
     assert_eq!(guest.done_within(Duration::from_secs(1)), None, "no error, and no success");

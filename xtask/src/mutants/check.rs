@@ -30,7 +30,8 @@ const PATIENCE: Duration = Duration::from_secs(600);
 /// Address space in bytes: a loop that collects must not take the memory of the machine.
 const MEMORY_MAX: u64 = 6 << 30;
 /// Sources that every check is built from.
-const COMMON: &[&str] = &["crates/lunfs-format/", "crates/lunfs-core/src/", "crates/lunfs-doors/"];
+const COMMON: &[&str] =
+    &["crates/lunfs-format/", "crates/lunfs-core/src/", "crates/lunfs-testkit/"];
 
 /// A test or a seed, and what it reaches and takes without a mutation.
 #[derive(Clone)]

@@ -59,7 +59,7 @@ fn round_of(world: &World, b: &Host, round: u32, chance: &mut Chance) -> Result<
     let _ = writer.kill();
     writer.wait()?;
     ledger::verify(&b.dir.join(&place), &log).context("seen by b")?;
-    wait_until("the parent's last word", || Ok(has_last_word(&a.log_lines()?)))?;
+    wait_until("the parent's last word", || Ok(has_exit_record(&a.log_lines()?)))?;
     world.clear_mount(&a)?;
     end_parent(a)?;
     fs::remove_dir_all(b.dir.join(&place))?;
@@ -73,7 +73,7 @@ pub fn daemon_of(world: &World, host: &Host) -> Result<Pid> {
     pid.and_then(Pid::from_raw).context("info without pid")
 }
 
-fn has_last_word(lines: &[Value]) -> bool {
+fn has_exit_record(lines: &[Value]) -> bool {
     lines.iter().any(|line| line["fields"]["event"] == "last_word")
 }
 

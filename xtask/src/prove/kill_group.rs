@@ -144,7 +144,7 @@ impl Scene {
     /// A writer on a surviving host must not have noticed anything.
     fn look_after_writers(&mut self) -> Result<()> {
         for worker in &mut self.workers {
-            if let Some(said) = worker.life.last_words()? {
+            if let Some(said) = worker.life.exit_records()? {
                 bail!("the writer of {} ended: {said}", worker.host.name);
             }
         }

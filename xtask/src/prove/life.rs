@@ -58,7 +58,7 @@ impl Life {
     }
 
     /// What it said when it ended by itself; `None`: it is running.
-    pub fn last_words(&mut self) -> Result<Option<String>> {
+    pub fn exit_records(&mut self) -> Result<Option<String>> {
         let Some(status) = self.writer.try_wait()? else { return Ok(None) };
         Ok(Some(format!("{status}: {}", self.said()?)))
     }

@@ -7,12 +7,12 @@ use super::{File, Finding};
 /// seen by cargo, which refuses circles.
 const DIRECTION: &[(&str, &[&str])] = &[
     ("lunfs-format", &[]),
-    ("lunfs-core", &["lunfs-format", "lunfs-doors"]),
-    ("lunfs-doors", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-doors"]),
+    ("lunfs-core", &["lunfs-format", "lunfs-testkit"]),
+    ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
+    ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
     ("lunfs-host", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-doors"]),
+    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-host"]),
 ];
 

@@ -1,6 +1,6 @@
-//! What is known of the free space of each cluster, and the sums of it.
+//! What is known of the free space of each group, and the sums of it.
 //!
-//! Invariant: of a cluster that this host holds it is what is free now. Of any other one it is what
+//! Invariant: of a group that this host holds it is what is free now. Of any other one it is what
 //! was free when somebody last looked: a hint.
 
 use lunfs_format::{Bitmap, Geometry};
@@ -16,7 +16,7 @@ pub struct Wanted {
     pub kept: Kept,
 }
 
-/// Blocks of all clusters.
+/// Blocks of all groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sums {
     /// Those that are free.
@@ -27,7 +27,7 @@ pub struct Sums {
     pub for_users: u64,
 }
 
-/// The free space of a cluster.
+/// The free space of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
     /// Blocks that are free.
@@ -42,7 +42,7 @@ impl Room {
         Room { free, missed: u32::MAX }
     }
 
-    /// That of a cluster in which somebody looks for a run.
+    /// That of a group in which somebody looks for a run.
     pub fn of(bitmap: &Bitmap, len: u32) -> Room {
         let room = Room::new(bitmap.count_free());
         if bitmap.find_run(len, 0).is_some() { room } else { room.without(len) }
@@ -64,16 +64,16 @@ impl Room {
     }
 }
 
-/// That of all clusters.
+/// That of all groups.
 pub struct Rooms {
-    /// By the number of the cluster; `None`: it was never looked at.
+    /// By the number of the group; `None`: it was never looked at.
     known: Vec<Option<Room>>,
-    /// As many are free in a cluster that has nothing.
-    per_cluster: u32,
+    /// As many are free in a group that has nothing.
+    per_group: u32,
     from_root: Kept,
     from_users: Kept,
     sums: Sums,
-    /// Clusters that have nothing, and those of which nobody knows that they have something.
+    /// Groups that have nothing, and those of which nobody knows that they have something.
     empty: u64,
 }
 
@@ -82,22 +82,22 @@ impl Rooms {
     pub fn new(geometry: &Geometry) -> Rooms {
         Rooms {
             known: Vec::new(),
-            per_cluster: geometry.cluster_blocks - 2,
+            per_group: geometry.group_blocks - 2,
             from_root: Kept::from_root(geometry),
             from_users: Kept::from_users(geometry),
             sums: Sums::default(),
-            empty: geometry.cluster_count,
+            empty: geometry.group_count,
         }
     }
 
-    /// Whether something may be looked for in a cluster with this room: not in one of the last that
+    /// Whether something may be looked for in a group with this room: not in one of the last that
     /// have nothing, if those are kept.
     pub fn allow(&self, room: Room, wanted: Wanted) -> bool {
-        let is_kept = room.free == self.per_cluster && self.empty <= wanted.kept.clusters;
+        let is_kept = room.free == self.per_group && self.empty <= wanted.kept.groups;
         room.may_have(wanted) && !is_kept
     }
 
-    /// What is known of a cluster.
+    /// What is known of a group.
     pub fn get(&self, index: u64) -> Option<Room> {
         self.known.get(usize::try_from(index).ok()?).copied().flatten()
     }
@@ -109,8 +109,8 @@ impl Rooms {
             self.known.resize(index + 1, None);
         }
         let old = self.known[index].replace(room);
-        self.empty -= u64::from(old.is_none_or(|old| old.free == self.per_cluster));
-        self.empty += u64::from(room.free == self.per_cluster);
+        self.empty -= u64::from(old.is_none_or(|old| old.free == self.per_group));
+        self.empty += u64::from(room.free == self.per_group);
         let (old, new) = (old.map_or(Sums::default(), |old| self.of(old)), self.of(room));
         self.sums.free = self.sums.free - old.free + new.free;
         self.sums.for_root = self.sums.for_root - old.for_root + new.for_root;
@@ -130,11 +130,11 @@ impl Rooms {
         self.sums
     }
 
-    /// The same with `untouched` clusters that were never initialised, and without those that are
+    /// The same with `untouched` groups that were never initialised, and without those that are
     /// kept for journals.
     pub fn sums(&self, untouched: u64) -> Sums {
-        let empty = self.of(Room::new(self.per_cluster));
-        let kept = self.empty.min(self.from_root.clusters);
+        let empty = self.of(Room::new(self.per_group));
+        let kept = self.empty.min(self.from_root.groups);
         let with =
             |seen: u64, each: u64, kept: u64| (seen + untouched * each).saturating_sub(kept * each);
         Sums {

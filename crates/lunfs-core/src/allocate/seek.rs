@@ -1,4 +1,4 @@
-//! Looking for space where the clusters of this host have none left.
+//! Looking for space where the groups of this host have none left.
 //!
 //! Invariant: who looks holds no guard, and waits for nobody without an end.
 
@@ -21,10 +21,10 @@ const SHOWING_LOOKS: u32 = 4;
 /// In which of the rounds that find the freeing of what is listed here still going on others are
 /// asked all the same.
 const ASKED_IN: u32 = 2;
-/// Clusters with free space among which a host chooses.
+/// Groups with free space among which a host chooses.
 const CANDIDATES: usize = 64;
 /// After a search in vain the storage is left to others for so many times as long as it took to
-/// read all clusters, and no longer than that.
+/// read all groups, and no longer than that.
 const REST: u32 = 4;
 const REST_MAX: Duration = Duration::from_secs(10);
 
@@ -64,20 +64,20 @@ impl Volume {
         }
     }
 
-    /// Looks for space beyond the clusters of this host, holding nothing. `false`: no host had any
+    /// Looks for space beyond the groups of this host, holding nothing. `false`: no host had any
     /// at a moment after the call began, and this one frees nothing any more. `waits` counts for
     /// one operation the calls that found it freeing.
     pub(crate) async fn seek_space(&self, waits: &mut u32) -> Result<bool> {
-        match self.extend_frontier(true).await {
+        match self.extend_init_limit(true).await {
             Ok(false) => {}
-            // Who has the frontier died and cannot be recovered: there is more than new clusters.
+            // Who has the initialised limit died and cannot be recovered: there is more than new groups.
             Err(e) if e.kind == Kind::Busy => tracing::warn!(event = "space", error = %e, "go on"),
             extended => return extended,
         }
         let freeing = self.free_own().await;
         let goes_on = freeing == Freeing::GoesOn;
         *waits += u32::from(goes_on);
-        // It may wait for a cluster that its holder cannot give, for longer than an operation looks
+        // It may wait for a group that its holder cannot give, for longer than an operation looks
         // for space: a third host may have some meanwhile.
         if freeing == Freeing::Freed || (goes_on && *waits != ASKED_IN) {
             return Ok(true);
@@ -92,7 +92,7 @@ impl Volume {
         self.device.sleep_until(fruitless.rest_until).await;
         let began = self.device.now();
         // The headers on disk are as old as their holders' last checkpoints: who believes them asks
-        // for clusters that are full by now, and overlooks what was freed.
+        // for groups that are full by now, and overlooks what was freed.
         let mut to_ask = self.members.other_hosts().await?;
         let mut reading = Duration::ZERO;
         for look in 1..=SHOWING_LOOKS {
@@ -101,7 +101,7 @@ impl Volume {
             // Only the last look has to find whatever there is.
             let most = if look == SHOWING_LOOKS { usize::MAX } else { SEARCH_MAX };
             let looked = self.device.now();
-            if self.ask_for_clusters(most).await? {
+            if self.ask_for_groups(most).await? {
                 return Ok(true);
             }
             reading = self.device.now().since(looked);
@@ -157,15 +157,15 @@ impl Volume {
         Ok(not_rung)
     }
 
-    /// Puts what is freed here into the headers of its clusters, where other hosts see it.
+    /// Puts what is freed here into the headers of its groups, where other hosts see it.
     pub(crate) async fn show_space(&self) -> Result<()> {
         self.reap_own().await?;
         self.settle_freed().await
     }
 
-    /// Takes two clusters of other hosts in which there is room for what was missed: those with
+    /// Takes two groups of other hosts in which there is room for what was missed: those with
     /// most space of the first ones it finds, among so many. `false`: it got none.
-    async fn ask_for_clusters(&self, most: usize) -> Result<bool> {
+    async fn ask_for_groups(&self, most: usize) -> Result<bool> {
         let mut found = Vec::new();
         let initialised = self.initialised().await?;
         let foreign: Vec<u64> = {
@@ -183,7 +183,7 @@ impl Volume {
         found.sort_unstable();
         let mut taken = 0;
         for (_, index) in found.iter().rev() {
-            match self.hold(self.cluster_wish(*index)).await {
+            match self.hold(self.group_wish(*index)).await {
                 Ok(_) => taken += 1,
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 // Its holder died or does not give it up, or its header is damaged: there are more.
@@ -196,16 +196,16 @@ impl Volume {
         Ok(taken > 0)
     }
 
-    /// Those of these clusters of other hosts in which there is room for what was missed, and how
+    /// Those of these groups of other hosts in which there is room for what was missed, and how
     /// much is free in them.
-    async fn with_room(&self, clusters: &[u64]) -> Result<Vec<(u32, u64)>> {
+    async fn with_room(&self, groups: &[u64]) -> Result<Vec<(u32, u64)>> {
         let missed = self.alloc.borrow().missed;
-        let peeks = clusters.iter().map(|index| self.peek_cluster(*index));
+        let peeks = groups.iter().map(|index| self.peek_group(*index));
         let mut found = Vec::new();
-        for (index, peek) in clusters.iter().zip(join_all(peeks).await) {
+        for (index, peek) in groups.iter().zip(join_all(peeks).await) {
             let (lock, header) = match peek {
                 Ok(Some((lock, Some(header)))) => (lock, header),
-                // No cluster for files, or nobody can tell.
+                // No group for files, or nobody can tell.
                 Ok(_) => continue,
                 Err(e) if e.kind == Kind::Io => continue,
                 Err(e) => return Err(e),

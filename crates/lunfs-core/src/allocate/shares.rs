@@ -2,9 +2,9 @@
 //!
 //! | kept | from | for |
 //! |---|---|---|
-//! | 96 blocks of each cluster | all that may be refused | writing back, deleting |
-//! | 64 blocks or more of each cluster | users | root |
-//! | up to 4 empty clusters | all that may be refused | journals of hosts that join |
+//! | 96 blocks of each group | all that may be refused | writing back, deleting |
+//! | 64 blocks or more of each group | users | root |
+//! | up to 4 empty groups | all that may be refused | journals of hosts that join |
 //!
 //! Nothing of it is on the disk. A host of an earlier version keeps only the first, and takes what
 //! this one leaves.
@@ -17,12 +17,12 @@ use lunfs_format::Geometry;
 use super::{GROUP, Purpose};
 use crate::volume::Volume;
 
-/// Blocks of a cluster that nothing new may use, so that what was accepted can always be written
+/// Blocks of a group that nothing new may use, so that what was accepted can always be written
 /// back, and what is there deleted.
 const METADATA: u32 = 96;
-/// Of so many blocks of a cluster one is for root, but at least what one file block takes.
+/// Of so many blocks of a group one is for root, but at least what one extent takes.
 const ROOT_PART: u32 = 64;
-/// Of so many clusters one is for a journal.
+/// Of so many groups one is for a journal.
 const JOURNAL_PART: u64 = 32;
 /// Hosts that can join a full volume.
 const JOURNALS_MAX: u64 = 4;
@@ -30,29 +30,29 @@ const JOURNALS_MAX: u64 = 4;
 /// What is to stay free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// Blocks of each cluster.
+    /// Blocks of each group.
     pub blocks: u32,
-    /// Clusters that have nothing yet.
-    pub clusters: u64,
+    /// Groups that have nothing yet.
+    pub groups: u64,
 }
 
 impl Kept {
     /// For what must never be refused.
-    pub const NOTHING: Kept = Kept { blocks: 0, clusters: 0 };
+    pub const NOTHING: Kept = Kept { blocks: 0, groups: 0 };
 
     /// When root asks for something new.
     pub fn from_root(geometry: &Geometry) -> Kept {
-        let clusters = (geometry.cluster_count / JOURNAL_PART).min(JOURNALS_MAX);
-        Kept { blocks: METADATA, clusters }
+        let groups = (geometry.group_count / JOURNAL_PART).min(JOURNALS_MAX);
+        Kept { blocks: METADATA, groups }
     }
 
     /// When anybody else does.
     pub fn from_users(geometry: &Geometry) -> Kept {
         let kept = Kept::from_root(geometry);
-        Kept { blocks: kept.blocks + GROUP.max(geometry.cluster_blocks / ROOT_PART), ..kept }
+        Kept { blocks: kept.blocks + GROUP.max(geometry.group_blocks / ROOT_PART), ..kept }
     }
 
-    /// Blocks that contents may take in a cluster with so many free ones. Whole file blocks only:
+    /// Blocks that contents may take in a group with so many free ones. Whole extents only:
     /// less is of use to small files, and not promised.
     pub fn available_of(self, free: u32) -> u64 {
         u64::from(free.saturating_sub(self.blocks) / GROUP * GROUP)

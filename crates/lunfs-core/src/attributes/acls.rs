@@ -1,7 +1,7 @@
 //! Access control lists of files: kept among their extended attributes, and changed together with
 //! their permission bits in one transaction (acl.rs has the rules).
 
-use lunfs_format::{Acl, Descriptor, FileKind, Tree};
+use lunfs_format::{Acl, FileKind, Inode, Tree};
 
 use super::{Edit, pieces_of, read_value, replacing};
 use crate::acl;
@@ -29,7 +29,7 @@ impl AclKind {
 
 /// What a new file gets from the directory it is made in.
 pub(crate) struct Inherited {
-    /// Permission bits of its descriptor.
+    /// Permission bits of its inode.
     pub mode: u32,
     /// What programs are told of them.
     pub shown: u32,
@@ -100,7 +100,7 @@ impl Volume {
     async fn list_edits(
         &self,
         file: FileId,
-        body: &Descriptor,
+        body: &Inode,
         kind: AclKind,
         list: Option<&Acl>,
     ) -> Result<Vec<Edit>> {
@@ -161,7 +161,7 @@ impl Volume {
 async fn stored(
     store: &impl NodeStore,
     id: FileId,
-    body: &Descriptor,
+    body: &Inode,
     kind: AclKind,
 ) -> Result<Option<Acl>> {
     // Most files have none, and each look at a file asks.
@@ -175,17 +175,13 @@ async fn stored(
 }
 
 /// The list that says who may use a file. `None`: its permission bits do.
-async fn access_list(store: &impl NodeStore, id: FileId, body: &Descriptor) -> Result<Option<Acl>> {
+async fn access_list(store: &impl NodeStore, id: FileId, body: &Inode) -> Result<Option<Acl>> {
     let list = stored(store, id, body, AclKind::Access).await?;
     Ok(list.map(|list| acl::current(&list, body.mode)))
 }
 
 /// What programs are told of the permission bits.
-pub(super) async fn shown_mode(
-    store: &impl NodeStore,
-    id: FileId,
-    body: &Descriptor,
-) -> Result<u32> {
+pub(super) async fn shown_mode(store: &impl NodeStore, id: FileId, body: &Inode) -> Result<u32> {
     let list = access_list(store, id, body).await?;
     Ok(list.map_or(body.mode, |list| body.mode & SPECIAL | acl::mode_of(&list)))
 }

@@ -4,15 +4,15 @@
 
 use std::hash::Hasher;
 
-use lunfs_format::{Acl, BLOCK, BlockNo, EntryValue, FILE_BLOCK_BLOCKS, MapEntry, RangeLock};
+use lunfs_format::{Acl, BLOCK, BlockNo, EXTENT_BLOCKS, EntryValue, MapEntry, RangeLock};
 
 use super::rules;
 use super::tree::Entry;
 
 /// Longest name in bytes, of files and of extended attributes.
 const NAME_MAX: usize = 255;
-/// Bytes of a file block.
-const FILE_BLOCK: u64 = FILE_BLOCK_BLOCKS as u64 * BLOCK as u64;
+/// Bytes of an extent.
+const EXTENT: u64 = EXTENT_BLOCKS as u64 * BLOCK as u64;
 /// Extended attributes with access control lists.
 const ACLS: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default"];
 /// Bytes of a piece of an extended attribute.
@@ -27,9 +27,9 @@ pub(super) struct Named {
     pub value: EntryValue,
 }
 
-/// Contents of a file block.
+/// Contents of an extent.
 pub(super) struct Run {
-    /// Which file block.
+    /// Which extent.
     pub index: u64,
     pub start: BlockNo,
     pub len: u64,
@@ -42,7 +42,7 @@ pub(super) struct Run {
 pub(super) struct Map {
     /// Blocks of its runs.
     pub held: u64,
-    /// File blocks that lie behind the end of the file.
+    /// Extents that lie behind the end of the file.
     pub beyond: u64,
     /// The first one that has data there.
     pub shows: Option<u64>,
@@ -54,7 +54,7 @@ impl Map {
     /// Takes note of a run of a file of `size` bytes.
     pub fn add(&mut self, run: &Run, size: u64) {
         self.held += run.len;
-        let start = run.index.saturating_mul(FILE_BLOCK);
+        let start = run.index.saturating_mul(EXTENT);
         self.beyond += u64::from(start >= size);
         // Whoever makes the file longer zeroes up to the end of its last grain only.
         let end = size.next_multiple_of(BLOCK as u64);
@@ -145,7 +145,7 @@ pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
             Err(why) => faults.push(format!(
                 "the map entry of file block {index} is damaged ({why}): {} KiB of contents are \
                  lost",
-                FILE_BLOCK_BLOCKS * 4
+                EXTENT_BLOCKS * 4
             )),
         }
     }

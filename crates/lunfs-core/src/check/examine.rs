@@ -1,7 +1,7 @@
 //! One object: its lock, its body, its trees.
 
 use lunfs_format::{
-    BlockNo, Content, Descriptor, FileKind, Lock, LockMode, LockObject, Tree, stored_checksum,
+    BlockNo, Content, FileKind, Inode, Lock, LockMode, LockObject, Tree, stored_checksum,
 };
 
 use super::content::{self, Faults, Orphan};
@@ -48,29 +48,29 @@ impl Walk<'_, '_> {
         at: BlockNo,
         role: Role,
         pair: &Pair,
-    ) -> std::result::Result<Option<Descriptor>, String> {
+    ) -> std::result::Result<Option<Inode>, String> {
         let lock = pair.lock.map_err(|why| format!("its lock is damaged: {why}"))?;
         self.judge_birth(at, &lock)?;
-        let is_void = role == Role::Orphan && lock.mode == LockMode::Void;
-        if !is_void && let Some(why) = rules::lock(&lock, LockObject::Descriptor) {
+        let is_deleted = role == Role::Orphan && lock.mode == LockMode::Deleted;
+        if !is_deleted && let Some(why) = rules::lock(&lock, LockObject::Inode) {
             return Err(why);
         }
-        let body = Descriptor::decode(&pair.body, self.media.volume(), at.plus(1))
+        let body = Inode::decode(&pair.body, self.media.volume(), at.plus(1))
             .map_err(|why| format!("its body is damaged: {why}"))?;
-        let stamp = rules::stamp(&lock, body.version, stored_checksum(&pair.body));
+        let lvb = rules::lvb(&lock, body.version, stored_checksum(&pair.body));
         let faults = [
             rules::owner(body.owner, at),
             rules::birth(body.version, &lock),
-            stamp.filter(|_| !is_void),
+            lvb.filter(|_| !is_deleted),
         ];
         self.report(at, faults.into_iter().flatten().collect());
         match (role, body.kind) {
-            (Role::Orphan, FileKind::Void) => {
+            (Role::Orphan, FileKind::Deleted) => {
                 self.report(at, rules::void(&body).into_iter().collect());
                 Ok(None)
             }
-            (_, FileKind::Void) => Err("it was deleted but is still referred to".into()),
-            _ if is_void => Err("its lock is void but its body is not".into()),
+            (_, FileKind::Deleted) => Err("it was deleted but is still referred to".into()),
+            _ if is_deleted => Err("its lock is void but its body is not".into()),
             _ => {
                 self.judge_kind(at, &body);
                 Ok(Some(body))
@@ -89,7 +89,7 @@ impl Walk<'_, '_> {
         }
     }
 
-    fn judge_kind(&mut self, at: BlockNo, body: &Descriptor) {
+    fn judge_kind(&mut self, at: BlockNo, body: &Inode) {
         if let Some(wanted) = self.objects.get(&at).and_then(|object| object.kind)
             && wanted != body.kind
         {
@@ -103,7 +103,7 @@ impl Walk<'_, '_> {
     }
 
     /// Walks the trees of an object and judges what they hold.
-    async fn follow(&mut self, at: BlockNo, role: Role, mut body: Descriptor) -> Result<()> {
+    async fn follow(&mut self, at: BlockNo, role: Role, mut body: Inode) -> Result<()> {
         let content = std::mem::take(&mut body.content);
         self.judge_content(at, role, &body, &content);
         let has_map =
@@ -181,7 +181,7 @@ impl Walk<'_, '_> {
     }
 
     /// Does the content go with the kind?
-    fn judge_content(&mut self, at: BlockNo, role: Role, body: &Descriptor, content: &Content) {
+    fn judge_content(&mut self, at: BlockNo, role: Role, body: &Inode, content: &Content) {
         let fault = match (body.kind, content) {
             // What is being emptied has a size of zero.
             _ if role == Role::Orphan => None,
@@ -192,7 +192,7 @@ impl Walk<'_, '_> {
                     body.size
                 ))
             }
-            (FileKind::File | FileKind::Directory | FileKind::Void | FileKind::Layer, _) => None,
+            (FileKind::File | FileKind::Directory | FileKind::Deleted | FileKind::Layer, _) => None,
             (FileKind::Symlink, Content::Bytes(target)) => {
                 rules::count("bytes of its target", body.size, target.len() as u64)
             }
@@ -205,7 +205,7 @@ impl Walk<'_, '_> {
         self.report(at, fault.into_iter().collect());
     }
 
-    fn judge_nlink(&mut self, at: BlockNo, role: Role, body: &Descriptor) {
+    fn judge_nlink(&mut self, at: BlockNo, role: Role, body: &Inode) {
         match role {
             Role::Orphan if body.nlink > 0 => {
                 let what = format!("it is an orphan but counts {} links", body.nlink);
@@ -230,7 +230,7 @@ impl Walk<'_, '_> {
     }
 
     /// The names of a directory.
-    fn directory(&mut self, at: BlockNo, role: Role, body: &Descriptor, found: Found) {
+    fn directory(&mut self, at: BlockNo, role: Role, body: &Inode, found: Found) {
         let count = found.entries.len() as u64;
         if role == Role::Orphan {
             if count > 0 {
@@ -257,7 +257,7 @@ impl Walk<'_, '_> {
         }
     }
 
-    fn judge_parent(&mut self, at: BlockNo, body: &Descriptor) {
+    fn judge_parent(&mut self, at: BlockNo, body: &Inode) {
         let parent = match self.objects.get(&at).map(|object| &object.place) {
             Some(Place::Root) => at,
             Some(Place::Name { directory, .. }) => *directory,
@@ -308,13 +308,7 @@ impl Walk<'_, '_> {
     }
 
     /// Judges the map of a file. Returns the blocks of its runs, unless some are lost.
-    fn file(
-        &mut self,
-        at: BlockNo,
-        role: Role,
-        body: &Descriptor,
-        map: &content::Map,
-    ) -> Option<u64> {
+    fn file(&mut self, at: BlockNo, role: Role, body: &Inode, map: &content::Map) -> Option<u64> {
         if map.beyond > 0 && role != Role::Orphan {
             let what = format!(
                 "{}: {} file blocks are allocated beyond the end",
@@ -337,7 +331,7 @@ impl Walk<'_, '_> {
     }
 
     /// The entries of an orphan directory.
-    fn orphans(&mut self, at: BlockNo, body: &Descriptor, found: &Found) {
+    fn orphans(&mut self, at: BlockNo, body: &Inode, found: &Found) {
         let (orphans, faults) = content::orphans(&found.entries);
         self.report(at, faults);
         if !found.is_partial {
@@ -371,7 +365,7 @@ fn kind_name(kind: FileKind) -> &'static str {
         FileKind::Socket => "a socket",
         FileKind::CharDevice => "a character device",
         FileKind::BlockDevice => "a block device",
-        FileKind::Void => "void",
+        FileKind::Deleted => "void",
         FileKind::Layer => "a layer",
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! nobody has the volume mounted -> what is left of each journal, put in place in memory
-//!     -> a check of that: nothing is used twice? -> in place on the disk -> clusters counted anew
+//!     -> a check of that: nothing is used twice? -> in place on the disk -> groups counted anew
 //!     -> flush -> the header says that nothing is to be replayed. The next mount frees the slot
 //! ```
 //!
@@ -20,12 +20,12 @@ use std::fmt;
 use std::rc::Rc;
 
 use lunfs_format::{
-    BLOCK, BlockNo, FileKind, Holder, JOURNAL_RING, JournalHeader, LockObject, Pulse, RECORD,
+    BLOCK, BlockNo, FileKind, Heartbeat, Holder, JOURNAL_RING, JournalHeader, LockObject, RECORD,
     SlotNo, Version, kind, kind_of,
 };
 
 use super::claim::{Basis, Claims};
-use super::clusters::whole_ring;
+use super::groups::whole_ring;
 use super::media::Media;
 use super::repair::{Repair, Work, space_kept};
 use super::report::{Options, Severity};
@@ -68,7 +68,7 @@ impl fmt::Display for GivenUp {
 /// A dead host, and what its journal wants in place.
 #[derive(Clone)]
 struct Dead {
-    pulse: Pulse,
+    heartbeat: Heartbeat,
     wanted: Wanted,
     refused: Option<Refused>,
 }
@@ -76,7 +76,7 @@ struct Dead {
 /// A journal that cannot be replayed.
 #[derive(Clone)]
 struct Refused {
-    cluster: BlockNo,
+    group: BlockNo,
     why: Error,
     /// Its last record.
     last: u64,
@@ -86,7 +86,7 @@ struct Refused {
 
 impl Dead {
     fn life(&self) -> Holder {
-        Holder { slot: self.pulse.slot, incarnation: self.pulse.incarnation }
+        Holder { slot: self.heartbeat.slot, incarnation: self.heartbeat.incarnation }
     }
 }
 
@@ -107,8 +107,8 @@ pub fn give_up_journals<'a>(
         let _alone = keep_hosts_out(env, identity, others_are_gone).await?;
         // As before every replay: the last record may have come no further than a cache of the
         // disk, and a power loss could leave half of it in place.
-        env.disk.flush().await?;
-        let media = Media::open(&*env.disk, &mut Claims::default()).await?;
+        env.lun.flush().await?;
+        let media = Media::open(&*env.lun, &mut Claims::default()).await?;
         let mut dead = dead_hosts(&media).await?;
         if dead.iter().all(|host| host.refused.is_none()) {
             return Ok(Vec::new());
@@ -145,8 +145,8 @@ fn told(dead: &[Dead], trial: &Trial) -> Vec<GivenUp> {
     let told = refused.map(|(host, refused)| {
         let locked = trial.locked.iter().filter(|(holder, _)| *holder == host.life());
         GivenUp {
-            slot: host.pulse.slot,
-            host: host.pulse.name.clone(),
+            slot: host.heartbeat.slot,
+            host: host.heartbeat.name.clone(),
             why: refused.why.cause().into(),
             in_doubt: locked.map(|(_, path)| path.clone()).collect(),
         }
@@ -164,53 +164,53 @@ async fn dead_hosts(media: &Media<'_>) -> Result<Vec<Dead>> {
         return Err(Error::new(Kind::Corrupt, why));
     }
     let mut dead = Vec::new();
-    for pulse in slots.live().filter_map(|slot| slots.pulse(slot)) {
-        let (wanted, refused) = match pulse.journal {
-            Some(cluster) if is_journal_of(media, cluster, pulse.slot).await? => {
-                match records(media, pulse, cluster).await {
+    for heartbeat in slots.live().filter_map(|slot| slots.heartbeat(slot)) {
+        let (wanted, refused) = match heartbeat.journal {
+            Some(group) if is_journal_of(media, group, heartbeat.slot).await? => {
+                match records(media, heartbeat, group).await {
                     Ok(wanted) => (wanted.unwrap_or_default(), None),
-                    Err(why) => remains(media, pulse, cluster, why).await?,
+                    Err(why) => remains(media, heartbeat, group, why).await?,
                 }
             }
             Some(_) | None => (Wanted::default(), None),
         };
-        dead.push(Dead { pulse: pulse.clone(), wanted, refused });
+        dead.push(Dead { heartbeat: heartbeat.clone(), wanted, refused });
     }
     Ok(dead)
 }
 
-/// A host may have died before it had the cluster that it names.
-async fn is_journal_of(media: &Media<'_>, cluster: BlockNo, slot: SlotNo) -> Result<bool> {
-    if media.geometry.cluster_of(cluster).is_none() {
+/// A host may have died before it had the group that it names.
+async fn is_journal_of(media: &Media<'_>, group: BlockNo, slot: SlotNo) -> Result<bool> {
+    if media.geometry.group_of(group).is_none() {
         return Ok(false);
     }
-    let lock = media.lock(cluster).await?.map_err(|why| Error::corrupt(cluster, &why))?;
+    let lock = media.lock(group).await?.map_err(|why| Error::corrupt(group, &why))?;
     Ok(lock.object == LockObject::Journal && lock.payload == u64::from(slot.0))
 }
 
 async fn remains(
     media: &Media<'_>,
-    pulse: &Pulse,
-    cluster: BlockNo,
+    heartbeat: &Heartbeat,
+    group: BlockNo,
     why: Error,
 ) -> Result<(Wanted, Option<Refused>)> {
     let read = async |at, count| media.blocks(at, count).await;
-    let headers = Headers::read(media.volume(), cluster, read).await?;
+    let headers = Headers::read(media.volume(), group, read).await?;
     let tail = match &headers.newest {
         // The slot is what is damaged: it is older than its journal.
-        Some(header) if header.incarnation > pulse.incarnation => return Err(why),
-        Some(header) if header.incarnation == pulse.incarnation => header.tail_sequence,
+        Some(header) if header.incarnation > heartbeat.incarnation => return Err(why),
+        Some(header) if header.incarnation == heartbeat.incarnation => header.tail_sequence,
         // What was in place before the tail is found there.
         Some(_) | None => 0,
     };
-    let bytes = whole_ring(media, cluster).await?;
-    let dead = Holder { slot: pulse.slot, incarnation: pulse.incarnation };
-    let place = media.journal(cluster);
+    let bytes = whole_ring(media, group).await?;
+    let dead = Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation };
+    let place = media.journal(group);
     let ring = Ring { place: &place, dead, bytes: &bytes, is_blank_unwritten: headers.has_damage };
     let left = ring.remains(tail);
-    let blocks = (cluster.plus(JOURNAL_RING).0..).map(BlockNo).zip(bytes.chunks_exact(BLOCK));
+    let blocks = (group.plus(JOURNAL_RING).0..).map(BlockNo).zip(bytes.chunks_exact(BLOCK));
     let unreadable = blocks.filter(|(_, block)| *block == UNREADABLE).map(|(at, _)| at).collect();
-    Ok((left.wanted, Some(Refused { cluster, why, last: left.last, unreadable })))
+    Ok((left.wanted, Some(Refused { group, why, last: left.last, unreadable })))
 }
 
 // ---- try -------------------------------------------------------------------------------------
@@ -225,7 +225,7 @@ struct Trial {
     broken: BTreeSet<BlockNo>,
     /// Tree nodes that the tree of their lock does not have.
     unreferenced: BTreeSet<BlockNo>,
-    /// Clusters to be counted anew.
+    /// Groups to be counted anew.
     counted: Vec<Repair>,
     /// What refused hosts had locked.
     locked: Vec<(Holder, String)>,
@@ -233,21 +233,21 @@ struct Trial {
 
 /// Recovers all hosts in memory, and walks what comes of that.
 async fn tried(env: &Env, media: &Media<'_>, dead: &[Dead]) -> Result<Trial> {
-    let disk = Rc::new(Overlay::new(Rc::clone(&env.disk)));
-    let trial = Env { disk, ..env.clone() };
+    let disk = Rc::new(Overlay::new(Rc::clone(&env.lun)));
+    let trial = Env { lun: disk, ..env.clone() };
     put_in_place(&trial, media, dead).await?;
-    for Dead { pulse, .. } in dead {
+    for Dead { heartbeat, .. } in dead {
         let mut record = vec![0; media.superblock.logical_block as usize];
-        record[..RECORD].copy_from_slice(&freed(pulse, 0).encode(media.volume())[..]);
-        let at = media.geometry.slot_offset(pulse.slot);
-        trial.disk.write(at, record, true, Instant::FAR).await?;
+        record[..RECORD].copy_from_slice(&freed(heartbeat, 0).encode(media.volume())[..]);
+        let at = media.geometry.slot_offset(heartbeat.slot);
+        trial.lun.write(at, record, true, Instant::FAR).await?;
     }
-    let (_, seen) = walked(&*trial.disk, &Options::default(), |walk| seen(walk, dead)).await?;
+    let (_, seen) = walked(&*trial.lun, &Options::default(), |walk| seen(walk, dead)).await?;
     seen
 }
 
 fn seen(walk: &Walk<'_, '_>, dead: &[Dead]) -> Result<Trial> {
-    if !walk.clusters.is_complete || walk.clusters.hide_a_journal() {
+    if !walk.groups.is_complete || walk.groups.hide_a_journal() {
         let why =
             "not all clusters can be read, so nobody knows what is in use; nothing was changed";
         return Err(Error::new(Kind::Corrupt, why));
@@ -272,12 +272,12 @@ fn seen(walk: &Walk<'_, '_>, dead: &[Dead]) -> Result<Trial> {
         .iter()
         .find(|(one, other)| holder_of(one).is_some() || holder_of(other).is_some());
     let locked = walk.objects.keys().filter_map(|at| Some((holder_of(at)?, walk.path(*at))));
-    let start = |cluster| walk.media.geometry.cluster_start(cluster);
+    let start = |group| walk.media.geometry.group_start(group);
     let counted = space::counted(walk).filter_map(|found| {
-        // What the lost record said of a cluster may have been its last version. It is made anew
+        // What the lost record said of a group may have been its last version. It is made anew
         // behind that, whatever its bitmap says.
-        let is_held = holder_of(&start(found.cluster)).is_some();
-        space_kept(found, is_held, walk.media.geometry.cluster_blocks)
+        let is_held = holder_of(&start(found.group)).is_some();
+        space_kept(found, is_held, walk.media.geometry.group_blocks)
     });
     let tally = &walk.tally;
     Ok(Trial {
@@ -310,10 +310,10 @@ async fn put_in_place(env: &Env, media: &Media<'_>, dead: &[Dead]) -> Result<()>
 }
 
 async fn put_down(work: &Work<'_>, dead: &[Dead], counted: &[Repair]) -> Result<()> {
-    let disk = &work.env.disk;
+    let disk = &work.env.lun;
     let refused = || dead.iter().filter_map(|host| Some((host, host.refused.as_ref()?)));
     // First: a block that can be read again after a crash would make the journal whole. Its replay
-    // would then use blocks that the clusters, counted anew without it, call free.
+    // would then use blocks that the groups, counted anew without it, call free.
     for at in refused().flat_map(|(_, refused)| &refused.unreadable) {
         disk.write(at.offset(), vec![0; BLOCK], true, Instant::FAR).await?;
     }
@@ -324,9 +324,9 @@ async fn put_down(work: &Work<'_>, dead: &[Dead], counted: &[Repair]) -> Result<
     disk.flush().await?;
     // Last: from here on the next mount frees the slot, and what its host had locked can be taken.
     // A crash before the second copy leaves an old one, which counts: recovery refuses it.
-    for (host, Refused { cluster, last, .. }) in refused() {
+    for (host, Refused { group, last, .. }) in refused() {
         let header = empty(host.life(), last + 1);
-        work.apply(&Repair::Header { at: *cluster, header, has_died: true }).await?;
+        work.apply(&Repair::Header { at: *group, header, has_died: true }).await?;
     }
     Ok(disk.flush().await?)
 }

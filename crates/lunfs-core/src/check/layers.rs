@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_format::{BlockNo, Descriptor, FileKind, Layer, LayerRef, Snapshot};
+use lunfs_format::{BlockNo, FileKind, Inode, Layer, LayerRef, Snapshot};
 
 use super::claim::Basis;
 use super::content::shown;
@@ -40,7 +40,7 @@ enum Referrer {
 
 impl Walk<'_, '_> {
     /// A disk: its top and its snapshots.
-    pub(super) fn disk(&mut self, at: BlockNo, body: &Descriptor, found: &Found) {
+    pub(super) fn disk(&mut self, at: BlockNo, body: &Inode, found: &Found) {
         if let Some(top) = body.top {
             self.reach_layer(top, at, &Referrer::Top);
         }
@@ -63,7 +63,7 @@ impl Walk<'_, '_> {
     }
 
     /// A layer: what it says of itself, and what is below it.
-    pub(super) fn layer(&mut self, at: BlockNo, body: &Descriptor) {
+    pub(super) fn layer(&mut self, at: BlockNo, body: &Inode) {
         let birth = body.version.birth;
         let layer = body.layer;
         self.layers.0.entry(at).or_default().says = Some((layer, body.size));

@@ -8,7 +8,7 @@ use lunfs_format::{
 };
 
 use super::claim::{Basis, Claims};
-use crate::env::Disk;
+use crate::env::Lun;
 use crate::error::{Error, Kind, Result};
 use crate::journal::replay::Place;
 
@@ -19,7 +19,7 @@ const ATTEMPTS_MAX: u32 = 3;
 
 /// A volume that is being read.
 pub(super) struct Media<'d> {
-    disk: &'d dyn Disk,
+    disk: &'d dyn Lun,
     pub superblock: Superblock,
     pub geometry: Geometry,
     /// Copies of the superblock that were read and are none.
@@ -34,7 +34,7 @@ pub(super) struct Pair {
 
 impl<'d> Media<'d> {
     /// Reads both copies of the superblock; one valid copy is enough to go on.
-    pub async fn open(disk: &'d dyn Disk, claims: &mut Claims) -> Result<Media<'d>> {
+    pub async fn open(disk: &'d dyn Lun, claims: &mut Claims) -> Result<Media<'d>> {
         let device = disk.capabilities();
         let mut copies = Vec::new();
         for at in SUPERBLOCK_COPIES {
@@ -69,14 +69,14 @@ impl<'d> Media<'d> {
         self.superblock.volume
     }
 
-    /// Where the journal lies whose cluster begins at `cluster`.
-    pub fn journal(&self, cluster: BlockNo) -> Place {
+    /// Where the journal lies whose group begins at `group`.
+    pub fn journal(&self, group: BlockNo) -> Place {
         let geometry = &self.geometry;
         Place {
             volume: self.volume(),
-            cluster,
-            cluster_blocks: geometry.cluster_blocks.into(),
-            clusters: geometry.clusters_start..geometry.cluster_start(geometry.cluster_count),
+            group,
+            group_blocks: geometry.group_blocks.into(),
+            groups: geometry.groups_start..geometry.group_start(geometry.group_count),
         }
     }
 
@@ -97,7 +97,7 @@ impl<'d> Media<'d> {
         let mut body = bytes.split_off(BLOCK);
         let lock = self.lock_in(&bytes, at);
         let is_bound = |lock: Lock| lock.mode == LockMode::Free;
-        if lock.is_ok_and(|lock| is_bound(lock) && lock.stamp.checksum != stored_checksum(&body)) {
+        if lock.is_ok_and(|lock| is_bound(lock) && lock.lvb.checksum != stored_checksum(&body)) {
             // One read of two blocks is not one moment: a body that was read before its holder let
             // go is no damage.
             body = self.blocks(at.plus(1), 1).await?;
@@ -118,7 +118,7 @@ impl<'d> Media<'d> {
 }
 
 /// Reads bytes below `size`.
-async fn read(disk: &dyn Disk, size: u64, at: u64, len: usize) -> Result<Vec<u8>> {
+async fn read(disk: &dyn Lun, size: u64, at: u64, len: usize) -> Result<Vec<u8>> {
     let fail = |why: &str| {
         let block = at / BLOCK as u64;
         Error::new(Kind::Io, format!("block {block} cannot be read, so nothing is proven: {why}"))

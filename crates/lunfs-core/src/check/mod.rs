@@ -6,7 +6,7 @@
 //! the replay: the question is what that one refuses.
 //!
 //! ```text
-//!  superblocks -> slots -> clusters, journals -> walk from the root and the orphan directories
+//!  superblocks -> slots -> groups, journals -> walk from the root and the orphan directories
 //!                                                  |  objects, names, references to blocks
 //!                                                  v
 //!              slots again -> names and links, space (R12) -> settle -> Report
@@ -17,7 +17,7 @@
 //! | `report` | options, findings, the report |
 //! | `claim` | findings that may still turn out to be changes under way |
 //! | `media` | reading, the superblock |
-//! | `slots`, `clusters` | the heartbeat region; system locks, clusters, journals |
+//! | `slots`, `groups` | the heartbeat region; system locks, groups, journals |
 //! | `unreplayed` | journals that recovery would refuse |
 //! | `walk`, `examine`, `tree` | collecting: objects, their trees, references |
 //! | `content`, `rules` | judging what a block or tree says: pure |
@@ -36,10 +36,10 @@
 //!   covers.
 
 mod claim;
-mod clusters;
 mod content;
 mod examine;
 mod give_up;
+mod groups;
 mod layers;
 mod media;
 mod nameless;

@@ -3,7 +3,7 @@
 //! Where the storage lost all that was last written of a directory, the directory is there as it
 //! was before, and nothing contradicts it. What it lacks by now is found where it lies.
 
-use lunfs_format::{BLOCK, BlockNo, Descriptor, FileKind};
+use lunfs_format::{BLOCK, BlockNo, FileKind, Inode};
 
 use super::claim::Basis;
 use super::media::Media;
@@ -41,7 +41,7 @@ impl Walk<'_, '_> {
 }
 
 /// The body of a file that was not deleted: that makes it void before its place is free.
-fn living(media: &Media<'_>, at: BlockNo, block: &[u8]) -> Option<Descriptor> {
-    let body = Descriptor::decode(block, media.volume(), at).ok()?;
-    (body.kind != FileKind::Void).then_some(body)
+fn living(media: &Media<'_>, at: BlockNo, block: &[u8]) -> Option<Inode> {
+    let body = Inode::decode(block, media.volume(), at).ok()?;
+    (body.kind != FileKind::Deleted).then_some(body)
 }

@@ -1,23 +1,23 @@
 //! Mending what a check found, where nothing has to be guessed: first a plan, then its writes.
 //!
 //! What is mended is what hosts meet at (superblock, slots, doorbells, locks of journals) and what
-//! can be counted anew (clusters). Files and directories are not: what is right there nobody can
+//! can be counted anew (groups). Files and directories are not: what is right there nobody can
 //! know. And nothing becomes free where that might be a file that its directory has lost.
 //!
 //! Invariants:
-//! - Nobody has the volume mounted: every life mark is ours meanwhile, and whoever still ran a slot
-//!   whose pulse is damaged has stopped by himself, since his lease is over.
+//! - Nobody has the volume mounted: every liveness lock is ours meanwhile, and whoever still ran a slot
+//!   whose heartbeat is damaged has stopped by himself, since his lease is over.
 //! - Each step is of use alone. A crash between two leaves the rest for the next repair.
 
 use std::fmt;
 
 use lunfs_format::{
-    Bitmap, BlockNo, Cluster, Doorbell, Incarnation, JOURNAL_HEADERS, JournalHeader, Lock,
-    LockMode, LockObject, Pulse, PulseState, RECORD, SlotNo, Stamp, Version, stored_checksum,
+    Bitmap, BlockNo, Doorbell, Group, Heartbeat, HeartbeatState, Incarnation, JOURNAL_HEADERS,
+    JournalHeader, Lock, LockMode, LockObject, Lvb, RECORD, SlotNo, Version, stored_checksum,
 };
 
 use super::claim::Claims;
-use super::clusters::Journal;
+use super::groups::Journal;
 use super::media::Media;
 use super::report::Options;
 use super::run::check;
@@ -29,7 +29,7 @@ use crate::error::{Error, Kind, Result};
 use crate::membership::keep_hosts_out;
 use crate::types::{Boxed, Identity};
 
-/// More than a slot can have had lives, a cluster's header versions, or a lock generations since
+/// More than a slot can have had lives, a group's header versions, or a lock generations since
 /// the last one that is known: what is made anew goes on behind them. Each has room for 2^63.
 const SKIPPED: u64 = 1 << 32;
 
@@ -45,20 +45,20 @@ pub enum Repair {
     Journal {
         /// Whose, as its header says.
         slot: SlotNo,
-        /// Where its cluster begins.
+        /// Where its group begins.
         at: BlockNo,
     },
     /// The header of a journal is made anew.
     Header {
-        /// Where its cluster begins.
+        /// Where its group begins.
         at: BlockNo,
         /// What it says: where its replay begins, or that it is empty.
         header: JournalHeader,
         /// Its host died, and the next host that mounts replays it.
         has_died: bool,
     },
-    /// A damaged pulse is made anew, or one that dead hosts claimed in a circle.
-    Pulse {
+    /// A damaged heartbeat is made anew, or one that dead hosts claimed in a circle.
+    Heartbeat {
         /// Which slot.
         slot: SlotNo,
         /// Its last life, as its journal says; or the one it is free at.
@@ -78,10 +78,10 @@ pub enum Repair {
         /// Which.
         entry: u32,
     },
-    /// The bitmap of a cluster is made to say what is in use, with header and lock made anew.
+    /// The bitmap of a group is made to say what is in use, with header and lock made anew.
     Space {
-        /// Which cluster.
-        cluster: u64,
+        /// Which group.
+        group: u64,
         /// What it says. `None`: its header or lock is damaged.
         says: Option<Bitmap>,
         /// What it is to say.
@@ -98,25 +98,21 @@ impl fmt::Display for Repair {
                 let what = if *has_died { "all its records are there" } else { "it is empty" };
                 write!(f, "the header of the journal of slot {}: {what}", header.slot)
             }
-            Repair::Pulse { slot, has_died: true, incarnation, .. } => {
+            Repair::Heartbeat { slot, has_died: true, incarnation, .. } => {
                 write!(
                     f,
                     "the pulse of slot {slot}: it died in life {incarnation}, the next mount "
                 )?;
                 f.write_str("recovers it")
             }
-            Repair::Pulse { slot, .. } => write!(f, "the pulse of slot {slot}: it is free"),
+            Repair::Heartbeat { slot, .. } => write!(f, "the pulse of slot {slot}: it is free"),
             Repair::Doorbell { slot, entry } => write!(f, "doorbell entry {entry} of slot {slot}"),
-            Repair::Space { cluster, says: Some(says), is } => {
+            Repair::Space { group, says: Some(says), is } => {
                 let (before, after) = (says.count_free(), is.count_free());
-                write!(f, "the bitmap of cluster {cluster}: {after} blocks are free, not {before}")
+                write!(f, "the bitmap of cluster {group}: {after} blocks are free, not {before}")
             }
-            Repair::Space { cluster, says: None, is } => {
-                write!(
-                    f,
-                    "header and lock of cluster {cluster}: {} blocks are free",
-                    is.count_free()
-                )
+            Repair::Space { group, says: None, is } => {
+                write!(f, "header and lock of cluster {group}: {} blocks are free", is.count_free())
             }
         }
     }
@@ -126,15 +122,17 @@ impl fmt::Display for Repair {
 
 /// The header of a journal that has none, if its slot and its records say what it was.
 fn header(journal: &Journal, slots: &Slots) -> Option<Repair> {
-    let pulse = slots.pulse(journal.slot).filter(|pulse| pulse.journal == Some(journal.start))?;
+    let heartbeat = slots
+        .heartbeat(journal.slot)
+        .filter(|heartbeat| heartbeat.journal == Some(journal.start))?;
     let is_lost = journal.has_begun && journal.lacks_header;
-    let has_died = pulse.state != PulseState::Free;
+    let has_died = heartbeat.state != HeartbeatState::Free;
     let header = match has_died {
-        true => journal.salvaged_in(pulse)?,
+        true => journal.salvaged_in(heartbeat)?,
         // Its last life has ended, with all that it had written in place.
         false => JournalHeader {
             slot: journal.slot,
-            incarnation: Incarnation(pulse.incarnation.0.checked_sub(1)?),
+            incarnation: Incarnation(heartbeat.incarnation.0.checked_sub(1)?),
             version: Version::default(),
             tail_sequence: 1,
             tail_position: 0,
@@ -153,32 +151,32 @@ pub(super) fn plan(
 ) -> Vec<Repair> {
     let mut repairs: Vec<Repair> =
         media.damaged_copies.iter().map(|at| Repair::Superblock { at: *at }).collect();
-    let lockless = walk.clusters.journals.iter().filter(|journal| journal.is_lockless);
+    let lockless = walk.groups.journals.iter().filter(|journal| journal.is_lockless);
     repairs.extend(lockless.map(|found| Repair::Journal { slot: found.slot, at: found.start }));
-    repairs.extend(walk.clusters.journals.iter().filter_map(|journal| header(journal, slots)));
-    // Which journals there are, and so what a slot left, is known only if all clusters are.
-    if walk.clusters.is_complete {
-        repairs.extend(slots.damaged().filter_map(|slot| pulse(slot, walk)));
+    repairs.extend(walk.groups.journals.iter().filter_map(|journal| header(journal, slots)));
+    // Which journals there are, and so what a slot left, is known only if all groups are.
+    if walk.groups.is_complete {
+        repairs.extend(slots.damaged().filter_map(|slot| heartbeat(slot, walk)));
     }
-    repairs.extend(slots.in_circles().map(|pulse| Repair::Pulse {
-        slot: pulse.slot,
-        incarnation: pulse.incarnation,
-        journal: pulse.journal,
+    repairs.extend(slots.in_circles().map(|heartbeat| Repair::Heartbeat {
+        slot: heartbeat.slot,
+        incarnation: heartbeat.incarnation,
+        journal: heartbeat.journal,
         has_died: true,
-        progress: pulse.progress,
+        progress: heartbeat.progress,
     }));
     let bells = slots.damaged_bells();
     repairs.extend(bells.map(|(slot, entry)| Repair::Doorbell { slot, entry }));
-    if is_at_rest && walk.clusters.is_complete {
-        let (is_whole, blocks) = (walk.is_whole(), media.geometry.cluster_blocks);
+    if is_at_rest && walk.groups.is_complete {
+        let (is_whole, blocks) = (walk.is_whole(), media.geometry.group_blocks);
         repairs.extend(space::mismatches(walk).filter_map(|found| space(found, is_whole, blocks)));
     }
     repairs
 }
 
-/// What the bitmap of a cluster with so many blocks is to say, unless it does.
+/// What the bitmap of a group with so many blocks is to say, unless it does.
 fn space(found: Count, is_whole: bool, blocks: u32) -> Option<Repair> {
-    let Count { cluster, says, wanted } = found;
+    let Count { group, says, wanted } = found;
     let is = match &says {
         _ if is_whole => wanted,
         // What nothing refers to may be what the damage hides.
@@ -189,24 +187,24 @@ fn space(found: Count, is_whole: bool, blocks: u32) -> Option<Repair> {
             all
         }
     };
-    (says.as_ref() != Some(&is)).then_some(Repair::Space { cluster, says, is })
+    (says.as_ref() != Some(&is)).then_some(Repair::Space { group, says, is })
 }
 
-/// A cluster that is to call nothing free that is in use by its bitmap or by what refers to it.
+/// A group that is to call nothing free that is in use by its bitmap or by what refers to it.
 /// `is_old`: its header is an old one, so it is made anew even if it does.
 pub(super) fn space_kept(found: Count, is_old: bool, blocks: u32) -> Option<Repair> {
-    let (cluster, says) = (found.cluster, found.says.clone());
-    let as_it_is = |is: Bitmap| Repair::Space { cluster, says: Some(is.clone()), is };
+    let (group, says) = (found.group, found.says.clone());
+    let as_it_is = |is: Bitmap| Repair::Space { group, says: Some(is.clone()), is };
     space(found, false, blocks).or_else(|| says.filter(|_| is_old).map(as_it_is))
 }
 
-/// What a slot was when its pulse was damaged, by its journal and the locks that name it. `None`:
+/// What a slot was when its heartbeat was damaged, by its journal and the locks that name it. `None`:
 /// they contradict each other, or say too little.
-fn pulse(slot: SlotNo, walk: &Walk<'_, '_>) -> Option<Repair> {
+fn heartbeat(slot: SlotNo, walk: &Walk<'_, '_>) -> Option<Repair> {
     let holders = walk.locks.values().flatten().filter_map(|lock| lock.holder);
     let locked = holders.filter(|holder| holder.slot == slot).map(|holder| holder.incarnation);
     let last_locked = locked.max().unwrap_or_default();
-    let mut journals = walk.clusters.journals.iter().filter(|journal| journal.slot == slot);
+    let mut journals = walk.groups.journals.iter().filter(|journal| journal.slot == slot);
     let journal = journals.next();
     if journals.next().is_some() {
         return None;
@@ -214,8 +212,8 @@ fn pulse(slot: SlotNo, walk: &Walk<'_, '_>) -> Option<Repair> {
     let at = journal.map(|journal| journal.start);
     match journal.filter(|journal| journal.has_begun) {
         // It would make the locks stale of a host whose journal nobody has replayed.
-        None if walk.clusters.hide_a_journal() => None,
-        None => Some(Repair::Pulse {
+        None if walk.groups.hide_a_journal() => None,
+        None => Some(Repair::Heartbeat {
             slot,
             incarnation: Incarnation(last_locked.0.saturating_add(SKIPPED)),
             journal: at,
@@ -225,7 +223,7 @@ fn pulse(slot: SlotNo, walk: &Walk<'_, '_>) -> Option<Repair> {
         Some(journal) => {
             // A later life than the journal's got no further than to take the journal.
             let incarnation = journal.life()?;
-            (last_locked <= incarnation).then_some(Repair::Pulse {
+            (last_locked <= incarnation).then_some(Repair::Heartbeat {
                 slot,
                 incarnation,
                 journal: at,
@@ -253,14 +251,14 @@ pub fn repair<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Vec<Repair>>> {
     Box::pin(async move {
-        let media = Media::open(&*env.disk, &mut Claims::default()).await?;
+        let media = Media::open(&*env.lun, &mut Claims::default()).await?;
         let _alone = keep_hosts_out(env, identity, others_are_gone).await?;
-        let repairs = check(&*env.disk, &Options::default()).await?.repairs;
+        let repairs = check(&*env.lun, &Options::default()).await?.repairs;
         let work = Work { env, media: &media, identity };
         for repair in &repairs {
             work.apply(repair).await?;
         }
-        env.disk.flush().await?;
+        env.lun.flush().await?;
         Ok(repairs)
     })
 }
@@ -281,7 +279,7 @@ impl Work<'_> {
                 self.write(at.offset(), copy.to_vec()).await
             }
             Repair::Journal { slot, at } => {
-                self.write_lock(*at, LockObject::Journal, Stamp::default(), slot.0.into()).await
+                self.write_lock(*at, LockObject::Journal, Lvb::default(), slot.0.into()).await
             }
             Repair::Header { at, header, .. } => {
                 // Either alone suffices; each version has its own place.
@@ -293,18 +291,18 @@ impl Work<'_> {
                 }
                 Ok(())
             }
-            Repair::Pulse { slot, incarnation, journal, has_died, progress } => {
-                let mut pulse = Pulse::free(*slot, *incarnation, self.env.rng.next());
-                pulse.journal = *journal;
-                pulse.geometry_epoch = self.media.superblock.geometry_epoch;
+            Repair::Heartbeat { slot, incarnation, journal, has_died, progress } => {
+                let mut heartbeat = Heartbeat::free(*slot, *incarnation, self.env.rng.next());
+                heartbeat.journal = *journal;
+                heartbeat.geometry_epoch = self.media.superblock.geometry_epoch;
                 if *has_died {
-                    pulse.state = PulseState::Dead;
-                    pulse.timing = self.media.superblock.timing;
-                    pulse.machine = self.identity.machine_on(volume);
-                    pulse.boot = self.identity.boot;
-                    pulse.progress = *progress;
+                    heartbeat.state = HeartbeatState::Dead;
+                    heartbeat.timing = self.media.superblock.timing;
+                    heartbeat.machine = self.identity.machine_on(volume);
+                    heartbeat.boot = self.identity.boot;
+                    heartbeat.progress = *progress;
                 }
-                let record = self.padded(&pulse.encode(volume)[..]);
+                let record = self.padded(&heartbeat.encode(volume)[..]);
                 self.write(geometry.slot_offset(*slot), record).await
             }
             Repair::Doorbell { slot, entry } => {
@@ -312,46 +310,44 @@ impl Work<'_> {
                 let at = geometry.doorbell_offset(*slot, *entry);
                 self.write(at, self.padded(&bell[..])).await
             }
-            Repair::Space { cluster, says, is } => {
-                self.count_anew(*cluster, says.as_ref(), is).await
-            }
+            Repair::Space { group, says, is } => self.count_anew(*group, says.as_ref(), is).await,
         }
     }
 
-    async fn count_anew(&self, cluster: u64, says: Option<&Bitmap>, is: &Bitmap) -> Result<()> {
-        let (volume, at) = (self.media.volume(), self.media.geometry.cluster_start(cluster));
+    async fn count_anew(&self, group: u64, says: Option<&Bitmap>, is: &Bitmap) -> Result<()> {
+        let (volume, at) = (self.media.volume(), self.media.geometry.group_start(group));
         let pair = self.media.pair(at).await?;
-        let header = Cluster::decode(&pair.body, volume, at.plus(1)).ok();
+        let header = Group::decode(&pair.body, volume, at.plus(1)).ok();
         if says.is_some() && says != header.as_ref().map(|header| &header.bitmap) {
-            let why = format!("cluster {cluster} changed while the volume was repaired");
+            let why = format!("cluster {group} changed while the volume was repaired");
             return Err(Error::new(Kind::Busy, why));
         }
         // A bitmap that is wrong is one of the past, as a rule. Versions that went on from there
         // would be given twice: a new file would be younger than what a deleted one left in its
         // place, and a replay would take that for the newer one.
         let seen = header.map_or(0, |header| header.version.count);
-        let stamped = pair.lock.map_or(0, |lock| lock.stamp.version.count);
-        let header = Cluster {
+        let stamped = pair.lock.map_or(0, |lock| lock.lvb.version.count);
+        let header = Group {
             version: behind(seen.max(stamped), at)?,
             owner: at,
             bitmap: is.clone(),
-            ..Cluster::new(cluster, self.media.geometry.cluster_blocks)
+            ..Group::new(group, self.media.geometry.group_blocks)
         };
         let body = header.encode(volume, at.plus(1));
         // A crash that tears it leaves a header that the next repair makes anew.
         self.write(at.plus(1).offset(), body.to_vec()).await?;
         // A crash before this leaves a header that is newer than its lock saw: whoever takes the
         // lock believes it. The other way round it would be a header that was lost.
-        let stamp = Stamp { version: header.version, checksum: stored_checksum(&body[..]) };
-        self.write_lock(at, LockObject::Cluster, stamp, 0).await
+        let lvb = Lvb { version: header.version, checksum: stored_checksum(&body[..]) };
+        self.write_lock(at, LockObject::Group, lvb, 0).await
     }
 
-    /// Makes the lock of a cluster anew. Nobody holds it.
+    /// Makes the lock of a group anew. Nobody holds it.
     async fn write_lock(
         &self,
         at: BlockNo,
         object: LockObject,
-        stamp: Stamp,
+        lvb: Lvb,
         payload: u64,
     ) -> Result<()> {
         let before = self.media.lock(at).await?.map_or(0, |lock| lock.generation.count);
@@ -361,7 +357,7 @@ impl Work<'_> {
             holder: None,
             generation: behind(before, at)?,
             nonce: self.env.rng.next(),
-            stamp,
+            lvb,
             giver: None,
             payload,
         };
@@ -377,11 +373,11 @@ impl Work<'_> {
     }
 
     async fn write(&self, at: u64, bytes: Vec<u8>) -> Result<()> {
-        Ok(self.env.disk.write(at, bytes, true, Instant::FAR).await?)
+        Ok(self.env.lun.write(at, bytes, true, Instant::FAR).await?)
     }
 }
 
-/// A version of something in a cluster's lock or header behind all that there can have been.
+/// A version of something in a group's lock or header behind all that there can have been.
 fn behind(count: u64, at: BlockNo) -> Result<Version> {
     let count = count.checked_add(SKIPPED).filter(|count| *count <= i64::MAX.cast_unsigned());
     let count = count.ok_or_else(|| Error::damaged(at, "no version is left for it"))?;

@@ -61,12 +61,12 @@ pub struct Report {
     pub symlinks: u64,
     /// Fifos, sockets and device nodes.
     pub others: u64,
-    /// Blocks in use in initialised clusters, with their locks, headers and journals.
+    /// Blocks in use in initialised groups, with their locks, headers and journals.
     pub blocks_used: u64,
-    /// Blocks free, those of clusters never initialised included.
+    /// Blocks free, those of groups never initialised included.
     pub blocks_free: u64,
-    /// Clusters initialised.
-    pub clusters: u64,
+    /// Groups initialised.
+    pub groups: u64,
     /// Files and runs of blocks listed as orphans.
     pub orphans: u64,
     /// Slots that are not free.
@@ -83,7 +83,7 @@ impl Report {
         self.errors().next().is_none()
     }
 
-    /// Says of the host in a slot what is known from elsewhere: its pulse says that it lives, also
+    /// Says of the host in a slot what is known from elsewhere: its heartbeat says that it lives, also
     /// long after its death.
     pub fn tell_presence(&mut self, slot: SlotNo, presence: &str) {
         let host = format!("slot {slot} (host ");

@@ -1,7 +1,7 @@
 //! What a lock and its body must be: pure judgements. `None`: nothing is wrong.
 
 use lunfs_format::{
-    BlockNo, Content, Descriptor, Holder, JournalHeader, Lock, LockMode, LockObject, Tree, Version,
+    BlockNo, Content, Holder, Inode, JournalHeader, Lock, LockMode, LockObject, Tree, Version,
 };
 
 use super::slots::Slots;
@@ -13,7 +13,7 @@ pub(super) fn lock(lock: &Lock, object: LockObject) -> Option<String> {
     }
     match lock.mode {
         LockMode::Free | LockMode::Exclusive => None,
-        LockMode::Void => Some("its lock says that nothing is here any more".into()),
+        LockMode::Deleted => Some("its lock says that nothing is here any more".into()),
         LockMode::Shared | LockMode::MultiWriter | LockMode::Frozen => {
             Some(format!("its lock is in mode {:?}, which this version does not know", lock.mode))
         }
@@ -22,8 +22,8 @@ pub(super) fn lock(lock: &Lock, object: LockObject) -> Option<String> {
 
 fn covers(object: LockObject) -> &'static str {
     match object {
-        LockObject::Cluster => "a cluster",
-        LockObject::Descriptor => "a descriptor",
+        LockObject::Group => "a cluster",
+        LockObject::Inode => "a descriptor",
         LockObject::Journal => "a journal",
         LockObject::System => "something of the whole volume",
     }
@@ -31,8 +31,8 @@ fn covers(object: LockObject) -> &'static str {
 
 /// What a body's version and checksum say against the stamp: it binds while nobody holds the lock,
 /// and under a holder the body is not older.
-pub(super) fn stamp(lock: &Lock, version: Version, checksum: u32) -> Option<String> {
-    let saw = lock.stamp.version;
+pub(super) fn lvb(lock: &Lock, version: Version, checksum: u32) -> Option<String> {
+    let saw = lock.lvb.version;
     if version < saw {
         return Some(format!(
             "its body has version {version}, its lock saw {saw}: a write was lost, and what it \
@@ -48,11 +48,11 @@ pub(super) fn stamp(lock: &Lock, version: Version, checksum: u32) -> Option<Stri
              wrote without holding it"
         ));
     }
-    (checksum != lock.stamp.checksum).then(|| {
+    (checksum != lock.lvb.checksum).then(|| {
         format!(
             "its body has the checksum {checksum:#010x}, its lock saw {:#010x} at the same version \
              {saw}: two different images of one version were written",
-            lock.stamp.checksum
+            lock.lvb.checksum
         )
     })
 }
@@ -63,7 +63,7 @@ pub(super) fn owner(found: BlockNo, lock: BlockNo) -> Option<String> {
         .then(|| format!("its body belongs to the lock in block {found}, not to its own"))
 }
 
-/// What is wrong with the age of a descriptor's body: it was made together with its lock.
+/// What is wrong with the age of an inode's body: it was made together with its lock.
 pub(super) fn birth(body: Version, lock: &Lock) -> Option<String> {
     let (found, wanted) = (body.birth, lock.generation.birth);
     (found != wanted).then(|| {
@@ -75,7 +75,7 @@ pub(super) fn birth(body: Version, lock: &Lock) -> Option<String> {
 }
 
 /// What is wrong with a void body.
-pub(super) fn void(body: &Descriptor) -> Option<String> {
+pub(super) fn void(body: &Inode) -> Option<String> {
     let is_empty = body.content == Content::Empty && body.xattrs == Tree::Empty;
     (!is_empty).then(|| "it is void but still has content, which will never be freed".into())
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use futures_util::{FutureExt, TryFutureExt};
-use lunfs_format::{BlockNo, FRONTIER_LOCK, RENAME_LOCK};
+use lunfs_format::{BlockNo, INIT_LIMIT_LOCK, RENAME_LOCK};
 
 use super::claim::{Basis, Claims};
-use super::clusters::{Clusters, FIXED};
+use super::groups::{FIXED, Groups};
 use super::media::Media;
 use super::repair;
 use super::report::{Options, Report};
@@ -16,20 +16,20 @@ use super::slots::Slots;
 use super::space;
 use super::unreplayed;
 use super::walk::Walk;
-use crate::env::Disk;
+use crate::env::Lun;
 use crate::error::Result;
 use crate::types::Boxed;
 
 /// Reads the whole volume and reports what is wrong. Writes nothing.
 ///
 /// `Err` only when nothing can be said: there is no superblock, or the device fails.
-pub fn check<'a>(disk: &'a dyn Disk, options: &'a Options<'a>) -> Boxed<'a, Result<Report>> {
+pub fn check<'a>(disk: &'a dyn Lun, options: &'a Options<'a>) -> Boxed<'a, Result<Report>> {
     walked(disk, options, |_| ()).map_ok(|(report, ())| report).boxed_local()
 }
 
 /// The same; `look` sees the walk itself.
 pub(super) fn walked<'a, T: 'a>(
-    disk: &'a dyn Disk,
+    disk: &'a dyn Lun,
     options: &'a Options<'a>,
     look: impl FnOnce(&Walk<'_, '_>) -> T + 'a,
 ) -> Boxed<'a, Result<(Report, T)>> {
@@ -37,9 +37,9 @@ pub(super) fn walked<'a, T: 'a>(
         let mut claims = Claims::default();
         let media = Media::open(disk, &mut claims).await?;
         let before = Slots::read(&media).await?;
-        let clusters = Clusters::read(&media, &mut claims).await?;
-        let counted = space::count(&media, &clusters);
-        let mut walk = Walk::new(&media, &clusters);
+        let groups = Groups::read(&media, &mut claims).await?;
+        let counted = space::count(&media, &groups);
+        let mut walk = Walk::new(&media, &groups);
         walk.run(|blocks| {
             if let Some(progress) = options.progress {
                 progress(blocks.min(counted.allocated), counted.allocated);
@@ -52,7 +52,7 @@ pub(super) fn walked<'a, T: 'a>(
         let after = Slots::read(&media).await?;
         let is_at_rest = before.is_at_rest_until(&after);
         judge_holders(&mut walk, &after);
-        let pending_journals = clusters.judge_journals(&media, &after, &mut walk.claims);
+        let pending_journals = groups.judge_journals(&media, &after, &mut walk.claims);
         unreplayed::judge(&media, &after, &pending_journals, &mut walk.claims).await?;
         if is_at_rest && walk.is_whole() {
             walk.find_nameless().await?;
@@ -73,8 +73,8 @@ pub(super) fn walked<'a, T: 'a>(
             symlinks: walk.tally.symlinks,
             others: walk.tally.others,
             blocks_used: counted.used,
-            blocks_free: counted.free + never_initialised(&media, &clusters),
-            clusters: clusters.uses.len() as u64,
+            blocks_free: counted.free + never_initialised(&media, &groups),
+            groups: groups.uses.len() as u64,
             orphans: walk.tally.orphans,
             live_slots: before
                 .live()
@@ -104,7 +104,7 @@ fn judge_holders(walk: &mut Walk<'_, '_>, after: &Slots) {
         .collect();
     for (at, fault) in faults {
         let name = match at {
-            FRONTIER_LOCK => "the system lock \"frontier\"".into(),
+            INIT_LIMIT_LOCK => "the system lock \"frontier\"".into(),
             RENAME_LOCK => "the system lock \"rename\"".into(),
             _ if walk.objects.contains_key(&at) => walk.path(at),
             _ => format!("the cluster at block {at}"),
@@ -116,15 +116,15 @@ fn judge_holders(walk: &mut Walk<'_, '_>, after: &Slots) {
 fn compare_space(walk: &Walk<'_, '_>, is_at_rest: bool, claims: &mut Claims) {
     if !is_at_rest {
         claims.note(None, "hosts are live or were not recovered: space was not compared");
-    } else if !walk.clusters.is_complete {
+    } else if !walk.groups.is_complete {
         claims.note(None, "the frontier is damaged: space was not compared");
     } else {
         space::compare(walk, claims);
     }
 }
 
-fn never_initialised(media: &Media<'_>, clusters: &Clusters) -> u64 {
+fn never_initialised(media: &Media<'_>, groups: &Groups) -> u64 {
     let geometry = &media.geometry;
-    let untouched = geometry.cluster_count - clusters.uses.len() as u64;
-    untouched * (u64::from(geometry.cluster_blocks) - FIXED)
+    let untouched = geometry.group_count - groups.uses.len() as u64;
+    untouched * (u64::from(geometry.group_blocks) - FIXED)
 }

@@ -2,7 +2,8 @@
 
 use futures_util::future::join_all;
 use lunfs_format::{
-    BLOCK, BlockNo, DOORBELLS, DecodeError, Doorbell, Geometry, Holder, Pulse, PulseState, SlotNo,
+    BLOCK, BlockNo, DOORBELLS, DecodeError, Doorbell, Geometry, Heartbeat, HeartbeatState, Holder,
+    SlotNo,
 };
 
 use super::claim::{Basis, Claims};
@@ -14,7 +15,7 @@ const READ_SLOTS: u32 = 64;
 
 /// One slot as it was read.
 struct Slot {
-    pulse: std::result::Result<Pulse, DecodeError>,
+    heartbeat: std::result::Result<Heartbeat, DecodeError>,
     /// Doorbell entries that cannot be decoded.
     bells: Vec<(u32, DecodeError)>,
 }
@@ -44,47 +45,49 @@ impl Slots {
         Ok(Slots { geometry, all })
     }
 
-    fn pulses(&self) -> impl Iterator<Item = (SlotNo, &Slot)> {
+    fn heartbeats(&self) -> impl Iterator<Item = (SlotNo, &Slot)> {
         (0..).map(SlotNo).zip(&self.all)
     }
 
-    /// The pulse of a slot; `None`: there is no such slot, or it cannot be decoded.
-    pub fn pulse(&self, slot: SlotNo) -> Option<&Pulse> {
-        self.all.get(slot.0 as usize)?.pulse.as_ref().ok()
+    /// The heartbeat of a slot; `None`: there is no such slot, or it cannot be decoded.
+    pub fn heartbeat(&self, slot: SlotNo) -> Option<&Heartbeat> {
+        self.all.get(slot.0 as usize)?.heartbeat.as_ref().ok()
     }
 
-    /// Slots whose pulse cannot be decoded.
+    /// Slots whose heartbeat cannot be decoded.
     pub fn damaged(&self) -> impl Iterator<Item = SlotNo> {
-        self.pulses().filter(|(_, slot)| slot.pulse.is_err()).map(|(number, _)| number)
+        self.heartbeats().filter(|(_, slot)| slot.heartbeat.is_err()).map(|(number, _)| number)
     }
 
     /// Slots whose claimers lead back to them: nobody may recover one before another.
-    pub fn in_circles(&self) -> impl Iterator<Item = &Pulse> {
-        let claimer = |of: SlotNo| Some(self.pulse(of)?.claimer?.slot);
-        let is_in_one = move |pulse: &&Pulse| {
-            let claimers = std::iter::successors(claimer(pulse.slot), move |of| claimer(*of));
-            claimers.take(self.all.len()).any(|slot| slot == pulse.slot)
+    pub fn in_circles(&self) -> impl Iterator<Item = &Heartbeat> {
+        let claimer = |of: SlotNo| Some(self.heartbeat(of)?.claimer?.slot);
+        let is_in_one = move |heartbeat: &&Heartbeat| {
+            let claimers = std::iter::successors(claimer(heartbeat.slot), move |of| claimer(*of));
+            claimers.take(self.all.len()).any(|slot| slot == heartbeat.slot)
         };
-        self.all.iter().filter_map(|slot| slot.pulse.as_ref().ok()).filter(is_in_one)
+        self.all.iter().filter_map(|slot| slot.heartbeat.as_ref().ok()).filter(is_in_one)
     }
 
     /// Doorbell entries that cannot be decoded.
     pub fn damaged_bells(&self) -> impl Iterator<Item = (SlotNo, u32)> {
-        self.pulses().flat_map(|(number, slot)| slot.bells.iter().map(move |(e, _)| (number, *e)))
+        self.heartbeats()
+            .flat_map(|(number, slot)| slot.bells.iter().map(move |(e, _)| (number, *e)))
     }
 
     /// Slots that are not free.
     pub fn live(&self) -> impl Iterator<Item = SlotNo> {
-        let is_live =
-            |slot: &Slot| slot.pulse.as_ref().is_ok_and(|pulse| pulse.state != PulseState::Free);
-        self.pulses().filter(move |(_, slot)| is_live(slot)).map(|(number, _)| number)
+        let is_live = |slot: &Slot| {
+            slot.heartbeat.as_ref().is_ok_and(|heartbeat| heartbeat.state != HeartbeatState::Free)
+        };
+        self.heartbeats().filter(move |(_, slot)| is_live(slot)).map(|(number, _)| number)
     }
 
     /// Was nobody there from the first reading, this one, to the second? Whoever came and went
     /// raised an incarnation.
     pub fn is_at_rest_until(&self, later: &Slots) -> bool {
-        let life = |slot: &Slot| match &slot.pulse {
-            Ok(pulse) if pulse.state == PulseState::Free => Some(pulse.incarnation),
+        let life = |slot: &Slot| match &slot.heartbeat {
+            Ok(heartbeat) if heartbeat.state == HeartbeatState::Free => Some(heartbeat.incarnation),
             Ok(_) | Err(_) => None,
         };
         let mut pairs = self.all.iter().zip(&later.all);
@@ -93,10 +96,10 @@ impl Slots {
 
     /// May this holder be using what it holds, or may somebody replay its journal?
     pub fn may_live(&self, holder: Holder) -> bool {
-        match self.all.get(holder.slot.0 as usize).map(|slot| &slot.pulse) {
+        match self.all.get(holder.slot.0 as usize).map(|slot| &slot.heartbeat) {
             None => false,
             Some(Err(_)) => true,
-            Some(Ok(pulse)) => holder.incarnation >= pulse.incarnation,
+            Some(Ok(heartbeat)) => holder.incarnation >= heartbeat.incarnation,
         }
     }
 
@@ -107,13 +110,13 @@ impl Slots {
         let Some(slot) = self.all.get(number.0 as usize) else {
             return Some(format!("there is no slot {number}"));
         };
-        // A pulse that cannot be decoded was reported; nobody can judge its lives.
-        let pulse = slot.pulse.as_ref().ok()?;
-        let (has_begun, state) = match pulse.state {
-            PulseState::Free => (incarnation < pulse.incarnation, "free"),
-            _ => (incarnation <= pulse.incarnation, "in use"),
+        // A heartbeat that cannot be decoded was reported; nobody can judge its lives.
+        let heartbeat = slot.heartbeat.as_ref().ok()?;
+        let (has_begun, state) = match heartbeat.state {
+            HeartbeatState::Free => (incarnation < heartbeat.incarnation, "free"),
+            _ => (incarnation <= heartbeat.incarnation, "in use"),
         };
-        let now = pulse.incarnation;
+        let now = heartbeat.incarnation;
         (!has_begun).then(|| {
             format!("life {incarnation} of slot {number} has not begun: it is {state} at {now}")
         })
@@ -121,15 +124,15 @@ impl Slots {
 
     /// Reports damaged records and slots in use.
     pub fn judge(&self, offline: bool, claims: &mut Claims) {
-        for Pulse { slot, .. } in self.in_circles() {
+        for Heartbeat { slot, .. } in self.in_circles() {
             let at = BlockNo(self.geometry.slot_offset(*slot) / BLOCK as u64);
             let what = format!("slot {slot} is being recovered by a host that waits for it itself");
             claims.error(at, Basis::Fixed, what);
         }
-        for (number, slot) in self.pulses() {
+        for (number, slot) in self.heartbeats() {
             let block = |offset: u64| BlockNo(offset / BLOCK as u64);
             let at = block(self.geometry.slot_offset(number));
-            match &slot.pulse {
+            match &slot.heartbeat {
                 Err(why) => claims.error(
                     at,
                     Basis::Fixed,
@@ -138,8 +141,8 @@ impl Slots {
                          slot, and nobody knows whether its locks are stale"
                     ),
                 ),
-                Ok(pulse) if pulse.state != PulseState::Free => {
-                    let what = in_use(pulse);
+                Ok(heartbeat) if heartbeat.state != HeartbeatState::Free => {
+                    let what = in_use(heartbeat);
                     if offline {
                         let meant = "the volume was said to be mounted nowhere";
                         claims.error(at, Basis::Fixed, format!("{what}; {meant}"));
@@ -161,23 +164,24 @@ impl Slots {
 impl Slot {
     fn decode(media: &Media<'_>, number: SlotNo, bytes: &[u8]) -> Slot {
         let mut records = bytes.chunks_exact(media.superblock.logical_block as usize);
-        let pulse = records.next().ok_or(DecodeError::BadLength);
-        let pulse = pulse.and_then(|record| Pulse::decode(record, media.volume(), number));
+        let heartbeat = records.next().ok_or(DecodeError::BadLength);
+        let heartbeat =
+            heartbeat.and_then(|record| Heartbeat::decode(record, media.volume(), number));
         let bells = (0..DOORBELLS).zip(records).filter_map(|(entry, record)| {
             let bell = Doorbell::decode(record, media.volume(), number, entry);
             Some((entry, bell.err()?))
         });
-        Slot { pulse, bells: bells.collect() }
+        Slot { heartbeat, bells: bells.collect() }
     }
 }
 
-fn in_use(pulse: &Pulse) -> String {
-    let state = match pulse.state {
-        PulseState::Free => "is free",
-        PulseState::Joining => "is joining",
-        PulseState::Live => "is live",
-        PulseState::Claimed => "is being recovered by another host",
-        PulseState::Dead => "is dead and waits to be recovered by the next host that mounts",
+fn in_use(heartbeat: &Heartbeat) -> String {
+    let state = match heartbeat.state {
+        HeartbeatState::Free => "is free",
+        HeartbeatState::Joining => "is joining",
+        HeartbeatState::Live => "is live",
+        HeartbeatState::Claimed => "is being recovered by another host",
+        HeartbeatState::Dead => "is dead and waits to be recovered by the next host that mounts",
     };
-    format!("slot {} (host {:?}) {state}", pulse.slot, pulse.name)
+    format!("slot {} (host {:?}) {state}", heartbeat.slot, heartbeat.name)
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_format::{Bitmap, BlockNo, Cluster, Geometry};
+use lunfs_format::{Bitmap, BlockNo, Geometry, Group};
 
 use super::claim::{Basis, Claims};
-use super::clusters::{Clusters, FIXED, Use};
+use super::groups::{FIXED, Groups, Use};
 use super::media::Media;
 use super::walk::Walk;
 
@@ -15,8 +15,8 @@ const RUNS_NAMED: usize = 8;
 /// What a block is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Lock and body of a descriptor.
-    Descriptor,
+    /// Lock and body of an inode.
+    Inode,
     /// A node of a tree.
     Node,
     /// Contents of a file.
@@ -29,7 +29,7 @@ impl Purpose {
     /// How to say it.
     pub fn name(self) -> &'static str {
         match self {
-            Purpose::Descriptor => "the descriptor",
+            Purpose::Inode => "the descriptor",
             Purpose::Node => "a tree node",
             Purpose::Contents => "contents",
             Purpose::FreedRun => "a freed run",
@@ -62,7 +62,7 @@ pub(super) struct References {
 }
 
 impl References {
-    /// Adds blocks within one cluster; returns those parts of it that are referenced already.
+    /// Adds blocks within one group; returns those parts of it that are referenced already.
     pub fn add(&mut self, new: Reference) -> Vec<Reference> {
         let before = self.runs.range(..=new.start.0).next_back().map(|(_, run)| *run);
         let before = before.filter(|run| run.end() > new.start.0);
@@ -84,7 +84,7 @@ impl References {
         let Some(len) = end.checked_sub(start).filter(|len| *len > 0) else { return };
         self.blocks += len;
         // However a disk was written, its blocks lie in few runs in the end: not in one for each of
-        // its file blocks, of which there are millions.
+        // its extents, of which there are millions.
         let is_alike = |run: &Reference| (run.owner, run.purpose) == (new.owner, new.purpose);
         let behind = self.runs.get(&end).filter(|run| is_alike(run)).map(|run| run.len);
         if behind.is_some() {
@@ -114,7 +114,7 @@ impl References {
     }
 }
 
-/// Blocks of the initialised clusters, as their bitmaps say.
+/// Blocks of the initialised groups, as their bitmaps say.
 #[derive(Default)]
 pub(super) struct Counted {
     pub used: u64,
@@ -123,28 +123,28 @@ pub(super) struct Counted {
     pub allocated: u64,
 }
 
-/// Counts the blocks of the initialised clusters.
-pub(super) fn count(media: &Media<'_>, clusters: &Clusters) -> Counted {
-    let per_cluster = u64::from(media.geometry.cluster_blocks);
+/// Counts the blocks of the initialised groups.
+pub(super) fn count(media: &Media<'_>, groups: &Groups) -> Counted {
+    let per_group = u64::from(media.geometry.group_blocks);
     let mut counted = Counted::default();
-    for cluster in &clusters.uses {
-        match cluster {
+    for group in &groups.uses {
+        match group {
             Use::Files(Some(bitmap)) => {
                 let free = u64::from(bitmap.count_free());
                 counted.free += free;
-                counted.used += per_cluster - free;
-                counted.allocated += per_cluster - free - FIXED;
+                counted.used += per_group - free;
+                counted.allocated += per_group - free - FIXED;
             }
-            Use::Journal => counted.used += per_cluster,
+            Use::Journal => counted.used += per_group,
             Use::Files(None) | Use::Unknown => {}
         }
     }
     counted
 }
 
-/// What the bitmap of a cluster says, and what refers to its blocks.
+/// What the bitmap of a group says, and what refers to its blocks.
 pub(super) struct Count {
-    pub cluster: u64,
+    pub group: u64,
     /// `None`: nothing, since its lock or header is damaged.
     pub says: Option<Bitmap>,
     pub wanted: Bitmap,
@@ -153,29 +153,29 @@ pub(super) struct Count {
 impl Count {
     /// Runs of blocks that are in use, or may be, and that nothing refers to.
     pub fn leaked(&self, geometry: &Geometry) -> Vec<(u64, u64)> {
-        let first = geometry.cluster_start(self.cluster).0;
+        let first = geometry.group_start(self.group).0;
         let is_used = |i: &u32| self.says.as_ref().is_none_or(|says| says.get(*i));
-        let leaked = (0..geometry.cluster_blocks).filter(|i| is_used(i) && !self.wanted.get(*i));
+        let leaked = (0..geometry.group_blocks).filter(|i| is_used(i) && !self.wanted.get(*i));
         merged(leaked.map(|i| first + u64::from(i)))
     }
 }
 
-/// Those clusters whose bitmap says something else, after a walk on a volume at rest.
+/// Those groups whose bitmap says something else, after a walk on a volume at rest.
 pub(super) fn mismatches<'w>(walk: &'w Walk<'_, '_>) -> impl Iterator<Item = Count> + 'w {
     counted(walk).filter(|found| found.says.as_ref() != Some(&found.wanted))
 }
 
-/// All clusters of files.
+/// All groups of files.
 pub(super) fn counted<'w>(walk: &'w Walk<'_, '_>) -> impl Iterator<Item = Count> + 'w {
     let geometry = walk.media.geometry;
-    (0u64..).zip(&walk.clusters.uses).filter_map(move |(cluster, cluster_use)| {
-        let Use::Files(says) = cluster_use else { return None };
-        let (first, end) = (geometry.cluster_start(cluster), geometry.cluster_start(cluster + 1));
-        let mut wanted = Cluster::new(cluster, geometry.cluster_blocks).bitmap;
+    (0u64..).zip(&walk.groups.uses).filter_map(move |(group, group_use)| {
+        let Use::Files(says) = group_use else { return None };
+        let (first, end) = (geometry.group_start(group), geometry.group_start(group + 1));
+        let mut wanted = Group::new(group, geometry.group_blocks).bitmap;
         for run in walk.references.within(first, end) {
             wanted.set_run(offset_in(first, run.start.0), offset_in(run.start, run.end()), true);
         }
-        Some(Count { cluster, says: says.clone(), wanted })
+        Some(Count { group, says: says.clone(), wanted })
     })
 }
 
@@ -184,14 +184,14 @@ pub(super) fn compare(walk: &Walk<'_, '_>, claims: &mut Claims) {
     let geometry = &walk.media.geometry;
     let mut leaked = Leaked::default();
     for found in mismatches(walk) {
-        let Count { cluster, says: Some(says), .. } = &found else { continue };
-        let (first, end) = (geometry.cluster_start(*cluster), geometry.cluster_start(cluster + 1));
+        let Count { group, says: Some(says), .. } = &found else { continue };
+        let (first, end) = (geometry.group_start(*group), geometry.group_start(group + 1));
         for run in walk.references.within(first, end) {
             let missing = (run.start.0..run.end()).filter(|at| !says.get(offset_in(first, *at)));
             for (start, len) in merged(missing) {
                 let (blocks, purpose) = (blocks(start, len), run.purpose.name());
                 let what = format!(
-                    "{blocks}, {purpose} of {}, is free in the bitmap of cluster {cluster}: it \
+                    "{blocks}, {purpose} of {}, is free in the bitmap of cluster {group}: it \
                      will be handed out again and overwritten; do not mount the volume before \
                      `lunfs check --repair`",
                     walk.path(run.owner),

@@ -137,7 +137,7 @@ impl Found {
 
     /// Can there be a node, and is it not one that was met before?
     fn accept(&mut self, media: &Media<'_>, seat: &Seat, seen: &mut BTreeSet<BlockNo>) -> bool {
-        if media.geometry.cluster_of(seat.at).is_none() {
+        if media.geometry.group_of(seat.at).is_none() {
             self.leave_out(seat.at, "a node of its tree lies outside of all clusters");
             return false;
         }

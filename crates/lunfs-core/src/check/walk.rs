@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, FRONTIER_LOCK, FileKind, Lock, SlotNo};
+use lunfs_format::{BlockNo, FileKind, INIT_LIMIT_LOCK, Lock, SlotNo};
 
 use super::claim::{Basis, Claims};
-use super::clusters::Clusters;
 use super::content::shown;
+use super::groups::Groups;
 use super::layers::Layers;
 use super::media::{Media, PARALLEL};
 use super::rules;
@@ -63,7 +63,7 @@ pub(super) struct Tally {
 /// A walk and all that it collects.
 pub(super) struct Walk<'a, 'd> {
     pub media: &'a Media<'d>,
-    pub clusters: &'a Clusters,
+    pub groups: &'a Groups,
     /// What is wrong with what was walked.
     pub claims: Claims,
     pub objects: BTreeMap<BlockNo, Object>,
@@ -80,13 +80,13 @@ pub(super) struct Walk<'a, 'd> {
 
 impl<'a, 'd> Walk<'a, 'd> {
     /// A walk that has not begun.
-    pub fn new(media: &'a Media<'d>, clusters: &'a Clusters) -> Walk<'a, 'd> {
+    pub fn new(media: &'a Media<'d>, groups: &'a Groups) -> Walk<'a, 'd> {
         Walk {
             media,
-            clusters,
+            groups,
             claims: Claims::default(),
             objects: BTreeMap::new(),
-            locks: clusters.locks.clone(),
+            locks: groups.locks.clone(),
             references: References::default(),
             clashes: Vec::new(),
             layers: Layers::default(),
@@ -99,7 +99,7 @@ impl<'a, 'd> Walk<'a, 'd> {
     pub async fn run(&mut self, progress: impl Fn(u64)) -> Result<()> {
         let root = &self.media.superblock;
         self.reach(root.root, Some(root.root_birth), Some(FileKind::Directory), Place::Root);
-        let begun = self.clusters.journals.iter().filter(|journal| journal.has_begun);
+        let begun = self.groups.journals.iter().filter(|journal| journal.has_begun);
         for journal in begun {
             // It lies in a journal, where no bitmap counts it.
             let place = Place::OrphanDirectory(journal.slot);
@@ -122,7 +122,7 @@ impl<'a, 'd> Walk<'a, 'd> {
     /// say. All that tells is that something else does not fit, a count or a version. So whatever
     /// is wrong may mean that there is more.
     pub fn is_whole(&self) -> bool {
-        !self.claims.have_errors() && !self.clusters.hide_a_journal()
+        !self.claims.have_errors() && !self.groups.hide_a_journal()
     }
 
     /// Something refers to an object.
@@ -131,8 +131,8 @@ impl<'a, 'd> Walk<'a, 'd> {
             self.reach_again(at, birth, kind, &place);
             return;
         }
-        let reference = Reference { start: at, len: 2, owner: at, purpose: Purpose::Descriptor };
-        if let Some(why) = self.clusters.fault_of_place(self.media, at, 2) {
+        let reference = Reference { start: at, len: 2, owner: at, purpose: Purpose::Inode };
+        if let Some(why) = self.groups.fault_of_place(self.media, at, 2) {
             let what = format!("{} refers to block {at}: {why}", self.path_of(&place));
             self.misplaced(at, lock_of(&place), &what);
             return;
@@ -194,9 +194,9 @@ impl<'a, 'd> Walk<'a, 'd> {
         }
     }
 
-    /// Something refers to blocks that are no descriptor.
+    /// Something refers to blocks that are no inode.
     pub fn refer(&mut self, new: Reference) {
-        if let Some(why) = self.clusters.fault_of_place(self.media, new.start, new.len) {
+        if let Some(why) = self.groups.fault_of_place(self.media, new.start, new.len) {
             let (path, purpose) = (self.path(new.owner), new.purpose.name());
             let what = format!("{path} has {purpose} at {}: {why}", blocks(new.start.0, new.len));
             self.misplaced(new.start, Some(new.owner), &what);
@@ -205,12 +205,12 @@ impl<'a, 'd> Walk<'a, 'd> {
         self.add(new);
     }
 
-    /// A reference to where nothing can be. It may also be our picture of the clusters that is old.
+    /// A reference to where nothing can be. It may also be our picture of the groups that is old.
     fn misplaced(&mut self, at: BlockNo, owner: Option<BlockNo>, what: &str) {
         let geometry = &self.media.geometry;
-        let cluster = geometry.cluster_of(at).map(|index| geometry.cluster_start(index));
-        let cluster = cluster.filter(|lock| self.locks.contains_key(lock));
-        let locks = owner.into_iter().chain(cluster).chain([FRONTIER_LOCK]).collect();
+        let group = geometry.group_of(at).map(|index| geometry.group_start(index));
+        let group = group.filter(|lock| self.locks.contains_key(lock));
+        let locks = owner.into_iter().chain(group).chain([INIT_LIMIT_LOCK]).collect();
         self.claims.error(at, Basis::Locks(locks), format!("{what}; it was not followed"));
     }
 
@@ -232,7 +232,7 @@ impl<'a, 'd> Walk<'a, 'd> {
     /// The lock that covers what says that there is such a reference.
     fn basis_of(&self, reference: &Reference) -> Option<BlockNo> {
         match reference.purpose {
-            Purpose::Descriptor => lock_of(&self.objects.get(&reference.owner)?.place),
+            Purpose::Inode => lock_of(&self.objects.get(&reference.owner)?.place),
             Purpose::Node | Purpose::Contents | Purpose::FreedRun => Some(reference.owner),
         }
     }

@@ -14,13 +14,13 @@ use lunfs_format::{BLOCK, Content, Entry, MapEntry};
 
 use super::truncate::STEPS_MAX;
 use super::{
-    ENTRIES_MAX, FILE_BLOCK, GRAIN, Held, Part, SIZE_MAX, entry_of, mask_of, may_change, parts,
+    ENTRIES_MAX, EXTENT, GRAIN, Held, Part, SIZE_MAX, entry_of, mask_of, may_change, parts,
     to_usize,
 };
 use crate::allocate::Purpose;
 use crate::disk::{Stack, must_be_file};
 use crate::error::{Error, Kind, Result};
-use crate::inode::{Delta, EMPTY_ENTRY, Inode};
+use crate::inode::{Delta, EMPTY_ENTRY, InodeState};
 use crate::lifecycle::others_first;
 use crate::locks::WriteGuard;
 use crate::tree;
@@ -28,10 +28,10 @@ use crate::types::{Boxed, Fallocate, FileId, Seek};
 use crate::view::View;
 use crate::volume::Volume;
 
-/// Clusters' worth of a file that is allocated at a time. Others have the file in between, and each
-/// part may look for space as often as any operation does: each look brings two clusters.
+/// Groups' worth of a file that is allocated at a time. Others have the file in between, and each
+/// part may look for space as often as any operation does: each look brings two groups.
 const ALLOCATED_AT_ONCE: u64 = 8;
-/// Each so many file blocks, other tasks have a turn.
+/// Each so many extents, other tasks have a turn.
 const OTHERS_FIRST: u64 = 64;
 
 /// What becomes of the space of a range that is to read zero.
@@ -60,7 +60,7 @@ impl Volume {
                 Error::new(Kind::TooLarge, "the range ends beyond the largest size of a file")
             })?;
             let made = RefCell::new(Vec::new());
-            let part = ALLOCATED_AT_ONCE * u64::from(self.sb.cluster_blocks) * BLOCK as u64;
+            let part = ALLOCATED_AT_ONCE * u64::from(self.sb.group_blocks) * BLOCK as u64;
             let mut done = Ok(at);
             while let Ok(from) = done
                 && from < end
@@ -126,7 +126,7 @@ impl Volume {
             }
             let now = self.device.wall();
             inode.change(
-                || self.cached_descriptor(file.addr),
+                || self.cached_inode(file.addr),
                 |p| {
                     if grow {
                         p.body.size = p.body.size.max(end);
@@ -143,7 +143,7 @@ impl Volume {
     async fn allocate_range(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         parts: impl Iterator<Item = Part>,
         made: &RefCell<Vec<u64>>,
     ) -> Result<()> {
@@ -171,7 +171,7 @@ impl Volume {
             let entry = MapEntry { block: Some(reserved.start), grains: 64, mask: 0, ..old };
             let complete = self.device.flushes_begun();
             let count = inode.change(
-                || self.cached_descriptor(id.addr),
+                || self.cached_inode(id.addr),
                 |p| {
                     // A delta that took this block out of the map gives up its old run still.
                     let replaced = p.deltas.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
@@ -188,7 +188,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Gives the places of these file blocks back, where nothing was written.
+    /// Gives the places of these extents back, where nothing was written.
     async fn give_up_unused(&self, id: FileId, indices: Vec<u64>) -> Result<()> {
         self.with_space(async || {
             let held = self.hold_contents(id).await?;
@@ -212,45 +212,45 @@ impl Volume {
     async fn zero(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         (at, len): (u64, u64),
         place: Place,
     ) -> Result<u64> {
         self.write_back(guard).await?;
         let size = self.current(id).size;
-        let end = (at + len).min(size.next_multiple_of(FILE_BLOCK));
+        let end = (at + len).min(size.next_multiple_of(EXTENT));
         if end <= at {
             return Ok(at + len);
         }
         let stack = self.stack(id).await?;
-        let mut next = at / FILE_BLOCK;
+        let mut next = at / EXTENT;
         for _ in 0..STEPS_MAX {
             // Nothing is pending here, so the map has all entries, and holes cost nothing.
             let entries = self.touched_from(&stack, id, next).await?;
             let Some((last, _)) = entries.last() else { return Ok(at + len) };
             next = last + 1;
             for (index, old) in entries {
-                let start = index * FILE_BLOCK;
+                let start = index * EXTENT;
                 if start >= end {
                     break;
                 }
-                let (from, to) = (at.max(start) - start, end.min(start + FILE_BLOCK) - start);
+                let (from, to) = (at.max(start) - start, end.min(start + EXTENT) - start);
                 let part = Part { index, from, to };
                 self.zero_part(guard, inode, (&stack, id, size), (part, place), old).await?;
             }
             self.write_back(guard).await?;
-            if next * FILE_BLOCK >= end {
+            if next * EXTENT >= end {
                 return Ok(at + len);
             }
         }
-        Ok(next * FILE_BLOCK)
+        Ok(next * EXTENT)
     }
 
     async fn zero_part(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         (stack, id, size): (&Stack, FileId, u64),
         (part, place): (Part, Place),
         mut old: MapEntry,
@@ -270,13 +270,13 @@ impl Volume {
         let whole = mask_of(whole);
         let mask = old.mask & !whole;
         if shown & whole != 0 && shown & !whole & !mask != 0 {
-            // Something else of this file block shows from below, and must not be hidden with it.
+            // Something else of this extent shows from below, and must not be hidden with it.
             // Behind the end nothing shows, and no grain may be valid.
-            let end = size.next_multiple_of(GRAIN).saturating_sub(part.index * FILE_BLOCK);
+            let end = size.next_multiple_of(GRAIN).saturating_sub(part.index * EXTENT);
             let from = part.from.next_multiple_of(GRAIN);
             let to = (part.to / GRAIN * GRAIN).min(end);
             let zeroes = vec![0; to_usize(to - from)];
-            let at = part.index * FILE_BLOCK + from;
+            let at = part.index * EXTENT + from;
             return self.write_mapped(inode, id, size, at, &zeroes).await;
         }
         let zero = old.zero || shown & whole != 0;
@@ -291,7 +291,7 @@ impl Volume {
         Ok(())
     }
 
-    /// The same as `entries_from`, and with them those file blocks that only show from below.
+    /// The same as `entries_from`, and with them those extents that only show from below.
     async fn touched_from(
         &self,
         stack: &Stack,
@@ -319,13 +319,13 @@ impl Volume {
     /// ones are written in place, so nothing about them is pending behind it.
     async fn zero_edges(
         &self,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         size: u64,
         part: Part,
         shown: u64,
     ) -> Result<()> {
-        let start = part.index * FILE_BLOCK;
+        let start = part.index * EXTENT;
         let first_end = part.to.min(part.from.next_multiple_of(GRAIN));
         let last_start = part.from.max(part.to / GRAIN * GRAIN);
         for (from, to) in [(part.from, first_end), (last_start, part.to)] {
@@ -424,7 +424,7 @@ impl Volume {
     ) -> Result<u64> {
         let map = view.content_tree();
         let mut position = at;
-        let mut next = at / FILE_BLOCK;
+        let mut next = at / EXTENT;
         loop {
             if position >= end {
                 return Ok(position);
@@ -439,7 +439,7 @@ impl Volume {
                 return Ok(if what == Seek::Hole { position } else { view.body.size });
             }
             for (index, entry) in touched {
-                let start = index * FILE_BLOCK;
+                let start = index * EXTENT;
                 if start > position {
                     if what == Seek::Hole {
                         return Ok(position);
@@ -457,12 +457,12 @@ impl Volume {
                 }
                 next = index + 1;
             }
-            // The nodes may all be cached, and this host has to pulse.
+            // The nodes may all be cached, and this host has to heartbeat.
             others_first().await;
         }
     }
 
-    /// Grains of a file block that hold data, here or below.
+    /// Grains of an extent that hold data, here or below.
     async fn data_in(&self, stack: &Stack, index: u64, entry: &MapEntry) -> Result<u64> {
         let own = if entry.block.is_some() { entry.mask } else { 0 };
         if entry.zero {
@@ -473,7 +473,7 @@ impl Volume {
     }
 }
 
-/// Entries of a map in order, and the file blocks that only show from below. Of both at most `max`
+/// Entries of a map in order, and the extents that only show from below. Of both at most `max`
 /// were looked for: what is behind the last of a full one is left out.
 fn merged(own: Vec<(u64, MapEntry)>, below: Vec<u64>, max: usize) -> Vec<(u64, MapEntry)> {
     let end_of = |len: usize, last: Option<u64>| match last {

@@ -3,19 +3,19 @@
 use std::rc::Rc;
 
 use futures_util::future::join_all;
-use lunfs_format::{BLOCK, BlockNo, Descriptor, MapEntry};
+use lunfs_format::{BLOCK, BlockNo, Inode, MapEntry};
 
-use super::{FILE_BLOCK, GRAIN, Part, Turn, grains, mask_of, to_usize};
+use super::{EXTENT, GRAIN, Part, Turn, grains, mask_of, to_usize};
 use crate::allocate::{Purpose, Reservation};
 use crate::disk::Stack;
 use crate::error::Result;
-use crate::inode::{Delta, Inode};
+use crate::inode::{Delta, InodeState};
 use crate::types::FileId;
 use crate::volume::Volume;
 
-/// Grains to allocate for a file block that needs `need`: that of a small file grows by doubling.
+/// Grains to allocate for an extent that needs `need`: that of a small file grows by doubling.
 fn run_len(size: u64, index: u64, need: u64) -> u64 {
-    if size > FILE_BLOCK || index > 0 || need > 32 { 64 } else { need.next_power_of_two() }
+    if size > EXTENT || index > 0 || need > 32 { 64 } else { need.next_power_of_two() }
 }
 
 /// Grains up to the last valid one.
@@ -58,7 +58,7 @@ pub(super) struct Job {
 
 impl Job {
     /// Puts what was written into the map, with the flushes begun when that was answered.
-    pub fn install(self, inode: &Inode, complete: u64, current: impl FnOnce() -> Descriptor) {
+    pub fn install(self, inode: &InodeState, complete: u64, current: impl FnOnce() -> Inode) {
         if !self.changed {
             return;
         }
@@ -92,10 +92,10 @@ impl Job {
 }
 
 impl Volume {
-    /// Decides where a part goes. File blocks are taken in order, so that nobody waits in a circle.
+    /// Decides where a part goes. Extents are taken in order, so that nobody waits in a circle.
     pub(super) async fn plan(
         &self,
-        inode: &Inode,
+        inode: &InodeState,
         stack: &Stack,
         size: u64,
         part: Part,
@@ -108,7 +108,12 @@ impl Volume {
     }
 
     /// A place for a part that is written as it is.
-    pub(super) async fn find_place(&self, inode: &Inode, size: u64, part: Part) -> Result<Found> {
+    pub(super) async fn find_place(
+        &self,
+        inode: &InodeState,
+        size: u64,
+        part: Part,
+    ) -> Result<Found> {
         let mut turn = inode.turns.beside(part.index).await;
         let mut old = self.current_entry(inode.id, part.index).await?;
         if !is_in_place(&old, &part) {
@@ -173,7 +178,7 @@ impl Volume {
         });
         self.read_grains(&old, keep.collect(), first, &mut buffer).await?;
         self.copy_up(stack, &old, &part, (first, &mut buffer)).await?;
-        let block_start = part.index * FILE_BLOCK;
+        let block_start = part.index * EXTENT;
         // What lies beyond the end of the file is garbage and must not come back to life.
         let end = size.saturating_sub(block_start + first * GRAIN);
         if end < buffer.len() as u64 {
@@ -203,10 +208,10 @@ impl Volume {
         Ok(Job { index, at, bytes: buffer, entry, reserved, replaced, changed, _turn: turn })
     }
 
-    /// Gives a file block a run of all its grains in place of a shorter one.
+    /// Gives an extent a run of all its grains in place of a shorter one.
     pub(super) async fn lengthen(
         &self,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         index: u64,
         old: &MapEntry,
@@ -226,7 +231,7 @@ impl Volume {
         let reserved = Some(reserved);
         let (bytes, _turn) = (Vec::new(), inode.turns.alone(index).await);
         let job = Job { index, at, bytes, entry, reserved, replaced, changed: true, _turn };
-        job.install(inode, complete, || self.cached_descriptor(id.addr));
+        job.install(inode, complete, || self.cached_inode(id.addr));
         Ok(())
     }
 

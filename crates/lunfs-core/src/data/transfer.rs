@@ -23,7 +23,7 @@ use super::{GRAIN, Part, grains, mask_of, own_patches, parts};
 use crate::disk::{Patch, SharedContents, Stack};
 use crate::env::Instant;
 use crate::error::{Kind, Result};
-use crate::inode::Inode;
+use crate::inode::InodeState;
 use crate::lifecycle::Operation;
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
@@ -51,7 +51,7 @@ pub struct Transfer {
 
 /// What becomes of the map when all is written.
 struct Writes {
-    inode: Rc<Inode>,
+    inode: Rc<InodeState>,
     jobs: Vec<Job>,
 }
 
@@ -76,7 +76,7 @@ impl Transfer {
         let complete = volume.device.flushes_begun();
         writes.inode.written.set(Some(complete));
         for job in std::mem::take(&mut writes.jobs) {
-            job.install(&writes.inode, complete, || volume.cached_descriptor(id.addr));
+            job.install(&writes.inode, complete, || volume.cached_inode(id.addr));
         }
         volume.note_written(&writes.inode, id, 0);
     }
@@ -120,7 +120,7 @@ impl Volume {
                 let entry = self.current_entry(contents.id, part.index).await?;
                 add_shown(&mut pieces, self.shown(&stack, &entry, &part).await?, &part);
             }
-            let unit = u64::from(self.device.env.disk.capabilities().logical_block);
+            let unit = u64::from(self.device.env.lun.capabilities().logical_block);
             let is_whole = |piece: &Piece| {
                 [piece.len, piece.at.unwrap_or(0)].iter().all(|n| n.is_multiple_of(unit))
             };
@@ -176,7 +176,7 @@ impl Volume {
         Ok((self.weak().upgrade().ok_or(Kind::Stopped)?, self.lifecycle.operation()?))
     }
 
-    /// What shows of a part of a file block: its own grains and those of layers below.
+    /// What shows of a part of an extent: its own grains and those of layers below.
     pub(super) async fn shown(
         &self,
         stack: &Stack,

@@ -10,9 +10,9 @@ use std::rc::Rc;
 
 use lunfs_format::{Content, MapEntry};
 
-use super::{ENTRIES_MAX, FILE_BLOCK, GRAIN, Held, SIZE_MAX, entry_of, may_change, to_usize};
+use super::{ENTRIES_MAX, EXTENT, GRAIN, Held, SIZE_MAX, entry_of, may_change, to_usize};
 use crate::error::{Error, Kind, Result};
-use crate::inode::Inode;
+use crate::inode::InodeState;
 use crate::locks::WriteGuard;
 use crate::tree;
 use crate::types::FileId;
@@ -75,7 +75,7 @@ impl Volume {
         }
         let now = self.device.wall();
         inode.change(
-            || self.cached_descriptor(id.addr),
+            || self.cached_inode(id.addr),
             |p| {
                 if let Content::Bytes(bytes) = &mut p.body.content {
                     bytes.truncate(to_usize(size.min(bytes.len() as u64)));
@@ -100,23 +100,23 @@ impl Volume {
     async fn cut(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         size: u64,
     ) -> Result<()> {
         self.write_back(guard).await?;
         while self.cut_some(guard, id, size).await? {}
-        if !size.is_multiple_of(FILE_BLOCK) {
-            let index = size / FILE_BLOCK;
+        if !size.is_multiple_of(EXTENT) {
+            let index = size / EXTENT;
             let old = self.current_entry(id, index).await?;
-            self.shorten(inode, id, index, &old, (size % FILE_BLOCK).div_ceil(GRAIN));
+            self.shorten(inode, id, index, &old, (size % EXTENT).div_ceil(GRAIN));
         }
         Ok(())
     }
 
     /// Takes the last entries out of the map, where they lie above `size`. `false`: none does.
     pub(crate) async fn cut_some(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
-        let entries = self.entries_from_end(id, size.div_ceil(FILE_BLOCK)).await?;
+        let entries = self.entries_from_end(id, size.div_ceil(EXTENT)).await?;
         let Some((lowest, _)) = entries.last() else { return Ok(false) };
         let (inode, lowest) = (self.inode(id), *lowest);
         for (index, old) in entries {
@@ -124,9 +124,9 @@ impl Volume {
         }
         // What was hidden of the layers below stays so: they show no further than the end.
         inode.change(
-            || self.cached_descriptor(id.addr),
+            || self.cached_inode(id.addr),
             |p| {
-                p.body.size = p.body.size.min(lowest * FILE_BLOCK).max(size);
+                p.body.size = p.body.size.min(lowest * EXTENT).max(size);
                 p.body.layer.visible = p.body.layer.visible.min(p.body.size);
             },
         );
@@ -158,8 +158,8 @@ impl Volume {
         Ok(found)
     }
 
-    /// Keeps the first `keep` grains of a file block.
-    fn shorten(&self, inode: &Inode, id: FileId, index: u64, old: &MapEntry, keep: u64) {
+    /// Keeps the first `keep` grains of an extent.
+    fn shorten(&self, inode: &InodeState, id: FileId, index: u64, old: &MapEntry, keep: u64) {
         let Some(start) = old.block else { return };
         let len = u64::from(old.grains);
         let mask = if keep < 64 { old.mask & ((1 << keep) - 1) } else { old.mask };

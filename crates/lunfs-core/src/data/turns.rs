@@ -1,5 +1,5 @@
-//! Turns at the file blocks of one file: its writes go on beside each other, but who decides where
-//! a file block lies, or completes one of its grains, is alone with it.
+//! Turns at the extents of one file: its writes go on beside each other, but who decides where
+//! an extent lies, or completes one of its grains, is alone with it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
-/// File blocks that are remembered before those that nobody writes to are forgotten.
+/// Extents that are remembered before those that nobody writes to are forgotten.
 const KNOWN_MAX: usize = 256;
 
-/// The file blocks of a file that are written to.
+/// The extents of a file that are written to.
 #[derive(Default)]
 pub struct Turns(RefCell<BTreeMap<u64, Arc<RwLock<()>>>>);
 
-/// Leave to write to a file block, until it is dropped.
+/// Leave to write to an extent, until it is dropped.
 pub enum Turn {
     /// Whole grains of the run that is there.
     Beside { _guard: OwnedRwLockReadGuard<()> },

@@ -11,10 +11,10 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use lunfs_format::{Content, FileKind, Tree};
 
-use super::{FILE_BLOCK, GRAIN, INLINE_MAX, SIZE_MAX, may_change, parts, to_usize};
+use super::{EXTENT, GRAIN, INLINE_MAX, SIZE_MAX, may_change, parts, to_usize};
 use crate::disk::SharedContents;
 use crate::error::{Error, Kind, Result};
-use crate::inode::Inode;
+use crate::inode::InodeState;
 use crate::locks::WriteGuard;
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
@@ -124,7 +124,7 @@ impl Volume {
         &self,
         file: FileId,
         end: u64,
-    ) -> Result<Option<(SharedContents, Rc<Inode>, u64)>> {
+    ) -> Result<Option<(SharedContents, Rc<InodeState>, u64)>> {
         while let Some(shared) = self.share_contents(file).await {
             let (id, body) = (shared.id, self.current(shared.id));
             if end > body.size || !matches!(body.content, Content::Tree(_)) {
@@ -142,16 +142,16 @@ impl Volume {
         Ok(None)
     }
 
-    fn is_full(&self, inode: &Inode) -> bool {
+    fn is_full(&self, inode: &InodeState) -> bool {
         let max = self.write_back_limits.get().pending;
         inode.pending.borrow().as_ref().is_some_and(|p| p.deltas.len() > max)
     }
 
     /// Notes that something was written up to `end`.
-    pub(super) fn note_written(&self, inode: &Inode, id: FileId, end: u64) {
+    pub(super) fn note_written(&self, inode: &InodeState, id: FileId, end: u64) {
         let now = self.device.wall();
         inode.change(
-            || self.cached_descriptor(id.addr),
+            || self.cached_inode(id.addr),
             |p| {
                 p.body.size = p.body.size.max(end);
                 (p.body.mtime, p.body.ctime) = (now, now);
@@ -196,9 +196,9 @@ impl Volume {
         Ok(())
     }
 
-    fn write_inline(&self, inode: &Inode, id: FileId, at: u64, data: &[u8]) {
+    fn write_inline(&self, inode: &InodeState, id: FileId, at: u64, data: &[u8]) {
         inode.change(
-            || self.cached_descriptor(id.addr),
+            || self.cached_inode(id.addr),
             |p| {
                 let mut bytes = match std::mem::replace(&mut p.body.content, Content::Empty) {
                     Content::Bytes(bytes) => bytes,
@@ -214,8 +214,8 @@ impl Volume {
         );
     }
 
-    /// Moves bytes out of the descriptor into blocks.
-    pub(crate) async fn move_out(&self, inode: &Rc<Inode>, id: FileId) -> Result<()> {
+    /// Moves bytes out of the inode into blocks.
+    pub(crate) async fn move_out(&self, inode: &Rc<InodeState>, id: FileId) -> Result<()> {
         let body = self.current(id);
         let bytes = match body.content {
             Content::Bytes(bytes) => bytes,
@@ -225,17 +225,15 @@ impl Volume {
         if !bytes.is_empty() {
             self.write_mapped(inode, id, size, 0, &bytes).await?;
         }
-        inode.change(
-            || self.cached_descriptor(id.addr),
-            |p| p.body.content = Content::Tree(Tree::Empty),
-        );
+        inode
+            .change(|| self.cached_inode(id.addr), |p| p.body.content = Content::Tree(Tree::Empty));
         Ok(())
     }
 
     /// Writes to blocks, zeroing what lies between the old end and `at` in the old end's grain.
     async fn write_extending(
         &self,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         at: u64,
         data: &[u8],
@@ -250,7 +248,7 @@ impl Volume {
     /// Zeroes from the old end to the end of its grain, or to `to` if that is nearer.
     pub(super) async fn zero_tail(
         &self,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         size: u64,
         to: u64,
@@ -260,8 +258,8 @@ impl Volume {
         if end <= size {
             return Ok(());
         }
-        let entry = self.current_entry(id, size / FILE_BLOCK).await?;
-        let grain = size % FILE_BLOCK / GRAIN;
+        let entry = self.current_entry(id, size / EXTENT).await?;
+        let grain = size % EXTENT / GRAIN;
         if entry.block.is_none() || entry.mask >> grain & 1 == 0 {
             return Ok(());
         }
@@ -271,7 +269,7 @@ impl Volume {
 
     pub(super) async fn write_mapped(
         &self,
-        inode: &Rc<Inode>,
+        inode: &Rc<InodeState>,
         id: FileId,
         size: u64,
         at: u64,
@@ -280,7 +278,7 @@ impl Volume {
         let stack = self.stack(id).await?;
         let mut jobs = Vec::new();
         for part in parts(at, data.len() as u64) {
-            let from = to_usize(part.index * FILE_BLOCK + part.from - at);
+            let from = to_usize(part.index * EXTENT + part.from - at);
             let bytes = &data[from..from + to_usize(part.to - part.from)];
             jobs.push(self.plan(inode, &stack, size, part, bytes).await?);
         }
@@ -293,7 +291,7 @@ impl Volume {
         let complete = self.device.flushes_begun();
         inode.written.set(Some(complete));
         for job in jobs {
-            job.install(inode, complete, || self.cached_descriptor(id.addr));
+            job.install(inode, complete, || self.cached_inode(id.addr));
         }
         Ok(())
     }

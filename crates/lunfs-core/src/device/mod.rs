@@ -10,7 +10,7 @@
 //!   when it is answered.
 //! - A compare-and-write in doubt is settled before its caller learns anything (R2).
 //!
-//! Pulses do not pass here; they are what opens the gate (liveness.rs).
+//! Heartbeats do not pass here; they are what opens the gate (liveness.rs).
 //!
 //! | module | what it holds |
 //! |---|---|
@@ -27,7 +27,7 @@ use lunfs_format::{BLOCK, BlockNo, RECORD, Record, Timestamp};
 use tokio::sync::Notify;
 
 use crate::counters::Counters;
-use crate::env::{Answer, Env, Instant, IoError};
+use crate::env::{Env, Instant, IoError, IoFuture};
 use crate::error::{Error, Kind, Result};
 use settle::{Answered, Looked, answered, looked, unseen_stops};
 use watchdog::Watchdog;
@@ -43,7 +43,7 @@ pub fn lease_is_open(now: Instant, until: Instant) -> bool {
     now < until
 }
 
-/// The end of a lease after a good pulse whose own ends at `until`: a late answer shortens nothing,
+/// The end of a lease after a good heartbeat whose own ends at `until`: a late answer shortens nothing,
 /// and opens nothing that is over.
 pub fn extended(lease_until: Instant, until: Instant) -> Instant {
     lease_until.max(until)
@@ -145,12 +145,12 @@ impl Device {
     }
 
     /// Ends after `d`.
-    pub fn sleep(&self, d: Duration) -> Answer<()> {
+    pub fn sleep(&self, d: Duration) -> IoFuture<()> {
         self.env.clock.sleep(d)
     }
 
     /// Ends at `at` or later.
-    pub fn sleep_until(&self, at: Instant) -> Answer<()> {
+    pub fn sleep_until(&self, at: Instant) -> IoFuture<()> {
         self.env.clock.sleep_until(at)
     }
 
@@ -167,7 +167,7 @@ impl Device {
         self.counters.set(counters);
     }
 
-    /// A good pulse extends the lease; it never shortens it.
+    /// A good heartbeat extends the lease; it never shortens it.
     pub fn extend_lease(&self, until: Instant) {
         self.lease_until.set(extended(self.lease_until.get(), until));
         self.changed.notify_waiters();
@@ -250,7 +250,7 @@ impl Device {
     pub async fn read_at(&self, at: u64, len: usize) -> Result<Vec<u8>> {
         let mut attempt = 0;
         let data = loop {
-            match self.env.disk.read(at, len).await {
+            match self.env.lun.read(at, len).await {
                 Ok(data) => break data,
                 Err(e) if attempt + 1 >= READ_ATTEMPTS => return Err(e.into()),
                 Err(_) => attempt += 1,
@@ -289,7 +289,7 @@ impl Device {
     pub async fn write_for_dead_host(&self, at: BlockNo, data: Vec<u8>, fua: bool) -> Result<()> {
         loop {
             let until = self.wait_for_lease().await?;
-            match self.env.disk.write(at.offset(), data.clone(), fua, until).await {
+            match self.env.lun.write(at.offset(), data.clone(), fua, until).await {
                 Ok(()) => return Ok(()),
                 Err(IoError::TooLate) => {}
                 Err(e @ IoError::Unflushed(_)) => return Err(self.flush_failed(&e)),
@@ -306,7 +306,7 @@ impl Device {
         self.wait_for_lease().await?;
         let number = self.flushes_begun.get() + 1;
         self.flushes_begun.set(number);
-        match self.env.disk.flush().await {
+        match self.env.lun.flush().await {
             Ok(()) => {
                 self.flushes_ended.set(self.flushes_ended.get().max(number));
                 Ok(())
@@ -372,7 +372,7 @@ impl Device {
         loop {
             let until = self.wait_for_lease().await?;
             let (old, image) = (self.padded(expect), self.padded(new));
-            let answer = self.env.disk.compare_and_write(at, old, image, until).await;
+            let answer = self.env.lun.compare_and_write(at, old, image, until).await;
             let last = answered(&answer);
             match last {
                 Answered::Done => {

@@ -1,9 +1,9 @@
 //! Making files, directories, links and nodes.
 //!
-//! Invariant: a new descriptor's lock is on disk, ours and durable, before the record that makes it
+//! Invariant: a new inode's lock is on disk, ours and durable, before the record that makes it
 //! reachable commits.
 
-use lunfs_format::{Content, Descriptor, Lock, Tree, Version};
+use lunfs_format::{Content, Inode, Lock, Tree, Version};
 
 use super::LINKS_MAX;
 use super::target::{self, TARGET_MAX};
@@ -66,7 +66,7 @@ impl Volume {
         let reserved = self.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
-        let mut body = Descriptor { mode: inherited.mode, ..self.new_body(dir, new) };
+        let mut body = Inode { mode: inherited.mode, ..self.new_body(dir, new) };
         if new.kind == FileKind::Symlink {
             target::place(&mut tx, id, &mut body, &new.target).await?;
         }
@@ -78,13 +78,13 @@ impl Volume {
                 parent.body.nlink += 1;
             }
             self.insert(&mut tx, &mut parent, name, id, new.kind).await?;
-            tx.put_descriptor(dir.addr, parent.into_body());
+            tx.put_inode(dir.addr, parent.into_body());
         } else {
             body.nlink = 0;
             // A crash behind this transaction leaves an orphan, which the next host frees.
             tx.list_orphan(Orphan::File(id));
         }
-        tx.put_new_descriptor(reserved, body);
+        tx.put_new_inode(reserved, body);
         tx.prepare().await?;
         self.adopt_new(id.addr, lock);
         if name.is_none() {
@@ -98,7 +98,7 @@ impl Volume {
         Ok(Attr { mode: inherited.shown, ..self.attr_of(id, &self.current(id)) })
     }
 
-    /// Writes the first image of a new descriptor's lock: ours, before anything refers to it. One
+    /// Writes the first image of a new inode's lock: ours, before anything refers to it. One
     /// flush makes all locks of a record durable before the record. A crash behind this write
     /// leaves a lock in free space, which nobody looks at.
     pub(crate) async fn init_lock(&self, reserved: &Reservation) -> Result<Lock> {
@@ -109,10 +109,10 @@ impl Volume {
         Ok(lock)
     }
 
-    pub(crate) fn new_body(&self, dir: FileId, new: &New) -> Descriptor {
+    pub(crate) fn new_body(&self, dir: FileId, new: &New) -> Inode {
         let now = self.device.wall();
         let is_dir = new.kind == FileKind::Directory;
-        Descriptor {
+        Inode {
             version: Version::default(),
             owner: lunfs_format::BlockNo(0),
             kind: new.kind.to_format(),

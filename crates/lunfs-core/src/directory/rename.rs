@@ -5,7 +5,7 @@
 //! - A directory is moved to another parent only under the volume's rename lock, so no two hosts
 //!   can together make a circle.
 
-use lunfs_format::{Descriptor, Lock, RENAME_LOCK};
+use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
 use super::{Dir, LINKS_MAX, fewer_links, names_nothing};
 use crate::allocate::Purpose;
@@ -31,7 +31,7 @@ struct Rename<'a> {
 
 impl Rename<'_> {
     /// May a file of this kind take the target's place?
-    fn judge(&self, kind: FileKind, to: Option<&Descriptor>) -> Result<()> {
+    fn judge(&self, kind: FileKind, to: Option<&Inode>) -> Result<()> {
         let Some(to) = to else { return Ok(()) };
         if !self.mode.replaces() {
             return Ok(());
@@ -189,7 +189,7 @@ impl Volume {
                 moved(&mut body, step.dir, same);
                 count_moved(&mut source, target.as_mut(), to_kind, kind)?;
                 body.ctime = self.device.wall();
-                tx.put_descriptor(to.addr, body);
+                tx.put_inode(to.addr, body);
             }
             (RenameMode::Exchange, _, _) => return Err(Kind::NotFound.into()),
             (_, to, body) => {
@@ -210,7 +210,7 @@ impl Volume {
                     }
                     self.drop_link(&mut tx, to, &mut body)?;
                     last = (body.nlink == 0).then_some(to);
-                    tx.put_descriptor(to.addr, body);
+                    tx.put_inode(to.addr, body);
                 }
             }
         }
@@ -218,10 +218,10 @@ impl Volume {
         self.insert(&mut tx, into, step.to_name, step.from, kind).await?;
         moved(&mut from_body, step.to_dir, same);
         from_body.ctime = self.device.wall();
-        tx.put_descriptor(step.from.addr, from_body);
-        tx.put_descriptor(step.dir.addr, source.into_body());
+        tx.put_inode(step.from.addr, from_body);
+        tx.put_inode(step.dir.addr, source.into_body());
         if let Some(target) = target {
-            tx.put_descriptor(step.to_dir.addr, target.into_body());
+            tx.put_inode(step.to_dir.addr, target.into_body());
         }
         tx.prepare().await?;
         if let Some((id, lock)) = whiteout {
@@ -249,13 +249,13 @@ impl Volume {
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
         self.insert(tx, source, step.name, id, kind).await?;
-        tx.put_new_descriptor(reserved, self.new_body(step.dir, &new));
+        tx.put_new_inode(reserved, self.new_body(step.dir, &new));
         Ok((id, lock))
     }
 }
 
 /// A directory that changed its parent says so.
-fn moved(body: &mut Descriptor, parent: FileId, same: bool) {
+fn moved(body: &mut Inode, parent: FileId, same: bool) {
     if !same && body.kind == lunfs_format::FileKind::Directory {
         (body.parent, body.parent_birth) = (parent.addr, parent.birth);
     }

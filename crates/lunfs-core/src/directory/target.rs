@@ -1,11 +1,11 @@
 //! Where symbolic links point.
 //!
-//! A short target lies in the descriptor, a longer one in a tree of its own: hosts of earlier
+//! A short target lies in the inode, a longer one in a tree of its own: hosts of earlier
 //! versions refuse to read that one.
 
 use std::ops::Bound;
 
-use lunfs_format::{Content, Descriptor, FileKind, Tree};
+use lunfs_format::{Content, FileKind, Inode, Tree};
 
 use crate::error::{Error, Kind, Result};
 use crate::transaction::Transaction;
@@ -16,7 +16,7 @@ use crate::volume::Volume;
 
 /// Longest target in bytes, as of any path.
 pub(super) const TARGET_MAX: usize = 4095;
-/// Longest one in the descriptor, beside extended attributes.
+/// Longest one in the inode, beside extended attributes.
 const INSIDE_MAX: usize = 2600;
 /// Bytes of one piece of a longer one.
 const PIECE: usize = 1024;
@@ -44,11 +44,11 @@ async fn long(view: &View<'_>, pieces: &Tree) -> Result<Vec<u8>> {
     Ok(target)
 }
 
-/// Puts the target of a new link into its descriptor, or beside it.
+/// Puts the target of a new link into its inode, or beside it.
 pub(super) async fn place(
     tx: &mut Transaction<'_>,
     id: FileId,
-    body: &mut Descriptor,
+    body: &mut Inode,
     target: &[u8],
 ) -> Result<()> {
     body.size = target.len() as u64;

@@ -11,7 +11,7 @@
 //! - One record has the name, the new file and the layer: a crash leaves a plain file or a disk.
 //! - Who has the file open on another host has a layer by then, and is told that the file is gone.
 
-use lunfs_format::{Content, Descriptor, FileKind as Stored, Layer, Tree};
+use lunfs_format::{Content, FileKind as Stored, Inode, Layer, Tree};
 
 use crate::allocate::Purpose;
 use crate::error::{Error, Kind, Result};
@@ -25,7 +25,7 @@ const IMAGES: u64 = 16;
 impl Volume {
     /// Makes the plain file of this name a disk with the same contents. It is durable with the next
     /// `fsync` of the disk.
-    pub fn adopt_disk<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<Attr>> {
+    pub fn convert_to_disk<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             self.writable()?;
             let file = self.lookup(dir, name).await?.id;
@@ -50,7 +50,7 @@ impl Volume {
         }
         self.must_be_adoptable(file).await?;
         if matches!(self.current(file).content, Content::Bytes(_)) {
-            // A layer has a map and no bytes in its descriptor.
+            // A layer has a map and no bytes in its inode.
             self.move_out(&self.inode(file), file).await?;
             self.write_back_all(&guards).await?;
         }
@@ -61,9 +61,9 @@ impl Volume {
         let disk = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
         self.insert(&mut tx, &mut parent, name, disk, FileKind::File).await?;
-        tx.put_descriptor(dir.addr, parent.into_body());
-        tx.put_new_descriptor(reserved, disk_of(&body, file));
-        tx.put_descriptor(file.addr, layer_of(body, disk));
+        tx.put_inode(dir.addr, parent.into_body());
+        tx.put_new_inode(reserved, disk_of(&body, file));
+        tx.put_inode(file.addr, layer_of(body, disk));
         tx.prepare().await?;
         self.adopt_new(disk.addr, lock);
         tx.apply();
@@ -100,19 +100,13 @@ impl Volume {
 }
 
 /// What the name stands for from now on: all of the file but its contents.
-fn disk_of(file: &Descriptor, top: FileId) -> Descriptor {
-    Descriptor {
-        top: Some(top.into()),
-        size: 0,
-        blocks: 0,
-        content: Content::Empty,
-        ..file.clone()
-    }
+fn disk_of(file: &Inode, top: FileId) -> Inode {
+    Inode { top: Some(top.into()), size: 0, blocks: 0, content: Content::Empty, ..file.clone() }
 }
 
 /// The contents, as the only layer of a disk.
-fn layer_of(file: Descriptor, disk: FileId) -> Descriptor {
-    Descriptor {
+fn layer_of(file: Inode, disk: FileId) -> Inode {
+    Inode {
         kind: Stored::Layer,
         mode: 0,
         uid: 0,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::{join, join_all};
-use lunfs_format::{Descriptor, FileKind, LayerRef, Node, Tree};
+use lunfs_format::{FileKind, Inode, LayerRef, Node, Tree};
 
 use crate::error::Result;
 use crate::types::FileId;
@@ -28,7 +28,7 @@ pub(super) fn listing(below: impl IntoIterator<Item = LayerRef>) -> Tree {
 }
 
 /// The layers that one lists.
-pub(super) fn listed(body: &Descriptor) -> Vec<LayerRef> {
+pub(super) fn listed(body: &Inode) -> Vec<LayerRef> {
     let Tree::Inline(hints) = &body.xattrs else { return Vec::new() };
     let list = hints.entries.iter().find(|(key, _)| key.as_slice() == KEY);
     match list {
@@ -41,17 +41,17 @@ pub(super) fn listed(body: &Descriptor) -> Vec<LayerRef> {
 pub(super) struct Ahead {
     /// What the last one lists.
     listed: Vec<LayerRef>,
-    read: BTreeMap<LayerRef, Descriptor>,
+    read: BTreeMap<LayerRef, Inode>,
 }
 
 impl Ahead {
     /// Begins above a stack.
-    pub fn new(above: &Descriptor) -> Ahead {
+    pub fn new(above: &Inode) -> Ahead {
         Ahead { listed: listed(above), read: BTreeMap::new() }
     }
 
     /// The body of the next layer, to which the last one refers.
-    pub async fn next(&mut self, volume: &Volume, layer: LayerRef) -> Result<Descriptor> {
+    pub async fn next(&mut self, volume: &Volume, layer: LayerRef) -> Result<Inode> {
         let body = match self.read.remove(&layer) {
             Some(body) => body,
             None => {
@@ -73,7 +73,7 @@ impl Ahead {
 
 impl Volume {
     /// The body of a layer that may be gone, or being written.
-    pub(super) async fn peek_layer(&self, layer: LayerRef) -> Option<Descriptor> {
+    pub(super) async fn peek_layer(&self, layer: LayerRef) -> Option<Inode> {
         let held = self.locks.exactly(FileId::from(layer).into());
         if held.is_some_and(|entry| entry.held().is_some()) {
             return Some(self.current(layer.into()));

@@ -19,7 +19,7 @@ use lunfs_format::MapEntry;
 use super::Stack;
 use super::moment::{Moment, Page, Run, Runs, Still, Walk};
 use super::stack::{Note, shown_below};
-use crate::data::{FILE_BLOCK, GRAIN};
+use crate::data::{EXTENT, GRAIN};
 use crate::error::Result;
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
@@ -49,7 +49,7 @@ impl Run for Change {
     }
 }
 
-/// Grains of a file block that were written.
+/// Grains of an extent that were written.
 #[derive(Default)]
 struct Written(u64);
 
@@ -59,7 +59,7 @@ impl Note for Written {
     }
 }
 
-/// What a moment has of a file block.
+/// What a moment has of an extent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Own {
     /// Grains with data that the other moment has not.
@@ -108,7 +108,7 @@ impl Fork {
         Fork { old: before, new: now, shared }
     }
 
-    /// Grains of a file block that may differ, and those with data now. `shared`: those with data
+    /// Grains of an extent that may differ, and those with data now. `shared`: those with data
     /// in the layers that both have.
     fn judge(&self, index: u64, old: Own, new: Own, shared: u64) -> (u64, u64) {
         let apart = (old.shared | new.shared) & !self.same(index, old, new);
@@ -116,7 +116,7 @@ impl Fork {
         (changed, new.data | (new.shared & shared))
     }
 
-    /// Does it matter whether the layers that both have hold data in a file block?
+    /// Does it matter whether the layers that both have hold data in an extent?
     fn needs_shared(&self, index: u64, old: Own, new: Own) -> bool {
         let apart = (old.shared | new.shared) & !self.same(index, old, new);
         apart | (new.shared & (old.data | self.added(index))) != 0
@@ -146,7 +146,7 @@ impl Fork {
     }
 }
 
-/// Grains of a file block that end at or below a byte.
+/// Grains of an extent that end at or below a byte.
 fn whole_below(index: u64, byte: u64) -> u64 {
     shown_below(index, byte / GRAIN * GRAIN)
 }
@@ -182,16 +182,16 @@ impl Volume {
                 let gap = walk.next;
                 walk.skip_to(self.next_apart(fork, gap).await?);
                 if size > fork.old.size {
-                    let added = (gap * FILE_BLOCK).max(fork.old.size / GRAIN * GRAIN);
+                    let added = (gap * EXTENT).max(fork.old.size / GRAIN * GRAIN);
                     let hole = |at, len| Change { at, len, has_data: false };
-                    found.add(added, walk.next * FILE_BLOCK, hole);
+                    found.add(added, walk.next * EXTENT, hole);
                 }
             }
         }
         Ok((found.list, walk.rest()))
     }
 
-    /// Adds what may differ in some file blocks. `true`: no layer says anything of them.
+    /// Adds what may differ in some extents. `true`: no layer says anything of them.
     async fn compare_region(
         &self,
         fork: &Fork,
@@ -212,7 +212,7 @@ impl Volume {
         for ((index, (old, new)), shared) in each().zip(shared) {
             let (changed, data) = fork.judge(index, old, new, shared);
             for grain in (0..u64::from(u64::BITS)).filter(|grain| changed >> grain & 1 == 1) {
-                let (at, has_data) = (index * FILE_BLOCK + grain * GRAIN, data >> grain & 1 == 1);
+                let (at, has_data) = (index * EXTENT + grain * GRAIN, data >> grain & 1 == 1);
                 found.add(at, at + GRAIN, |at, len| Change { at, len, has_data });
             }
             is_blank &= old.data | new.data | shared == 0;
@@ -229,10 +229,10 @@ impl Volume {
         own.collect()
     }
 
-    /// The next file block from one on that may differ for another reason than the sizes.
+    /// The next extent from one on that may differ for another reason than the sizes.
     async fn next_apart(&self, fork: &Fork, from: u64) -> Result<Option<u64>> {
         let next = self.next_said(&[&fork.old.own, &fork.new.own], from).await?;
-        let edge = fork.edge() / FILE_BLOCK;
+        let edge = fork.edge() / EXTENT;
         if fork.old.limit == fork.new.limit || next.is_some_and(|next| next <= edge) {
             return Ok(next);
         }

@@ -4,7 +4,7 @@
 //! them reachable commits. One record has the name, the file, its top, and what the layer
 //! below counts.
 
-use lunfs_format::{Content, Descriptor, Lock};
+use lunfs_format::{Content, Inode, Lock};
 
 use super::snapshot::no_snapshot;
 use super::take_guard;
@@ -172,7 +172,7 @@ impl Volume {
         tx: &mut Transaction<'_>,
         (dir, name): (FileId, &[u8]),
         new: &New,
-        (size, mut below): (u64, Option<(FileId, Descriptor)>),
+        (size, mut below): (u64, Option<(FileId, Inode)>),
     ) -> Result<[(FileId, Lock); 2]> {
         let mut parent = self.opened(dir)?;
         if self.find_held(dir, name).await?.is_some() {
@@ -183,7 +183,7 @@ impl Volume {
         let [id, top_id] = [&file, &top].map(|made| FileId { addr: made.start, birth: made.birth });
         let made = [(id, self.init_lock(&file).await?), (top_id, self.init_lock(&top).await?)];
         let inherited = self.inherited(dir, new).await?;
-        let mut body = Descriptor {
+        let mut body = Inode {
             mode: inherited.mode,
             top: Some(top_id.into()),
             size: 0,
@@ -194,21 +194,21 @@ impl Volume {
         edit(&mut store, &mut body.xattrs, &inherited.attributes).await?;
         body.blocks = body.blocks.saturating_add_signed(store.nodes);
         self.insert(tx, &mut parent, name, id, FileKind::File).await?;
-        tx.put_descriptor(dir.addr, parent.into_body());
-        tx.put_new_descriptor(file, body);
+        tx.put_inode(dir.addr, parent.into_body());
+        tx.put_new_inode(file, body);
         if let Some((below, body)) = &mut below {
             self.count_depth(*below, body).await?;
         }
         let layer = below.as_ref().map(|(below, body)| (*below, body));
         let mut new_top = self.new_layer(size, layer)?;
         new_top.layer.disk = Some(id.into());
-        tx.put_new_descriptor(top, new_top);
+        tx.put_new_inode(top, new_top);
         if let Some((below, mut body)) = below {
             if !body.layer.frozen {
                 return Err(Error::damaged(below.addr.plus(1), "a snapshot that is not frozen"));
             }
             Self::add_child(&mut body, top_id)?;
-            tx.put_descriptor(below.addr, body);
+            tx.put_inode(below.addr, body);
         }
         Ok(made)
     }

@@ -7,7 +7,7 @@
 
 use std::ops::Bound;
 
-use lunfs_format::{Descriptor, FileKind};
+use lunfs_format::{FileKind, Inode};
 
 use super::snapshot::table_of;
 use crate::allocate::Purpose;
@@ -25,7 +25,7 @@ const LOGGED_MAX: usize = 20;
 
 impl Volume {
     /// Has a layer freed that nobody refers to any more.
-    pub(super) fn reap_if_unused(&self, id: FileId, body: &Descriptor) {
+    pub(super) fn reap_if_unused(&self, id: FileId, body: &Inode) {
         if body.layer.names == 0 && body.layer.children == 0 {
             self.inode(id).unlinked.set(true);
             self.reap_if_closed(id);
@@ -89,8 +89,8 @@ impl Volume {
         let mut tx = self.begin(IMAGES, Purpose::Metadata).await?;
         (body.top, body.user) = (None, None);
         self.drop_name(&mut tx, id, &mut layer)?;
-        tx.put_descriptor(disk.addr, body);
-        tx.put_descriptor(id.addr, layer.clone());
+        tx.put_inode(disk.addr, body);
+        tx.put_inode(id.addr, layer.clone());
         tx.finish().await?;
         drop((guard, top));
         self.reap_if_unused(id, &layer);
@@ -125,8 +125,8 @@ impl Volume {
         let mut tx = self.begin(IMAGES, Purpose::Metadata).await?;
         (body.layer.below, body.layer.visible) = (None, 0);
         self.drop_child(&mut tx, below, &mut lower, id)?;
-        tx.put_descriptor(id.addr, body);
-        tx.put_descriptor(below.addr, lower.clone());
+        tx.put_inode(id.addr, body);
+        tx.put_inode(below.addr, lower.clone());
         tx.finish().await?;
         drop(guards);
         if lower.layer.children == 1 {
@@ -156,7 +156,7 @@ pub(crate) fn log_deleted(disk: &[u8], snapshots: &[Vec<u8>]) {
 }
 
 /// An orphan has no name. One that has was listed by mistake, and nothing of it may go.
-fn is_nameless(disk: FileId, body: &Descriptor) -> Result<()> {
+fn is_nameless(disk: FileId, body: &Inode) -> Result<()> {
     if body.nlink > 0 {
         return Err(Error::damaged(disk.addr, "it is listed as an orphan and has a name"));
     }

@@ -6,12 +6,12 @@ use lunfs_format::MapEntry;
 
 use super::moment::{Moment, Page, Run, Runs, Still, Walk};
 use super::stack::Note;
-use crate::data::{FILE_BLOCK, GRAIN};
+use crate::data::{EXTENT, GRAIN};
 use crate::error::Result;
 use crate::types::Boxed;
 use crate::volume::Volume;
 
-/// Grains of a file block.
+/// Grains of an extent.
 const GRAINS: usize = 64;
 
 /// A run of bytes of a disk, and where it lies.
@@ -54,7 +54,7 @@ impl Run for Mapped {
     }
 }
 
-/// What is said of each grain of a file block.
+/// What is said of each grain of an extent.
 struct Grains([Option<Said>; GRAINS]);
 
 impl Default for Grains {
@@ -86,7 +86,7 @@ impl Volume {
                         let gap = walk.next;
                         let said = self.next_said(&[&still.stack], gap).await?;
                         walk.skip_to(said);
-                        found.add(gap * FILE_BLOCK, walk.next * FILE_BLOCK, |at, len| Mapped {
+                        found.add(gap * EXTENT, walk.next * EXTENT, |at, len| Mapped {
                             at,
                             len,
                             said: None,
@@ -100,7 +100,7 @@ impl Volume {
         })
     }
 
-    /// Adds where some file blocks lie. `true`: no layer says anything of them.
+    /// Adds where some extents lie. `true`: no layer says anything of them.
     async fn map_region(
         &self,
         still: &Still,
@@ -109,7 +109,7 @@ impl Volume {
     ) -> Result<bool> {
         let mut is_blank = true;
         for shown in self.look_below::<Grains>(&still.stack, blocks).await? {
-            let start = shown.index * FILE_BLOCK;
+            let start = shown.index * EXTENT;
             for (grain, said) in (0..).zip(shown.found()?.0) {
                 is_blank &= said.is_none();
                 let from = start + grain * GRAIN;

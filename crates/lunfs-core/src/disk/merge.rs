@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `when` | which disks are looked at, and when |
 //! | `lone` | the layers that one disk has for itself |
-//! | `join` | what becomes of a file block that both have |
+//! | `join` | what becomes of an extent that both have |
 //! | `step` | moving some entries from one map to the other |
 //! | `end` | the last step: one layer takes the place of both |
 //!
@@ -19,7 +19,7 @@
 //! - After each transaction the stack is one that reads as before. So a merge has no state on the
 //!   volume: whoever may go on with it finds what is left.
 //! - What a copy writes over shows in no state that a crash can leave: what hides it is durable.
-//! - A guest waits for the copy of one file block at most, and only for that of its own layer.
+//! - A guest waits for the copy of one extent at most, and only for that of its own layer.
 
 mod end;
 mod join;
@@ -48,7 +48,7 @@ const LOOKS_MAX: u32 = 4;
 const REST: u32 = 3;
 /// The longest rest.
 const REST_MAX: Duration = Duration::from_millis(200);
-/// Blocks of a file block.
+/// Blocks of an extent.
 const RUN: u64 = 64;
 
 /// Two layers that become one, and what this host knows of them.
@@ -156,9 +156,9 @@ impl Volume {
         }
         // What has gone down is not the guest's own any more: until the merge ends, it takes new
         // places for what it writes there again. Without space for that its top stays as it is. Of
-        // each cluster up to a run is left in pieces, and others take some of the rest meanwhile.
+        // each group up to a run is left in pieces, and others take some of the rest meanwhile.
         let space = self.space().await.map_or(0, |space| space.available_to_root);
-        let runs = space.saturating_sub(RUN * self.sb.cluster_count);
+        let runs = space.saturating_sub(RUN * self.sb.group_count);
         // A guest may make entries of its top as fast as they go.
         if runs / 2 > above { 2 * (above / RUN + 1) } else { 0 }
     }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::Stack;
 use super::snapshot::no_snapshot;
 use super::stack::REGION;
-use crate::data::FILE_BLOCK;
+use crate::data::EXTENT;
 use crate::error::Result;
 use crate::locks::{ReadGuard, WriteGuard};
 use crate::types::FileId;
@@ -51,9 +51,9 @@ pub(super) struct Still {
 const LOOKS_MAX: u32 = 16;
 const RUNS_MAX: usize = 1024;
 
-/// Goes through the file blocks of a disk, region by region, for one answer.
+/// Goes through the extents of a disk, region by region, for one answer.
 pub(super) struct Walk {
-    /// The next file block.
+    /// The next extent.
     pub next: u64,
     end: u64,
     looks: u32,
@@ -62,7 +62,7 @@ pub(super) struct Walk {
 impl Walk {
     /// From one byte on, of so many.
     pub fn new(from: u64, size: u64) -> Walk {
-        Walk { next: from / FILE_BLOCK, end: size.div_ceil(FILE_BLOCK), looks: LOOKS_MAX }
+        Walk { next: from / EXTENT, end: size.div_ceil(EXTENT), looks: LOOKS_MAX }
     }
 
     /// The next region, after so many runs; `None`: this answer ends.
@@ -76,14 +76,14 @@ impl Walk {
         Some(from..self.next)
     }
 
-    /// Nothing is to be looked for before this file block; `None`: nor behind it.
+    /// Nothing is to be looked for before this extent; `None`: nor behind it.
     pub fn skip_to(&mut self, next: Option<u64>) {
         self.next = next.unwrap_or(self.end).clamp(self.next, self.end);
     }
 
     /// Where the next answer begins.
     pub fn rest(&self) -> Option<u64> {
-        (self.next < self.end).then_some(self.next * FILE_BLOCK)
+        (self.next < self.end).then_some(self.next * EXTENT)
     }
 }
 
@@ -163,7 +163,7 @@ impl Volume {
         Ok(Still { stack, size: found.size, origin: Some(found.origin.into()) })
     }
 
-    /// The first file block from one on of which any of these stacks says something.
+    /// The first extent from one on of which any of these stacks says something.
     pub(super) async fn next_said(&self, stacks: &[&Stack], from: u64) -> Result<Option<u64>> {
         let mut first = None;
         for stack in stacks {

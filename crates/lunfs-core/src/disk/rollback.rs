@@ -104,14 +104,14 @@ impl Volume {
         let new = FileId { addr: made.start, birth: made.birth };
         // Its lock is durable before the record that makes it reachable.
         let lock = self.init_lock(&made).await?;
-        tx.put_new_descriptor(made, top);
+        tx.put_new_inode(made, top);
         Self::add_child(&mut lower, new)?;
-        tx.put_descriptor(below.addr, lower);
-        let mut gone = self.cached_descriptor(old.addr);
+        tx.put_inode(below.addr, lower);
+        let mut gone = self.cached_inode(old.addr);
         self.drop_name(&mut tx, old, &mut gone)?;
-        tx.put_descriptor(old.addr, gone);
+        tx.put_inode(old.addr, gone);
         (body.top, body.user) = (Some(new.into()), None);
-        tx.put_descriptor(disk.addr, body);
+        tx.put_inode(disk.addr, body);
         tx.prepare().await?;
         // From here on nothing waits: who opened the disk meanwhile has the old one, and whoever
         // does it later gets the new one.

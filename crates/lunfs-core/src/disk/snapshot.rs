@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use lunfs_format::{Content, Descriptor, LayerRef, Lock, Snapshot, Timestamp, Tree};
+use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp, Tree};
 
 use super::{ancestors, list_if_loose, take_guard};
 use crate::allocate::Purpose;
@@ -22,7 +22,7 @@ use crate::tree;
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
 
-/// Bytes of the table of snapshots that a disk keeps in its descriptor.
+/// Bytes of the table of snapshots that a disk keeps in its inode.
 pub(super) const SNAPSHOTS_INLINE: usize = 2400;
 /// Longest name of a snapshot in bytes.
 const NAME_MAX: usize = 255;
@@ -54,7 +54,7 @@ pub(super) struct Raised {
     /// What was its top,
     pub old: FileId,
     /// and what becomes of that.
-    pub frozen: Descriptor,
+    pub frozen: Inode,
     /// The new one,
     pub new: FileId,
     /// and its lock.
@@ -117,7 +117,7 @@ impl Volume {
         let mut raised = Vec::new();
         for ((disk, name), old) in all.iter().zip(tops) {
             let one = self.freeze_in(&mut tx, *disk, *old, Some(name)).await?;
-            tx.put_descriptor(old.addr, one.frozen.clone());
+            tx.put_inode(old.addr, one.frozen.clone());
             raised.push(one);
         }
         tx.prepare().await?;
@@ -148,7 +148,7 @@ impl Volume {
             let below = [old].into_iter().chain(stack.ids()).map(LayerRef::from);
             top.xattrs = ancestors::listing(below);
         }
-        tx.put_new_descriptor(made, top);
+        tx.put_new_inode(made, top);
         frozen.layer.frozen = true;
         frozen.layer.names = u32::from(name.is_some());
         Self::add_child(&mut frozen, new)?;
@@ -163,7 +163,7 @@ impl Volume {
             body.content = Content::Tree(table);
         }
         body.top = Some(new.into());
-        tx.put_descriptor(disk.addr, body);
+        tx.put_inode(disk.addr, body);
         Ok(Raised { disk, old, frozen, new, lock })
     }
 
@@ -251,8 +251,8 @@ impl Volume {
             // Else all of the disk goes, and what is left then is listed as its layers are freed.
             list_if_loose(&mut tx, id, &frozen);
         }
-        tx.put_descriptor(disk.addr, body);
-        tx.put_descriptor(id.addr, frozen.clone());
+        tx.put_inode(disk.addr, body);
+        tx.put_inode(id.addr, frozen.clone());
         tx.finish().await?;
         self.forget_stack(id.addr);
         drop(guards);
@@ -322,7 +322,7 @@ fn checked_name(name: &[u8]) -> Result<()> {
 }
 
 /// The table of snapshots of a disk.
-pub(super) fn table_of(body: &mut Descriptor) -> Tree {
+pub(super) fn table_of(body: &mut Inode) -> Tree {
     match std::mem::take(&mut body.content) {
         Content::Tree(table) => table,
         Content::Empty | Content::Bytes(_) => Tree::Empty,

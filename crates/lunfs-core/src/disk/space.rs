@@ -7,12 +7,12 @@
 //!   another disk ----> T ----+
 //! ```
 //!
-//! What two layers have of one file block is known by their maps only. So what merging them gives
+//! What two layers have of one extent is known by their maps only. So what merging them gives
 //! back is a bound.
 
 use std::collections::BTreeMap;
 
-use lunfs_format::{Descriptor, LayerRef};
+use lunfs_format::{Inode, LayerRef};
 
 use super::LAYERS_MAX;
 use super::ancestors::Ahead;
@@ -42,8 +42,8 @@ pub struct SnapshotSpace {
     pub freed_max: Option<u64>,
 }
 
-/// Blocks of a layer's descriptor.
-const DESCRIPTOR: u64 = 2;
+/// Blocks of a layer's inode.
+const INODE: u64 = 2;
 
 /// A layer below a top, as far as its space goes.
 struct Counted {
@@ -122,6 +122,6 @@ impl Volume {
     }
 }
 
-fn blocks(layer: &Descriptor) -> u64 {
-    layer.blocks.saturating_add(DESCRIPTOR)
+fn blocks(layer: &Inode) -> u64 {
+    layer.blocks.saturating_add(INODE)
 }

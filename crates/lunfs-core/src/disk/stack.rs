@@ -1,4 +1,4 @@
-//! What shows from the layers below a top: found from above to below, once for each file block.
+//! What shows from the layers below a top: found from above to below, once for each extent.
 //!
 //! Invariants:
 //! - A frozen layer below a disk that this host holds does not change: it is read
@@ -12,14 +12,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, Descriptor, FileKind, LayerRef, Lock, MapEntry, Node, Tree};
+use lunfs_format::{BlockNo, FileKind, Inode, LayerRef, Lock, MapEntry, Node, Tree};
 
 use super::LAYERS_MAX;
 use super::ancestors::Ahead;
-use crate::data::{FILE_BLOCK, GRAIN, Part, entry_of, mask_of};
+use crate::data::{EXTENT, GRAIN, Part, entry_of, mask_of};
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
-use crate::locks::stamp_matches;
+use crate::locks::lvb_matches;
 use crate::meta::{Cached, Meta};
 use crate::transaction::content_tree;
 use crate::tree::{self, Entry, NodeStore};
@@ -30,7 +30,7 @@ use crate::volume::Volume;
 const NODES_MAX: usize = 512;
 /// Patches that are kept for one top: about 2 MiB.
 const PATCHES_MAX: usize = 1 << 16;
-/// File blocks whose patches are found together: about what a leaf of a map has.
+/// Extents whose patches are found together: about what a leaf of a map has.
 pub(super) const REGION: u64 = 64;
 /// Maps that are read at once, at most.
 const MAPS_MAX: usize = 64;
@@ -42,7 +42,7 @@ const TORN_PAUSE: Duration = Duration::from_millis(5);
 /// Tops and snapshots of which the stacks are kept.
 const STACKS_MAX: usize = 128;
 
-/// Some grains of a file block that show from below.
+/// Some grains of an extent that show from below.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Patch {
     /// The first of them,
@@ -78,9 +78,9 @@ impl Patch {
         Patch::runs(self.mask() & !hidden & wanted, first, self.limit)
     }
 
-    /// Bytes of the file block that it has of a part of it, below its limit.
+    /// Bytes of the extent that it has of a part of it, below its limit.
     pub fn bytes_in(&self, part: &Part) -> (u64, u64) {
-        let end = self.limit.saturating_sub(part.index * FILE_BLOCK);
+        let end = self.limit.saturating_sub(part.index * EXTENT);
         let to = part.to.min(self.to * GRAIN).min(end);
         (part.from.max(self.from * GRAIN), to)
     }
@@ -136,7 +136,7 @@ impl Stack {
         self.nodes.borrow_mut().clear();
     }
 
-    /// A merge moved what some file blocks have.
+    /// A merge moved what some extents have.
     pub(super) fn forget_blocks(&mut self, indices: &[u64]) {
         for index in indices {
             if let Some(old) = self.patches.get_mut().remove(index) {
@@ -165,7 +165,7 @@ impl Stack {
     }
 }
 
-/// What is remembered of what layers say of a file block.
+/// What is remembered of what layers say of an extent.
 pub(super) trait Note: Default {
     /// A layer, so many below the first one, says of these grains what its entry does.
     fn add(&mut self, grains: u64, entry: &MapEntry, limit: u64, depth: usize);
@@ -179,9 +179,9 @@ impl Note for Vec<Patch> {
     }
 }
 
-/// What was found of one file block so far, from above.
+/// What was found of one extent so far, from above.
 pub(super) struct Shown<N> {
-    /// Which file block.
+    /// Which extent.
     pub index: u64,
     /// Grains that may still show from further below.
     pub missing: u64,
@@ -304,7 +304,7 @@ impl Volume {
     }
 
     /// What is known to be below a top is, with that, below the one that was put above it.
-    pub(super) fn raise_stack(&self, (old, mut frozen): (FileId, Descriptor), new: FileId) {
+    pub(super) fn raise_stack(&self, (old, mut frozen): (FileId, Inode), new: FileId) {
         let known = self.stacks.borrow_mut().remove(&old);
         // What is known of it as a top is not what it is as a snapshot.
         self.forget_stack(old.addr);
@@ -332,7 +332,7 @@ impl Volume {
         });
     }
 
-    /// What shows of a file block where its own entry has nothing. It is found for its neighbours,
+    /// What shows of an extent where its own entry has nothing. It is found for its neighbours,
     /// too: a leaf that was read has them all.
     pub(crate) async fn below(&self, stack: &Stack, index: u64) -> Result<Rc<[Patch]>> {
         if stack.is_empty() {
@@ -364,7 +364,7 @@ impl Volume {
         wanted
     }
 
-    /// What the layers of a stack say of some file blocks.
+    /// What the layers of a stack say of some extents.
     pub(super) async fn look_below<N: Note>(
         &self,
         stack: &Stack,
@@ -418,7 +418,7 @@ impl Volume {
         }
     }
 
-    /// File blocks at or above `from` of which a layer below says anything, at most `max`, in
+    /// Extents at or above `from` of which a layer below says anything, at most `max`, in
     /// order.
     pub(crate) async fn indices_below(
         &self,
@@ -462,7 +462,7 @@ impl Volume {
 
     /// The body of a layer that is referred to by what this host holds. Another host may hold its
     /// lock to count who refers to it, which changes nothing else.
-    pub(super) async fn read_layer(&self, layer: LayerRef) -> Result<Descriptor> {
+    pub(super) async fn read_layer(&self, layer: LayerRef) -> Result<Inode> {
         let id = FileId::from(layer);
         if self.locks.exactly(id.into()).is_some_and(|entry| entry.held().is_some()) {
             return Ok(self.current(id));
@@ -504,13 +504,13 @@ impl Volume {
         layer: LayerRef,
         lock: &Lock,
         bytes: &[u8],
-    ) -> Result<Option<Descriptor>> {
+    ) -> Result<Option<Inode>> {
         let at = layer.addr.plus(1);
-        let body = match Descriptor::decode(bytes, self.sb.volume, at) {
-            Ok(_) if lock.holder.is_none() && !stamp_matches(&lock.stamp, bytes) => {
+        let body = match Inode::decode(bytes, self.sb.volume, at) {
+            Ok(_) if lock.holder.is_none() && !lvb_matches(&lock.lvb, bytes) => {
                 return Ok(None);
             }
-            Ok(body) if body.version < lock.stamp.version => return Ok(None),
+            Ok(body) if body.version < lock.lvb.version => return Ok(None),
             Ok(body) => body,
             Err(_) => return Ok(None),
         };
@@ -522,9 +522,9 @@ impl Volume {
     }
 }
 
-/// Grains of a file block that begin below `limit`.
+/// Grains of an extent that begin below `limit`.
 pub(super) fn shown_below(index: u64, limit: u64) -> u64 {
-    let bytes = limit.saturating_sub(index.saturating_mul(FILE_BLOCK)).min(FILE_BLOCK);
+    let bytes = limit.saturating_sub(index.saturating_mul(EXTENT)).min(EXTENT);
     match bytes.div_ceil(GRAIN) {
         64 => u64::MAX,
         grains => (1 << grains) - 1,
@@ -555,9 +555,9 @@ mod tests {
         assert_eq!(shown_below(0, 1), 1);
         assert_eq!(shown_below(0, GRAIN), 1);
         assert_eq!(shown_below(0, GRAIN + 1), 3);
-        assert_eq!(shown_below(0, FILE_BLOCK), u64::MAX);
-        assert_eq!(shown_below(1, FILE_BLOCK), 0);
-        assert_eq!(shown_below(1, 2 * FILE_BLOCK - 1), u64::MAX);
+        assert_eq!(shown_below(0, EXTENT), u64::MAX);
+        assert_eq!(shown_below(1, EXTENT), 0);
+        assert_eq!(shown_below(1, 2 * EXTENT - 1), u64::MAX);
         assert_eq!(shown_below(u64::MAX, u64::MAX), 0);
     }
 

@@ -4,7 +4,7 @@
 //! needs no commit of its own. A mark of a life that is over keeps nobody away, as with locks; it
 //! says who used the disk last. Whoever only reads leaves it as it was.
 
-use lunfs_format::{Descriptor, Holder};
+use lunfs_format::{Holder, Inode};
 
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
@@ -63,20 +63,20 @@ impl Volume {
         if self.is_open(disk) {
             let (inode, user) = (self.inode(disk), Some(self.members.me()));
             inode.used_before.set(body.user);
-            inode.change(|| self.cached_descriptor(disk.addr), |p| p.body.user = user);
+            inode.change(|| self.cached_inode(disk.addr), |p| p.body.user = user);
             self.note_dirty();
         }
         Ok(())
     }
 
     /// Refuses what must not happen to a disk that another host uses.
-    pub(crate) async fn used_by_nobody_else(&self, body: &Descriptor) -> Result<()> {
+    pub(crate) async fn used_by_nobody_else(&self, body: &Inode) -> Result<()> {
         let Some(user) = body.user.filter(|user| *user != self.members.me()) else { return Ok(()) };
         if !self.members.confirm_alive(user).await? {
             return Ok(());
         }
-        let who = match self.members.region.pulse(&self.device, user.slot).await {
-            Ok(pulse) => format!("host {:?}, in slot {}", pulse.name, user.slot),
+        let who = match self.members.region.heartbeat(&self.device, user.slot).await {
+            Ok(heartbeat) => format!("host {:?}, in slot {}", heartbeat.name, user.slot),
             Err(_) => format!("the host in slot {}", user.slot),
         };
         Err(Error::new(Kind::Busy, format!("the disk is in use on {who}")))
@@ -117,7 +117,7 @@ impl Volume {
         if !self.is_open(disk) && self.current(disk).user == Some(self.members.me()) {
             let inode = self.inode(disk);
             let user = inode.used_before.take();
-            inode.change(|| self.cached_descriptor(disk.addr), |p| p.body.user = user);
+            inode.change(|| self.cached_inode(disk.addr), |p| p.body.user = user);
             self.note_dirty();
         }
         Ok(())

@@ -1,28 +1,28 @@
-//! A place for the journal of a host whose slot has none: an empty cluster, from wherever there is
+//! A place for the journal of a host whose slot has none: an empty group, from wherever there is
 //! one.
 
 use std::ops::Range;
 
 use futures_util::future::join_all;
 use lunfs_format::{
-    BlockNo, Cluster, Holder, Lock, LockMode, LockObject, PulseState, Request, Stamp,
+    BlockNo, Group, HeartbeatState, Holder, Lock, LockMode, LockObject, Lvb, Request,
 };
 
 use crate::allocate::PEEKS;
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
 use crate::lock::{Judged, judge};
-use crate::locks::stamp_matches;
+use crate::locks::lvb_matches;
 use crate::membership::Intent;
 use crate::membership::liveness::{claim_wait, interval};
 use crate::volume::Volume;
 
-/// How often a joiner without place for a journal looks for a cluster that another host let go.
+/// How often a joiner without place for a journal looks for a group that another host let go.
 const ASK_ROUNDS: u32 = 12;
 /// How often it looks at one that it has just asked for.
 const ASKED_LOOKS: u32 = 4;
 
-/// What a look at clusters found.
+/// What a look at groups found.
 enum Place {
     /// An empty one, which is the journal of this host now.
     Ours(BlockNo),
@@ -32,7 +32,7 @@ enum Place {
 }
 
 impl Volume {
-    /// Takes an empty cluster for the journal: named in our pulse first, so that whoever recovers
+    /// Takes an empty group for the journal: named in our heartbeat first, so that whoever recovers
     /// us knows where to look, then taken by its lock.
     pub(super) async fn new_journal(&self) -> Result<BlockNo> {
         let mut from = 1;
@@ -52,27 +52,27 @@ impl Volume {
         }
     }
 
-    /// Has more clusters than `seen` initialised. Who is at it, or died in it, is waited for, but
+    /// Has more groups than `seen` initialised. Who is at it, or died in it, is waited for, but
     /// not for ever: its journal may be one that nobody can replay.
     async fn grow_past(&self, seen: u64) -> Result<bool> {
-        if seen >= self.sb.cluster_count {
+        if seen >= self.sb.group_count {
             return Ok(false);
         }
         let has_grown =
-            async || Ok(self.initialised().await? > seen || self.extend_frontier(false).await?);
+            async || Ok(self.initialised().await? > seen || self.extend_init_limit(false).await?);
         self.members.recover_until(has_grown).await
     }
 
-    /// Takes the last of these clusters that is empty.
-    async fn journal_among(&self, clusters: Range<u64>) -> Result<Place> {
-        let mut rest = clusters.rev();
+    /// Takes the last of these groups that is empty.
+    async fn journal_among(&self, groups: Range<u64>) -> Result<Place> {
+        let mut rest = groups.rev();
         let mut place = Place::None;
         loop {
             let some: Vec<u64> = rest.by_ref().take(PEEKS).collect();
             if some.is_empty() {
                 return Ok(place);
             }
-            let start = |index: u64| self.members.geometry().cluster_start(index);
+            let start = |index: u64| self.members.geometry().group_start(index);
             let reads = join_all(some.iter().map(|index| self.read_lock(start(*index)))).await;
             for (index, read) in some.into_iter().zip(reads) {
                 let (lock, body) = match read {
@@ -84,7 +84,7 @@ impl Volume {
                 let Some(lock) = lock else { continue };
                 let judged =
                     judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
-                if !self.is_empty_cluster(&lock, &judged, &body, start) {
+                if !self.is_empty_group(&lock, &judged, &body, start) {
                     continue;
                 }
                 match judged {
@@ -98,34 +98,36 @@ impl Volume {
 
     /// `false`: another host was faster.
     async fn make_journal(&self, start: BlockNo, lock: &Lock) -> Result<bool> {
-        self.members.announce(Intent { state: PulseState::Joining, journal: Some(start) }).await?;
+        self.members
+            .announce(Intent { state: HeartbeatState::Joining, journal: Some(start) })
+            .await?;
         let ours = Lock {
             mode: LockMode::Free,
             object: LockObject::Journal,
             holder: None,
             generation: lock.generation.next(),
             nonce: self.device.nonce(),
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: u64::from(self.members.slot().0),
         };
         Ok(matches!(self.swap_lock(start, lock, &ours).await?, Settled::Won))
     }
 
-    /// Has live hosts show their space and let go of an empty cluster, and takes one for a journal.
-    /// A host that once filled the volume holds all clusters, empty as they may be by now.
+    /// Has live hosts show their space and let go of an empty group, and takes one for a journal.
+    /// A host that once filled the volume holds all groups, empty as they may be by now.
     pub(super) async fn ask_for_a_journal(&self) -> Result<Option<BlockNo>> {
         tracing::info!(event = "no_journal", "no free cluster for a journal: asking other hosts");
         let mut to_ask = self.members.other_hosts().await?;
         let pause = interval(self.sb.timing) / 4;
-        // A look at all clusters of a large volume takes seconds.
+        // A look at all groups of a large volume takes seconds.
         let end = self.device.now() + claim_wait(self.sb.timing);
         for _ in 0..ASK_ROUNDS {
             to_ask = self.ring_for_space(to_ask).await?;
             self.device.sleep_about(pause).await;
             let mut place = self.journal_among(1..self.initialised().await?).await?;
             if let Place::Held(index, holder) = place {
-                let start = self.members.geometry().cluster_start(index);
+                let start = self.members.geometry().group_start(index);
                 self.members.ring(holder, &[start], Request::LetGo).await?;
                 for _ in 0..ASKED_LOOKS {
                     self.device.sleep_about(pause / ASKED_LOOKS).await;
@@ -153,17 +155,17 @@ impl Volume {
         self.members.recover_until(async || Ok(self.counters().takeovers > before)).await
     }
 
-    /// Does this cluster have nothing? Of one that somebody holds, the header on the disk is a
+    /// Does this group have nothing? Of one that somebody holds, the header on the disk is a
     /// hint.
-    fn is_empty_cluster(&self, lock: &Lock, judged: &Judged, body: &[u8], start: BlockNo) -> bool {
+    fn is_empty_group(&self, lock: &Lock, judged: &Judged, body: &[u8], start: BlockNo) -> bool {
         let settled = match judged {
-            Judged::Free => stamp_matches(&lock.stamp, body),
+            Judged::Free => lvb_matches(&lock.lvb, body),
             Judged::Stale(_) | Judged::Held(_) => true,
             _ => false,
         };
         settled
-            && lock.object == LockObject::Cluster
-            && Cluster::decode(body, self.sb.volume, start.plus(1))
-                .is_ok_and(|c| c.version >= lock.stamp.version && c.is_empty())
+            && lock.object == LockObject::Group
+            && Group::decode(body, self.sb.volume, start.plus(1))
+                .is_ok_and(|c| c.version >= lock.lvb.version && c.is_empty())
     }
 }

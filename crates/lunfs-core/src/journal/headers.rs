@@ -27,15 +27,15 @@ pub struct Headers {
 }
 
 impl Headers {
-    /// Reads both copies of the journal in the cluster that starts at `cluster`.
+    /// Reads both copies of the journal in the group that starts at `group`.
     pub async fn read(
         volume: VolumeId,
-        cluster: BlockNo,
+        group: BlockNo,
         read: impl AsyncFn(BlockNo, usize) -> Result<Vec<u8>>,
     ) -> Result<Headers> {
         let mut headers = Headers::default();
         for offset in JOURNAL_HEADERS {
-            let at = cluster.plus(offset);
+            let at = group.plus(offset);
             match read(at, 1).await {
                 Err(e) if e.kind == Kind::Io => {
                     headers.unread = Some(e);

@@ -78,7 +78,7 @@ impl Ring<'_> {
         let is_whole = stored_checksum(bytes) == checksum
             && found.volume == self.place.volume
             && (found.address, found.owner, found.version) == (block.0, lock, version)
-            && self.place.clusters.contains(&block);
+            && self.place.groups.contains(&block);
         is_whole.then(|| Image { lock, lock_generation, version, bytes: bytes.to_vec() })
     }
 }

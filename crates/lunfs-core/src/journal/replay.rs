@@ -41,12 +41,12 @@ pub type Source<'s> = dyn Fn(BlockNo, usize) -> LocalBoxFuture<'s, Result<Vec<u8
 pub struct Place {
     /// The volume.
     pub volume: VolumeId,
-    /// First block of the journal's cluster.
-    pub cluster: BlockNo,
-    /// Blocks of that cluster.
-    pub cluster_blocks: u64,
-    /// All blocks of clusters.
-    pub clusters: std::ops::Range<BlockNo>,
+    /// First block of the journal's group.
+    pub group: BlockNo,
+    /// Blocks of that group.
+    pub group_blocks: u64,
+    /// All blocks of groups.
+    pub groups: std::ops::Range<BlockNo>,
 }
 
 /// What a replay did.
@@ -161,7 +161,7 @@ async fn salvaged(
     headers: &Headers,
     progress: &Cell<u64>,
 ) -> Result<JournalHeader> {
-    let ring_blocks = place.cluster_blocks - JOURNAL_RING;
+    let ring_blocks = place.group_blocks - JOURNAL_RING;
     let mut bytes = Vec::new();
     for first in (0..ring_blocks).step_by(usize::try_from(READ_BLOCKS).expect("fits")) {
         let count = READ_BLOCKS.min(ring_blocks - first);
@@ -174,18 +174,18 @@ async fn salvaged(
     tracing::warn!(
         event = "journal_header_damaged",
         slot = dead.slot.0,
-        at = place.cluster.plus(JOURNAL_HEADERS[0]).0,
+        at = place.group.plus(JOURNAL_HEADERS[0]).0,
         "the journal is replayed by its records, all of which are there"
     );
     Ok(header)
 }
 
 async fn headers(source: &Source<'_>, place: &Place) -> Result<Headers> {
-    Headers::read(place.volume, place.cluster, async |at, count| source(at, count).await).await
+    Headers::read(place.volume, place.group, async |at, count| source(at, count).await).await
 }
 
 async fn read_piece(source: &Source<'_>, place: &Place, first: u64, count: u64) -> Result<Vec<u8>> {
-    let (at, count) = (place.cluster.plus(JOURNAL_RING + first), usize::try_from(count));
+    let (at, count) = (place.group.plus(JOURNAL_RING + first), usize::try_from(count));
     read_ring(at, count.expect("fits"), async |at, count| source(at, count).await).await
 }
 
@@ -210,7 +210,7 @@ struct Reader<'a, 's> {
 
 impl Reader<'_, '_> {
     fn address(&self, position: u64) -> BlockNo {
-        self.place.cluster.plus(JOURNAL_RING + position % self.ring_blocks)
+        self.place.group.plus(JOURNAL_RING + position % self.ring_blocks)
     }
 
     /// A block, or [`UNREADABLE`].
@@ -238,13 +238,13 @@ impl Reader<'_, '_> {
         Err(Error::new(Kind::Io, why))
     }
 
-    /// Refuses an image that is not of the block that its entry names, or of none in a cluster: it
+    /// Refuses an image that is not of the block that its entry names, or of none in a group: it
     /// would be written there, over whatever that is.
     fn require_own(&self, entry: &RecordEntry, found: &Header, position: u64) -> Result<()> {
         let RecordEntry::Image { block, lock, version, .. } = *entry else { return Ok(()) };
         let is_own = found.volume == self.place.volume
             && (found.address, found.owner, found.version) == (block.0, lock, version)
-            && self.place.clusters.contains(&block);
+            && self.place.groups.contains(&block);
         if is_own {
             return Ok(());
         }
@@ -340,13 +340,13 @@ async fn read_from(
     header: &JournalHeader,
     progress: &Cell<u64>,
 ) -> Result<Wanted> {
-    let ring_blocks = place.cluster_blocks - JOURNAL_RING;
+    let ring_blocks = place.group_blocks - JOURNAL_RING;
     let mut reader = Reader { source, place: place.clone(), ring_blocks, piece: None, progress };
     let mut wanted = Wanted::default();
     let (mut sequence, mut position) = (header.tail_sequence, header.tail_position);
     if position >= ring_blocks {
         let why = format!("the journal of slot {} begins behind its ring", dead.slot);
-        return Err(Error::damaged(place.cluster.plus(JOURNAL_HEADERS[0]), why));
+        return Err(Error::damaged(place.group.plus(JOURNAL_HEADERS[0]), why));
     }
     let mut previous = header.previous;
     let mut walked = 0;
@@ -507,7 +507,7 @@ async fn lock_of(device: &Device, volume: VolumeId, image: &Image) -> Result<Opt
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::{Incarnation, LockObject, SlotNo, Stamp};
+    use lunfs_format::{Incarnation, LockObject, Lvb, SlotNo};
 
     use super::*;
 
@@ -522,11 +522,11 @@ mod tests {
     fn lock() -> Lock {
         Lock {
             mode: LockMode::Exclusive,
-            object: LockObject::Descriptor,
+            object: LockObject::Inode,
             holder: Some(dead()),
             generation: version(1, 5),
             nonce: 1,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: 0,
         }

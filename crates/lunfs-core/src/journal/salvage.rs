@@ -56,7 +56,7 @@ impl Ring<'_> {
     pub(super) fn block(&self, position: u64) -> (&[u8], BlockNo) {
         let position = position % self.len();
         let start = usize::try_from(position).expect("in memory") * BLOCK;
-        let at = self.place.cluster.plus(lunfs_format::JOURNAL_RING + position);
+        let at = self.place.group.plus(lunfs_format::JOURNAL_RING + position);
         (&self.bytes[start..start + BLOCK], at)
     }
 
@@ -175,7 +175,7 @@ impl Ring<'_> {
 
 /// Why nothing is replayed, for people.
 pub fn refusal(place: &Place, dead: Holder) -> String {
-    let [one, other] = JOURNAL_HEADERS.map(|offset| place.cluster.plus(offset));
+    let [one, other] = JOURNAL_HEADERS.map(|offset| place.group.plus(offset));
     format!(
         "the journal header of slot {} (blocks {one} and {other}) is damaged, and its records do \
          not prove that they are all there; nothing was replayed",

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - R9: a block goes in place only after the record with that image, and all earlier records, are
 //!   durable; the tail moves only after in-place writes and a flush.
-//! - A record with a new descriptor is written after its lock is durable.
+//! - A record with a new inode is written after its lock is durable.
 //! - Images are taken when a compound closes, and every member is wholly inside by then.
 //! - In-place writes happen one set at a time (`placing`), so an older image never lands over a
 //!   newer one, and a freed block is handed out again only when none is in flight.
@@ -131,24 +131,24 @@ impl Drop for Admission {
 }
 
 impl Journal {
-    /// The journal in the cluster that starts at `cluster`, empty, for a new life of its slot.
+    /// The journal in the group that starts at `group`, empty, for a new life of its slot.
     /// Writes both copies of the header: before that the header names an older life, which means
     /// "empty" too.
     pub async fn begin(
         device: &Device,
         volume: VolumeId,
         owner: Holder,
-        cluster: BlockNo,
-        cluster_blocks: u64,
+        group: BlockNo,
+        group_blocks: u64,
         header_version: u64,
     ) -> Result<Journal> {
         use lunfs_format::{JOURNAL_HEADERS, JOURNAL_RING};
         let journal = Journal {
             volume,
             owner,
-            headers: JOURNAL_HEADERS.map(|o| cluster.plus(o)),
-            ring_start: cluster.plus(JOURNAL_RING),
-            ring_blocks: cluster_blocks - JOURNAL_RING,
+            headers: JOURNAL_HEADERS.map(|o| group.plus(o)),
+            ring_start: group.plus(JOURNAL_RING),
+            ring_blocks: group_blocks - JOURNAL_RING,
             running: RefCell::default(),
             admitted: Cell::new(0),
             flying: Cell::new(0),
@@ -283,7 +283,7 @@ impl Journal {
             && self.running.borrow().is_empty()
     }
 
-    /// The lock of a new descriptor was written, and not flushed: the next record waits for that.
+    /// The lock of a new inode was written, and not flushed: the next record waits for that.
     pub fn follows_lock(&self, device: &Device) {
         self.lock_written.set(Some(device.flushes_begun()));
     }
@@ -368,7 +368,7 @@ impl Journal {
             self.ring.borrow().used + blocks <= self.ring_blocks,
             "admission keeps room for every record"
         );
-        // A crash after the record finds the locks of all descriptors that it makes reachable.
+        // A crash after the record finds the locks of all inodes that it makes reachable.
         if let Some(begun) = self.lock_written.take() {
             device.flush_after(begun).await?;
         }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
-use lunfs_format::{BlockNo, Doorbell, Holder, Lock, LockObject, Request, Stamp, stored_checksum};
+use lunfs_format::{BlockNo, Doorbell, Holder, Lock, LockObject, Lvb, Request, stored_checksum};
 use tokio::sync::OwnedRwLockWriteGuard;
 
 use super::{Entry, Wish, WishKind, WriteGuard};
@@ -17,7 +17,7 @@ use crate::error::{Kind, Result};
 use crate::lock::{RELEASE, ReleaseStep, released};
 use crate::volume::Volume;
 
-/// How often a cluster that is to be given up is looked at for changes to write back.
+/// How often a group that is to be given up is looked at for changes to write back.
 const DRAIN_PAUSE: Duration = Duration::from_millis(20);
 
 impl Volume {
@@ -31,7 +31,7 @@ impl Volume {
                 self.look_at_ranges(&bell.locks);
                 return self.look_at_deleted(&bell.locks).await;
             }
-            Request::HandOver | Request::LetGo => {}
+            Request::Transfer | Request::LetGo => {}
         }
         for addr in &bell.locks {
             let entry = match self.locks.get(*addr) {
@@ -41,7 +41,7 @@ impl Volume {
                     None => continue,
                 },
             };
-            let successor = (bell.request == Request::HandOver).then_some(bell.ringer);
+            let successor = (bell.request == Request::Transfer).then_some(bell.ringer);
             if successor.is_none() {
                 self.mark_contended(&entry);
             }
@@ -59,8 +59,8 @@ impl Volume {
             |lock: &Lock| lock.holder == Some(self.members.me()) && lock.generation.count > 1;
         let Some(lock) = lock.filter(is_ours) else { return Ok(None) };
         let kind = match lock.object {
-            LockObject::Cluster => WishKind::Cluster,
-            LockObject::Descriptor => WishKind::Descriptor,
+            LockObject::Group => WishKind::Group,
+            LockObject::Inode => WishKind::Inode,
             LockObject::System => WishKind::System,
             LockObject::Journal => return Ok(None),
         };
@@ -75,8 +75,8 @@ impl Volume {
     /// Gives a lock up, to `successor` or to nobody, with its idle neighbours to nobody.
     pub(crate) async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let _taken_back = self.take_pages_back(entry).await;
-        let guard = if entry.object == LockObject::Cluster {
-            match self.drained_cluster(entry).await? {
+        let guard = if entry.object == LockObject::Group {
+            match self.drained_group(entry).await? {
                 Some(guard) => guard,
                 None => return Ok(()),
             }
@@ -89,8 +89,8 @@ impl Volume {
         let mut batch = vec![(WriteGuard { entry: entry.clone(), _guard: guard }, successor)];
         // Our orphan directory goes alone, which has nothing to write back: a change of another
         // file may have to list something there, and would wait for the guard that we have here.
-        if entry.object == LockObject::Descriptor && !self.is_kept(entry.addr) {
-            let near = self.locks.neighbours(entry.addr, u64::from(self.sb.cluster_blocks));
+        if entry.object == LockObject::Inode && !self.is_kept(entry.addr) {
+            let near = self.locks.neighbours(entry.addr, u64::from(self.sb.group_blocks));
             for neighbour in near.into_iter().filter(|e| self.may_go_along(e)) {
                 if let Ok(guard) = neighbour.rw.clone().try_write_owned() {
                     batch.push((WriteGuard { entry: neighbour, _guard: guard }, None));
@@ -105,10 +105,10 @@ impl Volume {
         !self.is_kept(entry.addr) && !self.has_pages(entry)
     }
 
-    /// The guard of a cluster in which nobody has space reserved. `None`: a file that has could not
+    /// The guard of a group in which nobody has space reserved. `None`: a file that has could not
     /// be written back, since on a full volume its map may need the very space that nobody may
-    /// reserve here meanwhile. The cluster stays, and who wants it asks again.
-    async fn drained_cluster(&self, entry: &Entry) -> Result<Option<OwnedRwLockWriteGuard<()>>> {
+    /// reserve here meanwhile. The group stays, and who wants it asks again.
+    async fn drained_group(&self, entry: &Entry) -> Result<Option<OwnedRwLockWriteGuard<()>>> {
         // The guard is asked for first: nobody reserves space here from now on. It is granted once
         // the files that did have written their maps back.
         let mut wanted = Box::pin(entry.rw.clone().write_owned());
@@ -189,8 +189,8 @@ impl Volume {
         let (mut ready, mut failed) = (Vec::new(), Ok(()));
         for (guard, successor) in batch {
             let written = match guard.entry.object {
-                LockObject::Descriptor => self.write_back_to_give(&guard).await,
-                LockObject::Cluster | LockObject::Journal | LockObject::System => Ok(()),
+                LockObject::Inode => self.write_back_to_give(&guard).await,
+                LockObject::Group | LockObject::Journal | LockObject::System => Ok(()),
             };
             match written {
                 Ok(()) => ready.push((guard, successor)),
@@ -208,21 +208,21 @@ impl Volume {
 
     async fn give(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let Some(lock) = entry.held.get() else { return Ok(()) };
-        let stamp = {
+        let lvb = {
             let cache = self.cache.borrow();
-            cache.get(entry.addr.plus(1)).map_or(Stamp::default(), |cached| Stamp {
+            cache.get(entry.addr.plus(1)).map_or(Lvb::default(), |cached| Lvb {
                 version: cached.version,
                 checksum: stored_checksum(&cached.encode(self.sb.volume, entry.addr.plus(1))[..]),
             })
         };
-        let new = released(&lock, self.members.me().slot, successor, stamp, self.device.nonce());
+        let new = released(&lock, self.members.me().slot, successor, lvb, self.device.nonce());
         self.swap_held(entry.addr, &lock, &new).await?;
         self.note_released(entry, &new);
         entry.held.set(None);
         self.cache.borrow_mut().forget_lock(entry.addr);
         self.forget_stack(entry.addr);
         self.merged.borrow_mut().remove(&entry.addr);
-        if entry.object == LockObject::Cluster {
+        if entry.object == LockObject::Group {
             self.alloc.borrow_mut().gave(entry.addr);
         }
         self.device.count(|c| {

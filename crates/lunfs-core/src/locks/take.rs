@@ -11,15 +11,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{
-    BlockNo, Cluster, Descriptor, FRONTIER_LOCK, FileKind, Holder, Lock, LockObject, RECORD,
-    Request, Version,
+    BlockNo, FileKind, Group, Holder, INIT_LIMIT_LOCK, Inode, Lock, LockObject, RECORD, Request,
+    Version,
 };
 
-use super::{Entry, ReadGuard, Wish, WishKind, WriteGuard, stamp_matches};
+use super::{Entry, ReadGuard, Wish, WishKind, WriteGuard, lvb_matches};
 use crate::device::Settled;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
-use crate::lock::{Judged, acquired, given_back, is_given_on, judge, voided};
+use crate::lock::{Judged, acquired, deleted, given_back, is_given_on, judge};
 use crate::meta::{Cached, Meta};
 use crate::types::FileId;
 use crate::volume::Volume;
@@ -28,8 +28,8 @@ use crate::volume::Volume;
 const RING_AGAIN: Duration = Duration::from_millis(400);
 /// Shortest and longest pause between two looks at a lock that is waited for.
 const POLL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(15));
-/// How long a cluster is waited for whose holder lives; longer than a takeover.
-const CLUSTER_WAIT: Duration = Duration::from_secs(20);
+/// How long a group is waited for whose holder lives; longer than a takeover.
+const GROUP_WAIT: Duration = Duration::from_secs(20);
 /// Misses after which several locks are taken in order, waiting.
 const MISSES_MAX: u32 = 4;
 
@@ -50,7 +50,7 @@ impl Volume {
             let turn = entry.rw.clone().write_owned();
             let guard = match entry.object {
                 // It is waited for with an end.
-                LockObject::Cluster => turn.await,
+                LockObject::Group => turn.await,
                 _ => self.lifecycle.unless_interrupted(turn).await?,
             };
             if entry.held.get().is_none() {
@@ -78,12 +78,12 @@ impl Volume {
                 return Ok(guards);
             }
         }
-        // Files that are held while waiting must have nothing pending: a cluster they reserved
+        // Files that are held while waiting must have nothing pending: a group they reserved
         // space in could not be released meanwhile (the invariant above).
         let mut guards = Vec::new();
         for wish in &wishes {
             let guard = self.hold(*wish).await?;
-            if wish.kind == WishKind::Descriptor {
+            if wish.kind == WishKind::Inode {
                 self.write_back(&guard).await?;
             }
             guards.push(guard);
@@ -165,7 +165,7 @@ impl Volume {
             let ring = rung.is_none_or(|(h, g, at)| {
                 (h, g) != (holder, generation) || self.device.now().since(at) > RING_AGAIN
             });
-            if ring && self.members.ring(holder, &[entry.addr], Request::HandOver).await? {
+            if ring && self.members.ring(holder, &[entry.addr], Request::Transfer).await? {
                 rung = Some((holder, generation, self.device.now()));
                 pause = POLL.0;
             }
@@ -188,10 +188,10 @@ impl Volume {
             );
             return Err(Error::new(Kind::Corrupt, why));
         }
-        let is_cluster = entry.object == LockObject::Cluster;
-        let may_fail = is_cluster || entry.addr == FRONTIER_LOCK || self.lifecycle.is_closing();
+        let is_group = entry.object == LockObject::Group;
+        let may_fail = is_group || entry.addr == INIT_LIMIT_LOCK || self.lifecycle.is_closing();
         let is_dead = self.members.is_unrecovered(holder) && may_fail;
-        if is_dead || (is_cluster && self.device.now().since(began) > CLUSTER_WAIT) {
+        if is_dead || (is_group && self.device.now().since(began) > GROUP_WAIT) {
             let state =
                 if is_dead { "died and cannot be recovered" } else { "does not give it up" };
             let why = format!("lock {} is held by slot {}, which {state}", entry.addr, holder.slot);
@@ -202,7 +202,7 @@ impl Volume {
             let what = format!("lock {at} is held by slot {slot}, whose host died: {}", why.what);
             return Err(Error::new(why.kind, what));
         }
-        if !is_cluster && self.lifecycle.is_interrupted() {
+        if !is_group && self.lifecycle.is_interrupted() {
             return Err(Kind::Interrupted.into());
         }
         Ok(())
@@ -242,7 +242,7 @@ impl Volume {
 
     async fn attempt(&self, entry: &Rc<Entry>) -> Result<Attempt> {
         let (lock, body) = match entry.object {
-            LockObject::Descriptor => self.read_object(entry.addr).await?,
+            LockObject::Inode => self.read_object(entry.addr).await?,
             _ => match self.read_lock(entry.addr).await? {
                 (None, _) => return Err(Error::damaged(entry.addr, "a lock is always here")),
                 found => found,
@@ -257,7 +257,7 @@ impl Volume {
             // The compare-and-write compares the very image that was read beside this body: if the
             // stamp binds and matches, the body is current.
             Judged::Free => {
-                let body = stamp_matches(&lock.stamp, &body).then_some(&body[..]);
+                let body = lvb_matches(&lock.lvb, &body).then_some(&body[..]);
                 self.take(entry, &lock, body).await
             }
             Judged::Stale(_) => {
@@ -322,7 +322,7 @@ impl Volume {
         let installed = self.install(entry, lock, body).await;
         let undone = match installed.as_ref().map_err(|e| e.kind) {
             Ok(()) | Err(Kind::Stopped) => return installed,
-            Err(Kind::Stale) => voided(&lock, self.device.nonce()),
+            Err(Kind::Stale) => deleted(&lock, self.device.nonce()),
             Err(_) => given_back(before, &lock, self.members.me(), self.device.nonce()),
         };
         self.swap_lock(entry.addr, &lock, &undone).await?;
@@ -337,7 +337,7 @@ impl Volume {
         }
         let meta = match entry.object {
             LockObject::System | LockObject::Journal => None,
-            LockObject::Cluster | LockObject::Descriptor => {
+            LockObject::Group | LockObject::Inode => {
                 let read;
                 let bytes = match body {
                     Some(bytes) => bytes,
@@ -350,8 +350,8 @@ impl Volume {
             }
         };
         if let Some((meta, version)) = meta {
-            if let Meta::Cluster(cluster) = &meta {
-                self.alloc.borrow_mut().held(cluster);
+            if let Meta::Group(group) = &meta {
+                self.alloc.borrow_mut().held(group);
             }
             self.cache.borrow_mut().put(at, Cached { meta, lock: entry.addr, version });
         }
@@ -369,29 +369,29 @@ impl Volume {
     ) -> Result<(Meta, lunfs_format::Version)> {
         let at = entry.addr.plus(1);
         let corrupt = |e| Error::corrupt(at, &e);
-        let (meta, version) = if entry.object == LockObject::Cluster {
-            let cluster = Cluster::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
-            let is_it = self.members.geometry().cluster_of(entry.addr) == Some(cluster.index)
-                && cluster.blocks == self.sb.cluster_blocks;
+        let (meta, version) = if entry.object == LockObject::Group {
+            let group = Group::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
+            let is_it = self.members.geometry().group_of(entry.addr) == Some(group.index)
+                && group.blocks == self.sb.group_blocks;
             if !is_it {
                 return Err(Error::damaged(at, "the header of another cluster is here"));
             }
-            let version = cluster.version;
-            (Meta::Cluster(Rc::new(cluster)), version)
+            let version = group.version;
+            (Meta::Group(Rc::new(group)), version)
         } else {
-            let body = Descriptor::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
+            let body = Inode::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
             // What lay here before. The lock alone was written when its author died.
             if body.version.birth != lock.generation.birth {
                 return Err(Error::damaged(at, "the body of an earlier object is here"));
             }
-            if body.kind == FileKind::Void {
+            if body.kind == FileKind::Deleted {
                 return Err(Error::new(Kind::Stale, format!("the file at {} is gone", entry.addr)));
             }
             let version = body.version;
-            (Meta::Descriptor(Rc::new(body)), version)
+            (Meta::Inode(Rc::new(body)), version)
         };
-        if version < lock.stamp.version {
-            let seen = lock.stamp.version;
+        if version < lock.lvb.version {
+            let seen = lock.lvb.version;
             return Err(Error::damage(format!(
                 "block {at} has version {version}, but its lock saw {seen}: a write was lost; \
                  nothing was changed"

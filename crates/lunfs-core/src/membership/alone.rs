@@ -1,12 +1,12 @@
 //! Recovering without a slot: where every slot has a dead host, nobody could join to recover any.
 //!
 //! ```text
-//! no slot is free -> all life marks -> every slot's program has ended -> all slots silent
+//! no slot is free -> all liveness locks -> every slot's program has ended -> all slots silent
 //!     -> flush -> replay of one -> flush -> that slot Free, incarnation + 1 -> marks back -> join
 //! ```
 //!
 //! Invariants:
-//! - Nothing is written before every life mark is ours, every slot's program is proven over, and no
+//! - Nothing is written before every liveness lock is ours, every slot's program is proven over, and no
 //!   slot has changed for as long as the silence that is death: then nobody writes or claims, and
 //!   nobody joins, since no slot is free. So there is no claim and no lease
 //!   (docs/protocol.md#joining).
@@ -15,7 +15,7 @@
 //! - A crash between any two steps leaves a dead slot as before: a replay is idempotent (R8).
 
 use futures_util::future::{Either, select};
-use lunfs_format::{Pulse, PulseState};
+use lunfs_format::{Heartbeat, HeartbeatState};
 
 use super::Membership;
 use super::claim::freed;
@@ -35,7 +35,7 @@ impl Membership {
             taken => taken?,
         };
         // Read under the marks: who freed a slot meanwhile did it before.
-        let Some(dead) = self.all_pulses().await? else {
+        let Some(dead) = self.all_heartbeats().await? else {
             tracing::error!(
                 event = "alone",
                 "no slot is free, and one is damaged: nobody can tell whether its host lives; run \
@@ -43,18 +43,18 @@ impl Membership {
             );
             return Ok(false);
         };
-        if dead.iter().any(|pulse| pulse.state == PulseState::Free) {
+        if dead.iter().any(|heartbeat| heartbeat.state == HeartbeatState::Free) {
             return Ok(true);
         }
-        for pulse in &dead {
-            if let Err(e) = marks.ended(pulse).await {
-                tracing::warn!(event = "alone", slot = pulse.slot.0, error = %e, "not over");
+        for heartbeat in &dead {
+            if let Err(e) = marks.ended(heartbeat).await {
+                tracing::warn!(event = "alone", slot = heartbeat.slot.0, error = %e, "not over");
                 return Ok(false);
             }
         }
-        // A host of which neither mark nor process can be seen from here pulses all the same.
+        // A host of which neither mark nor process can be seen from here heartbeats all the same.
         self.device.sleep(claim_wait(self.sb.timing)).await;
-        if self.all_pulses().await?.as_ref() != Some(&dead) {
+        if self.all_heartbeats().await?.as_ref() != Some(&dead) {
             return Ok(false);
         }
         for victim in &dead {
@@ -79,8 +79,8 @@ impl Membership {
         Ok(false)
     }
 
-    /// Frees the slot, unless its parent said its last word meanwhile: then we look again.
-    async fn free_alone(&self, victim: &Pulse, done: Replayed) -> Result<()> {
+    /// Frees the slot, unless its parent said its exit record meanwhile: then we look again.
+    async fn free_alone(&self, victim: &Heartbeat, done: Replayed) -> Result<()> {
         let free = freed(victim, self.device.nonce());
         match self.region.swap(&self.device, victim, &free).await? {
             Some(Settled::Won) => {
@@ -93,10 +93,10 @@ impl Membership {
                 Err(self.device.self_fence(why))
             }
             Some(Settled::Lost(_)) => {
-                let found = self.region.pulse(&self.device, victim.slot).await?;
-                let is_word = found.state == PulseState::Dead
+                let found = self.region.heartbeat(&self.device, victim.slot).await?;
+                let is_word = found.state == HeartbeatState::Dead
                     && found.incarnation == victim.incarnation
-                    && victim.state != PulseState::Dead;
+                    && victim.state != HeartbeatState::Dead;
                 if is_word {
                     return Ok(());
                 }
@@ -107,12 +107,12 @@ impl Membership {
     }
 
     /// What all slots say; `None`: one of them is damaged.
-    async fn all_pulses(&self) -> Result<Option<Vec<Pulse>>> {
-        Ok(self.region.scan(&self.device).await?.into_iter().map(|seen| seen.pulse).collect())
+    async fn all_heartbeats(&self) -> Result<Option<Vec<Heartbeat>>> {
+        Ok(self.region.scan(&self.device).await?.into_iter().map(|seen| seen.heartbeat).collect())
     }
 
     /// The steps of a takeover without a claim, of a slot whose program has ended.
-    async fn replay_alone(&self, victim: &Pulse) -> std::result::Result<Replayed, Failure> {
+    async fn replay_alone(&self, victim: &Heartbeat) -> std::result::Result<Replayed, Failure> {
         let work = std::pin::pin!(self.replay_fenced(victim));
         let deadline = std::pin::pin!(self.deadline());
         match select(work, deadline).await {

@@ -3,7 +3,7 @@
 //! ```text
 //!   Live/Joining --judge--> Claimed(by us) --STEPS--> Free, incarnation + 1
 //!        |                     ^   |   |
-//!        +--last word--> Dead -+   |   +-- a write of ours failed: kept, or the claimer stops
+//!        +--exit record--> Dead -+   |   +-- a write of ours failed: kept, or the claimer stops
 //!                         ^--------+ anything else failed: handed back
 //! ```
 //!
@@ -14,12 +14,12 @@
 
 use std::time::Duration;
 
-use lunfs_format::{ClaimFailure, Holder, Incarnation, Pulse, PulseState, SlotNo};
+use lunfs_format::{ClaimFailure, Heartbeat, HeartbeatState, Holder, Incarnation, SlotNo};
 
 use crate::env::Instant;
 
-/// How long the parent of a program that is gone may take to write its last word.
-pub const LAST_WORD_GRACE: Duration = Duration::from_millis(400);
+/// How long the parent of a program that is gone may take to write its exit record.
+pub const EXIT_RECORD_GRACE: Duration = Duration::from_millis(400);
 
 /// What is known that speaks for a takeover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,14 +44,14 @@ pub enum Verdict {
 }
 
 /// The recovery table.
-pub fn judge(pulse: &Pulse, evidence: Evidence) -> Verdict {
-    let grace = if pulse.has_parent { LAST_WORD_GRACE } else { Duration::ZERO };
-    match pulse.state {
-        PulseState::Free => Verdict::Leave,
-        PulseState::Dead => Verdict::Claim,
-        PulseState::Claimed if evidence.claimer_over => Verdict::Claim,
-        PulseState::Claimed => Verdict::Leave,
-        PulseState::Joining | PulseState::Live => match evidence.gone {
+pub fn judge(heartbeat: &Heartbeat, evidence: Evidence) -> Verdict {
+    let grace = if heartbeat.has_parent { EXIT_RECORD_GRACE } else { Duration::ZERO };
+    match heartbeat.state {
+        HeartbeatState::Free => Verdict::Leave,
+        HeartbeatState::Dead => Verdict::Claim,
+        HeartbeatState::Claimed if evidence.claimer_over => Verdict::Claim,
+        HeartbeatState::Claimed => Verdict::Leave,
+        HeartbeatState::Joining | HeartbeatState::Live => match evidence.gone {
             Some(since) if since >= grace => Verdict::Claim,
             // Its parent is about to say what died.
             Some(_) => Verdict::Leave,
@@ -73,14 +73,14 @@ pub fn is_due(again: Option<Instant>, now: Instant) -> bool {
 }
 
 /// Did an earlier claimer die in its claim of this slot?
-pub fn is_inherited(victim: &Pulse, me: Holder) -> bool {
+pub fn is_inherited(victim: &Heartbeat, me: Holder) -> bool {
     victim.claimer.is_some_and(|claimer| claimer != me)
 }
 
 /// The image that claims a slot.
-pub fn claimed(victim: &Pulse, me: Holder, nonce: u64) -> Pulse {
+pub fn claimed(victim: &Heartbeat, me: Holder, nonce: u64) -> Heartbeat {
     let mut claim = victim.clone();
-    claim.state = PulseState::Claimed;
+    claim.state = HeartbeatState::Claimed;
     claim.claimer = Some(me);
     claim.claim_attempts = claim.claim_attempts.saturating_add(1);
     claim.nonce = nonce;
@@ -88,17 +88,17 @@ pub fn claimed(victim: &Pulse, me: Holder, nonce: u64) -> Pulse {
 }
 
 /// The image that frees a slot, after a recovery or by who leaves: the life in it is over.
-pub fn freed(last: &Pulse, nonce: u64) -> Pulse {
-    let mut free = Pulse::free(last.slot, Incarnation(last.incarnation.0 + 1), nonce);
+pub fn freed(last: &Heartbeat, nonce: u64) -> Heartbeat {
+    let mut free = Heartbeat::free(last.slot, Incarnation(last.incarnation.0 + 1), nonce);
     free.journal = last.journal;
     free.geometry_epoch = last.geometry_epoch;
     free
 }
 
 /// The image that hands a claim back.
-pub fn handed_back(claim: &Pulse, failure: ClaimFailure, nonce: u64) -> Pulse {
+pub fn handed_back(claim: &Heartbeat, failure: ClaimFailure, nonce: u64) -> Heartbeat {
     let mut back = claim.clone();
-    back.state = PulseState::Dead;
+    back.state = HeartbeatState::Dead;
     back.claimer = None;
     back.claim_failure = failure;
     back.nonce = nonce;
@@ -107,8 +107,8 @@ pub fn handed_back(claim: &Pulse, failure: ClaimFailure, nonce: u64) -> Pulse {
 
 /// Can a slot that says `now` be one whose `claim` was handed back? The next claimer may have come
 /// before the last one could see that.
-pub fn is_handed_on(claim: &Pulse, now: &Pulse) -> bool {
-    let of = |pulse: &Pulse| (pulse.incarnation, pulse.claim_attempts);
+pub fn is_handed_on(claim: &Heartbeat, now: &Heartbeat) -> bool {
+    let of = |heartbeat: &Heartbeat| (heartbeat.incarnation, heartbeat.claim_attempts);
     of(now) > of(claim)
 }
 
@@ -196,10 +196,10 @@ pub fn leaving(kept: Option<SlotNo>) -> Leaving {
 mod tests {
     use super::*;
 
-    fn pulse(state: PulseState, has_parent: bool) -> Pulse {
-        let mut pulse = Pulse::free(SlotNo(1), Incarnation(1), 1);
-        (pulse.state, pulse.has_parent) = (state, has_parent);
-        pulse
+    fn heartbeat(state: HeartbeatState, has_parent: bool) -> Heartbeat {
+        let mut heartbeat = Heartbeat::free(SlotNo(1), Incarnation(1), 1);
+        (heartbeat.state, heartbeat.has_parent) = (state, has_parent);
+        heartbeat
     }
 
     fn evidence(gone_ms: Option<u64>, silent: bool, claimer_over: bool) -> Evidence {
@@ -209,7 +209,7 @@ mod tests {
     /// The recovery table, every row.
     #[test]
     fn a_slot_is_claimed_only_on_evidence() {
-        use PulseState::{Claimed, Dead, Free, Joining, Live};
+        use HeartbeatState::{Claimed, Dead, Free, Joining, Live};
         use Verdict::{Claim, FenceThenClaim, Leave};
         let rows = [
             (Free, false, evidence(Some(9999), true, true), Leave),
@@ -226,7 +226,7 @@ mod tests {
             (Joining, true, evidence(Some(400), false, false), Claim),
         ];
         for (state, has_parent, evidence, verdict) in rows {
-            let found = judge(&pulse(state, has_parent), evidence);
+            let found = judge(&heartbeat(state, has_parent), evidence);
             assert_eq!(found, verdict, "{state:?}, parent {has_parent}, {evidence:?}");
         }
     }
@@ -242,20 +242,21 @@ mod tests {
     #[test]
     fn a_claim_that_was_handed_back_may_be_followed_by_the_next_one() {
         let holder = |slot| Holder { slot: SlotNo(slot), incarnation: Incarnation(1) };
-        let claim = claimed(&pulse(PulseState::Dead, false), holder(2), 1);
+        let claim = claimed(&heartbeat(HeartbeatState::Dead, false), holder(2), 1);
         let back = handed_back(&claim, ClaimFailure::Io, 2);
         assert_eq!(back.claim_failure, ClaimFailure::Io);
         assert!(is_handed_on(&claim, &claimed(&back, holder(3), 3)));
         assert!(is_handed_on(&claim, &freed(&back, 3)));
-        assert!(!is_handed_on(&claim, &Pulse { nonce: 9, ..claim.clone() }), "a foreign hand");
+        assert!(!is_handed_on(&claim, &Heartbeat { nonce: 9, ..claim.clone() }), "a foreign hand");
     }
 
     #[test]
     fn a_free_slot_keeps_its_journal_and_begins_another_life() {
         let journal = Some(lunfs_format::BlockNo(7));
-        let last = Pulse { journal, geometry_epoch: 3, ..pulse(PulseState::Live, false) };
+        let last =
+            Heartbeat { journal, geometry_epoch: 3, ..heartbeat(HeartbeatState::Live, false) };
         let free = freed(&last, 9);
-        assert_eq!((free.state, free.incarnation.0, free.nonce), (PulseState::Free, 2, 9));
+        assert_eq!((free.state, free.incarnation.0, free.nonce), (HeartbeatState::Free, 2, 9));
         assert_eq!((free.journal, free.geometry_epoch), (journal, 3));
     }
 

@@ -5,22 +5,22 @@
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{Pulse, RECORD};
+use lunfs_format::{Heartbeat, RECORD};
 
 use crate::device::settle::{Answered, answered};
 use crate::device::{Service, lease_is_open};
 use crate::env::{Compared, Instant, IoError};
 use crate::error::Result;
 use crate::lifecycle::Phase;
-use crate::membership::liveness::{Found, interval, pulses_well};
+use crate::membership::liveness::{Found, heartbeats_well, interval};
 use crate::membership::{Intent, Membership};
 
 /// Heartbeats under way at once.
-const PULSES_MAX: usize = 4;
+const HEARTBEATS_MAX: usize = 4;
 
-/// What became of one pulse.
+/// What became of one heartbeat.
 struct Pulsed {
-    image: Pulse,
+    image: Heartbeat,
     answer: std::result::Result<Compared, IoError>,
     /// What a look afterwards found, and which confirmed image was the last when it began.
     seen: Option<(Look, u64)>,
@@ -28,18 +28,18 @@ struct Pulsed {
 
 /// What a look at the own slot found.
 enum Look {
-    Whole(Box<Pulse>),
-    /// Bytes that are no pulse of this slot.
+    Whole(Box<Heartbeat>),
+    /// Bytes that are no heartbeat of this slot.
     Damaged,
 }
 
 impl Membership {
-    /// Did our own pulses go well, so that what we saw of others counts (R3)?
+    /// Did our own heartbeats go well, so that what we saw of others counts (R3)?
     pub(crate) fn are_heartbeats_well(&self) -> bool {
-        pulses_well(self.device.now(), self.pulsed_at.get(), self.sb.timing)
+        heartbeats_well(self.device.now(), self.pulsed_at.get(), self.sb.timing)
     }
 
-    /// Pulses until stopped, or until this host leaves or `is_over` and every pulse was answered:
+    /// Heartbeats until stopped, or until this host leaves or `is_over` and every heartbeat was answered:
     /// one that failed unheard could land when another host has the slot.
     pub(crate) async fn heartbeat_loop(&self, is_over: impl Fn() -> bool) {
         let _pulsing = self.pulsing.lock().await;
@@ -54,11 +54,11 @@ impl Membership {
             if self.device.now() >= due {
                 due = self.device.now() + interval(self.sb.timing);
                 self.device.self_fence_if_hung();
-                if flying.len() < PULSES_MAX && !is_leaving {
+                if flying.len() < HEARTBEATS_MAX && !is_leaving {
                     flying.push(self.send_heartbeat());
                 }
             }
-            let sooner = self.pulse_now.notified();
+            let sooner = self.heartbeat_now.notified();
             let wait = select(Box::pin(sooner), self.device.sleep_until(due));
             if flying.is_empty() {
                 if let Either::Left(_) = wait.await {
@@ -75,7 +75,7 @@ impl Membership {
         }
     }
 
-    /// Submits one pulse and looks at the slot unless it is plainly good. It passes no gate: it
+    /// Submits one heartbeat and looks at the slot unless it is plainly good. It passes no gate: it
     /// is what opens it.
     async fn send_heartbeat(&self) -> Pulsed {
         let intent = self.intent.get();
@@ -84,21 +84,21 @@ impl Membership {
         let (expect, image) = {
             let mut live = self.live.borrow_mut();
             let live = live.as_mut().expect("pulses begin after the slot is taken");
-            live.attempt(self.device.now(), self.device.nonce(), |pulse| {
-                pulse.state = intent.state;
-                pulse.journal = intent.journal;
-                pulse.progress = progress;
-                pulse.machine = machine;
-                (pulse.pid, pulse.pid_start) = (who.pid, who.pid_start);
+            live.attempt(self.device.now(), self.device.nonce(), |heartbeat| {
+                heartbeat.state = intent.state;
+                heartbeat.journal = intent.journal;
+                heartbeat.progress = progress;
+                heartbeat.machine = machine;
+                (heartbeat.pid, heartbeat.pid_start) = (who.pid, who.pid_start);
             })
         };
         let offset = self.geometry().slot_offset(self.slot());
-        let pad = |p: &Pulse| {
+        let pad = |p: &Heartbeat| {
             let mut bytes = vec![0; self.sb.logical_block as usize];
             bytes[..RECORD].copy_from_slice(&p.encode(self.sb.volume)[..]);
             bytes
         };
-        let disk = &self.device.env.disk;
+        let disk = &self.device.env.lun;
         let answer = disk.compare_and_write(offset, pad(&expect), pad(&image), Instant::FAR).await;
         if let Err(IoError::Held(why)) = &answer {
             if self.device.has_lease() {
@@ -114,8 +114,8 @@ impl Membership {
             let confirmed = self.confirmed_counter();
             let bytes = disk.read(offset, self.sb.logical_block as usize).await;
             let look = |bytes: Vec<u8>| {
-                let pulse = Pulse::decode(&bytes[..RECORD], self.sb.volume, self.slot());
-                pulse.map_or(Look::Damaged, |pulse| Look::Whole(Box::new(pulse)))
+                let heartbeat = Heartbeat::decode(&bytes[..RECORD], self.sb.volume, self.slot());
+                heartbeat.map_or(Look::Damaged, |heartbeat| Look::Whole(Box::new(heartbeat)))
             };
             bytes.ok().map(|bytes| (look(bytes), confirmed))
         };
@@ -128,7 +128,7 @@ impl Membership {
 
     fn heartbeat_answered(&self, pulsed: Pulsed) {
         if let (Answered::Unflushed, Err(e)) = (answered(&pulsed.answer), &pulsed.answer) {
-            // That the pulse is in the slot does not help: what was answered before it may be lost.
+            // That the heartbeat is in the slot does not help: what was answered before it may be lost.
             self.device.flush_failed(e);
             return;
         }
@@ -174,7 +174,7 @@ impl Membership {
         }
     }
 
-    /// Our pulse is damaged on the disk. Nothing of ours can replace it (R2), so the lease was the
+    /// Our heartbeat is damaged on the disk. Nothing of ours can replace it (R2), so the lease was the
     /// last one; a single bad reading is not believed while it lasts.
     fn self_fence_if_damaged(&self) {
         if !self.device.has_lease() {
@@ -214,20 +214,20 @@ impl Membership {
         self.progress.set(self.progress.get() + 1);
     }
 
-    /// Has our pulses say something, and waits until one that does is on disk.
+    /// Has our heartbeats say something, and waits until one that does is on disk.
     pub(crate) async fn announce(&self, intent: Intent) -> Result<()> {
         self.intent.set(intent);
         loop {
             let pulsed = self.pulsed.notified();
             let said = self.live.borrow().as_ref().is_some_and(|live| {
-                let pulse = live.confirmed();
-                let is_named = pulse.pid == self.options.identity.pid;
-                is_named && pulse.state == intent.state && pulse.journal == intent.journal
+                let heartbeat = live.confirmed();
+                let is_named = heartbeat.pid == self.options.identity.pid;
+                is_named && heartbeat.state == intent.state && heartbeat.journal == intent.journal
             });
             if said {
                 return Ok(());
             }
-            self.pulse_now.notify_one();
+            self.heartbeat_now.notify_one();
             pulsed.await;
             self.device.wait_for_lease().await?;
         }

@@ -1,6 +1,6 @@
 //! Coming to a slot: who may join, and where.
 
-use lunfs_format::{Holder, Pulse, PulseState, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
 use super::liveness::{Liveness, claim_wait, interval, lease};
 use super::slots::{Seen, is_run, may_join};
@@ -22,7 +22,7 @@ pub type Unfit = Vec<(SlotNo, Error)>;
 
 impl Membership {
     /// Finds a free slot and takes it. Where none is and nobody has the volume, one is freed first.
-    pub(crate) async fn take_slot(&self, unfit: &Unfit) -> Result<Pulse> {
+    pub(crate) async fn take_slot(&self, unfit: &Unfit) -> Result<Heartbeat> {
         for _ in 0..SLOT_TRIES {
             if unfit.len() < USELESS_MAX
                 && let Some(joined) = self.take_free_slot(unfit).await?
@@ -44,19 +44,20 @@ impl Membership {
         Err(Error::new(Kind::Busy, why))
     }
 
-    async fn take_free_slot(&self, unfit: &Unfit) -> Result<Option<Pulse>> {
+    async fn take_free_slot(&self, unfit: &Unfit) -> Result<Option<Heartbeat>> {
         let seen = self.look_at_strangers().await?;
-        self.refuse_beside(pulses(&seen))?;
+        self.refuse_beside(heartbeats(&seen))?;
         // Slots with a journal first: on a full volume there is no place for another one.
-        let is_fit = |pulse: &&Pulse| unfit.iter().all(|(slot, _)| *slot != pulse.slot);
-        let with_journal = pulses(&seen).filter(is_fit).filter(|pulse| pulse.journal.is_some());
-        let without = pulses(&seen).filter(|pulse| pulse.journal.is_none());
+        let is_fit = |heartbeat: &&Heartbeat| unfit.iter().all(|(slot, _)| *slot != heartbeat.slot);
+        let with_journal =
+            heartbeats(&seen).filter(is_fit).filter(|heartbeat| heartbeat.journal.is_some());
+        let without = heartbeats(&seen).filter(|heartbeat| heartbeat.journal.is_none());
         let mut unwritten = Vec::new();
         for free in with_journal.chain(without) {
-            if free.state != PulseState::Free || !self.enter(free.slot)? {
+            if free.state != HeartbeatState::Free || !self.enter(free.slot)? {
                 continue;
             }
-            let joined = self.first_pulse(free);
+            let joined = self.first_heartbeat(free);
             let began = self.device.now();
             let taken = self.region.try_swap(&self.device, free, &joined).await?;
             let Some(Settled::Won) = taken else {
@@ -73,7 +74,7 @@ impl Membership {
             *self.live.borrow_mut() = Some(Liveness::new(joined.clone()));
             self.begin_heartbeats(began);
             self.note_incarnation(joined.slot, joined.incarnation.0);
-            self.intent.set(Intent { state: PulseState::Joining, journal: joined.journal });
+            self.intent.set(Intent { state: HeartbeatState::Joining, journal: joined.journal });
             return Ok(Some(joined));
         }
         match unwritten.first() {
@@ -84,16 +85,17 @@ impl Membership {
 
     /// Reads all slots, until it is known of every host of another boot whether it lives. On this
     /// machine it died with that boot. But another machine may have the disk, also one with the
-    /// same id, where neither mark nor process can be seen from here: who lives there pulses.
+    /// same id, where neither mark nor process can be seen from here: who lives there heartbeats.
     async fn look_at_strangers(&self) -> Result<Vec<Seen>> {
         let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
-        let mut known: Vec<Pulse> = Vec::new();
+        let mut known: Vec<Heartbeat> = Vec::new();
         loop {
             let submitted = self.device.now();
             let seen = self.region.scan(&self.device).await?;
-            pulses(&seen).for_each(|pulse| self.observe(pulse, submitted));
-            let is_unclear = |pulse: &&Pulse| is_run(pulse) && self.is_stranger(pulse);
-            let unclear: Vec<Pulse> = pulses(&seen).filter(is_unclear).cloned().collect();
+            heartbeats(&seen).for_each(|heartbeat| self.observe(heartbeat, submitted));
+            let is_unclear =
+                |heartbeat: &&Heartbeat| is_run(heartbeat) && self.is_stranger(heartbeat);
+            let unclear: Vec<Heartbeat> = heartbeats(&seen).filter(is_unclear).cloned().collect();
             let mut has_pulsed = false;
             for stranger in &unclear {
                 match known.iter().find(|before| before.slot == stranger.slot) {
@@ -111,14 +113,14 @@ impl Membership {
     }
 
     /// Refuses at once where silence would prove nothing.
-    async fn must_end(&self, stranger: &Pulse) -> Result<()> {
+    async fn must_end(&self, stranger: &Heartbeat) -> Result<()> {
         self.must_be_over(stranger).await?;
         let (slot, name) = (stranger.slot.0, &stranger.name);
         tracing::info!(event = "stranger", slot, name, "of another boot: does it pulse?");
         Ok(())
     }
 
-    async fn must_be_over(&self, stranger: &Pulse) -> Result<()> {
+    async fn must_be_over(&self, stranger: &Heartbeat) -> Result<()> {
         let ended = self.device.env.fence.ended(stranger).await;
         ended.map_err(|e| Error::new(Kind::Busy, format!("{e}; nothing was changed")))
     }
@@ -130,13 +132,14 @@ impl Membership {
         // A claimer that lives here had the proof, and goes on.
         let is_at_work = |claimer: Holder| {
             let is_it =
-                |host: &&Pulse| is_run(host) && host.boot == boot && dead_of(host) == claimer;
-            pulses(seen).find(is_it).is_some_and(|host| !self.is_proven_gone(host))
+                |host: &&Heartbeat| is_run(host) && host.boot == boot && dead_of(host) == claimer;
+            heartbeats(seen).find(is_it).is_some_and(|host| !self.is_proven_gone(host))
         };
-        let is_dead = |pulse: &&Pulse| {
-            matches!(pulse.state, PulseState::Dead | PulseState::Claimed) && pulse.boot != boot
+        let is_dead = |heartbeat: &&Heartbeat| {
+            matches!(heartbeat.state, HeartbeatState::Dead | HeartbeatState::Claimed)
+                && heartbeat.boot != boot
         };
-        for dead in pulses(seen).filter(is_dead) {
+        for dead in heartbeats(seen).filter(is_dead) {
             if !dead.claimer.is_some_and(is_at_work) {
                 self.must_be_over(dead).await?;
             }
@@ -145,19 +148,23 @@ impl Membership {
     }
 
     /// Of another boot, and not silent for long enough to be dead?
-    fn is_stranger(&self, pulse: &Pulse) -> bool {
-        pulse.boot != self.options.identity.boot && !self.is_silent(pulse)
+    fn is_stranger(&self, heartbeat: &Heartbeat) -> bool {
+        heartbeat.boot != self.options.identity.boot && !self.is_silent(heartbeat)
     }
 
     /// Refuses to join beside hosts that may live. Those that are dead we recover once we are in.
-    fn refuse_beside<'p>(&self, others: impl Iterator<Item = &'p Pulse>) -> Result<()> {
+    fn refuse_beside<'p>(&self, others: impl Iterator<Item = &'p Heartbeat>) -> Result<()> {
         let who = &self.options.identity;
-        let may_live = |pulse: &&Pulse| {
-            let is_known = pulse.boot == who.boot;
-            is_run(pulse)
-                && if is_known { !self.is_proven_gone(pulse) } else { self.is_stranger(pulse) }
+        let may_live = |heartbeat: &&Heartbeat| {
+            let is_known = heartbeat.boot == who.boot;
+            is_run(heartbeat)
+                && if is_known {
+                    !self.is_proven_gone(heartbeat)
+                } else {
+                    self.is_stranger(heartbeat)
+                }
         };
-        let alive: Vec<&Pulse> = others.filter(may_live).collect();
+        let alive: Vec<&Heartbeat> = others.filter(may_live).collect();
         match may_join(&alive, &self.options.name, who.boot) {
             Some(why) => Err(Error::new(Kind::Busy, why)),
             None => Ok(()),
@@ -178,11 +185,11 @@ impl Membership {
     }
 
     /// It names no process yet. If it is given up and lands later, whoever meets it finds the mark
-    /// free and frees the slot: nobody takes it for the pulse of a host that hangs.
-    fn first_pulse(&self, free: &Pulse) -> Pulse {
+    /// free and frees the slot: nobody takes it for the heartbeat of a host that hangs.
+    fn first_heartbeat(&self, free: &Heartbeat) -> Heartbeat {
         let who = &self.options.identity;
-        Pulse {
-            state: PulseState::Joining,
+        Heartbeat {
+            state: HeartbeatState::Joining,
             has_parent: who.has_parent,
             counter: 1,
             progress: 0,
@@ -196,7 +203,7 @@ impl Membership {
             pid_namespace: who.pid_namespace,
             geometry_epoch: self.sb.geometry_epoch,
             journal: free.journal,
-            ..Pulse::free(free.slot, free.incarnation, 0)
+            ..Heartbeat::free(free.slot, free.incarnation, 0)
         }
     }
 
@@ -205,10 +212,11 @@ impl Membership {
     /// one may not be recoverable.
     pub(crate) async fn recover_strangers(&self, seen: &[Seen]) -> Result<()> {
         let boot = self.options.identity.boot;
-        let is_left = |pulse: &&Pulse| is_run(pulse) || pulse.state == PulseState::Dead;
-        let strangers = pulses(seen).filter(is_left).filter(|pulse| pulse.boot != boot);
+        let is_left =
+            |heartbeat: &&Heartbeat| is_run(heartbeat) || heartbeat.state == HeartbeatState::Dead;
+        let strangers = heartbeats(seen).filter(is_left).filter(|heartbeat| heartbeat.boot != boot);
         let lives: Vec<Holder> = strangers
-            .map(|pulse| Holder { slot: pulse.slot, incarnation: pulse.incarnation })
+            .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
             .collect();
         let is_done = |life: &Holder| self.is_over(*life) || self.is_unrecovered(*life);
         self.recover_until(async || Ok(lives.iter().all(is_done))).await.map(drop)
@@ -217,14 +225,14 @@ impl Membership {
     /// Two hosts of one name, or of two machines, that joined at once: the one in the higher slot
     /// goes.
     pub(crate) fn refuse_twin(&self, seen: &[Seen]) -> Result<()> {
-        let goes_first = |pulse: &&Pulse| {
-            pulse.slot < self.slot()
-                || (pulse.slot > self.slot() && pulse.state == PulseState::Live)
+        let goes_first = |heartbeat: &&Heartbeat| {
+            heartbeat.slot < self.slot()
+                || (heartbeat.slot > self.slot() && heartbeat.state == HeartbeatState::Live)
         };
-        self.refuse_beside(pulses(seen).filter(goes_first))
+        self.refuse_beside(heartbeats(seen).filter(goes_first))
     }
 }
 
-fn pulses(seen: &[Seen]) -> impl Iterator<Item = &Pulse> {
-    seen.iter().filter_map(|seen| seen.pulse.as_ref())
+fn heartbeats(seen: &[Seen]) -> impl Iterator<Item = &Heartbeat> {
+    seen.iter().filter_map(|seen| seen.heartbeat.as_ref())
 }

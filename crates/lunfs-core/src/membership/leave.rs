@@ -1,7 +1,7 @@
 //! Freeing our own slot, once all that this host wrote is durable and in place.
 
 use futures_util::future::{Either, select};
-use lunfs_format::{BlockNo, Pulse, SlotNo};
+use lunfs_format::{BlockNo, Heartbeat, SlotNo};
 
 use crate::device::{Settled, Unended};
 use crate::error::{Error, Result};
@@ -34,11 +34,11 @@ impl Membership {
         left
     }
 
-    /// Waits for the answers of all pulses under way. One that fails may land later, over that of
+    /// Waits for the answers of all heartbeats under way. One that fails may land later, over that of
     /// whoever comes into the slot, and has to stop this host before anybody can.
     async fn end_heartbeats(&self) -> Result<()> {
         self.lifecycle.reach(Phase::Leaving);
-        self.pulse_now.notify_one();
+        self.heartbeat_now.notify_one();
         let over = self.device.sleep_until(self.device.lease_until());
         match select(std::pin::pin!(self.pulsing.lock()), over).await {
             Either::Left(_) => Ok(()),
@@ -65,7 +65,7 @@ impl Membership {
                     }
                 },
                 Either::Right(((), _)) => {
-                    // Nothing pulses any more: the gate would stay closed for ever. All is in
+                    // Nothing heartbeats any more: the gate would stay closed for ever. All is in
                     // place, so whoever takes over finds nothing to replay.
                     return Err(self.device.self_fence(TOO_LATE));
                 }
@@ -74,12 +74,15 @@ impl Membership {
                 Settled::Won => return Ok(()),
                 Settled::Lost(found) if self.is_later(&found, &confirmed) => return Ok(()),
                 Settled::Lost(found) => {
-                    let seen =
-                        Pulse::decode(&found[..lunfs_format::RECORD], self.sb.volume, self.slot())
-                            .map_err(|e| {
-                                let at = self.geometry().slot_offset(self.slot());
-                                Error::corrupt(BlockNo(at / lunfs_format::BLOCK as u64), &e)
-                            })?;
+                    let seen = Heartbeat::decode(
+                        &found[..lunfs_format::RECORD],
+                        self.sb.volume,
+                        self.slot(),
+                    )
+                    .map_err(|e| {
+                        let at = self.geometry().slot_offset(self.slot());
+                        Error::corrupt(BlockNo(at / lunfs_format::BLOCK as u64), &e)
+                    })?;
                     let judged = self.live.borrow_mut().as_mut().map(|live| live.found(&seen));
                     match judged {
                         Some(Found::Ours(_) | Found::Unchanged) => {}

@@ -1,10 +1,10 @@
 //! Are we alive, and are they? Decisions without I/O or clock.
 //!
 //! ```text
-//!            pulse confirmed                lease over
+//!            heartbeat confirmed                lease over
 //!  Joining ------------------> Live ------------------------> Suspended
 //!                               ^                                 |
-//!                               |  a pulse of the exact last      |
+//!                               |  a heartbeat of the exact last      |
 //!                               +---------- image confirmed, -----+
 //!                               |           its lease still open  |
 //!                               |                                 |
@@ -14,32 +14,32 @@
 //!
 //! Invariants:
 //! - The lease counts from the first submission of the image that is known to be on disk (R1).
-//! - Only an image in doubt since the last confirmed pulse is believed to be ours (R2).
+//! - Only an image in doubt since the last confirmed heartbeat is believed to be ours (R2).
 //! - An observer's wait is good time with a tail without gaps (R3).
 //!
 //! Timing second by second: docs/protocol.md#fencing.
 
 use std::time::Duration;
 
-use lunfs_format::{Pulse, PulseState, Timing};
+use lunfs_format::{Heartbeat, HeartbeatState, Timing};
 
 pub use crate::device::{extended, lease_is_open};
 use crate::env::Instant;
 
-/// How long one good pulse lets a host write.
+/// How long one good heartbeat lets a host write.
 pub fn lease(timing: Timing) -> Duration {
     Duration::from_millis(u64::from(timing.lease_ms))
 }
 
-/// Do our own pulses go well, so that what we see of others counts (R3)? `pulsed` is when the last
+/// Do our own heartbeats go well, so that what we see of others counts (R3)? `pulsed` is when the last
 /// good one was answered.
-pub fn pulses_well(now: Instant, pulsed: Instant, timing: Timing) -> bool {
+pub fn heartbeats_well(now: Instant, pulsed: Instant, timing: Timing) -> bool {
     now.since(pulsed) <= lease(timing) / 2
 }
 
-/// Pause between pulses.
+/// Pause between heartbeats.
 pub fn interval(timing: Timing) -> Duration {
-    Duration::from_millis(u64::from(timing.pulse_ms))
+    Duration::from_millis(u64::from(timing.heartbeat_ms))
 }
 
 /// Silence after which a host is fenced and claimed.
@@ -50,7 +50,7 @@ pub fn claim_wait(timing: Timing) -> Duration {
 /// An attempt whose answer has not settled.
 #[derive(Clone, Debug)]
 struct Attempt {
-    image: Pulse,
+    image: Heartbeat,
     submitted: Instant,
 }
 
@@ -70,20 +70,20 @@ pub enum Found {
 /// Our own slot.
 #[derive(Clone, Debug)]
 pub struct Liveness {
-    confirmed: Pulse,
+    confirmed: Heartbeat,
     doubt: Vec<Attempt>,
     counter: u64,
 }
 
 impl Liveness {
     /// Starts with the image that joining left on disk.
-    pub fn new(joined: Pulse) -> Liveness {
+    pub fn new(joined: Heartbeat) -> Liveness {
         let counter = joined.counter;
         Liveness { confirmed: joined, doubt: Vec::new(), counter }
     }
 
     /// The image last known to be on disk.
-    pub fn confirmed(&self) -> &Pulse {
+    pub fn confirmed(&self) -> &Heartbeat {
         &self.confirmed
     }
 
@@ -99,8 +99,8 @@ impl Liveness {
         &mut self,
         now: Instant,
         nonce: u64,
-        change: impl FnOnce(&mut Pulse),
-    ) -> (Pulse, Pulse) {
+        change: impl FnOnce(&mut Heartbeat),
+    ) -> (Heartbeat, Heartbeat) {
         self.counter += 1;
         let mut image = self.confirmed.clone();
         change(&mut image);
@@ -111,16 +111,16 @@ impl Liveness {
     }
 
     /// The compare-and-write of `image` was answered with success.
-    pub fn written(&mut self, image: &Pulse) -> Option<Instant> {
+    pub fn written(&mut self, image: &Heartbeat) -> Option<Instant> {
         self.confirm(image)
     }
 
     /// The compare-and-write of `image` will never land.
-    pub fn never(&mut self, image: &Pulse) {
+    pub fn never(&mut self, image: &Heartbeat) {
         self.doubt.retain(|a| a.image != *image);
     }
 
-    fn confirm(&mut self, image: &Pulse) -> Option<Instant> {
+    fn confirm(&mut self, image: &Heartbeat) -> Option<Instant> {
         let attempt = self.doubt.iter().find(|a| a.image == *image)?.clone();
         self.confirmed = attempt.image;
         // A confirmation drops all others for ever: they compare with an image that is gone.
@@ -130,12 +130,12 @@ impl Liveness {
 
     /// As `found`, for a look that began when the image with `counter` was the confirmed one.
     /// `None`: another was confirmed since, so the look may have seen the one before it.
-    pub fn found_since(&mut self, counter: u64, seen: &Pulse) -> Option<Found> {
+    pub fn found_since(&mut self, counter: u64, seen: &Heartbeat) -> Option<Found> {
         (counter == self.confirmed.counter).then(|| self.found(seen))
     }
 
     /// Judges what a read after a miscompare or a doubt found in our slot (R2).
-    pub fn found(&mut self, seen: &Pulse) -> Found {
+    pub fn found(&mut self, seen: &Heartbeat) -> Found {
         if *seen == self.confirmed {
             return Found::Unchanged;
         }
@@ -144,7 +144,7 @@ impl Liveness {
         }
         let ours = seen.run == self.confirmed.run
             && seen.incarnation == self.confirmed.incarnation
-            && matches!(seen.state, PulseState::Joining | PulseState::Live);
+            && matches!(seen.state, HeartbeatState::Joining | HeartbeatState::Live);
         if ours {
             return Found::BackInTime;
         }
@@ -160,7 +160,7 @@ impl Liveness {
 /// What one observer knows of another host's silence.
 #[derive(Clone, Debug)]
 pub struct Observation {
-    seen: Pulse,
+    seen: Heartbeat,
     good: Duration,
     tail: Duration,
     /// When this image was seen first, and when last.
@@ -173,21 +173,21 @@ const TAIL: u32 = 3;
 
 impl Observation {
     /// The first look at an image, by a read answered at `answered`.
-    pub fn first(seen: Pulse, answered: Instant) -> Observation {
+    pub fn first(seen: Heartbeat, answered: Instant) -> Observation {
         let (good, tail) = (Duration::ZERO, Duration::ZERO);
         Observation { seen, good, tail, began: answered, since: answered }
     }
 
     /// The image last seen.
-    pub fn seen(&self) -> &Pulse {
+    pub fn seen(&self) -> &Heartbeat {
         &self.seen
     }
 
     /// A further look: the read was submitted at `submitted` and answered at `answered`;
-    /// `well` says whether our own pulses went well since the last look. An unchanged image was
+    /// `well` says whether our own heartbeats went well since the last look. An unchanged image was
     /// silent from the last look's submission to this one's. Time in which we were slow
     /// ourselves does not count.
-    pub fn look(&mut self, seen: &Pulse, submitted: Instant, answered: Instant, well: bool) {
+    pub fn look(&mut self, seen: &Heartbeat, submitted: Instant, answered: Instant, well: bool) {
         if *seen != self.seen {
             *self = Observation::first(seen.clone(), answered);
             return;
@@ -204,8 +204,8 @@ impl Observation {
         self.since = submitted.max(self.since);
     }
 
-    /// From now on the observer pulses, too. What it saw while it only read counts, but who could
-    /// write as little as read it then has the time to pulse that he has after any stall.
+    /// From now on the observer heartbeats, too. What it saw while it only read counts, but who could
+    /// write as little as read it then has the time to heartbeat that he has after any stall.
     pub fn begin_tail(&mut self) {
         self.tail = Duration::ZERO;
     }
@@ -247,16 +247,16 @@ mod tests {
         Instant(ms * 1_000_000)
     }
 
-    fn live() -> Pulse {
-        let mut pulse = Pulse::free(SlotNo(3), Incarnation(7), 1);
-        pulse.state = PulseState::Live;
-        pulse.timing = Timing::FAST;
-        pulse.run = [9; 16];
-        pulse.counter = 5;
-        pulse
+    fn live() -> Heartbeat {
+        let mut heartbeat = Heartbeat::free(SlotNo(3), Incarnation(7), 1);
+        heartbeat.state = HeartbeatState::Live;
+        heartbeat.timing = Timing::FAST;
+        heartbeat.run = [9; 16];
+        heartbeat.counter = 5;
+        heartbeat
     }
 
-    fn attempt(live: &mut Liveness, ms: u64, nonce: u64) -> Pulse {
+    fn attempt(live: &mut Liveness, ms: u64, nonce: u64) -> Heartbeat {
         live.attempt(at(ms), nonce, |_| ()).1
     }
 
@@ -305,13 +305,13 @@ mod tests {
     fn a_claimed_slot_is_foreign() {
         let mut us = Liveness::new(live());
         let mut claimed = live();
-        claimed.state = PulseState::Claimed;
+        claimed.state = HeartbeatState::Claimed;
         claimed.claimer = Some(Holder { slot: SlotNo(1), incarnation: Incarnation(2) });
         assert!(matches!(us.found(&claimed), Found::Foreign(_)));
     }
 
     #[test]
-    fn a_late_answer_of_a_pulse_that_was_overtaken_means_nothing() {
+    fn a_late_answer_of_a_heartbeat_that_was_overtaken_means_nothing() {
         let mut us = Liveness::new(live());
         let first = attempt(&mut us, 0, 2);
         us.found(&first);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pulse_ends_the_silence() {
+    fn a_heartbeat_ends_the_silence() {
         let mut seen = watched(11);
         let mut next = live();
         next.counter += 1;
@@ -341,8 +341,8 @@ mod tests {
         assert_eq!(seen.silence(), Duration::ZERO);
     }
 
-    /// The whole cluster stalls; when the device comes back nobody may claim anybody who has
-    /// not had time to pulse.
+    /// The whole group stalls; when the device comes back nobody may claim anybody who has
+    /// not had time to heartbeat.
     #[test]
     fn a_common_stall_does_not_count_and_needs_a_tail_of_good_looks() {
         let mut seen = watched(11);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn while_our_own_pulses_go_badly_nothing_counts() {
+    fn while_our_own_heartbeats_go_badly_nothing_counts() {
         let mut seen = Observation::first(live(), at(0));
         for second in 1..=30 {
             seen.look(&live(), at(second * 1000), at(second * 1000), false);

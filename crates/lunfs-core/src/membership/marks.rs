@@ -1,11 +1,11 @@
-//! Every life mark of a volume at once: nobody has it mounted, and nobody comes.
+//! Every liveness lock of a volume at once: nobody has it mounted, and nobody comes.
 
-use lunfs_format::{Pulse, SlotNo};
+use lunfs_format::{Heartbeat, SlotNo};
 
 use crate::env::{Env, Fence, FenceError};
 use crate::error::{Error, Kind, Result};
 
-/// The life marks that this program has taken. They are given back at the end, if they are not kept
+/// The liveness locks that this program has taken. They are given back at the end, if they are not kept
 /// then.
 pub struct Marks<'e> {
     fence: &'e dyn Fence,
@@ -31,7 +31,7 @@ impl Marks<'_> {
     }
 
     /// Proves that the program of this slot is over. It may live where its mark is not seen.
-    pub async fn ended(&self, of: &Pulse) -> std::result::Result<(), FenceError> {
+    pub async fn ended(&self, of: &Heartbeat) -> std::result::Result<(), FenceError> {
         self.fence.ended(of).await
     }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `liveness` | our own heartbeats, other hosts' silence (R1..R3): pure decisions |
 //! | `claim` | when and how a dead slot is taken over (R4): pure decisions |
-//! | `last_word` | what the parent of a dead program writes to its slot: pure decisions |
+//! | `exit_record` | what the parent of a dead program writes to its slot: pure decisions |
 //! | `slots` | the heartbeat region: slots and doorbells |
 //! | `heartbeat`, `requests` | our own heartbeats; requests to other hosts |
 //! | `monitor` | what is known of other slots |
@@ -20,9 +20,9 @@
 mod alone;
 mod blocked;
 pub mod claim;
+pub mod exit_record;
 mod heartbeat;
 mod join;
-pub mod last_word;
 mod leave;
 pub mod liveness;
 mod marks;
@@ -37,7 +37,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
-use lunfs_format::{BlockNo, Geometry, Holder, Incarnation, PulseState, SlotNo, Superblock};
+use lunfs_format::{BlockNo, Geometry, HeartbeatState, Holder, Incarnation, SlotNo, Superblock};
 use tokio::sync::{Mutex, Notify};
 
 use crate::device::Device;
@@ -59,7 +59,7 @@ const NO_SLOT: SlotNo = SlotNo(u32::MAX);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Intent {
     /// Joining or live.
-    pub state: PulseState,
+    pub state: HeartbeatState,
     /// The allocation group with our journal.
     pub journal: Option<BlockNo>,
 }
@@ -84,7 +84,7 @@ pub struct Membership {
     /// What our heartbeats are to say.
     pub intent: Cell<Intent>,
     /// A heartbeat is to be sent at once.
-    pub pulse_now: Notify,
+    pub heartbeat_now: Notify,
     pulsed: Notify,
     /// When a write last proved that this host could send heartbeats: one, or a write in its place.
     pulsed_at: Cell<Instant>,
@@ -134,8 +134,8 @@ impl Membership {
             region: Region { volume: sb.volume, geometry: sb.geometry() },
             me: Cell::new(Holder { slot: NO_SLOT, incarnation: Incarnation(0) }),
             live: RefCell::new(None),
-            intent: Cell::new(Intent { state: PulseState::Joining, journal: None }),
-            pulse_now: Notify::new(),
+            intent: Cell::new(Intent { state: HeartbeatState::Joining, journal: None }),
+            heartbeat_now: Notify::new(),
             pulsed: Notify::new(),
             // No heartbeat without a slot.
             pulsed_at: Cell::new(Instant::FAR),

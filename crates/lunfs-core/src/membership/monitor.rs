@@ -5,14 +5,14 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::{Holder, Pulse, PulseState, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
 use super::Membership;
 use super::claim::{Evidence, is_claimer_over};
 use super::liveness::{Observation, claim_wait};
 use super::slots::is_run;
 use super::takeover::CLAIM_DEADLINE;
-use crate::env::{Instant, Life};
+use crate::env::{Instant, ProcessState};
 use crate::error::Result;
 use crate::types::Identity;
 
@@ -53,12 +53,12 @@ impl Membership {
         overdue.map(|(slot, _)| *slot).collect()
     }
 
-    /// The pulse that was read there last.
-    pub(crate) fn last_seen(&self, slot: SlotNo) -> Option<Pulse> {
+    /// The heartbeat that was read there last.
+    pub(crate) fn last_seen(&self, slot: SlotNo) -> Option<Heartbeat> {
         self.watches.borrow().get(&slot).map(|w| w.observation.seen().clone())
     }
 
-    /// Takes note of a slot whose pulse cannot be decoded. It is neither free nor live: nobody may
+    /// Takes note of a slot whose heartbeat cannot be decoded. It is neither free nor live: nobody may
     /// guess whether its host lives, or which life it was.
     pub(crate) fn note_damaged(&self, slot: SlotNo) {
         let now = self.device.now();
@@ -97,11 +97,11 @@ impl Membership {
         None
     }
 
-    /// Is the program that wrote this pulse gone, with all its writes? A mark of life speaks only
+    /// Is the program that wrote this heartbeat gone, with all its writes? A mark of life speaks only
     /// for programs of this boot of this machine.
-    pub(crate) fn is_proven_gone(&self, pulse: &Pulse) -> bool {
-        pulse.boot == self.options.identity.boot
-            && self.device.env.fence.life(pulse.slot) == Life::Gone
+    pub(crate) fn is_proven_gone(&self, heartbeat: &Heartbeat) -> bool {
+        heartbeat.boot == self.options.identity.boot
+            && self.device.env.fence.process_state(heartbeat.slot) == ProcessState::Gone
     }
 
     /// Is this life over, and all that it had locked free?
@@ -110,7 +110,7 @@ impl Membership {
     }
 
     /// Does a life go on? Who has just lost his power looks like one that lives. So the answer
-    /// waits while his slot is silent, until he pulses or was recovered, but not for ever.
+    /// waits while his slot is silent, until he heartbeats or was recovered, but not for ever.
     pub(crate) async fn confirm_alive(&self, life: Holder) -> Result<bool> {
         let end = self.device.now() + 2 * claim_wait(self.sb.timing);
         while !self.is_over(life) {
@@ -132,8 +132,10 @@ impl Membership {
     fn may_be_dead(&self, slot: SlotNo) -> bool {
         let watches = self.watches.borrow();
         let Some(watch) = watches.get(&slot) else { return false };
-        let is_given_up =
-            matches!(watch.observation.seen().state, PulseState::Dead | PulseState::Claimed);
+        let is_given_up = matches!(
+            watch.observation.seen().state,
+            HeartbeatState::Dead | HeartbeatState::Claimed
+        );
         (is_given_up || watch.gone_since.is_some() || watch.is_overdue())
             && !self.damaged.borrow().contains_key(&slot)
     }
@@ -150,15 +152,16 @@ impl Membership {
         watches.get(&dead.slot).map(|watch| &watch.observation).is_some_and(|observed| {
             let seen = observed.seen();
             seen.incarnation == dead.incarnation
-                && seen.state == PulseState::Claimed
+                && seen.state == HeartbeatState::Claimed
                 && observed.silence() > time
         })
     }
 
-    /// Has this very pulse been there for as long as that of a dead host?
-    pub(crate) fn is_silent(&self, pulse: &Pulse) -> bool {
+    /// Has this very heartbeat been there for as long as that of a dead host?
+    pub(crate) fn is_silent(&self, heartbeat: &Heartbeat) -> bool {
         let watches = self.watches.borrow();
-        let watch = watches.get(&pulse.slot).filter(|watch| watch.observation.seen() == pulse);
+        let watch =
+            watches.get(&heartbeat.slot).filter(|watch| watch.observation.seen() == heartbeat);
         watch.is_some_and(|watch| watch.observation.is_silent())
     }
 
@@ -169,14 +172,14 @@ impl Membership {
         let who = &self.options.identity;
         let watches = self.watches.borrow();
         let mut seen = watches.values().map(|watch| watch.observation.seen());
-        if seen.any(|pulse| is_older_neighbour(pulse, who)) {
+        if seen.any(|heartbeat| is_older_neighbour(heartbeat, who)) {
             who.machine_id
         } else {
             who.machine_on(self.sb.volume)
         }
     }
 
-    /// This host has a slot, and pulses from now on.
+    /// This host has a slot, and heartbeats from now on.
     pub(crate) fn begin_heartbeats(&self, now: Instant) {
         self.pulsed_at.set(now);
         let mut watches = self.watches.borrow_mut();
@@ -184,27 +187,27 @@ impl Membership {
         watches.values_mut().for_each(|watch| watch.observation.begin_tail());
     }
 
-    /// Takes note of a pulse that was read.
-    pub(crate) fn observe(&self, pulse: &Pulse, submitted: Instant) {
-        self.note_incarnation(pulse.slot, pulse.incarnation.0);
-        self.damaged.borrow_mut().remove(&pulse.slot);
-        if pulse.slot == self.me().slot {
+    /// Takes note of a heartbeat that was read.
+    pub(crate) fn observe(&self, heartbeat: &Heartbeat, submitted: Instant) {
+        self.note_incarnation(heartbeat.slot, heartbeat.incarnation.0);
+        self.damaged.borrow_mut().remove(&heartbeat.slot);
+        if heartbeat.slot == self.me().slot {
             return;
         }
         let now = self.device.now();
         let well = self.are_heartbeats_well();
-        let gone = self.is_proven_gone(pulse);
+        let gone = self.is_proven_gone(heartbeat);
         let mut watches = self.watches.borrow_mut();
-        match watches.get_mut(&pulse.slot) {
+        match watches.get_mut(&heartbeat.slot) {
             Some(watch) => {
                 let seen = watch.observation.seen();
-                let new_life = seen.incarnation != pulse.incarnation;
-                if is_run(pulse) && seen != pulse {
-                    self.note_pulsing(pulse);
+                let new_life = seen.incarnation != heartbeat.incarnation;
+                if is_run(heartbeat) && seen != heartbeat {
+                    self.note_pulsing(heartbeat);
                 }
-                watch.observation.look(pulse, submitted, now, well);
-                if watch.is_overdue() && self.is_blocked(pulse) {
-                    // It may run, and has to have the time to pulse once nobody blocks it.
+                watch.observation.look(heartbeat, submitted, now, well);
+                if watch.is_overdue() && self.is_blocked(heartbeat) {
+                    // It may run, and has to have the time to heartbeat once nobody blocks it.
                     watch.observation.begin_tail();
                 }
                 watch.looked = now;
@@ -213,9 +216,9 @@ impl Membership {
             }
             None => {
                 watches.insert(
-                    pulse.slot,
+                    heartbeat.slot,
                     Watch {
-                        observation: Observation::first(pulse.clone(), now),
+                        observation: Observation::first(heartbeat.clone(), now),
                         looked: now,
                         gone_since: gone.then_some(now),
                     },
@@ -224,13 +227,14 @@ impl Membership {
         }
     }
 
-    pub(crate) fn evidence(&self, pulse: &Pulse) -> Evidence {
+    pub(crate) fn evidence(&self, heartbeat: &Heartbeat) -> Evidence {
         let watches = self.watches.borrow();
-        let watch = watches.get(&pulse.slot);
+        let watch = watches.get(&heartbeat.slot);
         Evidence {
             gone: watch.and_then(|w| w.gone_since).map(|since| self.device.now().since(since)),
-            silent: watch.is_some_and(|w| w.observation.is_ripe() && w.observation.seen() == pulse),
-            claimer_over: pulse
+            silent: watch
+                .is_some_and(|w| w.observation.is_ripe() && w.observation.seen() == heartbeat),
+            claimer_over: heartbeat
                 .claimer
                 .is_some_and(|c| is_claimer_over(c, self.me(), self.known_incarnation(c.slot))),
         }
@@ -238,10 +242,13 @@ impl Membership {
 
     /// The live hosts but this one.
     pub(crate) async fn other_hosts(&self) -> Result<Vec<Holder>> {
-        let seen = self.region.scan(&self.device).await?.into_iter().filter_map(|seen| seen.pulse);
+        let seen =
+            self.region.scan(&self.device).await?.into_iter().filter_map(|seen| seen.heartbeat);
         Ok(seen
-            .filter(|pulse| pulse.state == PulseState::Live && pulse.slot != self.slot())
-            .map(|pulse| Holder { slot: pulse.slot, incarnation: pulse.incarnation })
+            .filter(|heartbeat| {
+                heartbeat.state == HeartbeatState::Live && heartbeat.slot != self.slot()
+            })
+            .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
             .collect())
     }
 
@@ -249,12 +256,13 @@ impl Membership {
     /// deleted before.
     pub(crate) async fn living_hosts(&self) -> Result<Vec<Holder>> {
         let slots = (0..self.sb.slot_count).map(SlotNo).filter(|slot| *slot != self.slot());
-        let marked = slots.filter(|slot| self.device.env.fence.life(*slot) != Life::Gone);
+        let marked =
+            slots.filter(|slot| self.device.env.fence.process_state(*slot) != ProcessState::Gone);
         let mut hosts = Vec::new();
-        for seen in join_all(marked.map(|slot| self.region.pulse(&self.device, slot))).await {
-            let pulse = seen?;
-            if is_run(&pulse) && !self.is_proven_gone(&pulse) {
-                hosts.push(Holder { slot: pulse.slot, incarnation: pulse.incarnation });
+        for seen in join_all(marked.map(|slot| self.region.heartbeat(&self.device, slot))).await {
+            let heartbeat = seen?;
+            if is_run(&heartbeat) && !self.is_proven_gone(&heartbeat) {
+                hosts.push(Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation });
             }
         }
         Ok(hosts)
@@ -262,11 +270,13 @@ impl Membership {
 
     /// Was this volume ever mounted in this incarnation of a slot? A copy that was made before was
     /// not, whatever else it shares with its original.
-    pub fn has_had(&self, life: Holder) -> bool {
+    pub fn has_had_incarnation(&self, life: Holder) -> bool {
         let reached = self.known_incarnation(life.slot).unwrap_or(0);
         // The next host in a free slot takes the incarnation that is written there.
-        let is_taken =
-            || self.last_seen(life.slot).is_some_and(|pulse| pulse.state != PulseState::Free);
+        let is_taken = || {
+            self.last_seen(life.slot)
+                .is_some_and(|heartbeat| heartbeat.state != HeartbeatState::Free)
+        };
         reached > life.incarnation.0
             || (reached == life.incarnation.0 && life != self.me() && is_taken())
     }
@@ -275,7 +285,7 @@ impl Membership {
 /// Is there a host of version 3d66919 on our machine? Later versions set `program_only` while they
 /// live: two of them that show the plain machine id would else take each other for older ones, and
 /// show it for good.
-fn is_older_neighbour(pulse: &Pulse, who: &Identity) -> bool {
-    let is_here = pulse.boot == who.boot && pulse.machine == who.machine_id;
-    who.machine_id != [0; 16] && is_here && is_run(pulse) && !pulse.program_only
+fn is_older_neighbour(heartbeat: &Heartbeat, who: &Identity) -> bool {
+    let is_here = heartbeat.boot == who.boot && heartbeat.machine == who.machine_id;
+    who.machine_id != [0; 16] && is_here && is_run(heartbeat) && !heartbeat.program_only
 }

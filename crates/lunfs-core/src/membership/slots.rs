@@ -1,19 +1,19 @@
 //! The heartbeat region: reading slots and doorbells, joining, claiming.
 //!
 //! Invariant: a slot changes only by compare-and-write of exactly the image that was read (R4),
-//! so a late pulse and a claim exclude each other.
+//! so a late heartbeat and a claim exclude each other.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_format::{
-    BLOCK, BellState, BlockNo, DOORBELLS, Doorbell, Geometry, Pulse, PulseState, RECORD, SlotNo,
-    VolumeId,
+    BLOCK, BellState, BlockNo, DOORBELLS, Doorbell, Geometry, Heartbeat, HeartbeatState, RECORD,
+    SlotNo, VolumeId,
 };
 
 use crate::device::{Device, Exchanged, Settled};
-use crate::env::{Instant, Life};
+use crate::env::{Instant, ProcessState};
 use crate::error::{Error, Kind, Result};
 
 /// Slots read at once by a scan.
@@ -26,8 +26,8 @@ const SWAP_MAX: Duration = Duration::from_secs(2);
 pub struct Seen {
     /// Which slot.
     pub slot: SlotNo,
-    /// Its pulse; `None`: corrupt, neither free nor live, nobody may guess.
-    pub pulse: Option<Pulse>,
+    /// Its heartbeat; `None`: corrupt, neither free nor live, nobody may guess.
+    pub heartbeat: Option<Heartbeat>,
 }
 
 /// The heartbeat region of a volume.
@@ -45,24 +45,24 @@ impl Region {
     }
 
     fn decode(&self, slot: SlotNo, bytes: &[u8]) -> Seen {
-        Seen { slot, pulse: Pulse::decode(&bytes[..RECORD], self.volume, slot).ok() }
+        Seen { slot, heartbeat: Heartbeat::decode(&bytes[..RECORD], self.volume, slot).ok() }
     }
 
-    /// Reads one slot's pulse.
+    /// Reads one slot's heartbeat.
     pub async fn read(&self, device: &Device, slot: SlotNo) -> Result<Seen> {
         let bytes = device.read_record(self.geometry.slot_offset(slot)).await?;
         Ok(self.decode(slot, &bytes))
     }
 
-    /// Reads a pulse that must be readable.
-    pub async fn pulse(&self, device: &Device, slot: SlotNo) -> Result<Pulse> {
-        self.read(device, slot).await?.pulse.ok_or_else(|| {
+    /// Reads a heartbeat that must be readable.
+    pub async fn heartbeat(&self, device: &Device, slot: SlotNo) -> Result<Heartbeat> {
+        self.read(device, slot).await?.heartbeat.ok_or_else(|| {
             let at = BlockNo(self.geometry.slot_offset(slot) / BLOCK as u64);
             Error::damaged(at, format!("slot {slot} is neither free nor live"))
         })
     }
 
-    /// Reads a slot, pulse and doorbell, in one read.
+    /// Reads a slot, heartbeat and doorbell, in one read.
     pub async fn read_whole(&self, device: &Device, slot: SlotNo) -> Result<Vec<u8>> {
         device.read_at(self.geometry.slot_offset(slot), self.geometry.slot_len()).await
     }
@@ -117,7 +117,7 @@ impl Region {
             return Err(error);
         }
         let seen = slots.into_iter().zip(read).map(|(slot, read)| match read {
-            Err(e) if e.kind == Kind::Io => Ok(Seen { slot, pulse: None }),
+            Err(e) if e.kind == Kind::Io => Ok(Seen { slot, heartbeat: None }),
             read => read,
         });
         seen.collect()
@@ -140,8 +140,8 @@ impl Region {
     pub async fn swap(
         &self,
         device: &Device,
-        expect: &Pulse,
-        new: &Pulse,
+        expect: &Heartbeat,
+        new: &Heartbeat,
     ) -> Result<Option<Settled>> {
         self.swap_until(device, (expect, new), Instant::FAR).await
     }
@@ -151,8 +151,8 @@ impl Region {
     pub async fn try_swap(
         &self,
         device: &Device,
-        expect: &Pulse,
-        new: &Pulse,
+        expect: &Heartbeat,
+        new: &Heartbeat,
     ) -> Result<Option<Settled>> {
         self.swap_until(device, (expect, new), device.now() + SWAP_MAX).await
     }
@@ -160,7 +160,7 @@ impl Region {
     async fn swap_until(
         &self,
         device: &Device,
-        (expect, new): (&Pulse, &Pulse),
+        (expect, new): (&Heartbeat, &Heartbeat),
         end: Instant,
     ) -> Result<Option<Settled>> {
         let images = (&*expect.encode(self.volume), &*new.encode(self.volume));
@@ -196,8 +196,8 @@ impl Region {
     /// should it land later, its host is asked once more for what it has given.
     ///
     /// Where the storage writes the whole slot for it, a write that fails could put back an earlier
-    /// pulse. So this program keeps the lock of that unit, and has to end for the host of that slot
-    /// to pulse again.
+    /// heartbeat. So this program keeps the lock of that unit, and has to end for the host of that slot
+    /// to heartbeat again.
     pub async fn swap_bell(
         &self,
         device: &Device,
@@ -210,7 +210,9 @@ impl Region {
         let encode = |bell: &Doorbell| bell.encode(self.volume, slot, entry);
         let end = device.now() + SWAP_MAX;
         match device.exchange(at, (&*encode(expect), &*encode(new)), end).await? {
-            Exchanged::KeepsUnit(e) if device.env.fence.life(slot) != Life::Gone => {
+            Exchanged::KeepsUnit(e)
+                if device.env.fence.process_state(slot) != ProcessState::Gone =>
+            {
                 Err(device.self_fence(e.to_string()))
             }
             exchanged => Ok(matches!(exchanged, Exchanged::Settled(Settled::Won))),
@@ -225,15 +227,15 @@ impl Region {
 }
 
 /// Does somebody run this slot, or did when that was written?
-pub fn is_run(pulse: &Pulse) -> bool {
-    matches!(pulse.state, PulseState::Joining | PulseState::Live)
+pub fn is_run(heartbeat: &Heartbeat) -> bool {
+    matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live)
 }
 
 /// May a host of this name and boot join beside these, of which each may live? The reason if not.
-pub fn may_join(alive: &[&Pulse], name: &str, boot: [u8; 16]) -> Option<String> {
-    for pulse in alive {
-        let Pulse { slot, name: other, .. } = pulse;
-        if pulse.boot != boot {
+pub fn may_join(alive: &[&Heartbeat], name: &str, boot: [u8; 16]) -> Option<String> {
+    for heartbeat in alive {
+        let Heartbeat { slot, name: other, .. } = heartbeat;
+        if heartbeat.boot != boot {
             return Some(format!(
                 "slot {slot} is in use by host {other:?} of another machine, and this source \
                  offers no compare-and-write that works between machines: only hosts of one \

@@ -3,7 +3,7 @@
 //! ```text
 //!   Live/Joining --silent or gone--> [fence if silent] --> Claimed(by us) --> fence --> replay
 //!      |                                                      |                          |
-//!      +--last word--> Dead ----------------------------------+      error: Dead <-------+
+//!      +--exit record--> Dead ----------------------------------+      error: Dead <-------+
 //!                                                                                        |
 //!                                            Free, incarnation + 1 <------- flush -------+
 //! ```
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt as _, join, join_all, select};
 use lunfs_format::{
-    BlockNo, ClaimFailure, Holder, Lock, LockObject, Pulse, PulseState, RECORD, SlotNo,
+    BlockNo, ClaimFailure, Heartbeat, HeartbeatState, Holder, Lock, LockObject, RECORD, SlotNo,
 };
 
 use super::Membership;
@@ -30,7 +30,7 @@ use super::claim::{
 };
 use super::slots::Seen;
 use crate::device::{Settled, Unended};
-use crate::env::{Answer, FenceError, Life};
+use crate::env::{FenceError, IoFuture, ProcessState};
 use crate::error::{Error, Kind, Result};
 use crate::journal::replay::{self, Place, Replayed, Unapplied};
 use crate::membership::liveness::{claim_wait, interval};
@@ -49,13 +49,13 @@ impl Membership {
     /// Reads a slot, draws conclusions, and recovers it if it is dead.
     pub(crate) async fn recover_if_dead(&self, slot: SlotNo) -> Result<()> {
         match self.read_and_observe(slot).await? {
-            Some(pulse) => self.recover_claimers_first(pulse).await,
+            Some(heartbeat) => self.recover_claimers_first(heartbeat).await,
             None => Ok(()),
         }
     }
 
     /// Reads a slot and learns from it. `None`: it is our own, or damaged.
-    async fn read_and_observe(&self, slot: SlotNo) -> Result<Option<Pulse>> {
+    async fn read_and_observe(&self, slot: SlotNo) -> Result<Option<Heartbeat>> {
         if slot == self.me().slot {
             return Ok(None);
         }
@@ -65,35 +65,35 @@ impl Membership {
         }
         let submitted = self.device.now();
         let seen = self.region.read(&self.device, slot).await?;
-        match &seen.pulse {
-            Some(pulse) => self.observe(pulse, submitted),
+        match &seen.heartbeat {
+            Some(heartbeat) => self.observe(heartbeat, submitted),
             None => self.note_damaged(slot),
         }
-        Ok(seen.pulse)
+        Ok(seen.heartbeat)
     }
 
     /// Draws conclusions from what was just learned of a slot.
     pub(crate) async fn recover_if_seen_dead(&self, slot: SlotNo) -> Result<()> {
         match self.last_seen(slot) {
-            Some(pulse) => self.recover_claimers_first(pulse).await,
+            Some(heartbeat) => self.recover_claimers_first(heartbeat).await,
             None => Ok(()),
         }
     }
 
     /// May this host try to recover that life again, after it could not?
-    pub(crate) fn is_due(&self, pulse: &Pulse) -> bool {
+    pub(crate) fn is_due(&self, heartbeat: &Heartbeat) -> bool {
         let unrecovered = self.unrecovered.borrow();
-        is_due(unrecovered.get(&dead_of(pulse)).map(|failed| failed.again), self.device.now())
+        is_due(unrecovered.get(&dead_of(heartbeat)).map(|failed| failed.again), self.device.now())
     }
 
     /// The claimer may have died as well, and so may the next one: the last of them is recovered
     /// first, then its claim is void. They may be as many as there are slots.
-    async fn recover_claimers_first(&self, pulse: Pulse) -> Result<()> {
-        let mut claimed = vec![pulse];
+    async fn recover_claimers_first(&self, heartbeat: Heartbeat) -> Result<()> {
+        let mut claimed = vec![heartbeat];
         while let Some(last) = claimed.last()
             && let Some(claimer) = last.claimer
         {
-            if claimed.iter().any(|pulse| dead_of(pulse) == claimer) {
+            if claimed.iter().any(|heartbeat| dead_of(heartbeat) == claimer) {
                 self.note_circle(last, claimer.slot);
                 claimed.pop();
                 break;
@@ -104,49 +104,49 @@ impl Membership {
                 Some(_) | None => break,
             }
         }
-        for pulse in claimed.iter().rev() {
-            self.recover(pulse).await?;
+        for heartbeat in claimed.iter().rev() {
+            self.recover(heartbeat).await?;
         }
         Ok(())
     }
 
-    async fn recover(&self, pulse: &Pulse) -> Result<()> {
-        let verdict = judge(pulse, self.evidence(pulse));
-        if verdict == Verdict::Leave || !self.device.has_lease() || !self.is_due(pulse) {
+    async fn recover(&self, heartbeat: &Heartbeat) -> Result<()> {
+        let verdict = judge(heartbeat, self.evidence(heartbeat));
+        if verdict == Verdict::Leave || !self.device.has_lease() || !self.is_due(heartbeat) {
             return Ok(());
         }
         // A claim would wait for the program that holds the lock of that slot, and nobody would
         // look at that one meanwhile: looks that are too far from each other are no silence.
-        if self.is_blocked(pulse) {
+        if self.is_blocked(heartbeat) {
             return Ok(());
         }
         let _one = self.recovering.lock().await;
-        let fresh = self.region.pulse(&self.device, pulse.slot).await?;
+        let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
         // Whoever had the turn before may have failed at this very slot: the claim that it keeps
         // looks like one that was left over.
-        if fresh != *pulse || !self.is_due(pulse) {
+        if fresh != *heartbeat || !self.is_due(heartbeat) {
             return Ok(());
         }
         self.fence_and_claim(&fresh, verdict).await
     }
 
     /// Hosts that reached one disk under two names, say, and took each other for dead.
-    fn note_circle(&self, pulse: &Pulse, claimer: SlotNo) {
-        if self.is_due(pulse) {
+    fn note_circle(&self, heartbeat: &Heartbeat, claimer: SlotNo) {
+        if self.is_due(heartbeat) {
             tracing::error!(
                 event = "claimed_in_a_circle",
-                slot = pulse.slot.0,
+                slot = heartbeat.slot.0,
                 claimer = claimer.0,
                 "two dead hosts were recovering each other, so nobody may recover either: what \
                  they had locked stays locked; unmount everywhere and run `lunfs check --repair`"
             );
             let why = "two dead hosts were recovering each other; unmount everywhere and run \
                        `lunfs check --repair`";
-            self.note_unrecovered(pulse, LONG_PAUSE, Error::new(Kind::Corrupt, why));
+            self.note_unrecovered(heartbeat, LONG_PAUSE, Error::new(Kind::Corrupt, why));
         }
     }
 
-    async fn fence_and_claim(&self, victim: &Pulse, verdict: Verdict) -> Result<()> {
+    async fn fence_and_claim(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
         let slot = victim.slot.0;
         if verdict == Verdict::FenceThenClaim && !self.fence_silent(victim).await {
             return Ok(());
@@ -171,7 +171,7 @@ impl Membership {
             slot,
             incarnation = victim.incarnation.0,
             name = victim.name,
-            last_word = victim.state == PulseState::Dead,
+            last_word = victim.state == HeartbeatState::Dead,
             "dead host claimed"
         );
         let (work, deadline) = (pin!(self.fence_and_replay(&claim)), pin!(self.deadline()));
@@ -185,7 +185,7 @@ impl Membership {
     }
 
     /// Ends the program of a silent host. `false`: that is not proven, and tried again later.
-    pub(crate) async fn fence_silent(&self, victim: &Pulse) -> bool {
+    pub(crate) async fn fence_silent(&self, victim: &Heartbeat) -> bool {
         let slot = victim.slot.0;
         // The last look may have been a moment before it was blocked.
         if self.is_blocked(victim) {
@@ -231,7 +231,7 @@ impl Membership {
 
     /// The steps of a takeover. A crash in any of them: the slot is still claimed, and the next
     /// claimer does all of them again.
-    async fn fence_and_replay(&self, claim: &Pulse) -> std::result::Result<Replayed, Failure> {
+    async fn fence_and_replay(&self, claim: &Heartbeat) -> std::result::Result<Replayed, Failure> {
         let fenced = || self.device.env.fence.fence(claim);
         self.take_steps(claim, fenced).await
     }
@@ -239,15 +239,15 @@ impl Membership {
     /// The same of a slot whose program is proven over.
     pub(crate) async fn replay_fenced(
         &self,
-        victim: &Pulse,
+        victim: &Heartbeat,
     ) -> std::result::Result<Replayed, Failure> {
         self.take_steps(victim, || Box::pin(async { Ok(()) })).await
     }
 
     async fn take_steps(
         &self,
-        claim: &Pulse,
-        fenced: impl Fn() -> Answer<std::result::Result<(), FenceError>>,
+        claim: &Heartbeat,
+        fenced: impl Fn() -> IoFuture<std::result::Result<(), FenceError>>,
     ) -> std::result::Result<Replayed, Failure> {
         self.is_placing.set(false);
         let mut done = Replayed::default();
@@ -262,13 +262,13 @@ impl Membership {
     }
 
     /// Nothing is replayed without a journal: a joiner may have died before its own existed.
-    async fn replay_claimed(&self, claim: &Pulse) -> std::result::Result<Replayed, Failure> {
+    async fn replay_claimed(&self, claim: &Heartbeat) -> std::result::Result<Replayed, Failure> {
         let nothing = Ok(Replayed::default());
-        let Some(cluster) = claim.journal else { return nothing };
-        if !self.is_journal_of(cluster, claim.slot).await.map_err(Failure::of)? {
+        let Some(group) = claim.journal else { return nothing };
+        if !self.is_journal_of(group, claim.slot).await.map_err(Failure::of)? {
             return nothing;
         }
-        let place = self.journal_place(cluster);
+        let place = self.journal_place(group);
         let dead = dead_of(claim);
         // A joiner has made no progress yet, and may have died before its journal's first header.
         let began = claim.progress > 0;
@@ -289,7 +289,7 @@ impl Membership {
     /// claimer died in its claim, so a write that fails now is not the fault of this host's path.
     async fn end_claim(
         &self,
-        claim: &Pulse,
+        claim: &Heartbeat,
         inherited: bool,
         done: std::result::Result<Replayed, Failure>,
     ) -> Result<()> {
@@ -325,7 +325,7 @@ impl Membership {
     }
 
     /// A slot is free again, with all that its host had made durable in place.
-    pub(crate) fn note_recovered(&self, dead: &Pulse, free: &Pulse, done: Replayed) {
+    pub(crate) fn note_recovered(&self, dead: &Heartbeat, free: &Heartbeat, done: Replayed) {
         self.note_incarnation(dead.slot, free.incarnation.0);
         self.device.count(|c| {
             c.takeovers += 1;
@@ -348,7 +348,7 @@ impl Membership {
         );
     }
 
-    async fn hand_back(&self, claim: &Pulse, failure: &Failure) -> Result<()> {
+    async fn hand_back(&self, claim: &Heartbeat, failure: &Failure) -> Result<()> {
         tracing::error!(
             event = "claim_handed_back",
             slot = claim.slot.0,
@@ -371,7 +371,7 @@ impl Membership {
 
     /// The slot of a dead host can be read and not written. What we tried may land later: a claim
     /// that nobody works on is one that was left over, and is taken up like any other.
-    fn put_off(&self, dead: &Pulse) -> Result<()> {
+    fn put_off(&self, dead: &Heartbeat) -> Result<()> {
         if self.is_blocked(dead) {
             let why = "another program holds the lock of its slot";
             self.note_unrecovered(dead, FENCE_PAUSE, Error::new(Kind::Io, why));
@@ -396,7 +396,7 @@ impl Membership {
     }
 
     /// This host stopped, or has to: a write of its replay failed.
-    fn self_fence_in_claim(&self, claim: &Pulse, failure: Failure) -> Error {
+    fn self_fence_in_claim(&self, claim: &Heartbeat, failure: Failure) -> Error {
         let (Failure::Write(e)
         | Failure::BadBlock(e)
         | Failure::Stopped(e)
@@ -414,7 +414,7 @@ impl Membership {
 
     /// A replay write failed, and may still land: nobody may replay that journal, or change what
     /// its host had locked, before we are fenced ourselves. So the claim ends with our life.
-    fn keep(&self, claim: &Pulse, failed: &Failure) {
+    fn keep(&self, claim: &Heartbeat, failed: &Failure) {
         let slot = claim.slot.0;
         tracing::error!(
             event = "claim_kept",
@@ -430,35 +430,35 @@ impl Membership {
     }
 
     /// Is this image of a slot one of a later life: did our change land, and somebody join since?
-    pub(crate) fn is_later(&self, found: &[u8], than: &Pulse) -> bool {
-        Pulse::decode(&found[..RECORD], self.sb.volume, than.slot)
+    pub(crate) fn is_later(&self, found: &[u8], than: &Heartbeat) -> bool {
+        Heartbeat::decode(&found[..RECORD], self.sb.volume, than.slot)
             .is_ok_and(|now| now.incarnation > than.incarnation)
     }
 
     /// The same of a claim that was handed back: did somebody claim it or join since?
-    fn is_handed_on(&self, found: &[u8], claim: &Pulse) -> bool {
-        Pulse::decode(&found[..RECORD], self.sb.volume, claim.slot)
+    fn is_handed_on(&self, found: &[u8], claim: &Heartbeat) -> bool {
+        Heartbeat::decode(&found[..RECORD], self.sb.volume, claim.slot)
             .is_ok_and(|now| is_handed_on(claim, &now))
     }
 
-    pub(crate) fn journal_place(&self, cluster: BlockNo) -> Place {
+    pub(crate) fn journal_place(&self, group: BlockNo) -> Place {
         let geometry = self.geometry();
         Place {
             volume: self.sb.volume,
-            cluster,
-            cluster_blocks: u64::from(self.sb.cluster_blocks),
-            clusters: geometry.clusters_start..geometry.cluster_start(geometry.cluster_count),
+            group,
+            group_blocks: u64::from(self.sb.group_blocks),
+            groups: geometry.groups_start..geometry.group_start(geometry.group_count),
         }
     }
 
-    /// Is this cluster, by its lock, the journal of this slot?
-    pub(crate) async fn is_journal_of(&self, cluster: BlockNo, slot: SlotNo) -> Result<bool> {
-        if self.geometry().cluster_of(cluster).is_none() {
+    /// Is this group, by its lock, the journal of this slot?
+    pub(crate) async fn is_journal_of(&self, group: BlockNo, slot: SlotNo) -> Result<bool> {
+        if self.geometry().group_of(group).is_none() {
             return Ok(false);
         }
-        let bytes = self.device.read_record(cluster.offset()).await?;
-        let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, cluster)
-            .map_err(|e| Error::corrupt(cluster, &e))?;
+        let bytes = self.device.read_record(group.offset()).await?;
+        let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, group)
+            .map_err(|e| Error::corrupt(group, &e))?;
         Ok(lock.object == LockObject::Journal && lock.payload == u64::from(slot.0))
     }
 
@@ -478,14 +478,16 @@ impl Membership {
             around?.into_iter().chain(overdue.into_iter().flatten()).collect()
         };
         let mut suspects = Vec::new();
-        for Seen { slot, pulse } in &seen {
-            let Some(pulse) = pulse else {
+        for Seen { slot, heartbeat } in &seen {
+            let Some(heartbeat) = heartbeat else {
                 self.note_damaged(*slot);
                 continue;
             };
-            self.observe(pulse, submitted);
-            if pulse.state != lunfs_format::PulseState::Free && pulse.slot != self.slot() {
-                suspects.push(pulse.slot);
+            self.observe(heartbeat, submitted);
+            if heartbeat.state != lunfs_format::HeartbeatState::Free
+                && heartbeat.slot != self.slot()
+            {
+                suspects.push(heartbeat.slot);
             }
         }
         for slot in suspects {
@@ -514,7 +516,7 @@ impl Membership {
 
     /// Looks whether the holder of something we wait for is still alive, and recovers it if not.
     pub(crate) async fn recover_holder_if_dead(&self, holder: Holder) -> Result<()> {
-        let gone = self.device.env.fence.life(holder.slot) == Life::Gone;
+        let gone = self.device.env.fence.process_state(holder.slot) == ProcessState::Gone;
         if gone || self.is_read_due(holder.slot) || self.known_incarnation(holder.slot).is_none() {
             self.recover_if_dead(holder.slot).await?;
         }
@@ -523,7 +525,7 @@ impl Membership {
 }
 
 /// The life that a claim is about.
-pub(crate) fn dead_of(claim: &Pulse) -> Holder {
+pub(crate) fn dead_of(claim: &Heartbeat) -> Holder {
     Holder { slot: claim.slot, incarnation: claim.incarnation }
 }
 

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use lunfs_format::{Holder, Pulse, SlotNo};
+use lunfs_format::{Heartbeat, Holder, SlotNo};
 
 use super::Membership;
 use super::liveness::claim_wait;
@@ -48,7 +48,7 @@ impl Unrecovered {
 
 impl Membership {
     /// A recovery failed, and is tried again after a pause; never, if that is `Duration::MAX`.
-    pub(crate) fn note_unrecovered(&self, dead: &Pulse, pause: Duration, why: Error) {
+    pub(crate) fn note_unrecovered(&self, dead: &Heartbeat, pause: Duration, why: Error) {
         let now = self.device.now();
         let mut unrecovered = self.unrecovered.borrow_mut();
         let since = unrecovered.get(&dead_of(dead)).map_or(now, |before| before.since);
@@ -58,8 +58,8 @@ impl Membership {
 
     /// A host that was silent and could not be fenced has pulsed again, so it is not dead. But a
     /// claim that this host keeps ends with its own life only.
-    pub(crate) fn note_pulsing(&self, pulse: &Pulse) {
-        let life = dead_of(pulse);
+    pub(crate) fn note_pulsing(&self, heartbeat: &Heartbeat) {
+        let life = dead_of(heartbeat);
         let mut unrecovered = self.unrecovered.borrow_mut();
         unrecovered.retain(|of, failed| *of != life || failed.again == Instant::FAR);
     }

@@ -1,17 +1,17 @@
 //! Before a volume is written over or repaired: no host has it, and none comes.
 //!
 //! ```text
-//! all life marks -> has each program of this machine ended?                  no: refused
+//! all liveness locks -> has each program of this machine ended?                  no: refused
 //!                -> are all slots silent, as long as one of a dead host?     no: refused
 //!                -> are hosts of other machines gone? only somebody knows    no: refused
 //! ```
 //!
-//! Marks and processes speak for this machine alone. Others show by their pulses only that they
+//! Marks and processes speak for this machine alone. Others show by their heartbeats only that they
 //! live, and silence does not prove the end: what a machine has handed to its paths lands when they
 //! are back, and would be foreign bytes by then.
 
 use lunfs_format::{
-    BLOCK, ClaimFailure, Pulse, PulseState, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock,
+    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock,
 };
 
 use super::liveness::claim_wait;
@@ -45,24 +45,26 @@ pub fn keep_hosts_out<'a>(
         device.set_lease(Instant::FAR);
         let seen = region.scan(&device).await?;
         let mut in_doubt = None;
-        for pulse in seen.iter().filter_map(|slot| slot.pulse.as_ref()).filter(|p| is_in_use(p)) {
-            match marks.ended(pulse).await {
+        for heartbeat in
+            seen.iter().filter_map(|slot| slot.heartbeat.as_ref()).filter(|p| is_in_use(p))
+        {
+            match marks.ended(heartbeat).await {
                 Ok(()) => {}
-                Err(why) if pulse.boot == identity.boot => return Err(busy(&why)),
-                Err(_) => in_doubt = Some(pulse),
+                Err(why) if heartbeat.boot == identity.boot => return Err(busy(&why)),
+                Err(_) => in_doubt = Some(heartbeat),
             }
         }
-        if seen.iter().any(|slot| may_pulse(slot, identity)) {
+        if seen.iter().any(|slot| may_heartbeat(slot, identity)) {
             env.clock.sleep(claim_wait(superblock.timing)).await;
             let now = region.scan(&device).await?;
             let mut pairs = seen.iter().zip(&now);
-            if let Some((_, Seen { slot, .. })) = pairs.find(|(a, b)| a.pulse != b.pulse) {
+            if let Some((_, Seen { slot, .. })) = pairs.find(|(a, b)| a.heartbeat != b.heartbeat) {
                 let why = format!("slot {slot} has a host, which `lunfs hosts` names: unmount it");
                 return Err(busy(why));
             }
         }
         match in_doubt {
-            Some(Pulse { slot, name, .. }) if !others_are_gone => Err(busy(format!(
+            Some(Heartbeat { slot, name, .. }) if !others_are_gone => Err(busy(format!(
                 "host {name:?} of another machine had it mounted (slot {slot}) and is silent, but \
                  what it wrote last may still land; unmount it there. If that cannot be, since its \
                  machine was switched off or started anew, add --others-are-gone"
@@ -80,10 +82,10 @@ fn busy(why: impl std::fmt::Display) -> Error {
 /// may see more of the disk.
 async fn superblock(env: &Env) -> Result<Option<Superblock>> {
     for at in SUPERBLOCK_COPIES {
-        if env.disk.capabilities().size < at.offset() + BLOCK as u64 {
+        if env.lun.capabilities().size < at.offset() + BLOCK as u64 {
             continue;
         }
-        let bytes = env.disk.read(at.offset(), BLOCK).await?;
+        let bytes = env.lun.read(at.offset(), BLOCK).await?;
         if let Ok(superblock) = Superblock::decode(&bytes, at) {
             return Ok(Some(superblock));
         }
@@ -93,15 +95,17 @@ async fn superblock(env: &Env) -> Result<Option<Superblock>> {
 
 /// A dead host was said to be dead when all that it had written had landed. But one that could not
 /// be fenced is handed back as dead, too, and may still write.
-fn is_in_use(pulse: &Pulse) -> bool {
-    let is_fenced = pulse.io_clean || pulse.claim_failure != ClaimFailure::Fence;
-    is_run(pulse)
-        || pulse.state == PulseState::Claimed
-        || (pulse.state == PulseState::Dead && !is_fenced)
+fn is_in_use(heartbeat: &Heartbeat) -> bool {
+    let is_fenced = heartbeat.io_clean || heartbeat.claim_failure != ClaimFailure::Fence;
+    is_run(heartbeat)
+        || heartbeat.state == HeartbeatState::Claimed
+        || (heartbeat.state == HeartbeatState::Dead && !is_fenced)
 }
 
-/// Its host may live where neither its mark nor its process is seen. One whose pulse is damaged
+/// Its host may live where neither its mark nor its process is seen. One whose heartbeat is damaged
 /// ends with its lease.
-fn may_pulse(slot: &Seen, identity: &Identity) -> bool {
-    slot.pulse.as_ref().is_none_or(|pulse| is_in_use(pulse) && pulse.boot != identity.boot)
+fn may_heartbeat(slot: &Seen, identity: &Identity) -> bool {
+    slot.heartbeat
+        .as_ref()
+        .is_none_or(|heartbeat| is_in_use(heartbeat) && heartbeat.boot != identity.boot)
 }

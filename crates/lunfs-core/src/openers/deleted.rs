@@ -264,9 +264,12 @@ impl Volume {
 
     /// Has the program of this host ended, recovered or not?
     fn is_gone(&self, host: Holder) -> bool {
-        let last =
-            self.members.last_seen(host.slot).filter(|pulse| pulse.incarnation == host.incarnation);
-        self.members.is_over(host) || last.is_some_and(|pulse| self.members.is_proven_gone(&pulse))
+        let last = self
+            .members
+            .last_seen(host.slot)
+            .filter(|heartbeat| heartbeat.incarnation == host.incarnation);
+        self.members.is_over(host)
+            || last.is_some_and(|heartbeat| self.members.is_proven_gone(&heartbeat))
     }
 
     /// Another host asks about these files: they may be deleted, or closed where it has some that

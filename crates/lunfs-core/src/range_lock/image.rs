@@ -70,13 +70,13 @@ impl ImageUse {
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::{Holder, LOCK_LAST, Locker, RangeState};
+    use lunfs_format::{Holder, LOCK_LAST, LockOwner, RangeState};
 
     use super::*;
 
     fn lock(call: LockCall, (first, last): (u64, u64), mode: RangeMode, handle: u64) -> RangeLock {
-        let locker = Locker { host: Holder::default(), id: 7 };
-        RangeLock { first, last, locker, handle, pid: 1, call, mode, state: RangeState::Held }
+        let lock_owner = LockOwner { host: Holder::default(), id: 7 };
+        RangeLock { first, last, lock_owner, handle, pid: 1, call, mode, state: RangeState::Held }
     }
 
     /// What qemu-io and qemu-storage-daemon 10.0.2, and a virtio-blk device, lock of an image.

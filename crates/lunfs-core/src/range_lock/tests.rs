@@ -7,15 +7,15 @@ use super::*;
 /// Bytes of the model's file. The table's last one stands for the end of all files.
 const BYTES: usize = 12;
 
-fn locker(slot: u32, id: u64) -> Locker {
-    Locker { host: Holder { slot: SlotNo(slot), incarnation: Incarnation(1) }, id }
+fn lock_owner(slot: u32, id: u64) -> LockOwner {
+    LockOwner { host: Holder { slot: SlotNo(slot), incarnation: Incarnation(1) }, id }
 }
 
-fn wish(locker: Locker, (first, last): (u64, u64), mode: RangeMode) -> RangeLock {
+fn wish(lock_owner: LockOwner, (first, last): (u64, u64), mode: RangeMode) -> RangeLock {
     RangeLock {
         first,
         last,
-        locker,
+        lock_owner,
         handle: 1,
         pid: 1,
         call: LockCall::Fcntl,
@@ -24,13 +24,13 @@ fn wish(locker: Locker, (first, last): (u64, u64), mode: RangeMode) -> RangeLock
     }
 }
 
-/// What a locker may do with a byte, and through which open file it was locked.
+/// What a lock owner may do with a byte, and through which open file it was locked.
 type Byte = Option<(RangeMode, u64)>;
 
-/// What each locker may do with each byte, and who waits, in the order of arrival.
+/// What each lock owner may do with each byte, and who waits, in the order of arrival.
 #[derive(Default)]
 struct Model {
-    held: BTreeMap<(Locker, u8), [Byte; BYTES]>,
+    held: BTreeMap<(LockOwner, u8), [Byte; BYTES]>,
     waiting: Vec<(u64, RangeLock)>,
     granted: BTreeMap<u64, RangeLock>,
 }
@@ -42,15 +42,15 @@ fn bytes(lock: &RangeLock) -> std::ops::RangeInclusive<usize> {
 
 impl Model {
     fn set(&mut self, lock: &RangeLock, mode: Option<RangeMode>) {
-        let held = self.held.entry((lock.locker, lock.call as u8)).or_default();
+        let held = self.held.entry((lock.lock_owner, lock.call as u8)).or_default();
         held[bytes(lock)].fill(mode.map(|mode| (mode, lock.handle)));
     }
 
     fn leave(&mut self, host: Holder, gone: Gone) {
-        for ((locker, call), held) in &mut self.held {
-            for byte in held.iter_mut().filter(|_| locker.host == host) {
+        for ((lock_owner, call), held) in &mut self.held {
+            for byte in held.iter_mut().filter(|_| lock_owner.host == host) {
                 let is_its = match gone {
-                    Gone::Process(id) => (locker.id, *call) == (id, LockCall::Fcntl as u8),
+                    Gone::Process(id) => (lock_owner.id, *call) == (id, LockCall::Fcntl as u8),
                     Gone::Handle(handle) => byte.is_some_and(|(_, through)| through == handle),
                 };
                 *byte = byte.filter(|_| !is_its);
@@ -63,14 +63,13 @@ impl Model {
             None => true,
             Some(other) => (other, wish.mode) == (RangeMode::Read, RangeMode::Read),
         };
-        let others = self
-            .held
-            .iter()
-            .filter(|((locker, call), _)| *locker != wish.locker && *call == wish.call as u8);
+        let others = self.held.iter().filter(|((lock_owner, call), _)| {
+            *lock_owner != wish.lock_owner && *call == wish.call as u8
+        });
         let held = others
             .map(|(_, held)| held[bytes(wish)].iter().all(|byte| may(byte.map(|(mode, _)| mode))));
         let granted = self.granted.values().map(|other| {
-            other.locker == wish.locker
+            other.lock_owner == wish.lock_owner
                 || other.call != wish.call
                 || may(Some(other.mode))
                 || !bytes(wish).any(|byte| bytes(other).contains(&byte))
@@ -89,9 +88,9 @@ impl Model {
     }
 
     fn compare(&self, table: &RangeLocks) {
-        let mut held: BTreeMap<(Locker, u8), [Byte; BYTES]> = BTreeMap::new();
+        let mut held: BTreeMap<(LockOwner, u8), [Byte; BYTES]> = BTreeMap::new();
         for (_, lock) in table.iter().filter(|(_, lock)| lock.state == RangeState::Held) {
-            let of = held.entry((lock.locker, lock.call as u8)).or_default();
+            let of = held.entry((lock.lock_owner, lock.call as u8)).or_default();
             for byte in bytes(lock) {
                 assert_eq!(
                     of[byte].replace((lock.mode, lock.handle)),
@@ -141,7 +140,7 @@ fn a_random_history_is_that_of_single_bytes() {
             let (a, b) = (random.below(BYTES as u64), random.below(BYTES as u64));
             let end = |byte: u64| if byte == BYTES as u64 - 1 { LOCK_LAST } else { byte };
             let mode = if random.below(2) == 0 { RangeMode::Read } else { RangeMode::Write };
-            let who = locker(random.below(2) as u32, random.below(3));
+            let who = lock_owner(random.below(2) as u32, random.below(3));
             let call = if random.below(5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
             let range =
                 if call == LockCall::Flock { (0, LOCK_LAST) } else { (a.min(b), end(a.max(b))) };
@@ -213,7 +212,7 @@ fn a_random_history_is_that_of_single_bytes() {
 
 #[test]
 fn who_raises_a_lock_with_flock_gives_it_up_first() {
-    let [a, b] = [1, 2].map(|id| locker(0, id));
+    let [a, b] = [1, 2].map(|id| lock_owner(0, id));
     let of = |who, mode| RangeLock { call: LockCall::Flock, ..wish(who, (0, LOCK_LAST), mode) };
     let mut table = RangeLocks::default();
     for who in [a, b] {
@@ -236,7 +235,7 @@ fn who_raises_a_lock_with_flock_gives_it_up_first() {
 /// of the first after that: it must not take the lock of the second.
 #[test]
 fn the_end_of_an_open_file_leaves_what_the_next_one_has_locked() {
-    let same = locker(0, 7);
+    let same = lock_owner(0, 7);
     for call in [LockCall::Fcntl, LockCall::Flock] {
         let of =
             |handle| RangeLock { handle, call, ..wish(same, (0, LOCK_LAST), RangeMode::Write) };
@@ -252,10 +251,10 @@ fn the_end_of_an_open_file_leaves_what_the_next_one_has_locked() {
 
 #[test]
 fn entries_of_a_life_that_is_over_are_in_nobodys_way() {
-    let dead = locker(3, 1);
+    let dead = lock_owner(3, 1);
     let mut table = RangeLocks::default();
     table.lock(&wish(dead, (0, 9), RangeMode::Write));
-    let mine = wish(locker(4, 1), (5, 5), RangeMode::Write);
+    let mine = wish(lock_owner(4, 1), (5, 5), RangeMode::Write);
     let number = table.queue(&mine);
     table.forget(|host| host.slot == SlotNo(9));
     assert_eq!(table.grant(), [0; 0]);
@@ -266,7 +265,7 @@ fn entries_of_a_life_that_is_over_are_in_nobodys_way() {
 
 #[test]
 fn what_is_written_is_what_changed() {
-    let me = locker(1, 1);
+    let me = lock_owner(1, 1);
     let mut old = RangeLocks::default();
     old.lock(&wish(me, (0, 99), RangeMode::Write));
     old.lock(&wish(me, (200, 299), RangeMode::Read));
@@ -289,7 +288,7 @@ fn what_is_written_is_what_changed() {
 /// A number that only damage brings about must not make the next one impossible.
 #[test]
 fn there_is_always_a_next_number() {
-    let me = locker(1, 1);
+    let me = lock_owner(1, 1);
     let mut table = RangeLocks::default();
     table.entries.insert(RangeLock::NUMBER_MAX, wish(me, (0, 0), RangeMode::Read));
     assert_eq!(table.queue(&wish(me, (5, 5), RangeMode::Read)), 0);
@@ -298,14 +297,14 @@ fn there_is_always_a_next_number() {
 
 #[test]
 fn a_circle_is_found_and_a_chain_is_not() {
-    let [a, b, c, d] = [1, 2, 3, 4].map(|id| locker(0, id));
-    let waits_for = |who: Locker| match who.id {
+    let [a, b, c, d] = [1, 2, 3, 4].map(|id| lock_owner(0, id));
+    let waits_for = |who: LockOwner| match who.id {
         1 => vec![d, b],
         2 => vec![c],
         _ => vec![],
     };
     assert!(is_circle(c, vec![a], waits_for));
     assert!(!is_circle(d, vec![b], waits_for));
-    let mad = |_: Locker| vec![a, b, c];
+    let mad = |_: LockOwner| vec![a, b, c];
     assert!(!is_circle(d, vec![a], mad), "a circle of others ends, too");
 }

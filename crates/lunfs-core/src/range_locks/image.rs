@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lunfs_format::{Holder, LockCall, Locker, RangeLock, RangeMode, RangeState};
+use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
 
 use crate::error::Result;
 use crate::range_lock::image::EXPORT;
@@ -52,7 +52,7 @@ impl Volume {
         let is_settled = |lock: &RangeLock| lock.state != RangeState::Waiting;
         let others = table.iter().map(|(_, lock)| *lock).filter(is_settled);
         let others: Vec<RangeLock> = others.filter(|lock| using.is_kept_away_by(lock)).collect();
-        let hosts: BTreeSet<Holder> = others.iter().map(|lock| lock.locker.host).collect();
+        let hosts: BTreeSet<Holder> = others.iter().map(|lock| lock.lock_owner.host).collect();
         if !hosts.is_subset(seen) {
             return Asked::Look(&hosts - seen);
         }
@@ -64,7 +64,7 @@ impl Volume {
             table.lock(&RangeLock {
                 first,
                 last,
-                locker: Locker { host: self.members.me(), id },
+                lock_owner: LockOwner { host: self.members.me(), id },
                 handle: id,
                 pid: using.pid,
                 call: LockCall::Fcntl,
@@ -82,7 +82,7 @@ impl Volume {
 
     /// The same where nobody waits for it.
     pub fn unlock_image_soon(&self, file: FileId, export: u64) {
-        if self.lockers.borrow_mut().leave(file, Gone::Handle(export | EXPORT)) {
+        if self.lock_owners.borrow_mut().leave(file, Gone::Handle(export | EXPORT)) {
             self.settle_soon(file);
         }
     }

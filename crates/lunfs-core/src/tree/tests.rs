@@ -402,7 +402,7 @@ fn an_inline_root_is_never_longer_than_a_node() {
     assert_eq!(world.check().depth, 2);
 }
 
-/// The descriptor may need the room before the tree heard of it.
+/// The inode may need the room before the tree heard of it.
 #[test]
 fn an_inline_root_above_a_smaller_limit_moves_out_at_the_next_insertion() {
     let mut world = World::new(INLINE_MAX);
@@ -756,7 +756,7 @@ fn keys_stay_in_the_range_that_all_levels_above_leave() {
 }
 
 #[test]
-fn damage_in_a_descriptor_is_named() {
+fn damage_in_an_inode_is_named() {
     let entry = |key: &[u8]| (own(key), EntryBytes::from_elem(1, 8));
     for root in [
         Node { level: 1, entries: vec![entry(b"")] },

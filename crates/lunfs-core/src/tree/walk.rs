@@ -121,7 +121,7 @@ pub(super) fn child_address(node: &Node, index: usize) -> BlockNo {
     BlockNo(u64::from_le_bytes(value.try_into().expect("inner values were checked")))
 }
 
-/// Checks the root that lies in a descriptor. It is always a leaf.
+/// Checks the root that lies in an inode. It is always a leaf.
 pub(super) fn check_inline(root: &Node) -> Result<()> {
     let fault =
         if root.level == 0 { fault(root, &KeyRange::default()) } else { Some("it is not a leaf") };

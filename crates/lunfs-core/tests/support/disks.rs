@@ -8,7 +8,7 @@ use super::file;
 
 pub const MIB: u64 = 1 << 20;
 pub const GRAIN: u64 = 4096;
-pub const FILE_BLOCK: u64 = 64 * GRAIN;
+pub const EXTENT: u64 = 64 * GRAIN;
 
 /// An empty disk at the top.
 pub async fn disk(v: &Volume, name: &str, size: u64) -> FileId {
@@ -56,11 +56,11 @@ impl Chance {
         (self.0 >> 33) % end
     }
 
-    /// A place and a length, often at the edges of grains and file blocks.
+    /// A place and a length, often at the edges of grains and extents.
     pub fn range(&mut self, size: u64) -> (u64, u64) {
-        let unit = [1, 512, GRAIN, FILE_BLOCK][self.below(4) as usize];
+        let unit = [1, 512, GRAIN, EXTENT][self.below(4) as usize];
         let at = (self.below(size + 1) / unit * unit).min(size);
-        let most = [100, GRAIN, 3 * GRAIN, 2 * FILE_BLOCK][self.below(4) as usize];
+        let most = [100, GRAIN, 3 * GRAIN, 2 * EXTENT][self.below(4) as usize];
         let len = 1 + self.below(most);
         let len = if self.below(2) == 0 { len.next_multiple_of(unit) } else { len };
         (at, len.min(size - at))

@@ -12,15 +12,16 @@ use std::rc::Rc;
 use futures_util::future::{Either, LocalBoxFuture, join, select, select_all};
 pub use lunfs_core::Access;
 use lunfs_core::env::{
-    Answer, Capabilities, Clock, Compared, Disk, Env, Fence, FenceError, Instant, IoError, Life,
+    Capabilities, Clock, Compared, Env, Fence, FenceError, Instant, IoError, IoFuture, Lun,
+    ProcessState,
 };
 use lunfs_core::{FileId, FileKind, FormatOptions, New, StopReason, Volume, format_volume};
-use lunfs_doors::{Dice, Limits, Marks};
-pub use lunfs_doors::{Time, sleep};
 use lunfs_format::{
-    BLOCK, BlockNo, Descriptor, JournalHeader, Lock, Pulse, RECORD, Sizes, SlotNo, Stamp, Timing,
+    BLOCK, BlockNo, Heartbeat, Inode, JournalHeader, Lock, Lvb, RECORD, Sizes, SlotNo, Timing,
     kind, kind_of, stored_checksum,
 };
+use lunfs_testkit::{Dice, Limits, Marks};
+pub use lunfs_testkit::{Time, sleep};
 
 /// A disk in memory with the latency of a good one.
 pub struct Ram {
@@ -57,23 +58,23 @@ impl Ram {
         put(&self.blocks, at, data);
     }
 
-    fn after(&self, micros: u64) -> Answer<()> {
+    fn after(&self, micros: u64) -> IoFuture<()> {
         self.time.sleep(std::time::Duration::from_micros(micros))
     }
 }
 
-impl Disk for Ram {
+impl Lun for Ram {
     fn capabilities(&self) -> Capabilities {
         Capabilities { logical_block: 512, size: self.size }
     }
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let (data, wait) = (self.get(at, len), self.after(200));
         Box::pin(async move {
             wait.await;
             Ok(data)
         })
     }
-    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> Answer<Result<(), IoError>> {
+    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> IoFuture<Result<(), IoError>> {
         let (blocks, wait) = (self.blocks.clone(), self.after(1000));
         Box::pin(async move {
             wait.await;
@@ -81,7 +82,7 @@ impl Disk for Ram {
             Ok(())
         })
     }
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         self.flushes.set(self.flushes.get() + 1);
         let wait = self.after(5000);
         Box::pin(async move {
@@ -95,7 +96,7 @@ impl Disk for Ram {
         expect: Vec<u8>,
         new: Vec<u8>,
         _: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         let same = self.get(at, expect.len()) == expect;
         if same {
             self.put(at, &new);
@@ -106,24 +107,24 @@ impl Disk for Ram {
             Ok(if same { Compared::Written } else { Compared::Miscompare })
         })
     }
-    fn unmap(&self, _: u64, _: u64, _: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, _: u64, _: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
         Box::pin(async { Ok(()) })
     }
 }
 
 /// The four doors of hosts on one new disk.
 pub fn env(size: u64) -> (Env, Time) {
-    let (env, time, _) = env_with_disk(size);
+    let (env, time, _) = env_with_lun(size);
     (env, time)
 }
 
 /// The same, with the disk itself for looking at and damaging it.
-pub fn env_with_disk(size: u64) -> (Env, Time, Rc<Ram>) {
+pub fn env_with_lun(size: u64) -> (Env, Time, Rc<Ram>) {
     let time = Time::begin();
     let disk =
         Rc::new(Ram { size, time: time.clone(), blocks: Rc::default(), flushes: Cell::new(0) });
     let env = Env {
-        disk: disk.clone(),
+        lun: disk.clone(),
         fence: Rc::new(Marks::default()),
         clock: Rc::new(time.clone()),
         rng: Rc::new(Dice::default()),
@@ -165,17 +166,17 @@ impl Fence for Refusing {
     fn leave(&self, slot: SlotNo) {
         self.inner.leave(slot);
     }
-    fn life(&self, slot: SlotNo) -> Life {
-        self.inner.life(slot)
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
+        self.inner.process_state(slot)
     }
-    fn fence(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         if self.refuses.get() {
             self.refusals.set(self.refusals.get() + 1);
             return Box::pin(async { Err(FenceError("its process lives".to_owned())) });
         }
         self.inner.fence(victim)
     }
-    fn ended(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         self.inner.ended(victim)
     }
     fn method(&self) -> &'static str {
@@ -185,7 +186,7 @@ impl Fence for Refusing {
 
 /// Mounts as a host of this name.
 pub async fn mount(env: &Env, name: &str) -> Rc<Volume> {
-    lunfs_doors::mount(env, name).await.expect("mounts")
+    lunfs_testkit::mount(env, name).await.expect("mounts")
 }
 
 /// A host that is polled now and then.
@@ -216,13 +217,10 @@ pub fn pattern(len: usize, salt: u8) -> Vec<u8> {
     (0..len).map(|i| (i as u8).wrapping_mul(31).wrapping_add((i >> 8) as u8) ^ salt).collect()
 }
 
-/// Makes a volume of small clusters, so that a test meets several.
+/// Makes a volume of small groups, so that a test meets several.
 pub async fn formatted(env: &Env) {
-    formatted_as(
-        env,
-        Sizes { cluster_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() },
-    )
-    .await;
+    formatted_as(env, Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() })
+        .await;
 }
 
 /// Makes a volume of these sizes.
@@ -262,7 +260,7 @@ pub async fn check_mounted(env: &Env) {
 
 async fn check(env: &Env, offline: bool) {
     let options = lunfs_core::check::Options { offline, progress: None };
-    let report = lunfs_core::check::check(&*env.disk, &options).await.expect("checks");
+    let report = lunfs_core::check::check(&*env.lun, &options).await.expect("checks");
     assert!(report.is_clean(), "{:#?}", report.findings);
 }
 
@@ -324,17 +322,17 @@ pub async fn taken_over(env: &Env, by: &Volume, count: u64) {
 }
 
 /// The body of an object of an unmounted volume, changed and sealed again, also in its lock.
-pub fn damage(disk: &Ram, v: &Volume, id: FileId, change: impl FnOnce(&mut Descriptor)) {
+pub fn damage(disk: &Ram, v: &Volume, id: FileId, change: impl FnOnce(&mut Inode)) {
     let at = id.addr.plus(1);
     let volume = v.superblock().volume;
     let bytes = disk.get(at.offset(), BLOCK);
-    let mut body = Descriptor::decode(&bytes, volume, at).expect("a descriptor");
+    let mut body = Inode::decode(&bytes, volume, at).expect("a descriptor");
     change(&mut body);
     body.version = body.version.next();
     let bytes = body.encode(volume, at);
     disk.put(at.offset(), &bytes[..]);
     let lock = Lock::decode(&disk.get(id.addr.offset(), RECORD), volume, id.addr);
-    let stamp = Stamp { version: body.version, checksum: stored_checksum(&bytes[..]) };
-    let lock = Lock { stamp, ..lock.expect("its lock") };
+    let lvb = Lvb { version: body.version, checksum: stored_checksum(&bytes[..]) };
+    let lock = Lock { lvb, ..lock.expect("its lock") };
     disk.put(id.addr.offset(), &lock.encode(volume, id.addr)[..]);
 }

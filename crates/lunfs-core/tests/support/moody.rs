@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_core::StopReason;
-use lunfs_core::env::{Answer, Capabilities, Clock, Compared, Disk, Env, Instant, IoError};
+use lunfs_core::env::{Capabilities, Clock, Compared, Env, Instant, IoError, IoFuture, Lun};
 use lunfs_format::{kind, kind_of};
 
 use super::cache::Cache;
-use super::{Ram, Time, env_with_disk};
+use super::{Ram, Time, env_with_lun};
 
 /// How long a write takes.
 const USUAL: Duration = Duration::from_millis(1);
@@ -143,7 +143,7 @@ impl Moody {
         &self,
         fault: Option<Fault>,
         asked: Asked<'_>,
-    ) -> Option<Answer<Result<T, IoError>>> {
+    ) -> Option<IoFuture<Result<T, IoError>>> {
         match fault? {
             Fault::Fail => Some(Box::pin(async { Err(IoError::Failed("broken".into())) })),
             Fault::Stray => Some(Box::pin(async { Err(IoError::Stray("broken".into())) })),
@@ -187,11 +187,11 @@ impl Moody {
     }
 }
 
-impl Disk for Moody {
+impl Lun for Moody {
     fn capabilities(&self) -> Capabilities {
         self.ram.capabilities()
     }
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         self.land();
         let asked = Asked { ask: Ask::Read, at, len, new: &[] };
         let fault = self.fault(asked);
@@ -220,7 +220,13 @@ impl Disk for Moody {
         }
         self.broken(fault, asked).unwrap_or_else(|| self.ram.read(at, len))
     }
-    fn write(&self, at: u64, data: Vec<u8>, fua: bool, _: Instant) -> Answer<Result<(), IoError>> {
+    fn write(
+        &self,
+        at: u64,
+        data: Vec<u8>,
+        fua: bool,
+        _: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
         let asked = Asked { ask: Ask::Write, at, len: data.len(), new: &data };
         let fault = self.fault(asked);
         if let Some(answer) = self.broken(fault, asked) {
@@ -257,7 +263,7 @@ impl Disk for Moody {
             Ok(())
         })
     }
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         let asked = Asked { ask: Ask::Flush, at: 0, len: 0, new: &[] };
         let fault = self.fault(asked);
         if let Some(answer) = self.broken(fault, asked) {
@@ -282,7 +288,7 @@ impl Disk for Moody {
         expect: Vec<u8>,
         new: Vec<u8>,
         until: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         let asked = Asked { ask: Ask::Swap, at, len: new.len(), new: &new };
         let fault = self.fault(asked);
         if let Some(Fault::Twice) = fault {
@@ -310,7 +316,7 @@ impl Disk for Moody {
         }
         self.ram.compare_and_write(at, expect, new, until)
     }
-    fn unmap(&self, at: u64, len: u64, until: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.ram.unmap(at, len, until)
     }
 }
@@ -324,9 +330,9 @@ pub struct World {
 
 /// A new disk without a volume.
 pub fn world() -> World {
-    let (env, time, ram) = env_with_disk(256 << 20);
+    let (env, time, ram) = env_with_lun(256 << 20);
     let disk = moody(ram, &time);
-    World { env: Env { disk: disk.clone(), ..env }, time, disk }
+    World { env: Env { lun: disk.clone(), ..env }, time, disk }
 }
 
 /// A disk that breaks by rules, over another one.

@@ -14,12 +14,12 @@ pub fn superblock() -> Superblock {
         ro_compat: 2,
         incompat: 0,
         logical_block: geometry.logical_block,
-        cluster_blocks: geometry.cluster_blocks,
+        group_blocks: geometry.group_blocks,
         slot_count: geometry.slot_count,
         volume_blocks: geometry.volume_blocks,
-        cluster_count: geometry.cluster_count,
-        clusters_start: geometry.clusters_start,
-        root: geometry.cluster_start(0).plus(2),
+        group_count: geometry.group_count,
+        groups_start: geometry.groups_start,
+        root: geometry.group_start(0).plus(2),
         root_birth: 1,
         created_seconds: 1_700_000_000,
         hash_key: [0xa5; 16],
@@ -28,11 +28,11 @@ pub fn superblock() -> Superblock {
     }
 }
 
-pub fn pulse() -> Pulse {
-    Pulse {
+pub fn heartbeat() -> Heartbeat {
+    Heartbeat {
         slot: SlotNo(7),
         incarnation: Incarnation(3),
-        state: PulseState::Claimed,
+        state: HeartbeatState::Claimed,
         has_parent: true,
         program_only: false,
         io_clean: true,
@@ -59,7 +59,7 @@ pub fn pulse() -> Pulse {
 pub fn doorbell() -> Doorbell {
     Doorbell {
         state: BellState::Rung,
-        request: Request::HandOver,
+        request: Request::Transfer,
         ringer: Holder { slot: SlotNo(5), incarnation: Incarnation(4) },
         target_incarnation: Incarnation(3),
         nonce: 0x1122_3344_5566_7788,
@@ -78,26 +78,26 @@ pub fn doorbell_granted() -> Doorbell {
 pub fn lock() -> Lock {
     Lock {
         mode: LockMode::Exclusive,
-        object: LockObject::Descriptor,
+        object: LockObject::Inode,
         holder: Some(Holder { slot: SlotNo(0), incarnation: Incarnation(6) }),
         generation: Version { birth: 2, count: 17 },
         nonce: 0x8877_6655_4433_2211,
-        stamp: Stamp { version: Version { birth: 2, count: 40 }, checksum: 0xdead_beef },
+        lvb: Lvb { version: Version { birth: 2, count: 40 }, checksum: 0xdead_beef },
         giver: Some(SlotNo(0)),
         payload: 12,
     }
 }
 
-pub fn cluster() -> Cluster {
-    let mut cluster = Cluster::new(3, 2048);
-    cluster.version = Version { birth: 1, count: 5 };
-    cluster.owner = BlockNo(8192);
-    cluster.bitmap.set_run(2, 100, true);
-    cluster.bitmap.set_run(2047, 1, true);
-    cluster
+pub fn group() -> Group {
+    let mut group = Group::new(3, 2048);
+    group.version = Version { birth: 1, count: 5 };
+    group.owner = BlockNo(8192);
+    group.bitmap.set_run(2, 100, true);
+    group.bitmap.set_run(2047, 1, true);
+    group
 }
 
-pub fn directory() -> Descriptor {
+pub fn directory() -> Inode {
     let value = EntryValue { addr: BlockNo(2060), birth: 9, kind: FileKind::File };
     let entries = Node {
         level: 0,
@@ -106,7 +106,7 @@ pub fn directory() -> Descriptor {
             (b"\x01\0\0\0\0\0\0\0b"[..].into(), value.encode()[..].into()),
         ],
     };
-    Descriptor {
+    Inode {
         version: Version { birth: 4, count: 2 },
         owner: BlockNo(2050),
         kind: FileKind::Directory,
@@ -131,9 +131,9 @@ pub fn directory() -> Descriptor {
     }
 }
 
-pub fn symlink() -> Descriptor {
+pub fn symlink() -> Inode {
     let xattrs = Node { level: 0, entries: vec![(b"user.a\0\0"[..].into(), b"value"[..].into())] };
-    Descriptor {
+    Inode {
         kind: FileKind::Symlink,
         mode: 0o777,
         nlink: 1,
@@ -158,7 +158,7 @@ pub fn range_lock() -> RangeLock {
     RangeLock {
         first: 100,
         last: 0x0fff,
-        locker: Locker { host, id: 0x1122_3344_5566_7788 },
+        lock_owner: LockOwner { host, id: 0x1122_3344_5566_7788 },
         handle: 12,
         pid: 4711,
         call: LockCall::Fcntl,
@@ -189,9 +189,9 @@ pub fn acl() -> Acl {
     Acl { mode: 0o700, entries }
 }
 
-pub fn disk() -> Descriptor {
+pub fn disk() -> Inode {
     let entries = vec![(b"before"[..].into(), snapshot().encode()[..].into())];
-    Descriptor {
+    Inode {
         kind: FileKind::File,
         mode: 0o600,
         nlink: 1,
@@ -206,8 +206,8 @@ pub fn disk() -> Descriptor {
     }
 }
 
-pub fn layer() -> Descriptor {
-    Descriptor {
+pub fn layer() -> Inode {
+    Inode {
         kind: FileKind::Layer,
         mode: 0,
         nlink: 0,

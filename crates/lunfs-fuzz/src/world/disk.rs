@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_core::env::{Answer, Capabilities, Clock, Compared, Disk, Instant, IoError};
-use lunfs_doors::Time;
+use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, IoFuture, Lun};
 use lunfs_format::{BLOCK, Block, BlockNo};
+use lunfs_testkit::Time;
 
 /// Requests of one story.
 const REQUESTS_MAX: u64 = 200_000;
@@ -147,7 +147,7 @@ impl Medium {
         &self,
         micros: u64,
         answer: impl FnOnce(&mut Image) -> T + 'static,
-    ) -> Answer<Result<T, IoError>> {
+    ) -> IoFuture<Result<T, IoError>> {
         let (image, wait) = (self.image.clone(), self.time.sleep(Duration::from_micros(micros)));
         Box::pin(async move {
             wait.await;
@@ -156,12 +156,12 @@ impl Medium {
     }
 }
 
-impl Disk for Medium {
+impl Lun for Medium {
     fn capabilities(&self) -> Capabilities {
         Capabilities { logical_block: 512, size: self.size }
     }
 
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         self.count(at, len);
         if !self.is_inside(at, len) {
             let why = IoError::Failed(format!("{len} bytes at {at} are behind the end"));
@@ -174,13 +174,13 @@ impl Disk for Medium {
         self.then(20, move |image| image.get(at, len))
     }
 
-    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> Answer<Result<(), IoError>> {
+    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> IoFuture<Result<(), IoError>> {
         self.count(at, data.len());
         self.require_inside(at, data.len());
         self.then(30, move |image| image.put(at, &data))
     }
 
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         self.count(0, 0);
         self.then(50, |_| ())
     }
@@ -191,7 +191,7 @@ impl Disk for Medium {
         expect: Vec<u8>,
         new: Vec<u8>,
         _: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         self.count(at, new.len());
         self.require_inside(at, new.len());
         self.then(30, move |image| {
@@ -203,7 +203,7 @@ impl Disk for Medium {
         })
     }
 
-    fn unmap(&self, at: u64, len: u64, _: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, at: u64, len: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
         self.require_inside(at, usize::try_from(len).unwrap_or(usize::MAX));
         self.then(30, |_| ())
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use lunfs_core::env::{Clock, Env};
-use lunfs_doors::{Dice, Limits, Marks, Time};
+use lunfs_testkit::{Dice, Limits, Marks, Time};
 
 pub use disk::{Image, Medium};
 
@@ -48,7 +48,7 @@ impl World {
     /// The doors of one host.
     pub fn env(&self) -> Env {
         Env {
-            disk: self.medium.clone(),
+            lun: self.medium.clone(),
             fence: self.marks.clone(),
             clock: Rc::new(self.time.clone()),
             rng: self.dice.clone(),

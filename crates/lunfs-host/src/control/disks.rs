@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::time::{Duration, Instant};
 
 use lunfs_core::{
-    Attr, DirEntry, DiskSpace, Error, FileId, FileKind, Kind, New, RangeWish, Result,
+    Attr, DirEntry, DiskSpace, Error, FileId, FileKind, Kind, New, RangeRequest, Result,
     SnapshotStatus,
 };
 use lunfs_format::{BLOCK, LOCK_LAST, LockCall, RangeLock, RangeMode, Timestamp};
@@ -61,7 +61,7 @@ impl Served {
     }
 
     /// A plain file becomes a disk.
-    pub(super) async fn adopt_disk(&self, path: &str, raw: bool) -> Result<Value> {
+    pub(super) async fn convert_to_disk(&self, path: &str, raw: bool) -> Result<Value> {
         let (dir, name) = self.parent(path).await?;
         let file = self.volume.lookup(dir.id, &name).await;
         let file = file.map_err(|e| self.explained(path, e))?;
@@ -75,7 +75,7 @@ impl Served {
         if file.kind == FileKind::File {
             self.exports.serials.keep(file.id).await.map_err(|e| self.explained(path, e))?;
         }
-        let made = match self.volume.adopt_disk(dir.id, &name).await {
+        let made = match self.volume.convert_to_disk(dir.id, &name).await {
             Err(e) if e.kind == Kind::Busy => return Err(self.in_use(path, file.id, e).await),
             made => made.map_err(|e| self.explained(path, e))?,
         };
@@ -234,7 +234,7 @@ impl Served {
     async fn any_lock(&self, file: FileId) -> Result<Option<RangeLock>> {
         for call in [LockCall::Fcntl, LockCall::Flock] {
             let (first, last, mode) = (0, LOCK_LAST, RangeMode::Write);
-            let wish = RangeWish { first, last, id: 0, handle: 0, pid: 0, call, mode };
+            let wish = RangeRequest { first, last, id: 0, handle: 0, pid: 0, call, mode };
             let found = self.volume.find_range_lock(file, &wish).await?;
             if found.is_some() {
                 return Ok(found);

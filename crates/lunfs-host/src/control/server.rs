@@ -190,7 +190,7 @@ impl Served {
             Request::Disk { path } => self.disk(&path).await,
             Request::Disks { path, after } => self.disks(&path, after).await,
             Request::CreateDisk { path, size } => self.create_disk(&path, size, owner).await,
-            Request::AdoptDisk { path, raw } => self.adopt_disk(&path, raw).await,
+            Request::AdoptDisk { path, raw } => self.convert_to_disk(&path, raw).await,
             Request::Serial { path, change } => self.serial(&path, change.as_deref()).await,
             Request::ResizeDisk { path, size } => self.resize_disk(&path, size).await,
             Request::DeleteDisk { path } => self.delete_disk(&path, false).await,
@@ -334,8 +334,8 @@ impl Served {
             "stopped": stopped,
             "logical_block": superblock.logical_block,
             "volume_blocks": superblock.volume_blocks,
-            "cluster_blocks": superblock.cluster_blocks,
-            "pulse_ms": superblock.timing.pulse_ms,
+            "cluster_blocks": superblock.group_blocks,
+            "pulse_ms": superblock.timing.heartbeat_ms,
             "lease_ms": superblock.timing.lease_ms,
             "claim_ms": superblock.timing.claim_ms,
             "blocks_total": space.map(|space| space.total),
@@ -409,24 +409,24 @@ impl Served {
 
 fn host(status: &HostStatus) -> Value {
     let SlotNo(slot) = status.slot;
-    let Some(pulse) = &status.pulse else {
+    let Some(heartbeat) = &status.heartbeat else {
         return json!({ "slot": slot, "state": "corrupt", "is_self": status.is_self });
     };
     json!({
         "slot": slot,
-        "state": format!("{:?}", pulse.state).to_lowercase(),
+        "state": format!("{:?}", heartbeat.state).to_lowercase(),
         "is_self": status.is_self,
-        "name": pulse.name,
-        "incarnation": pulse.incarnation.0,
-        "counter": pulse.counter,
-        "progress": pulse.progress,
-        "pid": pulse.pid,
-        "boot": hex(&pulse.boot),
-        "machine": hex(&pulse.machine),
-        "has_parent": pulse.has_parent,
-        "claimer": pulse.claimer.map(|holder| holder.to_string()),
-        "claim_attempts": pulse.claim_attempts,
-        "claim_failure": format!("{:?}", pulse.claim_failure).to_lowercase(),
+        "name": heartbeat.name,
+        "incarnation": heartbeat.incarnation.0,
+        "counter": heartbeat.counter,
+        "progress": heartbeat.progress,
+        "pid": heartbeat.pid,
+        "boot": hex(&heartbeat.boot),
+        "machine": hex(&heartbeat.machine),
+        "has_parent": heartbeat.has_parent,
+        "claimer": heartbeat.claimer.map(|holder| holder.to_string()),
+        "claim_attempts": heartbeat.claim_attempts,
+        "claim_failure": format!("{:?}", heartbeat.claim_failure).to_lowercase(),
         "silence_ms": status.silence_ms,
     })
 }
@@ -441,8 +441,8 @@ fn lock(status: &LockStatus) -> Value {
 }
 
 fn range_lock(file: FileId, lock: &RangeLock, hosts: &[HostStatus]) -> Value {
-    let slot = lock.locker.host.slot;
-    let host = hosts.iter().find(|host| host.slot == slot).and_then(|host| host.pulse.as_ref());
+    let slot = lock.lock_owner.host.slot;
+    let host = hosts.iter().find(|host| host.slot == slot).and_then(|host| host.heartbeat.as_ref());
     json!({
         "file": file.addr.0,
         "first": lock.first,
@@ -452,7 +452,7 @@ fn range_lock(file: FileId, lock: &RangeLock, hosts: &[HostStatus]) -> Value {
         "mode": format!("{:?}", lock.mode).to_lowercase(),
         "state": format!("{:?}", lock.state).to_lowercase(),
         "slot": slot.0,
-        "host": host.map(|pulse| &pulse.name),
+        "host": host.map(|heartbeat| &heartbeat.name),
         "pid": lock.pid,
     })
 }

@@ -91,7 +91,7 @@ mod tests {
             }
             // Of a host it is seen that it is one.
             assert!(in_use(&device.node).unwrap().unwrap().contains("something else uses"));
-            assert!(ofd::try_lock(&*one, ofd::LIFE_BASE).unwrap());
+            assert!(ofd::try_lock(&*one, ofd::LIVENESS_BASE).unwrap());
             assert_eq!(foreign_user(&device.node).unwrap(), None);
             drop(first);
             while second.device.borrow().is_none() {

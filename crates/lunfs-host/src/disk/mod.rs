@@ -32,4 +32,4 @@ mod uring;
 pub use caw::{Exchange, compare_and_write_now};
 pub use kept::Kept;
 pub use source::{Access, FileKey, Source, SourceKind};
-pub use uring::{Carrier, UringDisk};
+pub use uring::{Carrier, UringLun};

@@ -387,8 +387,8 @@ mod tests {
         .unwrap();
         let other = Source::open(&alias, Access::ReadWrite);
         fs::remove_file(&alias).unwrap();
-        assert!(ofd::try_lock(&source, ofd::LIFE_BASE).unwrap());
-        assert!(!ofd::try_lock(other.unwrap(), ofd::LIFE_BASE).unwrap());
+        assert!(ofd::try_lock(&source, ofd::LIVENESS_BASE).unwrap());
+        assert!(!ofd::try_lock(other.unwrap(), ofd::LIVENESS_BASE).unwrap());
     }
 
     #[test]

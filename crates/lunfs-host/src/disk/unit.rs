@@ -5,7 +5,7 @@
 //! volume moves. Requests that are no multiple of it are widened to a [`Window`]:
 //!
 //! ```text
-//!  volume      | pulse | bell  | bell  | bell  | bell  | bell  | bell  | bell  |   512 bytes each
+//!  volume      | heartbeat | bell  | bell  | bell  | bell  | bell  | bell  | bell  |   512 bytes each
 //!  storage     |<------------------------ one window ------------------------->|   4096 bytes
 //! ```
 //!
@@ -170,7 +170,7 @@ mod tests {
     }
 
     /// Every image on Linux before 6.1 was written in whole blocks of 4 KiB: a host that was
-    /// stopped while it rang another one kept that from its pulse, too.
+    /// stopped while it rang another one kept that from its heartbeat, too.
     #[test]
     fn an_unreported_unit_is_that_of_the_disk_below() {
         let units = |direct, preferred| Units { direct, preferred };

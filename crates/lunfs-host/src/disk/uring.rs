@@ -1,4 +1,4 @@
-//! `UringDisk`: the face of the three threads towards the core.
+//! `UringLun`: the face of the three threads towards the core.
 
 use std::io;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
-use lunfs_core::env::{Answer, Capabilities, Compared, Disk, Instant, IoError};
+use lunfs_core::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
 use lunfs_format::{BLOCK, RECORD};
 use tokio::sync::oneshot;
 
@@ -45,7 +45,7 @@ impl Carrier {
 ///
 /// Its threads end when it and all its answers are dropped; what is in flight then still completes.
 #[derive(Clone)]
-pub struct UringDisk {
+pub struct UringLun {
     source: Arc<Source>,
     carrier: Carrier,
     lines: Rc<Lines>,
@@ -59,16 +59,16 @@ struct Lines {
     unmaps: Sender<unmap::Request>,
 }
 
-impl UringDisk {
+impl UringLun {
     /// Opens the image file or block device at `path`.
-    pub fn open(path: &Path, access: Access) -> Result<UringDisk> {
-        UringDisk::start(Arc::new(Source::open(path, access)?))
+    pub fn open(path: &Path, access: Access) -> Result<UringLun> {
+        UringLun::start(Arc::new(Source::open(path, access)?))
     }
 
     /// Starts the threads on an open source, without io_uring where the kernel refuses it.
-    pub fn start(source: Arc<Source>) -> Result<UringDisk> {
+    pub fn start(source: Arc<Source>) -> Result<UringLun> {
         match start_driver(&source) {
-            Ok((commands, bell)) => UringDisk::new(source, Carrier::IoUring, commands, Some(bell)),
+            Ok((commands, bell)) => UringLun::new(source, Carrier::IoUring, commands, Some(bell)),
             Err(error) => {
                 tracing::warn!(
                     event = "no_io_uring",
@@ -76,15 +76,15 @@ impl UringDisk {
                     "the kernel refuses io_uring (sysctl kernel.io_uring_disabled, or the filter \
                      of a container): reads and writes go through threads, which is slower"
                 );
-                UringDisk::start_on_threads(source)
+                UringLun::start_on_threads(source)
             }
         }
     }
 
     /// The same without io_uring.
-    pub fn start_on_threads(source: Arc<Source>) -> Result<UringDisk> {
+    pub fn start_on_threads(source: Arc<Source>) -> Result<UringLun> {
         let commands = threads::start(&source).map_err(|e| cannot_start(&source, e))?;
-        UringDisk::new(source, Carrier::Threads, commands, None)
+        UringLun::new(source, Carrier::Threads, commands, None)
     }
 
     fn new(
@@ -92,7 +92,7 @@ impl UringDisk {
         carrier: Carrier,
         commands: Sender<Command>,
         bell: Option<Arc<Bell>>,
-    ) -> Result<UringDisk> {
+    ) -> Result<UringLun> {
         let (exchanges, queue) = channel();
         let shared = Arc::clone(&source);
         spawn("lunfs-caw", move || caw::serve(&shared, &queue))
@@ -102,7 +102,7 @@ impl UringDisk {
         spawn("lunfs-unmap", move || unmap::serve(&shared, &queue))
             .map_err(|e| cannot_start(&source, e))?;
         let lines = Lines { commands: Some(commands), bell, exchanges, unmaps };
-        Ok(UringDisk { source, carrier, lines: Rc::new(lines) })
+        Ok(UringLun { source, carrier, lines: Rc::new(lines) })
     }
 
     /// What carries its reads and writes.
@@ -118,7 +118,7 @@ impl UringDisk {
 
     /// Writes a part of what the storage takes at once. The rest are records of others, which may
     /// change at any time: so all of it is compared with what was read, and written.
-    fn write_part(&self, at: u64, data: Vec<u8>, until: Instant) -> Answer<Result<(), IoError>> {
+    fn write_part(&self, at: u64, data: Vec<u8>, until: Instant) -> IoFuture<Result<(), IoError>> {
         let (disk, window) = (self.clone(), self.source.window(at, data.len()));
         Box::pin(async move {
             for _ in 0..PART_ATTEMPTS_MAX {
@@ -145,7 +145,7 @@ impl UringDisk {
         at: u64,
         len: u64,
         send: impl FnOnce(&Lines, oneshot::Sender<Result<T, IoError>>) + 'static,
-    ) -> Answer<Result<T, IoError>> {
+    ) -> IoFuture<Result<T, IoError>> {
         let size = self.source.capabilities().size;
         let record = RECORD as u64;
         assert!(
@@ -214,12 +214,12 @@ impl Drop for Lines {
     }
 }
 
-impl Disk for UringDisk {
+impl Lun for UringLun {
     fn capabilities(&self) -> Capabilities {
         self.source.capabilities()
     }
 
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let window = self.source.window(at, len);
         let wide = self.ask(window.start, window.len as u64, move |lines, answer| {
             lines.command(Command::Read { at: window.start, len: window.len, answer });
@@ -236,7 +236,7 @@ impl Disk for UringDisk {
         data: Vec<u8>,
         fua: bool,
         until: Instant,
-    ) -> Answer<Result<(), IoError>> {
+    ) -> IoFuture<Result<(), IoError>> {
         if self.source.window(at, data.len()).len > data.len() {
             return self.write_part(at, data, until);
         }
@@ -245,7 +245,7 @@ impl Disk for UringDisk {
         })
     }
 
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         self.ask(0, 0, |lines, answer| lines.command(Command::Flush { answer }))
     }
 
@@ -255,7 +255,7 @@ impl Disk for UringDisk {
         expect: Vec<u8>,
         new: Vec<u8>,
         until: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         let block = expect.len();
         let is_one = matches!(block, RECORD | BLOCK) && at.is_multiple_of(block as u64);
         assert!(is_one && new.len() == block, "compare-and-write takes one logical block");
@@ -266,7 +266,7 @@ impl Disk for UringDisk {
         })
     }
 
-    fn unmap(&self, at: u64, len: u64, until: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.ask(at, len, move |lines, answer| {
             drop(lines.unmaps.send(unmap::Request { at, len, until, answer }));
         })

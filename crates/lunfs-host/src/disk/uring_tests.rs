@@ -16,17 +16,17 @@ use crate::scratch::{
 
 const SIZE: u64 = 64 << 20;
 
-fn open(path: &Path) -> UringDisk {
-    UringDisk::open(path, Access::ReadWrite).unwrap()
+fn open(path: &Path) -> UringLun {
+    UringLun::open(path, Access::ReadWrite).unwrap()
 }
 
-fn open_on_threads(path: &Path) -> UringDisk {
+fn open_on_threads(path: &Path) -> UringLun {
     let source = Source::open(path, Access::ReadWrite).unwrap();
-    UringDisk::start_on_threads(Arc::new(source)).unwrap()
+    UringLun::start_on_threads(Arc::new(source)).unwrap()
 }
 
 /// With an io_uring, and without.
-const WAYS: [fn(&Path) -> UringDisk; 2] = [open, open_on_threads];
+const WAYS: [fn(&Path) -> UringLun; 2] = [open, open_on_threads];
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     (0..len as u64).map(|i| (i.wrapping_mul(31) ^ (i >> 9) ^ seed) as u8).collect()
@@ -209,7 +209,7 @@ fn after_a_flush_that_failed_nothing_is_durable_any_more() {
 #[test]
 fn a_flush_that_failed_beneath_a_write_is_remembered() {
     let scratch = Scratch::image("record", SIZE);
-    for start in [UringDisk::start, UringDisk::start_on_threads] {
+    for start in [UringLun::start, UringLun::start_on_threads] {
         block_on(async {
             // What is open for reading only refuses every write.
             let source = Source::open(scratch.path(), Access::ReadOnly).unwrap();
@@ -225,7 +225,7 @@ fn a_flush_that_failed_beneath_a_write_is_remembered() {
 }
 
 /// Adds one to the number in the block at `at` `count` times, by compare-and-write.
-async fn count_up(disk: &UringDisk, (at, block): (u64, usize), count: u32) {
+async fn count_up(disk: &UringLun, (at, block): (u64, usize), count: u32) {
     let mut done = 0;
     while done < count {
         let old = disk.read(at, block).await.unwrap();
@@ -238,7 +238,7 @@ async fn count_up(disk: &UringDisk, (at, block): (u64, usize), count: u32) {
     }
 }
 
-async fn counted(disk: &UringDisk, at: u64) -> u64 {
+async fn counted(disk: &UringLun, at: u64) -> u64 {
     u64::from_le_bytes(*disk.read(at, RECORD).await.unwrap().first_chunk().unwrap())
 }
 
@@ -246,7 +246,7 @@ async fn counted(disk: &UringDisk, at: u64) -> u64 {
 fn four_opens_that_race_lose_no_update() {
     let scratch = Scratch::image("opens", SIZE);
     block_on(async {
-        let disks: Vec<UringDisk> = (0..4).map(|_| open(scratch.path())).collect();
+        let disks: Vec<UringLun> = (0..4).map(|_| open(scratch.path())).collect();
         join_all(disks.iter().map(|disk| count_up(disk, (4096, RECORD), 25))).await;
         assert_eq!(counted(&disks[0], 4096).await, 100);
     });
@@ -298,7 +298,7 @@ fn neighbours_in_one_sector_lose_no_update() {
     let scratch = Scratch::image("neighbours", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 4096) else { return };
     block_on(async {
-        let disks: Vec<UringDisk> = (0..4).map(|_| open(&device.node)).collect();
+        let disks: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
         let records = || (0..8).map(|index| 4096 + index * 512);
         let own = records().zip(disks.iter().cycle());
         let own = own.map(|(at, disk)| count_up(disk, (at, RECORD), 10));
@@ -323,7 +323,7 @@ fn a_write_that_failed_keeps_the_records_beside_it() {
     let scratch = Scratch::image("beside", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 4096) else { return };
     block_on(async {
-        let caw = |disk: &UringDisk, at, old: u8, new: u8| {
+        let caw = |disk: &UringLun, at, old: u8, new: u8| {
             disk.compare_and_write(at, vec![old; 512], vec![new; 512], Instant::FAR)
         };
         let other = open(&device.node);
@@ -351,7 +351,7 @@ fn a_block_of_several_sectors_is_compared_and_written_whole() {
     let scratch = Scratch::image("sectors", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     block_on(async {
-        let disks: Vec<UringDisk> = (0..4).map(|_| open(&device.node)).collect();
+        let disks: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
         join_all(disks.iter().map(|disk| count_up(disk, (4096, BLOCK), 10))).await;
         assert_eq!(counted(&disks[0], 4096).await, 40);
     });
@@ -377,10 +377,10 @@ fn a_dropped_disk_lets_its_marks_go() {
     for open in WAYS {
         let scratch = Scratch::image("dropped", SIZE);
         let watcher = scratch.open();
-        let held = || ofd::held_elsewhere(&watcher, ofd::LIFE_BASE, 1).unwrap().is_some();
+        let held = || ofd::held_elsewhere(&watcher, ofd::LIVENESS_BASE, 1).unwrap().is_some();
         block_on(async {
             let disk = open(scratch.path());
-            assert!(ofd::try_lock(&*disk.source(), ofd::LIFE_BASE).unwrap());
+            assert!(ofd::try_lock(&*disk.source(), ofd::LIVENESS_BASE).unwrap());
             disk.flush().await.unwrap();
             assert!(held());
         });
@@ -392,7 +392,7 @@ fn a_dropped_disk_lets_its_marks_go() {
     }
 }
 
-/// A program is killed while hundreds of its writes are in flight. Once its life mark is free, none
+/// A program is killed while hundreds of its writes are in flight. Once its liveness lock is free, none
 /// of them may land any more: whoever replays its journal relies on that (R4).
 #[test]
 fn a_life_mark_outlives_every_write_in_flight() {
@@ -404,7 +404,7 @@ fn a_life_mark_outlives_every_write_of_threads() {
     kill_a_writer("a_life_mark_outlives_every_write_of_threads", open_on_threads);
 }
 
-fn kill_a_writer(test: &str, open: fn(&Path) -> UringDisk) {
+fn kill_a_writer(test: &str, open: fn(&Path) -> UringLun) {
     let name = &format!("disk::uring::tests::{test}");
     if let Some(path) = child_argument() {
         return block_on(write_for_ever(&open(Path::new(&path))));
@@ -418,7 +418,7 @@ fn kill_a_writer(test: &str, open: fn(&Path) -> UringDisk) {
     }
     std::thread::sleep(Duration::from_millis(300));
     let watcher = Source::open(scratch.path(), Access::ReadOnly).unwrap();
-    let held = || ofd::held_elsewhere(&watcher, ofd::LIFE_BASE, 1).unwrap().is_some();
+    let held = || ofd::held_elsewhere(&watcher, ofd::LIVENESS_BASE, 1).unwrap().is_some();
     assert!(held());
     child.kill().unwrap();
     let killed = boottime();
@@ -474,8 +474,8 @@ impl Drop for Brake {
     }
 }
 
-async fn write_for_ever(disk: &UringDisk) {
-    assert!(ofd::try_lock(&*disk.source(), ofd::LIFE_BASE).unwrap());
+async fn write_for_ever(disk: &UringLun) {
+    assert!(ofd::try_lock(&*disk.source(), ofd::LIVENESS_BASE).unwrap());
     let one = |place: u64| async move {
         for round in 0.. {
             let data = pattern(round, 256 << 10);

@@ -43,7 +43,7 @@ pub async fn holders(volume: &Volume, locks: &[RangeLock]) -> String {
             0 => "a program".to_owned(),
             pid => format!("process {pid}"),
         };
-        let host = lock.locker.host;
+        let host = lock.lock_owner.host;
         let name = if host == volume.me() {
             let name = fs::read_to_string(format!("/proc/{}/comm", lock.pid)).unwrap_or_default();
             match name.trim_end() {
@@ -51,10 +51,10 @@ pub async fn holders(volume: &Volume, locks: &[RangeLock]) -> String {
                 name => format!("{process} ({name:?})"),
             }
         } else {
-            let pulse =
-                hosts.iter().find(|it| it.slot == host.slot).and_then(|it| it.pulse.as_ref());
-            match pulse {
-                Some(pulse) => format!("{process} on host {:?}", pulse.name),
+            let heartbeat =
+                hosts.iter().find(|it| it.slot == host.slot).and_then(|it| it.heartbeat.as_ref());
+            match heartbeat {
+                Some(heartbeat) => format!("{process} on host {:?}", heartbeat.name),
                 None => format!("{process} on the host in slot {}", host.slot),
             }
         };

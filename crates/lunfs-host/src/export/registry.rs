@@ -241,7 +241,7 @@ impl Exports {
         if fcntl_getfl(&self.disk).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
             return;
         }
-        self.notes.adopt_served_by(|life| self.volume.has_had(life));
+        self.notes.adopt_served_by(|life| self.volume.has_had_incarnation(life));
         self.kept.lock_all(&self.notes, || self.number()).await;
     }
 
@@ -300,7 +300,7 @@ impl Exports {
         file.disk = Some(Arc::clone(&self.disk));
         if !file.read_only {
             // Another mount, of an older version, may have served the file and died since.
-            self.notes.adopt_served_by(|life| self.volume.has_had(life));
+            self.notes.adopt_served_by(|life| self.volume.has_had_incarnation(life));
             file.unflushed = Some(self.unflushed(id));
         }
         if let Some(since) = &order.since {

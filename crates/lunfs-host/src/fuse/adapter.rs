@@ -151,7 +151,9 @@ impl Asked<'_> {
                 server.copy(from, to, len, self.writer()).await.map(answer::size)
             }
             Operation::Fsync { handle } => server.fsync(handle).await.map(nothing),
-            Operation::Flush { handle, locker } => server.flush(handle, locker).await.map(nothing),
+            Operation::Flush { handle, lock_owner } => {
+                server.flush(handle, lock_owner).await.map(nothing)
+            }
             Operation::Release { handle } => {
                 server.close(handle).await;
                 Ok(Vec::new())

@@ -66,7 +66,7 @@ impl Server {
         let (told, is_told) = oneshot::channel();
         self.interrupts.0.borrow_mut().insert(who.unique, told);
         let work = async {
-            if effect == Effect::Changes && self.volume.is_suspended() {
+            if effect == Effect::Changes && self.volume.is_lease_expired() {
                 // Nothing has begun yet.
                 self.volume.ready(&interrupt).await.map_err(|e| super::translate::errno(&e))?;
             }

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{Either, select};
-use lunfs_core::{RangeWish, Turn};
+use lunfs_core::{RangeRequest, Turn};
 use lunfs_format::RangeMode;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
@@ -24,11 +24,11 @@ pub struct Asking {
     given_up: oneshot::Sender<()>,
 }
 
-fn wish(lock: &Lock) -> RangeWish {
-    let Lock { handle, locker, first, last, mode, pid, call } = *lock;
+fn wish(lock: &Lock) -> RangeRequest {
+    let Lock { handle, lock_owner, first, last, mode, pid, call } = *lock;
     // Whoever unlocks a range does not care.
     let mode = mode.unwrap_or(RangeMode::Write);
-    RangeWish { first, last, id: locker, handle, pid, call, mode }
+    RangeRequest { first, last, id: lock_owner, handle, pid, call, mode }
 }
 
 impl Server {
@@ -84,7 +84,7 @@ impl Server {
             last: found.last,
             mode: found.mode,
             // Elsewhere the number is another process.
-            pid: if is_here(found.locker.host) { found.pid } else { 0 },
+            pid: if is_here(found.lock_owner.host) { found.pid } else { 0 },
         }))
     }
 }

@@ -467,7 +467,7 @@ impl PageCache for OpenFiles {
             // Nobody can use the lock either while the storage stalls.
             let stalls = Cell::new(0);
             let moved = || {
-                let stalls_now = open.in_flight.is_writing_back() || self.volume.is_suspended();
+                let stalls_now = open.in_flight.is_writing_back() || self.volume.is_lease_expired();
                 stalls.set(stalls.get() + u64::from(stalls_now));
                 open.write_backs.get() + stalls.get()
             };

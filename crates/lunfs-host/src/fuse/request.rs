@@ -116,7 +116,7 @@ pub struct WriteKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lock {
     pub handle: u64,
-    pub locker: u64,
+    pub lock_owner: u64,
     pub first: u64,
     pub last: u64,
     /// `None`: the range is unlocked.
@@ -234,7 +234,7 @@ pub enum Operation {
     },
     Flush {
         handle: u64,
-        locker: u64,
+        lock_owner: u64,
     },
     Release {
         handle: u64,
@@ -393,8 +393,8 @@ fn of_handle(opcode: u32, gid: u32, w: &mut Words<'_>) -> Option<Result<Operatio
         op::FSYNC | op::FSYNCDIR => Operation::Fsync { handle: handle()? },
         op::RELEASE | op::RELEASEDIR => Operation::Release { handle: handle()? },
         op::FLUSH => {
-            let (handle, _, locker) = (handle()?, w.u64()?, w.u64()?);
-            Operation::Flush { handle, locker }
+            let (handle, _, lock_owner) = (handle()?, w.u64()?, w.u64()?);
+            Operation::Flush { handle, lock_owner }
         }
         op::GETLK => return Some(lock(w)?.map(Operation::Getlk)),
         op::SETLK | op::SETLKW => {
@@ -466,7 +466,7 @@ fn write(w: &mut Words<'_>, gid: u32) -> Option<Operation> {
 }
 
 fn lock(w: &mut Words<'_>) -> Option<Result<Lock, Errno>> {
-    let (handle, locker, first, last) = (w.u64()?, w.u64()?, w.u64()?, w.u64()?);
+    let (handle, lock_owner, first, last) = (w.u64()?, w.u64()?, w.u64()?, w.u64()?);
     let (kind, pid, flags) = (w.u32()?, w.u32()?, w.u32()?);
     let call = if flags & LOCK_FLOCK != 0 { LockCall::Flock } else { LockCall::Fcntl };
     let mode = match i32::try_from(kind) {
@@ -475,7 +475,7 @@ fn lock(w: &mut Words<'_>) -> Option<Result<Lock, Errno>> {
         Ok(libc::F_UNLCK) => None,
         _ => return Some(Err(Errno::INVAL)),
     };
-    Some(Ok(Lock { handle, locker, first, last, mode, pid, call }))
+    Some(Ok(Lock { handle, lock_owner, first, last, mode, pid, call }))
 }
 
 /// Flags of `open`, as a request has them.
@@ -513,7 +513,7 @@ mod tests {
         };
         let expected = Lock {
             handle: 3,
-            locker: 77,
+            lock_owner: 77,
             first: 100,
             last: 199,
             mode: Some(RangeMode::Write),

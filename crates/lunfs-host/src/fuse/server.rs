@@ -309,10 +309,10 @@ impl Server {
 
     /// A process closes the file, which ends its locks. close(2) says it if nothing can be made
     /// durable any more.
-    pub async fn flush(&self, handle: u64, locker: u64) -> Answer<()> {
+    pub async fn flush(&self, handle: u64, lock_owner: u64) -> Answer<()> {
         // Whichever handle it locked through.
         if let Ok(file) = self.file_of(0, Some(handle)) {
-            self.volume.leave_ranges(file, Gone::Process(locker)).await;
+            self.volume.leave_ranges(file, Gone::Process(lock_owner)).await;
         }
         if self.volume.stopped().is_some() { Err(Errno::IO) } else { Ok(()) }
     }

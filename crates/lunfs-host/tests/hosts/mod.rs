@@ -13,7 +13,7 @@ use lunfs_core::env::Env;
 use lunfs_core::{FormatOptions, MountOptions, Volume, format_volume};
 use lunfs_format::{Sizes, Timing};
 use lunfs_host::control::{About, Request, call, find_mount};
-use lunfs_host::disk::{Access, Carrier, Source, UringDisk};
+use lunfs_host::disk::{Access, Carrier, Source, UringLun};
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::{Ending, HostClock, HostRng, ImageFence, identity, random_bytes, serve_mount};
 use rustix::mount::MountFlags;
@@ -79,12 +79,12 @@ pub fn on_core_thread<T>(future: impl Future<Output = T>) -> T {
 }
 
 pub fn doors(image: &Path) -> (Env, lunfs_core::Identity, Arc<Source>) {
-    let disk = UringDisk::open(image, Access::ReadWrite).unwrap();
+    let disk = UringLun::open(image, Access::ReadWrite).unwrap();
     let who = identity(false).unwrap();
     let source = disk.source();
     let fence = Rc::new(ImageFence::new(Arc::clone(&source), who.clone(), Vec::new()));
     let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
-    (Env { disk: Rc::new(disk), fence, clock, rng }, who, source)
+    (Env { lun: Rc::new(disk), fence, clock, rng }, who, source)
 }
 
 /// One mount, served by a thread.

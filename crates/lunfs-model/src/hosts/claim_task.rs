@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lunfs_core::claim::{
-    End, Evidence, LAST_WORD_GRACE, STEPS, Step, Verdict, Worked, claimed, end, freed, handed_back,
-    is_claimer_over, is_due, is_inherited, judge,
+    EXIT_RECORD_GRACE, End, Evidence, STEPS, Step, Verdict, Worked, claimed, end, freed,
+    handed_back, is_claimer_over, is_due, is_inherited, judge,
 };
 use lunfs_core::env::Instant;
 use lunfs_core::journal::replay::{Decision, Image, decide};
@@ -28,7 +28,7 @@ impl State {
         let gone = model.fence == Fence::Mark && self.mark_is_free(slot);
         // Silence may seem to be over at any time: no clock is trusted here.
         let evidence = Evidence {
-            gone: gone.then_some(if model.impatient { Duration::ZERO } else { LAST_WORD_GRACE }),
+            gone: gone.then_some(if model.impatient { Duration::ZERO } else { EXIT_RECORD_GRACE }),
             silent: true,
             claimer_over: match there.says {
                 Says::Claimed(by) => {
@@ -38,15 +38,15 @@ impl State {
                 Says::Free | Says::Live | Says::Dead => false,
             },
         };
-        judge(&there.pulse(), evidence)
+        judge(&there.heartbeat(), evidence)
     }
 
     /// Begins to claim a slot as it is now.
     pub fn claim(&mut self, at: usize, seen: SlotImage) {
         let me = self.programs[at].me;
         let nonce = self.nonce(seen.slot);
-        let inherited = is_inherited(&seen.pulse(), me.holder());
-        let claim = SlotImage::of(&claimed(&seen.pulse(), me.holder(), u64::from(nonce)));
+        let inherited = is_inherited(&seen.heartbeat(), me.holder());
+        let claim = SlotImage::of(&claimed(&seen.heartbeat(), me.holder(), u64::from(nonce)));
         let op = self.swap(me, Swap::Slot { expect: seen, new: claim }, false);
         self.programs[at].claim_task = ClaimTask::Claiming { claim, inherited, op };
     }
@@ -175,8 +175,8 @@ impl State {
         let me = self.programs[at].me;
         let nonce = u64::from(self.nonce(claim.slot));
         let new = match end(worked, inherited) {
-            End::Free => freed(&claim.pulse(), nonce),
-            End::HandBack => handed_back(&claim.pulse(), ClaimFailure::Io, nonce),
+            End::Free => freed(&claim.heartbeat(), nonce),
+            End::HandBack => handed_back(&claim.heartbeat(), ClaimFailure::Io, nonce),
             End::Keep => {
                 self.programs[at].kept = Some(claim.of_life());
                 self.programs[at].claim_task = ClaimTask::Idle;

@@ -106,8 +106,9 @@ impl State {
         };
         let awaited = |flight: &Flight| match flight {
             Flight::Swap { by: Author::Program(by), swap } => {
-                let is_pulse = matches!(swap, Swap::Slot { expect, .. } if expect.slot == by.slot);
-                !is_pulse && self.at(*by).is_some()
+                let is_heartbeat =
+                    matches!(swap, Swap::Slot { expect, .. } if expect.slot == by.slot);
+                !is_heartbeat && self.at(*by).is_some()
             }
             Flight::Place { by, .. } => self.at(*by).is_some(),
             Flight::Swap { by: Author::Parent(_), .. } | Flight::Replay { .. } => false,
@@ -128,7 +129,7 @@ mod tests {
             answers: false,
             blocks_fail: false,
             leaves: false,
-            pulses: false,
+            heartbeats: false,
             ..Hosts::new(2, 1, 1, Fence::Mark)
         };
         let found = compare(&volume);

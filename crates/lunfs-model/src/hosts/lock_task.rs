@@ -1,7 +1,7 @@
 //! What a program does with locks: take, change, commit, put in place, give up.
 
 use lunfs_core::lock::{Judged, RELEASE, ReleaseStep, acquired, is_given_on, judge, released};
-use lunfs_format::{SlotNo, Stamp};
+use lunfs_format::{Lvb, SlotNo};
 
 use super::answer::Told;
 use super::state::{Broken, Flight, Held, LockTask, Stage, State, Swap};
@@ -158,7 +158,7 @@ impl State {
         *promised = held.version.max(*promised);
         let expect = LockImage { holder: Some(me), generation: held.generation };
         let slot = SlotNo(u32::from(me.slot));
-        let new = released(&expect.lock(), slot, to.map(Life::holder), Stamp::default(), 0);
+        let new = released(&expect.lock(), slot, to.map(Life::holder), Lvb::default(), 0);
         let swap = Swap::Lock { lock: lock as u8, expect, new: LockImage::of(&new) };
         let op = self.swap(me, swap, false);
         let step = RELEASE.len() as u8 - 1;

@@ -11,7 +11,7 @@
 //!    all, and evidence that never goes away: a life that is over, a mark that is free while its
 //!    slot does not change. A block under a held lock is written by the memory of the holder
 //!    alone. A program that ends (`Die`, `FailWrite`) may have sent before whatever it could
-//!    send now (`Sent`): those land at any later time, or never. Not merged: pulses, which their
+//!    send now (`Sent`): those land at any later time, or never. Not merged: heartbeats, which their
 //!    author looks at once more; writes of a replay, since what decides about them may change
 //!    until they land; and the handing back of a claim.
 //!    One evidence does go away: a lock is given only to who lives. If its giver then takes that
@@ -43,7 +43,7 @@ use super::state::{Author, ClaimTask, Flight, LOCKS, LockTask, Op, Program, Stag
 use super::{Action, Fence, Hosts, Task};
 use crate::image::Life;
 
-/// A plain answer settles an attempt. One more is made by who leaves and finds a pulse of its own.
+/// A plain answer settles an attempt. One more is made by who leaves and finds a heartbeat of its own.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Which steps are taken by themselves.

@@ -1,9 +1,9 @@
-//! What a program does with its own slot: come, pulse, look, leave, die; and its parent's last
+//! What a program does with its own slot: come, heartbeat, look, leave, die; and its parent's last
 //! word.
 
 use lunfs_core::claim::{Leaving, freed, leaving};
 use lunfs_core::env::Instant;
-use lunfs_core::last_word::last_word;
+use lunfs_core::exit_record::exit_record;
 use lunfs_core::liveness::{Found, Liveness};
 use lunfs_format::SlotNo;
 
@@ -30,9 +30,9 @@ impl Program {
         }
     }
 
-    /// What it knows of its pulses, as the core keeps it.
-    fn liveness(&self) -> (Liveness, Option<lunfs_format::Pulse>) {
-        let mut liveness = Liveness::new(self.confirmed.pulse());
+    /// What it knows of its heartbeats, as the core keeps it.
+    fn liveness(&self) -> (Liveness, Option<lunfs_format::Heartbeat>) {
+        let mut liveness = Liveness::new(self.confirmed.heartbeat());
         let doubt =
             self.doubt.map(|doubt| liveness.attempt(Instant(0), u64::from(doubt.nonce), |_| ()).1);
         (liveness, doubt)
@@ -57,8 +57,8 @@ impl State {
         Some(())
     }
 
-    /// Sends a pulse.
-    pub fn pulse(&mut self, at: usize) -> Option<()> {
+    /// Sends a heartbeat.
+    pub fn heartbeat(&mut self, at: usize) -> Option<()> {
         if self.programs[at].doubt.is_some() || self.programs[at].leaving.is_some() {
             return None;
         }
@@ -81,7 +81,8 @@ impl State {
             return None;
         }
         let (mut liveness, doubt) = program.liveness();
-        let image = doubt.filter(|_| Some(seen) == program.doubt).unwrap_or_else(|| seen.pulse());
+        let image =
+            doubt.filter(|_| Some(seen) == program.doubt).unwrap_or_else(|| seen.heartbeat());
         match liveness.found(&image) {
             Found::Ours(_) => {
                 self.programs[at].confirmed = seen;
@@ -115,7 +116,7 @@ impl State {
         program.has_parent = false;
         let expect = self.slots[me.slot as usize];
         let life = me.holder().incarnation;
-        let word = last_word(&expect.pulse(), me.run(), life, nonce).ok()?;
+        let word = exit_record(&expect.heartbeat(), me.run(), life, nonce).ok()?;
         let swap = Swap::Slot { expect, new: SlotImage::of(&word) };
         self.send(Flight::Swap { by: Author::Parent(me), swap });
         Some(())
@@ -138,7 +139,7 @@ impl State {
     fn free_own(&mut self, at: usize) {
         let Program { me, confirmed: expect, .. } = self.programs[at];
         let nonce = u64::from(self.nonce(me.slot));
-        let new = SlotImage::of(&freed(&expect.pulse(), nonce));
+        let new = SlotImage::of(&freed(&expect.heartbeat(), nonce));
         let op: Op = self.swap(me, Swap::Slot { expect, new }, false);
         self.programs[at].leaving = Some(op);
     }
@@ -153,7 +154,7 @@ impl State {
             Told::Lost if self.slots[program.me.slot as usize].life > program.me.life => {
                 self.exit(at);
             }
-            // A pulse that was under way came first: it is settled, and the same is done again.
+            // A heartbeat that was under way came first: it is settled, and the same is done again.
             Told::Lost if self.slots[program.me.slot as usize].says == Says::Live => {
                 self.look_at_own(at);
                 if self.programs[at].is_running {

@@ -41,7 +41,7 @@ pub enum Swap {
 pub enum Author {
     /// A program.
     Program(Life),
-    /// The parent of one: its writes are not covered by the program's life mark.
+    /// The parent of one: its writes are not covered by the program's liveness lock.
     Parent(Life),
 }
 
@@ -57,7 +57,7 @@ pub enum Flight {
 }
 
 impl Flight {
-    /// The program whose life mark covers it.
+    /// The program whose liveness lock covers it.
     pub fn program(self) -> Option<Life> {
         match self {
             Flight::Swap { by: Author::Program(by), .. }
@@ -146,7 +146,7 @@ pub struct Program {
     pub has_parent: bool,
     /// Its last image known to be in its slot.
     pub confirmed: SlotImage,
-    /// A pulse in doubt.
+    /// A heartbeat in doubt.
     pub doubt: Option<SlotImage>,
     /// The locks that it believes to hold.
     pub holds: [Option<Held>; LOCKS],
@@ -241,7 +241,7 @@ impl State {
         self.flights.iter().any(|f| f.program() == Some(by))
     }
 
-    /// Is the life mark of this slot free: does no program that had it run or have writes under
+    /// Is the liveness lock of this slot free: does no program that had it run or have writes under
     /// way?
     pub fn mark_is_free(&self, slot: u8) -> bool {
         let runs = self.programs.iter().any(|p| p.me.slot == slot && p.is_running);

@@ -1,21 +1,21 @@
 //! R1: nothing is submitted after the lease. R4: nothing lands after recovery.
 //!
 //! The lease is computed here from what reached the disk: it ends `lease` after the first
-//! submission of the newest image of the program's pulse that landed, by its host's clock.
+//! submission of the newest image of the program's heartbeat that landed, by its host's clock.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_format::{Holder, Pulse, PulseState, RECORD, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, RECORD, SlotNo};
 
 use super::{Known, Place, View};
 use crate::disk::faults::Request;
 use crate::disk::watch::{Landing, Submission};
 use crate::executor::Owner;
 
-/// Images of a pulse that are remembered after their submission.
+/// Images of a heartbeat that are remembered after their submission.
 const IMAGES_MAX: usize = 256;
 
 #[derive(Clone)]
@@ -23,7 +23,7 @@ struct Life {
     run: [u8; 16],
     holder: Option<Holder>,
     lease_ends: Option<Instant>,
-    /// Images of the own pulse with their first submission.
+    /// Images of the own heartbeat with their first submission.
     images: Vec<(Vec<u8>, Instant)>,
     /// The slot became free by the program's own hand.
     has_left: bool,
@@ -52,7 +52,7 @@ impl Leases {
         self.lives.borrow().get(&owner)?.holder
     }
 
-    /// `is_alone`: it has all life marks, and needs no lease as long as it has no slot.
+    /// `is_alone`: it has all liveness locks, and needs no lease as long as it has no slot.
     pub fn submitted(
         &self,
         submission: &Submission<'_>,
@@ -66,11 +66,11 @@ impl Leases {
         let mut lives = self.lives.borrow_mut();
         let Some(life) = lives.get_mut(&submission.owner) else { return Ok(()) };
         let place = known.place(submission.at);
-        if let (Place::Pulse(slot), Request::Compare) = (place, submission.request) {
+        if let (Place::Heartbeat(slot), Request::Compare) = (place, submission.request) {
             let image = &submission.data[..RECORD];
-            let pulse = Pulse::decode(image, known.volume, slot);
-            if pulse.is_ok_and(|pulse| pulse.run == life.run) {
-                // The own pulse: the only thing that may be written at any time.
+            let heartbeat = Heartbeat::decode(image, known.volume, slot);
+            if heartbeat.is_ok_and(|heartbeat| heartbeat.run == life.run) {
+                // The own heartbeat: the only thing that may be written at any time.
                 if !life.images.iter().any(|(seen, _)| seen == image) {
                     life.images.push((image.to_vec(), submission.host_now));
                     let surplus = life.images.len().saturating_sub(IMAGES_MAX);
@@ -101,22 +101,22 @@ impl Leases {
         }
     }
 
-    pub fn pulse_landed(&self, landing: &Landing<'_>, slot: SlotNo, known: &Known) {
+    pub fn heartbeat_landed(&self, landing: &Landing<'_>, slot: SlotNo, known: &Known) {
         let image = &landing.after[..RECORD];
-        let Ok(pulse) = Pulse::decode(image, known.volume, slot) else { return };
+        let Ok(heartbeat) = Heartbeat::decode(image, known.volume, slot) else { return };
         let mut lives = self.lives.borrow_mut();
         let Some(life) = lives.get_mut(&landing.owner) else { return };
         let is_own = life.holder.is_some_and(|holder| holder.slot == slot);
-        life.has_left |= is_own && pulse.state == PulseState::Free;
+        life.has_left |= is_own && heartbeat.state == HeartbeatState::Free;
         // One without a process only takes a slot, and may land when the program is in another one.
-        let is_given_up = pulse.pid == 0 && life.holder.is_some() && !life.has_left;
-        if pulse.run != life.run || is_given_up {
+        let is_given_up = heartbeat.pid == 0 && life.holder.is_some() && !life.has_left;
+        if heartbeat.run != life.run || is_given_up {
             return;
         }
         life.has_left = false;
-        life.holder = Some(Holder { slot, incarnation: pulse.incarnation });
+        life.holder = Some(Holder { slot, incarnation: heartbeat.incarnation });
         if let Some((_, submitted)) = life.images.iter().find(|(seen, _)| seen == image) {
-            let lease = Duration::from_millis(u64::from(pulse.timing.lease_ms));
+            let lease = Duration::from_millis(u64::from(heartbeat.timing.lease_ms));
             let end = *submitted + lease;
             life.lease_ends = Some(life.lease_ends.map_or(end, |old| old.max(end)));
         }
@@ -133,9 +133,9 @@ pub(super) fn landed(
 ) -> Result<(), String> {
     let Some(me) = me else { return Ok(()) };
     match view.known.place(landing.at) {
-        Place::Pulse(slot) if slot == me.slot => return Ok(()),
+        Place::Heartbeat(slot) if slot == me.slot => return Ok(()),
         Place::Doorbell(_) if has_left => return Ok(()),
-        Place::Pulse(_) | Place::Doorbell(_) | Place::Block(_) | Place::Outside => {}
+        Place::Heartbeat(_) | Place::Doorbell(_) | Place::Block(_) | Place::Outside => {}
     }
     if view.is_stale(me) {
         return Err(format!(

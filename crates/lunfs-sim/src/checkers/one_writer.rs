@@ -7,8 +7,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use lunfs_format::{
-    BLOCK, BlockNo, Cluster, FRONTIER_LOCK, Holder, Lock, LockMode, LockObject, Pulse, PulseState,
-    SlotNo, Version, kind, peek_header,
+    BLOCK, BlockNo, Group, Heartbeat, HeartbeatState, Holder, INIT_LIMIT_LOCK, Lock, LockMode,
+    LockObject, SlotNo, Version, kind, peek_header,
 };
 
 use super::{Place, View};
@@ -35,7 +35,7 @@ pub(super) struct OneWriter {
     lock_of: RefCell<Option<LockOf>>,
     /// The last generation seen at each address.
     generations: RefCell<BTreeMap<BlockNo, Generation>>,
-    /// Headers of clusters as they lie on the disk.
+    /// Headers of groups as they lie on the disk.
     headers: RefCell<BTreeMap<BlockNo, Vec<u8>>>,
 }
 
@@ -59,7 +59,7 @@ impl OneWriter {
 
     pub fn landed(&self, landing: &Landing<'_>, by: By, view: &View) -> Result<(), String> {
         match view.known.place(landing.at) {
-            Place::Pulse(_) => pulse_changes(landing, view),
+            Place::Heartbeat(_) => heartbeat_changes(landing, view),
             Place::Doorbell(_) | Place::Outside => Ok(()),
             Place::Block(block) => self.block_changes(landing, block, by, view),
         }
@@ -119,26 +119,26 @@ impl OneWriter {
 
     fn learn_header(&self, landing: &Landing<'_>, block: BlockNo, view: &View) {
         let geometry = &view.known.geometry;
-        let cluster = geometry.cluster_of(block).map(|index| geometry.cluster_start(index));
-        let Some(cluster) = cluster.filter(|cluster| cluster.plus(1) == block) else { return };
+        let group = geometry.group_of(block).map(|index| geometry.group_start(index));
+        let Some(group) = group.filter(|group| group.plus(1) == block) else { return };
         let mut headers = self.headers.borrow_mut();
-        let bytes = headers.entry(cluster).or_insert_with(|| vec![0; BLOCK]);
+        let bytes = headers.entry(group).or_insert_with(|| vec![0; BLOCK]);
         // It lands in parts.
         let from = usize::try_from(landing.at - block.offset()).unwrap_or(0);
         bytes[from..from + landing.after.len()].copy_from_slice(landing.after);
     }
 
-    /// Does its cluster say that nothing is here? Then a lock that was prepared here never became
-    /// known, and whoever has the cluster now may prepare one at the same place.
+    /// Does its group say that nothing is here? Then a lock that was prepared here never became
+    /// known, and whoever has the group now may prepare one at the same place.
     fn is_free(&self, block: BlockNo, view: &View) -> bool {
         let geometry = &view.known.geometry;
-        let cluster = geometry.cluster_of(block).map(|index| geometry.cluster_start(index));
+        let group = geometry.group_of(block).map(|index| geometry.group_start(index));
         let headers = self.headers.borrow();
-        let Some((start, bytes)) = cluster.and_then(|start| Some((start, headers.get(&start)?)))
+        let Some((start, bytes)) = group.and_then(|start| Some((start, headers.get(&start)?)))
         else {
             return false;
         };
-        let header = Cluster::decode(bytes, view.known.volume, start.plus(1));
+        let header = Group::decode(bytes, view.known.volume, start.plus(1));
         let place = u32::try_from(block.0 - start.0);
         header.is_ok_and(|header| place.is_ok_and(|place| !header.bitmap.get(place)))
     }
@@ -185,7 +185,7 @@ fn peek_header_of(bytes: &[u8], view: &View) -> Result<BlockNo, ()> {
     // A torn unit of 512 bytes starts like its block but cannot be checked as a whole: what counts
     // here is the name of the lock, which lies in the first sector.
     let kind_found = lunfs_format::kind_of(bytes).ok_or(())?;
-    if !matches!(kind_found, kind::CLUSTER | kind::DESCRIPTOR | kind::NODE) {
+    if !matches!(kind_found, kind::GROUP | kind::INODE | kind::NODE) {
         return Err(());
     }
     if bytes.len() >= 4096 {
@@ -226,12 +226,12 @@ fn covered(block: BlockNo, lock: BlockNo, me: Holder, view: &View) -> Result<(),
     if initialises(lock, me, view) {
         return Ok(());
     }
-    if found.is_none_or(|found| found.mode == LockMode::Void) {
+    if found.is_none_or(|found| found.mode == LockMode::Deleted) {
         // Nothing is here yet: whoever may allocate the place may prepare it.
-        let cluster = view.known.geometry.cluster_of(block);
-        let cluster = cluster.map(|index| view.known.geometry.cluster_start(index));
-        if let Some(cluster) = cluster.and_then(|cluster| view.lock(cluster))
-            && may_use(&cluster, me, view)
+        let group = view.known.geometry.group_of(block);
+        let group = group.map(|index| view.known.geometry.group_start(index));
+        if let Some(group) = group.and_then(|group| view.lock(group))
+            && may_use(&group, me, view)
         {
             return Ok(());
         }
@@ -242,34 +242,34 @@ fn covered(block: BlockNo, lock: BlockNo, me: Holder, view: &View) -> Result<(),
     Err(format!("R5: {me} writes block {block} under lock {lock}, which is {state}"))
 }
 
-/// Is this the lock of a cluster behind the frontier, which `me` moves? It has none yet, or that of
-/// somebody who died before he had moved the frontier: nobody believes in it.
+/// Is this the lock of a group behind the initialised limit, which `me` moves? It has none yet, or that of
+/// somebody who died before he had moved the initialised limit: nobody believes in it.
 fn initialises(lock: BlockNo, me: Holder, view: &View) -> bool {
     let geometry = &view.known.geometry;
-    let index = geometry.cluster_of(lock).filter(|index| geometry.cluster_start(*index) == lock);
-    let frontier = view.lock(FRONTIER_LOCK).filter(|frontier| frontier.holder == Some(me));
-    index.zip(frontier).is_some_and(|(index, frontier)| index >= frontier.payload)
+    let index = geometry.group_of(lock).filter(|index| geometry.group_start(*index) == lock);
+    let init_limit = view.lock(INIT_LIMIT_LOCK).filter(|init_limit| init_limit.holder == Some(me));
+    index.zip(init_limit).is_some_and(|(index, init_limit)| index >= init_limit.payload)
 }
 
 /// May `me` prepare a lock where another one was prepared that nobody ever knew of?
 fn prepared_again(block: BlockNo, me: Holder, view: &View) -> Result<(), String> {
     let geometry = &view.known.geometry;
-    let cluster = geometry.cluster_of(block).map(|index| geometry.cluster_start(index));
-    let cluster = cluster.and_then(|cluster| view.lock(cluster));
-    if cluster.is_some_and(|cluster| may_use(&cluster, me, view)) {
+    let group = geometry.group_of(block).map(|index| geometry.group_start(index));
+    let group = group.and_then(|group| view.lock(group));
+    if group.is_some_and(|group| may_use(&group, me, view)) {
         return Ok(());
     }
     Err(format!("R5: {me} prepares lock {block} in a cluster that is not its own"))
 }
 
-/// May `me` use what it likes of the cluster under this lock? It holds it, or it is its journal.
-fn may_use(cluster: &Lock, me: Holder, view: &View) -> bool {
-    if let Some(holder) = cluster.holder {
+/// May `me` use what it likes of the group under this lock? It holds it, or it is its journal.
+fn may_use(group: &Lock, me: Holder, view: &View) -> bool {
+    if let Some(holder) = group.holder {
         return holder == me || view.recovers(me, holder);
     }
-    let slot = SlotNo(u32::try_from(cluster.payload).unwrap_or(u32::MAX));
+    let slot = SlotNo(u32::try_from(group.payload).unwrap_or(u32::MAX));
     let claimer = || view.life(slot).and_then(|life| life.claimer);
-    cluster.object == LockObject::Journal && (slot == me.slot || claimer() == Some(me))
+    group.object == LockObject::Journal && (slot == me.slot || claimer() == Some(me))
 }
 
 /// May `me` change this lock so?
@@ -283,7 +283,7 @@ fn lock_changes(
     let fine = match (before.mode, before.holder) {
         (LockMode::Exclusive, Some(holder)) if holder == me => true,
         (LockMode::Exclusive, Some(holder)) => view.is_stale(holder) || view.recovers(me, holder),
-        (LockMode::Free | LockMode::Void, _) => after.holder.is_none_or(|holder| holder == me),
+        (LockMode::Free | LockMode::Deleted, _) => after.holder.is_none_or(|holder| holder == me),
         _ => true,
     };
     if fine {
@@ -296,9 +296,9 @@ fn lock_changes(
 }
 
 /// May a slot change so?
-fn pulse_changes(landing: &Landing<'_>, view: &View) -> Result<(), String> {
-    let Place::Pulse(slot) = view.known.place(landing.at) else { return Ok(()) };
-    let decode = |bytes| Pulse::decode(bytes, view.known.volume, slot).ok();
+fn heartbeat_changes(landing: &Landing<'_>, view: &View) -> Result<(), String> {
+    let Place::Heartbeat(slot) = view.known.place(landing.at) else { return Ok(()) };
+    let decode = |bytes| Heartbeat::decode(bytes, view.known.volume, slot).ok();
     let (Some(before), Some(after)) = (landing.before.and_then(decode), decode(landing.after))
     else {
         return Ok(());
@@ -309,12 +309,14 @@ fn pulse_changes(landing: &Landing<'_>, view: &View) -> Result<(), String> {
             before.incarnation, after.incarnation
         ));
     }
-    let is_life = |pulse: &Pulse| matches!(pulse.state, PulseState::Joining | PulseState::Live);
+    let is_life = |heartbeat: &Heartbeat| {
+        matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live)
+    };
     if is_life(&after) && is_life(&before) && after.run != before.run {
         return Err(format!("slot {slot} went from one living program to another"));
     }
-    if after.state == PulseState::Free
-        && before.state != PulseState::Free
+    if after.state == HeartbeatState::Free
+        && before.state != HeartbeatState::Free
         && after.incarnation <= before.incarnation
     {
         return Err(format!("slot {slot} became free without a new life"));

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use lunfs_core::check::{Options, check};
 
 use crate::clock::HostClock;
-use crate::disk::HostDisk;
+use crate::disk::HostLun;
 use crate::disk::faults::SECOND;
 use crate::executor::Owner;
 use crate::world::World;
@@ -20,7 +20,7 @@ pub fn walk(world: &Rc<World>, when: &str) {
     world.meet(|met| met.walks += 1);
     world.note(Owner::WORLD, "walk", 0, "");
     let clock = HostClock::exact(&world.executor);
-    let disk = HostDisk::new(&world.disk, Owner::WORLD, &clock);
+    let disk = HostLun::new(&world.disk, Owner::WORLD, &clock);
     let walking = async move {
         let options = Options { offline: true, ..Options::default() };
         check(&disk, &options).await

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use lunfs_core::env::{Capabilities, Clock, Compared, Disk, Instant, IoError};
+use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, Lun};
 
-use super::SharedDisk;
+use super::SharedLun;
 use super::faults::Request;
 use super::medium::Bytes;
 use super::op::{Outcome, Wanted};
@@ -16,19 +16,19 @@ type Answer<T> = LocalBoxFuture<'static, Result<T, IoError>>;
 
 /// One program's way to the disk. A request is submitted when the method is called, not when its
 /// answer is first asked for, but for a compare-and-write that has to lock its unit.
-pub struct HostDisk {
-    disk: Rc<SharedDisk>,
+pub struct HostLun {
+    disk: Rc<SharedLun>,
     owner: Owner,
     clock: HostClock,
     /// What requests without data carry.
     nothing: Bytes,
 }
 
-impl HostDisk {
+impl HostLun {
     /// The way of `owner`, whose lease is measured with `clock`.
-    pub fn new(disk: &Rc<SharedDisk>, owner: Owner, clock: &HostClock) -> HostDisk {
+    pub fn new(disk: &Rc<SharedLun>, owner: Owner, clock: &HostClock) -> HostLun {
         let nothing = Rc::new(Vec::new());
-        HostDisk { disk: Rc::clone(disk), owner, clock: clock.clone(), nothing }
+        HostLun { disk: Rc::clone(disk), owner, clock: clock.clone(), nothing }
     }
 
     fn wanted(&self, request: Request, at: u64, len: u64, until: Instant) -> Wanted {
@@ -57,7 +57,7 @@ fn done(outcome: Outcome) -> Option<()> {
     matches!(outcome, Outcome::Done).then_some(())
 }
 
-impl Disk for HostDisk {
+impl Lun for HostLun {
     fn capabilities(&self) -> Capabilities {
         let logical_block = u32::try_from(self.disk.unit()).unwrap_or(u32::MAX);
         Capabilities { logical_block, size: self.disk.size() }
@@ -97,7 +97,7 @@ impl Disk for HostDisk {
         if !self.disk.shares_units.get() {
             return self.submit(wanted, compared);
         }
-        let way = HostDisk::new(&self.disk, self.owner, &self.clock);
+        let way = HostLun::new(&self.disk, self.owner, &self.clock);
         Box::pin(async move {
             let _unit = way.disk.lock_unit(way.owner, at).await?;
             way.submit(wanted, compared).await

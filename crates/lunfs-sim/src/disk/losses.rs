@@ -6,10 +6,10 @@ use std::rc::Rc;
 use super::medium::Medium;
 use super::plan::{Step, Verdict};
 use super::reads::Reads;
-use super::{DRAIN_MAX, Inner, SharedDisk, index, plan};
+use super::{DRAIN_MAX, Inner, SharedLun, index, plan};
 use crate::executor::Owner;
 
-impl SharedDisk {
+impl SharedLun {
     /// The pause of `owner` is over: what it submitted goes to the device.
     pub fn resume(self: &Rc<Self>, owner: Owner) {
         let held: Vec<u64> = {

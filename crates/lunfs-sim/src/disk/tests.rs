@@ -1,5 +1,5 @@
 use futures_util::future::join;
-use lunfs_core::env::{Disk, Instant, IoError};
+use lunfs_core::env::{Instant, IoError, Lun};
 
 use super::*;
 use crate::clock::HostClock;
@@ -10,7 +10,7 @@ const B: Owner = Owner(2);
 
 struct Bench {
     executor: Rc<Executor>,
-    disk: Rc<SharedDisk>,
+    disk: Rc<SharedLun>,
 }
 
 impl Bench {
@@ -24,12 +24,12 @@ impl Bench {
             before: Before::Zeroes,
             latency: Latency::USUAL,
         };
-        let disk = SharedDisk::new(&executor, &trace, Chance::new(seed ^ 1), model);
+        let disk = SharedLun::new(&executor, &trace, Chance::new(seed ^ 1), model);
         Bench { executor, disk }
     }
 
-    fn handle(&self, owner: Owner) -> HostDisk {
-        HostDisk::new(&self.disk, owner, &HostClock::exact(&self.executor))
+    fn handle(&self, owner: Owner) -> HostLun {
+        HostLun::new(&self.disk, owner, &HostClock::exact(&self.executor))
     }
 
     /// Runs a future as a task of `owner` until it ends.

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use lunfs_core::env::IoError;
 
-use super::SharedDisk;
+use super::SharedLun;
 use super::faults::{MILLISECOND, SECOND};
 use crate::chance::Chance;
 use crate::executor::Owner;
@@ -21,7 +21,7 @@ const WAIT_MAX: u64 = 2 * SECOND;
 
 /// The lock of a unit, held until dropped.
 pub struct UnitLock {
-    disk: Rc<SharedDisk>,
+    disk: Rc<SharedLun>,
     unit: u64,
     owner: Owner,
 }
@@ -35,7 +35,7 @@ impl Drop for UnitLock {
     }
 }
 
-impl SharedDisk {
+impl SharedLun {
     /// From now on compare-and-writes take larger units.
     pub fn share_units(&self) {
         self.shares_units.set(self.unit < UNIT);

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use lunfs_core::env::Env;
 use lunfs_core::range_lock::{Gone, ImageUse};
 use lunfs_core::{
-    Access, AclKind, Attr, Error, FileId, FileKind, Kind, New, RangeWish, Result, SetAttr, Turn,
+    Access, AclKind, Attr, Error, FileId, FileKind, Kind, New, RangeRequest, Result, SetAttr, Turn,
     Volume, Writer, XattrMode,
 };
 use lunfs_format::{LockCall, RangeMode};
@@ -20,7 +20,7 @@ pub const RDEV: u64 = 0x0103;
 /// Owner and group of all files.
 pub const OWNER: (u32, u32) = (7, 8);
 
-/// The name of links whose targets do not fit into their descriptors.
+/// The name of links whose targets do not fit into their inodes.
 pub const FAR: &str = "far";
 /// Who may keep no set-id bits: of another group than all files.
 const STRANGER: Writer = Writer { keeps_set_ids: false, gid: OWNER.1 + 1 };
@@ -104,7 +104,7 @@ impl Host {
             }
             Step::AdoptDisk(path) => {
                 let (dir, name) = split(path);
-                v.adopt_disk(self.find(dir).await?, name.as_bytes()).await.map(drop)
+                v.convert_to_disk(self.find(dir).await?, name.as_bytes()).await.map(drop)
             }
             Step::DeleteDisk { path, if_no_snapshots } => {
                 let (dir, name) = split(path);
@@ -146,7 +146,7 @@ impl Host {
             }
             Step::Sync => v.sync().await,
             Step::Idle(ms) => {
-                lunfs_doors::sleep(env, *ms).await;
+                lunfs_testkit::sleep(env, *ms).await;
                 Ok(())
             }
             Step::Unmount => v.unmount().await,
@@ -182,7 +182,7 @@ impl Host {
                         rest.split_at(usize::try_from(piece.len).expect("a part of them"));
                     rest = behind;
                     let place = piece.at.expect("what is written has a place");
-                    let written = env.disk.write(place, some.to_vec(), false, transfer.until).await;
+                    let written = env.lun.write(place, some.to_vec(), false, transfer.until).await;
                     if let Err(e) = written {
                         transfer.failed("a guest's write failed");
                         return Err(Error::new(Kind::Stopped, e.to_string()));
@@ -248,9 +248,9 @@ impl Host {
 }
 
 /// The one program that locks anything.
-fn byte_lock(byte: u64) -> RangeWish {
+fn byte_lock(byte: u64) -> RangeRequest {
     let (call, mode) = (LockCall::Fcntl, RangeMode::Write);
-    RangeWish { first: byte, last: byte, id: 1, handle: 1, pid: 1, call, mode }
+    RangeRequest { first: byte, last: byte, id: 1, handle: 1, pid: 1, call, mode }
 }
 
 fn new(path: &str, kind: FileKind) -> New {

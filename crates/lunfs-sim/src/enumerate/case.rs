@@ -6,7 +6,7 @@ use std::rc::Rc;
 use futures_util::future::{join, try_join};
 use lunfs_core::StopReason;
 use lunfs_core::env::Env;
-use lunfs_doors::{Time, mount, sleep};
+use lunfs_testkit::{Time, mount, sleep};
 
 use super::act::Host;
 use super::doors::doors;

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use futures_util::future::{join, join_all};
 use lunfs_core::env::Env;
 use lunfs_core::{AclKind, Fallocate, FileKind, FormatOptions, Volume, format_volume};
-use lunfs_doors::{Time, mount, sleep};
 use lunfs_format::{Sizes, Timing};
+use lunfs_testkit::{Time, mount, sleep};
 
 use super::act::{FAR, Host};
 use super::doors::doors;
@@ -17,28 +17,28 @@ use super::recorder::Recorder;
 use super::step::{CAPABILITY, Step};
 use super::survivor::{Place, guarded};
 
-/// Blocks of a cluster: the smallest there is.
-const CLUSTER: u32 = 1024;
+/// Blocks of a group: the smallest there is.
+const GROUP: u32 = 1024;
 /// Slots of the volume: as few as there may be, since whoever joins reads all.
 const SLOTS: u32 = 64;
 /// Hosts that have a journal.
 const HOSTS: usize = 4;
-/// Entries of the directory that the next name turns from one within its descriptor into a node.
+/// Entries of the directory that the next name turns from one within its inode into a node.
 pub const INLINE_FULL: usize = 10;
 /// Entries of the directory whose only node the next name splits.
 pub const LEAF_FULL: usize = 17;
 /// Entries of the directory with two leaves, and how many go until they are one leaf again, within
-/// the descriptor.
+/// the inode.
 pub const TWO_LEAVES: usize = 18;
 /// See [`TWO_LEAVES`].
 pub const MERGES: usize = 14;
 
-/// The file that takes all space, how many file blocks it takes, and where they end.
+/// The file that takes all space, how many extents it takes, and where they end.
 pub const FILLER: &str = "filler";
 const FILLER_BLOCKS: u64 = 840;
-const FILE_BLOCK: u64 = 256 << 10;
+const EXTENT: u64 = 256 << 10;
 /// Where the next one would begin.
-pub const FILLER_END: u64 = FILLER_BLOCKS * FILE_BLOCK;
+pub const FILLER_END: u64 = FILLER_BLOCKS * EXTENT;
 
 /// A volume at rest, and what is on it.
 pub struct Fixture {
@@ -101,7 +101,7 @@ fn steps() -> Vec<Step> {
     steps.extend([write("k", 5000, 6000, 12), write("k", 530_000, 5000, 13)]);
     let (from, to) = ("k".to_owned(), "kc".to_owned());
     steps.push(Step::Clone { from, snapshot: Some("old"), to });
-    // One with two snapshots and nothing beside them: some file blocks are in all three layers.
+    // One with two snapshots and nothing beside them: some extents are in all three layers.
     steps.extend([Step::CreateDisk("q".into(), 600_000), write("q", 0, 40_000, 14)]);
     steps.extend([write("q", 262_144, 16_384, 15), Step::Snapshot("q".into(), "first")]);
     steps.extend([write("q", 8192, 5000, 16), write("q", 530_000, 5000, 17)]);
@@ -116,12 +116,12 @@ fn steps() -> Vec<Step> {
     steps
 }
 
-/// Takes all space of the clusters that are initialised, one file block after the other.
+/// Takes all space of the groups that are initialised, one extent after the other.
 fn fill_up(blocks: u64) -> Vec<Step> {
     let keep_size = true;
     let block = |number| Step::Fallocate {
         path: FILLER.into(),
-        at: number * FILE_BLOCK,
+        at: number * EXTENT,
         len: 1,
         mode: Fallocate::Allocate { keep_size },
     };
@@ -137,12 +137,12 @@ pub enum Kind {
     Usual,
     /// Nobody has ever mounted it.
     New,
-    /// The next file block lies behind the frontier.
+    /// The next extent lies behind the initialised limit.
     Full,
 }
 
 impl Kind {
-    fn clusters(self) -> u64 {
+    fn groups(self) -> u64 {
         match self {
             Kind::Usual | Kind::New => 16,
             Kind::Full => 70,
@@ -161,7 +161,7 @@ impl Kind {
 impl Fixture {
     /// Prepares a volume; but for a new one, `HOSTS` hosts have had a journal on it.
     pub fn build(kind: Kind) -> Result<Fixture, String> {
-        let size = (2048 + kind.clusters() * u64::from(CLUSTER)) * 4096;
+        let size = (2048 + kind.groups() * u64::from(GROUP)) * 4096;
         let time = Time::begin();
         let disk = Rc::new(Recorder::<()>::quick(Image::used(), size));
         let env = doors(disk.clone(), &time, 1);
@@ -170,7 +170,7 @@ impl Fixture {
                 label: "enumerated".into(),
                 timing: Timing::FAST,
                 sizes: Sizes {
-                    cluster_blocks: Some(CLUSTER),
+                    group_blocks: Some(GROUP),
                     slot_count: Some(SLOTS),
                     ..Sizes::default()
                 },
@@ -212,8 +212,8 @@ async fn fill(env: &Env, hosts: &[Rc<Volume>], steps: &[Step]) -> Result<Tree, S
 
 #[cfg(test)]
 mod tests {
-    use lunfs_doors::Limits;
-    use lunfs_format::{FRONTIER_LOCK, Lock, RECORD};
+    use lunfs_format::{INIT_LIMIT_LOCK, Lock, RECORD};
+    use lunfs_testkit::Limits;
 
     use super::super::act::look;
     use super::super::operation::{of_a_full_volume, operations};
@@ -248,9 +248,9 @@ mod tests {
         (disk.visible(), told.expect("it ends"))
     }
 
-    fn frontier(fixture: &Fixture, image: &Image) -> u64 {
-        let bytes = image.read(FRONTIER_LOCK.offset(), RECORD);
-        Lock::decode(&bytes, fixture.place.volume, FRONTIER_LOCK).expect("a lock").payload
+    fn init_limit(fixture: &Fixture, image: &Image) -> u64 {
+        let bytes = image.read(INIT_LIMIT_LOCK.offset(), RECORD);
+        Lock::decode(&bytes, fixture.place.volume, INIT_LIMIT_LOCK).expect("a lock").payload
     }
 
     #[test]
@@ -288,11 +288,11 @@ mod tests {
     }
 
     #[test]
-    fn the_next_file_block_of_a_full_volume_moves_the_frontier() {
+    fn the_next_extent_of_a_full_volume_moves_the_init_limit() {
         let fixture = Fixture::build(Kind::Full).expect("prepares");
-        let before = frontier(&fixture, &fixture.image);
+        let before = init_limit(&fixture, &fixture.image);
         let (image, _) = after(&fixture, &of_a_full_volume()[0].steps, FILLER);
-        assert!(frontier(&fixture, &image) > before, "still {before} clusters");
+        assert!(init_limit(&fixture, &image) > before, "still {before} clusters");
     }
 
     #[test]

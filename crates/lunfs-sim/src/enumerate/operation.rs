@@ -366,7 +366,7 @@ pub fn of_the_first_host() -> Vec<Operation> {
     vec![operation("first-mount", "f", [create("f", FileKind::File), write("f", 0, 5000, 50)])]
 }
 
-/// What happens on a volume whose next file block lies behind the frontier.
+/// What happens on a volume whose next extent lies behind the initialised limit.
 pub fn of_a_full_volume() -> Vec<Operation> {
     let keep_size = true;
     let more = fallocate(FILLER, FILLER_END, 1, Fallocate::Allocate { keep_size });

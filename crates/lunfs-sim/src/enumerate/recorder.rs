@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_core::env::{Answer, Capabilities, Clock, Compared, Disk, Instant, IoError};
-use lunfs_doors::Time;
+use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, IoFuture, Lun};
+use lunfs_testkit::Time;
 
 use super::image::Image;
 
@@ -109,7 +109,7 @@ impl<M: 'static> Recorder<M> {
         self.state.borrow_mut().note(Event::Mark(mark));
     }
 
-    fn after<T: 'static>(&self, wait: Duration, then: impl FnOnce() -> T + 'static) -> Answer<T> {
+    fn after<T: 'static>(&self, wait: Duration, then: impl FnOnce() -> T + 'static) -> IoFuture<T> {
         let Some(time) = &self.time else {
             let value = then();
             return Box::pin(async { value });
@@ -122,17 +122,23 @@ impl<M: 'static> Recorder<M> {
     }
 }
 
-impl<M: 'static> Disk for Recorder<M> {
+impl<M: 'static> Lun for Recorder<M> {
     fn capabilities(&self) -> Capabilities {
         Capabilities { logical_block: 512, size: self.size }
     }
 
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let state = Rc::clone(&self.state);
         self.after(READ, move || Ok(state.borrow().visible.read(at, len)))
     }
 
-    fn write(&self, at: u64, data: Vec<u8>, fua: bool, _: Instant) -> Answer<Result<(), IoError>> {
+    fn write(
+        &self,
+        at: u64,
+        data: Vec<u8>,
+        fua: bool,
+        _: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
         let (state, data) = (Rc::clone(&self.state), Rc::<[u8]>::from(data));
         let id = {
             let mut state = state.borrow_mut();
@@ -149,7 +155,7 @@ impl<M: 'static> Disk for Recorder<M> {
         })
     }
 
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         let state = Rc::clone(&self.state);
         let id = {
             let mut state = state.borrow_mut();
@@ -169,7 +175,7 @@ impl<M: 'static> Disk for Recorder<M> {
         expect: Vec<u8>,
         new: Vec<u8>,
         _: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         let state = Rc::clone(&self.state);
         let written = {
             let mut state = state.borrow_mut();
@@ -188,7 +194,7 @@ impl<M: 'static> Disk for Recorder<M> {
         })
     }
 
-    fn unmap(&self, _: u64, _: u64, _: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, _: u64, _: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
         Box::pin(async { Ok(()) })
     }
 }

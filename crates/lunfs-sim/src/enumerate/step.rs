@@ -116,7 +116,7 @@ pub enum Step {
     UnlockImage(Path),
     /// `Volume::create_disk`.
     CreateDisk(Path, u64),
-    /// `Volume::adopt_disk`.
+    /// `Volume::convert_to_disk`.
     AdoptDisk(Path),
     /// `Volume::delete_disk`.
     DeleteDisk {

@@ -9,10 +9,10 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use lunfs_core::check::{Options, check};
-use lunfs_core::env::{Disk, Env};
+use lunfs_core::env::{Env, Lun};
 use lunfs_core::{Counters, Volume};
-use lunfs_doors::{Limits, Time, mount, sleep};
-use lunfs_format::{Geometry, Pulse, PulseState, RECORD, SlotNo, VolumeId};
+use lunfs_format::{Geometry, Heartbeat, HeartbeatState, RECORD, SlotNo, VolumeId};
+use lunfs_testkit::{Limits, Time, mount, sleep};
 
 use super::act::look;
 use super::doors::doors;
@@ -43,7 +43,8 @@ impl Place {
         let in_use = |slot: &u32| {
             let slot = SlotNo(*slot);
             let bytes = image.read(self.geometry.slot_offset(slot), RECORD);
-            !Pulse::decode(&bytes, self.volume, slot).is_ok_and(|p| p.state == PulseState::Free)
+            !Heartbeat::decode(&bytes, self.volume, slot)
+                .is_ok_and(|p| p.state == HeartbeatState::Free)
         };
         (0..SLOTS).filter(in_use).count() as u64
     }
@@ -192,7 +193,7 @@ impl Survivor {
     }
 }
 
-fn walked(disk: &dyn Disk) -> Option<String> {
+fn walked(disk: &dyn Lun) -> Option<String> {
     let time = Time::begin();
     let options = Options { offline: true, progress: None };
     let walk = async { Ok(check(disk, &options).await) };

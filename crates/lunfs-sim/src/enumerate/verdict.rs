@@ -3,7 +3,7 @@
 //! Names, links and extended attributes are as after one of the steps, and not before the last one
 //! that was made durable. Permissions, size and each logical block of the contents of a file are
 //! each as after some step, and not before the last one that was made durable for that file
-//! (docs/guarantees.md); a file that is cut may have lost a part of its whole file blocks. Set-id
+//! (docs/guarantees.md); a file that is cut may have lost a part of its whole extents. Set-id
 //! bits and capabilities stay away once they were cleared for a writer. Nothing is ever anything
 //! else.
 
@@ -15,8 +15,8 @@ use super::recorder::UNIT;
 use super::seen::{Face, Seen, hash, unit};
 use super::step::{CAPABILITY, Step};
 
-/// Bytes of a file block.
-const FILE_BLOCK: u64 = 256 << 10;
+/// Bytes of an extent.
+const EXTENT: u64 = 256 << 10;
 
 /// What was reached when a crash came.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,7 +178,7 @@ impl History {
 /// A file that is cut loses its blocks from the end, some in each transaction.
 fn is_between(sizes: &[u64], size: u64) -> bool {
     let is_cut = |pair: &[u64]| pair[1] < size && size < pair[0];
-    size.is_multiple_of(FILE_BLOCK) && sizes.windows(2).any(is_cut)
+    size.is_multiple_of(EXTENT) && sizes.windows(2).any(is_cut)
 }
 
 fn least_names(tree: &Tree) -> BTreeMap<Number, &String> {

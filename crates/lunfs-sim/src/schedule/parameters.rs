@@ -16,8 +16,8 @@ use crate::world::WorldOptions;
 
 /// Most hosts of a world.
 pub const HOSTS_MAX: u64 = 8;
-/// Bytes of a cluster on simulated volumes.
-const CLUSTER: u64 = 4 << 20;
+/// Bytes of a group on simulated volumes.
+const GROUP: u64 = 4 << 20;
 
 /// What one run is like.
 #[derive(Clone, Debug)]
@@ -370,8 +370,8 @@ fn draw_disk(chance: &Chance, seed: u64, hosts: u64, slots: u32) -> DiskModel {
     let unit = *chance.pick(&[512, 512, 512, 4096]);
     let size = if chance.percent(15) {
         // A tiny volume is full all the time: every host has a journal, little is left.
-        let heads = ((4 << 20) + u64::from(slots) * 8 * u64::from(unit)).next_multiple_of(CLUSTER);
-        heads + (hosts + chance.between(3, 5)) * CLUSTER
+        let heads = ((4 << 20) + u64::from(slots) * 8 * u64::from(unit)).next_multiple_of(GROUP);
+        heads + (hosts + chance.between(3, 5)) * GROUP
     } else {
         *chance.pick(&[128, 256, 256, 512]) << 20
     };

@@ -91,7 +91,7 @@ impl Totals {
             ("hosts stopped by a disk that went back in time", met.stops_by_return),
             ("reads that lied", met.reads_that_lied),
             ("compare-and-writes whose flush failed", met.failed_flushes),
-            ("last words", met.last_words),
+            ("last words", met.exit_records),
             ("audits with loss", met.audits_with_loss),
             ("snapshots", met.snapshots),
             ("rollbacks", met.rollbacks),

@@ -59,7 +59,7 @@ pub enum Kind {
     /// Snapshots and clones of disks, and writes to them.
     Guest,
     /// Locks of ranges, as databases and machines take them.
-    Locker,
+    LockOwner,
     /// Works a little, then its host unmounts and mounts again.
     Visitor,
 }
@@ -77,7 +77,7 @@ impl Kind {
         Kind::Digger,
         Kind::Labeler,
         Kind::Guest,
-        Kind::Locker,
+        Kind::LockOwner,
         Kind::Visitor,
     ];
 
@@ -119,7 +119,7 @@ impl Kind {
                 (10, Act::Allocate),
                 (10, Act::Names),
             ],
-            Kind::Locker => &[(85, Act::Ranges), (10, Act::Data), (5, Act::Names)],
+            Kind::LockOwner => &[(85, Act::Ranges), (10, Act::Data), (5, Act::Names)],
             Kind::Visitor => &[(3, Act::Leave), (57, Act::Data), (40, Act::Names)],
         }
     }

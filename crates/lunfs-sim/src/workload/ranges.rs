@@ -4,12 +4,12 @@ use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use lunfs_core::range_lock::Gone;
-use lunfs_core::{FileId, Kind, RangeWish, Turn};
-use lunfs_format::{Incarnation, LOCK_LAST, LockCall, Pulse, RECORD, RangeMode, SlotNo};
+use lunfs_core::{FileId, Kind, RangeRequest, Turn};
+use lunfs_format::{Heartbeat, Incarnation, LOCK_LAST, LockCall, RECORD, RangeMode, SlotNo};
 
 use super::{Next, Worker};
 use crate::disk::faults::{MILLISECOND, SECOND};
-use crate::model::ranges::{Locker, UNITS, bytes};
+use crate::model::ranges::{LockOwner, UNITS, bytes};
 
 impl Worker {
     /// Locks some ranges of a common file, has them for a while, and gives them up; or its host
@@ -40,11 +40,11 @@ impl Worker {
         self.give_up_ranges(number, file).await
     }
 
-    fn draw_range(&self) -> RangeWish {
+    fn draw_range(&self) -> RangeRequest {
         let is_flock = self.chance.percent(25);
         let (a, b) = (self.chance.below(UNITS), self.chance.below(UNITS));
         let (first, last) = if is_flock { (0, LOCK_LAST) } else { bytes(a.min(b), a.max(b)) };
-        RangeWish {
+        RangeRequest {
             first,
             last,
             id: self.index as u64,
@@ -59,21 +59,21 @@ impl Worker {
     fn is_life_over(&self, (slot, incarnation): (u32, u64)) -> bool {
         let Some((volume, geometry)) = self.world.checkers.volume() else { return false };
         let slot = SlotNo(slot);
-        let decode = |bytes: &[u8]| Pulse::decode(&bytes[..RECORD], volume, slot);
-        let pulse = self.world.disk.look(geometry.slot_offset(slot), decode);
-        pulse.is_ok_and(|pulse| pulse.incarnation > Incarnation(incarnation))
+        let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], volume, slot);
+        let heartbeat = self.world.disk.look(geometry.slot_offset(slot), decode);
+        heartbeat.is_ok_and(|heartbeat| heartbeat.incarnation > Incarnation(incarnation))
     }
 
     async fn lock_range(
         &self,
         number: u64,
         file: FileId,
-        wish: &RangeWish,
+        wish: &RangeRequest,
         may_be_in_a_circle: bool,
     ) -> Next {
-        let locker = Locker::of(self.volume.me(), wish);
+        let lock_owner = LockOwner::of(self.volume.me(), wish);
         self.say(|| format!("worker {} locks of file {number}: {wish:?}", self.index));
-        self.world.model.with_ranges(|ranges| ranges.ask(number, locker, wish));
+        self.world.model.with_ranges(|ranges| ranges.ask(number, lock_owner, wish));
         let turn = Turn::new(self.chance.percent(60));
         let _step = self.world.progress.begin(self.owner, "lock_range");
         let mut locking = pin!(self.volume.lock_range(file, wish, &turn));
@@ -98,7 +98,7 @@ impl Worker {
             Ok(()) => {
                 let is_over = |life| self.is_life_over(life);
                 let had = |ranges: &mut crate::model::ranges::Ranges| {
-                    ranges.had(number, locker, wish, is_over)
+                    ranges.had(number, lock_owner, wish, is_over)
                 };
                 match self.world.model.with_ranges(had) {
                     Ok(dead) => self.world.meet(|met| met.ranges_of_the_dead += dead),
@@ -122,15 +122,15 @@ impl Worker {
     }
 
     /// Who has a lock all the time while somebody asks is found, or somebody else.
-    async fn ask_about_range(&self, number: u64, file: FileId, wish: &RangeWish) -> Next {
-        let locker = Locker::of(self.volume.me(), wish);
-        let against = || self.world.model.with_ranges(|all| all.against(number, locker, wish));
+    async fn ask_about_range(&self, number: u64, file: FileId, wish: &RangeRequest) -> Next {
+        let lock_owner = LockOwner::of(self.volume.me(), wish);
+        let against = || self.world.model.with_ranges(|all| all.against(number, lock_owner, wish));
         let before = against();
         let _step = self.world.progress.begin(self.owner, "find_range_lock");
         match self.volume.find_range_lock(file, wish).await {
             Ok(None) => {
                 let after = against();
-                let is_lost = |other: &&(Locker, u64)| {
+                let is_lost = |other: &&(LockOwner, u64)| {
                     after.contains(other) && !self.is_life_over(other.0.life)
                 };
                 if let Some((other, _)) = before.iter().find(is_lost) {
@@ -146,11 +146,11 @@ impl Worker {
 
     async fn give_up_ranges(&self, number: u64, file: FileId) -> Next {
         let _step = self.world.progress.begin(self.owner, "unlock_range");
-        let all = RangeWish { first: 0, last: LOCK_LAST, ..self.draw_range() };
-        let both = [LockCall::Fcntl, LockCall::Flock].map(|call| RangeWish { call, ..all });
+        let all = RangeRequest { first: 0, last: LOCK_LAST, ..self.draw_range() };
+        let both = [LockCall::Fcntl, LockCall::Flock].map(|call| RangeRequest { call, ..all });
         for wish in &both {
-            let locker = Locker::of(self.volume.me(), wish);
-            self.world.model.with_ranges(|ranges| ranges.unlock(number, locker, wish));
+            let lock_owner = LockOwner::of(self.volume.me(), wish);
+            self.world.model.with_ranges(|ranges| ranges.unlock(number, lock_owner, wish));
         }
         if self.chance.percent(50) {
             self.volume.leave_ranges(file, Gone::Handle(all.handle)).await;

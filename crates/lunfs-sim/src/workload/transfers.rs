@@ -17,7 +17,7 @@ impl Worker {
         let Some(transfer) = self.volume.transfer_to(id, at, bytes.len() as u64).await? else {
             return Ok(false);
         };
-        let disk = self.world.env(self.owner).disk;
+        let disk = self.world.env(self.owner).lun;
         let mut rest = bytes;
         for piece in &transfer.pieces {
             let (some, behind) = rest.split_at(usize::try_from(piece.len).unwrap_or(0));
@@ -59,7 +59,7 @@ impl Worker {
         let Some(transfer) = self.volume.transfer_from(id, at, len as u64).await? else {
             return self.volume.read(id, at, len).await;
         };
-        let disk = self.world.env(self.owner).disk;
+        let disk = self.world.env(self.owner).lun;
         let mut found = Vec::new();
         for piece in &transfer.pieces {
             let some = usize::try_from(piece.len).unwrap_or(0);

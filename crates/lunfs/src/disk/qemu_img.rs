@@ -89,7 +89,7 @@ pub fn copy(
 
 /// Who brought it the image knows better what was wrong with that, and is heard last.
 fn all_words(mut words: Vec<String>, nbdkit: Option<Nbdkit>) -> String {
-    words.extend(nbdkit.map(|mut nbdkit| nbdkit.last_words()).unwrap_or_default());
+    words.extend(nbdkit.map(|mut nbdkit| nbdkit.exit_records()).unwrap_or_default());
     words.join("; ")
 }
 

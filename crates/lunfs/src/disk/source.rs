@@ -165,7 +165,7 @@ impl Nbdkit {
 
     /// Ends it, and returns its errors: it says them before it answers its client. They fit into a
     /// pipe, since that client gives up after the first ones.
-    pub fn last_words(&mut self) -> Vec<String> {
+    pub fn exit_records(&mut self) -> Vec<String> {
         self.end();
         let mut said = Vec::new();
         if let Some(mut stderr) = self.0.stderr.take() {

@@ -158,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// A pager that stands still took the pulses with it: the host was suspended, and then killed.
+    /// A pager that stands still took the heartbeats with it: the host was suspended, and then killed.
     #[test]
     fn who_reads_no_log_holds_nobody_up() {
         let (mut reader, pipe) = io::pipe().expect("a pipe");

@@ -98,8 +98,8 @@ impl Place {
         Host { point, leader }
     }
 
-    /// Overwrites the pulse of a slot (docs/format.md: 8 logical blocks a slot, from block 1024).
-    pub fn spoil_pulse(&self, slot: u64) {
+    /// Overwrites the heartbeat of a slot (docs/format.md: 8 logical blocks a slot, from block 1024).
+    pub fn spoil_heartbeat(&self, slot: u64) {
         let image = File::options().write(true).open(self.0.join("volume.img"));
         let at = 1024 * 4096 + slot * 8 * 512;
         image.expect("the image").write_all_at(&[0x5a; 512], at).expect("a write");

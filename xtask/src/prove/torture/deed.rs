@@ -7,9 +7,9 @@ use super::super::writer::Chance;
 pub enum Deed {
     /// All processes of a host at once: a machine dies.
     KillGroup,
-    /// Only the daemon: its parent has the last word.
+    /// Only the daemon: its parent has the exit record.
     KillDaemon,
-    /// Only the parent: nobody will have the last word.
+    /// Only the parent: nobody will have the exit record.
     KillParent,
     /// A host, and then the one that begins to recover it.
     KillRecoverer,

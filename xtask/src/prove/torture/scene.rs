@@ -134,7 +134,7 @@ impl Scene {
             for (life, before) in lives.zip(&before) {
                 if life.count_done()? <= *before {
                     is_done = false;
-                    if let Some(said) = life.last_words()? {
+                    if let Some(said) = life.exit_records()? {
                         bail!("life{} ended: {said}", life.number);
                     }
                 }
@@ -250,7 +250,7 @@ impl Scene {
 
     fn unmount(&mut self) -> Result<()> {
         let mut member = self.take();
-        self.end_lives(&mut member)?;
+        self.mark_slots_dead(&mut member)?;
         self.run_unmount(&member.host, &["unmount"])?;
         self.must_end(&mut member.host)
     }
@@ -259,14 +259,14 @@ impl Scene {
         let mut member = self.take();
         self.run_unmount(&member.host, &["unmount", "--force", "--deadline", "200ms"])?;
         self.must_end(&mut member.host)?;
-        self.end_lives(&mut member)
+        self.mark_slots_dead(&mut member)
     }
 
     fn terminate(&mut self) -> Result<()> {
         let mut member = self.take();
         kill_process(member.host.daemon().context("it has a daemon")?, Signal::TERM)?;
         self.must_end(&mut member.host)?;
-        self.end_lives(&mut member)
+        self.mark_slots_dead(&mut member)
     }
 
     fn run_unmount(&self, host: &Host, arguments: &[&str]) -> Result<()> {
@@ -283,7 +283,7 @@ impl Scene {
         .map(drop)
     }
 
-    fn end_lives(&mut self, member: &mut Member) -> Result<()> {
+    fn mark_slots_dead(&mut self, member: &mut Member) -> Result<()> {
         for mut life in member.lives.drain(..) {
             life.end()?;
             self.past.push(life);
@@ -297,7 +297,7 @@ impl Scene {
         self.must_end(&mut victim.host)?;
         self.clear(&victim.host)?;
         let count = victim.lives.len();
-        self.end_lives(&mut victim)?;
+        self.mark_slots_dead(&mut victim)?;
         if self.members.is_empty() {
             return Ok(());
         }
@@ -324,7 +324,7 @@ impl Scene {
         for member in &mut self.members {
             member.may_be_dead = false;
             for life in &mut member.lives {
-                if let Some(said) = life.last_words()? {
+                if let Some(said) = life.exit_records()? {
                     bail!("life{} on {} ended: {said}", life.number, member.host.name);
                 }
             }

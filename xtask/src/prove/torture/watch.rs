@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::super::world::Host;
 
-/// A host without a last word is silent for 12 s before anybody claims it.
+/// A host without an exit record is silent for 12 s before anybody claims it.
 const CLAIM_MAX: Duration = Duration::from_secs(20);
 
 /// The logs of some hosts from now on, and programs that want what a dead host had locked.

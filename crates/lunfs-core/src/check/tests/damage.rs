@@ -14,10 +14,10 @@ fn a_lock_that_does_not_fit_its_file_is_found() {
         &[
             ("/file: its lock is damaged", |s| s.flip(s.file, 70)),
             ("/held: its lock covers a cluster, not a descriptor", |s| {
-                s.edit_lock(s.held, |lock| lock.object = LockObject::Cluster);
+                s.edit_lock(s.held, |lock| lock.object = LockObject::Group);
             }),
             ("/file: its lock says that nothing is here any more", |s| {
-                s.edit_lock(s.file, |lock| lock.mode = LockMode::Void);
+                s.edit_lock(s.file, |lock| lock.mode = LockMode::Deleted);
             }),
             ("/file: its lock is in mode MultiWriter", |s| {
                 s.edit_lock(s.file, |lock| lock.mode = LockMode::MultiWriter);
@@ -42,20 +42,20 @@ fn a_body_that_does_not_fit_its_lock_is_found() {
                 s.edit(s.file, |d| d.version.birth = 1);
             }),
             ("/file: its body has version 2.3, its lock saw 2.4: a write was lost", |s| {
-                s.edit_lock(s.file, |lock| lock.stamp.version.count = 4);
+                s.edit_lock(s.file, |lock| lock.lvb.version.count = 4);
             }),
             ("/file: its body has version 2.3, but nobody holds its lock, which saw 2.2", |s| {
-                s.edit_lock(s.file, |lock| lock.stamp.version.count = 2);
+                s.edit_lock(s.file, |lock| lock.lvb.version.count = 2);
             }),
             ("/file: its body has the checksum", |s| {
-                s.edit_lock(s.file, |lock| lock.stamp.checksum ^= 1);
+                s.edit_lock(s.file, |lock| lock.lvb.checksum ^= 1);
             }),
             // A stale holder's body may be newer than the stamp, but not older.
             ("/held: its body has version 2.3, its lock saw 2.4: a write was lost", |s| {
-                s.edit_lock(s.held, |lock| lock.stamp.version.count = 4);
+                s.edit_lock(s.held, |lock| lock.lvb.version.count = 4);
             }),
             ("/pipe: it was deleted but is still referred to", |s| {
-                s.edit(s.pipe, |d| d.kind = FileKind::Void);
+                s.edit(s.pipe, |d| d.kind = FileKind::Deleted);
             }),
         ],
     );
@@ -70,11 +70,11 @@ fn a_name_that_leads_astray_is_found() {
                 s.edit_value("pipe", |value| value.addr = BlockNo(77));
             }),
             ("it lies over the lock or the header of cluster 2", |s| {
-                let start = s.superblock.geometry().cluster_start(2);
+                let start = s.superblock.geometry().group_start(2);
                 s.edit_value("pipe", |value| value.addr = start);
             }),
             ("it reaches over the end of cluster 0", |s| {
-                let end = s.superblock.geometry().cluster_start(1);
+                let end = s.superblock.geometry().group_start(1);
                 s.edit_value("pipe", |value| value.addr = BlockNo(end.0 - 1));
             }),
             ("/pipe leads to the orphan directory of slot 3, which must not have a name", |s| {
@@ -256,7 +256,7 @@ fn a_map_that_is_wrong_is_found() {
         &[
             ("/big has contents at block 3: it lies outside of all clusters", |s| put(s, 3, 1)),
             ("it reaches over the end of cluster 0", |s| {
-                put(s, s.superblock.geometry().cluster_start(1).0 - 4, 8);
+                put(s, s.superblock.geometry().group_start(1).0 - 4, 8);
             }),
             ("it lies in cluster 1, which is a journal", |s| put(s, s.journal.0 + 100, 8)),
             ("a key of 4 bytes is no file block of a map", |s| {
@@ -343,18 +343,18 @@ fn an_orphan_that_is_wrong_is_found() {
         &[
             ("it is an orphan but counts 1 links", |s| s.edit(s.deleted, |d| d.nlink = 1)),
             ("its lock is void but its body is not", |s| {
-                s.edit_lock(s.deleted_dir, |lock| lock.mode = LockMode::Void);
+                s.edit_lock(s.deleted_dir, |lock| lock.mode = LockMode::Deleted);
             }),
             ("it is a deleted directory with 1 names", |s| {
                 let entry = s.entry("pipe", s.pipe, FileKind::Fifo);
                 s.edit(s.deleted_dir, |d| d.content = inline(vec![entry]));
             }),
             ("it is void but still has content", |s| {
-                s.edit(s.half_voided, |d| d.content = inline(Vec::new()));
+                s.edit(s.half_reaped, |d| d.content = inline(Vec::new()));
             }),
-            ("its lock is damaged", |s| s.flip(s.voided, 70)),
+            ("its lock is damaged", |s| s.flip(s.reaped, 70)),
             ("means a file of birth 2, but one of birth 8", |s| {
-                s.edit_lock(s.voided, |lock| lock.generation.birth = 8);
+                s.edit_lock(s.reaped, |lock| lock.generation.birth = 8);
             }),
             ("an orphan has a value of 1 bytes", |s| {
                 s.edit_entries(s.orphans, |entries| entries[0].1.push(0));
@@ -426,7 +426,7 @@ fn a_block_that_is_used_twice_is_found() {
                 share(s, s.run_of(s.big, 0));
             }),
             ("as the descriptor of /pipe and as contents of /big", |s| share(s, s.pipe)),
-            ("as the descriptor of the orphan", |s| share(s, s.voided)),
+            ("as the descriptor of the orphan", |s| share(s, s.reaped)),
             ("as a tree node of /huge", |s| share(s, s.leaf_of(s.huge, 0))),
             ("as the descriptor of /", |s| share(s, s.root)),
         ],
@@ -436,8 +436,8 @@ fn a_block_that_is_used_twice_is_found() {
 #[test]
 fn a_bitmap_that_says_otherwise_is_found() {
     fn set(s: &Sample, at: BlockNo, len: u32, used: bool) {
-        let offset = u32::try_from(at.0 - s.superblock.clusters_start.0).unwrap();
-        s.edit_cluster(0, |cluster| cluster.bitmap.set_run(offset, len, used));
+        let offset = u32::try_from(at.0 - s.superblock.groups_start.0).unwrap();
+        s.edit_group(0, |group| group.bitmap.set_run(offset, len, used));
     }
     each_is_found(
         1,
@@ -453,7 +453,7 @@ fn a_bitmap_that_says_otherwise_is_found() {
     );
     let sample = Sample::new();
     for index in 0..12 {
-        sample.edit_cluster(2, |cluster| cluster.bitmap.set_run(10 + 2 * index, 1, true));
+        sample.edit_group(2, |group| group.bitmap.set_run(10 + 2 * index, 1, true));
     }
     let report = offline(&sample.disk);
     let errors: Vec<String> = report.errors().map(ToString::to_string).collect();

@@ -7,12 +7,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use lunfs_format::{
-    BLOCK, BlockNo, Pulse, RECORD, Sizes, SlotNo, Superblock, Timestamp, Timing, kind, kind_of,
+    BLOCK, BlockNo, Heartbeat, RECORD, Sizes, SlotNo, Superblock, Timestamp, Timing, kind, kind_of,
 };
 
 use crate::env::{
-    Answer, Capabilities, Clock, Compared, Disk, Env, Fence, FenceError, Instant, IoError, Life,
-    Rng,
+    Capabilities, Clock, Compared, Env, Fence, FenceError, Instant, IoError, IoFuture, Lun,
+    ProcessState, Rng,
 };
 use crate::format::{FormatOptions, format_volume};
 
@@ -84,22 +84,22 @@ impl Memory {
     }
 }
 
-impl Disk for Memory {
+impl Lun for Memory {
     fn capabilities(&self) -> Capabilities {
         let size = self.medium.borrow().bytes.len() as u64;
         Capabilities { logical_block: self.logical_block, size }
     }
 
-    fn read(&self, at: u64, len: usize) -> Answer<Result<Vec<u8>, IoError>> {
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         Box::pin(ready(self.read_now(at, len)))
     }
 
-    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> Answer<Result<(), IoError>> {
+    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> IoFuture<Result<(), IoError>> {
         self.put_at(at, &data);
         Box::pin(ready(Ok(())))
     }
 
-    fn flush(&self) -> Answer<Result<(), IoError>> {
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
         Box::pin(ready(Ok(())))
     }
 
@@ -109,11 +109,11 @@ impl Disk for Memory {
         _: Vec<u8>,
         _: Vec<u8>,
         _: Instant,
-    ) -> Answer<Result<Compared, IoError>> {
+    ) -> IoFuture<Result<Compared, IoError>> {
         unreachable!("a check changes nothing")
     }
 
-    fn unmap(&self, _: u64, _: u64, _: Instant) -> Answer<Result<(), IoError>> {
+    fn unmap(&self, _: u64, _: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
         unreachable!("a check changes nothing")
     }
 }
@@ -126,13 +126,13 @@ impl Fence for Nothing {
         Ok(true)
     }
     fn leave(&self, _: SlotNo) {}
-    fn life(&self, _: SlotNo) -> Life {
-        Life::Unknown
+    fn process_state(&self, _: SlotNo) -> ProcessState {
+        ProcessState::Unknown
     }
-    fn fence(&self, _: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn fence(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         Box::pin(ready(Ok(())))
     }
-    fn ended(&self, _: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn ended(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         Box::pin(async { Ok(()) })
     }
     fn method(&self) -> &'static str {
@@ -144,7 +144,7 @@ impl Clock for Nothing {
     fn now(&self) -> Instant {
         Instant(0)
     }
-    fn sleep_until(&self, _: Instant) -> Answer<()> {
+    fn sleep_until(&self, _: Instant) -> IoFuture<()> {
         Box::pin(ready(()))
     }
     fn wall(&self) -> Timestamp {
@@ -160,13 +160,13 @@ impl Rng for Nothing {
     }
 }
 
-/// An empty volume of four clusters.
+/// An empty volume of four groups.
 pub fn formatted(logical_block: u32) -> (Memory, Superblock) {
     let start = if logical_block == 512 { 2048 } else { 9216 };
     let disk = Memory::new(start + 4 * 1024, logical_block);
     let nothing = Rc::new(Nothing(RefCell::new(0)));
     let env = Env {
-        disk: Rc::new(disk.clone()),
+        lun: Rc::new(disk.clone()),
         fence: nothing.clone(),
         clock: nothing.clone(),
         rng: nothing,
@@ -192,7 +192,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// Makes the checksum of a record or block right again, so that damage reaches deeper.
 pub fn seal(bytes: &mut [u8]) {
     let len = match kind_of(bytes) {
-        Some(kind::PULSE | kind::DOORBELL | kind::LOCK) => RECORD,
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD,
         _ => BLOCK,
     };
     bytes[4..8].fill(0);

@@ -1,6 +1,6 @@
 //! A volume that hosts use while it is checked: what they are just changing is no damage.
 
-use lunfs_format::{BlockNo, FileKind, Holder, Incarnation, LockMode, PulseState, SlotNo};
+use lunfs_format::{BlockNo, FileKind, HeartbeatState, Holder, Incarnation, LockMode, SlotNo};
 
 use super::sample::{SLOT, STALE, Sample};
 use super::{Report, Severity, offline, online};
@@ -47,7 +47,7 @@ fn space_and_links_are_not_judged_while_hosts_are_live() {
     let sample = Sample::new();
     sample.live(HOST.slot, 1);
     sample.edit(sample.many, |d| d.nlink = 9);
-    sample.edit_cluster(2, |cluster| cluster.bitmap.set_run(10, 1, true));
+    sample.edit_group(2, |group| group.bitmap.set_run(10, 1, true));
     let report = online(&sample.disk);
     assert!(report.is_clean(), "{:#?}", report.findings);
     assert_eq!(severity(&report, "links: it says 9, there are 6"), Some(Severity::Note));
@@ -60,7 +60,7 @@ fn a_file_that_is_deleted_meanwhile_is_no_damage() {
     let sample = Sample::new();
     sample.live(HOST.slot, 1);
     let void = sample.changed_lock(sample.pipe, |lock| {
-        (lock.mode, lock.generation) = (LockMode::Void, lock.generation.next());
+        (lock.mode, lock.generation) = (LockMode::Deleted, lock.generation.next());
     });
     let dir = sample.changed_lock(sample.root, |lock| lock.generation = lock.generation.next());
     sample.disk.put_later(sample.root, sample.pipe, &void);
@@ -78,7 +78,7 @@ fn a_file_that_is_deleted_meanwhile_is_no_damage() {
 fn a_name_without_a_file_is_damage_if_nobody_changed_either() {
     let sample = Sample::new();
     sample.live(HOST.slot, 1);
-    sample.edit_lock(sample.pipe, |lock| lock.mode = LockMode::Void);
+    sample.edit_lock(sample.pipe, |lock| lock.mode = LockMode::Deleted);
     let report = online(&sample.disk);
     assert_eq!(
         severity(&report, "/pipe: its lock says that nothing is here"),
@@ -129,9 +129,9 @@ fn a_host_that_joins_meanwhile_is_no_holder_from_the_future() {
 #[test]
 fn a_journal_of_a_life_that_was_not_recovered_is_pending() {
     let sample = Sample::new();
-    for state in [PulseState::Live, PulseState::Dead] {
-        sample.edit_pulse(SLOT, |pulse| {
-            (pulse.state, pulse.incarnation) = (state, STALE.incarnation);
+    for state in [HeartbeatState::Live, HeartbeatState::Dead] {
+        sample.edit_heartbeat(SLOT, |heartbeat| {
+            (heartbeat.state, heartbeat.incarnation) = (state, STALE.incarnation);
         });
         let report = online(&sample.disk);
         assert!(report.is_clean(), "{:#?}", report.findings);

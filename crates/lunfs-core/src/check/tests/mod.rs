@@ -38,8 +38,8 @@ fn each_is_found(errors_max: usize, damages: &[Damage]) {
         damage(&sample);
         let report = offline(&sample.disk);
         for repair in &report.repairs {
-            if let Repair::Space { cluster, is, .. } = repair {
-                let before = &in_use[usize::try_from(*cluster).unwrap()];
+            if let Repair::Space { group, is, .. } = repair {
+                let before = &in_use[usize::try_from(*group).unwrap()];
                 assert_eq!(is.union(before), *is, "{needle:?} and a repair free what is in use");
             }
         }
@@ -58,8 +58,8 @@ fn a_new_volume_is_clean() {
         let counts = Report {
             directories: 1,
             blocks_used: 4 * 2 + 2,
-            blocks_free: 4 * (u64::from(superblock.cluster_blocks) - 2) - 2,
-            clusters: 4,
+            blocks_free: 4 * (u64::from(superblock.group_blocks) - 2) - 2,
+            groups: 4,
             ..Report::default()
         };
         assert_eq!(report, counts);
@@ -80,9 +80,9 @@ fn a_volume_with_something_of_everything_is_clean() {
     );
     assert!(report.is_clean());
     assert_eq!((report.files, report.directories, report.symlinks, report.others), (8, 3, 1, 1));
-    assert_eq!((report.orphans, report.clusters), (5, 4));
+    assert_eq!((report.orphans, report.groups), (5, 4));
     assert_eq!((report.live_slots, report.pending_journals), (vec![], vec![]));
-    let blocks = u64::from(sample.superblock.cluster_blocks);
+    let blocks = u64::from(sample.superblock.group_blocks);
     assert_eq!(report.blocks_used, blocks + 2 * 3 + sample.allocated());
     assert_eq!(report.blocks_used + report.blocks_free, 4 * blocks);
 }

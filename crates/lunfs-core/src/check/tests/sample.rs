@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::hash::Hasher;
 
 use lunfs_format::{
-    BLOCK, Bitmap, BlockNo, Cluster, Content, Descriptor, EntryBytes, EntryValue, FRONTIER_LOCK,
-    FileKind, Holder, Incarnation, JOURNAL_HEADERS, JOURNAL_ORPHANS, JOURNAL_RING, JournalHeader,
-    Lock, LockMode, LockObject, MapEntry, Node, NodeBlock, Pulse, PulseState, RECORD, RENAME_LOCK,
-    RecordEntry, RecordHead, SlotNo, Stamp, Superblock, Timestamp, Tree, Version, stored_checksum,
+    BLOCK, Bitmap, BlockNo, Content, EntryBytes, EntryValue, FileKind, Group, Heartbeat,
+    HeartbeatState, Holder, INIT_LIMIT_LOCK, Incarnation, Inode, JOURNAL_HEADERS, JOURNAL_ORPHANS,
+    JOURNAL_RING, JournalHeader, Lock, LockMode, LockObject, Lvb, MapEntry, Node, NodeBlock,
+    RECORD, RENAME_LOCK, RecordEntry, RecordHead, SlotNo, Superblock, Timestamp, Tree, Version,
+    stored_checksum,
 };
 
 use super::disk::{Memory, formatted};
@@ -38,12 +39,12 @@ pub struct Sample {
     pub link: BlockNo,
     pub pipe: BlockNo,
     pub deleted: BlockNo,
-    pub voided: BlockNo,
-    pub half_voided: BlockNo,
+    pub reaped: BlockNo,
+    pub half_reaped: BlockNo,
     pub deleted_dir: BlockNo,
     pub freed: BlockNo,
     pub orphans: BlockNo,
-    /// First block of the journal's cluster.
+    /// First block of the journal's group.
     pub journal: BlockNo,
     next: Cell<u64>,
 }
@@ -52,7 +53,7 @@ impl Sample {
     pub fn new() -> Sample {
         let (disk, superblock) = formatted(512);
         let geometry = superblock.geometry();
-        let journal = geometry.cluster_start(1);
+        let journal = geometry.group_start(1);
         let nowhere = BlockNo(0);
         let mut s = Sample {
             root: superblock.root,
@@ -73,8 +74,8 @@ impl Sample {
             link: nowhere,
             pipe: nowhere,
             deleted: nowhere,
-            voided: nowhere,
-            half_voided: nowhere,
+            reaped: nowhere,
+            half_reaped: nowhere,
             deleted_dir: nowhere,
             freed: nowhere,
         };
@@ -117,7 +118,7 @@ impl Sample {
         self.held = self.make(FileKind::File, |_, _| {});
         self.edit_lock(self.held, |lock| {
             (lock.mode, lock.holder) = (LockMode::Exclusive, Some(STALE));
-            lock.stamp = Stamp { version: Version { birth: BIRTH, count: 1 }, checksum: 7 };
+            lock.lvb = Lvb { version: Version { birth: BIRTH, count: 1 }, checksum: 7 };
         });
         self.many = self.make(FileKind::File, |_, d| d.nlink = 6);
         self.link = self.make(FileKind::Symlink, |_, d| {
@@ -167,12 +168,12 @@ impl Sample {
             let map = (3..7).map(|index| s.run(index, 2)).collect();
             d.content = Content::Tree(s.tree(d.owner, map, 2));
         });
-        self.voided = self.make(FileKind::Void, |_, d| d.nlink = 0);
-        self.edit_lock(self.voided, |lock| {
-            (lock.mode, lock.stamp) = (LockMode::Void, Stamp::default());
+        self.reaped = self.make(FileKind::Deleted, |_, d| d.nlink = 0);
+        self.edit_lock(self.reaped, |lock| {
+            (lock.mode, lock.lvb) = (LockMode::Deleted, Lvb::default());
         });
-        self.half_voided = self.make(FileKind::Void, |_, d| d.nlink = 0);
-        self.edit_lock(self.half_voided, |lock| {
+        self.half_reaped = self.make(FileKind::Deleted, |_, d| d.nlink = 0);
+        self.edit_lock(self.half_reaped, |lock| {
             (lock.mode, lock.holder) = (LockMode::Exclusive, Some(STALE));
         });
         self.deleted_dir = self.make(FileKind::Directory, |_, d| d.nlink = 0);
@@ -182,9 +183,9 @@ impl Sample {
     fn make_journal(&mut self) {
         self.edit_lock(self.journal, |lock| {
             (lock.object, lock.payload) = (LockObject::Journal, SLOT.0.into());
-            lock.stamp = Stamp::default();
+            lock.lvb = Lvb::default();
         });
-        let files = [self.deleted, self.voided, self.half_voided, self.deleted_dir];
+        let files = [self.deleted, self.reaped, self.half_reaped, self.deleted_dir];
         let mut entries: Vec<Entry> =
             files.iter().map(|at| (orphan_key(0, at.0, BIRTH), EntryBytes::new())).collect();
         entries.push((orphan_key(1, self.freed.0, 5), EntryBytes::new()));
@@ -217,23 +218,23 @@ impl Sample {
         };
         let at = self.journal.plus(JOURNAL_RING + 300);
         self.disk.put(at, &record.encode(self.superblock.volume, at)[..]);
-        self.edit_pulse(SLOT, |pulse| {
-            (pulse.incarnation, pulse.journal) = (LIFE, Some(self.journal));
+        self.edit_heartbeat(SLOT, |heartbeat| {
+            (heartbeat.incarnation, heartbeat.journal) = (LIFE, Some(self.journal));
         });
     }
 
-    /// Blocks allocated in the first cluster.
+    /// Blocks allocated in the first group.
     pub fn allocated(&self) -> u64 {
         self.next.get() - self.root.0
     }
 
-    /// Allocates blocks in the first cluster.
+    /// Allocates blocks in the first group.
     pub fn allocate(&self, len: u32) -> BlockNo {
         let at = BlockNo(self.next.get());
         self.next.set(at.0 + u64::from(len));
-        self.edit_cluster(0, |cluster| {
-            let offset = at.0 - self.superblock.clusters_start.0;
-            cluster.bitmap.set_run(u32::try_from(offset).unwrap(), len, true);
+        self.edit_group(0, |group| {
+            let offset = at.0 - self.superblock.groups_start.0;
+            group.bitmap.set_run(u32::try_from(offset).unwrap(), len, true);
         });
         at
     }
@@ -286,7 +287,7 @@ impl Sample {
     }
 
     /// An object with a free lock.
-    pub fn make(&self, kind: FileKind, fill: impl FnOnce(&Sample, &mut Descriptor)) -> BlockNo {
+    pub fn make(&self, kind: FileKind, fill: impl FnOnce(&Sample, &mut Inode)) -> BlockNo {
         let at = self.allocate(2);
         self.make_at(at, kind, BIRTH, fill);
         at
@@ -297,21 +298,21 @@ impl Sample {
         at: BlockNo,
         kind: FileKind,
         birth: u64,
-        fill: impl FnOnce(&Sample, &mut Descriptor),
+        fill: impl FnOnce(&Sample, &mut Inode),
     ) {
         let lock = Lock {
             mode: LockMode::Free,
-            object: LockObject::Descriptor,
+            object: LockObject::Inode,
             holder: None,
             generation: Version { birth, count: 5 },
             nonce: 1,
-            stamp: Stamp::default(),
+            lvb: Lvb::default(),
             giver: None,
             payload: 0,
         };
         self.put_lock(at, &lock);
         let now = Timestamp { seconds: 1, nanos: 0 };
-        let mut body = Descriptor {
+        let mut body = Inode {
             version: Version { birth, count: 3 },
             owner: at,
             kind,
@@ -358,27 +359,27 @@ impl Sample {
         self.disk.put(at, &bytes);
     }
 
-    pub fn body(&self, at: BlockNo) -> Descriptor {
+    pub fn body(&self, at: BlockNo) -> Inode {
         let at = at.plus(1);
-        Descriptor::decode(&self.disk.block(at), self.superblock.volume, at).unwrap()
+        Inode::decode(&self.disk.block(at), self.superblock.volume, at).unwrap()
     }
 
     /// Puts a body and its stamp.
-    fn put_body(&self, at: BlockNo, body: &Descriptor) {
+    fn put_body(&self, at: BlockNo, body: &Inode) {
         let bytes = body.encode(self.superblock.volume, at.plus(1));
         self.disk.put(at.plus(1), &bytes[..]);
-        let stamp = Stamp { version: body.version, checksum: stored_checksum(&bytes[..]) };
-        self.edit_lock(at, |lock| lock.stamp = stamp);
+        let lvb = Lvb { version: body.version, checksum: stored_checksum(&bytes[..]) };
+        self.edit_lock(at, |lock| lock.lvb = lvb);
     }
 
-    /// Changes a descriptor under its lock.
-    pub fn edit(&self, at: BlockNo, change: impl FnOnce(&mut Descriptor)) {
+    /// Changes an inode under its lock.
+    pub fn edit(&self, at: BlockNo, change: impl FnOnce(&mut Inode)) {
         let mut body = self.body(at);
         change(&mut body);
         self.put_body(at, &body);
     }
 
-    /// Changes the entries of a tree that lies in a descriptor.
+    /// Changes the entries of a tree that lies in an inode.
     pub fn edit_entries(&self, at: BlockNo, change: impl FnOnce(&mut Vec<Entry>)) {
         self.edit(at, |body| match (&mut body.content, &mut body.xattrs) {
             (Content::Tree(Tree::Inline(node)), _) | (_, Tree::Inline(node)) => {
@@ -407,22 +408,21 @@ impl Sample {
         self.disk.put(at, &block.encode(self.superblock.volume, at)[..]);
     }
 
-    /// Which blocks of a cluster are in use.
+    /// Which blocks of a group are in use.
     pub fn bitmap(&self, index: u64) -> Bitmap {
-        let at = self.superblock.geometry().cluster_start(index).plus(1);
-        Cluster::decode(&self.disk.block(at), self.superblock.volume, at).unwrap().bitmap
+        let at = self.superblock.geometry().group_start(index).plus(1);
+        Group::decode(&self.disk.block(at), self.superblock.volume, at).unwrap().bitmap
     }
 
-    pub fn edit_cluster(&self, index: u64, change: impl FnOnce(&mut Cluster)) {
-        let start = self.superblock.geometry().cluster_start(index);
+    pub fn edit_group(&self, index: u64, change: impl FnOnce(&mut Group)) {
+        let start = self.superblock.geometry().group_start(index);
         let at = start.plus(1);
-        let mut cluster =
-            Cluster::decode(&self.disk.block(at), self.superblock.volume, at).unwrap();
-        change(&mut cluster);
-        let bytes = cluster.encode(self.superblock.volume, at);
+        let mut group = Group::decode(&self.disk.block(at), self.superblock.volume, at).unwrap();
+        change(&mut group);
+        let bytes = group.encode(self.superblock.volume, at);
         self.disk.put(at, &bytes[..]);
-        let stamp = Stamp { version: cluster.version, checksum: stored_checksum(&bytes[..]) };
-        self.edit_lock(start, |lock| lock.stamp = stamp);
+        let lvb = Lvb { version: group.version, checksum: stored_checksum(&bytes[..]) };
+        self.edit_lock(start, |lock| lock.lvb = lvb);
     }
 
     /// Changes one copy of the journal's header.
@@ -438,19 +438,21 @@ impl Sample {
         BlockNo(self.superblock.geometry().slot_offset(slot) / BLOCK as u64)
     }
 
-    pub fn edit_pulse(&self, slot: SlotNo, change: impl FnOnce(&mut Pulse)) {
+    pub fn edit_heartbeat(&self, slot: SlotNo, change: impl FnOnce(&mut Heartbeat)) {
         let at = self.slot_block(slot);
         let bytes = self.disk.block(at);
-        let mut pulse = Pulse::decode(&bytes[..RECORD], self.superblock.volume, slot).unwrap();
-        change(&mut pulse);
-        self.disk.put(at, &pulse.encode(self.superblock.volume)[..]);
+        let mut heartbeat =
+            Heartbeat::decode(&bytes[..RECORD], self.superblock.volume, slot).unwrap();
+        change(&mut heartbeat);
+        self.disk.put(at, &heartbeat.encode(self.superblock.volume)[..]);
     }
 
     /// A host takes a slot.
     pub fn live(&self, slot: SlotNo, incarnation: u64) {
-        self.edit_pulse(slot, |pulse| {
-            (pulse.state, pulse.incarnation) = (PulseState::Live, Incarnation(incarnation));
-            pulse.name = "a".into();
+        self.edit_heartbeat(slot, |heartbeat| {
+            (heartbeat.state, heartbeat.incarnation) =
+                (HeartbeatState::Live, Incarnation(incarnation));
+            heartbeat.name = "a".into();
         });
     }
 
@@ -460,11 +462,11 @@ impl Sample {
         self.disk.put(at, &bytes);
     }
 
-    /// The root of a tree that does not lie in its descriptor.
+    /// The root of a tree that does not lie in its inode.
     pub fn root_of(&self, at: BlockNo) -> BlockNo {
         match self.body(at) {
-            Descriptor { content: Content::Tree(Tree::Root(root)), .. }
-            | Descriptor { xattrs: Tree::Root(root), .. } => root,
+            Inode { content: Content::Tree(Tree::Root(root)), .. }
+            | Inode { xattrs: Tree::Root(root), .. } => root,
             _ => panic!("{at} has no tree of its own"),
         }
     }
@@ -477,7 +479,7 @@ impl Sample {
         BlockNo(u64::from_le_bytes(block.node.entries[index].1[..].try_into().unwrap()))
     }
 
-    /// The run of a file block in a map that lies in its descriptor.
+    /// The run of an extent in a map that lies in its inode.
     pub fn run_of(&self, at: BlockNo, index: u64) -> BlockNo {
         let Content::Tree(Tree::Inline(node)) = self.body(at).content else { panic!("no map") };
         let (_, value) = node.entries.iter().find(|(key, _)| *key == key_of(index)).unwrap();
@@ -500,8 +502,8 @@ impl Sample {
             self.link,
             self.pipe,
             self.deleted,
-            self.voided,
-            self.half_voided,
+            self.reaped,
+            self.half_reaped,
             self.deleted_dir,
             self.orphans,
         ];
@@ -510,10 +512,10 @@ impl Sample {
             all.extend([self.root_of(tree), self.leaf_of(tree, 0), self.leaf_of(tree, 1)]);
         }
         for index in [0, 2] {
-            let start = self.superblock.geometry().cluster_start(index);
+            let start = self.superblock.geometry().group_start(index);
             all.extend([start, start.plus(1)]);
         }
-        all.extend([FRONTIER_LOCK, RENAME_LOCK, self.journal, self.slot_block(SlotNo(9))]);
+        all.extend([INIT_LIMIT_LOCK, RENAME_LOCK, self.journal, self.slot_block(SlotNo(9))]);
         all
     }
 }

@@ -1,7 +1,7 @@
-//! Damage to what holds the volume together: superblocks, slots, clusters, journals.
+//! Damage to what holds the volume together: superblocks, slots, groups, journals.
 
 use lunfs_format::{
-    BlockNo, FRONTIER_LOCK, Holder, Incarnation, JOURNAL_HEADERS, LockMode, LockObject,
+    BlockNo, Holder, INIT_LIMIT_LOCK, Incarnation, JOURNAL_HEADERS, LockMode, LockObject,
     RENAME_LOCK, SlotNo, Superblock, Version,
 };
 
@@ -24,7 +24,7 @@ fn a_superblock_that_is_damaged_or_different_is_found() {
 }
 
 #[test]
-fn a_damaged_pulse_or_doorbell_is_found() {
+fn a_damaged_heartbeat_or_doorbell_is_found() {
     each_is_found(
         2,
         &[
@@ -61,49 +61,49 @@ fn a_damaged_system_lock_is_found() {
         1,
         &[
             ("the system lock \"rename\" cannot be taken", |s| s.flip(RENAME_LOCK, 70)),
-            ("the system lock \"frontier\" cannot be taken", |s| s.flip(FRONTIER_LOCK, 70)),
+            ("the system lock \"frontier\" cannot be taken", |s| s.flip(INIT_LIMIT_LOCK, 70)),
             ("covers a cluster, not something", |s| {
-                s.edit_lock(RENAME_LOCK, |lock| lock.object = LockObject::Cluster);
+                s.edit_lock(RENAME_LOCK, |lock| lock.object = LockObject::Group);
             }),
             ("the frontier says that 5 of 4 clusters", |s| {
-                s.edit_lock(FRONTIER_LOCK, |lock| lock.payload = 5);
+                s.edit_lock(INIT_LIMIT_LOCK, |lock| lock.payload = 5);
             }),
             ("which was never initialised; it was not followed", |s| {
-                s.edit_lock(FRONTIER_LOCK, |lock| lock.payload = 0);
+                s.edit_lock(INIT_LIMIT_LOCK, |lock| lock.payload = 0);
             }),
         ],
     );
 }
 
 #[test]
-fn a_damaged_cluster_is_found() {
+fn a_damaged_group_is_found() {
     fn start(s: &Sample, index: u64) -> BlockNo {
-        s.superblock.geometry().cluster_start(index)
+        s.superblock.geometry().group_start(index)
     }
     each_is_found(
         1,
         &[
             ("cluster 0: its lock is damaged", |s| s.flip(start(s, 0), 70)),
             ("cluster 2: its header is damaged", |s| s.flip(start(s, 2).plus(1), 900)),
-            ("cluster 2: its header is that of cluster 3", |s| s.edit_cluster(2, |c| c.index = 3)),
+            ("cluster 2: its header is that of cluster 3", |s| s.edit_group(2, |c| c.index = 3)),
             ("cluster 2: its body belongs to the lock in block 77", |s| {
-                s.edit_cluster(2, |c| c.owner = BlockNo(77));
+                s.edit_group(2, |c| c.owner = BlockNo(77));
             }),
             ("its header has 2048 blocks, the volume's clusters 1024", |s| {
-                s.edit_cluster(2, |c| {
+                s.edit_group(2, |c| {
                     let (version, owner) = (c.version, c.owner);
-                    *c = lunfs_format::Cluster::new(2, 2048);
+                    *c = lunfs_format::Group::new(2, 2048);
                     (c.version, c.owner) = (version, owner);
                 });
             }),
             ("cluster 2: its lock covers a descriptor, not a cluster", |s| {
-                s.edit_lock(start(s, 2), |lock| lock.object = LockObject::Descriptor);
+                s.edit_lock(start(s, 2), |lock| lock.object = LockObject::Inode);
             }),
             ("cluster 2: its body has version 0.1, its lock saw 0.9: a write was lost", |s| {
-                s.edit_lock(start(s, 2), |lock| lock.stamp.version.count = 9);
+                s.edit_lock(start(s, 2), |lock| lock.lvb.version.count = 9);
             }),
             ("cluster 2: its body has the checksum", |s| {
-                s.edit_lock(start(s, 2), |lock| lock.stamp.checksum ^= 1);
+                s.edit_lock(start(s, 2), |lock| lock.lvb.checksum ^= 1);
             }),
         ],
     );
@@ -154,9 +154,9 @@ fn one_header_copy_that_is_torn_is_worth_a_note() {
 #[test]
 fn a_journal_that_its_host_did_not_live_to_begin_is_no_damage() {
     let sample = Sample::new();
-    // Cluster 2 once held files; a host took it for its journal and died.
-    let start = sample.superblock.geometry().cluster_start(2);
-    let left = sample.lock(sample.voided);
+    // Group 2 once held files; a host took it for its journal and died.
+    let start = sample.superblock.geometry().group_start(2);
+    let left = sample.lock(sample.reaped);
     sample.put_lock(start.plus(2), &left);
     sample.edit_lock(start, |lock| {
         (lock.object, lock.payload) = (LockObject::Journal, 11);

@@ -9,7 +9,7 @@
 //! One transaction has it all, and lists the empty layer as an orphan: a crash leaves two layers,
 //! or one and an orphan.
 
-use lunfs_format::{Content, Descriptor, Layer, Snapshot, Tree};
+use lunfs_format::{Content, Inode, Layer, Snapshot, Tree};
 
 use super::{Merge, Step};
 use crate::allocate::Purpose;
@@ -63,7 +63,7 @@ impl Volume {
             return Ok(Step::Changed);
         }
         let emptied = emptied(self.current(gone));
-        tx.put_descriptor(gone.addr, emptied.clone());
+        tx.put_inode(gone.addr, emptied.clone());
         tx.list_orphan(Orphan::File(gone));
         tx.finish().await?;
         self.note_merged(lone.disk, objects);
@@ -88,12 +88,12 @@ impl Volume {
         above.layer.below = old.below;
         above.layer.visible = above.layer.visible.min(old.visible);
         above.layer.depth = old.depth;
-        tx.put_descriptor(upper.addr, above);
+        tx.put_inode(upper.addr, above);
         if let Some(below) = below {
             let mut body = self.current(below);
             body.layer.combine(lower.into());
             body.layer.combine(upper.into());
-            tx.put_descriptor(below.addr, body);
+            tx.put_inode(below.addr, body);
         }
     }
 
@@ -111,11 +111,11 @@ impl Volume {
         body.layer = Layer { below, visible, depth, ..old.layer };
         (body.atime, body.mtime, body.ctime, body.btime) =
             (old.atime, old.mtime, old.ctime, old.btime);
-        tx.put_descriptor(lower.addr, body);
+        tx.put_inode(lower.addr, body);
         if let Some(child) = child {
             let mut above = self.current(child);
             above.layer.below = Some(lower.into());
-            tx.put_descriptor(child.addr, above);
+            tx.put_inode(child.addr, above);
         }
         let mut disk = self.current(lone.disk);
         if upper == top {
@@ -133,13 +133,13 @@ impl Volume {
             disk.blocks = disk.blocks.saturating_add_signed(store.nodes);
             disk.content = Content::Tree(table);
         }
-        tx.put_descriptor(lone.disk.addr, disk);
+        tx.put_inode(lone.disk.addr, disk);
         Ok(true)
     }
 }
 
 /// A layer that nobody refers to, and that refers to none.
-fn emptied(body: Descriptor) -> Descriptor {
+fn emptied(body: Inode) -> Inode {
     let layer = Layer { frozen: body.layer.frozen, ..Layer::default() };
-    Descriptor { layer, ..body }
+    Inode { layer, ..body }
 }

@@ -1,4 +1,4 @@
-//! What becomes of a file block that two layers have. Pure.
+//! What becomes of an extent that two layers have. Pure.
 //!
 //! ```text
 //!   upper   run a: . 1 2 . . .        grains 1 and 2 hide those of the lower layer
@@ -22,7 +22,7 @@ pub(super) struct Copy {
     pub to: BlockNo,
 }
 
-/// One file block of two layers, as one.
+/// One extent of two layers, as one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Joined {
     /// The entry that says what both said.
@@ -33,7 +33,7 @@ pub(super) struct Joined {
     pub freed: Option<(BlockNo, u64)>,
 }
 
-/// Joins two entries of one file block. `has_below`: something is below the lower layer, which a
+/// Joins two entries of one extent. `has_below`: something is below the lower layer, which a
 /// hole would show.
 pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, has_below: bool) -> Joined {
     let shown = if upper.zero { 0 } else { lower.mask & !upper.mask };

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use futures_util::future::join_all;
-use lunfs_format::{Descriptor, EntryBytes, Layer, Version};
+use lunfs_format::{EntryBytes, Inode, Layer, Version};
 
 use crate::data::Held;
 use crate::disk::snapshot::{decode, table_of};
@@ -136,7 +136,7 @@ impl Volume {
 
     /// The body of a layer with all that anybody has counted. On the disk it is so only where
     /// nobody holds the lock.
-    pub(super) async fn layer_now(&self, id: FileId) -> Result<Descriptor> {
+    pub(super) async fn layer_now(&self, id: FileId) -> Result<Inode> {
         let known = self.locks.exactly(id.into()).is_some_and(|entry| entry.held().is_some());
         if !known {
             let (lock, bytes) = self.read_object(id.addr).await?;

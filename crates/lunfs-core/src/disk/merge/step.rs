@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use futures_util::future::join_all;
-use lunfs_format::{Content, Descriptor, MapEntry};
+use lunfs_format::{Content, Inode, MapEntry};
 
 use super::join::{Copy, Joined, held, joined};
 use super::{Merge, Step};
@@ -145,7 +145,7 @@ impl Volume {
         let (mut headers, mut moved) = (BTreeSet::new(), Vec::new());
         for Move { index, from: old, to: before, joined } in moves {
             headers.extend(
-                joined.freed.and_then(|(start, _)| self.members.geometry().cluster_of(start)),
+                joined.freed.and_then(|(start, _)| self.members.geometry().group_of(start)),
             );
             let worst = headers.len() + 2 * tree::NODES_TOUCHED_MAX;
             if !moved.is_empty() && !tx.has_room(worst as u64) {
@@ -171,8 +171,8 @@ impl Volume {
         }
         source.content = Content::Tree(source_map.clone());
         target.content = Content::Tree(target_map.clone());
-        tx.put_descriptor(from.addr, source);
-        tx.put_descriptor(to.addr, target);
+        tx.put_inode(from.addr, source);
+        tx.put_inode(to.addr, target);
         tx.finish().await?;
         self.note_merged(merge.lone.disk, [from, to]);
         self.change_stacks([merge.lone.disk, merge.top], |stack| {
@@ -217,7 +217,7 @@ impl Volume {
         self.flush_data(self.device.flushes_begun()).await?;
         above.layer.visible = above.size;
         let mut tx = self.begin(2, Purpose::Metadata).await?;
-        tx.put_descriptor(upper.addr, above);
+        tx.put_inode(upper.addr, above);
         tx.finish().await?;
         Ok(true)
     }
@@ -229,6 +229,6 @@ fn guard_of(guards: &[WriteGuard], id: FileId) -> Result<&WriteGuard> {
     guard.ok_or_else(|| Error::damaged(id.addr, "two layers are one"))
 }
 
-fn count(body: &mut Descriptor, blocks: i64) {
+fn count(body: &mut Inode, blocks: i64) {
     body.blocks = body.blocks.saturating_add_signed(blocks);
 }

@@ -200,7 +200,7 @@ impl Volume {
     async fn above(&self, layer: FileId) -> Result<Above> {
         let (lock, _) = self.read_object(layer.addr).await?;
         let is_there =
-            |lock: &Lock| lock.generation.birth == layer.birth && lock.mode != LockMode::Void;
+            |lock: &Lock| lock.generation.birth == layer.birth && lock.mode != LockMode::Deleted;
         if !lock.as_ref().is_some_and(is_there) {
             return Ok(Above::Nothing);
         }

@@ -1,9 +1,9 @@
-//! The pulse of a slot: is this host alive, and may it be taken over.
+//! The heartbeat of a slot: is this host alive, and may it be taken over.
 //!
 //! Invariants: a claimer is named exactly in state claimed; the header's version is incarnation
-//! and counter, so that a pulse never looks older than an earlier one.
+//! and counter, so that a heartbeat never looks older than an earlier one.
 //!
-//! Bytes: docs/format.md#pulse.
+//! Bytes: docs/format.md#heartbeat.
 
 use zerocopy::little_endian::{U16, U32, U64};
 
@@ -19,7 +19,7 @@ const PROGRAM_ONLY: u16 = 2;
 const IO_CLEAN: u16 = 4;
 
 raw! {
-    RawPulse, LAYOUT, "Pulse" {
+    RawHeartbeat, LAYOUT, "Pulse" {
         header: RawHeader,
         state: U16,
         flags: U16,
@@ -33,7 +33,7 @@ raw! {
         machine: [u8; 16],
         name: [u8; 64],
         journal: U64,
-        pulse_ms: U32,
+        heartbeat_ms: U32,
         lease_ms: U32,
         claim_ms: U32,
         pid: U32,
@@ -53,16 +53,16 @@ raw! {
     }
 }
 
-const _: () = assert!(size_of::<RawPulse>() == RECORD);
+const _: () = assert!(size_of::<RawHeartbeat>() == RECORD);
 
-impl Structure for RawPulse {
-    const KIND: u16 = kind::PULSE;
+impl Structure for RawHeartbeat {
+    const KIND: u16 = kind::HEARTBEAT;
     const FIELDS: Layout = LAYOUT;
 }
 
 numbered! {
     /// What a slot is used for.
-    pub enum PulseState, "state" {
+    pub enum HeartbeatState, "state" {
         /// Nobody uses it.
         Free = 1,
         /// A host is about to.
@@ -92,21 +92,21 @@ numbered! {
 
 /// What a slot says of its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pulse {
+pub struct Heartbeat {
     /// Own number.
     pub slot: SlotNo,
     /// Number of the slot's current life.
     pub incarnation: Incarnation,
     /// What the slot is used for.
-    pub state: PulseState,
+    pub state: HeartbeatState,
     /// A parent watches the program.
     pub has_parent: bool,
-    /// The last word says that the program ended, not the machine. While a host lives: it is of a
+    /// The exit record says that the program ended, not the machine. While a host lives: it is of a
     /// version after 3d66919.
     pub program_only: bool,
     /// The I/O of the host was proven drained.
     pub io_clean: bool,
-    /// Pulses of this life.
+    /// Heartbeats of this life.
     pub counter: u64,
     /// Rises when the host served its doorbells and commits.
     pub progress: u64,
@@ -120,7 +120,7 @@ pub struct Pulse {
     pub machine: [u8; 16],
     /// Host name, at most 64 bytes.
     pub name: String,
-    /// The journal's cluster.
+    /// The journal's group.
     pub journal: Option<BlockNo>,
     /// The timing that this host keeps.
     pub timing: Timing,
@@ -142,13 +142,13 @@ pub struct Pulse {
     pub geometry_epoch: u64,
 }
 
-impl Pulse {
+impl Heartbeat {
     /// A slot that nobody uses, after its life `incarnation`.
-    pub fn free(slot: SlotNo, incarnation: Incarnation, nonce: u64) -> Pulse {
-        Pulse {
+    pub fn free(slot: SlotNo, incarnation: Incarnation, nonce: u64) -> Heartbeat {
+        Heartbeat {
             slot,
             incarnation,
-            state: PulseState::Free,
+            state: HeartbeatState::Free,
             has_parent: false,
             program_only: false,
             io_clean: false,
@@ -172,18 +172,18 @@ impl Pulse {
         }
     }
 
-    /// Reads the pulse of `slot`.
-    pub fn decode(bytes: &[u8], volume: VolumeId, slot: SlotNo) -> Result<Pulse, DecodeError> {
-        let raw = open::<RawPulse>(bytes, Some(volume), record_address(slot, 0))?;
+    /// Reads the heartbeat of `slot`.
+    pub fn decode(bytes: &[u8], volume: VolumeId, slot: SlotNo) -> Result<Heartbeat, DecodeError> {
+        let raw = open::<RawHeartbeat>(bytes, Some(volume), record_address(slot, 0))?;
         raw.header.require_no_owner()?;
         require(raw.slot == slot.0, "slot", raw.slot)?;
         require(raw.header.birth == raw.incarnation, "birth", raw.header.birth)?;
         require(raw.header.version == raw.counter, "version", raw.header.version)?;
         let flags = raw.flags.get();
         require(flags & !(HAS_PARENT | PROGRAM_ONLY | IO_CLEAN) == 0, "flags", flags)?;
-        let state = PulseState::from_number(raw.state)?;
+        let state = HeartbeatState::from_number(raw.state)?;
         let claimer = match state {
-            PulseState::Claimed => Some(Holder {
+            HeartbeatState::Claimed => Some(Holder {
                 slot: SlotNo(raw.claimer_slot.get()),
                 incarnation: Incarnation(raw.claimer_incarnation.get()),
             }),
@@ -194,7 +194,7 @@ impl Pulse {
                 None
             }
         };
-        let pulse = Pulse {
+        let heartbeat = Heartbeat {
             slot,
             incarnation: Incarnation(raw.incarnation.get()),
             state,
@@ -210,7 +210,7 @@ impl Pulse {
             name: text("name", &raw.name)?,
             journal: (raw.journal != 0).then(|| BlockNo(raw.journal.get())),
             timing: Timing {
-                pulse_ms: raw.pulse_ms.get(),
+                heartbeat_ms: raw.heartbeat_ms.get(),
                 lease_ms: raw.lease_ms.get(),
                 claim_ms: raw.claim_ms.get(),
             },
@@ -223,8 +223,8 @@ impl Pulse {
             fence_progress: raw.fence_progress.get(),
             geometry_epoch: raw.geometry_epoch.get(),
         };
-        pulse.check()?;
-        Ok(pulse)
+        heartbeat.check()?;
+        Ok(heartbeat)
     }
 
     /// Makes the record.
@@ -239,7 +239,7 @@ impl Pulse {
             version: Version { birth: self.incarnation.0, count: self.counter },
             owner: BlockNo(0),
         };
-        make(heading, |raw: &mut RawPulse| {
+        make(heading, |raw: &mut RawHeartbeat| {
             raw.state = u16::from(self.state.number()).into();
             raw.flags = self.flags().into();
             raw.slot = self.slot.0.into();
@@ -252,7 +252,7 @@ impl Pulse {
             raw.machine = self.machine;
             put_text(&mut raw.name, &self.name);
             raw.journal = self.journal.unwrap_or_default().0.into();
-            raw.pulse_ms = self.timing.pulse_ms.into();
+            raw.heartbeat_ms = self.timing.heartbeat_ms.into();
             raw.lease_ms = self.timing.lease_ms.into();
             raw.claim_ms = self.timing.claim_ms.into();
             raw.pid = self.pid.into();
@@ -277,7 +277,7 @@ impl Pulse {
 
     fn check(&self) -> Result<(), DecodeError> {
         check_text("name", &self.name)?;
-        let is_claimed = self.state == PulseState::Claimed;
+        let is_claimed = self.state == HeartbeatState::Claimed;
         require(self.claimer.is_some() == is_claimed, "state", self.state.number())?;
         if let Some(claimer) = self.claimer {
             require(is_slot(claimer.slot), "claimer_slot", claimer.slot.0)?;
@@ -292,22 +292,27 @@ mod tests {
     use crate::samples::{self, VOLUME};
     use crate::testing::{disk_tests, with};
 
-    fn dead() -> Pulse {
-        Pulse { state: PulseState::Dead, claimer: None, journal: None, ..samples::pulse() }
+    fn dead() -> Heartbeat {
+        Heartbeat {
+            state: HeartbeatState::Dead,
+            claimer: None,
+            journal: None,
+            ..samples::heartbeat()
+        }
     }
 
     disk_tests! {
-        LAYOUT, samples::pulse(), dead(), Pulse::free(SlotNo(7), Incarnation(9), 1);
-        encode: |pulse: &Pulse, volume, _| pulse.encode(volume),
-        decode: |bytes: &[u8], volume, at| Pulse::decode(bytes, volume, SlotNo(at as u32)),
+        LAYOUT, samples::heartbeat(), dead(), Heartbeat::free(SlotNo(7), Incarnation(9), 1);
+        encode: |heartbeat: &Heartbeat, volume, _| heartbeat.encode(volume),
+        decode: |bytes: &[u8], volume, at| Heartbeat::decode(bytes, volume, SlotNo(at as u32)),
     }
 
     /// Found by damaged volumes: whoever saw such a claim looked at the slot of its claimer.
     #[test]
     fn a_claimer_in_a_slot_that_does_not_exist_is_refused() {
-        let bytes = samples::pulse().encode(VOLUME);
+        let bytes = samples::heartbeat().encode(VOLUME);
         let bytes = with(bytes.as_slice(), &LAYOUT, "claimer_slot", 1024);
-        let error = Pulse::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
+        let error = Heartbeat::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
         assert_eq!(error, DecodeError::BadField { field: "claimer_slot", value: 1024 });
     }
 
@@ -323,39 +328,39 @@ mod tests {
             ("claim_failure", 4),
         ] {
             let bytes = with(dead().encode(VOLUME).as_slice(), &LAYOUT, field, value);
-            let error = Pulse::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
+            let error = Heartbeat::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
             assert_eq!(error, DecodeError::BadField { field, value });
         }
     }
 
     #[test]
-    fn the_version_is_the_life_and_its_pulses() {
-        let bytes = samples::pulse().encode(VOLUME);
+    fn the_version_is_the_life_and_its_heartbeats() {
+        let bytes = samples::heartbeat().encode(VOLUME);
         let header = crate::peek_header(bytes.as_slice()).unwrap();
         assert_eq!(header.version, Version { birth: 3, count: 1234 });
-        assert_eq!((header.kind, header.address), (kind::PULSE, 56));
+        assert_eq!((header.kind, header.address), (kind::HEARTBEAT, 56));
         let bytes = with(bytes.as_slice(), &LAYOUT, "counter", 1233);
-        let error = Pulse::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
+        let error = Heartbeat::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
         assert_eq!(error, DecodeError::BadField { field: "version", value: 1234 });
     }
 
     #[test]
     fn every_flag_is_kept() {
         for bits in 0..8 {
-            let pulse = Pulse {
+            let heartbeat = Heartbeat {
                 has_parent: bits & 1 != 0,
                 program_only: bits & 2 != 0,
                 io_clean: bits & 4 != 0,
-                ..samples::pulse()
+                ..samples::heartbeat()
             };
-            let decoded = Pulse::decode(pulse.encode(VOLUME).as_slice(), VOLUME, SlotNo(7));
-            assert_eq!(decoded, Ok(pulse));
+            let decoded = Heartbeat::decode(heartbeat.encode(VOLUME).as_slice(), VOLUME, SlotNo(7));
+            assert_eq!(decoded, Ok(heartbeat));
         }
     }
 
     #[test]
     #[should_panic(expected = "refusing to write an invalid pulse")]
     fn a_claim_without_claimer_is_not_written() {
-        Pulse { claimer: None, ..samples::pulse() }.encode(VOLUME);
+        Heartbeat { claimer: None, ..samples::heartbeat() }.encode(VOLUME);
     }
 }

@@ -1,9 +1,9 @@
-//! The cluster header: which blocks of a cluster are in use.
+//! The group header: which blocks of a group are in use.
 //!
 //! Invariants: the lock and the header itself are always in use; nothing at or above the
-//! cluster's end is.
+//! group's end is.
 //!
-//! Bytes: docs/format.md#cluster.
+//! Bytes: docs/format.md#group.
 
 use zerocopy::little_endian::{U32, U64};
 
@@ -12,12 +12,12 @@ use crate::header::{Heading, RawHeader, Structure, kind, make, open};
 use crate::layout::{Layout, raw};
 use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 
-/// Blocks of a cluster that are never free: its lock and its header.
+/// Blocks of a group that are never free: its lock and its header.
 const FIXED: u32 = 2;
 const WORD: u32 = u64::BITS;
 
 raw! {
-    RawCluster, LAYOUT, "Cluster" {
+    RawGroup, LAYOUT, "Cluster" {
         header: RawHeader,
         index: U64,
         blocks: U32,
@@ -28,43 +28,43 @@ raw! {
     }
 }
 
-const _: () = assert!(size_of::<RawCluster>() == BLOCK);
+const _: () = assert!(size_of::<RawGroup>() == BLOCK);
 
-impl Structure for RawCluster {
-    const KIND: u16 = kind::CLUSTER;
+impl Structure for RawGroup {
+    const KIND: u16 = kind::GROUP;
     const FIELDS: Layout = LAYOUT;
 }
 
-/// A cluster of blocks.
+/// A group of blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cluster {
+pub struct Group {
     /// Version of the header.
     pub version: Version,
     /// Address of the lock that covers it.
     pub owner: BlockNo,
-    /// Number of the cluster.
+    /// Number of the group.
     pub index: u64,
-    /// Blocks of the cluster.
+    /// Blocks of the group.
     pub blocks: u32,
     /// Which of them are in use.
     pub bitmap: Bitmap,
 }
 
-impl Cluster {
-    /// A cluster of which nothing is allocated, without version and owner yet.
+impl Group {
+    /// A group of which nothing is allocated, without version and owner yet.
     ///
     /// # Panics
-    /// If no cluster has so many blocks.
-    pub fn new(index: u64, blocks: u32) -> Cluster {
+    /// If no group has so many blocks.
+    pub fn new(index: u64, blocks: u32) -> Group {
         must_be_valid("cluster", check_blocks(blocks));
         let mut bitmap = Bitmap { blocks, words: vec![0; (blocks / WORD) as usize] };
         bitmap.set_run(0, FIXED, true);
-        Cluster { version: Version::default(), owner: BlockNo(0), index, blocks, bitmap }
+        Group { version: Version::default(), owner: BlockNo(0), index, blocks, bitmap }
     }
 
     /// Reads the header at `at`.
-    pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Cluster, DecodeError> {
-        let raw = open::<RawCluster>(bytes, Some(volume), at.0)?;
+    pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Group, DecodeError> {
+        let raw = open::<RawGroup>(bytes, Some(volume), at.0)?;
         let blocks = raw.blocks.get();
         check_blocks(blocks)?;
         let Some((words, beyond)) = raw.bitmap.split_at_checked((blocks / WORD) as usize) else {
@@ -73,16 +73,16 @@ impl Cluster {
         for word in beyond {
             require(*word == 0, "bitmap", *word)?;
         }
-        let cluster = Cluster {
+        let group = Group {
             version: raw.header.version(),
             owner: raw.header.owner(),
             index: raw.index.get(),
             blocks,
             bitmap: Bitmap { blocks, words: words.iter().map(|word| word.get()).collect() },
         };
-        cluster.check()?;
-        require(raw.free == cluster.bitmap.count_free(), "free", raw.free)?;
-        Ok(cluster)
+        group.check()?;
+        require(raw.free == group.bitmap.count_free(), "free", raw.free)?;
+        Ok(group)
     }
 
     /// Makes the block that lies at `at`.
@@ -92,7 +92,7 @@ impl Cluster {
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
         must_be_valid("cluster", self.check());
         let heading = Heading { volume, address: at.0, version: self.version, owner: self.owner };
-        make(heading, |raw: &mut RawCluster| {
+        make(heading, |raw: &mut RawGroup| {
             raw.index = self.index.into();
             raw.blocks = self.blocks.into();
             raw.free = self.bitmap.count_free().into();
@@ -120,7 +120,7 @@ fn check_blocks(blocks: u32) -> Result<(), DecodeError> {
     require(good, "blocks", blocks)
 }
 
-/// Which blocks of a cluster are in use.
+/// Which blocks of a group are in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bitmap {
     blocks: u32,
@@ -128,7 +128,7 @@ pub struct Bitmap {
 }
 
 impl Bitmap {
-    /// Whether block `index` is in use; nothing behind the cluster's end can be had.
+    /// Whether block `index` is in use; nothing behind the group's end can be had.
     pub fn get(&self, index: u32) -> bool {
         index >= self.blocks || self.word(index / WORD) & (1 << (index % WORD)) != 0
     }
@@ -136,7 +136,7 @@ impl Bitmap {
     /// Marks the `len` blocks from `start` on as in use or free.
     ///
     /// # Panics
-    /// If they reach behind the cluster's end, or the lock or header would become free.
+    /// If they reach behind the group's end, or the lock or header would become free.
     pub fn set_run(&mut self, start: u32, len: u32, used: bool) {
         let end = start.checked_add(len).filter(|end| *end <= self.blocks);
         let end = end.expect("a run of blocks ends within its cluster");
@@ -191,7 +191,7 @@ impl Bitmap {
         self.words.iter().map(|word| word.count_zeros()).sum()
     }
 
-    /// The first block at or behind `from` that is in use, or free; the cluster's end if none is.
+    /// The first block at or behind `from` that is in use, or free; the group's end if none is.
     fn next(&self, from: u32, used: bool) -> u32 {
         let mut at = from;
         while at < self.blocks {
@@ -230,15 +230,15 @@ mod tests {
     const AT_BLOCK: BlockNo = BlockNo(2049);
 
     disk_tests! {
-        LAYOUT, samples::cluster(), Cluster::new(0, 1024), Cluster::new(9, 16384);
-        encode: |cluster: &Cluster, volume, at| cluster.encode(volume, BlockNo(at)),
-        decode: |bytes: &[u8], volume, at| Cluster::decode(bytes, volume, BlockNo(at)),
+        LAYOUT, samples::group(), Group::new(0, 1024), Group::new(9, 16384);
+        encode: |group: &Group, volume, at| group.encode(volume, BlockNo(at)),
+        decode: |bytes: &[u8], volume, at| Group::decode(bytes, volume, BlockNo(at)),
     }
 
     #[test]
     fn a_bitmap_that_contradicts_the_numbers_is_refused() {
-        let bytes = samples::cluster().encode(VOLUME, AT_BLOCK);
-        let first_word = samples::cluster().bitmap.word(0);
+        let bytes = samples::group().encode(VOLUME, AT_BLOCK);
+        let first_word = samples::group().bitmap.word(0);
         for (field, value) in [
             ("blocks", 0),
             ("blocks", 512),
@@ -250,24 +250,24 @@ mod tests {
             ("bitmap", first_word & !2),
         ] {
             let bytes = with(bytes.as_slice(), &LAYOUT, field, value);
-            let error = Cluster::decode(&bytes, VOLUME, AT_BLOCK).unwrap_err();
+            let error = Group::decode(&bytes, VOLUME, AT_BLOCK).unwrap_err();
             assert_eq!(error, DecodeError::BadField { field, value });
         }
     }
 
     #[test]
     fn a_bit_behind_the_end_is_refused() {
-        let bytes = samples::cluster().encode(VOLUME, AT_BLOCK);
+        let bytes = samples::group().encode(VOLUME, AT_BLOCK);
         let bytes = with_bytes(bytes.as_slice(), 128 + 2048 / 8, &[1]);
-        let error = Cluster::decode(&bytes, VOLUME, AT_BLOCK).unwrap_err();
+        let error = Group::decode(&bytes, VOLUME, AT_BLOCK).unwrap_err();
         assert_eq!(error, DecodeError::BadField { field: "bitmap", value: 1 });
     }
 
     #[test]
     fn the_bits_lie_as_documented() {
-        let mut cluster = Cluster::new(0, 1024);
-        cluster.bitmap.set_run(13, 1, true);
-        let bytes = cluster.encode(VOLUME, AT_BLOCK);
+        let mut group = Group::new(0, 1024);
+        group.bitmap.set_run(13, 1, true);
+        let bytes = group.encode(VOLUME, AT_BLOCK);
         assert_eq!(bytes[128..131], [0b11, 1 << 5, 0]);
     }
 
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn runs_are_found_as_if_every_block_were_looked_at() {
         let mut random = Random::new();
-        let mut bitmap = Cluster::new(0, 1024).bitmap;
+        let mut bitmap = Group::new(0, 1024).bitmap;
         let mut model = vec![false; 1024];
         model[..2].fill(true);
         for _ in 0..2000 {
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn nothing_is_found_behind_the_end() {
-        let bitmap = Cluster::new(0, 1024).bitmap;
+        let bitmap = Group::new(0, 1024).bitmap;
         assert_eq!(bitmap.find_run(1022, 0), Some(2));
         assert_eq!(bitmap.find_run(1023, 0), None);
         assert_eq!(bitmap.find_run(1, 1024), None);
@@ -319,12 +319,12 @@ mod tests {
     #[test]
     #[should_panic(expected = "never free")]
     fn the_header_is_never_freed() {
-        Cluster::new(0, 1024).bitmap.set_run(1, 1, false);
+        Group::new(0, 1024).bitmap.set_run(1, 1, false);
     }
 
     #[test]
     #[should_panic(expected = "ends within its cluster")]
     fn a_run_behind_the_end_is_a_mistake() {
-        Cluster::new(0, 1024).bitmap.set_run(1023, 2, true);
+        Group::new(0, 1024).bitmap.set_run(1023, 2, true);
     }
 }

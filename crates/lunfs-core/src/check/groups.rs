@@ -1,11 +1,11 @@
-//! The system locks, and what each cluster serves for.
+//! The system locks, and what each group serves for.
 
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use lunfs_format::{
-    BLOCK, Bitmap, BlockNo, Cluster, FRONTIER_LOCK, Holder, Incarnation, JOURNAL_HEADERS,
-    JOURNAL_ORPHANS, JOURNAL_RING, JournalHeader, Lock, LockObject, Pulse, PulseState, RENAME_LOCK,
+    BLOCK, Bitmap, BlockNo, Group, Heartbeat, HeartbeatState, Holder, INIT_LIMIT_LOCK, Incarnation,
+    JOURNAL_HEADERS, JOURNAL_ORPHANS, JOURNAL_RING, JournalHeader, Lock, LockObject, RENAME_LOCK,
     RecordHead, SlotNo, stored_checksum,
 };
 
@@ -18,7 +18,7 @@ use crate::error::Result;
 use crate::journal::headers::{Headers, read_ring};
 use crate::journal::salvage::Ring;
 
-/// Blocks of a cluster that are not handed out: its lock and its header.
+/// Blocks of a group that are not handed out: its lock and its header.
 pub(super) const FIXED: u64 = 2;
 
 /// How often both copies of a header are read before they count as damaged.
@@ -26,7 +26,7 @@ const READINGS: usize = 3;
 /// Blocks of a ring read at once.
 const RING_READ: usize = 256;
 
-/// What a cluster serves for.
+/// What a group serves for.
 pub(super) enum Use {
     /// Files; these blocks are in use. `None`: its lock or header is damaged and does not say.
     Files(Option<Bitmap>),
@@ -40,7 +40,7 @@ pub(super) enum Use {
 pub(super) struct Journal {
     /// Whose it is, by its lock or header.
     pub slot: SlotNo,
-    /// First block of its cluster.
+    /// First block of its group.
     pub start: BlockNo,
     /// Its lock is damaged: only its header says whose it is.
     pub is_lockless: bool,
@@ -56,51 +56,51 @@ pub(super) struct Journal {
     pub has_begun: bool,
 }
 
-/// All clusters.
+/// All groups.
 #[derive(Default)]
-pub(super) struct Clusters {
+pub(super) struct Groups {
     /// By number: those initialised.
     pub uses: Vec<Use>,
-    /// `false`: the frontier is damaged, and nobody knows which clusters were initialised.
+    /// `false`: the initialised limit is damaged, and nobody knows which groups were initialised.
     pub is_complete: bool,
     pub journals: Vec<Journal>,
     /// Locks as first read.
     pub locks: BTreeMap<BlockNo, Option<Lock>>,
 }
 
-impl Clusters {
-    /// Reads the system locks and all clusters that were ever initialised.
-    pub async fn read(media: &Media<'_>, claims: &mut Claims) -> Result<Clusters> {
-        let mut clusters = Clusters::default();
-        let frontier = clusters.system_lock(media, FRONTIER_LOCK, "frontier", claims).await?;
-        clusters.system_lock(media, RENAME_LOCK, "rename", claims).await?;
-        let Some(frontier) = frontier else { return Ok(clusters) };
-        clusters.is_complete = true;
-        let count = media.superblock.cluster_count;
-        if frontier.payload > count {
+impl Groups {
+    /// Reads the system locks and all groups that were ever initialised.
+    pub async fn read(media: &Media<'_>, claims: &mut Claims) -> Result<Groups> {
+        let mut groups = Groups::default();
+        let init_limit = groups.system_lock(media, INIT_LIMIT_LOCK, "frontier", claims).await?;
+        groups.system_lock(media, RENAME_LOCK, "rename", claims).await?;
+        let Some(init_limit) = init_limit else { return Ok(groups) };
+        groups.is_complete = true;
+        let count = media.superblock.group_count;
+        if init_limit.payload > count {
             claims.error(
-                FRONTIER_LOCK,
+                INIT_LIMIT_LOCK,
                 Basis::Fixed,
                 format!(
                     "the frontier says that {} of {count} clusters are initialised",
-                    frontier.payload
+                    init_limit.payload
                 ),
             );
         }
-        let all: Vec<u64> = (0..frontier.payload.min(count)).collect();
+        let all: Vec<u64> = (0..init_limit.payload.min(count)).collect();
         for chunk in all.chunks(PARALLEL) {
-            let reads = chunk.iter().map(|index| media.pair(media.geometry.cluster_start(*index)));
+            let reads = chunk.iter().map(|index| media.pair(media.geometry.group_start(*index)));
             for (index, pair) in chunk.iter().zip(join_all(reads).await) {
-                clusters.add(media, *index, &pair?, claims).await?;
+                groups.add(media, *index, &pair?, claims).await?;
             }
         }
-        Ok(clusters)
+        Ok(groups)
     }
 
     /// Is there a journal of which nobody knows whose it is? It may hold what was never replayed,
     /// and list what nothing else refers to.
     pub fn hide_a_journal(&self) -> bool {
-        self.uses.iter().any(|cluster| matches!(cluster, Use::Unknown))
+        self.uses.iter().any(|group| matches!(group, Use::Unknown))
     }
 
     async fn system_lock(
@@ -130,11 +130,11 @@ impl Clusters {
         pair: &Pair,
         claims: &mut Claims,
     ) -> Result<()> {
-        let start = media.geometry.cluster_start(index);
+        let start = media.geometry.group_start(index);
         self.locks.insert(start, pair.lock.ok());
         let (at, found, faults) = match &pair.lock {
-            Ok(lock) if lock.object == LockObject::Cluster => {
-                let header = Cluster::decode(&pair.body, media.volume(), start.plus(1));
+            Ok(lock) if lock.object == LockObject::Group => {
+                let header = Group::decode(&pair.body, media.volume(), start.plus(1));
                 let faults = match &header {
                     Err(why) => vec![format!("its header is damaged: {why}")],
                     Ok(header) => header_faults(media, start, lock, header, &pair.body),
@@ -148,7 +148,7 @@ impl Clusters {
             }
             Ok(lock) => {
                 let found = self.add_lockless(media, start, &pair.body).await?;
-                (start, found, rules::lock(lock, LockObject::Cluster).into_iter().collect())
+                (start, found, rules::lock(lock, LockObject::Group).into_iter().collect())
             }
             Err(why) => {
                 let found = self.add_lockless(media, start, &pair.body).await?;
@@ -185,7 +185,7 @@ impl Clusters {
         }
     }
 
-    /// A cluster whose lock does not say what it is. A journal is made of an empty cluster, stays
+    /// A group whose lock does not say what it is. A journal is made of an empty group, stays
     /// one for ever, and says itself whose it is.
     async fn add_lockless(
         &mut self,
@@ -193,7 +193,7 @@ impl Clusters {
         start: BlockNo,
         header: &[u8],
     ) -> Result<Use> {
-        let header = Cluster::decode(header, media.volume(), start.plus(1));
+        let header = Group::decode(header, media.volume(), start.plus(1));
         if header.is_ok_and(|header| !header.is_empty()) {
             return Ok(Use::Files(None));
         }
@@ -210,16 +210,16 @@ impl Clusters {
 
     /// Why nothing can refer to these blocks, if nothing can.
     pub fn fault_of_place(&self, media: &Media<'_>, start: BlockNo, len: u64) -> Option<String> {
-        let Some(index) = media.geometry.cluster_of(start) else {
+        let Some(index) = media.geometry.group_of(start) else {
             return Some("it lies outside of all clusters".into());
         };
-        let first = media.geometry.cluster_start(index);
+        let first = media.geometry.group_start(index);
         let offset = start.0 - first.0;
         if offset < FIXED {
             return Some(format!("it lies over the lock or the header of cluster {index}"));
         }
         let end = offset.checked_add(len);
-        if end.is_none_or(|end| end > u64::from(media.geometry.cluster_blocks)) {
+        if end.is_none_or(|end| end > u64::from(media.geometry.group_blocks)) {
             return Some(format!("it reaches over the end of cluster {index}"));
         }
         match usize::try_from(index).ok().and_then(|index| self.uses.get(index)) {
@@ -254,21 +254,21 @@ fn header_faults(
     media: &Media<'_>,
     start: BlockNo,
     lock: &Lock,
-    header: &Cluster,
+    header: &Group,
     body: &[u8],
 ) -> Vec<String> {
-    let blocks = media.geometry.cluster_blocks;
-    let wrong_index = (media.geometry.cluster_of(start) != Some(header.index))
+    let blocks = media.geometry.group_blocks;
+    let wrong_index = (media.geometry.group_of(start) != Some(header.index))
         .then(|| format!("its header is that of cluster {}", header.index));
     let wrong_blocks = (header.blocks != blocks).then(|| {
         format!("its header has {} blocks, the volume's clusters {blocks}", header.blocks)
     });
     [
-        rules::lock(lock, LockObject::Cluster),
+        rules::lock(lock, LockObject::Group),
         wrong_index,
         wrong_blocks,
         rules::owner(header.owner, start),
-        rules::stamp(lock, header.version, stored_checksum(body)),
+        rules::lvb(lock, header.version, stored_checksum(body)),
     ]
     .into_iter()
     .flatten()
@@ -316,9 +316,9 @@ impl Journal {
         })
     }
 
-    /// What its header said in the life that this pulse is of.
-    pub fn salvaged_in(&self, pulse: &Pulse) -> Option<JournalHeader> {
-        self.salvaged.filter(|header| header.incarnation == pulse.incarnation)
+    /// What its header said in the life that this heartbeat is of.
+    pub fn salvaged_in(&self, heartbeat: &Heartbeat) -> Option<JournalHeader> {
+        self.salvaged.filter(|header| header.incarnation == heartbeat.incarnation)
     }
 
     /// The last life that used it, if its header says so.
@@ -336,21 +336,23 @@ impl Journal {
     fn judge(&self, media: &Media<'_>, slots: &Slots, claims: &mut Claims) -> bool {
         let slot = self.slot;
         let name = format!("the journal of slot {slot}");
-        let pulse = slots.pulse(slot);
-        if pulse.is_some_and(|pulse| pulse.journal != Some(self.start)) {
+        let heartbeat = slots.heartbeat(slot);
+        if heartbeat.is_some_and(|heartbeat| heartbeat.journal != Some(self.start)) {
             let what = "is not the one that the slot's pulse names: nobody will use or replay it";
             claims.note(self.start, format!("{name} {what}"));
         }
         let at = self.start.plus(JOURNAL_HEADERS[0]);
         let Some(header) = self.newest.as_ref().filter(|_| !self.lacks_header) else {
             // Its host lived to write a header, whatever else is damaged.
-            let was_live = |pulse: &Pulse| pulse.state != PulseState::Free && pulse.progress > 0;
-            if self.has_begun || pulse.is_some_and(was_live) {
-                let (fate, cure) = match pulse {
-                    Some(pulse) if pulse.state == PulseState::Free => {
+            let was_live = |heartbeat: &Heartbeat| {
+                heartbeat.state != HeartbeatState::Free && heartbeat.progress > 0
+            };
+            if self.has_begun || heartbeat.is_some_and(was_live) {
+                let (fate, cure) = match heartbeat {
+                    Some(heartbeat) if heartbeat.state == HeartbeatState::Free => {
                         ("nothing in it has to be replayed", "")
                     }
-                    Some(pulse) if self.salvaged_in(pulse).is_some() => (
+                    Some(heartbeat) if self.salvaged_in(heartbeat).is_some() => (
                         "its records are all there, and the next host that mounts replays them",
                         "",
                     ),
@@ -386,7 +388,7 @@ impl Journal {
             claims.error(at, Basis::Fixed, format!("{name}: {why}"));
         }
         slots.live().any(|live| live == slot)
-            && pulse.is_some_and(|pulse| pulse.incarnation == header.incarnation)
+            && heartbeat.is_some_and(|heartbeat| heartbeat.incarnation == header.incarnation)
     }
 }
 
@@ -394,10 +396,12 @@ impl Journal {
 async fn user_of(media: &Media<'_>, start: BlockNo, slot: SlotNo) -> Result<Option<Incarnation>> {
     let at = media.geometry.slot_offset(slot);
     let record = media.bytes(at, media.superblock.logical_block as usize).await?;
-    let pulse = Pulse::decode(&record, media.volume(), slot).ok().filter(|pulse| {
-        pulse.state != PulseState::Free && pulse.progress > 0 && pulse.journal == Some(start)
+    let heartbeat = Heartbeat::decode(&record, media.volume(), slot).ok().filter(|heartbeat| {
+        heartbeat.state != HeartbeatState::Free
+            && heartbeat.progress > 0
+            && heartbeat.journal == Some(start)
     });
-    Ok(pulse.map(|pulse| pulse.incarnation))
+    Ok(heartbeat.map(|heartbeat| heartbeat.incarnation))
 }
 
 /// The header of a journal by its records: those of the life that uses it, or, where none does, of

@@ -1,6 +1,6 @@
-//! A descriptor: one file, directory, symlink or device node.
+//! An inode: one file, directory, symlink or device node.
 //!
-//! Bytes: docs/format.md#descriptor.
+//! Bytes: docs/format.md#inode.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{I64, U16, U32, U64};
@@ -14,7 +14,7 @@ use crate::units::{
     BLOCK, Block, BlockNo, Holder, Incarnation, SlotNo, Timestamp, Version, VolumeId,
 };
 
-/// Bytes for content and extended attributes in a descriptor.
+/// Bytes for content and extended attributes in an inode.
 pub const AREA: usize = 3840;
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
@@ -33,7 +33,7 @@ raw! {
 }
 
 raw! {
-    RawDescriptor, LAYOUT, "Descriptor" {
+    RawInode, LAYOUT, "Descriptor" {
         header: RawHeader,
         r#type: U16,
         flags: U16,
@@ -71,16 +71,16 @@ raw! {
     }
 }
 
-const _: () = assert!(size_of::<RawDescriptor>() == BLOCK);
+const _: () = assert!(size_of::<RawInode>() == BLOCK);
 const _: () = assert!(TIMESTAMP_LAYOUT.size == 12);
 
-impl Structure for RawDescriptor {
-    const KIND: u16 = kind::DESCRIPTOR;
+impl Structure for RawInode {
+    const KIND: u16 = kind::INODE;
     const FIELDS: Layout = LAYOUT;
 }
 
 numbered! {
-    /// What a descriptor describes.
+    /// What an inode describes.
     pub enum FileKind, "type" {
         /// A file.
         File = 1,
@@ -97,7 +97,7 @@ numbered! {
         /// A block device.
         BlockDevice = 7,
         /// Nothing any more.
-        Void = 8,
+        Deleted = 8,
         /// A layer of disks.
         Layer = 9,
     }
@@ -105,8 +105,8 @@ numbered! {
 
 /// A file, directory, symlink or device node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Descriptor {
-    /// Version of the descriptor.
+pub struct Inode {
+    /// Version of the inode.
     pub version: Version,
     /// Address of the lock that covers it.
     pub owner: BlockNo,
@@ -124,7 +124,7 @@ pub struct Descriptor {
     pub rdev: u64,
     /// Bytes; for directories the number of entries.
     pub size: u64,
-    /// Blocks allocated, the descriptor's own two not counted.
+    /// Blocks allocated, the inode's own two not counted.
     pub blocks: u64,
     /// Last access.
     pub atime: Timestamp,
@@ -150,7 +150,7 @@ pub struct Descriptor {
     pub xattrs: Tree,
 }
 
-impl Descriptor {
+impl Inode {
     /// Bytes of the area that content and extended attributes take.
     pub fn area_used(&self) -> usize {
         self.content.len() + self.xattrs.len()
@@ -161,9 +161,9 @@ impl Descriptor {
         self.area_used() <= AREA
     }
 
-    /// Reads the descriptor at `at`.
-    pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Descriptor, DecodeError> {
-        let raw = open::<RawDescriptor>(bytes, Some(volume), at.0)?;
+    /// Reads the inode at `at`.
+    pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Inode, DecodeError> {
+        let raw = open::<RawInode>(bytes, Some(volume), at.0)?;
         let Some((content, rest)) = raw.area.split_at_checked(usize::from(raw.content_len.get()))
         else {
             return Err(DecodeError::field("content_len", raw.content_len));
@@ -176,7 +176,7 @@ impl Descriptor {
         let is_layer = kind == FileKind::Layer;
         let parent = LayerRef::of(raw.parent, raw.parent_birth);
         let top = LayerRef::of(raw.top, raw.top_birth);
-        let descriptor = Descriptor {
+        let inode = Inode {
             version: raw.header.version(),
             owner: raw.header.owner(),
             kind,
@@ -211,11 +211,11 @@ impl Descriptor {
         };
         require(raw.flags.get() & !FLAG_FROZEN == 0, "flags", raw.flags)?;
         require(top.is_some() || raw.top_birth.get() == 0, "top_birth", raw.top_birth)?;
-        require(descriptor.user.is_some() || raw.user_slot.get() == 0, "user_slot", raw.user_slot)?;
+        require(inode.user.is_some() || raw.user_slot.get() == 0, "user_slot", raw.user_slot)?;
         let is_orphan = is_layer && parent.is_none();
         require(!is_orphan || raw.parent_birth.get() == 0, "parent_birth", raw.parent_birth)?;
-        descriptor.check()?;
-        Ok(descriptor)
+        inode.check()?;
+        Ok(inode)
     }
 
     /// Makes the block that lies at `at`.
@@ -229,7 +229,7 @@ impl Descriptor {
         let mut area = Vec::with_capacity(AREA);
         self.content.encode(&mut area);
         self.xattrs.encode(&mut area);
-        make(heading, |raw: &mut RawDescriptor| {
+        make(heading, |raw: &mut RawInode| {
             raw.r#type = u16::from(self.kind.number()).into();
             raw.flags = if self.layer.frozen { FLAG_FROZEN } else { 0 }.into();
             raw.mode = self.mode.into();
@@ -314,7 +314,7 @@ impl Descriptor {
     }
 }
 
-impl RawDescriptor {
+impl RawInode {
     fn user(&self) -> Option<Holder> {
         let incarnation = Incarnation(self.user_incarnation.get());
         let slot = SlotNo(self.user_slot.get());
@@ -382,7 +382,7 @@ impl EntryValue {
 
     fn check(&self) -> Result<(), DecodeError> {
         require(self.addr.0 != 0, "address", self.addr.0)?;
-        let has_names = !matches!(self.kind, FileKind::Void | FileKind::Layer);
+        let has_names = !matches!(self.kind, FileKind::Deleted | FileKind::Layer);
         require(has_names, "type", self.kind.number())
     }
 }
@@ -395,8 +395,8 @@ mod tests {
 
     const AT_BLOCK: BlockNo = BlockNo(2051);
 
-    fn mapped() -> Descriptor {
-        Descriptor {
+    fn mapped() -> Inode {
+        Inode {
             kind: FileKind::File,
             content: Content::Tree(Tree::Root(BlockNo(7000))),
             xattrs: Tree::Empty,
@@ -404,8 +404,8 @@ mod tests {
         }
     }
 
-    fn device() -> Descriptor {
-        Descriptor {
+    fn device() -> Inode {
+        Inode {
             kind: FileKind::CharDevice,
             rdev: 0x0103,
             content: Content::Empty,
@@ -416,12 +416,12 @@ mod tests {
     disk_tests! {
         LAYOUT, samples::directory(), samples::symlink(), mapped(), device(), samples::disk(),
             samples::layer();
-        encode: |descriptor: &Descriptor, volume, at| descriptor.encode(volume, BlockNo(at)),
-        decode: |bytes: &[u8], volume, at| Descriptor::decode(bytes, volume, BlockNo(at)),
+        encode: |inode: &Inode, volume, at| inode.encode(volume, BlockNo(at)),
+        decode: |bytes: &[u8], volume, at| Inode::decode(bytes, volume, BlockNo(at)),
     }
 
     fn decode(bytes: &[u8]) -> DecodeError {
-        Descriptor::decode(bytes, VOLUME, AT_BLOCK).unwrap_err()
+        Inode::decode(bytes, VOLUME, AT_BLOCK).unwrap_err()
     }
 
     #[test]
@@ -481,7 +481,7 @@ mod tests {
 
     #[test]
     fn the_area_holds_exactly_what_fits() {
-        let file = |len| Descriptor {
+        let file = |len| Inode {
             kind: FileKind::File,
             content: Content::Bytes(vec![7; len]),
             xattrs: Tree::Root(BlockNo(7000)),
@@ -489,8 +489,7 @@ mod tests {
         };
         let full = file(AREA - 8);
         assert!(full.fits() && full.area_used() == AREA);
-        let decoded =
-            Descriptor::decode(full.encode(VOLUME, AT_BLOCK).as_slice(), VOLUME, AT_BLOCK);
+        let decoded = Inode::decode(full.encode(VOLUME, AT_BLOCK).as_slice(), VOLUME, AT_BLOCK);
         assert_eq!(decoded, Ok(full));
         assert!(!file(AREA - 7).fits());
     }
@@ -499,14 +498,14 @@ mod tests {
     #[should_panic(expected = "fit into a descriptor")]
     fn content_that_does_not_fit_is_not_written() {
         let content = Content::Bytes(vec![0; AREA + 1]);
-        Descriptor { content, ..samples::symlink() }.encode(VOLUME, AT_BLOCK);
+        Inode { content, ..samples::symlink() }.encode(VOLUME, AT_BLOCK);
     }
 
     #[test]
     fn an_empty_tree_reads_back_as_nothing() {
-        let descriptor = Descriptor { content: Content::Tree(Tree::Empty), ..mapped() };
-        let bytes = descriptor.encode(VOLUME, AT_BLOCK);
-        let decoded = Descriptor::decode(bytes.as_slice(), VOLUME, AT_BLOCK).unwrap();
+        let inode = Inode { content: Content::Tree(Tree::Empty), ..mapped() };
+        let bytes = inode.encode(VOLUME, AT_BLOCK);
+        let decoded = Inode::decode(bytes.as_slice(), VOLUME, AT_BLOCK).unwrap();
         assert_eq!(decoded.content, Content::Empty);
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use lunfs_core::env::{Answer, Clock, Instant};
+use lunfs_core::env::{Clock, Instant, IoFuture};
 use lunfs_format::Timestamp;
 
 const SECOND: u64 = 1_000_000_000;
@@ -118,7 +118,7 @@ impl Clock for Time {
     fn now(&self) -> Instant {
         Instant(self.now.get())
     }
-    fn sleep_until(&self, at: Instant) -> Answer<()> {
+    fn sleep_until(&self, at: Instant) -> IoFuture<()> {
         Box::pin(Sleep { time: self.clone(), until: at.0 })
     }
     fn wall(&self) -> Timestamp {

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use lunfs_format::{BlockNo, Holder, LockCall, Locker, RangeLock, RangeState};
+use lunfs_format::{BlockNo, Holder, LockCall, LockOwner, RangeLock, RangeState};
 use tokio::sync::Notify;
 
 use crate::range_lock::{self, Gone, RangeLocks, conflict};
@@ -102,11 +102,11 @@ impl OfFile {
 
 /// Programs of this host that lock files.
 #[derive(Default)]
-pub(crate) struct Lockers {
+pub(crate) struct LockOwners {
     files: BTreeMap<FileId, OfFile>,
 }
 
-impl Lockers {
+impl LockOwners {
     /// A program asks for a lock.
     pub fn begin(&mut self, file: FileId, lock: &RangeLock, turn: &Rc<Turn>) {
         self.files.entry(file).or_default().turns.push((turn.clone(), *lock));
@@ -132,7 +132,7 @@ impl Lockers {
     /// Has it locked anything of the file?
     pub fn has(&self, file: FileId, id: u64, call: LockCall) -> bool {
         let is_it = |lock: &RangeLock| {
-            (lock.locker.id, lock.call) == (id, call) && lock.state == RangeState::Held
+            (lock.lock_owner.id, lock.call) == (id, call) && lock.state == RangeState::Held
         };
         self.files.get(&file).is_some_and(|of| of.own.iter().any(|(_, lock)| is_it(lock)))
     }
@@ -140,7 +140,7 @@ impl Lockers {
     /// Takes out of the table what was given up. Returns who is gone, for `put_back`.
     pub fn tidy(&mut self, file: FileId, me: Holder, table: &mut RangeLocks) -> Vec<Gone> {
         let of = self.files.entry(file).or_default();
-        let own = table.iter().filter(|(_, lock)| lock.locker.host == me);
+        let own = table.iter().filter(|(_, lock)| lock.lock_owner.host == me);
         let lost: Vec<u64> =
             own.filter(|(number, lock)| of.is_lost(*number, lock)).map(|(n, _)| n).collect();
         lost.into_iter().for_each(|number| table.withdraw(number));
@@ -164,7 +164,7 @@ impl Lockers {
     /// What the table says of this host from now on.
     pub fn note(&mut self, file: FileId, me: Holder, table: &RangeLocks) {
         let of = self.files.entry(file).or_default();
-        let own = table.iter().filter(|(_, lock)| lock.locker.host == me);
+        let own = table.iter().filter(|(_, lock)| lock.lock_owner.host == me);
         of.own = own.map(|(number, lock)| (number, *lock)).collect();
         self.trim(file);
     }
@@ -195,20 +195,22 @@ impl Lockers {
     /// Would a program that waits for `lock` wait for itself? Only programs of this host are looked
     /// at: of those of others it is not known who has just given up.
     pub fn is_circle(&self, lock: &RangeLock, table: &RangeLocks) -> bool {
-        let others = table.in_the_way(lock).map(|other| other.locker).collect();
-        range_lock::is_circle(lock.locker, others, |locker| self.waits_for(locker))
+        let others = table.in_the_way(lock).map(|other| other.lock_owner).collect();
+        range_lock::is_circle(lock.lock_owner, others, |lock_owner| self.waits_for(lock_owner))
     }
 
-    fn waits_for(&self, locker: Locker) -> Vec<Locker> {
+    fn waits_for(&self, lock_owner: LockOwner) -> Vec<LockOwner> {
         let mut others = Vec::new();
         for of in self.files.values() {
             let waits = |(turn, wish): &&(Rc<Turn>, RangeLock)| {
-                wish.locker == locker && turn.number().is_some() && turn.state.get() == State::Open
+                wish.lock_owner == lock_owner
+                    && turn.number().is_some()
+                    && turn.state.get() == State::Open
             };
             for (_, wish) in of.turns.iter().filter(waits) {
                 let held = of.own.iter().filter(|(_, lock)| lock.state == RangeState::Held);
                 let blocks = held.filter(|(_, lock)| conflict(lock, wish));
-                others.extend(blocks.map(|(_, lock)| lock.locker));
+                others.extend(blocks.map(|(_, lock)| lock.lock_owner));
             }
         }
         others

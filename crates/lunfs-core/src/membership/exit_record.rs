@@ -8,9 +8,9 @@
 //! ```
 //!
 //! Sound although the lease is over: the word replaces exactly the image that was just read. A
-//! pulse still in flight then finds another image, and a claim makes the word find one.
+//! heartbeat still in flight then finds another image, and a claim makes the word find one.
 
-use lunfs_format::{Incarnation, Pulse, PulseState};
+use lunfs_format::{Heartbeat, HeartbeatState, Incarnation};
 
 /// Why a parent has no say in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,16 +21,16 @@ pub enum Why {
     /// Another program runs the slot.
     #[error("another program has the slot")]
     OtherProgram,
-    /// The life is over: the slot was freed, claimed, or has a last word.
+    /// The life is over: the slot was freed, claimed, or has an exit record.
     #[error("the slot is {0:?}")]
-    Over(PulseState),
+    Over(HeartbeatState),
 }
 
 /// What to do about a slot as it was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Say {
     /// Replace exactly what was read by this, and read again unless the answer is "written".
-    Word(Box<Pulse>),
+    Word(Box<Heartbeat>),
     /// Nothing: an attempt that was not answered, or answered with an error, had landed.
     Said,
     /// Nothing, for good.
@@ -39,24 +39,24 @@ pub enum Say {
 
 /// The parent of one dead program, whose I/O is proven drained.
 #[derive(Clone, Debug)]
-pub struct LastWord {
+pub struct ExitRecord {
     run: [u8; 16],
     incarnation: Incarnation,
-    tried: Vec<Pulse>,
+    tried: Vec<Heartbeat>,
 }
 
-impl LastWord {
+impl ExitRecord {
     /// For the program `run` in the life `incarnation` of its slot.
-    pub fn new(run: [u8; 16], incarnation: Incarnation) -> LastWord {
-        LastWord { run, incarnation, tried: Vec::new() }
+    pub fn new(run: [u8; 16], incarnation: Incarnation) -> ExitRecord {
+        ExitRecord { run, incarnation, tried: Vec::new() }
     }
 
     /// Decides by what the slot says now; `nonce` was never used before.
-    pub fn look(&mut self, found: &Pulse, nonce: u64) -> Say {
+    pub fn look(&mut self, found: &Heartbeat, nonce: u64) -> Say {
         if self.tried.contains(found) {
             return Say::Said;
         }
-        match last_word(found, self.run, self.incarnation, nonce) {
+        match exit_record(found, self.run, self.incarnation, nonce) {
             Ok(word) => {
                 self.tried.push(word.clone());
                 Say::Word(Box::new(word))
@@ -68,23 +68,23 @@ impl LastWord {
 
 /// What the parent of the program `run` puts into its slot: it replaces the wait, never the fence,
 /// and says *program*, not *machine*.
-pub fn last_word(
-    found: &Pulse,
+pub fn exit_record(
+    found: &Heartbeat,
     run: [u8; 16],
     incarnation: Incarnation,
     nonce: u64,
-) -> Result<Pulse, Why> {
+) -> Result<Heartbeat, Why> {
     if found.incarnation != incarnation {
         return Err(Why::NewLife);
     }
-    if !matches!(found.state, PulseState::Joining | PulseState::Live) {
+    if !matches!(found.state, HeartbeatState::Joining | HeartbeatState::Live) {
         return Err(Why::Over(found.state));
     }
     if found.run != run {
         return Err(Why::OtherProgram);
     }
     let mut word = found.clone();
-    word.state = PulseState::Dead;
+    word.state = HeartbeatState::Dead;
     word.program_only = true;
     word.io_clean = true;
     word.counter += 1;
@@ -101,22 +101,22 @@ mod tests {
     const RUN: [u8; 16] = [9; 16];
     const LIFE: Incarnation = Incarnation(4);
 
-    fn live() -> Pulse {
-        Pulse {
-            state: PulseState::Live,
+    fn live() -> Heartbeat {
+        Heartbeat {
+            state: HeartbeatState::Live,
             run: RUN,
             counter: 100,
             progress: 50,
             has_parent: true,
-            ..Pulse::free(SlotNo(3), LIFE, 1)
+            ..Heartbeat::free(SlotNo(3), LIFE, 1)
         }
     }
 
     #[test]
-    fn the_last_word_changes_what_it_must_and_nothing_else() {
-        let word = last_word(&live(), RUN, LIFE, 77).expect("its own");
-        let expected = Pulse {
-            state: PulseState::Dead,
+    fn the_exit_record_changes_what_it_must_and_nothing_else() {
+        let word = exit_record(&live(), RUN, LIFE, 77).expect("its own");
+        let expected = Heartbeat {
+            state: HeartbeatState::Dead,
             counter: 101,
             nonce: 77,
             program_only: true,
@@ -124,37 +124,37 @@ mod tests {
             ..live()
         };
         assert_eq!(word, expected);
-        let joining = Pulse { state: PulseState::Joining, ..live() };
-        assert!(last_word(&joining, RUN, LIFE, 77).is_ok());
+        let joining = Heartbeat { state: HeartbeatState::Joining, ..live() };
+        assert!(exit_record(&joining, RUN, LIFE, 77).is_ok());
     }
 
     #[test]
-    fn the_last_word_speaks_only_for_its_own_program() {
+    fn the_exit_record_speaks_only_for_its_own_program() {
         let me = Holder { slot: SlotNo(1), incarnation: Incarnation(1) };
-        let claimed = Pulse { state: PulseState::Claimed, claimer: Some(me), ..live() };
+        let claimed = Heartbeat { state: HeartbeatState::Claimed, claimer: Some(me), ..live() };
         let rows = [
-            (Pulse { run: [8; 16], ..live() }, Why::OtherProgram),
-            (Pulse { incarnation: Incarnation(5), ..live() }, Why::NewLife),
-            (Pulse { state: PulseState::Free, ..live() }, Why::Over(PulseState::Free)),
-            (Pulse { state: PulseState::Dead, ..live() }, Why::Over(PulseState::Dead)),
-            (claimed, Why::Over(PulseState::Claimed)),
+            (Heartbeat { run: [8; 16], ..live() }, Why::OtherProgram),
+            (Heartbeat { incarnation: Incarnation(5), ..live() }, Why::NewLife),
+            (Heartbeat { state: HeartbeatState::Free, ..live() }, Why::Over(HeartbeatState::Free)),
+            (Heartbeat { state: HeartbeatState::Dead, ..live() }, Why::Over(HeartbeatState::Dead)),
+            (claimed, Why::Over(HeartbeatState::Claimed)),
         ];
         for (found, why) in rows {
-            assert_eq!(last_word(&found, RUN, LIFE, 1), Err(why));
+            assert_eq!(exit_record(&found, RUN, LIFE, 1), Err(why));
         }
     }
 
     #[test]
     fn a_word_that_landed_without_an_answer_was_said() {
-        let mut parent = LastWord::new(RUN, LIFE);
+        let mut parent = ExitRecord::new(RUN, LIFE);
         let Say::Word(first) = parent.look(&live(), 1) else { panic!("its own") };
-        // A pulse in flight came first: the word goes over that one.
-        let later = Pulse { counter: 101, nonce: 5, ..live() };
+        // A heartbeat in flight came first: the word goes over that one.
+        let later = Heartbeat { counter: 101, nonce: 5, ..live() };
         let Say::Word(second) = parent.look(&later, 2) else { panic!("its own") };
         assert_eq!(parent.look(&second, 3), Say::Said);
         assert_eq!(parent.look(&first, 3), Say::Said);
         // The same word of somebody else is none of ours.
-        let other = Pulse { nonce: 9, ..*first };
-        assert_eq!(parent.look(&other, 3), Say::Nothing(Why::Over(PulseState::Dead)));
+        let other = Heartbeat { nonce: 9, ..*first };
+        assert_eq!(parent.look(&other, 3), Say::Nothing(Why::Over(HeartbeatState::Dead)));
     }
 }

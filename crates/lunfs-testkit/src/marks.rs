@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use lunfs_core::env::{Answer, Fence, FenceError, Life};
-use lunfs_format::{Pulse, SlotNo};
+use lunfs_core::env::{Fence, FenceError, IoFuture, ProcessState};
+use lunfs_format::{Heartbeat, SlotNo};
 
 /// Who lives. A program that dies here has no write under way: its story was dropped.
 #[derive(Default)]
@@ -32,17 +32,21 @@ impl Fence for Marks {
     fn leave(&self, slot: SlotNo) {
         self.kill(slot);
     }
-    fn life(&self, slot: SlotNo) -> Life {
-        if self.living.borrow().contains(&slot) { Life::Present } else { Life::Gone }
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
+        if self.living.borrow().contains(&slot) {
+            ProcessState::Present
+        } else {
+            ProcessState::Gone
+        }
     }
-    fn fence(&self, victim: &Pulse) -> Answer<Result<(), FenceError>> {
-        if self.spares_the_living && self.life(victim.slot) == Life::Present {
+    fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+        if self.spares_the_living && self.process_state(victim.slot) == ProcessState::Present {
             return Box::pin(async { Err(FenceError("it lives".to_owned())) });
         }
         self.kill(victim.slot);
         Box::pin(async { Ok(()) })
     }
-    fn ended(&self, _: &Pulse) -> Answer<Result<(), FenceError>> {
+    fn ended(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         Box::pin(async { Ok(()) })
     }
     fn method(&self) -> &'static str {
