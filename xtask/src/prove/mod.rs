@@ -23,7 +23,6 @@ mod ledger;
 mod life;
 mod locks;
 mod model;
-mod mutations;
 mod nbd;
 mod qemu;
 mod readme;
@@ -58,8 +57,8 @@ pub struct Options {
     /// Start of the random choices; printed at the start of every run
     #[arg(long)]
     seed: Option<u64>,
-    /// Of `mutations`, `enumerate`, `reports` and guests, only what contains this in its name; of
-    /// the first two also several words with commas
+    /// Of `enumerate`, `reports` and guests, only what contains this in its name; of
+    /// the first also several words with commas
     #[arg(long)]
     only: Option<String>,
     /// Only the part that `cargo xtask test --deep` runs, with the programs that tests have built
@@ -302,12 +301,6 @@ const SCENARIOS: &[Scenario] = &[
         shows: "what users lost or were refused once is kept and works",
         needs: &[Need::Root, Need::Fuse, Need::Loop, Need::Tools],
         run: reports::run,
-    },
-    Scenario {
-        name: "mutations",
-        shows: "every rule that is taken out of the code is noticed",
-        needs: &[],
-        run: mutations::run,
     },
 ];
 

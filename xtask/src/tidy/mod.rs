@@ -7,7 +7,6 @@ mod crates;
 mod documents;
 mod events;
 mod layers;
-mod mutations;
 mod sources;
 
 use std::fmt;
@@ -64,7 +63,6 @@ pub fn run() -> Result<Ending> {
     findings.extend(events::check(&files));
     findings.extend(crates::check(&files));
     findings.extend(layers::check(&files));
-    findings.extend(mutations::check(&files));
     for finding in &findings {
         println!("{finding}");
     }
