@@ -42,7 +42,6 @@ fn a_flush_covers_what_was_answered_and_not_noted_yet() {
             put(&a, d, 0, &pattern(8192, 1)).await;
             a.fsync(d).await.expect("syncs");
             let transfer = moved(&env, &a, 4096, &pattern(4096, 2)).await;
-            assert!(!transfer.changes_map(), "what is there is overwritten");
             within(&env, 1_000, a.fsync(d)).await.expect("syncs");
             device.hang_records();
             device.lose_power();
@@ -67,6 +66,11 @@ fn what_is_moved_from_a_disk_is_what_it_shows() {
             a.snapshot(d, b"s").await.expect("freezes");
             // The first write gives the new layer its map.
             put(a, d, 0, &pattern(16 << 10, 1)[..4096]).await;
+            for (at, len) in [(4096, 4096), (0, 8192), (EXTENT, 4096)] {
+                let direct = a.transfer_to(d, at, len).await.expect("works");
+                assert!(direct.is_none(), "a write that changes the map is not direct");
+            }
+            put(a, d, 4096, &pattern(4096, 3)).await;
             moved(&env, a, 4096, &pattern(4096, 2)).await.wrote();
             let len = 32 << 10;
             let transfer = a.transfer_from(d, 0, len).await.expect("works").expect("is mapped");
@@ -96,7 +100,7 @@ fn a_transfer_may_end_with_the_disk_and_is_flushed_once() {
         let a = mount(&env, "a").await;
         left_after(&a, async {
             let d = disk(&a, "d", MIB).await;
-            put(&a, d, 0, &pattern(4096, 1)).await;
+            put(&a, d, MIB - 4096, &pattern(4096, 1)).await;
             moved(&env, &a, MIB - 4096, &pattern(4096, 2)).await.wrote();
             let last = a.transfer_from(d, MIB - 4096, 4096).await.expect("works");
             assert!(last.is_some_and(|last| last.pieces[0].at.is_some()));
@@ -134,7 +138,7 @@ fn what_a_merge_copied_is_recorded_before_a_guest_writes_to_it() {
                 a.delete_snapshot(d, b"s").await.expect("deletes");
                 while a.counters().layers_merged == 0 {
                     let leave = a.transfer_to(d, 7 << 12, 4096).await.expect("works");
-                    if leave.is_some_and(|transfer| !transfer.changes_map()) {
+                    if leave.map(drop).is_some() {
                         break;
                     }
                     // Whoever may not move bytes writes as others do.
@@ -174,7 +178,6 @@ fn where_a_run_was_made_longer_is_recorded_before_a_guest_writes_there() {
             let all = Fallocate::Allocate { keep_size: true };
             a.fallocate(d, 0, MIB, all).await.expect("gives it space");
             let transfer = moved(&env, &a, 0, &pattern(4096, 2)).await;
-            assert!(!transfer.changes_map());
             transfer.wrote();
             device.hang_records();
             d

@@ -167,6 +167,7 @@ fn disks() -> Vec<Operation> {
                 write("k", 0, 100, 68),
                 moved("k", 8192, 69),
                 moved("k", 4096, 70),
+                moved("k", 0, 171),
                 Step::Close("k".into()),
             ],
         ),

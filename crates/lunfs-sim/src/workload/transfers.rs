@@ -39,7 +39,7 @@ impl Worker {
 
     /// A guest is answered before the core hears of it, where the map stays as it is.
     fn note(&self, transfer: Transfer) {
-        if transfer.changes_map() || self.chance.percent(50) {
+        if self.chance.percent(50) {
             return transfer.wrote();
         }
         let later = self.world.executor.sleep(self.chance.below(20 * MILLISECOND));
