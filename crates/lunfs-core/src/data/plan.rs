@@ -32,14 +32,6 @@ fn is_in_place(entry: &MapEntry, part: &Part) -> bool {
     is_whole(part) && entry.block.is_some() && u64::from(entry.grains) * GRAIN >= part.to
 }
 
-/// Where a part may go.
-pub(super) enum Found {
-    /// There, as it is.
-    Place(Job),
-    /// What is there is needed for it: its entry, and leave to change it.
-    Old(Turn, MapEntry),
-}
-
 /// One write of whole grains, and what it changes in the map.
 pub(super) struct Job {
     index: u64,
@@ -51,7 +43,7 @@ pub(super) struct Job {
     reserved: Option<Reservation>,
     replaced: Option<(BlockNo, u64)>,
     /// Something in the map becomes another.
-    pub changed: bool,
+    changed: bool,
     /// Until it is in the map.
     _turn: Turn,
 }
@@ -101,19 +93,6 @@ impl Volume {
         part: Part,
         bytes: &[u8],
     ) -> Result<Job> {
-        match self.find_place(inode, size, part).await? {
-            Found::Place(job) => Ok(Job { bytes: bytes.to_vec(), ..job }),
-            Found::Old(turn, old) => self.plan_part(stack, old, size, part, bytes, turn).await,
-        }
-    }
-
-    /// A place for a part that is written as it is.
-    pub(super) async fn find_place(
-        &self,
-        inode: &InodeState,
-        size: u64,
-        part: Part,
-    ) -> Result<Found> {
         let mut turn = inode.turns.beside(part.index).await;
         let mut old = self.current_entry(inode.id, part.index).await?;
         if !is_in_place(&old, &part) {
@@ -132,19 +111,19 @@ impl Volume {
             let grains = u8::try_from(len).expect("at most 64");
             (MapEntry { block: Some(reserved.start), grains, ..old }, Some(reserved))
         } else {
-            return Ok(Found::Old(turn, old));
+            return self.plan_part(stack, old, size, part, bytes, turn).await;
         };
         let entry = MapEntry { mask: old.mask | mask_of(touched.clone()), ..run };
-        Ok(Found::Place(Job {
+        Ok(Job {
             index: part.index,
             at: run.block.expect("it has one").plus(touched.start),
-            bytes: Vec::new(),
+            bytes: bytes.to_vec(),
             entry,
             reserved,
             replaced: None,
             changed: entry != old,
             _turn: turn,
-        }))
+        })
     }
 
     async fn reserve_run(&self, grains: u64) -> Result<Reservation> {

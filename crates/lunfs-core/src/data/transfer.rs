@@ -1,25 +1,25 @@
-//! Transfers: bytes that somebody else moves, straight between the disk and memory that the core
-//! does not touch.
+//! Direct I/O: the core looks a range up in the map, and the caller does the I/O itself, between
+//! the LUN and memory that the core never touches.
 //!
 //! ```text
-//!  asked: guards, places, `until`  ->  moved by the caller  ->  `wrote` or `may_believe`
+//!  lookup: guards, LUN ranges, `until`  ->  I/O by the caller  ->  `wrote` or `may_believe`
 //! ```
 //!
 //! Invariants:
-//! - While a transfer lives, the lock stays here, and its places are the file's. So it lives until
-//!   nothing of it is under way, whatever happens to who moves it.
-//! - Who has a transfer can always end it, whatever else he waits for: others wait for its guards,
-//!   and whoever asks next waits behind them.
-//! - R1: the caller submits nothing at `until` or later, and gives nobody what was read before he
-//!   knows that the lease was open after it.
-//! - R10: the map shows what was written when `wrote` was called, and no earlier.
+//! - Direct I/O never allocates and never changes the map: it overwrites valid blocks of the top
+//!   layer only. Every other write goes through `write`.
+//! - While the handle lives, this host keeps the file's lock and the blocks belong to the file. The
+//!   caller therefore keeps it until none of its I/O is in flight, even if the guest has gone.
+//! - The caller must be able to drop the handle without waiting for another operation: exclusive
+//!   users wait for its guards, and later requests queue after them.
+//! - R1: the caller submits nothing at or after `until`, and delivers read data only once it knows
+//!   that the lease was valid after the read.
 
 use std::rc::Rc;
 
 use lunfs_format::{Content, MapEntry};
 
-use super::plan::{Found, Job};
-use super::{GRAIN, Part, grains, mask_of, own_patches, parts};
+use super::{GRAIN, Part, Turn, grains, mask_of, own_patches, parts};
 use crate::disk::{Patch, SharedContents, Stack};
 use crate::env::Instant;
 use crate::error::{Kind, Result};
@@ -28,18 +28,18 @@ use crate::lifecycle::Operation;
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
 
-/// Bytes of a transfer that lie one behind the other.
+/// A contiguous part of a direct I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Byte offset on the disk; `None`: they read zero.
+    /// Byte offset on the LUN; `None` for a hole, which reads as zeroes.
     pub at: Option<u64>,
-    /// How many.
+    /// Length in bytes.
     pub len: u64,
 }
 
-/// Leave to move the bytes of a range of a file.
+/// Permission to read or overwrite a range of a file directly on the LUN.
 pub struct Transfer {
-    /// All of the range, in order. Offsets and lengths are multiples of the device's unit.
+    /// The whole range, in order. Offsets and lengths are multiples of the logical block size.
     pub pieces: Vec<Piece>,
     /// Nothing is submitted at this moment or later.
     pub until: Instant,
@@ -49,10 +49,11 @@ pub struct Transfer {
     _operation: Operation,
 }
 
-/// What becomes of the map when all is written.
+/// Registers a direct write with its inode, so that `fsync` flushes the LUN while it lives (R11).
 struct Writes {
     inode: Rc<InodeState>,
-    jobs: Vec<Job>,
+    /// Shared extent locks. They exclude read-modify-write and relocation of the blocks.
+    _turns: Vec<Turn>,
 }
 
 impl Drop for Writes {
@@ -62,39 +63,29 @@ impl Drop for Writes {
 }
 
 impl Transfer {
-    /// Does `wrote` change the file's map? If not, a write that promises nothing about a power loss
-    /// may be answered before it is called. What is to be durable takes an `fsync` behind it in any
-    /// case: an entry that was changed before may still be in memory only.
-    pub fn changes_map(&self) -> bool {
-        self.writes.iter().flat_map(|writes| &writes.jobs).any(|job| job.changed)
-    }
-
-    /// All of it was written, and answered by the disk.
+    /// Reports that the LUN has completed the whole write. The guest may be acknowledged before
+    /// this call. Durability still takes an `fsync`, even after a FUA write: the map entry of the
+    /// blocks may exist in memory only.
     pub fn wrote(mut self) {
-        let Some(mut writes) = self.writes.take() else { return };
-        let (volume, id) = (&self.volume, self.contents.id);
-        let complete = volume.device.flushes_begun();
-        writes.inode.written.set(Some(complete));
-        for job in std::mem::take(&mut writes.jobs) {
-            job.install(&writes.inode, complete, || volume.cached_inode(id.addr));
-        }
-        volume.note_written(&writes.inode, id, 0);
+        let Some(writes) = self.writes.take() else { return };
+        writes.inode.written.set(Some(self.volume.device.flushes_begun()));
+        self.volume.note_written(&writes.inode, self.contents.id, 0);
     }
 
-    /// A write failed that may have landed, or may yet: this host stops.
+    /// Self-fences after a write that failed but may have landed, or may still land.
     pub fn failed(self, why: &str) {
         self.volume.device.self_fence(why);
     }
 
-    /// What was read may be given to whoever asked (R1): a host that was stopped meanwhile must not
-    /// deliver what it found.
+    /// Waits for a valid lease after a read (R1): a host that was fenced meanwhile must not deliver
+    /// the data.
     pub async fn may_believe(self) -> Result<()> {
         self.volume.device.wait_for_lease().await.map(drop)
     }
 }
 
 impl Volume {
-    /// Leave to read a range. `None`: it takes more than moving bytes, as `read` does.
+    /// Maps a range for a direct read. `None`: the caller must use `read`.
     pub fn transfer_from(
         &self,
         file: FileId,
@@ -132,8 +123,8 @@ impl Volume {
         })
     }
 
-    /// Leave to write a range of whole grains. `None`: it takes more than moving bytes, as `write`
-    /// does.
+    /// Maps a range of whole, valid blocks for a direct overwrite. `None`: the caller must use
+    /// `write`.
     pub fn transfer_to(
         &self,
         file: FileId,
@@ -144,25 +135,21 @@ impl Volume {
             self.writable()?;
             let is_whole = len > 0 && [at, len].iter().all(|n| n.is_multiple_of(GRAIN));
             let Some(end) = at.checked_add(len).filter(|_| is_whole) else { return Ok(None) };
+            // `share_for_writing` may write pending extents back, which needs space.
             self.with_space(async || {
-                let Some((contents, inode, size)) = self.share_for_writing(file, end).await? else {
+                let Some((contents, inode, _)) = self.share_for_writing(file, end).await? else {
                     return Ok(None);
                 };
-                let mut jobs = Vec::new();
+                let (mut pieces, mut turns) = (Vec::new(), Vec::new());
+                // In ascending order, as in `write`, so that extent locks cannot deadlock.
                 for part in parts(at, len) {
-                    match self.find_place(&inode, size, part).await? {
-                        Found::Place(job) => jobs.push(job),
-                        Found::Old(..) => return Ok(None),
-                    }
-                }
-                let lens = parts(at, len).map(|part| part.to - part.from);
-                let places = jobs.iter().map(|job| Some(job.at.offset()));
-                let mut pieces = Vec::new();
-                for (at, len) in places.zip(lens) {
-                    add(&mut pieces, at, len);
+                    turns.push(inode.turns.beside(part.index).await);
+                    let entry = self.current_entry(contents.id, part.index).await?;
+                    let Some(offset) = overwrite_offset(&entry, &part) else { return Ok(None) };
+                    add(&mut pieces, Some(offset), part.to - part.from);
                 }
                 inode.lent.set(inode.lent.get() + 1);
-                let writes = Some(Writes { inode, jobs });
+                let writes = Some(Writes { inode, _turns: turns });
                 let until = self.device.wait_for_lease().await?;
                 let (volume, _operation) = self.lend()?;
                 Ok(Some(Transfer { pieces, until, writes, contents, volume, _operation }))
@@ -171,12 +158,12 @@ impl Volume {
         })
     }
 
-    /// What a transfer keeps until it ends.
+    /// Keeps the volume mounted until the direct I/O ends.
     fn lend(&self) -> Result<(Rc<Volume>, Operation)> {
         Ok((self.weak().upgrade().ok_or(Kind::Stopped)?, self.lifecycle.operation()?))
     }
 
-    /// What shows of a part of an extent: its own grains and those of layers below.
+    /// The visible blocks of a part of an extent: the layer's own and those of its backing chain.
     pub(super) async fn shown(
         &self,
         stack: &Stack,
@@ -194,7 +181,15 @@ impl Volume {
     }
 }
 
-/// Adds what shows of a part, and zeroes where nothing does.
+/// The LUN offset of a block-aligned part, if all its blocks are allocated and valid.
+fn overwrite_offset(entry: &MapEntry, part: &Part) -> Option<u64> {
+    let blocks = grains(part.from, part.to);
+    let is_allocated = blocks.end <= u64::from(entry.grains);
+    let is_valid = mask_of(blocks.clone()) & !entry.mask == 0;
+    entry.block.filter(|_| is_allocated && is_valid).map(|run| run.plus(blocks.start).offset())
+}
+
+/// Appends the visible blocks of a part, and holes between them.
 fn add_shown(pieces: &mut Vec<Piece>, mut patches: Vec<Patch>, part: &Part) {
     patches.sort_by_key(|patch| patch.from);
     let mut next = part.from;
@@ -209,7 +204,7 @@ fn add_shown(pieces: &mut Vec<Piece>, mut patches: Vec<Patch>, part: &Part) {
     add(pieces, None, part.to - next);
 }
 
-/// Adds bytes behind the last ones.
+/// Appends a range, merging it with the last one if they are contiguous.
 fn add(pieces: &mut Vec<Piece>, at: Option<u64>, len: u64) {
     match pieces.last_mut() {
         _ if len == 0 => {}

@@ -234,7 +234,7 @@ impl ExportedFile {
         };
         // Until a flush nobody but this program knows of a new place: such a write has to be noted.
         // So has one where a note was made meanwhile, which would later be put over it.
-        let transfer = transfer.filter(|transfer| !transfer.changes_map() && !is_noted());
+        let transfer = transfer.filter(|_| !is_noted());
         // Of a corrupt address the volume will say what is wrong; an image would grow there.
         let size = disk.capabilities().size;
         let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
