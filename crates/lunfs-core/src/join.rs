@@ -13,7 +13,7 @@
 //! recover; a journal group that was named but not taken is simply not a journal: its lock says
 //! so.
 
-mod journal;
+pub(crate) mod journal;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,16 +21,15 @@ use std::rc::Rc;
 use futures_util::future::{Either, select};
 use lunfs_format::{BLOCK, BlockNo, Group, HeartbeatState, JOURNAL_ORPHANS, JOURNAL_RING};
 
-use crate::allocate::Allocator;
 use crate::device::{Device, HANG_MAX, Settled};
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::{empty_directory, lock_block, read_superblock};
-use crate::journal::Journal;
 use crate::journal::replay::newest_header;
-use crate::lock::{acquired, prepared};
-use crate::locks::Wish;
+use crate::lock::state::{acquired, prepared};
+use crate::lock::table::Wish;
 use crate::membership::{Intent, Unfit};
+use crate::store::journal::Journal;
 use crate::types::{Boxed, FileId, MountOptions};
 use crate::volume::Volume;
 
@@ -65,7 +64,7 @@ impl Volume {
         device.set_lease(Instant::FAR);
         let volume = Volume::new(sb, device, options);
         let joined = volume.members.take_slot(unfit).await?;
-        *volume.alloc.borrow_mut() = Allocator::new(*volume.members.geometry(), joined.slot.0);
+        volume.store.set_slot(joined.slot);
         tracing::info!(event = "joining", slot = joined.slot.0, incarnation = joined.incarnation.0);
         let setup = Box::pin(async {
             let done = volume.set_up(joined.journal).await;
@@ -110,8 +109,8 @@ impl Volume {
             return Ok(None);
         }
         tracing::info!(event = "live", slot = joined.slot.0, incarnation = joined.incarnation.0);
-        volume.spawn(|volume| async move {
-            if let Err(e) = volume.reap_own().await {
+        volume.lifecycle.spawn(&volume.weak, |volume| async move {
+            if let Err(e) = volume.files.reap_own().await {
                 tracing::warn!(event = "reap", error = %e, "some deleted files stay for now");
             }
         });
@@ -158,10 +157,10 @@ impl Volume {
             let ring = group.plus(JOURNAL_RING);
             self.device.write(ring, vec![0; BLOCK], false).await?;
         }
-        let directory = self.orphan_directory(group).await?.ok_or_else(|| {
+        let directory = self.files.orphan_directory(group).await?.ok_or_else(|| {
             Error::damaged(orphans, "the lock of an orphan directory is not here")
         })?;
-        let _ = self.orphans_cell.set(directory);
+        self.store.set_orphan_list(directory);
         let journal = Journal::begin(
             &self.device,
             self.sb.volume,
@@ -171,7 +170,7 @@ impl Volume {
             header.map_or(0, |h| h.version.count),
         )
         .await?;
-        let _ = self.journal_cell.set(Rc::new(journal));
+        self.store.set_journal(journal);
         self.members.has_journal.set(true);
         self.members.recover_strangers(&seen).await?;
         self.members.progress.set(1);
@@ -189,7 +188,7 @@ impl Volume {
         let header = Group::decode(&bytes, self.sb.volume, group.plus(1))
             .map_err(|e| Error::corrupt(group.plus(1), &e))?;
         let birth = header.version.count + 1;
-        let found = match self.read_lock(at).await {
+        let found = match self.locks.read_lock(at).await {
             Ok((lock, _)) => lock,
             // What a file left: nobody can hold what was never an orphan directory.
             Err(e) if e.kind == Kind::Corrupt => None,
@@ -209,15 +208,16 @@ impl Volume {
     /// Takes the lock of an orphan directory that is there already, and makes its body if the one
     /// who made the lock died before that.
     async fn inherit_orphans(&self, at: BlockNo, birth: u64) -> Result<()> {
-        match self.hold(Wish::from(FileId { addr: at, birth })).await {
+        match self.locks.hold(Wish::from(FileId { addr: at, birth })).await {
             // No body of this birth: its author died before it wrote one. Or it was a file's that
             // was never recorded, and a host that met the lock called the file deleted.
             Err(e) if matches!(e.kind, Kind::Corrupt | Kind::Stale) => {}
             held => return held.map(drop),
         }
-        let (lock, _) = self.read_lock(at).await?;
+        let (lock, _) = self.locks.read_lock(at).await?;
         if let Some(lock) = lock
             && let Settled::Won = self
+                .locks
                 .swap_lock(at, &lock, &acquired(&lock, self.members.me(), self.device.nonce()))
                 .await?
         {

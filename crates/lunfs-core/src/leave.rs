@@ -28,13 +28,13 @@ impl Volume {
             // The service would go on with what cannot be written back now, and find space when the
             // slot is just becoming free.
             let _alone = self.writing_back.lock().await;
-            let written = self.write_back_with_space().await;
+            let written = self.inodes.write_back_with_space().await;
             // After the write-back, which may have to recover a host that holds what it needs.
             let _recovering = self.members.recovering.lock().await;
-            self.flush_data(self.device.flushes_begun()).await?;
-            while !self.journal().is_empty() {
-                self.journal().commit(&self.device).await?;
-                self.journal().checkpoint(&self.device).await?;
+            self.inodes.flush_data(self.device.flushes_begun()).await?;
+            while !self.store.journal().is_empty() {
+                self.store.journal().commit(&self.device).await?;
+                self.store.journal().checkpoint(&self.device).await?;
             }
             self.device.flush().await?;
             if let Leaving::Stop(dead) = leaving(self.members.kept_claim()) {

@@ -27,19 +27,18 @@
 //! Rules R1..R14 and their order of writes: docs/protocol.md.
 #![forbid(unsafe_code)]
 
-mod acl;
-mod allocate;
-mod attributes;
+mod api;
+mod base;
+mod chain;
 pub mod check;
 mod counters;
 mod data;
 mod device;
 mod directory;
-mod disk;
 pub mod env;
 mod error;
+mod file;
 mod format;
-mod handles;
 mod inode;
 mod interrupt;
 mod join;
@@ -47,44 +46,47 @@ pub mod journal;
 mod leave;
 mod lifecycle;
 pub mod lock;
-mod locks;
 mod membership;
-mod meta;
-mod openers;
-mod orphans;
 mod overlay;
-mod page_cache;
-mod privileges;
 pub mod range_lock;
-mod range_locks;
 mod resignature;
-mod service;
-mod transaction;
-pub mod tree;
+mod store;
+mod tasks;
 mod types;
-mod view;
+mod upcalls;
+mod vdisk;
 mod volume;
 
 pub use counters::Counters;
-pub use data::{Piece, Transfer};
+pub use data::DataPath;
+pub use data::direct::{Piece, Transfer};
 pub use device::settle;
-pub use disk::{
-    Change, DISKS_AT_ONCE_MAX, DiskSpace, Mapped, Moment, Page, Said, SnapshotSpace, SnapshotStatus,
-};
+pub use directory::Directories;
 pub use error::{Error, Kind, Result};
+pub use file::Files;
+pub use file::openers::Sharing;
+pub use file::privileges::Writer;
 pub use format::{FormatOptions, format_volume, read_superblock};
-pub use inode::WriteBackLimits;
+pub use inode::Inodes;
+pub use inode::page_cache::{CHANGING, PageCache};
+pub use inode::state::WriteBackLimits;
 pub use interrupt::Interrupt;
 pub use lunfs_format::Access;
 pub use membership::{claim, exit_record, keep_hosts_out, liveness};
-pub use openers::Sharing;
 pub use overlay::Overlay;
-pub use page_cache::{CHANGING, PageCache};
-pub use privileges::Writer;
-pub use range_locks::{RangeRequest, Turn};
+pub use range_lock::FileLocks;
+pub use range_lock::RangeRequest;
+pub use range_lock::owners::Turn;
 pub use resignature::{mark_slots_dead, resignature};
+pub use store::Store;
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,
     MountOptions, New, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,
 };
+pub use vdisk::Disks;
+pub use vdisk::diff::Change;
+pub use vdisk::map::{Mapped, Said};
+pub use vdisk::moment::{Moment, Page};
+pub use vdisk::snapshot::{DISKS_AT_ONCE_MAX, SnapshotStatus};
+pub use vdisk::space::{DiskSpace, SnapshotSpace};
 pub use volume::Volume;

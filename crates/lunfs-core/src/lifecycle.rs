@@ -141,3 +141,8 @@ pub async fn others_first() {
     })
     .await;
 }
+
+/// The volume behind a trait through which a layer calls upwards.
+pub(crate) fn upcall<T: ?Sized>(volume: &Weak<T>) -> Rc<T> {
+    volume.upgrade().expect("operations and tasks borrow the volume")
+}

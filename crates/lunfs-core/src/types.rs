@@ -2,6 +2,8 @@
 
 use futures_util::future::LocalBoxFuture;
 use lunfs_format::{BlockNo, Heartbeat, Holder, LockMode, SlotNo, Timestamp, Version, VolumeId};
+
+use crate::error::{Error, Kind, Result};
 use siphasher::sip128::SipHasher24;
 
 /// Names one file for as long as it lives; never names another.
@@ -11,6 +13,13 @@ pub struct FileId {
     pub addr: BlockNo,
     /// Birth of that inode.
     pub birth: u64,
+}
+
+impl FileId {
+    /// The root directory of a volume.
+    pub(crate) fn root(sb: &lunfs_format::Superblock) -> FileId {
+        FileId { addr: sb.root, birth: sb.root_birth }
+    }
 }
 
 /// What kind of file it is.
@@ -282,6 +291,16 @@ pub struct MountOptions {
     pub read_only: bool,
     /// Who runs it.
     pub identity: Identity,
+}
+
+impl MountOptions {
+    /// Refuses a change on a read-only mount.
+    pub(crate) fn ensure_writable(&self) -> Result<()> {
+        if self.read_only {
+            return Err(Error::new(Kind::ReadOnly, "mounted read-only"));
+        }
+        Ok(())
+    }
 }
 
 /// Why `serve` ended.

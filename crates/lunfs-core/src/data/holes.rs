@@ -13,20 +13,19 @@ use std::rc::Rc;
 use lunfs_format::{BLOCK, Content, Entry, MapEntry};
 
 use super::truncate::STEPS_MAX;
-use super::{
-    ENTRIES_MAX, EXTENT, GRAIN, Held, Part, SIZE_MAX, entry_of, mask_of, may_change, parts,
-    to_usize,
-};
-use crate::allocate::Purpose;
-use crate::disk::{Stack, must_be_file};
+use super::{DataPath, ENTRIES_MAX, may_change, to_usize};
+use crate::chain::lookup::Stack;
 use crate::error::{Error, Kind, Result};
-use crate::inode::{Delta, EMPTY_ENTRY, InodeState};
+use crate::inode::map::{EMPTY_ENTRY, EXTENT, GRAIN, Part, SIZE_MAX, entry_of, mask_of, parts};
+use crate::inode::must_be_file;
+use crate::inode::state::{Delta, InodeState};
+use crate::inode::view::View;
 use crate::lifecycle::others_first;
-use crate::locks::WriteGuard;
-use crate::tree;
+use crate::lock::table::WriteGuard;
+use crate::store::allocate::Purpose;
+use crate::store::load::Held;
+use crate::store::tree;
 use crate::types::{Boxed, Fallocate, FileId, Seek};
-use crate::view::View;
-use crate::volume::Volume;
 
 /// Groups' worth of a file that is allocated at a time. Others have the file in between, and each
 /// part may look for space as often as any operation does: each look brings two groups.
@@ -41,7 +40,7 @@ enum Place {
     Kept,
 }
 
-impl Volume {
+impl DataPath {
     /// Allocates, punches or zeroes a range.
     pub fn fallocate(
         &self,
@@ -51,7 +50,7 @@ impl Volume {
         mode: Fallocate,
     ) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            self.writable()?;
+            self.options.ensure_writable()?;
             if len == 0 {
                 return Err(Error::new(Kind::Invalid, "an empty range"));
             }
@@ -95,49 +94,50 @@ impl Volume {
         mode: Fallocate,
         made: &RefCell<Vec<u64>>,
     ) -> Result<u64> {
-        self.with_space(async || {
-            let held = self.hold_contents(file).await?;
-            let (guard, file) = (&held.guard, held.id);
-            let inode = self.inode(file);
-            let body = self.current(file);
-            may_change(file, &body).map_err(|e| match e.kind {
-                Kind::IsDirectory => Kind::Invalid.into(),
-                _ => e,
-            })?;
-            if !matches!(body.content, Content::Tree(_)) {
-                self.move_out(&inode, file).await?;
-            }
-            let (reached, grow) = match mode {
-                Fallocate::Allocate { keep_size } => {
-                    self.allocate_range(guard, &inode, parts(at, len), made).await?;
-                    (at + len, !keep_size)
+        self.store
+            .with_space(async || {
+                let held = self.chains.hold_contents(file).await?;
+                let (guard, file) = (&held.guard, held.id);
+                let inode = self.inodes.inode(file);
+                let body = self.inodes.current(file);
+                may_change(file, &body).map_err(|e| match e.kind {
+                    Kind::IsDirectory => Kind::Invalid.into(),
+                    _ => e,
+                })?;
+                if !matches!(body.content, Content::Tree(_)) {
+                    self.move_out(&inode, file).await?;
                 }
-                Fallocate::PunchHole => {
-                    (self.zero(guard, &inode, file, (at, len), Place::GivenBack).await?, false)
-                }
-                Fallocate::ZeroRange { keep_size } => {
-                    let zeroed = self.zero(guard, &inode, file, (at, len), Place::Kept).await?;
-                    self.allocate_range(guard, &inode, parts(at, len), made).await?;
-                    (zeroed, !keep_size)
-                }
-            };
-            if grow && end > body.size {
-                self.zero_tail(&inode, file, body.size, end).await?;
-            }
-            let now = self.device.wall();
-            inode.change(
-                || self.cached_inode(file.addr),
-                |p| {
-                    if grow {
-                        p.body.size = p.body.size.max(end);
+                let (reached, grow) = match mode {
+                    Fallocate::Allocate { keep_size } => {
+                        self.allocate_range(guard, &inode, parts(at, len), made).await?;
+                        (at + len, !keep_size)
                     }
-                    (p.body.mtime, p.body.ctime) = (now, now);
-                },
-            );
-            self.note_dirty();
-            Ok(reached)
-        })
-        .await
+                    Fallocate::PunchHole => {
+                        (self.zero(guard, &inode, file, (at, len), Place::GivenBack).await?, false)
+                    }
+                    Fallocate::ZeroRange { keep_size } => {
+                        let zeroed = self.zero(guard, &inode, file, (at, len), Place::Kept).await?;
+                        self.allocate_range(guard, &inode, parts(at, len), made).await?;
+                        (zeroed, !keep_size)
+                    }
+                };
+                if grow && end > body.size {
+                    self.zero_tail(&inode, file, body.size, end).await?;
+                }
+                let now = self.device.wall();
+                inode.change(
+                    || self.store.cached_inode(file.addr),
+                    |p| {
+                        if grow {
+                            p.body.size = p.body.size.max(end);
+                        }
+                        (p.body.mtime, p.body.ctime) = (now, now);
+                    },
+                );
+                self.inodes.note_dirty();
+                Ok(reached)
+            })
+            .await
     }
 
     async fn allocate_range(
@@ -161,17 +161,17 @@ impl Volume {
                 if old.mask != 0 && inode.has_moved(part.index) {
                     // A guest may write straight to the new place next. A crash of this program
                     // alone must not show the old one. An earlier try may have found no space here.
-                    self.write_back(guard).await?;
-                    self.journal().commit(&self.device).await?;
+                    self.inodes.write_back(guard).await?;
+                    self.store.journal().commit(&self.device).await?;
                 }
                 continue;
             }
-            let reserved = self.reserve(64, Purpose::New).await?;
+            let reserved = self.store.reserve(64, Purpose::New).await?;
             made.borrow_mut().push(part.index);
             let entry = MapEntry { block: Some(reserved.start), grains: 64, mask: 0, ..old };
             let complete = self.device.flushes_begun();
             let count = inode.change(
-                || self.cached_inode(id.addr),
+                || self.store.cached_inode(id.addr),
                 |p| {
                     // A delta that took this block out of the map gives up its old run still.
                     let replaced = p.deltas.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
@@ -182,7 +182,7 @@ impl Volume {
                 },
             );
             if count > ENTRIES_MAX {
-                self.write_back(guard).await?;
+                self.inodes.write_back(guard).await?;
             }
         }
         Ok(())
@@ -190,22 +190,23 @@ impl Volume {
 
     /// Gives the places of these extents back, where nothing was written.
     async fn give_up_unused(&self, id: FileId, indices: Vec<u64>) -> Result<()> {
-        self.with_space(async || {
-            let held = self.hold_contents(id).await?;
-            let (guard, id) = (&held.guard, held.id);
-            let inode = self.inode(id);
-            for some in indices.chunks(ENTRIES_MAX) {
-                self.write_back(guard).await?;
-                for index in some {
-                    let entry = self.current_entry(id, *index).await?;
-                    if entry.block.is_some() && entry.mask == 0 {
-                        self.drop_run(&inode, id, *index, &entry, entry.zero);
+        self.store
+            .with_space(async || {
+                let held = self.chains.hold_contents(id).await?;
+                let (guard, id) = (&held.guard, held.id);
+                let inode = self.inodes.inode(id);
+                for some in indices.chunks(ENTRIES_MAX) {
+                    self.inodes.write_back(guard).await?;
+                    for index in some {
+                        let entry = self.current_entry(id, *index).await?;
+                        if entry.block.is_some() && entry.mask == 0 {
+                            self.drop_run(&inode, id, *index, &entry, entry.zero);
+                        }
                     }
                 }
-            }
-            self.write_back(guard).await
-        })
-        .await
+                self.inodes.write_back(guard).await
+            })
+            .await
     }
 
     /// Has a range read zero, or as much of it as others may wait for; returns where it ended.
@@ -217,13 +218,13 @@ impl Volume {
         (at, len): (u64, u64),
         place: Place,
     ) -> Result<u64> {
-        self.write_back(guard).await?;
-        let size = self.current(id).size;
+        self.inodes.write_back(guard).await?;
+        let size = self.inodes.current(id).size;
         let end = (at + len).min(size.next_multiple_of(EXTENT));
         if end <= at {
             return Ok(at + len);
         }
-        let stack = self.stack(id).await?;
+        let stack = self.chains.stack(id).await?;
         let mut next = at / EXTENT;
         for _ in 0..STEPS_MAX {
             // Nothing is pending here, so the map has all entries, and holes cost nothing.
@@ -239,7 +240,7 @@ impl Volume {
                 let part = Part { index, from, to };
                 self.zero_part(guard, inode, (&stack, id, size), (part, place), old).await?;
             }
-            self.write_back(guard).await?;
+            self.inodes.write_back(guard).await?;
             if next * EXTENT >= end {
                 return Ok(at + len);
             }
@@ -255,7 +256,7 @@ impl Volume {
         (part, place): (Part, Place),
         mut old: MapEntry,
     ) -> Result<()> {
-        let below = self.below(stack, part.index).await?;
+        let below = self.chains.below(stack, part.index).await?;
         let shown = if old.zero { 0 } else { below.iter().fold(0, |mask, p| mask | p.mask()) };
         self.zero_edges(inode, id, size, part, old.mask | shown).await?;
         let whole = part.from.div_ceil(GRAIN)..part.to / GRAIN;
@@ -264,7 +265,7 @@ impl Volume {
         }
         if self.pending_entry(id, part.index).is_some() {
             // The edges were put together from below: that entry first.
-            self.write_back(guard).await?;
+            self.inodes.write_back(guard).await?;
             old = self.current_entry(id, part.index).await?;
         }
         let whole = mask_of(whole);
@@ -299,18 +300,18 @@ impl Volume {
         from: u64,
     ) -> Result<Vec<(u64, MapEntry)>> {
         let own = self.entries_from(id, from).await?;
-        let below = self.indices_below(stack, from, ENTRIES_MAX).await?;
+        let below = self.chains.indices_below(stack, from, ENTRIES_MAX).await?;
         Ok(merged(own, below, ENTRIES_MAX))
     }
 
     /// At most a transaction's worth of entries of the map at or above `from`, in order.
     async fn entries_from(&self, id: FileId, from: u64) -> Result<Vec<(u64, MapEntry)>> {
-        let Content::Tree(map) = self.current(id).content else { return Ok(Vec::new()) };
-        let (store, key) = (Held { volume: self, id }, from.to_be_bytes());
+        let Content::Tree(map) = self.inodes.current(id).content else { return Ok(Vec::new()) };
+        let (store, key) = (Held { store: &self.store, id }, from.to_be_bytes());
         let found = tree::scan(&store, &map, Bound::Included(&key[..]), ENTRIES_MAX).await?;
         let checked = |(key, value): &Entry| {
             let (index, entry) = entry_of(id, key, value)?;
-            Ok((index, self.checked(entry)?))
+            Ok((index, self.store.checked(entry)?))
         };
         found.iter().map(checked).collect()
     }
@@ -353,8 +354,9 @@ impl Volume {
     ) -> Boxed<'_, Result<u64>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
-            self.write_back_id(file).await?;
+            self.inodes.write_back_id(file).await?;
             let found = self
+                .inodes
                 .reading(file, async |view| {
                     must_be_file(&view.body)?;
                     match view.body.top {
@@ -372,15 +374,15 @@ impl Volume {
 
     async fn seek_disk(&self, disk: FileId, range: (u64, u64), what: Seek) -> Result<u64> {
         loop {
-            let shared = self.share_disk(disk).await?;
+            let shared = self.chains.share_disk(disk).await?;
             let top = shared.id;
-            if self.inodes.borrow().get(&top).is_some_and(|inode| inode.is_dirty()) {
+            if self.inodes.states.borrow().get(&top).is_some_and(|inode| inode.is_dirty()) {
                 // What is pending is in no map yet.
                 drop(shared);
-                self.write_back_id(top).await?;
+                self.inodes.write_back_id(top).await?;
                 continue;
             }
-            let view = View::held(self, top, shared.guard);
+            let view = View::held(&self.inodes, top, shared.guard);
             let found = self.seek_view(&view, top, range, what).await;
             self.device.wait_for_lease().await?;
             return found;
@@ -402,7 +404,7 @@ impl Volume {
             return Ok(if what == Seek::Data { at } else { size });
         }
         let stack = match view.body.layer.below {
-            Some(_) => self.stack(id).await?,
+            Some(_) => self.chains.stack(id).await?,
             None => Rc::default(),
         };
         let found = self.seek_map((view, &stack), id, (at, end), what).await?;
@@ -433,7 +435,7 @@ impl Volume {
             let own = tree::scan(view, &map, Bound::Included(&key[..]), 64).await?;
             let own: Result<Vec<_>> =
                 own.iter().map(|(key, value)| entry_of(id, key, value)).collect();
-            let below = self.indices_below(stack, next, 64).await?;
+            let below = self.chains.indices_below(stack, next, 64).await?;
             let touched = merged(own?, below, 64);
             if touched.is_empty() {
                 return Ok(if what == Seek::Hole { position } else { view.body.size });
@@ -468,7 +470,7 @@ impl Volume {
         if entry.zero {
             return Ok(own);
         }
-        let below = self.below(stack, index).await?;
+        let below = self.chains.below(stack, index).await?;
         Ok(below.iter().fold(own, |mask, patch| mask | patch.mask()))
     }
 }

@@ -5,13 +5,14 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use lunfs_format::{BLOCK, BlockNo, Inode, MapEntry};
 
-use super::{EXTENT, GRAIN, Part, Turn, grains, mask_of, to_usize};
-use crate::allocate::{Purpose, Reservation};
-use crate::disk::Stack;
+use super::{DataPath, to_usize};
+use crate::chain::lookup::Stack;
 use crate::error::Result;
-use crate::inode::{Delta, InodeState};
+use crate::inode::extent_guards::Turn;
+use crate::inode::map::{EXTENT, GRAIN, Part, grains, mask_of};
+use crate::inode::state::{Delta, InodeState};
+use crate::store::allocate::{Purpose, Reservation};
 use crate::types::FileId;
-use crate::volume::Volume;
 
 /// Grains to allocate for an extent that needs `need`: that of a small file grows by doubling.
 fn run_len(size: u64, index: u64, need: u64) -> u64 {
@@ -83,7 +84,7 @@ impl Job {
     }
 }
 
-impl Volume {
+impl DataPath {
     /// Decides where a part goes. Extents are taken in order, so that nobody waits in a circle.
     pub(super) async fn plan(
         &self,
@@ -127,7 +128,7 @@ impl Volume {
     }
 
     async fn reserve_run(&self, grains: u64) -> Result<Reservation> {
-        self.reserve(u32::try_from(grains).expect("at most 64"), Purpose::New).await
+        self.store.reserve(u32::try_from(grains).expect("at most 64"), Purpose::New).await
     }
 
     /// Where a part goes that other bytes of its grains belong to, or a run that grows. Puts
@@ -210,7 +211,7 @@ impl Volume {
         let reserved = Some(reserved);
         let (bytes, _turn) = (Vec::new(), inode.turns.alone(index).await);
         let job = Job { index, at, bytes, entry, reserved, replaced, changed: true, _turn };
-        job.install(inode, complete, || self.cached_inode(id.addr));
+        job.install(inode, complete, || self.store.cached_inode(id.addr));
         Ok(())
     }
 
@@ -229,7 +230,7 @@ impl Volume {
         if missing.is_empty() || old.zero || stack.is_empty() {
             return Ok(());
         }
-        let below = self.below(stack, part.index).await?;
+        let below = self.chains.below(stack, part.index).await?;
         for grain in missing {
             let wanted = grain..grain + 1;
             for patch in below.iter().flat_map(|patch| patch.without(0, &wanted)) {

@@ -10,38 +10,39 @@ use std::rc::Rc;
 
 use lunfs_format::{Content, MapEntry};
 
-use super::{ENTRIES_MAX, EXTENT, GRAIN, Held, SIZE_MAX, entry_of, may_change, to_usize};
+use super::{DataPath, ENTRIES_MAX, may_change, to_usize};
 use crate::error::{Error, Kind, Result};
-use crate::inode::InodeState;
-use crate::locks::WriteGuard;
-use crate::tree;
+use crate::inode::map::{EXTENT, GRAIN, SIZE_MAX, entry_of};
+use crate::inode::state::InodeState;
+use crate::lock::table::WriteGuard;
+use crate::store::load::Held;
+use crate::store::tree;
 use crate::types::FileId;
-use crate::volume::Volume;
 
 /// Transactions that cut a file or a hole into it while others wait for the file, on all hosts:
 /// about 2 GiB, and less than a second.
 pub(super) const STEPS_MAX: usize = 256;
 
-impl Volume {
+impl DataPath {
     /// Sets the size of a file whose guard the caller has. `false`: it was cut, but not as short as
     /// that yet. The caller lets others have the file and calls again.
     pub(crate) async fn truncate(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
         if size > SIZE_MAX {
             return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
         }
-        let body = self.current(id);
+        let body = self.inodes.current(id);
         may_change(id, &body)?;
         if size >= body.size || matches!(body.content, Content::Bytes(_)) {
             return self.resize(guard, id, size).await.map(|()| true);
         }
         // What was accepted before stays, whatever becomes of the cut.
-        self.write_back(guard).await?;
+        self.inodes.write_back(guard).await?;
         let cut = self.cut_for_now(guard, id, size).await;
         if cut.is_err() {
             // What is in no record has not happened. It would go on with whatever is written next,
             // and whoever tries again would find the new size, and nothing left to do.
-            self.inode(id).forget_changes();
-            self.forget_stack(id.addr);
+            self.inodes.inode(id).forget_changes();
+            self.chains.forget_stack(id.addr);
         }
         cut
     }
@@ -55,7 +56,7 @@ impl Volume {
         }
         // The file seems to have its size with the last step already: who sets it is to come to its
         // end, since the next look would find nothing to do.
-        if is_more && self.current(id).size > size {
+        if is_more && self.inodes.current(id).size > size {
             return Ok(false);
         }
         self.resize(guard, id, size).await?;
@@ -64,8 +65,8 @@ impl Volume {
 
     /// The same of any layer: a merge changes frozen ones, too.
     pub(crate) async fn resize(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<()> {
-        let inode = self.inode(id);
-        let body = self.current(id);
+        let inode = self.inodes.inode(id);
+        let body = self.inodes.current(id);
         if size > body.size {
             if matches!(body.content, Content::Tree(_)) {
                 self.zero_tail(&inode, id, body.size, size).await?;
@@ -75,7 +76,7 @@ impl Volume {
         }
         let now = self.device.wall();
         inode.change(
-            || self.cached_inode(id.addr),
+            || self.store.cached_inode(id.addr),
             |p| {
                 if let Content::Bytes(bytes) = &mut p.body.content {
                     bytes.truncate(to_usize(size.min(bytes.len() as u64)));
@@ -85,12 +86,12 @@ impl Volume {
                 (p.body.mtime, p.body.ctime) = (now, now);
             },
         );
-        self.forget_stack(id.addr);
-        self.note_dirty();
+        self.chains.forget_stack(id.addr);
+        self.inodes.note_dirty();
         if size < body.size && !matches!(body.content, Content::Bytes(_)) {
             // Alone: what is written behind this may take several transactions, and after a crash
             // between them a part of what is cut off would be there and read zero.
-            self.write_back(guard).await?;
+            self.inodes.write_back(guard).await?;
         }
         Ok(())
     }
@@ -104,7 +105,7 @@ impl Volume {
         id: FileId,
         size: u64,
     ) -> Result<()> {
-        self.write_back(guard).await?;
+        self.inodes.write_back(guard).await?;
         while self.cut_some(guard, id, size).await? {}
         if !size.is_multiple_of(EXTENT) {
             let index = size / EXTENT;
@@ -118,27 +119,27 @@ impl Volume {
     pub(crate) async fn cut_some(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
         let entries = self.entries_from_end(id, size.div_ceil(EXTENT)).await?;
         let Some((lowest, _)) = entries.last() else { return Ok(false) };
-        let (inode, lowest) = (self.inode(id), *lowest);
+        let (inode, lowest) = (self.inodes.inode(id), *lowest);
         for (index, old) in entries {
             self.drop_run(&inode, id, index, &old, false);
         }
         // What was hidden of the layers below stays so: they show no further than the end.
         inode.change(
-            || self.cached_inode(id.addr),
+            || self.store.cached_inode(id.addr),
             |p| {
                 p.body.size = p.body.size.min(lowest * EXTENT).max(size);
                 p.body.layer.visible = p.body.layer.visible.min(p.body.size);
             },
         );
-        self.forget_stack(id.addr);
-        self.write_back(guard).await?;
+        self.chains.forget_stack(id.addr);
+        self.inodes.write_back(guard).await?;
         Ok(true)
     }
 
     /// At most a transaction's worth of entries at or above `from`, highest first.
     async fn entries_from_end(&self, id: FileId, from: u64) -> Result<Vec<(u64, MapEntry)>> {
-        let Content::Tree(map) = self.current(id).content else { return Ok(Vec::new()) };
-        let store = Held { volume: self, id };
+        let Content::Tree(map) = self.inodes.current(id).content else { return Ok(Vec::new()) };
+        let store = Held { store: &self.store, id };
         let mut found = Vec::new();
         let mut below = None;
         while found.len() < ENTRIES_MAX {
@@ -149,7 +150,7 @@ impl Volume {
             if index < from {
                 break;
             }
-            found.push((index, self.checked(entry)?));
+            found.push((index, self.store.checked(entry)?));
             match index.checked_sub(1) {
                 Some(next) => below = Some(next),
                 None => break,

@@ -11,13 +11,13 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use lunfs_format::{Content, FileKind, Tree};
 
-use super::{EXTENT, GRAIN, INLINE_MAX, SIZE_MAX, may_change, parts, to_usize};
-use crate::disk::SharedContents;
+use super::{DataPath, INLINE_MAX, may_change, to_usize};
+use crate::chain::SharedContents;
 use crate::error::{Error, Kind, Result};
-use crate::inode::InodeState;
-use crate::locks::WriteGuard;
+use crate::inode::map::{EXTENT, GRAIN, SIZE_MAX, parts};
+use crate::inode::state::InodeState;
+use crate::lock::table::WriteGuard;
 use crate::types::{Boxed, FileId};
-use crate::volume::Volume;
 
 /// When a write is refused.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ struct Conditions {
     unless_changed: Option<u64>,
 }
 
-impl Volume {
+impl DataPath {
     /// Writes all of `data`. It is durable after `fsync`.
     pub fn write(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
         self.write_where(file, at, data, Conditions { may_grow: true, unless_changed: None })
@@ -61,39 +61,44 @@ impl Volume {
         conditions: Conditions,
     ) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            self.writable()?;
+            self.options.ensure_writable()?;
             let end = at.checked_add(data.len() as u64).filter(|end| *end <= SIZE_MAX);
             let end =
                 end.ok_or_else(|| Error::new(Kind::TooLarge, "beyond the largest size of a file"))?;
-            self.with_space(async || {
-                if self.write_beside(file, at, &data, conditions).await? {
-                    return Ok(());
-                }
-                let held = self.hold_contents(file).await?;
-                self.must_be_unchanged(file, conditions.unless_changed)?;
-                if !conditions.may_grow && end > self.current(held.id).size {
-                    return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
-                }
-                self.write_guarded(&held.guard, held.id, at, &data).await
-            })
-            .await
+            self.store
+                .with_space(async || {
+                    if self.write_beside(file, at, &data, conditions).await? {
+                        return Ok(());
+                    }
+                    let held = self.chains.hold_contents(file).await?;
+                    self.inodes.must_be_unchanged(file, conditions.unless_changed)?;
+                    if !conditions.may_grow && end > self.inodes.current(held.id).size {
+                        return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
+                    }
+                    self.write_guarded(&held.guard, held.id, at, &data).await
+                })
+                .await
         })
     }
 
     /// Writes at the end of the file, wherever that is when the lock is ours; returns where it was.
     pub fn append(&self, file: FileId, data: Vec<u8>) -> Boxed<'_, Result<u64>> {
         Box::pin(async move {
-            self.writable()?;
-            self.with_space(async || {
-                let held = self.hold_contents(file).await?;
-                let at = self.current(held.id).size;
-                if at.saturating_add(data.len() as u64) > SIZE_MAX {
-                    return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
-                }
-                self.write_guarded(&held.guard, held.id, at, &data).await?;
-                Ok(at)
-            })
-            .await
+            self.options.ensure_writable()?;
+            self.store
+                .with_space(async || {
+                    let held = self.chains.hold_contents(file).await?;
+                    let at = self.inodes.current(held.id).size;
+                    if at.saturating_add(data.len() as u64) > SIZE_MAX {
+                        return Err(Error::new(
+                            Kind::TooLarge,
+                            "beyond the largest size of a file",
+                        ));
+                    }
+                    self.write_guarded(&held.guard, held.id, at, &data).await?;
+                    Ok(at)
+                })
+                .await
         })
     }
 
@@ -113,7 +118,7 @@ impl Volume {
         let Some((contents, inode, size)) = self.share_for_writing(file, end).await? else {
             return Ok(false);
         };
-        self.must_be_unchanged(file, conditions.unless_changed)?;
+        self.inodes.must_be_unchanged(file, conditions.unless_changed)?;
         self.write_mapped(&inode, contents.id, size, at, data).await?;
         self.note_written(&inode, contents.id, end);
         Ok(true)
@@ -125,25 +130,25 @@ impl Volume {
         file: FileId,
         end: u64,
     ) -> Result<Option<(SharedContents, Rc<InodeState>, u64)>> {
-        while let Some(shared) = self.share_contents(file).await {
-            let (id, body) = (shared.id, self.current(shared.id));
+        while let Some(shared) = self.chains.share_contents(file).await {
+            let (id, body) = (shared.id, self.inodes.current(shared.id));
             if end > body.size || !matches!(body.content, Content::Tree(_)) {
                 return Ok(None);
             }
             may_change(id, &body)?;
-            let inode = self.inode(id);
-            self.inode(file).used_before.set(None);
+            let inode = self.inodes.inode(id);
+            self.inodes.inode(file).used_before.set(None);
             if !self.is_full(&inode) {
                 return Ok(Some((shared, inode, body.size)));
             }
             drop(shared);
-            self.write_back_id(id).await?;
+            self.inodes.write_back_id(id).await?;
         }
         Ok(None)
     }
 
     fn is_full(&self, inode: &InodeState) -> bool {
-        let max = self.write_back_limits.get().pending;
+        let max = self.inodes.write_back_limits.get().pending;
         inode.pending.borrow().as_ref().is_some_and(|p| p.deltas.len() > max)
     }
 
@@ -151,13 +156,13 @@ impl Volume {
     pub(super) fn note_written(&self, inode: &InodeState, id: FileId, end: u64) {
         let now = self.device.wall();
         inode.change(
-            || self.cached_inode(id.addr),
+            || self.store.cached_inode(id.addr),
             |p| {
                 p.body.size = p.body.size.max(end);
                 (p.body.mtime, p.body.ctime) = (now, now);
             },
         );
-        self.note_dirty();
+        self.inodes.note_dirty();
     }
 
     async fn write_guarded(
@@ -170,14 +175,14 @@ impl Volume {
         if data.is_empty() {
             return Ok(());
         }
-        let inode = self.inode(id);
-        let body = self.current(id);
+        let inode = self.inodes.inode(id);
+        let body = self.inodes.current(id);
         may_change(id, &body)?;
         let may_be_inline = body.kind == FileKind::File;
         // Before, not behind: once this write has entries in the map, the size that covers them
         // must be there too, or a crash leaves valid grains beyond the end of the file.
         if self.is_full(&inode) {
-            self.write_back(guard).await?;
+            self.inodes.write_back(guard).await?;
         }
         let end = at + data.len() as u64;
         match &body.content {
@@ -198,7 +203,7 @@ impl Volume {
 
     fn write_inline(&self, inode: &InodeState, id: FileId, at: u64, data: &[u8]) {
         inode.change(
-            || self.cached_inode(id.addr),
+            || self.store.cached_inode(id.addr),
             |p| {
                 let mut bytes = match std::mem::replace(&mut p.body.content, Content::Empty) {
                     Content::Bytes(bytes) => bytes,
@@ -216,7 +221,7 @@ impl Volume {
 
     /// Moves bytes out of the inode into blocks.
     pub(crate) async fn move_out(&self, inode: &Rc<InodeState>, id: FileId) -> Result<()> {
-        let body = self.current(id);
+        let body = self.inodes.current(id);
         let bytes = match body.content {
             Content::Bytes(bytes) => bytes,
             Content::Empty | Content::Tree(_) => Vec::new(),
@@ -225,8 +230,10 @@ impl Volume {
         if !bytes.is_empty() {
             self.write_mapped(inode, id, size, 0, &bytes).await?;
         }
-        inode
-            .change(|| self.cached_inode(id.addr), |p| p.body.content = Content::Tree(Tree::Empty));
+        inode.change(
+            || self.store.cached_inode(id.addr),
+            |p| p.body.content = Content::Tree(Tree::Empty),
+        );
         Ok(())
     }
 
@@ -238,7 +245,7 @@ impl Volume {
         at: u64,
         data: &[u8],
     ) -> Result<()> {
-        let size = self.current(id).size;
+        let size = self.inodes.current(id).size;
         if at > size {
             self.zero_tail(inode, id, size, at).await?;
         }
@@ -275,7 +282,7 @@ impl Volume {
         at: u64,
         data: &[u8],
     ) -> Result<()> {
-        let stack = self.stack(id).await?;
+        let stack = self.chains.stack(id).await?;
         let mut jobs = Vec::new();
         for part in parts(at, data.len() as u64) {
             let from = to_usize(part.index * EXTENT + part.from - at);
@@ -291,7 +298,7 @@ impl Volume {
         let complete = self.device.flushes_begun();
         inode.written.set(Some(complete));
         for job in jobs {
-            job.install(inode, complete, || self.cached_inode(id.addr));
+            job.install(inode, complete, || self.store.cached_inode(id.addr));
         }
         Ok(())
     }

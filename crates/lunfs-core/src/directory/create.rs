@@ -5,19 +5,18 @@
 
 use lunfs_format::{Content, Inode, Lock, Tree, Version};
 
-use super::LINKS_MAX;
 use super::target::{self, TARGET_MAX};
-use crate::allocate::{Purpose, Reservation};
-use crate::attributes::edit;
+use super::{Directories, LINKS_MAX};
 use crate::error::{Error, Kind, Result};
+use crate::file::attributes::edit;
 use crate::format::lock_block;
-use crate::lock::prepared;
-use crate::locks::{Wish, WriteGuard};
-use crate::orphans::Orphan;
+use crate::lock::state::prepared;
+use crate::lock::table::{Wish, WriteGuard};
+use crate::store::allocate::{Purpose, Reservation};
+use crate::store::orphan::Orphan;
 use crate::types::{Attr, Boxed, FileId, FileKind, New};
-use crate::volume::Volume;
 
-impl Volume {
+impl Directories {
     /// Makes a file.
     pub fn create<'a>(&'a self, dir: FileId, name: &'a [u8], new: New) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
@@ -33,15 +32,16 @@ impl Volume {
     }
 
     async fn create_where(&self, dir: FileId, name: Option<&[u8]>, new: &New) -> Result<Attr> {
-        self.writable()?;
+        self.options.ensure_writable()?;
         if new.target.len() > TARGET_MAX {
             return Err(Error::new(Kind::TooLong, "a link's target is longer than 4095 bytes"));
         }
-        self.with_space(async || {
-            let guard = self.hold(Wish::from(dir)).await?;
-            self.create_in(&guard, dir, name, new).await
-        })
-        .await
+        self.store
+            .with_space(async || {
+                let guard = self.locks.hold(Wish::from(dir)).await?;
+                self.create_in(&guard, dir, name, new).await
+            })
+            .await
     }
 
     async fn create_in(
@@ -60,10 +60,10 @@ impl Volume {
         if new.kind == FileKind::Directory && parent.body.nlink >= LINKS_MAX {
             return Err(Kind::TooManyLinks.into());
         }
-        let inherited = self.inherited(dir, new).await?;
-        self.write_back(guard).await?;
-        let mut tx = self.begin(20, Purpose::New).await?;
-        let reserved = self.reserve(2, Purpose::New).await?;
+        let inherited = self.files.inherited(dir, new).await?;
+        self.inodes.write_back(guard).await?;
+        let mut tx = self.store.begin(20, Purpose::New).await?;
+        let reserved = self.store.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
         let mut body = Inode { mode: inherited.mode, ..self.new_body(dir, new) };
@@ -86,16 +86,16 @@ impl Volume {
         }
         tx.put_new_inode(reserved, body);
         tx.prepare().await?;
-        self.adopt_new(id.addr, lock);
+        self.locks.adopt_new(id.addr, lock);
         if name.is_none() {
             // Orphans that nobody has open are freed at any time.
-            self.open_new(id);
-            let inode = self.inode(id);
+            self.files.open_new(id);
+            let inode = self.inodes.inode(id);
             inode.unlinked.set(true);
             inode.unnamed.set(true);
         }
         tx.apply();
-        Ok(Attr { mode: inherited.shown, ..self.attr_of(id, &self.current(id)) })
+        Ok(Attr { mode: inherited.shown, ..self.files.attr_of(id, &self.inodes.current(id)) })
     }
 
     /// Writes the first image of a new inode's lock: ours, before anything refers to it. One
@@ -105,7 +105,7 @@ impl Volume {
         let lock = prepared(reserved.birth, self.members.me(), self.device.nonce());
         let block = lock_block(self.sb.volume, reserved.start, &lock);
         self.device.write(reserved.start, block, false).await?;
-        self.journal().follows_lock(&self.device);
+        self.store.journal().follows_lock(&self.device);
         Ok(lock)
     }
 

@@ -7,14 +7,12 @@
 
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
-use super::{Dir, LINKS_MAX, fewer_links, names_nothing};
-use crate::allocate::Purpose;
-use crate::disk::log_deleted;
+use super::{Dir, Directories, LINKS_MAX, fewer_links, log_deleted, names_nothing};
 use crate::error::{Error, Kind, Result};
-use crate::locks::{Wish, WishKind};
-use crate::transaction::Transaction;
+use crate::lock::table::{Wish, WishKind};
+use crate::store::allocate::Purpose;
+use crate::store::transaction::Transaction;
 use crate::types::{Boxed, FileId, FileKind, New, RenameMode};
-use crate::volume::Volume;
 
 /// Deepest directory that a move into is checked for.
 const DEPTH_MAX: usize = 4096;
@@ -45,7 +43,7 @@ impl Rename<'_> {
     }
 }
 
-impl Volume {
+impl Directories {
     /// Gives a file another name, which may be in another directory.
     pub fn rename<'a>(
         &'a self,
@@ -56,21 +54,26 @@ impl Volume {
         mode: RenameMode,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
-            self.writable()?;
+            self.options.ensure_writable()?;
             Self::checked_length(name)?;
             Self::checked_name(to_name)?;
-            self.with_space(async || {
-                loop {
-                    let from = self.reading(dir, async |v| self.find(v, name).await).await?;
-                    let from = from.ok_or(Kind::NotFound)?;
-                    let to = self.reading(to_dir, async |v| self.find(v, to_name).await).await?;
-                    let step = Rename { dir, name, from, to_dir, to_name, to, mode };
-                    if self.rename_step(&step).await? {
-                        return Ok(());
+            self.store
+                .with_space(async || {
+                    loop {
+                        let from =
+                            self.inodes.reading(dir, async |v| self.find(v, name).await).await?;
+                        let from = from.ok_or(Kind::NotFound)?;
+                        let to = self
+                            .inodes
+                            .reading(to_dir, async |v| self.find(v, to_name).await)
+                            .await?;
+                        let step = Rename { dir, name, from, to_dir, to_name, to, mode };
+                        if self.rename_step(&step).await? {
+                            return Ok(());
+                        }
                     }
-                }
-            })
-            .await
+                })
+                .await
         })
     }
 
@@ -85,7 +88,7 @@ impl Volume {
         let moves_dir = is_dir && step.dir != step.to_dir;
         let _alone = if moves_dir {
             let wish = Wish { addr: RENAME_LOCK, birth: 0, kind: WishKind::System };
-            let guard = self.hold(wish).await?;
+            let guard = self.locks.hold(wish).await?;
             self.refuse_circle(step.from, step.to_dir).await?;
             if let (RenameMode::Exchange, Some(to)) = (step.mode, step.to) {
                 self.refuse_circle(to, step.dir).await?;
@@ -96,7 +99,7 @@ impl Volume {
         };
         let mut wishes: Vec<Wish> = vec![step.dir.into(), step.to_dir.into(), step.from.into()];
         wishes.extend(step.to.map(Wish::from));
-        let guards = match self.hold_all(&wishes).await {
+        let guards = match self.locks.hold_all(&wishes).await {
             Err(e) if e.kind == Kind::Stale => {
                 // Names that still stand for what is gone are damage, not a race.
                 let same = self.still(step.dir, step.name, Some(step.from)).await?
@@ -105,28 +108,28 @@ impl Volume {
             }
             other => other?,
         };
-        self.write_back_all(&guards).await?;
+        self.inodes.write_back_all(&guards).await?;
         let unchanged = self.find_held(step.dir, step.name).await? == Some(step.from)
             && self.find_held(step.to_dir, step.to_name).await? == step.to;
         if !unchanged {
             return Ok(false);
         }
         if let Some(to) = step.to.filter(|_| step.mode.replaces()) {
-            self.used_by_nobody_else(&self.current(to)).await?;
+            self.chains.used_by_nobody_else(&self.inodes.current(to)).await?;
         }
         self.rename_held(step).await?;
         Ok(true)
     }
 
     async fn which_names_nothing(&self, step: &Rename<'_>) -> Error {
-        match (self.getattr(step.from).await, step.to) {
+        match (self.files.getattr(step.from).await, step.to) {
             (Ok(_), Some(to)) => names_nothing(step.to_dir, to),
             _ => names_nothing(step.dir, step.from),
         }
     }
 
     async fn is_directory(&self, id: FileId) -> Result<bool> {
-        let kind = self.reading(id, async |view| Ok(view.body.kind)).await;
+        let kind = self.inodes.reading(id, async |view| Ok(view.body.kind)).await;
         match kind {
             Ok(kind) => Ok(kind == lunfs_format::FileKind::Directory),
             Err(e) if e.kind == Kind::Stale => Ok(false),
@@ -141,10 +144,10 @@ impl Volume {
             if at == moved {
                 return Err(Error::new(Kind::Invalid, "a directory cannot move into itself"));
             }
-            if at == self.root() {
+            if at == FileId::root(&self.sb) {
                 return Ok(());
             }
-            at = self.getattr(at).await?.parent;
+            at = self.files.getattr(at).await?.parent;
         }
         Err(Error::new(Kind::TooLong, "directories are nested too deep"))
     }
@@ -157,16 +160,16 @@ impl Volume {
         if step.to == Some(step.from) {
             return Ok(());
         }
-        let mut from_body = self.current(step.from);
+        let mut from_body = self.inodes.current(step.from);
         let kind = FileKind::of(from_body.kind).ok_or(Kind::Stale)?;
-        let to_body = step.to.map(|to| self.current(to));
+        let to_body = step.to.map(|to| self.inodes.current(to));
         step.judge(kind, to_body.as_ref())?;
         let snapshots = match step.to.filter(|_| step.mode == RenameMode::Replace) {
             // What is damaged can be replaced all the same.
             Some(to) => self.snapshots_of_last_name(to).await.unwrap_or_default(),
             None => Vec::new(),
         };
-        let mut tx = self.begin(24, Purpose::New).await?;
+        let mut tx = self.store.begin(24, Purpose::New).await?;
         let same = step.dir == step.to_dir;
         let mut source = self.opened(step.dir)?;
         let mut target = if same { None } else { Some(self.opened(step.to_dir)?) };
@@ -225,7 +228,7 @@ impl Volume {
         }
         tx.prepare().await?;
         if let Some((id, lock)) = whiteout {
-            self.adopt_new(id.addr, lock);
+            self.locks.adopt_new(id.addr, lock);
         }
         tx.apply();
         if let Some(id) = last {
@@ -245,7 +248,7 @@ impl Volume {
     ) -> Result<(FileId, Lock)> {
         let kind = FileKind::CharDevice;
         let new = New { kind, mode: 0, umask: 0, uid, gid, rdev: 0, target: Vec::new() };
-        let reserved = self.reserve(2, Purpose::New).await?;
+        let reserved = self.store.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
         self.insert(tx, source, step.name, id, kind).await?;

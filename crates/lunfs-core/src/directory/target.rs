@@ -7,12 +7,12 @@ use std::ops::Bound;
 
 use lunfs_format::{Content, FileKind, Inode, Tree};
 
+use super::Directories;
 use crate::error::{Error, Kind, Result};
-use crate::transaction::Transaction;
-use crate::tree;
+use crate::inode::view::View;
+use crate::store::transaction::Transaction;
+use crate::store::tree;
 use crate::types::{Boxed, FileId};
-use crate::view::View;
-use crate::volume::Volume;
 
 /// Longest target in bytes, as of any path.
 pub(super) const TARGET_MAX: usize = 4095;
@@ -21,16 +21,17 @@ const INSIDE_MAX: usize = 2600;
 /// Bytes of one piece of a longer one.
 const PIECE: usize = 1024;
 
-impl Volume {
+impl Directories {
     /// Where a symbolic link points.
     pub fn readlink(&self, file: FileId) -> Boxed<'_, Result<Vec<u8>>> {
         Box::pin(async move {
-            self.reading(file, async |view| match (&view.body.kind, &view.body.content) {
-                (FileKind::Symlink, Content::Bytes(target)) => Ok(target.clone()),
-                (FileKind::Symlink, Content::Tree(pieces)) => long(view, pieces).await,
-                _ => Err(Error::new(Kind::Invalid, "not a symbolic link")),
-            })
-            .await
+            self.inodes
+                .reading(file, async |view| match (&view.body.kind, &view.body.content) {
+                    (FileKind::Symlink, Content::Bytes(target)) => Ok(target.clone()),
+                    (FileKind::Symlink, Content::Tree(pieces)) => long(view, pieces).await,
+                    _ => Err(Error::new(Kind::Invalid, "not a symbolic link")),
+                })
+                .await
         })
     }
 }

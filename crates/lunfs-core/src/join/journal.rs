@@ -8,13 +8,13 @@ use lunfs_format::{
     BlockNo, Group, HeartbeatState, Holder, Lock, LockMode, LockObject, Lvb, Request,
 };
 
-use crate::allocate::PEEKS;
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
-use crate::lock::{Judged, judge};
-use crate::locks::lvb_matches;
+use crate::lock::lvb_matches;
+use crate::lock::state::{Judged, judge};
 use crate::membership::Intent;
 use crate::membership::liveness::{claim_wait, interval};
+use crate::store::allocate::PEEKS;
 use crate::volume::Volume;
 
 /// How often a joiner without place for a journal looks for a group that another host let go.
@@ -34,10 +34,10 @@ enum Place {
 impl Volume {
     /// Takes an empty group for the journal: named in our heartbeat first, so that whoever recovers
     /// us knows where to look, then taken by its lock.
-    pub(super) async fn new_journal(&self) -> Result<BlockNo> {
+    pub(crate) async fn new_journal(&self) -> Result<BlockNo> {
         let mut from = 1;
         loop {
-            let initialised = self.initialised().await?;
+            let initialised = self.store.initialised().await?;
             if let Place::Ours(start) = self.journal_among(from..initialised).await? {
                 return Ok(start);
             }
@@ -58,8 +58,10 @@ impl Volume {
         if seen >= self.sb.group_count {
             return Ok(false);
         }
-        let has_grown =
-            async || Ok(self.initialised().await? > seen || self.extend_init_limit(false).await?);
+        let has_grown = async || {
+            Ok(self.store.initialised().await? > seen
+                || self.store.extend_init_limit(false).await?)
+        };
         self.members.recover_until(has_grown).await
     }
 
@@ -73,7 +75,8 @@ impl Volume {
                 return Ok(place);
             }
             let start = |index: u64| self.members.geometry().group_start(index);
-            let reads = join_all(some.iter().map(|index| self.read_lock(start(*index)))).await;
+            let reads =
+                join_all(some.iter().map(|index| self.locks.read_lock(start(*index)))).await;
             for (index, read) in some.into_iter().zip(reads) {
                 let (lock, body) = match read {
                     // One bad block is no reason to find none elsewhere.
@@ -111,21 +114,21 @@ impl Volume {
             giver: None,
             payload: u64::from(self.members.slot().0),
         };
-        Ok(matches!(self.swap_lock(start, lock, &ours).await?, Settled::Won))
+        Ok(matches!(self.locks.swap_lock(start, lock, &ours).await?, Settled::Won))
     }
 
     /// Has live hosts show their space and let go of an empty group, and takes one for a journal.
     /// A host that once filled the volume holds all groups, empty as they may be by now.
-    pub(super) async fn ask_for_a_journal(&self) -> Result<Option<BlockNo>> {
+    pub(crate) async fn ask_for_a_journal(&self) -> Result<Option<BlockNo>> {
         tracing::info!(event = "no_journal", "no free cluster for a journal: asking other hosts");
         let mut to_ask = self.members.other_hosts().await?;
         let pause = interval(self.sb.timing) / 4;
         // A look at all groups of a large volume takes seconds.
         let end = self.device.now() + claim_wait(self.sb.timing);
         for _ in 0..ASK_ROUNDS {
-            to_ask = self.ring_for_space(to_ask).await?;
+            to_ask = self.store.ring_for_space(to_ask).await?;
             self.device.sleep_about(pause).await;
-            let mut place = self.journal_among(1..self.initialised().await?).await?;
+            let mut place = self.journal_among(1..self.store.initialised().await?).await?;
             if let Place::Held(index, holder) = place {
                 let start = self.members.geometry().group_start(index);
                 self.members.ring(holder, &[start], Request::LetGo).await?;
@@ -149,7 +152,7 @@ impl Volume {
 
     /// Recovers dead hosts until one was. On a full volume whose hosts all died, nobody could come
     /// back otherwise.
-    pub(super) async fn recover_anybody(&self) -> Result<bool> {
+    pub(crate) async fn recover_anybody(&self) -> Result<bool> {
         tracing::warn!(event = "no_journal", "no place for a journal: looking for dead hosts");
         let before = self.counters().takeovers;
         self.members.recover_until(async || Ok(self.counters().takeovers > before)).await

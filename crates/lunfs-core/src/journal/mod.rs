@@ -6,6 +6,3 @@ pub mod headers;
 mod remains;
 pub mod replay;
 pub mod salvage;
-mod write;
-
-pub use write::{Admission, Journal, Revoked};

@@ -1,0 +1,269 @@
+//! The chain layer: finds and locks the top layer of a disk, and reads through its backing chain.
+
+pub(crate) mod ancestors;
+pub(crate) mod lookup;
+pub(crate) mod schedule;
+pub(crate) mod user;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+
+use futures_util::future::join_all;
+use lunfs_format::{BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
+
+use self::lookup::Stack;
+use self::schedule::Later;
+use crate::base::Base;
+use crate::device::Device;
+use crate::error::{Error, Kind, Result};
+use crate::inode::{Inodes, must_be_file};
+use crate::lifecycle::Lifecycle;
+use crate::lock::Locks;
+use crate::lock::table::{ReadGuard, Wish, WriteGuard};
+use crate::membership::Membership;
+use crate::store::Store;
+use crate::types::FileId;
+
+impl From<LayerRef> for FileId {
+    fn from(layer: LayerRef) -> FileId {
+        FileId { addr: layer.addr, birth: layer.birth }
+    }
+}
+
+impl From<FileId> for LayerRef {
+    fn from(id: FileId) -> LayerRef {
+        LayerRef { addr: id.addr, birth: id.birth }
+    }
+}
+
+/// Layers below a top at most.
+pub(crate) const LAYERS_MAX: u32 = 1024;
+
+/// The object that has the contents of a file, for changing them: the file itself, or the top of a
+/// disk.
+pub(crate) struct Contents {
+    /// Which object.
+    pub id: FileId,
+    /// Its guard.
+    pub guard: WriteGuard,
+    /// That of the disk.
+    _disk: Option<WriteGuard>,
+}
+
+/// The same beside others: for reading them, and for writes that change neither their size nor give
+/// up any blocks.
+pub(crate) struct SharedContents {
+    /// Which object.
+    pub id: FileId,
+    /// Its guard.
+    pub guard: ReadGuard,
+    /// That of the disk.
+    pub disk: Option<ReadGuard>,
+}
+
+impl Contents {
+    /// Those of a file that has them itself, or whose contents do not matter.
+    pub fn of_file(file: FileId, guard: WriteGuard) -> Contents {
+        Contents { id: file, guard, _disk: None }
+    }
+}
+
+/// Backing chains of disks.
+pub(crate) struct Chains {
+    weak: Weak<Chains>,
+    sb: Rc<Superblock>,
+    lifecycle: Rc<Lifecycle>,
+    device: Rc<Device>,
+    members: Rc<Membership>,
+    locks: Rc<Locks>,
+    store: Rc<Store>,
+    inodes: Rc<Inodes>,
+    /// Cached backing chains, each with the lock that keeps it valid.
+    pub(crate) stacks: RefCell<BTreeMap<FileId, (BlockNo, Rc<Stack>)>>,
+    /// When chains are next examined for layers to merge.
+    pub(crate) later: RefCell<Later>,
+}
+
+impl Chains {
+    pub(crate) fn new(
+        base: &Base,
+        locks: &Rc<Locks>,
+        store: &Rc<Store>,
+        inodes: &Rc<Inodes>,
+    ) -> Rc<Chains> {
+        Rc::new_cyclic(|weak| Chains {
+            weak: weak.clone(),
+            sb: base.sb.clone(),
+            lifecycle: base.lifecycle.clone(),
+            device: base.device.clone(),
+            members: base.members.clone(),
+            locks: locks.clone(),
+            store: store.clone(),
+            inodes: inodes.clone(),
+            stacks: RefCell::default(),
+            later: RefCell::default(),
+        })
+    }
+
+    /// What holds the contents of a file, for changing them.
+    pub(crate) async fn hold_contents(&self, file: FileId) -> Result<Contents> {
+        let guard = self.locks.hold(file).await?;
+        let body = self.inodes.current(file);
+        must_be_file(&body)?;
+        if body.top.is_none() {
+            return Ok(Contents::of_file(file, guard));
+        }
+        drop(guard);
+        let (disk, id, guard) = self.hold_disk(file).await?;
+        self.use_disk(file).await?;
+        self.inodes.inode(file).used_before.set(None);
+        Ok(Contents { id, guard, _disk: Some(disk) })
+    }
+
+    /// The guards of a disk and of its top.
+    pub(crate) async fn hold_disk(&self, disk: FileId) -> Result<(WriteGuard, FileId, WriteGuard)> {
+        let (mut guards, top) = self.hold_disk_and(disk, None).await?;
+        Ok((take_guard(&mut guards, disk)?, top, take_guard(&mut guards, top)?))
+    }
+
+    /// The same, and that of another object.
+    pub(crate) async fn hold_disk_and(
+        &self,
+        disk: FileId,
+        other: Option<FileId>,
+    ) -> Result<(Vec<WriteGuard>, FileId)> {
+        let (guards, tops) = self.hold_disks(&[disk], other).await?;
+        Ok((guards, tops[0]))
+    }
+
+    /// The guards of several disks and of their tops, all at one moment, and that of another
+    /// object.
+    pub(crate) async fn hold_disks(
+        &self,
+        disks: &[FileId],
+        other: Option<FileId>,
+    ) -> Result<(Vec<WriteGuard>, Vec<FileId>)> {
+        let mut tops = self.tops_of(disks).await?;
+        loop {
+            if disks.len() > 1 {
+                // Guests of other hosts wait for the slowest of these locks then, not for the sum.
+                join_all(tops.iter().map(async |top| drop(self.locks.hold(*top).await))).await;
+            }
+            let objects = disks.iter().chain(&tops).copied().chain(other);
+            let wishes: Vec<Wish> = objects.map(Wish::from).collect();
+            let held = self.locks.hold_all(&wishes).await;
+            let now = match &held {
+                Ok(_) => disks.iter().map(|disk| self.top_of(*disk)).collect::<Result<_>>()?,
+                // One was replaced and freed, or it is damaged.
+                Err(e) if e.kind == Kind::Stale => self.tops_of(disks).await?,
+                Err(_) => tops.clone(),
+            };
+            if now != tops {
+                tops = now;
+                continue;
+            }
+            let guards = held?;
+            for (disk, top) in disks.iter().zip(&tops) {
+                check_top(*top, &self.inodes.current(*top))?;
+                self.inodes.inode(*disk).top.set(Some(*top));
+            }
+            return Ok((guards, tops));
+        }
+    }
+
+    async fn tops_of(&self, disks: &[FileId]) -> Result<Vec<FileId>> {
+        let tops = disks.iter().map(async |disk| {
+            let _guard = self.locks.hold(*disk).await?;
+            self.top_of(*disk)
+        });
+        join_all(tops).await.into_iter().collect()
+    }
+
+    /// The guards of a disk and of its top, for reading both.
+    pub(crate) async fn share_disk(&self, disk: FileId) -> Result<SharedContents> {
+        if let Some(shared) = self.share_held(disk).await {
+            return Ok(shared);
+        }
+        let (guard, id, top) = self.hold_disk(disk).await?;
+        self.use_disk(disk).await?;
+        Ok(SharedContents { id, guard: top.downgrade(), disk: Some(guard.downgrade()) })
+    }
+
+    /// The same if both are here and this host may use it.
+    async fn share_held(&self, disk: FileId) -> Option<SharedContents> {
+        let entry = self.locks.table.exactly(disk.into())?;
+        entry.held()?;
+        let top = FileId::from(self.inodes.current(disk).top.filter(|top| top.addr != disk.addr)?);
+        let wishes = if disk < top { [disk, top] } else { [top, disk] };
+        let first = self.locks.read_held(Wish::from(wishes[0])).await?;
+        let second = self.locks.read_held(Wish::from(wishes[1])).await?;
+        // Waiting for guards, it may have got another top.
+        if self.inodes.current(disk).top != Some(top.into()) || !self.is_used_by_us(disk) {
+            return None;
+        }
+        check_top(top, &self.inodes.current(top)).ok()?;
+        self.inodes.inode(disk).top.set(Some(top));
+        let (guard, of_disk) = if disk < top { (second, first) } else { (first, second) };
+        Some(SharedContents { id: top, guard, disk: Some(of_disk) })
+    }
+
+    /// What holds the contents of a file, if all locks for them are here.
+    pub(crate) async fn share_contents(&self, file: FileId) -> Option<SharedContents> {
+        let guard = self.locks.read_held(file.into()).await?;
+        let body = self.inodes.current(file);
+        must_be_file(&body).ok()?;
+        if body.top.is_none() {
+            return Some(SharedContents { id: file, guard, disk: None });
+        }
+        drop(guard);
+        self.share_held(file).await
+    }
+
+    /// The top of a disk whose guard the caller has.
+    pub(crate) fn top_of(&self, disk: FileId) -> Result<FileId> {
+        let body = self.inodes.current(disk);
+        let top = body.top.ok_or_else(|| match body.nlink {
+            0 => Error::new(Kind::Stale, format!("the disk at {} is gone", disk.addr)),
+            _ => Error::new(Kind::Invalid, "it is a plain file, not a disk"),
+        })?;
+        if top.addr == disk.addr {
+            return Err(two_roles(disk));
+        }
+        Ok(top.into())
+    }
+
+    /// Has the layers below a disk looked at soon, unless it is known when.
+    fn look_at_layers(&self, disk: FileId) {
+        let now = self.device.now();
+        self.later.borrow_mut().disks.entry(disk).or_insert(now);
+    }
+}
+
+/// The table of snapshots of a disk.
+pub(crate) fn table_of(body: &mut Inode) -> Tree {
+    match std::mem::take(&mut body.content) {
+        Content::Tree(table) => table,
+        Content::Empty | Content::Bytes(_) => Tree::Empty,
+    }
+}
+
+/// One of several guards.
+pub(crate) fn take_guard(guards: &mut Vec<WriteGuard>, id: FileId) -> Result<WriteGuard> {
+    let at = guards.iter().position(|guard| guard.entry.addr == id.addr);
+    at.map(|at| guards.swap_remove(at)).ok_or_else(|| two_roles(id))
+}
+
+/// A disk writes to what it names as its top: that must be nobody else's.
+fn check_top(id: FileId, body: &Inode) -> Result<()> {
+    let layer = &body.layer;
+    let is_top = body.kind == FileKind::Layer && !layer.frozen;
+    if is_top && (layer.names, layer.children) == (1, 0) {
+        return Ok(());
+    }
+    Err(Error::damaged(id.addr.plus(1), "a disk names it as its top, and it is none"))
+}
+
+fn two_roles(disk: FileId) -> Error {
+    Error::damaged(disk.addr.plus(1), "a disk is its own top")
+}

@@ -1,0 +1,219 @@
+//! Direct I/O: the core looks a range up in the map, and the caller does the I/O itself, between
+//! the LUN and memory that the core never touches.
+//!
+//! ```text
+//!  lookup: guards, LUN ranges, `until`  ->  I/O by the caller  ->  `wrote` or `may_believe`
+//! ```
+//!
+//! Invariants:
+//! - Direct I/O never allocates and never changes the map: it overwrites valid blocks of the top
+//!   layer only. Every other write goes through `write`.
+//! - While the handle lives, this host keeps the file's lock and the blocks belong to the file. The
+//!   caller therefore keeps it until none of its I/O is in flight, even if the guest has gone.
+//! - The caller must be able to drop the handle without waiting for another operation: exclusive
+//!   users wait for its guards, and later requests queue after them.
+//! - R1: the caller submits nothing at or after `until`, and delivers read data only once it knows
+//!   that the lease was valid after the read.
+
+use std::rc::Rc;
+
+use lunfs_format::{Content, MapEntry};
+
+use super::DataPath;
+use super::read::own_patches;
+use crate::chain::SharedContents;
+use crate::chain::lookup::{Patch, Stack};
+use crate::env::Instant;
+use crate::error::{Kind, Result};
+use crate::inode::extent_guards::Turn;
+use crate::inode::map::{GRAIN, Part, grains, mask_of, parts};
+use crate::inode::state::InodeState;
+use crate::lifecycle::Operation;
+use crate::types::{Boxed, FileId};
+
+/// A contiguous part of a direct I/O.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Piece {
+    /// Byte offset on the LUN; `None` for a hole, which reads as zeroes.
+    pub at: Option<u64>,
+    /// Length in bytes.
+    pub len: u64,
+}
+
+/// Permission to read or overwrite a range of a file directly on the LUN.
+pub struct Transfer {
+    /// The whole range, in order. Offsets and lengths are multiples of the logical block size.
+    pub pieces: Vec<Piece>,
+    /// Nothing is submitted at this moment or later.
+    pub until: Instant,
+    writes: Option<Writes>,
+    contents: SharedContents,
+    data: Rc<DataPath>,
+    _operation: Operation,
+}
+
+/// Registers a direct write with its inode, so that `fsync` flushes the LUN while it lives (R11).
+struct Writes {
+    inode: Rc<InodeState>,
+    /// Shared extent locks. They exclude read-modify-write and relocation of the blocks.
+    _turns: Vec<Turn>,
+}
+
+impl Drop for Writes {
+    fn drop(&mut self) {
+        self.inode.lent.set(self.inode.lent.get() - 1);
+    }
+}
+
+impl Transfer {
+    /// Reports that the LUN has completed the whole write. The guest may be acknowledged before
+    /// this call. Durability still takes an `fsync`, even after a FUA write: the map entry of the
+    /// blocks may exist in memory only.
+    pub fn wrote(mut self) {
+        let Some(writes) = self.writes.take() else { return };
+        writes.inode.written.set(Some(self.data.device.flushes_begun()));
+        self.data.note_written(&writes.inode, self.contents.id, 0);
+    }
+
+    /// Self-fences after a write that failed but may have landed, or may still land.
+    pub fn failed(self, why: &str) {
+        self.data.device.self_fence(why);
+    }
+
+    /// Waits for a valid lease after a read (R1): a host that was fenced meanwhile must not deliver
+    /// the data.
+    pub async fn may_believe(self) -> Result<()> {
+        self.data.device.wait_for_lease().await.map(drop)
+    }
+}
+
+impl DataPath {
+    /// Maps a range for a direct read. `None`: the caller must use `read`.
+    pub fn transfer_from(
+        &self,
+        file: FileId,
+        at: u64,
+        len: u64,
+    ) -> Boxed<'_, Result<Option<Transfer>>> {
+        Box::pin(async move {
+            let (data, _operation) = self.lend()?;
+            let Some(contents) = self.chains.share_contents(file).await else { return Ok(None) };
+            let body = self.inodes.current(contents.id);
+            let is_inside = at.checked_add(len).is_some_and(|end| end <= body.size);
+            let has_map = match body.content {
+                Content::Tree(_) => true,
+                Content::Empty => body.layer.below.is_some(),
+                Content::Bytes(_) => false,
+            };
+            if !is_inside || !has_map {
+                return Ok(None);
+            }
+            let stack = self.chains.stack(contents.id).await?;
+            let mut pieces = Vec::new();
+            for part in parts(at, len) {
+                let entry = self.current_entry(contents.id, part.index).await?;
+                add_shown(&mut pieces, self.shown(&stack, &entry, &part).await?, &part);
+            }
+            let unit = u64::from(self.device.env.lun.capabilities().logical_block);
+            let is_whole = |piece: &Piece| {
+                [piece.len, piece.at.unwrap_or(0)].iter().all(|n| n.is_multiple_of(unit))
+            };
+            if !pieces.iter().all(is_whole) {
+                return Ok(None);
+            }
+            let until = self.device.wait_for_lease().await?;
+            Ok(Some(Transfer { pieces, until, writes: None, contents, data, _operation }))
+        })
+    }
+
+    /// Maps a range of whole, valid blocks for a direct overwrite. `None`: the caller must use
+    /// `write`.
+    pub fn transfer_to(
+        &self,
+        file: FileId,
+        at: u64,
+        len: u64,
+    ) -> Boxed<'_, Result<Option<Transfer>>> {
+        Box::pin(async move {
+            self.options.ensure_writable()?;
+            let is_whole = len > 0 && [at, len].iter().all(|n| n.is_multiple_of(GRAIN));
+            let Some(end) = at.checked_add(len).filter(|_| is_whole) else { return Ok(None) };
+            // `share_for_writing` may write pending extents back, which needs space.
+            self.store
+                .with_space(async || {
+                    let Some((contents, inode, _)) = self.share_for_writing(file, end).await?
+                    else {
+                        return Ok(None);
+                    };
+                    let (mut pieces, mut turns) = (Vec::new(), Vec::new());
+                    // In ascending order, as in `write`, so that extent locks cannot deadlock.
+                    for part in parts(at, len) {
+                        turns.push(inode.turns.beside(part.index).await);
+                        let entry = self.current_entry(contents.id, part.index).await?;
+                        let Some(offset) = overwrite_offset(&entry, &part) else { return Ok(None) };
+                        add(&mut pieces, Some(offset), part.to - part.from);
+                    }
+                    inode.lent.set(inode.lent.get() + 1);
+                    let writes = Some(Writes { inode, _turns: turns });
+                    let until = self.device.wait_for_lease().await?;
+                    let (data, _operation) = self.lend()?;
+                    Ok(Some(Transfer { pieces, until, writes, contents, data, _operation }))
+                })
+                .await
+        })
+    }
+
+    /// Keeps the volume mounted until the direct I/O ends.
+    fn lend(&self) -> Result<(Rc<DataPath>, Operation)> {
+        Ok((self.weak.upgrade().ok_or(Kind::Stopped)?, self.lifecycle.operation()?))
+    }
+
+    /// The visible blocks of a part of an extent: the layer's own and those of its backing chain.
+    pub(super) async fn shown(
+        &self,
+        stack: &Stack,
+        entry: &MapEntry,
+        part: &Part,
+    ) -> Result<Vec<Patch>> {
+        let wanted = grains(part.from, part.to);
+        let mut patches = own_patches(entry, &wanted);
+        let shows_below = !entry.zero && mask_of(wanted.clone()) & !entry.mask != 0;
+        if shows_below && !stack.is_empty() {
+            let below = self.chains.below(stack, part.index).await?;
+            patches.extend(below.iter().flat_map(|patch| patch.without(entry.mask, &wanted)));
+        }
+        Ok(patches)
+    }
+}
+
+/// The LUN offset of a block-aligned part, if all its blocks are allocated and valid.
+fn overwrite_offset(entry: &MapEntry, part: &Part) -> Option<u64> {
+    let blocks = grains(part.from, part.to);
+    let is_allocated = blocks.end <= u64::from(entry.grains);
+    let is_valid = mask_of(blocks.clone()) & !entry.mask == 0;
+    entry.block.filter(|_| is_allocated && is_valid).map(|run| run.plus(blocks.start).offset())
+}
+
+/// Appends the visible blocks of a part, and holes between them.
+fn add_shown(pieces: &mut Vec<Piece>, mut patches: Vec<Patch>, part: &Part) {
+    patches.sort_by_key(|patch| patch.from);
+    let mut next = part.from;
+    for patch in patches {
+        let (from, to) = patch.bytes_in(part);
+        if from < to {
+            add(pieces, None, from - next);
+            add(pieces, Some(patch.block.offset() + from - patch.from * GRAIN), to - from);
+            next = to;
+        }
+    }
+    add(pieces, None, part.to - next);
+}
+
+/// Appends a range, merging it with the last one if they are contiguous.
+fn add(pieces: &mut Vec<Piece>, at: Option<u64>, len: u64) {
+    match pieces.last_mut() {
+        _ if len == 0 => {}
+        Some(last) if at == last.at.map(|at| at + last.len) => last.len += len,
+        _ => pieces.push(Piece { at, len }),
+    }
+}

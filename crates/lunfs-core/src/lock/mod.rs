@@ -1,0 +1,170 @@
+//! The lock layer: exclusive on-disk locks between hosts, and guards between tasks of one host.
+
+pub(crate) mod acquire;
+pub(crate) mod release;
+pub(crate) mod state;
+pub(crate) mod table;
+
+use std::any::Any;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::{Rc, Weak};
+
+use lunfs_format::{
+    BLOCK, BlockNo, Lock, Lvb, RECORD, Superblock, VolumeId, kind, kind_of, peek_header,
+    stored_checksum,
+};
+
+pub use self::state::*;
+use self::table::{CONTENDED, Entry, Table, WriteGuard};
+use crate::base::Base;
+use crate::device::{Device, Settled};
+use crate::env::Instant;
+use crate::error::{Error, Kind, Result};
+use crate::lifecycle::{Lifecycle, upcall};
+use crate::membership::Membership;
+use crate::types::Boxed;
+
+/// The cached state that locks protect. It belongs to higher layers, which load it when a lock is
+/// acquired and make it durable before the lock is released (R6).
+pub(crate) trait Protected {
+    /// Caches the protected block of a lock that has just changed from `before` to `lock`. `block`
+    /// is that block, if it was read with the lock and is known to be current.
+    fn load<'a>(
+        &'a self,
+        entry: &'a Entry,
+        before: &'a Lock,
+        lock: Lock,
+        block: Option<&'a [u8]>,
+    ) -> Boxed<'a, Result<()>>;
+    /// Whether the kernel caches pages under this lock.
+    fn has_pages(&self, entry: &Entry) -> bool;
+    /// Writes those pages back and drops them. None is filled until the result is dropped.
+    fn evict_pages<'a>(&'a self, entry: &'a Entry) -> Boxed<'a, Option<Box<dyn Any>>>;
+    /// Writes back the files with space reserved in a group; `false`: one of them failed.
+    fn drain_group(&self, group: BlockNo) -> Boxed<'_, Result<bool>>;
+    /// Moves the pending changes of a file into transactions.
+    fn write_back<'a>(&'a self, guard: &'a WriteGuard) -> Boxed<'a, Result<()>>;
+    /// Records this host's open handles in the inode, then does the same.
+    fn prepare_release<'a>(&'a self, guard: &'a WriteGuard) -> Boxed<'a, Result<()>>;
+    /// Makes all transactions durable in the journal.
+    fn commit(&self) -> Boxed<'_, Result<()>>;
+    /// Checkpoints the blocks under these locks, and flushes.
+    fn checkpoint(&self, locks: BTreeSet<BlockNo>) -> Boxed<'_, Result<()>>;
+    /// The lock value block to leave in a lock.
+    fn lvb(&self, lock: BlockNo) -> Lvb;
+    /// Drops the state cached under a lock that was released as `lock`.
+    fn released(&self, entry: &Entry, lock: &Lock);
+}
+
+/// The on-disk locks of this host.
+pub(crate) struct Locks {
+    sb: Rc<Superblock>,
+    lifecycle: Rc<Lifecycle>,
+    device: Rc<Device>,
+    members: Rc<Membership>,
+    protected: Weak<dyn Protected>,
+    /// The locks that this host knows.
+    pub(crate) table: Table,
+    /// The lock of this host's orphan list.
+    orphan_list: Cell<Option<BlockNo>>,
+}
+
+impl Locks {
+    pub(crate) fn new(base: &Base, protected: Weak<dyn Protected>) -> Rc<Locks> {
+        Rc::new(Locks {
+            sb: base.sb.clone(),
+            lifecycle: base.lifecycle.clone(),
+            device: base.device.clone(),
+            members: base.members.clone(),
+            protected,
+            table: Table::default(),
+            orphan_list: Cell::default(),
+        })
+    }
+
+    fn protected(&self) -> Rc<dyn Protected> {
+        upcall(&self.protected)
+    }
+
+    /// Names the lock of this host's orphan list. Releasing any other lock may need it, so it is
+    /// released only on request, and never in a batch.
+    pub(crate) fn mark_orphan_list(&self, addr: BlockNo) {
+        self.orphan_list.set(Some(addr));
+    }
+
+    fn is_orphan_list(&self, addr: BlockNo) -> bool {
+        self.orphan_list.get() == Some(addr)
+    }
+
+    /// Makes a lock that this host has just initialised on disk known as held.
+    pub(crate) fn adopt_new(&self, addr: BlockNo, lock: Lock) {
+        self.table.forget(addr);
+        let entry = self.table.entry(addr, lock.generation.birth, lock.object);
+        entry.held.set(Some(lock));
+        entry.used.set(self.device.now());
+    }
+
+    /// Should the object be read without taking its lock, because readers of several hosts use it?
+    pub(crate) fn is_contended(&self, addr: BlockNo) -> bool {
+        self.table.get(addr).is_some_and(|e| self.device.now() < e.contended_until.get())
+    }
+
+    fn mark_contended(&self, entry: &Entry) {
+        entry.contended_until.set(self.device.now() + CONTENDED);
+    }
+
+    /// Reads lock and body with one read.
+    pub(crate) async fn read_lock(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
+        let bytes = self.device.read(addr, 2).await?;
+        let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, addr).ok();
+        Ok((lock, bytes[BLOCK..].to_vec()))
+    }
+
+    /// The same of an object that may be gone. `None`: something else is here, because the object
+    /// was deleted and its place serves again. A lock that is damaged is not that: whoever took it
+    /// for a deleted file would answer "gone", or leave an orphan where it is.
+    pub(crate) async fn read_object(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
+        let bytes = self.device.read(addr, 2).await?;
+        let lock = match Lock::decode(&bytes[..RECORD], self.sb.volume, addr) {
+            Ok(lock) => Some(lock),
+            Err(why) if is_damaged(&bytes, self.sb.volume, addr) => {
+                return Err(Error::corrupt(addr, &why));
+            }
+            Err(_) => None,
+        };
+        Ok((lock, bytes[BLOCK..].to_vec()))
+    }
+
+    pub(crate) async fn swap_lock(&self, addr: BlockNo, old: &Lock, new: &Lock) -> Result<Settled> {
+        let encode = |lock: &Lock| lock.encode(self.sb.volume, addr);
+        let images = (&*encode(old), &*encode(new));
+        if let Some(settled) =
+            self.device.compare_and_write(addr.offset(), images, Instant::FAR).await?
+        {
+            return Ok(settled);
+        }
+        let why = format!("a write of lock {addr} failed and may still land");
+        if old.holder != Some(self.members.me()) {
+            return Err(Error::new(Kind::Io, why));
+        }
+        // What we held others may have only when nothing of ours can land there any more.
+        Err(self.device.self_fence(why))
+    }
+}
+
+/// Is this a lock that says nothing any more, or what belongs elsewhere on this volume? A lock is
+/// never torn. Without its magic, or with another volume's name, it may be what a guest stores.
+fn is_damaged(bytes: &[u8], volume: VolumeId, addr: BlockNo) -> bool {
+    match peek_header(bytes) {
+        Ok(header) if header.volume != volume => false,
+        Ok(header) => header.kind == kind::LOCK || header.address != addr.0,
+        Err(_) => kind_of(bytes) == Some(kind::LOCK),
+    }
+}
+
+/// Is this body the one that the stamp describes?
+pub fn lvb_matches(lvb: &Lvb, body: &[u8]) -> bool {
+    peek_header(body).is_ok_and(|h| h.version == lvb.version)
+        && stored_checksum(body) == lvb.checksum
+}

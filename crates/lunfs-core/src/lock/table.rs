@@ -1,0 +1,269 @@
+//! The locks this host knows: their table, the guards of tasks, what operations wish for.
+//!
+//! | module | what it holds |
+//! |---|---|
+//! | `take` | taking a lock, guards, asking other hosts |
+//! | `release` | giving locks up: on request, or because they are idle |
+//!
+//! Invariants:
+//! - An entry is one object: another birth at the same address is another entry.
+//! - An entry without a held lock covers nothing; its guards only order tasks of this host.
+//! - Guards are granted first come first served, so a request to release waits only for
+//!   operations that began before it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunfs_format::{BlockNo, Lock, LockObject};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+
+use crate::env::Instant;
+use crate::types::FileId;
+
+/// How long a lock that another host's readers asked for is read without taking it.
+pub(super) const CONTENDED: Duration = Duration::from_secs(3);
+/// How long a lock was not used that is given up for want of memory.
+const IDLE_AGE: Duration = Duration::from_secs(5);
+/// Idle locks near a requested one that are released together with it.
+const NEIGHBOURS_MAX: usize = 192;
+
+/// A lock as this host knows it.
+pub struct Entry {
+    /// Its address.
+    pub addr: BlockNo,
+    /// Birth of the object; a lock of another birth is another object's.
+    pub birth: u64,
+    /// What it covers.
+    pub object: LockObject,
+    pub(super) rw: Arc<RwLock<()>>,
+    pub(super) held: Cell<Option<Lock>>,
+    pub(super) contended_until: Cell<Instant>,
+    pub(super) used: Cell<Instant>,
+}
+
+impl Entry {
+    /// The image on disk while this host holds it.
+    pub fn held(&self) -> Option<Lock> {
+        self.held.get()
+    }
+
+    /// Remembers that this host holds it, or no longer does.
+    pub fn set_held(&self, lock: Option<Lock>) {
+        self.held.set(lock);
+    }
+
+    /// A read guard, behind those who asked for one before; `None`: this host does not hold the
+    /// lock.
+    pub async fn read(self: &Rc<Self>) -> Option<ReadGuard> {
+        let guard = self.rw.clone().read_owned().await;
+        self.held.get()?;
+        Some(ReadGuard { entry: self.clone(), _guard: guard })
+    }
+
+    /// A read guard if nobody waits to change or release the object.
+    pub fn try_read(self: &Rc<Self>) -> Option<ReadGuard> {
+        let guard = self.rw.clone().try_read_owned().ok()?;
+        self.held.get()?;
+        Some(ReadGuard { entry: self.clone(), _guard: guard })
+    }
+
+    /// A write guard if nobody has one, and this host holds the lock.
+    pub fn try_write(self: &Rc<Self>) -> Option<WriteGuard> {
+        let guard = self.rw.clone().try_write_owned().ok()?;
+        self.held.get()?;
+        Some(WriteGuard { entry: self.clone(), _guard: guard })
+    }
+}
+
+/// Leave to read the object while this host holds its lock.
+pub struct ReadGuard {
+    /// The lock.
+    pub entry: Rc<Entry>,
+    pub(super) _guard: OwnedRwLockReadGuard<()>,
+}
+
+/// Leave to change the object.
+pub struct WriteGuard {
+    /// The lock.
+    pub entry: Rc<Entry>,
+    pub(super) _guard: OwnedRwLockWriteGuard<()>,
+}
+
+impl WriteGuard {
+    /// Leave to read only, without a moment in between.
+    pub fn downgrade(self) -> ReadGuard {
+        ReadGuard { entry: self.entry, _guard: self._guard.downgrade() }
+    }
+}
+
+/// All locks that this host knows.
+#[derive(Default)]
+pub struct Table {
+    /// By address and birth: a stale handle never gets the entry of the file that is there now.
+    entries: RefCell<BTreeMap<(BlockNo, u64), Rc<Entry>>>,
+}
+
+impl Table {
+    /// The entry of this lock, made if need be.
+    pub fn entry(&self, addr: BlockNo, birth: u64, object: LockObject) -> Rc<Entry> {
+        let mut entries = self.entries.borrow_mut();
+        if let Some(entry) = entries.get(&(addr, birth)) {
+            return entry.clone();
+        }
+        let entry = Rc::new(Entry {
+            addr,
+            birth,
+            object,
+            rw: Arc::new(RwLock::new(())),
+            held: Cell::new(None),
+            contended_until: Cell::new(Instant(0)),
+            used: Cell::new(Instant(0)),
+        });
+        entries.insert((addr, birth), entry.clone());
+        entry
+    }
+
+    /// The entry of the lock at this address that is held, or else any.
+    pub fn get(&self, addr: BlockNo) -> Option<Rc<Entry>> {
+        let entries = self.entries.borrow();
+        let mut here = entries.range((addr, 0)..=(addr, u64::MAX)).map(|(_, e)| e);
+        here.clone().find(|e| e.held.get().is_some()).or_else(|| here.next()).cloned()
+    }
+
+    /// The entry of the lock that is meant.
+    pub fn exactly(&self, wish: Wish) -> Option<Rc<Entry>> {
+        self.entries.borrow().get(&(wish.addr, wish.birth)).cloned()
+    }
+
+    pub(super) fn is_known(&self, entry: &Rc<Entry>) -> bool {
+        let entries = self.entries.borrow();
+        entries.get(&(entry.addr, entry.birth)).is_some_and(|now| Rc::ptr_eq(now, entry))
+    }
+
+    /// Generation at which this host holds the lock.
+    pub fn generation(&self, addr: BlockNo) -> Option<lunfs_format::Version> {
+        Some(self.get(addr)?.held.get()?.generation)
+    }
+
+    /// The first held lock of a range.
+    pub fn first_held_in(&self, range: std::ops::Range<BlockNo>) -> Option<BlockNo> {
+        let entries = self.entries.borrow();
+        let mut inside = entries.range((range.start, 0)..(range.end, 0)).map(|(_, e)| e);
+        inside.find(|e| e.held.get().is_some()).map(|e| e.addr)
+    }
+
+    /// Forgets a lock whose object is gone.
+    pub fn forget(&self, addr: BlockNo) {
+        let mut entries = self.entries.borrow_mut();
+        let births: Vec<_> = entries.range((addr, 0)..=(addr, u64::MAX)).map(|(k, _)| *k).collect();
+        for key in births {
+            entries.remove(&key);
+        }
+    }
+
+    /// All held locks.
+    pub fn held(&self) -> Vec<Rc<Entry>> {
+        self.entries.borrow().values().filter(|e| e.held.get().is_some()).cloned().collect()
+    }
+
+    /// Forgets entries that nobody uses and this host does not hold, but for those that are read
+    /// without being taken.
+    pub fn trim(&self, now: Instant) {
+        let is_needed = |e: &Rc<Entry>| {
+            e.held.get().is_some() || Rc::strong_count(e) > 1 || now < e.contended_until.get()
+        };
+        self.entries.borrow_mut().retain(|_, e| is_needed(e));
+    }
+
+    /// Held inode locks near `addr`, within `span` blocks, that nobody uses now.
+    pub(super) fn neighbours(&self, addr: BlockNo, span: u64) -> Vec<Rc<Entry>> {
+        let from = BlockNo(addr.0.saturating_sub(span));
+        self.entries
+            .borrow()
+            .range((from, 0)..=(addr.plus(span), u64::MAX))
+            .map(|(_, e)| e)
+            .filter(|e| e.addr != addr && e.held.get().is_some())
+            .filter(|e| e.object == LockObject::Inode && Rc::strong_count(e) == 1)
+            .take(NEIGHBOURS_MAX)
+            .cloned()
+            .collect()
+    }
+
+    /// The held inode locks that were not used for longest. What a machine uses now and then
+    /// is not among them, however full the memory is of what others use.
+    pub fn idle(&self, count: usize, now: Instant) -> Vec<Rc<Entry>> {
+        let mut idle: Vec<Rc<Entry>> = self
+            .entries
+            .borrow()
+            .values()
+            .filter(|e| e.held.get().is_some() && e.object == LockObject::Inode)
+            .filter(|e| Rc::strong_count(e) == 1 && now.since(e.used.get()) > IDLE_AGE)
+            .cloned()
+            .collect();
+        idle.sort_by_key(|e| e.used.get());
+        idle.truncate(count);
+        idle
+    }
+}
+
+/// Which lock an operation wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Wish {
+    /// Its address.
+    pub addr: BlockNo,
+    /// Birth of the object that is meant.
+    pub birth: u64,
+    /// What it covers.
+    pub kind: WishKind,
+}
+
+/// What a wished lock covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WishKind {
+    /// A file.
+    Inode,
+    /// A group.
+    Group,
+    /// Nothing on disk: the lock itself is all.
+    System,
+}
+
+impl From<FileId> for Wish {
+    fn from(id: FileId) -> Wish {
+        Wish { addr: id.addr, birth: id.birth, kind: WishKind::Inode }
+    }
+}
+
+impl Wish {
+    pub(super) fn object(self) -> LockObject {
+        match self.kind {
+            WishKind::Inode => LockObject::Inode,
+            WishKind::Group => LockObject::Group,
+            WishKind::System => LockObject::System,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Entries of locks that other hosts had taken away stayed for ever: a host that had once read
+    /// millions of files knew all of their locks until it ended.
+    #[test]
+    fn a_lock_that_nobody_here_uses_is_forgotten() {
+        let (locks, now) = (Table::default(), Instant(5));
+        let make = |addr| locks.entry(BlockNo(addr), 1, LockObject::Inode);
+        let _used = make(1);
+        make(2);
+        make(3).contended_until.set(now + CONTENDED);
+        locks.trim(now);
+        let known = || -> Vec<u64> { locks.entries.borrow().keys().map(|key| key.0.0).collect() };
+        assert_eq!(known(), [1, 3]);
+        locks.trim(now + CONTENDED);
+        assert_eq!(known(), [1]);
+    }
+}

@@ -1,0 +1,182 @@
+//! Reads metadata blocks into the cache and validates them.
+
+use std::rc::Rc;
+
+use lunfs_format::{
+    BlockNo, FileKind, Group, Inode, Lock, LockObject, Lvb, MapEntry, Node, NodeBlock,
+    stored_checksum,
+};
+
+use super::Store;
+use super::cache::{Cached, Meta};
+use super::tree::NodeStore;
+use crate::error::{Error, Kind, Result};
+use crate::lock::table::Entry;
+use crate::types::FileId;
+
+/// The nodes of an object whose guard the caller has.
+pub(crate) struct Held<'v> {
+    /// The volume.
+    pub store: &'v Store,
+    /// The object.
+    pub id: FileId,
+}
+
+impl NodeStore for Held<'_> {
+    async fn node(&self, at: BlockNo) -> Result<Rc<lunfs_format::Node>> {
+        self.store.node_of(self.id.addr, at).await
+    }
+}
+
+impl Store {
+    /// Reads the body of a lock that is ours now and remembers both.
+    pub(crate) async fn install(
+        &self,
+        entry: &Entry,
+        lock: Lock,
+        body: Option<&[u8]>,
+    ) -> Result<()> {
+        let at = entry.addr.plus(1);
+        if self.cache.borrow().get(at).is_some_and(|known| known.lock != entry.addr) {
+            return Err(Error::damaged(at, "it belongs to two objects at once"));
+        }
+        let meta = match entry.object {
+            LockObject::System | LockObject::Journal => None,
+            LockObject::Group | LockObject::Inode => {
+                let read;
+                let bytes = match body {
+                    Some(bytes) => bytes,
+                    None => {
+                        read = self.device.read(at, 1).await?;
+                        &read
+                    }
+                };
+                Some(self.decode_body(entry, &lock, bytes)?)
+            }
+        };
+        if let Some((meta, version)) = meta {
+            if let Meta::Group(group) = &meta {
+                self.alloc.borrow_mut().held(group);
+            }
+            self.cache.borrow_mut().put(at, Cached { meta, lock: entry.addr, version });
+        }
+        Ok(())
+    }
+
+    /// Decodes the body of a lock. Under an exclusive holder it must be valid by itself and not
+    /// older than the stamp.
+    fn decode_body(
+        &self,
+        entry: &Entry,
+        lock: &Lock,
+        bytes: &[u8],
+    ) -> Result<(Meta, lunfs_format::Version)> {
+        let at = entry.addr.plus(1);
+        let corrupt = |e| Error::corrupt(at, &e);
+        let (meta, version) = if entry.object == LockObject::Group {
+            let group = Group::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
+            let is_it = self.members.geometry().group_of(entry.addr) == Some(group.index)
+                && group.blocks == self.sb.group_blocks;
+            if !is_it {
+                return Err(Error::damaged(at, "the header of another cluster is here"));
+            }
+            let version = group.version;
+            (Meta::Group(Rc::new(group)), version)
+        } else {
+            let body = Inode::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
+            // What lay here before. The lock alone was written when its author died.
+            if body.version.birth != lock.generation.birth {
+                return Err(Error::damaged(at, "the body of an earlier object is here"));
+            }
+            if body.kind == FileKind::Deleted {
+                return Err(Error::new(Kind::Stale, format!("the file at {} is gone", entry.addr)));
+            }
+            let version = body.version;
+            (Meta::Inode(Rc::new(body)), version)
+        };
+        if version < lock.lvb.version {
+            let seen = lock.lvb.version;
+            return Err(Error::damage(format!(
+                "block {at} has version {version}, but its lock saw {seen}: a write was lost; \
+                 nothing was changed"
+            )));
+        }
+        Ok((meta, version))
+    }
+
+    /// The lock value block that describes the cached block of a held lock.
+    pub(crate) fn cached_lvb(&self, lock: BlockNo) -> Lvb {
+        let at = lock.plus(1);
+        self.cache.borrow().get(at).map_or(Lvb::default(), |cached| Lvb {
+            version: cached.version,
+            checksum: stored_checksum(&cached.encode(self.sb.volume, at)[..]),
+        })
+    }
+
+    /// Drops everything that is cached under a released lock.
+    pub(crate) fn invalidate(&self, entry: &Entry) {
+        self.cache.borrow_mut().forget_lock(entry.addr);
+        if entry.object == LockObject::Group {
+            self.alloc.borrow_mut().gave(entry.addr);
+        }
+    }
+
+    /// The node at this address, covered by `lock`, which this host holds.
+    pub(crate) async fn node_of(&self, lock: BlockNo, at: BlockNo) -> Result<Rc<Node>> {
+        if let Some(Cached { meta: Meta::Node(node), lock: covers, .. }) =
+            self.cache.borrow().get(at)
+            && *covers == lock
+        {
+            return Ok(node.clone());
+        }
+        let block = self.read_node(lock, at).await?;
+        let node = Rc::new(block.node);
+        let mut cache = self.cache.borrow_mut();
+        if cache.get(at).is_some_and(|known| known.lock != lock) {
+            return Err(Error::damaged(at, format!("a tree of {lock} has it, and another object")));
+        }
+        if cache.get(at).is_none() {
+            let meta = Meta::Node(node.clone());
+            cache.put(at, Cached { meta, lock, version: block.version });
+        }
+        Ok(node)
+    }
+
+    /// The cached body of an inode whose lock this host holds.
+    pub(crate) fn cached_inode(&self, lock: BlockNo) -> Inode {
+        match self.cache.borrow().get(lock.plus(1)).map(|c| c.meta.clone()) {
+            Some(Meta::Inode(body)) => Inode::clone(&body),
+            Some(_) | None => panic!("the body of the held lock {lock} is not cached"),
+        }
+    }
+
+    pub(super) fn cached_group(&self, lock: BlockNo) -> Rc<Group> {
+        match self.cache.borrow().get(lock.plus(1)).map(|c| c.meta.clone()) {
+            Some(Meta::Group(header)) => header,
+            Some(_) | None => panic!("the header of the held cluster {lock} is not cached"),
+        }
+    }
+
+    /// Reads a node from disk.
+    pub(crate) async fn read_node(&self, lock: BlockNo, at: BlockNo) -> Result<NodeBlock> {
+        if self.members.geometry().group_of(at).is_none() {
+            return Err(Error::damaged(lock, format!("a tree points to {at}, in no cluster")));
+        }
+        let bytes = self.device.read(at, 1).await?;
+        let block =
+            NodeBlock::decode(&bytes, self.sb.volume, at).map_err(|e| Error::corrupt(at, &e))?;
+        if block.owner != lock {
+            let why = format!("it is a node of {}, not of {lock}", block.owner);
+            return Err(Error::damaged(at, why));
+        }
+        Ok(block)
+    }
+
+    /// An entry from the disk: nothing is read, written or freed where it cannot point to.
+    pub(crate) fn checked(&self, entry: MapEntry) -> Result<MapEntry> {
+        if let Some(start) = entry.block {
+            self.check_run(start, u64::from(entry.grains))?;
+        }
+        Ok(entry)
+    }
+}

@@ -1,0 +1,107 @@
+//! The few calls from a lower layer to a higher one: each is a trait that `Volume` implements.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+
+use lunfs_format::{BlockNo, Lock, Lvb, SlotNo};
+
+use crate::error::{Kind, Result};
+use crate::file::LayerRefs;
+use crate::lock::Protected;
+use crate::lock::table::{Entry, WriteGuard};
+use crate::membership::Recovered;
+use crate::store::Reaper;
+use crate::types::{Boxed, FileId};
+use crate::volume::Volume;
+
+impl Recovered for Volume {
+    fn recovered(&self, journal: BlockNo, slot: SlotNo, incarnation: u64) {
+        self.lifecycle.spawn(&self.weak, move |volume| async move {
+            match volume.files.adopt_from(journal, slot, incarnation).await {
+                Err(e) if e.kind != Kind::Stopped => {
+                    let slot = slot.0;
+                    tracing::warn!(event = "adopt", slot, error = %e, "orphans stay listed");
+                }
+                Ok(()) | Err(_) => {}
+            }
+        });
+    }
+}
+
+impl Protected for Volume {
+    fn load<'a>(
+        &'a self,
+        entry: &'a Entry,
+        before: &'a Lock,
+        lock: Lock,
+        block: Option<&'a [u8]>,
+    ) -> Boxed<'a, Result<()>> {
+        let file = FileId { addr: entry.addr, birth: entry.birth };
+        // The value block of a stale lock does not cover what its last holder wrote.
+        let binds = before.holder.is_none_or(|holder| holder == self.members.me());
+        self.inodes.note_lock(file, before, binds);
+        Box::pin(self.store.install(entry, lock, block))
+    }
+
+    fn has_pages(&self, entry: &Entry) -> bool {
+        self.inodes.has_pages(entry)
+    }
+
+    fn evict_pages<'a>(&'a self, entry: &'a Entry) -> Boxed<'a, Option<Box<dyn Any>>> {
+        Box::pin(self.inodes.take_pages_back(entry))
+    }
+
+    fn drain_group(&self, group: BlockNo) -> Boxed<'_, Result<bool>> {
+        Box::pin(self.inodes.write_back_users(group))
+    }
+
+    fn write_back<'a>(&'a self, guard: &'a WriteGuard) -> Boxed<'a, Result<()>> {
+        Box::pin(self.inodes.write_back(guard))
+    }
+
+    fn prepare_release<'a>(&'a self, guard: &'a WriteGuard) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            // A crash needs no such entry: handles end with their host's incarnation.
+            self.files.record_handles(guard).await?;
+            self.inodes.write_back(guard).await
+        })
+    }
+
+    fn commit(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(self.store.journal().commit(&self.device))
+    }
+
+    fn checkpoint(&self, mut locks: BTreeSet<BlockNo>) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            self.disks.add_merged(&mut locks);
+            self.store.journal().place_locks(&self.device, &locks).await
+        })
+    }
+
+    fn lvb(&self, lock: BlockNo) -> Lvb {
+        self.store.cached_lvb(lock)
+    }
+
+    fn released(&self, entry: &Entry, lock: &Lock) {
+        self.inodes.note_released(entry, lock);
+        self.store.invalidate(entry);
+        self.chains.forget_stack(entry.addr);
+        self.disks.forget_merged(entry.addr);
+    }
+}
+
+impl Reaper for Volume {
+    fn reap_orphans(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(self.files.reap_own())
+    }
+}
+
+impl LayerRefs for Volume {
+    fn release_layers(&self, disk: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(self.disks.give_up_layers(disk))
+    }
+
+    fn release_backing(&self, layer: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(self.disks.leave_below(layer))
+    }
+}

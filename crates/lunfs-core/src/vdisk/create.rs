@@ -1,0 +1,221 @@
+//! Making disks and clones.
+//!
+//! Invariant: locks of new objects are on disk, ours and durable, before the record that makes
+//! them reachable commits. One record has the name, the file, its top, and what the layer
+//! below counts.
+
+use lunfs_format::{Content, Inode, Lock};
+
+use super::Disks;
+use super::snapshot::no_snapshot;
+use crate::chain::take_guard;
+use crate::directory::Directories;
+use crate::error::{Error, Kind, Result};
+use crate::file::attributes::edit;
+use crate::lock::table::Wish;
+use crate::store::allocate::Purpose;
+use crate::store::transaction::Transaction;
+use crate::types::{Attr, Boxed, FileId, FileKind, New};
+
+/// Images of a record that makes a disk: file and its attributes, top, layer below, directory and
+/// its path.
+const IMAGES: u64 = 18;
+
+impl Disks {
+    /// Makes a disk of `size` bytes, which read zero.
+    pub fn create_disk<'a>(
+        &'a self,
+        dir: FileId,
+        name: &'a [u8],
+        new: New,
+        size: u64,
+    ) -> Boxed<'a, Result<Attr>> {
+        Box::pin(async move {
+            self.options.ensure_writable()?;
+            Directories::checked_name(name)?;
+            Self::checked_disk(&new, size)?;
+            let made = self
+                .store
+                .with_space(async || {
+                    let guard = self.locks.hold(Wish::from(dir)).await?;
+                    self.inodes.write_back(&guard).await?;
+                    self.make_disk(dir, name, &new, (size, None)).await
+                })
+                .await?;
+            self.files.getattr(made).await
+        })
+    }
+
+    /// Makes a disk that begins as a snapshot of another, or as that is now.
+    pub fn clone_disk<'a>(
+        &'a self,
+        (source, snapshot): (FileId, Option<&'a [u8]>),
+        dir: FileId,
+        name: &'a [u8],
+        new: New,
+    ) -> Boxed<'a, Result<Attr>> {
+        Box::pin(async move {
+            self.options.ensure_writable()?;
+            Directories::checked_name(name)?;
+            Self::checked_disk(&new, 0)?;
+            let made = self
+                .store
+                .with_space(async || match snapshot {
+                    Some(from) => self.clone_snapshot((source, from), dir, name, &new).await,
+                    None => self.clone_now(source, dir, name, &new).await,
+                })
+                .await?;
+            self.files.getattr(made).await
+        })
+    }
+
+    async fn clone_snapshot(
+        &self,
+        (source, snapshot): (FileId, &[u8]),
+        dir: FileId,
+        name: &[u8],
+        new: &New,
+    ) -> Result<FileId> {
+        // A merge may put another layer in its place between the look and the guards.
+        loop {
+            let below = self.named(source, snapshot).await?.ok_or_else(|| no_snapshot(snapshot))?;
+            let wishes = [dir.into(), source.into(), below.into()];
+            let guards = match self.locks.hold_all(&wishes).await {
+                Err(e) if e.kind == Kind::Stale => {
+                    drop(self.locks.hold(dir).await?);
+                    self.is_layer_lost(source, snapshot, below.into()).await?;
+                    continue;
+                }
+                other => other?,
+            };
+            self.inodes.write_back_all(&guards).await?;
+            if self.names_layer(source, snapshot, below).await? {
+                let below = (self.inodes.current(below).size, Some(below));
+                let clone = self.make_disk(dir, name, new, below).await?;
+                self.share_merged(source, clone);
+                return Ok(clone);
+            }
+        }
+    }
+
+    /// Freezes a disk and puts the tops of both above it, in one record: between two, somebody
+    /// could merge what was just frozen.
+    async fn clone_now(
+        &self,
+        source: FileId,
+        dir: FileId,
+        name: &[u8],
+        new: &New,
+    ) -> Result<FileId> {
+        let (mut guards, top) = self.chains.hold_disk_and(source, Some(dir)).await?;
+        if self.inodes.current(source).nlink == 0 {
+            return Err(Error::new(Kind::NotFound, "the disk was deleted"));
+        }
+        self.inodes.write_back_all(&guards).await?;
+        let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
+        let raised = self.freeze_in(&mut tx, source, top, None).await?;
+        let below = (raised.frozen.size, Some((top, raised.frozen.clone())));
+        let clone = self.disk_in(&mut tx, (dir, name), new, below).await?;
+        tx.prepare().await?;
+        for (id, lock) in clone {
+            self.locks.adopt_new(id.addr, lock);
+        }
+        self.apply_with_tops(tx, vec![raised]);
+        self.share_merged(source, clone[0].0);
+        // As for a snapshot: whoever reaches it from here on finds it in place.
+        let old = take_guard(&mut guards, top)?;
+        self.locks.release_held(vec![old]).await?;
+        self.give_back(vec![take_guard(&mut guards, source)?]).await?;
+        Ok(clone[0].0)
+    }
+
+    fn checked_disk(new: &New, size: u64) -> Result<()> {
+        if new.kind != FileKind::File {
+            return Err(Error::new(Kind::Invalid, "only a file can be a disk"));
+        }
+        if size > lunfs_format::SIZE_MAX {
+            return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
+        }
+        Ok(())
+    }
+
+    async fn named(&self, source: FileId, snapshot: &[u8]) -> Result<Option<FileId>> {
+        let _guard = self.locks.hold(source).await?;
+        Ok(self.snapshot_held(source, snapshot).await?.map(|found| found.layer.into()))
+    }
+
+    async fn names_layer(&self, source: FileId, snapshot: &[u8], layer: FileId) -> Result<bool> {
+        let found = self.snapshot_held(source, snapshot).await?;
+        Ok(found.is_some_and(|found| FileId::from(found.layer) == layer))
+    }
+
+    /// The caller has the guards of the directory and of the layer below.
+    async fn make_disk(
+        &self,
+        dir: FileId,
+        name: &[u8],
+        new: &New,
+        (size, below): (u64, Option<FileId>),
+    ) -> Result<FileId> {
+        let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
+        let below = below.map(|below| (below, self.inodes.current(below)));
+        let made = self.disk_in(&mut tx, (dir, name), new, (size, below)).await?;
+        tx.prepare().await?;
+        for (id, lock) in made {
+            self.locks.adopt_new(id.addr, lock);
+        }
+        tx.apply();
+        Ok(made[0].0)
+    }
+
+    /// Has a transaction make a disk, above a layer if that is given with its body. Returns the
+    /// disk and its top, with their locks.
+    async fn disk_in(
+        &self,
+        tx: &mut Transaction<'_>,
+        (dir, name): (FileId, &[u8]),
+        new: &New,
+        (size, mut below): (u64, Option<(FileId, Inode)>),
+    ) -> Result<[(FileId, Lock); 2]> {
+        let mut parent = self.dirs.opened(dir)?;
+        if self.dirs.find_held(dir, name).await?.is_some() {
+            return Err(Kind::Exists.into());
+        }
+        let (file, top) = (
+            self.store.reserve(2, Purpose::New).await?,
+            self.store.reserve(2, Purpose::New).await?,
+        );
+        let [id, top_id] = [&file, &top].map(|made| FileId { addr: made.start, birth: made.birth });
+        let made =
+            [(id, self.dirs.init_lock(&file).await?), (top_id, self.dirs.init_lock(&top).await?)];
+        let inherited = self.files.inherited(dir, new).await?;
+        let mut body = Inode {
+            mode: inherited.mode,
+            top: Some(top_id.into()),
+            size: 0,
+            content: Content::Empty,
+            ..self.dirs.new_body(dir, new)
+        };
+        let mut store = tx.tree(id.addr);
+        edit(&mut store, &mut body.xattrs, &inherited.attributes).await?;
+        body.blocks = body.blocks.saturating_add_signed(store.nodes);
+        self.dirs.insert(tx, &mut parent, name, id, FileKind::File).await?;
+        tx.put_inode(dir.addr, parent.into_body());
+        tx.put_new_inode(file, body);
+        if let Some((below, body)) = &mut below {
+            self.count_depth(*below, body).await?;
+        }
+        let layer = below.as_ref().map(|(below, body)| (*below, body));
+        let mut new_top = self.new_layer(size, layer)?;
+        new_top.layer.disk = Some(id.into());
+        tx.put_new_inode(top, new_top);
+        if let Some((below, mut body)) = below {
+            if !body.layer.frozen {
+                return Err(Error::damaged(below.addr.plus(1), "a snapshot that is not frozen"));
+            }
+            Self::add_child(&mut body, top_id)?;
+            tx.put_inode(below.addr, body);
+        }
+        Ok(made)
+    }
+}

@@ -1,0 +1,62 @@
+//! Reading a snapshot without making a clone of it.
+//!
+//! Invariant: who has the guard of a disk keeps its snapshots: their names go under that guard, and
+//! what is below them goes after they do.
+
+use std::rc::Rc;
+
+use super::Disks;
+use super::snapshot::no_snapshot;
+use crate::chain::lookup::Stack;
+use crate::error::{Kind, Result};
+use crate::inode::map::SIZE_MAX;
+use crate::lock::table::Wish;
+use crate::types::{Boxed, FileId};
+
+impl Disks {
+    /// Reads at most `len` bytes of a snapshot; fewer at its end. Another host may use the disk
+    /// meanwhile.
+    pub fn read_snapshot<'a>(
+        &'a self,
+        disk: FileId,
+        name: &'a [u8],
+        at: u64,
+        len: usize,
+    ) -> Boxed<'a, Result<Vec<u8>>> {
+        Box::pin(async move {
+            let _operation = self.lifecycle.operation()?;
+            let guard = match self.locks.read_held(Wish::from(disk)).await {
+                Some(guard) => guard,
+                None => self.locks.hold(disk).await?.downgrade(),
+            };
+            let found = self.snapshot_held(disk, name).await?;
+            let found = found.ok_or_else(|| no_snapshot(name))?;
+            let len = (len as u64).min(found.size.saturating_sub(at.min(SIZE_MAX)));
+            let mut out = vec![0; usize::try_from(len).map_err(|_| Kind::TooLong)?];
+            if !out.is_empty() {
+                let stack = self.stack_of_snapshot(disk, found.layer, found.size).await?;
+                self.data.read_stack(&stack, at, &mut out).await?;
+            }
+            drop(guard);
+            // R1: what was read is given only by a host whose lease is open.
+            self.device.wait_for_lease().await?;
+            Ok(out)
+        })
+    }
+
+    /// A snapshot and what is below it; kept as long as the disk's lock is.
+    pub(super) async fn stack_of_snapshot(
+        &self,
+        disk: FileId,
+        layer: lunfs_format::LayerRef,
+        size: u64,
+    ) -> Result<Rc<Stack>> {
+        let id = FileId::from(layer);
+        if let Some((_, stack)) = self.chains.stacks.borrow().get(&id) {
+            return Ok(stack.clone());
+        }
+        let stack = Rc::new(self.chains.stack_from(disk, Some(layer), size).await?);
+        self.chains.keep_stack(id, disk.addr, &stack);
+        Ok(stack)
+    }
+}
