@@ -395,19 +395,19 @@ impl Volume {
     pub fn lock_range<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeRequest,
+        request: &'a RangeRequest,
         turn: &'a Rc<Turn>,
     ) -> Boxed<'a, Result<()>> {
-        self.file_locks.lock_range(file, wish, turn)
+        self.file_locks.lock_range(file, request, turn)
     }
 
     /// Forwards to `file_locks`.
     pub fn unlock_range<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeRequest,
+        request: &'a RangeRequest,
     ) -> Boxed<'a, Result<()>> {
-        self.file_locks.unlock_range(file, wish)
+        self.file_locks.unlock_range(file, request)
     }
 
     /// Forwards to `file_locks`.
@@ -419,9 +419,9 @@ impl Volume {
     pub fn find_range_lock<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeRequest,
+        request: &'a RangeRequest,
     ) -> Boxed<'a, Result<Option<RangeLock>>> {
-        self.file_locks.find_range_lock(file, wish)
+        self.file_locks.find_range_lock(file, request)
     }
 
     /// Forwards to `file_locks`.

@@ -27,7 +27,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::{empty_directory, lock_block, read_superblock};
 use crate::journal::replay::newest_header;
 use crate::lock::state::{acquired, prepared};
-use crate::lock::table::Wish;
+use crate::lock::table::LockId;
 use crate::membership::{Intent, Unfit};
 use crate::store::journal::Journal;
 use crate::types::{Boxed, FileId, MountOptions};
@@ -110,7 +110,7 @@ impl Volume {
         }
         tracing::info!(event = "live", slot = joined.slot.0, incarnation = joined.incarnation.0);
         volume.lifecycle.spawn(&volume.weak, |volume| async move {
-            if let Err(e) = volume.files.reap_own().await {
+            if let Err(e) = volume.files.reap_orphans().await {
                 tracing::warn!(event = "reap", error = %e, "some deleted files stay for now");
             }
         });
@@ -157,7 +157,7 @@ impl Volume {
             let ring = group.plus(JOURNAL_RING);
             self.device.write(ring, vec![0; BLOCK], false).await?;
         }
-        let directory = self.files.orphan_directory(group).await?.ok_or_else(|| {
+        let directory = self.files.orphan_list_in(group).await?.ok_or_else(|| {
             Error::damaged(orphans, "the lock of an orphan directory is not here")
         })?;
         self.store.set_orphan_list(directory);
@@ -208,7 +208,7 @@ impl Volume {
     /// Takes the lock of an orphan directory that is there already, and makes its body if the one
     /// who made the lock died before that.
     async fn inherit_orphans(&self, at: BlockNo, birth: u64) -> Result<()> {
-        match self.locks.hold(Wish::from(FileId { addr: at, birth })).await {
+        match self.locks.acquire(LockId::from(FileId { addr: at, birth })).await {
             // No body of this birth: its author died before it wrote one. Or it was a file's that
             // was never recorded, and a host that met the lock called the file deleted.
             Err(e) if matches!(e.kind, Kind::Corrupt | Kind::Stale) => {}

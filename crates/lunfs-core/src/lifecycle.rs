@@ -130,7 +130,7 @@ impl Lifecycle {
 }
 
 /// Gives all other tasks of this thread a turn.
-pub async fn others_first() {
+pub async fn yield_now() {
     let mut is_first = true;
     poll_fn(|context| {
         if std::mem::replace(&mut is_first, false) {

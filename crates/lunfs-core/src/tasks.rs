@@ -57,7 +57,7 @@ impl Volume {
             tasks.push(Box::pin(run(v(), async |v| v.reuse_loop().await)));
             tasks.push(Box::pin(run(v(), async |v| v.checkpoint_loop().await)));
             tasks.push(Box::pin(run(v(), async |v| v.write_back_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.store.forget_loop().await)));
+            tasks.push(Box::pin(run(v(), async |v| v.store.evict_loop().await)));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
                 let ended = self.lifecycle.ending.notified();
@@ -164,10 +164,10 @@ impl Volume {
         self.device.count(|c| c.rings_served += 1);
         match bell.request {
             Request::Transfer | Request::LetGo => self.locks.release_requested(&bell).await,
-            Request::ShowSpace => self.store.show_space().await,
+            Request::ShowSpace => self.store.publish_free_space().await,
             Request::LookAtRanges => {
-                self.file_locks.look_at_ranges(&bell.locks);
-                self.files.look_at_deleted(&bell.locks).await
+                self.file_locks.wake_waiters(&bell.locks);
+                self.files.answer_deleted_query(&bell.locks).await
             }
         }
     }
@@ -218,7 +218,7 @@ impl Volume {
             }
             if round.is_multiple_of(SCAN_ALL) {
                 self.lifecycle.spawn(&self.weak, |volume| async move {
-                    if let Err(e) = volume.files.adopt_left().await {
+                    if let Err(e) = volume.files.take_over_free_slots().await {
                         tracing::warn!(event = "adopt", error = %e, "orphans stay listed");
                     }
                 });
@@ -228,7 +228,7 @@ impl Volume {
                 && self.store.reaping.try_lock().is_ok()
             {
                 self.lifecycle.spawn(&self.weak, |volume| async move {
-                    if let Err(e) = volume.files.reap_own().await {
+                    if let Err(e) = volume.files.reap_orphans().await {
                         tracing::warn!(event = "reap", error = %e, "orphans stay for now");
                     }
                 });
@@ -243,13 +243,13 @@ impl Volume {
         loop {
             let journal = self.store.journal();
             if !journal.has_running() {
-                journal.worked().await;
+                journal.wait_for_work().await;
                 continue;
             }
             if !journal.is_wanted() {
                 let wanted = async {
                     while !journal.is_wanted() {
-                        journal.worked().await;
+                        journal.wait_for_work().await;
                     }
                 };
                 select(std::pin::pin!(wanted), self.device.sleep(COMMIT_AGE)).await;
@@ -262,7 +262,7 @@ impl Volume {
 
     async fn reuse_loop(&self) -> Result<()> {
         loop {
-            self.store.journal().freed().await;
+            self.store.journal().wait_for_freed().await;
             self.store.reuse_freed().await;
         }
     }
@@ -304,7 +304,7 @@ impl Volume {
             }
             drop(alone);
             if written.is_err() {
-                self.inodes.note_dirty();
+                self.inodes.wake_write_back();
                 self.device.sleep(WRITE_BACK_AGE * 4).await;
             }
         }
@@ -318,7 +318,7 @@ impl Volume {
             && self.locks.release_idle(RELEASED_MAX).await? > 0
         {
             if self.device.now() >= end {
-                self.inodes.note_dirty();
+                self.inodes.wake_write_back();
                 break;
             }
         }

@@ -17,7 +17,7 @@ use crate::volume::Volume;
 impl Recovered for Volume {
     fn recovered(&self, journal: BlockNo, slot: SlotNo, incarnation: u64) {
         self.lifecycle.spawn(&self.weak, move |volume| async move {
-            match volume.files.adopt_from(journal, slot, incarnation).await {
+            match volume.files.take_over_orphans(journal, slot, incarnation).await {
                 Err(e) if e.kind != Kind::Stopped => {
                     let slot = slot.0;
                     tracing::warn!(event = "adopt", slot, error = %e, "orphans stay listed");
@@ -48,11 +48,11 @@ impl Protected for Volume {
     }
 
     fn evict_pages<'a>(&'a self, entry: &'a Entry) -> Boxed<'a, Option<Box<dyn Any>>> {
-        Box::pin(self.inodes.take_pages_back(entry))
+        Box::pin(self.inodes.evict_pages(entry))
     }
 
     fn drain_group(&self, group: BlockNo) -> Boxed<'_, Result<bool>> {
-        Box::pin(self.inodes.write_back_users(group))
+        Box::pin(self.inodes.write_back_group(group))
     }
 
     fn write_back<'a>(&'a self, guard: &'a WriteGuard) -> Boxed<'a, Result<()>> {
@@ -74,7 +74,7 @@ impl Protected for Volume {
     fn checkpoint(&self, mut locks: BTreeSet<BlockNo>) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.disks.add_merged(&mut locks);
-            self.store.journal().place_locks(&self.device, &locks).await
+            self.store.journal().checkpoint_locks(&self.device, &locks).await
         })
     }
 
@@ -85,23 +85,23 @@ impl Protected for Volume {
     fn released(&self, entry: &Entry, lock: &Lock) {
         self.inodes.note_released(entry, lock);
         self.store.invalidate(entry);
-        self.chains.forget_stack(entry.addr);
+        self.chains.invalidate_chain(entry.addr);
         self.disks.forget_merged(entry.addr);
     }
 }
 
 impl Reaper for Volume {
     fn reap_orphans(&self) -> Boxed<'_, Result<()>> {
-        Box::pin(self.files.reap_own())
+        Box::pin(self.files.reap_orphans())
     }
 }
 
 impl LayerRefs for Volume {
     fn release_layers(&self, disk: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(self.disks.give_up_layers(disk))
+        Box::pin(self.disks.release_layers(disk))
     }
 
     fn release_backing(&self, layer: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(self.disks.leave_below(layer))
+        Box::pin(self.disks.release_backing(layer))
     }
 }

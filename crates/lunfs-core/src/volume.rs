@@ -55,7 +55,7 @@ pub struct Volume {
     pub disks: Rc<Disks>,
     /// Doorbell queries that are being served.
     pub(crate) answering: RefCell<BTreeSet<(u32, u64)>>,
-    /// Held by the write-back task, or by unmount to exclude it.
+    /// HeldTree by the write-back task, or by unmount to exclude it.
     pub(crate) writing_back: Mutex<()>,
 }
 

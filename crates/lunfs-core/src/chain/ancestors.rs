@@ -19,7 +19,7 @@ const LISTED_MAX: usize = 100;
 const KEY: &[u8] = b"below";
 
 /// The list of a layer that is to lie above these.
-pub(crate) fn listing(below: impl IntoIterator<Item = LayerRef>) -> Tree {
+pub(crate) fn encode_hints(below: impl IntoIterator<Item = LayerRef>) -> Tree {
     let value: Vec<u8> = below.into_iter().take(LISTED_MAX).flat_map(LayerRef::encode).collect();
     if value.is_empty() {
         return Tree::Empty;
@@ -38,16 +38,16 @@ pub(crate) fn listed(body: &Inode) -> Vec<LayerRef> {
 }
 
 /// Bodies of the layers of one stack that were read ahead.
-pub(crate) struct Ahead {
+pub(crate) struct ReadAhead {
     /// What the last one lists.
     listed: Vec<LayerRef>,
     read: BTreeMap<LayerRef, Inode>,
 }
 
-impl Ahead {
+impl ReadAhead {
     /// Begins above a stack.
-    pub fn new(above: &Inode) -> Ahead {
-        Ahead { listed: listed(above), read: BTreeMap::new() }
+    pub fn new(above: &Inode) -> ReadAhead {
+        ReadAhead { listed: listed(above), read: BTreeMap::new() }
     }
 
     /// The body of the next layer, to which the last one refers.
@@ -74,12 +74,12 @@ impl Ahead {
 impl Chains {
     /// The body of a layer that may be gone, or being written.
     pub(crate) async fn peek_layer(&self, layer: LayerRef) -> Option<Inode> {
-        let held = self.locks.table.exactly(FileId::from(layer).into());
+        let held = self.locks.table.find_exact(FileId::from(layer).into());
         if held.is_some_and(|entry| entry.held().is_some()) {
             return Some(self.inodes.current(layer.into()));
         }
-        let (lock, bytes) = self.locks.read_object(layer.addr).await.ok()?;
+        let (lock, bytes) = self.locks.read_inode_lock(layer.addr).await.ok()?;
         let lock = lock.filter(|lock| lock.generation.birth == layer.birth)?;
-        self.layer_in(layer, &lock, &bytes).ok()?
+        self.decode_layer(layer, &lock, &bytes).ok()?
     }
 }

@@ -14,11 +14,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lunfs_format::{BlockNo, Entry, FileKind, Inode, LayerRef, Lock, MapEntry, Node, Tree};
 
-use super::ancestors::Ahead;
+use super::ancestors::ReadAhead;
 use super::{Chains, LAYERS_MAX};
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{EXTENT, GRAIN, Part, entry_of, mask_of};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, entry_of, mask_of};
 use crate::lock::lvb_matches;
 use crate::store::cache::{Cached, Meta};
 use crate::store::transaction::content_tree;
@@ -43,7 +43,7 @@ const STACKS_MAX: usize = 128;
 
 /// Some grains of an extent that show from below.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Patch {
+pub(crate) struct BlockRun {
     /// The first of them,
     pub from: u64,
     /// and the one behind the last.
@@ -54,40 +54,40 @@ pub(crate) struct Patch {
     pub limit: u64,
 }
 
-impl Patch {
+impl BlockRun {
     /// The runs of set bits of a mask, in blocks that begin with grain 0 at `start`.
-    pub fn runs(mask: u64, start: BlockNo, limit: u64) -> impl Iterator<Item = Patch> {
-        runs(mask).map(move |(from, to)| Patch { from, to, block: start.plus(from), limit })
+    pub fn runs(mask: u64, start: BlockNo, limit: u64) -> impl Iterator<Item = BlockRun> {
+        runs(mask).map(move |(from, to)| BlockRun { from, to, block: start.plus(from), limit })
     }
 
     /// How many grains.
-    pub fn grains(&self) -> u64 {
+    pub fn blocks(&self) -> u64 {
         self.to - self.from
     }
 
     /// Which grains.
     pub fn mask(&self) -> u64 {
-        (u64::MAX >> (64 - self.grains())) << self.from
+        (u64::MAX >> (64 - self.blocks())) << self.from
     }
 
     /// What is left of it among the grains wanted, without those that are hidden.
-    pub fn without(&self, hidden: u64, wanted: &Range<u64>) -> impl Iterator<Item = Patch> {
+    pub fn without(&self, hidden: u64, wanted: &Range<u64>) -> impl Iterator<Item = BlockRun> {
         let wanted = mask_of(wanted.clone());
         let first = BlockNo(self.block.0 - self.from);
-        Patch::runs(self.mask() & !hidden & wanted, first, self.limit)
+        BlockRun::runs(self.mask() & !hidden & wanted, first, self.limit)
     }
 
     /// Bytes of the extent that it has of a part of it, below its limit.
-    pub fn bytes_in(&self, part: &Part) -> (u64, u64) {
+    pub fn bytes_in(&self, part: &ExtentRange) -> (u64, u64) {
         let end = self.limit.saturating_sub(part.index * EXTENT);
-        let to = part.to.min(self.to * GRAIN).min(end);
-        (part.from.max(self.from * GRAIN), to)
+        let to = part.to.min(self.to * BLOCK_SIZE).min(end);
+        (part.from.max(self.from * BLOCK_SIZE), to)
     }
 }
 
 /// A layer of a stack.
 #[derive(Clone)]
-pub(crate) struct Lower {
+pub(crate) struct BackingLayer {
     /// Which one.
     pub id: FileId,
     map: Tree,
@@ -97,29 +97,29 @@ pub(crate) struct Lower {
 
 /// The layers below one top, from above.
 #[derive(Default)]
-pub(crate) struct Stack {
-    layers: Vec<Lower>,
+pub(crate) struct Chain {
+    layers: Vec<BackingLayer>,
     /// By the lock of their layer and their address: whatever a damaged map points to, a layer gets
     /// none but its own.
     nodes: Rc<RefCell<BTreeMap<(BlockNo, BlockNo), Rc<Node>>>>,
-    patches: RefCell<BTreeMap<u64, Rc<[Patch]>>>,
+    patches: RefCell<BTreeMap<u64, Rc<[BlockRun]>>>,
     patches_kept: std::cell::Cell<usize>,
 }
 
-impl Stack {
+impl Chain {
     /// Does nothing show from below?
     pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
 
     /// All of them, and where each shows.
-    pub(crate) fn layers(&self) -> &[Lower] {
+    pub(crate) fn layers(&self) -> &[BackingLayer] {
         &self.layers
     }
 
     /// Some of its layers, for themselves. What is read of their maps serves all such parts.
-    pub(crate) fn part(&self, layers: &[Lower]) -> Stack {
-        Stack { layers: layers.to_vec(), nodes: self.nodes.clone(), ..Stack::default() }
+    pub(crate) fn part(&self, layers: &[BackingLayer]) -> Chain {
+        Chain { layers: layers.to_vec(), nodes: self.nodes.clone(), ..Chain::default() }
     }
 
     /// The layers from above.
@@ -136,7 +136,7 @@ impl Stack {
     }
 
     /// A merge moved what some extents have.
-    pub(crate) fn forget_blocks(&mut self, indices: &[u64]) {
+    pub(crate) fn invalidate_extents(&mut self, indices: &[u64]) {
         for index in indices {
             if let Some(old) = self.patches.get_mut().remove(index) {
                 self.patches_kept.set(self.patches_kept.get() - old.len() - 1);
@@ -153,7 +153,7 @@ impl Stack {
         }
     }
 
-    fn keep(&self, index: u64, found: &Rc<[Patch]>) {
+    fn keep(&self, index: u64, found: &Rc<[BlockRun]>) {
         let mut patches = self.patches.borrow_mut();
         if self.patches_kept.get() > PATCHES_MAX {
             patches.clear();
@@ -165,21 +165,21 @@ impl Stack {
 }
 
 /// What is remembered of what layers say of an extent.
-pub(crate) trait Note: Default {
+pub(crate) trait Collector: Default {
     /// A layer, so many below the first one, says of these grains what its entry does.
     fn add(&mut self, grains: u64, entry: &MapEntry, limit: u64, depth: usize);
 }
 
-impl Note for Vec<Patch> {
+impl Collector for Vec<BlockRun> {
     fn add(&mut self, grains: u64, entry: &MapEntry, limit: u64, _: usize) {
         if let Some(start) = entry.block {
-            self.extend(Patch::runs(entry.mask & grains, start, limit));
+            self.extend(BlockRun::runs(entry.mask & grains, start, limit));
         }
     }
 }
 
 /// What was found of one extent so far, from above.
-pub(crate) struct Shown<N> {
+pub(crate) struct Resolved<N> {
     /// Which extent.
     pub index: u64,
     /// Grains that may still show from further below.
@@ -188,9 +188,9 @@ pub(crate) struct Shown<N> {
     fault: Option<Error>,
 }
 
-impl<N: Note> Shown<N> {
-    fn new(index: u64) -> Shown<N> {
-        Shown { index, missing: u64::MAX, note: N::default(), fault: None }
+impl<N: Collector> Resolved<N> {
+    fn new(index: u64) -> Resolved<N> {
+        Resolved { index, missing: u64::MAX, note: N::default(), fault: None }
     }
 
     fn is_missing(&self) -> bool {
@@ -214,7 +214,7 @@ impl<N: Note> Shown<N> {
 /// The nodes of a frozen layer.
 struct Frozen<'s> {
     chains: &'s Chains,
-    stack: &'s Stack,
+    chain: &'s Chain,
     id: FileId,
 }
 
@@ -228,11 +228,11 @@ impl NodeStore for Frozen<'_> {
             return Ok(node.clone());
         }
         let key = (self.id.addr, at);
-        if let Some(node) = self.stack.nodes.borrow().get(&key) {
+        if let Some(node) = self.chain.nodes.borrow().get(&key) {
             return Ok(node.clone());
         }
         let node = Rc::new(self.chains.store.read_node(self.id.addr, at).await?.node);
-        let mut nodes = self.stack.nodes.borrow_mut();
+        let mut nodes = self.chain.nodes.borrow_mut();
         if nodes.len() >= NODES_MAX {
             nodes.clear();
         }
@@ -243,32 +243,32 @@ impl NodeStore for Frozen<'_> {
 
 impl Chains {
     /// What is below an object whose guard the caller has. Of a plain file that is nothing.
-    pub(crate) async fn stack(&self, id: FileId) -> Result<Rc<Stack>> {
-        if let Some((_, stack)) = self.stacks.borrow().get(&id) {
-            return Ok(stack.clone());
+    pub(crate) async fn chain(&self, id: FileId) -> Result<Rc<Chain>> {
+        if let Some((_, chain)) = self.cached.borrow().get(&id) {
+            return Ok(chain.clone());
         }
         let top = self.inodes.current(id);
-        let stack = Rc::new(self.stack_from(id, top.layer.below, top.layer.visible).await?);
+        let chain = Rc::new(self.chain_from(id, top.layer.below, top.layer.visible).await?);
         if top.kind == FileKind::Layer {
-            self.keep_stack(id, id.addr, &stack);
-            if let Some(disk) = top.layer.disk.filter(|_| !stack.is_empty()) {
-                self.look_at_layers(disk.into());
+            self.cache_chain(id, id.addr, &chain);
+            if let Some(disk) = top.layer.disk.filter(|_| !chain.is_empty()) {
+                self.schedule_merge(disk.into());
             }
         }
-        Ok(stack)
+        Ok(chain)
     }
 
     /// The layers from one on, which shows up to `visible`. `of`: who refers to it, whose guard the
     /// caller has.
-    pub(crate) async fn stack_from(
+    pub(crate) async fn chain_from(
         &self,
         of: FileId,
         from: Option<LayerRef>,
         visible: u64,
-    ) -> Result<Stack> {
+    ) -> Result<Chain> {
         let mut layers = Vec::new();
         let (mut below, mut limit) = (from, visible);
-        let mut ahead = Ahead::new(&self.inodes.current(of));
+        let mut ahead = ReadAhead::new(&self.inodes.current(of));
         while let Some(layer) = below {
             if layers.len() > LAYERS_MAX as usize {
                 return Err(Error::damaged(of.addr.plus(1), "its layers have no end"));
@@ -278,83 +278,85 @@ impl Chains {
                 return Err(Error::damaged(layer.addr.plus(1), "a layer below is not frozen"));
             }
             limit = limit.min(body.size);
-            layers.push(Lower { id: layer.into(), map: content_tree(&mut body), limit });
+            layers.push(BackingLayer { id: layer.into(), map: content_tree(&mut body), limit });
             (below, limit) = (body.layer.below, limit.min(body.layer.visible));
         }
-        Ok(Stack { layers, ..Stack::default() })
+        Ok(Chain { layers, ..Chain::default() })
     }
 
     /// A top, whose guard the caller has, with what is below it. Nothing of it may be pending.
-    pub(crate) async fn stack_with(&self, top: FileId) -> Result<Stack> {
-        let below = self.stack(top).await?;
+    pub(crate) async fn chain_with_top(&self, top: FileId) -> Result<Chain> {
+        let below = self.chain(top).await?;
         let mut body = self.inodes.current(top);
-        let first = Lower { id: top, limit: body.size, map: content_tree(&mut body) };
+        let first = BackingLayer { id: top, limit: body.size, map: content_tree(&mut body) };
         let layers = [first].into_iter().chain(below.layers.iter().cloned()).collect();
-        Ok(Stack { layers, ..Stack::default() })
+        Ok(Chain { layers, ..Chain::default() })
     }
 
     /// Keeps a stack as long as the lock at `by` is held.
-    pub(crate) fn keep_stack(&self, id: FileId, by: BlockNo, stack: &Rc<Stack>) {
-        let mut stacks = self.stacks.borrow_mut();
-        if stacks.len() >= STACKS_MAX {
-            stacks.clear();
+    pub(crate) fn cache_chain(&self, id: FileId, by: BlockNo, chain: &Rc<Chain>) {
+        let mut cached = self.cached.borrow_mut();
+        if cached.len() >= STACKS_MAX {
+            cached.clear();
         }
-        stacks.insert(id, (by, stack.clone()));
+        cached.insert(id, (by, chain.clone()));
     }
 
     /// What is known to be below a top is, with that, below the one that was put above it.
-    pub(crate) fn raise_stack(&self, (old, mut frozen): (FileId, Inode), new: FileId) {
-        let known = self.stacks.borrow_mut().remove(&old);
+    pub(crate) fn push_top(&self, (old, mut frozen): (FileId, Inode), new: FileId) {
+        let known = self.cached.borrow_mut().remove(&old);
         // What is known of it as a top is not what it is as a snapshot.
-        self.forget_stack(old.addr);
-        if let Some(mut stack) = known.and_then(|(_, stack)| Rc::into_inner(stack)) {
+        self.invalidate_chain(old.addr);
+        if let Some(mut chain) = known.and_then(|(_, chain)| Rc::into_inner(chain)) {
             let map = content_tree(&mut frozen);
-            stack.layers.insert(0, Lower { id: old, map, limit: frozen.size });
-            let stack = Stack { layers: stack.layers, ..Stack::default() };
-            self.keep_stack(new, new.addr, &Rc::new(stack));
+            chain.layers.insert(0, BackingLayer { id: old, map, limit: frozen.size });
+            let chain = Chain { layers: chain.layers, ..Chain::default() };
+            self.cache_chain(new, new.addr, &Rc::new(chain));
         }
     }
 
     /// Forgets what is below an object: its reference changes, or the lock goes that keeps it.
-    pub(crate) fn forget_stack(&self, addr: BlockNo) {
-        self.stacks.borrow_mut().retain(|id, (by, _)| *by != addr && id.addr != addr);
+    pub(crate) fn invalidate_chain(&self, addr: BlockNo) {
+        self.cached.borrow_mut().retain(|id, (by, _)| *by != addr && id.addr != addr);
     }
 
     /// Changes what is known of the stacks of a disk and its snapshots, as a merge did. The caller
     /// has the guards of disk and top: nobody reads through them.
-    pub(crate) fn change_stacks(&self, ids: [FileId; 2], mut change: impl FnMut(&mut Stack)) {
-        self.stacks.borrow_mut().retain(|_, (by, stack)| {
+    pub(crate) fn update_chains(&self, ids: [FileId; 2], mut change: impl FnMut(&mut Chain)) {
+        self.cached.borrow_mut().retain(|_, (by, chain)| {
             if !ids.iter().any(|id| id.addr == *by) {
                 return true;
             }
-            Rc::get_mut(stack).map(&mut change).is_some()
+            Rc::get_mut(chain).map(&mut change).is_some()
         });
     }
 
     /// What shows of an extent where its own entry has nothing. It is found for its neighbours,
     /// too: a leaf that was read has them all.
-    pub(crate) async fn below(&self, stack: &Stack, index: u64) -> Result<Rc<[Patch]>> {
-        if stack.is_empty() {
+    pub(crate) async fn backing_runs(&self, chain: &Chain, index: u64) -> Result<Rc<[BlockRun]>> {
+        if chain.is_empty() {
             return Ok(Rc::default());
         }
-        if let Some(known) = stack.patches.borrow().get(&index) {
+        if let Some(known) = chain.patches.borrow().get(&index) {
             return Ok(known.clone());
         }
         let first = index / REGION * REGION;
-        let region = match self.look_below(stack, first..first + REGION).await {
+        let region = match self.resolve_extents(chain, first..first + REGION).await {
             // What is damaged may be a neighbour's.
-            Err(e) if e.kind == Kind::Corrupt => self.look_below(stack, index..index + 1).await?,
+            Err(e) if e.kind == Kind::Corrupt => {
+                self.resolve_extents(chain, index..index + 1).await?
+            }
             region => region?,
         };
         let mut wanted = Ok(Rc::default());
         for shown in region {
             let number = shown.index;
-            let found = shown.found().map(|mut patches: Vec<Patch>| {
+            let found = shown.found().map(|mut patches: Vec<BlockRun>| {
                 patches.sort_by_key(|patch| patch.from);
                 Rc::from(patches)
             });
             if let Ok(patches) = &found {
-                stack.keep(number, patches);
+                chain.keep(number, patches);
             }
             if number == index {
                 wanted = found;
@@ -364,26 +366,26 @@ impl Chains {
     }
 
     /// What the layers of a stack say of some extents.
-    pub(crate) async fn look_below<N: Note>(
+    pub(crate) async fn resolve_extents<N: Collector>(
         &self,
-        stack: &Stack,
+        chain: &Chain,
         blocks: Range<u64>,
-    ) -> Result<Vec<Shown<N>>> {
+    ) -> Result<Vec<Resolved<N>>> {
         let [from, to] = [blocks.start, blocks.end].map(u64::to_be_bytes);
-        let mut region: Vec<Shown<N>> = blocks.map(Shown::new).collect();
-        let (mut rest, mut count) = (stack.layers.as_slice(), 1);
+        let mut region: Vec<Resolved<N>> = blocks.map(Resolved::new).collect();
+        let (mut rest, mut count) = (chain.layers.as_slice(), 1);
         // Most of what is looked for is near the top. Where it is not, more and more maps are read
         // at once, and never more than twice those that were needed.
-        while !rest.is_empty() && region.iter().any(Shown::is_missing) {
+        while !rest.is_empty() && region.iter().any(Resolved::is_missing) {
             let (some, behind) = rest.split_at(count.min(rest.len()));
             let maps = some.iter().map(async |lower| {
-                let store = Frozen { chains: self, stack, id: lower.id };
+                let store = Frozen { chains: self, chain, id: lower.id };
                 tree::between(&store, &lower.map, &from, &to).await
             });
-            let above = stack.layers.len() - rest.len();
+            let above = chain.layers.len() - rest.len();
             for (depth, entries) in (above..).zip(join_all(maps).await) {
-                if region.iter().any(Shown::is_missing) {
-                    self.add_layer(&mut region, (depth, &stack.layers[depth]), &entries?);
+                if region.iter().any(Resolved::is_missing) {
+                    self.add_layer(&mut region, (depth, &chain.layers[depth]), &entries?);
                 }
             }
             (rest, count) = (behind, (2 * count).min(MAPS_MAX));
@@ -392,18 +394,19 @@ impl Chains {
     }
 
     /// Adds what a layer has to what those above it have.
-    fn add_layer<N: Note>(
+    fn add_layer<N: Collector>(
         &self,
-        region: &mut [Shown<N>],
-        (depth, lower): (usize, &Lower),
+        region: &mut [Resolved<N>],
+        (depth, lower): (usize, &BackingLayer),
         entries: &[Entry],
     ) {
         for shown in region.iter_mut() {
-            shown.missing &= shown_below(shown.index, lower.limit);
+            shown.missing &= blocks_below_limit(shown.index, lower.limit);
         }
         for (key, value) in entries {
             let entry = entry_of(lower.id, key, value);
-            let checked = entry.and_then(|(index, entry)| Ok((index, self.store.checked(entry)?)));
+            let checked =
+                entry.and_then(|(index, entry)| Ok((index, self.store.validate_entry(entry)?)));
             let index = <[u8; 8]>::try_from(key.as_slice()).map_or(u64::MAX, u64::from_be_bytes);
             let Some(shown) = region.iter_mut().find(|shown| shown.index == index) else {
                 continue;
@@ -419,18 +422,18 @@ impl Chains {
 
     /// Extents at or above `from` of which a layer below says anything, at most `max`, in
     /// order.
-    pub(crate) async fn indices_below(
+    pub(crate) async fn backing_extents(
         &self,
-        stack: &Stack,
+        chain: &Chain,
         from: u64,
         max: usize,
     ) -> Result<Vec<u64>> {
         let mut found = BTreeSet::new();
         let mut end = u64::MAX;
         let key = from.to_be_bytes();
-        let scans = stack.layers.chunks(MAPS_MAX).map(async |some| {
+        let scans = chain.layers.chunks(MAPS_MAX).map(async |some| {
             let scans = some.iter().map(async |lower| {
-                let store = Frozen { chains: self, stack, id: lower.id };
+                let store = Frozen { chains: self, chain, id: lower.id };
                 tree::scan(&store, &lower.map, Bound::Included(&key[..]), max).await
             });
             join_all(scans).await
@@ -439,13 +442,13 @@ impl Chains {
         for some in scans {
             scanned.extend(some.await);
         }
-        for (lower, entries) in stack.layers.iter().zip(scanned) {
+        for (lower, entries) in chain.layers.iter().zip(scanned) {
             let entries = entries?;
             let mut is_full = entries.len() == max;
             let mut last = from;
             for (key, value) in entries {
                 (last, _) = entry_of(lower.id, &key, &value)?;
-                if shown_below(last, lower.limit) == 0 {
+                if blocks_below_limit(last, lower.limit) == 0 {
                     // And so is all behind it.
                     is_full = false;
                     break;
@@ -463,17 +466,17 @@ impl Chains {
     /// lock to count who refers to it, which changes nothing else.
     pub(crate) async fn read_layer(&self, layer: LayerRef) -> Result<Inode> {
         let id = FileId::from(layer);
-        if self.locks.table.exactly(id.into()).is_some_and(|entry| entry.held().is_some()) {
+        if self.locks.table.find_exact(id.into()).is_some_and(|entry| entry.held().is_some()) {
             return Ok(self.inodes.current(id));
         }
         let mut readings = 0;
         let mut seen: Option<(Lock, Instant)> = None;
         loop {
-            let (lock, bytes) = self.locks.read_object(layer.addr).await?;
+            let (lock, bytes) = self.locks.read_inode_lock(layer.addr).await?;
             let lock = lock.filter(|lock| lock.generation.birth == layer.birth);
             let gone = || Error::damaged(layer.addr, "a layer that is referred to is gone");
             let lock = lock.ok_or_else(gone)?;
-            if let Some(body) = self.layer_in(layer, &lock, &bytes)? {
+            if let Some(body) = self.decode_layer(layer, &lock, &bytes)? {
                 return Ok(body);
             }
             readings += 1;
@@ -498,7 +501,7 @@ impl Chains {
     }
 
     /// `None`: somebody is just writing it.
-    pub(crate) fn layer_in(
+    pub(crate) fn decode_layer(
         &self,
         layer: LayerRef,
         lock: &Lock,
@@ -522,9 +525,9 @@ impl Chains {
 }
 
 /// Grains of an extent that begin below `limit`.
-pub(crate) fn shown_below(index: u64, limit: u64) -> u64 {
+pub(crate) fn blocks_below_limit(index: u64, limit: u64) -> u64 {
     let bytes = limit.saturating_sub(index.saturating_mul(EXTENT)).min(EXTENT);
-    match bytes.div_ceil(GRAIN) {
+    match bytes.div_ceil(BLOCK_SIZE) {
         64 => u64::MAX,
         grains => (1 << grains) - 1,
     }
@@ -550,14 +553,14 @@ mod tests {
 
     #[test]
     fn a_limit_shows_the_grains_that_begin_below_it() {
-        assert_eq!(shown_below(0, 0), 0);
-        assert_eq!(shown_below(0, 1), 1);
-        assert_eq!(shown_below(0, GRAIN), 1);
-        assert_eq!(shown_below(0, GRAIN + 1), 3);
-        assert_eq!(shown_below(0, EXTENT), u64::MAX);
-        assert_eq!(shown_below(1, EXTENT), 0);
-        assert_eq!(shown_below(1, 2 * EXTENT - 1), u64::MAX);
-        assert_eq!(shown_below(u64::MAX, u64::MAX), 0);
+        assert_eq!(blocks_below_limit(0, 0), 0);
+        assert_eq!(blocks_below_limit(0, 1), 1);
+        assert_eq!(blocks_below_limit(0, BLOCK_SIZE), 1);
+        assert_eq!(blocks_below_limit(0, BLOCK_SIZE + 1), 3);
+        assert_eq!(blocks_below_limit(0, EXTENT), u64::MAX);
+        assert_eq!(blocks_below_limit(1, EXTENT), 0);
+        assert_eq!(blocks_below_limit(1, 2 * EXTENT - 1), u64::MAX);
+        assert_eq!(blocks_below_limit(u64::MAX, u64::MAX), 0);
     }
 
     #[test]

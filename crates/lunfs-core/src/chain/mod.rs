@@ -12,15 +12,15 @@ use std::rc::{Rc, Weak};
 use futures_util::future::join_all;
 use lunfs_format::{BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
 
-use self::lookup::Stack;
-use self::schedule::Later;
+use self::lookup::Chain;
+use self::schedule::MergeSchedule;
 use crate::base::Base;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
-use crate::inode::{Inodes, must_be_file};
+use crate::inode::{Inodes, ensure_file};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
-use crate::lock::table::{ReadGuard, Wish, WriteGuard};
+use crate::lock::table::{LockId, ReadGuard, WriteGuard};
 use crate::membership::Membership;
 use crate::store::Store;
 use crate::types::FileId;
@@ -80,9 +80,9 @@ pub(crate) struct Chains {
     store: Rc<Store>,
     inodes: Rc<Inodes>,
     /// Cached backing chains, each with the lock that keeps it valid.
-    pub(crate) stacks: RefCell<BTreeMap<FileId, (BlockNo, Rc<Stack>)>>,
+    pub(crate) cached: RefCell<BTreeMap<FileId, (BlockNo, Rc<Chain>)>>,
     /// When chains are next examined for layers to merge.
-    pub(crate) later: RefCell<Later>,
+    pub(crate) merge_schedule: RefCell<MergeSchedule>,
 }
 
 impl Chains {
@@ -101,45 +101,45 @@ impl Chains {
             locks: locks.clone(),
             store: store.clone(),
             inodes: inodes.clone(),
-            stacks: RefCell::default(),
-            later: RefCell::default(),
+            cached: RefCell::default(),
+            merge_schedule: RefCell::default(),
         })
     }
 
     /// What holds the contents of a file, for changing them.
-    pub(crate) async fn hold_contents(&self, file: FileId) -> Result<Contents> {
-        let guard = self.locks.hold(file).await?;
+    pub(crate) async fn lock_contents(&self, file: FileId) -> Result<Contents> {
+        let guard = self.locks.acquire(file).await?;
         let body = self.inodes.current(file);
-        must_be_file(&body)?;
+        ensure_file(&body)?;
         if body.top.is_none() {
             return Ok(Contents::of_file(file, guard));
         }
         drop(guard);
-        let (disk, id, guard) = self.hold_disk(file).await?;
-        self.use_disk(file).await?;
-        self.inodes.inode(file).used_before.set(None);
+        let (disk, id, guard) = self.lock_disk(file).await?;
+        self.become_user(file).await?;
+        self.inodes.state(file).used_before.set(None);
         Ok(Contents { id, guard, _disk: Some(disk) })
     }
 
     /// The guards of a disk and of its top.
-    pub(crate) async fn hold_disk(&self, disk: FileId) -> Result<(WriteGuard, FileId, WriteGuard)> {
-        let (mut guards, top) = self.hold_disk_and(disk, None).await?;
+    pub(crate) async fn lock_disk(&self, disk: FileId) -> Result<(WriteGuard, FileId, WriteGuard)> {
+        let (mut guards, top) = self.lock_disk_and(disk, None).await?;
         Ok((take_guard(&mut guards, disk)?, top, take_guard(&mut guards, top)?))
     }
 
     /// The same, and that of another object.
-    pub(crate) async fn hold_disk_and(
+    pub(crate) async fn lock_disk_and(
         &self,
         disk: FileId,
         other: Option<FileId>,
     ) -> Result<(Vec<WriteGuard>, FileId)> {
-        let (guards, tops) = self.hold_disks(&[disk], other).await?;
+        let (guards, tops) = self.lock_disks(&[disk], other).await?;
         Ok((guards, tops[0]))
     }
 
     /// The guards of several disks and of their tops, all at one moment, and that of another
     /// object.
-    pub(crate) async fn hold_disks(
+    pub(crate) async fn lock_disks(
         &self,
         disks: &[FileId],
         other: Option<FileId>,
@@ -148,11 +148,11 @@ impl Chains {
         loop {
             if disks.len() > 1 {
                 // Guests of other hosts wait for the slowest of these locks then, not for the sum.
-                join_all(tops.iter().map(async |top| drop(self.locks.hold(*top).await))).await;
+                join_all(tops.iter().map(async |top| drop(self.locks.acquire(*top).await))).await;
             }
             let objects = disks.iter().chain(&tops).copied().chain(other);
-            let wishes: Vec<Wish> = objects.map(Wish::from).collect();
-            let held = self.locks.hold_all(&wishes).await;
+            let lock_ids: Vec<LockId> = objects.map(LockId::from).collect();
+            let held = self.locks.acquire_all(&lock_ids).await;
             let now = match &held {
                 Ok(_) => disks.iter().map(|disk| self.top_of(*disk)).collect::<Result<_>>()?,
                 // One was replaced and freed, or it is damaged.
@@ -166,7 +166,7 @@ impl Chains {
             let guards = held?;
             for (disk, top) in disks.iter().zip(&tops) {
                 check_top(*top, &self.inodes.current(*top))?;
-                self.inodes.inode(*disk).top.set(Some(*top));
+                self.inodes.state(*disk).top.set(Some(*top));
             }
             return Ok((guards, tops));
         }
@@ -174,45 +174,45 @@ impl Chains {
 
     async fn tops_of(&self, disks: &[FileId]) -> Result<Vec<FileId>> {
         let tops = disks.iter().map(async |disk| {
-            let _guard = self.locks.hold(*disk).await?;
+            let _guard = self.locks.acquire(*disk).await?;
             self.top_of(*disk)
         });
         join_all(tops).await.into_iter().collect()
     }
 
     /// The guards of a disk and of its top, for reading both.
-    pub(crate) async fn share_disk(&self, disk: FileId) -> Result<SharedContents> {
+    pub(crate) async fn lock_disk_shared(&self, disk: FileId) -> Result<SharedContents> {
         if let Some(shared) = self.share_held(disk).await {
             return Ok(shared);
         }
-        let (guard, id, top) = self.hold_disk(disk).await?;
-        self.use_disk(disk).await?;
+        let (guard, id, top) = self.lock_disk(disk).await?;
+        self.become_user(disk).await?;
         Ok(SharedContents { id, guard: top.downgrade(), disk: Some(guard.downgrade()) })
     }
 
     /// The same if both are here and this host may use it.
     async fn share_held(&self, disk: FileId) -> Option<SharedContents> {
-        let entry = self.locks.table.exactly(disk.into())?;
+        let entry = self.locks.table.find_exact(disk.into())?;
         entry.held()?;
         let top = FileId::from(self.inodes.current(disk).top.filter(|top| top.addr != disk.addr)?);
-        let wishes = if disk < top { [disk, top] } else { [top, disk] };
-        let first = self.locks.read_held(Wish::from(wishes[0])).await?;
-        let second = self.locks.read_held(Wish::from(wishes[1])).await?;
+        let lock_ids = if disk < top { [disk, top] } else { [top, disk] };
+        let first = self.locks.shared_if_held(LockId::from(lock_ids[0])).await?;
+        let second = self.locks.shared_if_held(LockId::from(lock_ids[1])).await?;
         // Waiting for guards, it may have got another top.
         if self.inodes.current(disk).top != Some(top.into()) || !self.is_used_by_us(disk) {
             return None;
         }
         check_top(top, &self.inodes.current(top)).ok()?;
-        self.inodes.inode(disk).top.set(Some(top));
+        self.inodes.state(disk).top.set(Some(top));
         let (guard, of_disk) = if disk < top { (second, first) } else { (first, second) };
         Some(SharedContents { id: top, guard, disk: Some(of_disk) })
     }
 
     /// What holds the contents of a file, if all locks for them are here.
-    pub(crate) async fn share_contents(&self, file: FileId) -> Option<SharedContents> {
-        let guard = self.locks.read_held(file.into()).await?;
+    pub(crate) async fn try_lock_contents_shared(&self, file: FileId) -> Option<SharedContents> {
+        let guard = self.locks.shared_if_held(file.into()).await?;
         let body = self.inodes.current(file);
-        must_be_file(&body).ok()?;
+        ensure_file(&body).ok()?;
         if body.top.is_none() {
             return Some(SharedContents { id: file, guard, disk: None });
         }
@@ -234,14 +234,14 @@ impl Chains {
     }
 
     /// Has the layers below a disk looked at soon, unless it is known when.
-    fn look_at_layers(&self, disk: FileId) {
+    fn schedule_merge(&self, disk: FileId) {
         let now = self.device.now();
-        self.later.borrow_mut().disks.entry(disk).or_insert(now);
+        self.merge_schedule.borrow_mut().disks.entry(disk).or_insert(now);
     }
 }
 
 /// The table of snapshots of a disk.
-pub(crate) fn table_of(body: &mut Inode) -> Tree {
+pub(crate) fn snapshot_table(body: &mut Inode) -> Tree {
     match std::mem::take(&mut body.content) {
         Content::Tree(table) => table,
         Content::Empty | Content::Bytes(_) => Tree::Empty,

@@ -7,12 +7,12 @@ use crate::types::FileId;
 
 /// When disks are looked at next that are used here, and layers that are listed.
 #[derive(Default)]
-pub(crate) struct Later {
+pub(crate) struct MergeSchedule {
     pub disks: BTreeMap<FileId, Instant>,
     pub layers: BTreeMap<FileId, Instant>,
 }
 
-impl Later {
+impl MergeSchedule {
     pub fn disks_due(&self, now: Instant) -> Vec<FileId> {
         self.disks.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect()
     }

@@ -23,23 +23,23 @@ impl Chains {
 
     /// Makes sure that no other host uses a disk whose write guard the caller has, and if it is
     /// open here, that none will.
-    pub(crate) async fn use_disk(&self, disk: FileId) -> Result<()> {
+    pub(crate) async fn become_user(&self, disk: FileId) -> Result<()> {
         if self.is_used_by_us(disk) {
             return Ok(());
         }
         let body = self.inodes.current(disk);
-        self.used_by_nobody_else(&body).await?;
+        self.ensure_no_other_user(&body).await?;
         if self.inodes.is_open(disk) {
-            let (inode, user) = (self.inodes.inode(disk), Some(self.members.me()));
+            let (inode, user) = (self.inodes.state(disk), Some(self.members.me()));
             inode.used_before.set(body.user);
             inode.change(|| self.store.cached_inode(disk.addr), |p| p.body.user = user);
-            self.inodes.note_dirty();
+            self.inodes.wake_write_back();
         }
         Ok(())
     }
 
     /// Refuses what must not happen to a disk that another host uses.
-    pub(crate) async fn used_by_nobody_else(&self, body: &Inode) -> Result<()> {
+    pub(crate) async fn ensure_no_other_user(&self, body: &Inode) -> Result<()> {
         let Some(user) = body.user.filter(|user| *user != self.members.me()) else { return Ok(()) };
         if !self.members.confirm_alive(user).await? {
             return Ok(());
@@ -52,8 +52,8 @@ impl Chains {
     }
 
     /// The last handle was closed: others may have it.
-    pub(crate) fn leave_disk(&self, disk: FileId) {
-        let inode = self.inodes.inode(disk);
+    pub(crate) fn clear_user(&self, disk: FileId) {
+        let inode = self.inodes.state(disk);
         if inode.handles.is_any() || inode.top.get().is_none() {
             return;
         }
@@ -74,12 +74,12 @@ impl Chains {
     }
 
     async fn leave_disk_now(&self, disk: FileId) -> Result<()> {
-        let _guard = self.locks.hold(disk).await?;
+        let _guard = self.locks.acquire(disk).await?;
         if !self.inodes.is_open(disk) && self.inodes.current(disk).user == Some(self.members.me()) {
-            let inode = self.inodes.inode(disk);
+            let inode = self.inodes.state(disk);
             let user = inode.used_before.take();
             inode.change(|| self.store.cached_inode(disk.addr), |p| p.body.user = user);
-            self.inodes.note_dirty();
+            self.inodes.wake_write_back();
         }
         Ok(())
     }

@@ -22,11 +22,11 @@ use lunfs_format::{Content, MapEntry};
 use super::DataPath;
 use super::read::own_patches;
 use crate::chain::SharedContents;
-use crate::chain::lookup::{Patch, Stack};
+use crate::chain::lookup::{BlockRun, Chain};
 use crate::env::Instant;
 use crate::error::{Kind, Result};
-use crate::inode::extent_guards::Turn;
-use crate::inode::map::{GRAIN, Part, grains, mask_of, parts};
+use crate::inode::extent_guards::ExtentGuard;
+use crate::inode::map::{BLOCK_SIZE, ExtentRange, block_range, extent_ranges, mask_of};
 use crate::inode::state::InodeState;
 use crate::lifecycle::Operation;
 use crate::types::{Boxed, FileId};
@@ -56,12 +56,12 @@ pub struct Transfer {
 struct Writes {
     inode: Rc<InodeState>,
     /// Shared extent locks. They exclude read-modify-write and relocation of the blocks.
-    _turns: Vec<Turn>,
+    _turns: Vec<ExtentGuard>,
 }
 
 impl Drop for Writes {
     fn drop(&mut self) {
-        self.inode.lent.set(self.inode.lent.get() - 1);
+        self.inode.direct_writes.set(self.inode.direct_writes.get() - 1);
     }
 }
 
@@ -97,7 +97,9 @@ impl DataPath {
     ) -> Boxed<'_, Result<Option<Transfer>>> {
         Box::pin(async move {
             let (data, _operation) = self.lend()?;
-            let Some(contents) = self.chains.share_contents(file).await else { return Ok(None) };
+            let Some(contents) = self.chains.try_lock_contents_shared(file).await else {
+                return Ok(None);
+            };
             let body = self.inodes.current(contents.id);
             let is_inside = at.checked_add(len).is_some_and(|end| end <= body.size);
             let has_map = match body.content {
@@ -108,11 +110,11 @@ impl DataPath {
             if !is_inside || !has_map {
                 return Ok(None);
             }
-            let stack = self.chains.stack(contents.id).await?;
+            let chain = self.chains.chain(contents.id).await?;
             let mut pieces = Vec::new();
-            for part in parts(at, len) {
+            for part in extent_ranges(at, len) {
                 let entry = self.current_entry(contents.id, part.index).await?;
-                add_shown(&mut pieces, self.shown(&stack, &entry, &part).await?, &part);
+                add_shown(&mut pieces, self.shown(&chain, &entry, &part).await?, &part);
             }
             let unit = u64::from(self.device.env.lun.capabilities().logical_block);
             let is_whole = |piece: &Piece| {
@@ -136,7 +138,7 @@ impl DataPath {
     ) -> Boxed<'_, Result<Option<Transfer>>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            let is_whole = len > 0 && [at, len].iter().all(|n| n.is_multiple_of(GRAIN));
+            let is_whole = len > 0 && [at, len].iter().all(|n| n.is_multiple_of(BLOCK_SIZE));
             let Some(end) = at.checked_add(len).filter(|_| is_whole) else { return Ok(None) };
             // `share_for_writing` may write pending extents back, which needs space.
             self.store
@@ -145,16 +147,16 @@ impl DataPath {
                     else {
                         return Ok(None);
                     };
-                    let (mut pieces, mut turns) = (Vec::new(), Vec::new());
+                    let (mut pieces, mut extent_guards) = (Vec::new(), Vec::new());
                     // In ascending order, as in `write`, so that extent locks cannot deadlock.
-                    for part in parts(at, len) {
-                        turns.push(inode.turns.beside(part.index).await);
+                    for part in extent_ranges(at, len) {
+                        extent_guards.push(inode.extent_guards.shared(part.index).await);
                         let entry = self.current_entry(contents.id, part.index).await?;
                         let Some(offset) = overwrite_offset(&entry, &part) else { return Ok(None) };
                         add(&mut pieces, Some(offset), part.to - part.from);
                     }
-                    inode.lent.set(inode.lent.get() + 1);
-                    let writes = Some(Writes { inode, _turns: turns });
+                    inode.direct_writes.set(inode.direct_writes.get() + 1);
+                    let writes = Some(Writes { inode, _turns: extent_guards });
                     let until = self.device.wait_for_lease().await?;
                     let (data, _operation) = self.lend()?;
                     Ok(Some(Transfer { pieces, until, writes, contents, data, _operation }))
@@ -171,15 +173,15 @@ impl DataPath {
     /// The visible blocks of a part of an extent: the layer's own and those of its backing chain.
     pub(super) async fn shown(
         &self,
-        stack: &Stack,
+        chain: &Chain,
         entry: &MapEntry,
-        part: &Part,
-    ) -> Result<Vec<Patch>> {
-        let wanted = grains(part.from, part.to);
+        part: &ExtentRange,
+    ) -> Result<Vec<BlockRun>> {
+        let wanted = block_range(part.from, part.to);
         let mut patches = own_patches(entry, &wanted);
         let shows_below = !entry.zero && mask_of(wanted.clone()) & !entry.mask != 0;
-        if shows_below && !stack.is_empty() {
-            let below = self.chains.below(stack, part.index).await?;
+        if shows_below && !chain.is_empty() {
+            let below = self.chains.backing_runs(chain, part.index).await?;
             patches.extend(below.iter().flat_map(|patch| patch.without(entry.mask, &wanted)));
         }
         Ok(patches)
@@ -187,22 +189,22 @@ impl DataPath {
 }
 
 /// The LUN offset of a block-aligned part, if all its blocks are allocated and valid.
-fn overwrite_offset(entry: &MapEntry, part: &Part) -> Option<u64> {
-    let blocks = grains(part.from, part.to);
+fn overwrite_offset(entry: &MapEntry, part: &ExtentRange) -> Option<u64> {
+    let blocks = block_range(part.from, part.to);
     let is_allocated = blocks.end <= u64::from(entry.grains);
     let is_valid = mask_of(blocks.clone()) & !entry.mask == 0;
     entry.block.filter(|_| is_allocated && is_valid).map(|run| run.plus(blocks.start).offset())
 }
 
 /// Appends the visible blocks of a part, and holes between them.
-fn add_shown(pieces: &mut Vec<Piece>, mut patches: Vec<Patch>, part: &Part) {
+fn add_shown(pieces: &mut Vec<Piece>, mut patches: Vec<BlockRun>, part: &ExtentRange) {
     patches.sort_by_key(|patch| patch.from);
     let mut next = part.from;
     for patch in patches {
         let (from, to) = patch.bytes_in(part);
         if from < to {
             add(pieces, None, from - next);
-            add(pieces, Some(patch.block.offset() + from - patch.from * GRAIN), to - from);
+            add(pieces, Some(patch.block.offset() + from - patch.from * BLOCK_SIZE), to - from);
             next = to;
         }
     }

@@ -14,16 +14,18 @@ use lunfs_format::{BLOCK, Content, Entry, MapEntry};
 
 use super::truncate::STEPS_MAX;
 use super::{DataPath, ENTRIES_MAX, may_change, to_usize};
-use crate::chain::lookup::Stack;
+use crate::chain::lookup::Chain;
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{EMPTY_ENTRY, EXTENT, GRAIN, Part, SIZE_MAX, entry_of, mask_of, parts};
-use crate::inode::must_be_file;
-use crate::inode::state::{Delta, InodeState};
+use crate::inode::ensure_file;
+use crate::inode::map::{
+    BLOCK_SIZE, EMPTY_ENTRY, EXTENT, ExtentRange, SIZE_MAX, entry_of, extent_ranges, mask_of,
+};
+use crate::inode::state::{InodeState, PendingExtent};
 use crate::inode::view::View;
-use crate::lifecycle::others_first;
+use crate::lifecycle::yield_now;
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::{Boxed, Fallocate, FileId, Seek};
 
@@ -96,20 +98,20 @@ impl DataPath {
     ) -> Result<u64> {
         self.store
             .with_space(async || {
-                let held = self.chains.hold_contents(file).await?;
+                let held = self.chains.lock_contents(file).await?;
                 let (guard, file) = (&held.guard, held.id);
-                let inode = self.inodes.inode(file);
+                let inode = self.inodes.state(file);
                 let body = self.inodes.current(file);
                 may_change(file, &body).map_err(|e| match e.kind {
                     Kind::IsDirectory => Kind::Invalid.into(),
                     _ => e,
                 })?;
                 if !matches!(body.content, Content::Tree(_)) {
-                    self.move_out(&inode, file).await?;
+                    self.convert_inline(&inode, file).await?;
                 }
                 let (reached, grow) = match mode {
                     Fallocate::Allocate { keep_size } => {
-                        self.allocate_range(guard, &inode, parts(at, len), made).await?;
+                        self.allocate_range(guard, &inode, extent_ranges(at, len), made).await?;
                         (at + len, !keep_size)
                     }
                     Fallocate::PunchHole => {
@@ -117,7 +119,7 @@ impl DataPath {
                     }
                     Fallocate::ZeroRange { keep_size } => {
                         let zeroed = self.zero(guard, &inode, file, (at, len), Place::Kept).await?;
-                        self.allocate_range(guard, &inode, parts(at, len), made).await?;
+                        self.allocate_range(guard, &inode, extent_ranges(at, len), made).await?;
                         (zeroed, !keep_size)
                     }
                 };
@@ -134,7 +136,7 @@ impl DataPath {
                         (p.body.mtime, p.body.ctime) = (now, now);
                     },
                 );
-                self.inodes.note_dirty();
+                self.inodes.wake_write_back();
                 Ok(reached)
             })
             .await
@@ -144,13 +146,13 @@ impl DataPath {
         &self,
         guard: &WriteGuard,
         inode: &Rc<InodeState>,
-        parts: impl Iterator<Item = Part>,
+        extent_ranges: impl Iterator<Item = ExtentRange>,
         made: &RefCell<Vec<u64>>,
     ) -> Result<()> {
         let id = inode.id;
-        for part in parts {
+        for part in extent_ranges {
             if part.index.is_multiple_of(OTHERS_FIRST) {
-                others_first().await;
+                yield_now().await;
             }
             let old = self.current_entry(id, part.index).await?;
             if old.block.is_some() {
@@ -174,11 +176,11 @@ impl DataPath {
                 || self.store.cached_inode(id.addr),
                 |p| {
                     // A delta that took this block out of the map gives up its old run still.
-                    let replaced = p.deltas.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
+                    let replaced = p.extents.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
                     let (reserved, outgrown) = (Some(reserved), Vec::new());
-                    let delta = Delta { entry, reserved, replaced, outgrown, complete };
-                    p.deltas.insert(part.index, delta);
-                    p.deltas.len()
+                    let delta = PendingExtent { entry, reserved, replaced, outgrown, complete };
+                    p.extents.insert(part.index, delta);
+                    p.extents.len()
                 },
             );
             if count > ENTRIES_MAX {
@@ -192,9 +194,9 @@ impl DataPath {
     async fn give_up_unused(&self, id: FileId, indices: Vec<u64>) -> Result<()> {
         self.store
             .with_space(async || {
-                let held = self.chains.hold_contents(id).await?;
+                let held = self.chains.lock_contents(id).await?;
                 let (guard, id) = (&held.guard, held.id);
-                let inode = self.inodes.inode(id);
+                let inode = self.inodes.state(id);
                 for some in indices.chunks(ENTRIES_MAX) {
                     self.inodes.write_back(guard).await?;
                     for index in some {
@@ -224,11 +226,11 @@ impl DataPath {
         if end <= at {
             return Ok(at + len);
         }
-        let stack = self.chains.stack(id).await?;
+        let chain = self.chains.chain(id).await?;
         let mut next = at / EXTENT;
         for _ in 0..STEPS_MAX {
             // Nothing is pending here, so the map has all entries, and holes cost nothing.
-            let entries = self.touched_from(&stack, id, next).await?;
+            let entries = self.touched_from(&chain, id, next).await?;
             let Some((last, _)) = entries.last() else { return Ok(at + len) };
             next = last + 1;
             for (index, old) in entries {
@@ -237,8 +239,8 @@ impl DataPath {
                     break;
                 }
                 let (from, to) = (at.max(start) - start, end.min(start + EXTENT) - start);
-                let part = Part { index, from, to };
-                self.zero_part(guard, inode, (&stack, id, size), (part, place), old).await?;
+                let part = ExtentRange { index, from, to };
+                self.zero_part(guard, inode, (&chain, id, size), (part, place), old).await?;
             }
             self.inodes.write_back(guard).await?;
             if next * EXTENT >= end {
@@ -252,14 +254,14 @@ impl DataPath {
         &self,
         guard: &WriteGuard,
         inode: &Rc<InodeState>,
-        (stack, id, size): (&Stack, FileId, u64),
-        (part, place): (Part, Place),
+        (chain, id, size): (&Chain, FileId, u64),
+        (part, place): (ExtentRange, Place),
         mut old: MapEntry,
     ) -> Result<()> {
-        let below = self.chains.below(stack, part.index).await?;
+        let below = self.chains.backing_runs(chain, part.index).await?;
         let shown = if old.zero { 0 } else { below.iter().fold(0, |mask, p| mask | p.mask()) };
         self.zero_edges(inode, id, size, part, old.mask | shown).await?;
-        let whole = part.from.div_ceil(GRAIN)..part.to / GRAIN;
+        let whole = part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE;
         if whole.is_empty() {
             return Ok(());
         }
@@ -273,9 +275,9 @@ impl DataPath {
         if shown & whole != 0 && shown & !whole & !mask != 0 {
             // Something else of this extent shows from below, and must not be hidden with it.
             // Behind the end nothing shows, and no grain may be valid.
-            let end = size.next_multiple_of(GRAIN).saturating_sub(part.index * EXTENT);
-            let from = part.from.next_multiple_of(GRAIN);
-            let to = (part.to / GRAIN * GRAIN).min(end);
+            let end = size.next_multiple_of(BLOCK_SIZE).saturating_sub(part.index * EXTENT);
+            let from = part.from.next_multiple_of(BLOCK_SIZE);
+            let to = (part.to / BLOCK_SIZE * BLOCK_SIZE).min(end);
             let zeroes = vec![0; to_usize(to - from)];
             let at = part.index * EXTENT + from;
             return self.write_mapped(inode, id, size, at, &zeroes).await;
@@ -295,23 +297,23 @@ impl DataPath {
     /// The same as `entries_from`, and with them those extents that only show from below.
     async fn touched_from(
         &self,
-        stack: &Stack,
+        chain: &Chain,
         id: FileId,
         from: u64,
     ) -> Result<Vec<(u64, MapEntry)>> {
         let own = self.entries_from(id, from).await?;
-        let below = self.chains.indices_below(stack, from, ENTRIES_MAX).await?;
+        let below = self.chains.backing_extents(chain, from, ENTRIES_MAX).await?;
         Ok(merged(own, below, ENTRIES_MAX))
     }
 
     /// At most a transaction's worth of entries of the map at or above `from`, in order.
     async fn entries_from(&self, id: FileId, from: u64) -> Result<Vec<(u64, MapEntry)>> {
         let Content::Tree(map) = self.inodes.current(id).content else { return Ok(Vec::new()) };
-        let (store, key) = (Held { store: &self.store, id }, from.to_be_bytes());
+        let (store, key) = (HeldTree { store: &self.store, id }, from.to_be_bytes());
         let found = tree::scan(&store, &map, Bound::Included(&key[..]), ENTRIES_MAX).await?;
         let checked = |(key, value): &Entry| {
             let (index, entry) = entry_of(id, key, value)?;
-            Ok((index, self.store.checked(entry)?))
+            Ok((index, self.store.validate_entry(entry)?))
         };
         found.iter().map(checked).collect()
     }
@@ -323,15 +325,15 @@ impl DataPath {
         inode: &Rc<InodeState>,
         id: FileId,
         size: u64,
-        part: Part,
+        part: ExtentRange,
         shown: u64,
     ) -> Result<()> {
         let start = part.index * EXTENT;
-        let first_end = part.to.min(part.from.next_multiple_of(GRAIN));
-        let last_start = part.from.max(part.to / GRAIN * GRAIN);
+        let first_end = part.to.min(part.from.next_multiple_of(BLOCK_SIZE));
+        let last_start = part.from.max(part.to / BLOCK_SIZE * BLOCK_SIZE);
         for (from, to) in [(part.from, first_end), (last_start, part.to)] {
-            let valid = from < to && shown >> (from / GRAIN) & 1 == 1;
-            if valid && to - from < GRAIN {
+            let valid = from < to && shown >> (from / BLOCK_SIZE) & 1 == 1;
+            if valid && to - from < BLOCK_SIZE {
                 let zeroes = vec![0; to_usize(to - from)];
                 self.write_mapped(inode, id, size, start + from, &zeroes).await?;
             }
@@ -357,8 +359,8 @@ impl DataPath {
             self.inodes.write_back_id(file).await?;
             let found = self
                 .inodes
-                .reading(file, async |view| {
-                    must_be_file(&view.body)?;
+                .with_view(file, async |view| {
+                    ensure_file(&view.body)?;
                     match view.body.top {
                         Some(_) => Ok(None),
                         None => self.seek_view(view, file, (at, end), what).await.map(Some),
@@ -374,7 +376,7 @@ impl DataPath {
 
     async fn seek_disk(&self, disk: FileId, range: (u64, u64), what: Seek) -> Result<u64> {
         loop {
-            let shared = self.chains.share_disk(disk).await?;
+            let shared = self.chains.lock_disk_shared(disk).await?;
             let top = shared.id;
             if self.inodes.states.borrow().get(&top).is_some_and(|inode| inode.is_dirty()) {
                 // What is pending is in no map yet.
@@ -403,11 +405,11 @@ impl DataPath {
         if let Content::Bytes(_) = &view.body.content {
             return Ok(if what == Seek::Data { at } else { size });
         }
-        let stack = match view.body.layer.below {
-            Some(_) => self.chains.stack(id).await?,
+        let chain = match view.body.layer.below {
+            Some(_) => self.chains.chain(id).await?,
             None => Rc::default(),
         };
-        let found = self.seek_map((view, &stack), id, (at, end), what).await?;
+        let found = self.seek_map((view, &chain), id, (at, end), what).await?;
         match what {
             Seek::Data if found >= size => {
                 Err(Error::new(Kind::NotFound, "no data up to the end of the file"))
@@ -419,7 +421,7 @@ impl DataPath {
     /// Where the next data or hole begins, by the maps alone.
     async fn seek_map(
         &self,
-        (view, stack): (&View<'_>, &Stack),
+        (view, chain): (&View<'_>, &Chain),
         id: FileId,
         (at, end): (u64, u64),
         what: Seek,
@@ -435,7 +437,7 @@ impl DataPath {
             let own = tree::scan(view, &map, Bound::Included(&key[..]), 64).await?;
             let own: Result<Vec<_>> =
                 own.iter().map(|(key, value)| entry_of(id, key, value)).collect();
-            let below = self.chains.indices_below(stack, next, 64).await?;
+            let below = self.chains.backing_extents(chain, next, 64).await?;
             let touched = merged(own?, below, 64);
             if touched.is_empty() {
                 return Ok(if what == Seek::Hole { position } else { view.body.size });
@@ -448,29 +450,29 @@ impl DataPath {
                     }
                     position = start;
                 }
-                let mask = self.data_in(stack, index, &entry).await?;
-                let mut grain = (position - start) / GRAIN;
+                let mask = self.data_in(chain, index, &entry).await?;
+                let mut grain = (position - start) / BLOCK_SIZE;
                 while grain < 64 {
                     if (mask >> grain & 1 == 1) == (what == Seek::Data) {
                         return Ok(position);
                     }
                     grain += 1;
-                    position = start + grain * GRAIN;
+                    position = start + grain * BLOCK_SIZE;
                 }
                 next = index + 1;
             }
             // The nodes may all be cached, and this host has to heartbeat.
-            others_first().await;
+            yield_now().await;
         }
     }
 
     /// Grains of an extent that hold data, here or below.
-    async fn data_in(&self, stack: &Stack, index: u64, entry: &MapEntry) -> Result<u64> {
+    async fn data_in(&self, chain: &Chain, index: u64, entry: &MapEntry) -> Result<u64> {
         let own = if entry.block.is_some() { entry.mask } else { 0 };
         if entry.zero {
             return Ok(own);
         }
-        let below = self.chains.below(stack, index).await?;
+        let below = self.chains.backing_runs(chain, index).await?;
         Ok(below.iter().fold(own, |mask, patch| mask | patch.mask()))
     }
 }

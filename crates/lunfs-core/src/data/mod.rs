@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `write` | writing and appending |
 //! | `plan` | where the parts of a write go |
-//! | `turns` | which writes of one file go on beside each other |
+//! | `extent_guards` | which writes of one file go on beside each other |
 //! | `transfer` | bytes that somebody else moves |
 //! | `truncate` | setting the size |
 //! | `holes` | allocating ahead, punching, finding data and holes |
@@ -37,11 +37,11 @@ use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::Inodes;
 use crate::inode::map::{EMPTY_ENTRY, entry_in};
-use crate::inode::state::{Delta, InodeState};
+use crate::inode::state::{InodeState, PendingExtent};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
 use crate::store::Store;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::types::{Boxed, FileId, MountOptions};
 
 /// Bytes of a file that its inode keeps in itself.
@@ -86,7 +86,7 @@ impl DataPath {
     fn pending_entry(&self, id: FileId, index: u64) -> Option<MapEntry> {
         let inodes = self.inodes.states.borrow();
         let pending = inodes.get(&id)?.pending.borrow();
-        Some(pending.as_ref()?.deltas.get(&index)?.entry)
+        Some(pending.as_ref()?.extents.get(&index)?.entry)
     }
 
     /// The map entry with pending changes, of a file whose guard the caller has.
@@ -95,9 +95,9 @@ impl DataPath {
             return Ok(entry);
         }
         match self.inodes.current(id).content {
-            Content::Tree(map) => self
-                .store
-                .checked(entry_in(&Held { store: &self.store, id }, id, &map, index).await?),
+            Content::Tree(map) => self.store.validate_entry(
+                entry_in(&HeldTree { store: &self.store, id }, id, &map, index).await?,
+            ),
             Content::Empty | Content::Bytes(_) => Ok(EMPTY_ENTRY),
         }
     }
@@ -123,10 +123,16 @@ impl DataPath {
             |p| {
                 let replaced = run.map(|(b, n)| (b, u64::from(n))).into_iter().collect();
                 // It shows nothing that was not there before: its record waits for no other flush.
-                let complete = p.deltas.get(&index).map_or(0, |delta| delta.complete);
-                let old = p.deltas.insert(
+                let complete = p.extents.get(&index).map_or(0, |delta| delta.complete);
+                let old = p.extents.insert(
                     index,
-                    Delta { entry, reserved: None, replaced, outgrown: Vec::new(), complete },
+                    PendingExtent {
+                        entry,
+                        reserved: None,
+                        replaced,
+                        outgrown: Vec::new(),
+                        complete,
+                    },
                 );
                 assert!(old.is_none_or(|d| d.reserved.is_none() && d.replaced.is_empty()));
             },
@@ -148,7 +154,7 @@ impl DataPath {
             self.inodes.write_back_id(id).await?;
             let inode = self.inodes.states.borrow().get(&id).cloned();
             // Of what somebody else writes we may hear after who wrote it was answered.
-            let is_lent = inode.as_ref().is_some_and(|inode| inode.lent.get() > 0);
+            let is_lent = inode.as_ref().is_some_and(|inode| inode.direct_writes.get() > 0);
             let written = inode.and_then(|inode| inode.written.get());
             let written = if is_lent { Some(self.device.flushes_begun()) } else { written };
             if let Some(complete) = written {

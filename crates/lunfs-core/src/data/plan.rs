@@ -6,11 +6,11 @@ use futures_util::future::join_all;
 use lunfs_format::{BLOCK, BlockNo, Inode, MapEntry};
 
 use super::{DataPath, to_usize};
-use crate::chain::lookup::Stack;
+use crate::chain::lookup::Chain;
 use crate::error::Result;
-use crate::inode::extent_guards::Turn;
-use crate::inode::map::{EXTENT, GRAIN, Part, grains, mask_of};
-use crate::inode::state::{Delta, InodeState};
+use crate::inode::extent_guards::ExtentGuard;
+use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, block_range, mask_of};
+use crate::inode::state::{InodeState, PendingExtent};
 use crate::store::allocate::{Purpose, Reservation};
 use crate::types::FileId;
 
@@ -24,13 +24,13 @@ fn used(entry: &MapEntry) -> u64 {
     64 - u64::from(entry.mask.leading_zeros())
 }
 
-fn is_whole(part: &Part) -> bool {
-    [part.from, part.to].iter().all(|at| at.is_multiple_of(GRAIN))
+fn is_whole(part: &ExtentRange) -> bool {
+    [part.from, part.to].iter().all(|at| at.is_multiple_of(BLOCK_SIZE))
 }
 
 /// Does a part have its place, and is none of its grains written in part?
-fn is_in_place(entry: &MapEntry, part: &Part) -> bool {
-    is_whole(part) && entry.block.is_some() && u64::from(entry.grains) * GRAIN >= part.to
+fn is_checkpointed(entry: &MapEntry, part: &ExtentRange) -> bool {
+    is_whole(part) && entry.block.is_some() && u64::from(entry.grains) * BLOCK_SIZE >= part.to
 }
 
 /// One write of whole grains, and what it changes in the map.
@@ -46,7 +46,7 @@ pub(super) struct Job {
     /// Something in the map becomes another.
     changed: bool,
     /// Until it is in the map.
-    _turn: Turn,
+    _turn: ExtentGuard,
 }
 
 impl Job {
@@ -56,22 +56,22 @@ impl Job {
             return;
         }
         inode.change(current, |p| {
-            let delta = match p.deltas.remove(&self.index) {
+            let delta = match p.extents.remove(&self.index) {
                 Some(old) if self.reserved.is_some() => {
-                    let Delta { mut replaced, mut outgrown, .. } = old;
+                    let PendingExtent { mut replaced, mut outgrown, .. } = old;
                     match old.reserved {
                         Some(run) => outgrown.push(run),
                         None => replaced.extend(self.replaced),
                     }
                     let reserved = self.reserved;
-                    Delta { entry: self.entry, reserved, replaced, outgrown, complete }
+                    PendingExtent { entry: self.entry, reserved, replaced, outgrown, complete }
                 }
                 Some(old) => {
                     // Others may have written beside it to the same run.
                     let mask = self.entry.mask | old.entry.mask;
-                    Delta { entry: MapEntry { mask, ..self.entry }, complete, ..old }
+                    PendingExtent { entry: MapEntry { mask, ..self.entry }, complete, ..old }
                 }
-                None => Delta {
+                None => PendingExtent {
                     entry: self.entry,
                     reserved: self.reserved,
                     replaced: self.replaced.into_iter().collect(),
@@ -79,7 +79,7 @@ impl Job {
                     complete,
                 },
             };
-            p.deltas.insert(self.index, delta);
+            p.extents.insert(self.index, delta);
         });
     }
 }
@@ -89,21 +89,21 @@ impl DataPath {
     pub(super) async fn plan(
         &self,
         inode: &InodeState,
-        stack: &Stack,
+        chain: &Chain,
         size: u64,
-        part: Part,
+        part: ExtentRange,
         bytes: &[u8],
     ) -> Result<Job> {
-        let mut turn = inode.turns.beside(part.index).await;
+        let mut turn = inode.extent_guards.shared(part.index).await;
         let mut old = self.current_entry(inode.id, part.index).await?;
-        if !is_in_place(&old, &part) {
+        if !is_checkpointed(&old, &part) {
             drop(turn);
-            turn = inode.turns.alone(part.index).await;
+            turn = inode.extent_guards.exclusive(part.index).await;
             // Somebody may have made a run meanwhile.
             old = self.current_entry(inode.id, part.index).await?;
         }
-        let touched = grains(part.from, part.to);
-        let (run, reserved) = if is_in_place(&old, &part) {
+        let touched = block_range(part.from, part.to);
+        let (run, reserved) = if is_checkpointed(&old, &part) {
             turn = turn.share();
             (old, None)
         } else if old.block.is_none() && is_whole(&part) {
@@ -112,7 +112,7 @@ impl DataPath {
             let grains = u8::try_from(len).expect("at most 64");
             (MapEntry { block: Some(reserved.start), grains, ..old }, Some(reserved))
         } else {
-            return self.plan_part(stack, old, size, part, bytes, turn).await;
+            return self.plan_part(chain, old, size, part, bytes, turn).await;
         };
         let entry = MapEntry { mask: old.mask | mask_of(touched.clone()), ..run };
         Ok(Job {
@@ -135,14 +135,14 @@ impl DataPath {
     /// together the whole grains to write.
     async fn plan_part(
         &self,
-        stack: &Stack,
+        chain: &Chain,
         old: MapEntry,
         size: u64,
-        part: Part,
+        part: ExtentRange,
         bytes: &[u8],
-        turn: Turn,
+        turn: ExtentGuard,
     ) -> Result<Job> {
-        let touched = grains(part.from, part.to);
+        let touched = block_range(part.from, part.to);
         let fits = old.block.is_some() && u64::from(old.grains) >= touched.end;
         // A grown run takes the valid grains of the old one along.
         let grown = old.block.is_some() && !fits;
@@ -151,20 +151,20 @@ impl DataPath {
         } else {
             (touched.start, touched.end)
         };
-        let mut buffer = vec![0; to_usize((last - first) * GRAIN)];
+        let mut buffer = vec![0; to_usize((last - first) * BLOCK_SIZE)];
         let keep = (first..last).filter(|g| {
-            let whole = g * GRAIN >= part.from && (g + 1) * GRAIN <= part.to;
+            let whole = g * BLOCK_SIZE >= part.from && (g + 1) * BLOCK_SIZE <= part.to;
             old.mask >> g & 1 == 1 && !whole
         });
         self.read_grains(&old, keep.collect(), first, &mut buffer).await?;
-        self.copy_up(stack, &old, &part, (first, &mut buffer)).await?;
+        self.copy_up(chain, &old, &part, (first, &mut buffer)).await?;
         let block_start = part.index * EXTENT;
         // What lies beyond the end of the file is garbage and must not come back to life.
-        let end = size.saturating_sub(block_start + first * GRAIN);
+        let end = size.saturating_sub(block_start + first * BLOCK_SIZE);
         if end < buffer.len() as u64 {
             buffer[to_usize(end)..].fill(0);
         }
-        let from = to_usize(part.from - first * GRAIN);
+        let from = to_usize(part.from - first * BLOCK_SIZE);
         buffer[from..from + bytes.len()].copy_from_slice(bytes);
         let mask = old.mask | mask_of(touched.clone());
         let (start, len, reserved) = if fits {
@@ -199,7 +199,7 @@ impl DataPath {
         let reserved = self.reserve_run(64).await?;
         let at = reserved.start;
         let valid: Vec<u64> = (0..used(old)).filter(|g| old.mask >> g & 1 == 1).collect();
-        let mut bytes = vec![0; to_usize(used(old) * GRAIN)];
+        let mut bytes = vec![0; to_usize(used(old) * BLOCK_SIZE)];
         self.read_grains(old, valid, 0, &mut bytes).await?;
         if !bytes.is_empty() {
             self.device.write(at, bytes, false).await?;
@@ -209,7 +209,7 @@ impl DataPath {
         let entry = MapEntry { block: Some(at), grains: 64, ..*old };
         let replaced = old.block.map(|b| (b, u64::from(old.grains)));
         let reserved = Some(reserved);
-        let (bytes, _turn) = (Vec::new(), inode.turns.alone(index).await);
+        let (bytes, _turn) = (Vec::new(), inode.extent_guards.exclusive(index).await);
         let job = Job { index, at, bytes, entry, reserved, replaced, changed: true, _turn };
         job.install(inode, complete, || self.store.cached_inode(id.addr));
         Ok(())
@@ -219,27 +219,32 @@ impl DataPath {
     /// own. `buffer` begins with grain `first`.
     async fn copy_up(
         &self,
-        stack: &Stack,
+        chain: &Chain,
         old: &MapEntry,
-        part: &Part,
+        part: &ExtentRange,
         (first, buffer): (u64, &mut [u8]),
     ) -> Result<()> {
-        let is_part = |g: &u64| g * GRAIN < part.from || (g + 1) * GRAIN > part.to;
-        let missing: Vec<u64> =
-            grains(part.from, part.to).filter(|g| old.mask >> g & 1 == 0).filter(is_part).collect();
-        if missing.is_empty() || old.zero || stack.is_empty() {
+        let is_part = |g: &u64| g * BLOCK_SIZE < part.from || (g + 1) * BLOCK_SIZE > part.to;
+        let missing: Vec<u64> = block_range(part.from, part.to)
+            .filter(|g| old.mask >> g & 1 == 0)
+            .filter(is_part)
+            .collect();
+        if missing.is_empty() || old.zero || chain.is_empty() {
             return Ok(());
         }
-        let below = self.chains.below(stack, part.index).await?;
+        let below = self.chains.backing_runs(chain, part.index).await?;
         for grain in missing {
             let wanted = grain..grain + 1;
             for patch in below.iter().flat_map(|patch| patch.without(0, &wanted)) {
                 let data = self.device.read(patch.block, 1).await?;
-                let whole =
-                    Part { index: part.index, from: grain * GRAIN, to: (grain + 1) * GRAIN };
+                let whole = ExtentRange {
+                    index: part.index,
+                    from: grain * BLOCK_SIZE,
+                    to: (grain + 1) * BLOCK_SIZE,
+                };
                 let (from, to) = patch.bytes_in(&whole);
                 let n = to_usize(to.saturating_sub(from));
-                let at = to_usize((grain - first) * GRAIN);
+                let at = to_usize((grain - first) * BLOCK_SIZE);
                 buffer[at..at + n].copy_from_slice(&data[..n]);
             }
         }
@@ -256,7 +261,7 @@ impl DataPath {
         let Some(start) = entry.block else { return Ok(()) };
         let reads = wanted.iter().map(|g| self.device.read(start.plus(*g), 1));
         for (data, grain) in join_all(reads).await.into_iter().zip(&wanted) {
-            let at = to_usize((grain - first) * GRAIN);
+            let at = to_usize((grain - first) * BLOCK_SIZE);
             buffer[at..at + BLOCK].copy_from_slice(&data?);
         }
         Ok(())

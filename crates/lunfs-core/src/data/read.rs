@@ -6,18 +6,20 @@ use futures_util::future::join_all;
 use lunfs_format::{Content, MapEntry, Tree};
 
 use super::{DataPath, may_have_map, to_usize};
-use crate::chain::lookup::{Patch, Stack};
+use crate::chain::lookup::{BlockRun, Chain};
 use crate::error::Result;
-use crate::inode::map::{EXTENT, GRAIN, Part, entry_in, grains, mask_of, parts};
-use crate::inode::must_be_file;
+use crate::inode::ensure_file;
+use crate::inode::map::{
+    BLOCK_SIZE, EXTENT, ExtentRange, block_range, entry_in, extent_ranges, mask_of,
+};
 use crate::inode::view::View;
-use crate::lock::table::Wish;
+use crate::lock::table::LockId;
 use crate::types::{Boxed, FileId};
 
 /// Runs of an entry's valid grains among those wanted.
-pub(super) fn own_patches(entry: &MapEntry, wanted: &std::ops::Range<u64>) -> Vec<Patch> {
+pub(super) fn own_patches(entry: &MapEntry, wanted: &std::ops::Range<u64>) -> Vec<BlockRun> {
     let Some(start) = entry.block else { return Vec::new() };
-    Patch::runs(entry.mask & mask_of(wanted.clone()), start, u64::MAX).collect()
+    BlockRun::runs(entry.mask & mask_of(wanted.clone()), start, u64::MAX).collect()
 }
 
 impl View<'_> {
@@ -27,7 +29,7 @@ impl View<'_> {
         {
             return Ok(entry);
         }
-        data.store.checked(entry_in(self, self.id, map, index).await?)
+        data.store.validate_entry(entry_in(self, self.id, map, index).await?)
     }
 }
 
@@ -37,8 +39,8 @@ impl DataPath {
         Box::pin(async move {
             let bytes = self
                 .inodes
-                .reading(file, async |view| {
-                    must_be_file(&view.body)?;
+                .with_view(file, async |view| {
+                    ensure_file(&view.body)?;
                     match view.body.top {
                         Some(_) => Ok(None),
                         None => self.read_view(view, at, len).await.map(Some),
@@ -54,7 +56,7 @@ impl DataPath {
 
     async fn read_disk(&self, disk: FileId, at: u64, len: usize) -> Result<Vec<u8>> {
         let _operation = self.lifecycle.operation()?;
-        let shared = self.chains.share_disk(disk).await?;
+        let shared = self.chains.lock_disk_shared(disk).await?;
         let view = View::held(&self.inodes, shared.id, shared.guard);
         let bytes = self.read_view(&view, at, len).await;
         drop(shared.disk);
@@ -87,34 +89,39 @@ impl DataPath {
     }
 
     async fn read_map(&self, view: &View<'_>, map: &Tree, at: u64, out: &mut [u8]) -> Result<()> {
-        let stack = match view.body.layer.below {
-            Some(_) => self.chains.stack(view.id).await?,
+        let chain = match view.body.layer.below {
+            Some(_) => self.chains.chain(view.id).await?,
             None => Rc::default(),
         };
         let mut pieces = Vec::new();
-        for part in parts(at, out.len() as u64) {
+        for part in extent_ranges(at, out.len() as u64) {
             let entry = view.entry(self, map, part.index).await?;
-            let patches = self.shown(&stack, &entry, &part).await?;
+            let patches = self.shown(&chain, &entry, &part).await?;
             pieces.extend(patches.into_iter().map(|patch| (part, patch)));
         }
         self.read_pieces(&pieces, at, out).await
     }
 
     /// Reads what a stack alone shows.
-    pub(crate) async fn read_stack(&self, stack: &Stack, at: u64, out: &mut [u8]) -> Result<()> {
+    pub(crate) async fn read_chain(&self, chain: &Chain, at: u64, out: &mut [u8]) -> Result<()> {
         let mut pieces = Vec::new();
-        for part in parts(at, out.len() as u64) {
-            let wanted = grains(part.from, part.to);
-            let below = self.chains.below(stack, part.index).await?;
+        for part in extent_ranges(at, out.len() as u64) {
+            let wanted = block_range(part.from, part.to);
+            let below = self.chains.backing_runs(chain, part.index).await?;
             let patches = below.iter().flat_map(|patch| patch.without(0, &wanted));
             pieces.extend(patches.map(|patch| (part, patch)));
         }
         self.read_pieces(&pieces, at, out).await
     }
 
-    async fn read_pieces(&self, pieces: &[(Part, Patch)], at: u64, out: &mut [u8]) -> Result<()> {
+    async fn read_pieces(
+        &self,
+        pieces: &[(ExtentRange, BlockRun)],
+        at: u64,
+        out: &mut [u8],
+    ) -> Result<()> {
         let reads =
-            pieces.iter().map(|(_, patch)| self.device.read(patch.block, to_usize(patch.grains())));
+            pieces.iter().map(|(_, patch)| self.device.read(patch.block, to_usize(patch.blocks())));
         for (data, (part, patch)) in join_all(reads).await.into_iter().zip(pieces) {
             let data = data?;
             let (from, to) = patch.bytes_in(part);
@@ -122,7 +129,7 @@ impl DataPath {
                 continue;
             }
             let dst = to_usize(part.index * EXTENT + from - at);
-            let src = to_usize(from - patch.from * GRAIN);
+            let src = to_usize(from - patch.from * BLOCK_SIZE);
             let n = to_usize(to - from);
             out[dst..dst + n].copy_from_slice(&data[src..src + n]);
         }
@@ -134,7 +141,7 @@ impl DataPath {
     pub fn read_to_keep(&self, file: FileId, at: u64, len: usize) -> Boxed<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             let operation = self.lifecycle.operation()?;
-            drop(self.locks.hold(Wish::from(file)).await?);
+            drop(self.locks.acquire(LockId::from(file)).await?);
             drop(operation);
             self.read(file, at, len).await
         })

@@ -12,10 +12,10 @@ use lunfs_format::{Content, MapEntry};
 
 use super::{DataPath, ENTRIES_MAX, may_change, to_usize};
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{EXTENT, GRAIN, SIZE_MAX, entry_of};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, entry_of};
 use crate::inode::state::InodeState;
 use crate::lock::table::WriteGuard;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::FileId;
 
@@ -41,8 +41,8 @@ impl DataPath {
         if cut.is_err() {
             // What is in no record has not happened. It would go on with whatever is written next,
             // and whoever tries again would find the new size, and nothing left to do.
-            self.inodes.inode(id).forget_changes();
-            self.chains.forget_stack(id.addr);
+            self.inodes.state(id).forget_changes();
+            self.chains.invalidate_chain(id.addr);
         }
         cut
     }
@@ -51,7 +51,7 @@ impl DataPath {
     async fn cut_for_now(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
         let (mut is_more, mut steps) = (true, 0);
         while is_more && steps < STEPS_MAX {
-            is_more = self.cut_some(guard, id, size).await?;
+            is_more = self.truncate_step(guard, id, size).await?;
             steps += 1;
         }
         // The file seems to have its size with the last step already: who sets it is to come to its
@@ -65,7 +65,7 @@ impl DataPath {
 
     /// The same of any layer: a merge changes frozen ones, too.
     pub(crate) async fn resize(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<()> {
-        let inode = self.inodes.inode(id);
+        let inode = self.inodes.state(id);
         let body = self.inodes.current(id);
         if size > body.size {
             if matches!(body.content, Content::Tree(_)) {
@@ -86,8 +86,8 @@ impl DataPath {
                 (p.body.mtime, p.body.ctime) = (now, now);
             },
         );
-        self.chains.forget_stack(id.addr);
-        self.inodes.note_dirty();
+        self.chains.invalidate_chain(id.addr);
+        self.inodes.wake_write_back();
         if size < body.size && !matches!(body.content, Content::Bytes(_)) {
             // Alone: what is written behind this may take several transactions, and after a crash
             // between them a part of what is cut off would be there and read zero.
@@ -106,20 +106,25 @@ impl DataPath {
         size: u64,
     ) -> Result<()> {
         self.inodes.write_back(guard).await?;
-        while self.cut_some(guard, id, size).await? {}
+        while self.truncate_step(guard, id, size).await? {}
         if !size.is_multiple_of(EXTENT) {
             let index = size / EXTENT;
             let old = self.current_entry(id, index).await?;
-            self.shorten(inode, id, index, &old, (size % EXTENT).div_ceil(GRAIN));
+            self.shorten(inode, id, index, &old, (size % EXTENT).div_ceil(BLOCK_SIZE));
         }
         Ok(())
     }
 
     /// Takes the last entries out of the map, where they lie above `size`. `false`: none does.
-    pub(crate) async fn cut_some(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
+    pub(crate) async fn truncate_step(
+        &self,
+        guard: &WriteGuard,
+        id: FileId,
+        size: u64,
+    ) -> Result<bool> {
         let entries = self.entries_from_end(id, size.div_ceil(EXTENT)).await?;
         let Some((lowest, _)) = entries.last() else { return Ok(false) };
-        let (inode, lowest) = (self.inodes.inode(id), *lowest);
+        let (inode, lowest) = (self.inodes.state(id), *lowest);
         for (index, old) in entries {
             self.drop_run(&inode, id, index, &old, false);
         }
@@ -131,7 +136,7 @@ impl DataPath {
                 p.body.layer.visible = p.body.layer.visible.min(p.body.size);
             },
         );
-        self.chains.forget_stack(id.addr);
+        self.chains.invalidate_chain(id.addr);
         self.inodes.write_back(guard).await?;
         Ok(true)
     }
@@ -139,7 +144,7 @@ impl DataPath {
     /// At most a transaction's worth of entries at or above `from`, highest first.
     async fn entries_from_end(&self, id: FileId, from: u64) -> Result<Vec<(u64, MapEntry)>> {
         let Content::Tree(map) = self.inodes.current(id).content else { return Ok(Vec::new()) };
-        let store = Held { store: &self.store, id };
+        let store = HeldTree { store: &self.store, id };
         let mut found = Vec::new();
         let mut below = None;
         while found.len() < ENTRIES_MAX {
@@ -150,7 +155,7 @@ impl DataPath {
             if index < from {
                 break;
             }
-            found.push((index, self.store.checked(entry)?));
+            found.push((index, self.store.validate_entry(entry)?));
             match index.checked_sub(1) {
                 Some(next) => below = Some(next),
                 None => break,

@@ -14,7 +14,7 @@ use lunfs_format::{Content, FileKind, Tree};
 use super::{DataPath, INLINE_MAX, may_change, to_usize};
 use crate::chain::SharedContents;
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{EXTENT, GRAIN, SIZE_MAX, parts};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, extent_ranges};
 use crate::inode::state::InodeState;
 use crate::lock::table::WriteGuard;
 use crate::types::{Boxed, FileId};
@@ -70,8 +70,8 @@ impl DataPath {
                     if self.write_beside(file, at, &data, conditions).await? {
                         return Ok(());
                     }
-                    let held = self.chains.hold_contents(file).await?;
-                    self.inodes.must_be_unchanged(file, conditions.unless_changed)?;
+                    let held = self.chains.lock_contents(file).await?;
+                    self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
                     if !conditions.may_grow && end > self.inodes.current(held.id).size {
                         return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
                     }
@@ -87,7 +87,7 @@ impl DataPath {
             self.options.ensure_writable()?;
             self.store
                 .with_space(async || {
-                    let held = self.chains.hold_contents(file).await?;
+                    let held = self.chains.lock_contents(file).await?;
                     let at = self.inodes.current(held.id).size;
                     if at.saturating_add(data.len() as u64) > SIZE_MAX {
                         return Err(Error::new(
@@ -118,7 +118,7 @@ impl DataPath {
         let Some((contents, inode, size)) = self.share_for_writing(file, end).await? else {
             return Ok(false);
         };
-        self.inodes.must_be_unchanged(file, conditions.unless_changed)?;
+        self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
         self.write_mapped(&inode, contents.id, size, at, data).await?;
         self.note_written(&inode, contents.id, end);
         Ok(true)
@@ -130,14 +130,14 @@ impl DataPath {
         file: FileId,
         end: u64,
     ) -> Result<Option<(SharedContents, Rc<InodeState>, u64)>> {
-        while let Some(shared) = self.chains.share_contents(file).await {
+        while let Some(shared) = self.chains.try_lock_contents_shared(file).await {
             let (id, body) = (shared.id, self.inodes.current(shared.id));
             if end > body.size || !matches!(body.content, Content::Tree(_)) {
                 return Ok(None);
             }
             may_change(id, &body)?;
-            let inode = self.inodes.inode(id);
-            self.inodes.inode(file).used_before.set(None);
+            let inode = self.inodes.state(id);
+            self.inodes.state(file).used_before.set(None);
             if !self.is_full(&inode) {
                 return Ok(Some((shared, inode, body.size)));
             }
@@ -149,7 +149,7 @@ impl DataPath {
 
     fn is_full(&self, inode: &InodeState) -> bool {
         let max = self.inodes.write_back_limits.get().pending;
-        inode.pending.borrow().as_ref().is_some_and(|p| p.deltas.len() > max)
+        inode.pending.borrow().as_ref().is_some_and(|p| p.extents.len() > max)
     }
 
     /// Notes that something was written up to `end`.
@@ -162,7 +162,7 @@ impl DataPath {
                 (p.body.mtime, p.body.ctime) = (now, now);
             },
         );
-        self.inodes.note_dirty();
+        self.inodes.wake_write_back();
     }
 
     async fn write_guarded(
@@ -175,7 +175,7 @@ impl DataPath {
         if data.is_empty() {
             return Ok(());
         }
-        let inode = self.inodes.inode(id);
+        let inode = self.inodes.state(id);
         let body = self.inodes.current(id);
         may_change(id, &body)?;
         let may_be_inline = body.kind == FileKind::File;
@@ -192,7 +192,7 @@ impl DataPath {
                 self.write_inline(&inode, id, at, data);
             }
             Content::Empty | Content::Bytes(_) => {
-                self.move_out(&inode, id).await?;
+                self.convert_inline(&inode, id).await?;
                 self.write_extending(&inode, id, at, data).await?;
             }
             Content::Tree(_) => self.write_extending(&inode, id, at, data).await?,
@@ -220,7 +220,7 @@ impl DataPath {
     }
 
     /// Moves bytes out of the inode into blocks.
-    pub(crate) async fn move_out(&self, inode: &Rc<InodeState>, id: FileId) -> Result<()> {
+    pub(crate) async fn convert_inline(&self, inode: &Rc<InodeState>, id: FileId) -> Result<()> {
         let body = self.inodes.current(id);
         let bytes = match body.content {
             Content::Bytes(bytes) => bytes,
@@ -260,13 +260,13 @@ impl DataPath {
         size: u64,
         to: u64,
     ) -> Result<()> {
-        let end = to.min(size.next_multiple_of(GRAIN));
+        let end = to.min(size.next_multiple_of(BLOCK_SIZE));
         // What is below shows up to `visible` at most, which no end of this layer was below.
         if end <= size {
             return Ok(());
         }
         let entry = self.current_entry(id, size / EXTENT).await?;
-        let grain = size % EXTENT / GRAIN;
+        let grain = size % EXTENT / BLOCK_SIZE;
         if entry.block.is_none() || entry.mask >> grain & 1 == 0 {
             return Ok(());
         }
@@ -282,12 +282,12 @@ impl DataPath {
         at: u64,
         data: &[u8],
     ) -> Result<()> {
-        let stack = self.chains.stack(id).await?;
+        let chain = self.chains.chain(id).await?;
         let mut jobs = Vec::new();
-        for part in parts(at, data.len() as u64) {
+        for part in extent_ranges(at, data.len() as u64) {
             let from = to_usize(part.index * EXTENT + part.from - at);
             let bytes = &data[from..from + to_usize(part.to - part.from)];
-            jobs.push(self.plan(inode, &stack, size, part, bytes).await?);
+            jobs.push(self.plan(inode, &chain, size, part, bytes).await?);
         }
         let writes = jobs
             .iter_mut()

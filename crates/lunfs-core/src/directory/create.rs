@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::file::attributes::edit;
 use crate::format::lock_block;
 use crate::lock::state::prepared;
-use crate::lock::table::{Wish, WriteGuard};
+use crate::lock::table::{LockId, WriteGuard};
 use crate::store::allocate::{Purpose, Reservation};
 use crate::store::orphan::Orphan;
 use crate::types::{Attr, Boxed, FileId, FileKind, New};
@@ -20,7 +20,7 @@ impl Directories {
     /// Makes a file.
     pub fn create<'a>(&'a self, dir: FileId, name: &'a [u8], new: New) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
-            Self::checked_name(name)?;
+            Self::validate_name(name)?;
             self.create_where(dir, Some(name), &new).await
         })
     }
@@ -38,7 +38,7 @@ impl Directories {
         }
         self.store
             .with_space(async || {
-                let guard = self.locks.hold(Wish::from(dir)).await?;
+                let guard = self.locks.acquire(LockId::from(dir)).await?;
                 self.create_in(&guard, dir, name, new).await
             })
             .await
@@ -51,7 +51,7 @@ impl Directories {
         name: Option<&[u8]>,
         new: &New,
     ) -> Result<Attr> {
-        let mut parent = self.opened(dir)?;
+        let mut parent = self.open_dir(dir)?;
         if let Some(name) = name
             && self.find_held(dir, name).await?.is_some()
         {
@@ -66,7 +66,7 @@ impl Directories {
         let reserved = self.store.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
-        let mut body = Inode { mode: inherited.mode, ..self.new_body(dir, new) };
+        let mut body = Inode { mode: inherited.mode, ..self.new_inode(dir, new) };
         if new.kind == FileKind::Symlink {
             target::place(&mut tx, id, &mut body, &new.target).await?;
         }
@@ -78,7 +78,7 @@ impl Directories {
                 parent.body.nlink += 1;
             }
             self.insert(&mut tx, &mut parent, name, id, new.kind).await?;
-            tx.put_inode(dir.addr, parent.into_body());
+            tx.put_inode(dir.addr, parent.into_inode());
         } else {
             body.nlink = 0;
             // A crash behind this transaction leaves an orphan, which the next host frees.
@@ -86,11 +86,11 @@ impl Directories {
         }
         tx.put_new_inode(reserved, body);
         tx.prepare().await?;
-        self.locks.adopt_new(id.addr, lock);
+        self.locks.insert_new(id.addr, lock);
         if name.is_none() {
             // Orphans that nobody has open are freed at any time.
             self.files.open_new(id);
-            let inode = self.inodes.inode(id);
+            let inode = self.inodes.state(id);
             inode.unlinked.set(true);
             inode.unnamed.set(true);
         }
@@ -105,11 +105,11 @@ impl Directories {
         let lock = prepared(reserved.birth, self.members.me(), self.device.nonce());
         let block = lock_block(self.sb.volume, reserved.start, &lock);
         self.device.write(reserved.start, block, false).await?;
-        self.store.journal().follows_lock(&self.device);
+        self.store.journal().order_after_lock_write(&self.device);
         Ok(lock)
     }
 
-    pub(crate) fn new_body(&self, dir: FileId, new: &New) -> Inode {
+    pub(crate) fn new_inode(&self, dir: FileId, new: &New) -> Inode {
         let now = self.device.wall();
         let is_dir = new.kind == FileKind::Directory;
         Inode {

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use lunfs_format::{Content, EntryValue, Inode, Superblock, Tree};
 
 use crate::base::Base;
-use crate::chain::{Chains, table_of};
+use crate::chain::{Chains, snapshot_table};
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::file::Files;
@@ -31,7 +31,7 @@ use crate::inode::view::View;
 use crate::lock::Locks;
 use crate::membership::Membership;
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::orphan::Orphan;
 use crate::store::transaction::Transaction;
 use crate::store::{Store, tree};
@@ -63,7 +63,7 @@ pub(crate) struct Dir {
 }
 
 impl Dir {
-    pub(crate) fn into_body(self) -> Inode {
+    pub(crate) fn into_inode(self) -> Inode {
         Inode { content: Content::Tree(self.entries), ..self.body }
     }
 }
@@ -131,7 +131,7 @@ impl Directories {
     }
 
     /// For names that are to be made.
-    pub(crate) fn checked_name(name: &[u8]) -> Result<()> {
+    pub(crate) fn validate_name(name: &[u8]) -> Result<()> {
         Self::checked_length(name)?;
         if name.is_empty() || name == b"." || name == b".." || name.contains(&b'/') {
             return Err(Error::new(Kind::Invalid, "not a name"));
@@ -149,7 +149,7 @@ impl Directories {
 
     pub(crate) async fn find_held(&self, dir: FileId, name: &[u8]) -> Result<Option<FileId>> {
         let entries = entries_of(&self.inodes.current(dir));
-        let store = Held { store: &self.store, id: dir };
+        let store = HeldTree { store: &self.store, id: dir };
         let value = tree::get(&store, &entries, &self.key(name)).await?;
         value.map(|v| decode_entry(dir, &v)).transpose().map(|e| e.map(|(id, _)| id))
     }
@@ -160,7 +160,7 @@ impl Directories {
             Self::checked_length(name)?;
             loop {
                 let found =
-                    self.inodes.reading(dir, async |view| self.find(view, name).await).await?;
+                    self.inodes.with_view(dir, async |view| self.find(view, name).await).await?;
                 let id = found.ok_or(Kind::NotFound)?;
                 match self.files.getattr(id).await {
                     // Removed between the two looks: look again.
@@ -179,7 +179,7 @@ impl Directories {
     pub fn readdir(&self, dir: FileId, after: u64, max: usize) -> Boxed<'_, Result<Vec<DirEntry>>> {
         Box::pin(async move {
             self.inodes
-                .reading(dir, async |view| {
+                .with_view(dir, async |view| {
                     if view.body.kind != lunfs_format::FileKind::Directory {
                         return Err(Kind::NotDirectory.into());
                     }
@@ -206,7 +206,7 @@ impl Directories {
         })
     }
 
-    pub(crate) fn opened(&self, id: FileId) -> Result<Dir> {
+    pub(crate) fn open_dir(&self, id: FileId) -> Result<Dir> {
         let body = self.inodes.current(id);
         if body.kind != lunfs_format::FileKind::Directory {
             return Err(Kind::NotDirectory.into());
@@ -262,10 +262,10 @@ impl Directories {
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            Self::checked_name(name)?;
+            Self::validate_name(name)?;
             self.store
                 .with_space(async || {
-                    let guards = self.locks.hold_all(&[file.into(), dir.into()]).await?;
+                    let guards = self.locks.acquire_all(&[file.into(), dir.into()]).await?;
                     self.inodes.write_back_all(&guards).await?;
                     let mut body = self.inodes.current(file);
                     let kind = FileKind::of(body.kind).ok_or(Kind::Stale)?;
@@ -273,25 +273,25 @@ impl Directories {
                         return Err(Error::new(Kind::IsDirectory, "directories have one name"));
                     }
                     // A deleted file stays deleted.
-                    let inode = self.inodes.inode(file);
+                    let inode = self.inodes.state(file);
                     if body.nlink == 0 && !inode.unnamed.get() {
                         return Err(Kind::NotFound.into());
                     }
                     if body.nlink >= LINKS_MAX {
                         return Err(Kind::TooManyLinks.into());
                     }
-                    let mut parent = self.opened(dir)?;
+                    let mut parent = self.open_dir(dir)?;
                     if self.find_held(dir, name).await?.is_some() {
                         return Err(Kind::Exists.into());
                     }
                     let mut tx = self.store.begin(12, Purpose::New).await?;
                     self.insert(&mut tx, &mut parent, name, file, kind).await?;
                     if body.nlink == 0 {
-                        tx.unlist_orphan(self.store.own_orphans().addr, Orphan::File(file));
+                        tx.unlist_orphan(self.store.orphan_list().addr, Orphan::File(file));
                     }
                     body.nlink += 1;
                     body.ctime = self.device.wall();
-                    tx.put_inode(dir.addr, parent.into_body());
+                    tx.put_inode(dir.addr, parent.into_inode());
                     tx.put_inode(file.addr, body);
                     tx.finish().await?;
                     if inode.unnamed.replace(false) {
@@ -338,9 +338,9 @@ impl Directories {
             .with_space(async || {
                 loop {
                     let found =
-                        self.inodes.reading(dir, async |v| self.find(v, name).await).await?;
+                        self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
                     let id = found.ok_or(Kind::NotFound)?;
-                    let guards = match self.locks.hold_all(&[dir.into(), id.into()]).await {
+                    let guards = match self.locks.acquire_all(&[dir.into(), id.into()]).await {
                         Err(e)
                             if e.kind == Kind::Stale && self.still(dir, name, Some(id)).await? =>
                         {
@@ -351,7 +351,7 @@ impl Directories {
                     };
                     self.inodes.write_back_all(&guards).await?;
                     if self.find_held(dir, name).await? == Some(id) {
-                        self.chains.used_by_nobody_else(&self.inodes.current(id)).await?;
+                        self.chains.ensure_no_other_user(&self.inodes.current(id)).await?;
                         return self.remove_entry(dir, name, id, removal).await;
                     }
                 }
@@ -360,7 +360,7 @@ impl Directories {
     }
 
     async fn still(&self, dir: FileId, name: &[u8], id: Option<FileId>) -> Result<bool> {
-        Ok(self.inodes.reading(dir, async |v| self.find(v, name).await).await? == id)
+        Ok(self.inodes.with_view(dir, async |v| self.find(v, name).await).await? == id)
     }
 
     async fn remove_entry(
@@ -370,7 +370,7 @@ impl Directories {
         id: FileId,
         removal: Removal,
     ) -> Result<Vec<Vec<u8>>> {
-        let mut parent = self.opened(dir)?;
+        let mut parent = self.open_dir(dir)?;
         let mut body = self.inodes.current(id);
         let directory = removal == Removal::Directory;
         match (directory, body.kind == lunfs_format::FileKind::Directory) {
@@ -393,7 +393,7 @@ impl Directories {
             fewer_links(&mut parent)?;
         }
         self.drop_link(&mut tx, id, &mut body)?;
-        tx.put_inode(dir.addr, parent.into_body());
+        tx.put_inode(dir.addr, parent.into_inode());
         let last = body.nlink == 0;
         tx.put_inode(id.addr, body);
         tx.finish().await?;
@@ -417,7 +417,7 @@ impl Directories {
 
     fn gone_if(&self, last: bool, id: FileId) {
         if last {
-            self.inodes.inode(id).unlinked.set(true);
+            self.inodes.state(id).unlinked.set(true);
             self.files.reap_if_closed(id);
         }
     }
@@ -429,7 +429,7 @@ impl Directories {
         if body.top.is_none() || body.nlink > 1 {
             return Ok(Vec::new());
         }
-        let (table, store) = (table_of(&mut body), Held { store: &self.store, id });
+        let (table, store) = (snapshot_table(&mut body), HeldTree { store: &self.store, id });
         let mut names: Vec<Vec<u8>> = Vec::new();
         loop {
             let from = names.last().map_or(Bound::Unbounded, |last| Bound::Excluded(&last[..]));

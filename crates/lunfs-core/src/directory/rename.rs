@@ -9,7 +9,7 @@ use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
 use super::{Dir, Directories, LINKS_MAX, fewer_links, log_deleted, names_nothing};
 use crate::error::{Error, Kind, Result};
-use crate::lock::table::{Wish, WishKind};
+use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
 use crate::types::{Boxed, FileId, FileKind, New, RenameMode};
@@ -56,16 +56,16 @@ impl Directories {
         Box::pin(async move {
             self.options.ensure_writable()?;
             Self::checked_length(name)?;
-            Self::checked_name(to_name)?;
+            Self::validate_name(to_name)?;
             self.store
                 .with_space(async || {
                     loop {
                         let from =
-                            self.inodes.reading(dir, async |v| self.find(v, name).await).await?;
+                            self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
                         let from = from.ok_or(Kind::NotFound)?;
                         let to = self
                             .inodes
-                            .reading(to_dir, async |v| self.find(v, to_name).await)
+                            .with_view(to_dir, async |v| self.find(v, to_name).await)
                             .await?;
                         let step = Rename { dir, name, from, to_dir, to_name, to, mode };
                         if self.rename_step(&step).await? {
@@ -87,8 +87,8 @@ impl Directories {
                 });
         let moves_dir = is_dir && step.dir != step.to_dir;
         let _alone = if moves_dir {
-            let wish = Wish { addr: RENAME_LOCK, birth: 0, kind: WishKind::System };
-            let guard = self.locks.hold(wish).await?;
+            let lock_id = LockId { addr: RENAME_LOCK, birth: 0, kind: LockKind::System };
+            let guard = self.locks.acquire(lock_id).await?;
             self.refuse_circle(step.from, step.to_dir).await?;
             if let (RenameMode::Exchange, Some(to)) = (step.mode, step.to) {
                 self.refuse_circle(to, step.dir).await?;
@@ -97,9 +97,9 @@ impl Directories {
         } else {
             None
         };
-        let mut wishes: Vec<Wish> = vec![step.dir.into(), step.to_dir.into(), step.from.into()];
-        wishes.extend(step.to.map(Wish::from));
-        let guards = match self.locks.hold_all(&wishes).await {
+        let mut lock_ids: Vec<LockId> = vec![step.dir.into(), step.to_dir.into(), step.from.into()];
+        lock_ids.extend(step.to.map(LockId::from));
+        let guards = match self.locks.acquire_all(&lock_ids).await {
             Err(e) if e.kind == Kind::Stale => {
                 // Names that still stand for what is gone are damage, not a race.
                 let same = self.still(step.dir, step.name, Some(step.from)).await?
@@ -115,7 +115,7 @@ impl Directories {
             return Ok(false);
         }
         if let Some(to) = step.to.filter(|_| step.mode.replaces()) {
-            self.chains.used_by_nobody_else(&self.inodes.current(to)).await?;
+            self.chains.ensure_no_other_user(&self.inodes.current(to)).await?;
         }
         self.rename_held(step).await?;
         Ok(true)
@@ -129,7 +129,7 @@ impl Directories {
     }
 
     async fn is_directory(&self, id: FileId) -> Result<bool> {
-        let kind = self.inodes.reading(id, async |view| Ok(view.body.kind)).await;
+        let kind = self.inodes.with_view(id, async |view| Ok(view.body.kind)).await;
         match kind {
             Ok(kind) => Ok(kind == lunfs_format::FileKind::Directory),
             Err(e) if e.kind == Kind::Stale => Ok(false),
@@ -171,8 +171,8 @@ impl Directories {
         };
         let mut tx = self.store.begin(24, Purpose::New).await?;
         let same = step.dir == step.to_dir;
-        let mut source = self.opened(step.dir)?;
-        let mut target = if same { None } else { Some(self.opened(step.to_dir)?) };
+        let mut source = self.open_dir(step.dir)?;
+        let mut target = if same { None } else { Some(self.open_dir(step.to_dir)?) };
         let gains = |into: &Dir, moved: FileKind, left: Option<FileKind>| {
             let is_more = moved == FileKind::Directory && left != Some(FileKind::Directory);
             is_more && into.body.nlink >= LINKS_MAX
@@ -222,13 +222,13 @@ impl Directories {
         moved(&mut from_body, step.to_dir, same);
         from_body.ctime = self.device.wall();
         tx.put_inode(step.from.addr, from_body);
-        tx.put_inode(step.dir.addr, source.into_body());
+        tx.put_inode(step.dir.addr, source.into_inode());
         if let Some(target) = target {
-            tx.put_inode(step.to_dir.addr, target.into_body());
+            tx.put_inode(step.to_dir.addr, target.into_inode());
         }
         tx.prepare().await?;
         if let Some((id, lock)) = whiteout {
-            self.locks.adopt_new(id.addr, lock);
+            self.locks.insert_new(id.addr, lock);
         }
         tx.apply();
         if let Some(id) = last {
@@ -252,7 +252,7 @@ impl Directories {
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
         self.insert(tx, source, step.name, id, kind).await?;
-        tx.put_new_inode(reserved, self.new_body(step.dir, &new));
+        tx.put_new_inode(reserved, self.new_inode(step.dir, &new));
         Ok((id, lock))
     }
 }

@@ -26,7 +26,7 @@ impl Directories {
     pub fn readlink(&self, file: FileId) -> Boxed<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             self.inodes
-                .reading(file, async |view| match (&view.body.kind, &view.body.content) {
+                .with_view(file, async |view| match (&view.body.kind, &view.body.content) {
                     (FileKind::Symlink, Content::Bytes(target)) => Ok(target.clone()),
                     (FileKind::Symlink, Content::Tree(pieces)) => long(view, pieces).await,
                     _ => Err(Error::new(Kind::Invalid, "not a symbolic link")),

@@ -13,10 +13,10 @@ use super::Files;
 use super::privileges::CAPABILITY;
 use crate::chain::Contents;
 use crate::error::{Error, Kind, Result};
-use crate::inode::must_be_file;
-use crate::lock::table::Wish;
+use crate::inode::ensure_file;
+use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore, NodeStoreMut};
 use crate::types::{Attr, Boxed, FileId, FileKind, SetAttr, XattrMode};
 
@@ -73,15 +73,17 @@ impl Files {
             loop {
                 let (attr, top) = self
                     .inodes
-                    .reading(file, async |view| {
-                        must_be_file(&view.body)?;
+                    .with_view(file, async |view| {
+                        ensure_file(&view.body)?;
                         let mode = acls::shown_mode(view, file, &view.body).await?;
                         Ok((Attr { mode, ..self.attr_of(file, &view.body) }, view.body.top))
                     })
                     .await?;
                 let Some(top) = top.map(FileId::from) else { return Ok(attr) };
-                let of_top =
-                    self.inodes.reading(top, async |view| Ok(self.attr_of(top, &view.body))).await;
+                let of_top = self
+                    .inodes
+                    .with_view(top, async |view| Ok(self.attr_of(top, &view.body)))
+                    .await;
                 match of_top {
                     // Another top took its place, and it was freed.
                     Err(e) if e.kind == Kind::Stale && !self.has_top(file, top).await? => {}
@@ -95,7 +97,7 @@ impl Files {
     }
 
     async fn has_top(&self, disk: FileId, top: FileId) -> Result<bool> {
-        self.inodes.reading(disk, async |view| Ok(view.body.top == Some(top.into()))).await
+        self.inodes.with_view(disk, async |view| Ok(view.body.top == Some(top.into()))).await
     }
 
     /// Changes attributes; a size cuts or extends the file.
@@ -104,8 +106,8 @@ impl Files {
             self.options.ensure_writable()?;
             self.store
                 .with_space(async || {
-                    let guard = self.locks.hold(Wish::from(file)).await?;
-                    must_be_file(&self.inodes.current(file))?;
+                    let guard = self.locks.acquire(LockId::from(file)).await?;
+                    ensure_file(&self.inodes.current(file))?;
                     let mut set = set.clone();
                     if let Some(mode) = set.mode
                         && self.change_listed_mode(&guard, file, mode).await?
@@ -116,7 +118,7 @@ impl Files {
                     let mut held = match self.inodes.current(file).top {
                         Some(_) if is_of_contents => {
                             drop(guard);
-                            self.chains.hold_contents(file).await?
+                            self.chains.lock_contents(file).await?
                         }
                         _ => Contents::of_file(file, guard),
                     };
@@ -125,25 +127,25 @@ impl Files {
                     {
                         while !self.data.truncate(&held.guard, held.id, size).await? {
                             drop(held);
-                            held = self.chains.hold_contents(file).await?;
+                            held = self.chains.lock_contents(file).await?;
                         }
                     }
                     let now = self.device.wall();
                     if let Some(mtime) = set.mtime {
-                        let inode = self.inodes.inode(held.id);
+                        let inode = self.inodes.state(held.id);
                         inode.change(
                             || self.store.cached_inode(held.id.addr),
                             |p| p.body.mtime = mtime,
                         );
                     }
-                    self.inodes.inode(file).change(
+                    self.inodes.state(file).change(
                         || self.store.cached_inode(file.addr),
                         |p| {
                             apply(&mut p.body, &set);
                             p.body.ctime = set.ctime.unwrap_or(now);
                         },
                     );
-                    self.inodes.note_dirty();
+                    self.inodes.wake_write_back();
                     Ok(())
                 })
                 .await?;
@@ -155,7 +157,7 @@ impl Files {
     pub fn get_xattr<'a>(&'a self, file: FileId, name: &'a [u8]) -> Boxed<'a, Result<Vec<u8>>> {
         Box::pin(async move {
             self.inodes
-                .reading(file, async |view| {
+                .with_view(file, async |view| {
                     if Opener::is_reserved(name) {
                         return Err(Kind::NoAttribute.into());
                     }
@@ -169,7 +171,7 @@ impl Files {
     pub fn list_xattrs(&self, file: FileId) -> Boxed<'_, Result<Vec<Vec<u8>>>> {
         Box::pin(async move {
             self.inodes
-                .reading(file, async |view| {
+                .with_view(file, async |view| {
                     let mut names: Vec<Vec<u8>> = Vec::new();
                     let mut after: Option<EntryBytes> = None;
                     loop {
@@ -233,11 +235,11 @@ impl Files {
         let purpose = if value.is_some() { Purpose::New } else { Purpose::Metadata };
         self.store
             .with_space(async || {
-                let guard = self.locks.hold(Wish::from(file)).await?;
+                let guard = self.locks.acquire(LockId::from(file)).await?;
                 self.inodes.write_back(&guard).await?;
                 let mut body = self.inodes.current(file);
-                must_be_file(&body)?;
-                let store = Held { store: &self.store, id: file };
+                ensure_file(&body)?;
+                let store = HeldTree { store: &self.store, id: file };
                 let old = pieces_of(&store, &body.xattrs, name).await?;
                 match (mode, old.is_empty()) {
                     (XattrMode::Create, false) => return Err(Kind::Exists.into()),
@@ -274,7 +276,7 @@ impl Files {
 
     /// The same where the tree stays in the inode: one more change that is pending. `false`:
     /// it does not, and nothing was changed.
-    pub(crate) async fn edit_inside(&self, file: FileId, edits: &[Edit]) -> Result<bool> {
+    pub(crate) async fn edit_inline(&self, file: FileId, edits: &[Edit]) -> Result<bool> {
         let mut xattrs = self.inodes.current(file).xattrs;
         if matches!(xattrs, Tree::Root(_)) {
             return Ok(false);
@@ -283,10 +285,10 @@ impl Files {
             Err(e) if e.kind == Kind::NoSpace => return Ok(false),
             other => other?,
         }
-        let inode = self.inodes.inode(file);
+        let inode = self.inodes.state(file);
         inode.change(|| self.store.cached_inode(file.addr), |p| p.body.xattrs = xattrs);
         if inode.is_changed_from(&self.store.cached_inode(file.addr)) {
-            self.inodes.note_dirty();
+            self.inodes.wake_write_back();
         }
         Ok(true)
     }
@@ -294,7 +296,7 @@ impl Files {
     /// The entries of range locks, which are in the same tree.
     pub(crate) async fn range_lock_entries(&self, file: FileId) -> Result<Vec<tree::Entry>> {
         let (store, xattrs) =
-            (Held { store: &self.store, id: file }, self.inodes.current(file).xattrs);
+            (HeldTree { store: &self.store, id: file }, self.inodes.current(file).xattrs);
         let mut locks: Vec<tree::Entry> = Vec::new();
         loop {
             // What follows are attributes, whose values are long.
@@ -344,12 +346,13 @@ pub(crate) async fn edit(
 
 /// A disk has its size, its space and its times of writing from its top.
 fn of_disk(disk: Attr, top: &Attr) -> Attr {
-    let later = (disk.ctime.seconds, disk.ctime.nanos) > (top.ctime.seconds, top.ctime.nanos);
+    let merge_schedule =
+        (disk.ctime.seconds, disk.ctime.nanos) > (top.ctime.seconds, top.ctime.nanos);
     Attr {
         size: top.size,
         blocks: disk.blocks + top.blocks,
         mtime: top.mtime,
-        ctime: if later { disk.ctime } else { top.ctime },
+        ctime: if merge_schedule { disk.ctime } else { top.ctime },
         ..disk
     }
 }

@@ -28,7 +28,7 @@ impl Files {
             self.store.check_run(addr, 2).map_err(|_| gone())?;
             let (lock, _) = {
                 let _operation = self.lifecycle.operation()?;
-                self.locks.read_object(addr).await?
+                self.locks.read_inode_lock(addr).await?
             };
             let lock = lock.filter(|lock| lock.object == LockObject::Inode);
             let file = FileId { addr, birth: lock.ok_or_else(gone)?.generation.birth };

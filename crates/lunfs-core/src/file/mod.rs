@@ -50,7 +50,7 @@ pub struct Files {
     layers: Weak<dyn LayerRefs>,
     /// Deleted files that may still be open, here or on other hosts.
     deleted: RefCell<Deleted>,
-    /// Held while other hosts are asked about deleted files.
+    /// HeldTree while other hosts are asked about deleted files.
     asking: Mutex<()>,
 }
 

@@ -29,11 +29,11 @@ use lunfs_format::{Access, Holder, Opener, Tree};
 use super::Files;
 use super::attributes::Edit;
 use crate::error::{Kind, Result};
+use crate::inode::ensure_file;
 use crate::inode::handles::{decoded, inline_openers};
-use crate::inode::must_be_file;
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore};
 use crate::types::{Boxed, FileId};
 
@@ -62,7 +62,7 @@ struct Opening<'v> {
 
 impl<'v> Opening<'v> {
     fn new(files: &'v Files, file: FileId) -> Opening<'v> {
-        let handles = &files.inodes.inode(file).handles;
+        let handles = &files.inodes.state(file).handles;
         handles.all.set(handles.all.get() + 1);
         handles.opening.set(handles.opening.get() + 1);
         Opening { files, file, access: Access::Read, is_open: false }
@@ -75,7 +75,7 @@ impl<'v> Opening<'v> {
 
 impl Drop for Opening<'_> {
     fn drop(&mut self) {
-        let handles = &self.files.inodes.inode(self.file).handles;
+        let handles = &self.files.inodes.state(self.file).handles;
         handles.opening.set(handles.opening.get().saturating_sub(1));
         if !self.is_open {
             self.files.close(self.file, self.access);
@@ -136,9 +136,9 @@ impl Files {
         }
         let is_linked = self
             .inodes
-            .reading(file, async |view| {
-                must_be_file(&view.body)?;
-                self.inodes.inode(file).handles.must_be_linked(&view.body)?;
+            .with_view(file, async |view| {
+                ensure_file(&view.body)?;
+                self.inodes.state(file).handles.ensure_linked(&view.body)?;
                 Ok(view.body.nlink > 0)
             })
             .await?;
@@ -149,16 +149,16 @@ impl Files {
     }
 
     async fn open_to_write(&self, file: FileId) -> Result<Vec<Opener>> {
-        let _guard = self.locks.hold(file).await?;
+        let _guard = self.locks.acquire(file).await?;
         // R1: what is known under a lock counts only while the lease is open.
         self.device.wait_for_lease().await?;
         let body = self.inodes.current(file);
-        must_be_file(&body)?;
-        let store = Held { store: &self.store, id: file };
+        ensure_file(&body)?;
+        let store = HeldTree { store: &self.store, id: file };
         let openers = decoded(&entries(&store, &body.xattrs).await?);
-        let inode = self.inodes.inode(file);
+        let inode = self.inodes.state(file);
         let handles = &inode.handles;
-        handles.must_be_linked(&body)?;
+        handles.ensure_linked(&body)?;
         let own = openers.iter().find(|opener| opener.host == self.members.me());
         handles.recorded.set(own.map(|own| own.access));
         // Under the guard: the lock cannot go before the handle counts as one that writes.
@@ -169,20 +169,20 @@ impl Files {
     /// Counts a handle for writing of a file that this host has just made, without waiting. The
     /// caller has its guard, and no other host knows the file.
     pub fn open_new(&self, file: FileId) {
-        let handles = &self.inodes.inode(file).handles;
+        let handles = &self.inodes.state(file).handles;
         handles.all.set(handles.all.get() + 1);
         handles.writing.set(handles.writing.get() + 1);
     }
 
     /// Counts a handle down. The last one of a deleted file lets its space go.
     pub fn close(&self, file: FileId, access: Access) {
-        let inode = self.inodes.inode(file);
+        let inode = self.inodes.state(file);
         inode.handles.remove(access);
         if inode.handles.is_record_outdated() {
             self.remove_record(file);
         }
         self.reap_if_closed(file);
-        self.chains.leave_disk(file);
+        self.chains.clear_user(file);
     }
 
     /// Who else writes to a file now. It may take reading the body.
@@ -190,8 +190,8 @@ impl Files {
         Box::pin(async move {
             let found = self
                 .inodes
-                .reading(file, async |view| {
-                    must_be_file(&view.body)?;
+                .with_view(file, async |view| {
+                    ensure_file(&view.body)?;
                     entries(view, &view.body.xattrs).await
                 })
                 .await?;
@@ -203,11 +203,11 @@ impl Files {
     /// `None`: only reading it tells.
     fn known_openers(&self, file: FileId) -> Option<Vec<Opener>> {
         let is_held =
-            self.locks.table.exactly(file.into()).is_some_and(|entry| entry.held().is_some());
+            self.locks.table.find_exact(file.into()).is_some_and(|entry| entry.held().is_some());
         if is_held {
             return inline_openers(&self.inodes.current(file).xattrs);
         }
-        self.inodes.openers_seen.borrow().0.get(&file).cloned().unwrap_or_default()
+        self.inodes.remote_openers.borrow().0.get(&file).cloned().unwrap_or_default()
     }
 
     async fn sharing(&self, file: FileId, mut openers: Vec<Opener>) -> Sharing {
@@ -243,11 +243,11 @@ impl Files {
         if access.is_none() && inode.handles.recorded.get().is_none() {
             return Ok(());
         }
-        if must_be_file(&body).is_err() {
+        if ensure_file(&body).is_err() {
             // Made a disk meanwhile: the handles are stale, and a layer has no attributes.
             return Ok(());
         }
-        let (store, xattrs) = (Held { store: &self.store, id: file }, body.xattrs);
+        let (store, xattrs) = (HeldTree { store: &self.store, id: file }, body.xattrs);
         let old = entries(&store, &xattrs).await?;
         let key = Opener::key(self.members.me());
         let own =
@@ -263,7 +263,7 @@ impl Files {
         if now != own {
             edits.push((key, own));
         }
-        if !edits.is_empty() && !self.edit_inside(file, &edits).await? {
+        if !edits.is_empty() && !self.edit_inline(file, &edits).await? {
             // Like the nodes of a map, this may take what is kept for writing back: without the
             // record the lock must not go.
             self.inodes.write_back(guard).await?;
@@ -283,7 +283,7 @@ impl Files {
     fn remove_record(&self, file: FileId) {
         self.lifecycle.spawn(&self.weak, move |files| async move {
             // Kept in memory until the record is gone: it knows that there is one.
-            let _inode = files.inodes.inode(file);
+            let _inode = files.inodes.state(file);
             for round in 1..=TRIES {
                 match files.remove_record_now(file).await {
                     Err(e) if !matches!(e.kind, Kind::Stopped | Kind::Stale) => {
@@ -301,7 +301,7 @@ impl Files {
 
     async fn remove_record_now(&self, file: FileId) -> Result<()> {
         let is_unused = {
-            let guard = self.locks.hold(file).await?;
+            let guard = self.locks.acquire(file).await?;
             self.record_handles(&guard).await?;
             self.inodes.current(file).nlink == 0 && !self.inodes.is_open(file)
         };

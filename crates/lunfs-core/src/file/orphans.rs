@@ -19,9 +19,9 @@ use super::Files;
 use crate::error::{Error, Kind, Result};
 use crate::lifecycle::upcall;
 use crate::lock::state::deleted;
-use crate::lock::table::{Wish, WishKind, WriteGuard};
+use crate::lock::table::{LockId, LockKind, WriteGuard};
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::orphan::Orphan;
 use crate::store::tree;
 use crate::types::FileId;
@@ -35,7 +35,7 @@ impl Files {
         let Content::Tree(tree) = self.inodes.current(directory).content else {
             return Ok(Vec::new());
         };
-        let store = Held { store: &self.store, id: directory };
+        let store = HeldTree { store: &self.store, id: directory };
         let key = after.map(Orphan::key);
         let from = key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let found = tree::scan(&store, &tree, from, BATCH).await?;
@@ -67,7 +67,7 @@ impl Files {
         // It may be long since somebody saw that the slot is free. Whoever lives there by now needs
         // that lock for all that it gives up.
         while is_left().await? {
-            let _guard = self.locks.hold(Wish::from(directory)).await?;
+            let _guard = self.locks.acquire(LockId::from(directory)).await?;
             // A host that joins after this look cannot list anything before we let go of the lock.
             if !is_left().await? {
                 break;
@@ -88,13 +88,13 @@ impl Files {
     }
 
     /// Frees all our orphans that nobody has open here.
-    pub(crate) async fn reap_own(&self) -> Result<()> {
+    pub(crate) async fn reap_orphans(&self) -> Result<()> {
         let _alone = self.store.reaping.lock().await;
-        let own = self.store.own_orphans();
+        let own = self.store.orphan_list();
         let mut after: Option<Orphan> = None;
         loop {
             let batch = {
-                let _guard = self.locks.hold(Wish::from(own)).await?;
+                let _guard = self.locks.acquire(LockId::from(own)).await?;
                 self.orphans_in(own, after.as_ref()).await?
             };
             let Some(last) = batch.last() else { return Ok(()) };
@@ -127,7 +127,7 @@ impl Files {
             match *orphan {
                 // The last close frees it, also where another host has deleted it and died.
                 Orphan::File(id) if self.inodes.is_open(id) => {
-                    self.inodes.inode(id).unlinked.set(true)
+                    self.inodes.state(id).unlinked.set(true)
                 }
                 Orphan::File(id) if !self.is_kept_for_others(id) => files.push(id),
                 _ => {}
@@ -139,18 +139,18 @@ impl Files {
     /// Frees a listed run; its group may have to come from another host.
     async fn free_listed(&self, start: BlockNo, len: u64) -> Result<()> {
         let Some(index) = self.members.geometry().group_of(start) else {
-            let own = self.store.own_orphans().addr;
+            let own = self.store.orphan_list().addr;
             return Err(Error::damaged(own, format!("it lists a run at {start}, in no cluster")));
         };
         let addr = self.members.geometry().group_start(index);
         // One that is ours already must not be waited for: what has space reserved in it may itself
         // need a block of it to be written back.
         if self.locks.table.get(addr).is_none_or(|entry| entry.held().is_none()) {
-            drop(self.locks.hold(Wish { addr, birth: 0, kind: WishKind::Group }).await?);
+            drop(self.locks.acquire(LockId { addr, birth: 0, kind: LockKind::Group }).await?);
         }
         let mut tx = self.store.begin(8, Purpose::Metadata).await?;
         let orphan = Orphan::Run { start, len };
-        tx.unlist_orphan(self.store.own_orphans().addr, orphan);
+        tx.unlist_orphan(self.store.orphan_list().addr, orphan);
         tx.free_run(start, len);
         let done = tx.finish().await;
         self.freed_once(orphan, done).await
@@ -158,7 +158,7 @@ impl Files {
 
     /// Begins to free a deleted file if no handle on this host keeps it.
     pub(crate) fn reap_if_closed(&self, id: FileId) {
-        let inode = self.inodes.inode(id);
+        let inode = self.inodes.state(id);
         if inode.handles.is_any() || !inode.unlinked.get() {
             return;
         }
@@ -194,7 +194,7 @@ impl Files {
             Err(e) if e.kind == Kind::Stale => {}
             other => other?,
         }
-        let guard = match self.locks.hold(Wish::from(id)).await {
+        let guard = match self.locks.acquire(LockId::from(id)).await {
             Ok(guard) => guard,
             Err(e) if e.kind == Kind::Stale => return self.reap_deleted(id).await,
             Err(e) => return Err(e),
@@ -293,7 +293,7 @@ impl Files {
         tx.put_inode(id.addr, body);
         tx.finish().await?;
         self.store.journal().commit(&self.device).await?;
-        self.store.journal().place_locks(&self.device, &[id.addr].into()).await?;
+        self.store.journal().checkpoint_locks(&self.device, &[id.addr].into()).await?;
         // A crash before the next write leaves a stale lock over a void body; after it the lock
         // says the same. Only then may the blocks serve for anything else.
         let Some(lock) = guard.entry.held() else { return Ok(()) };
@@ -301,14 +301,14 @@ impl Files {
         guard.entry.set_held(None);
         self.store.cache.borrow_mut().forget_lock(id.addr);
         self.locks.table.forget(id.addr);
-        self.chains.forget_stack(id.addr);
+        self.chains.invalidate_chain(id.addr);
         self.inodes.states.borrow_mut().remove(&id);
         Ok(())
     }
 
     /// Frees the blocks of an inode whose lock is void, or whose body is.
     async fn reap_deleted(&self, id: FileId) -> Result<()> {
-        let (lock, _) = self.locks.read_object(id.addr).await?;
+        let (lock, _) = self.locks.read_inode_lock(id.addr).await?;
         // No such lock: it was freed, and its place serves for something else.
         let Some(lock) = lock.filter(|l| l.generation.birth == id.birth) else { return Ok(()) };
         if lock.mode != LockMode::Deleted {
@@ -317,7 +317,7 @@ impl Files {
             self.locks.swap_lock(id.addr, &lock, &deleted(&lock, self.device.nonce())).await?;
         }
         let mut tx = self.store.begin(8, Purpose::Metadata).await?;
-        tx.unlist_orphan(self.store.own_orphans().addr, Orphan::File(id));
+        tx.unlist_orphan(self.store.orphan_list().addr, Orphan::File(id));
         tx.free_inode(id.addr);
         let done = tx.finish().await;
         self.freed_once(Orphan::File(id), done).await
@@ -330,17 +330,17 @@ impl Files {
         if error.kind == Kind::Stopped {
             return Err(error);
         }
-        let own = self.store.own_orphans();
-        let _guard = self.locks.hold(Wish::from(own)).await?;
+        let own = self.store.orphan_list();
+        let _guard = self.locks.acquire(LockId::from(own)).await?;
         let Content::Tree(listed) = self.inodes.current(own).content else { return Ok(()) };
-        let store = Held { store: &self.store, id: own };
+        let store = HeldTree { store: &self.store, id: own };
         let is_listed = tree::get(&store, &listed, &orphan.key()).await?.is_some();
         if is_listed { Err(error) } else { Ok(()) }
     }
 
     /// Takes over what is still listed of slots that nobody lives in: their last host left or was
     /// recovered before all of it was freed, and nobody may ever come there again.
-    pub(crate) async fn adopt_left(&self) -> Result<()> {
+    pub(crate) async fn take_over_free_slots(&self) -> Result<()> {
         for heartbeat in self
             .members
             .region
@@ -375,29 +375,34 @@ impl Files {
         let (_, body) = self.locks.read_lock(at).await?;
         let body = Inode::decode(&body, self.sb.volume, at.plus(1));
         if body.is_ok_and(|body| body.size > 0) {
-            self.adopt_from(group, heartbeat.slot, heartbeat.incarnation.0).await?;
+            self.take_over_orphans(group, heartbeat.slot, heartbeat.incarnation.0).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn adopt_from(&self, group: BlockNo, slot: SlotNo, life: u64) -> Result<()> {
+    pub(crate) async fn take_over_orphans(
+        &self,
+        group: BlockNo,
+        slot: SlotNo,
+        life: u64,
+    ) -> Result<()> {
         // Who died while it joined may have named a group that another host took: what is listed
         // there may be open, or this is our own list.
         if !self.members.is_journal_of(group, slot).await? {
             return Ok(());
         }
-        if let Some(directory) = self.orphan_directory(group).await?
+        if let Some(directory) = self.orphan_list_in(group).await?
             && self.adopt_orphans(directory, slot, life).await? > 0
         {
-            self.reap_own().await?;
+            self.reap_orphans().await?;
         }
         Ok(())
     }
 
     /// The orphan directory in a journal's group, if it was ever initialised.
-    pub(crate) async fn orphan_directory(&self, group: BlockNo) -> Result<Option<FileId>> {
+    pub(crate) async fn orphan_list_in(&self, group: BlockNo) -> Result<Option<FileId>> {
         let addr = group.plus(JOURNAL_ORPHANS);
-        let (lock, _) = self.locks.read_object(addr).await?;
+        let (lock, _) = self.locks.read_inode_lock(addr).await?;
         Ok(lock.map(|l| FileId { addr, birth: l.generation.birth }))
     }
 }

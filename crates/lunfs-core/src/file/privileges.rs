@@ -8,8 +8,8 @@ use lunfs_format::{FileKind, Inode, Tree};
 
 use super::Files;
 use crate::error::{Kind, Result};
-use crate::lock::table::Wish;
-use crate::store::load::Held;
+use crate::lock::table::LockId;
+use crate::store::load::HeldTree;
 use crate::store::{SET_GID, SET_UID, tree};
 use crate::types::{Boxed, FileId};
 
@@ -45,7 +45,7 @@ impl Files {
     /// place, and an earlier `chmod` would leave new contents with old privileges.
     pub fn clear_privileges(&self, file: FileId, writer: Writer) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            let is_bare = match self.locks.read_held(Wish::from(file)).await {
+            let is_bare = match self.locks.shared_if_held(LockId::from(file)).await {
                 Some(_guard) => !self.loses_privileges(file, writer).await?,
                 None => false,
             };
@@ -54,18 +54,18 @@ impl Files {
             }
             self.options.ensure_writable()?;
             let has_capability = 'held: {
-                let _guard = self.locks.hold(Wish::from(file)).await?;
+                let _guard = self.locks.acquire(LockId::from(file)).await?;
                 if !self.loses_privileges(file, writer).await? {
                     break 'held None;
                 }
                 let (body, now) = (self.inodes.current(file), self.device.wall());
                 let mode = writer.leaves(body.mode, body.gid);
                 if mode != body.mode {
-                    self.inodes.inode(file).change(
+                    self.inodes.state(file).change(
                         || self.store.cached_inode(file.addr),
                         |p| (p.body.mode, p.body.ctime) = (mode, now),
                     );
-                    self.inodes.note_dirty();
+                    self.inodes.wake_write_back();
                 }
                 Some(self.has_capability(file, &body).await?)
             };
@@ -98,7 +98,7 @@ impl Files {
         if body.xattrs == Tree::Empty {
             return Ok(false);
         }
-        let store = Held { store: &self.store, id: file };
+        let store = HeldTree { store: &self.store, id: file };
         Ok(tree::get(&store, &body.xattrs, CAPABILITY_KEY).await?.is_some())
     }
 }

@@ -12,42 +12,42 @@ const KNOWN_MAX: usize = 256;
 
 /// The extents of a file that are written to.
 #[derive(Default)]
-pub struct Turns(RefCell<BTreeMap<u64, Arc<RwLock<()>>>>);
+pub struct ExtentGuards(RefCell<BTreeMap<u64, Arc<RwLock<()>>>>);
 
 /// Leave to write to an extent, until it is dropped.
-pub enum Turn {
+pub enum ExtentGuard {
     /// Whole grains of the run that is there.
     Beside { _guard: OwnedRwLockReadGuard<()> },
     /// Whatever it takes.
     Alone(OwnedRwLockWriteGuard<()>),
 }
 
-impl Turns {
+impl ExtentGuards {
     fn of(&self, index: u64) -> Arc<RwLock<()>> {
         let mut known = self.0.borrow_mut();
         if known.len() >= KNOWN_MAX {
-            known.retain(|_, turns| Arc::strong_count(turns) > 1);
+            known.retain(|_, extent_guards| Arc::strong_count(extent_guards) > 1);
         }
         known.entry(index).or_default().clone()
     }
 
     /// A turn beside others.
-    pub async fn beside(&self, index: u64) -> Turn {
-        Turn::Beside { _guard: self.of(index).read_owned().await }
+    pub async fn shared(&self, index: u64) -> ExtentGuard {
+        ExtentGuard::Beside { _guard: self.of(index).read_owned().await }
     }
 
     /// A turn alone.
-    pub async fn alone(&self, index: u64) -> Turn {
-        Turn::Alone(self.of(index).write_owned().await)
+    pub async fn exclusive(&self, index: u64) -> ExtentGuard {
+        ExtentGuard::Alone(self.of(index).write_owned().await)
     }
 }
 
-impl Turn {
+impl ExtentGuard {
     /// Lets others go on beside this one.
-    pub fn share(self) -> Turn {
+    pub fn share(self) -> ExtentGuard {
         match self {
-            Turn::Alone(guard) => Turn::Beside { _guard: guard.downgrade() },
-            Turn::Beside { .. } => self,
+            ExtentGuard::Alone(guard) => ExtentGuard::Beside { _guard: guard.downgrade() },
+            ExtentGuard::Beside { .. } => self,
         }
     }
 }

@@ -57,7 +57,7 @@ impl Handles {
     }
 
     /// A file without a name may be opened only beside a handle that is open already.
-    pub fn must_be_linked(&self, body: &Inode) -> Result<()> {
+    pub fn ensure_linked(&self, body: &Inode) -> Result<()> {
         if body.nlink == 0 && self.all.get() == self.opening.get() {
             return Err(Error::new(Kind::Stale, "the file was deleted"));
         }
@@ -68,9 +68,9 @@ impl Handles {
 /// Files whose bodies were read without their locks and name hosts. `None`: the records did not fit
 /// the body.
 #[derive(Default)]
-pub struct Seen(pub BTreeMap<FileId, Option<Vec<Opener>>>);
+pub struct RemoteOpeners(pub BTreeMap<FileId, Option<Vec<Opener>>>);
 
-impl Seen {
+impl RemoteOpeners {
     /// Takes note of a body that was read without its lock.
     pub fn note(&mut self, file: FileId, body: &Inode) {
         let openers = inline_openers(&body.xattrs);

@@ -7,14 +7,14 @@ use crate::store::tree::{self, NodeStore};
 use crate::types::FileId;
 
 /// Bytes of an extent.
-pub(crate) const EXTENT: u64 = 64 * GRAIN;
+pub(crate) const EXTENT: u64 = 64 * BLOCK_SIZE;
 /// Bytes of a grain.
-pub(crate) const GRAIN: u64 = BLOCK as u64;
+pub(crate) const BLOCK_SIZE: u64 = BLOCK as u64;
 /// Largest size of a file.
 pub(crate) const SIZE_MAX: u64 = lunfs_format::SIZE_MAX;
 /// Part of one extent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
+pub(crate) struct ExtentRange {
     /// Which extent.
     pub index: u64,
     /// First byte in it,
@@ -29,16 +29,16 @@ pub const EMPTY_ENTRY: MapEntry = MapEntry { block: None, zero: false, grains: 1
 pub const MAP_INLINE: usize = 2000;
 
 /// The extents that a byte range touches.
-pub(crate) fn parts(at: u64, len: u64) -> impl Iterator<Item = Part> {
+pub(crate) fn extent_ranges(at: u64, len: u64) -> impl Iterator<Item = ExtentRange> {
     let end = at + len;
     (at / EXTENT..end.div_ceil(EXTENT)).map(move |index| {
         let start = index * EXTENT;
-        Part { index, from: at.max(start) - start, to: end.min(start + EXTENT) - start }
+        ExtentRange { index, from: at.max(start) - start, to: end.min(start + EXTENT) - start }
     })
 }
 
-pub(crate) fn grains(from: u64, to: u64) -> std::ops::Range<u64> {
-    from / GRAIN..to.div_ceil(GRAIN)
+pub(crate) fn block_range(from: u64, to: u64) -> std::ops::Range<u64> {
+    from / BLOCK_SIZE..to.div_ceil(BLOCK_SIZE)
 }
 
 /// The bits of some grains.

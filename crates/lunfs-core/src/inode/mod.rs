@@ -15,11 +15,11 @@ use std::rc::{Rc, Weak};
 use lunfs_format::{FileKind, Inode, Superblock};
 use tokio::sync::{Mutex, Notify};
 
-use self::extent_guards::Turns;
-use self::handles::{Handles, Seen};
+use self::extent_guards::ExtentGuards;
+use self::handles::{Handles, RemoteOpeners};
 use self::page_cache::PageCache;
 use self::state::{InodeState, WriteBackLimits};
-use self::view::Readings;
+use self::view::UnlockedReads;
 use crate::base::Base;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
@@ -41,12 +41,12 @@ pub struct Inodes {
     /// Inodes that are open, dirty or in use.
     pub(crate) states: RefCell<BTreeMap<FileId, Rc<InodeState>>>,
     /// Counts reads without the lock.
-    readings: RefCell<Readings>,
+    readings: RefCell<UnlockedReads>,
     /// Files that other hosts have open for writing.
-    pub(crate) openers_seen: RefCell<Seen>,
+    pub(crate) remote_openers: RefCell<RemoteOpeners>,
     /// The kernel's page cache, if there is one.
     page_cache: OnceCell<Weak<dyn PageCache>>,
-    /// Held during a data flush, so that waiting callers share the next one.
+    /// HeldTree during a data flush, so that waiting callers share the next one.
     flushing: Mutex<()>,
     /// Bounds on pending extents.
     pub(crate) write_back_limits: Cell<WriteBackLimits>,
@@ -66,7 +66,7 @@ impl Inodes {
             store: store.clone(),
             states: RefCell::default(),
             readings: RefCell::default(),
-            openers_seen: RefCell::default(),
+            remote_openers: RefCell::default(),
             page_cache: OnceCell::default(),
             flushing: Mutex::default(),
             write_back_limits: Cell::default(),
@@ -75,7 +75,7 @@ impl Inodes {
     }
 
     /// The file's entry among those in use.
-    pub(crate) fn inode(&self, id: FileId) -> Rc<InodeState> {
+    pub(crate) fn state(&self, id: FileId) -> Rc<InodeState> {
         self.states
             .borrow_mut()
             .entry(id)
@@ -89,8 +89,8 @@ impl Inodes {
                     unlinked: Cell::new(false),
                     unnamed: Cell::new(false),
                     pending: RefCell::new(None),
-                    turns: Turns::default(),
-                    lent: Cell::new(0),
+                    extent_guards: ExtentGuards::default(),
+                    direct_writes: Cell::new(0),
                     elsewhere: Cell::default(),
                 })
             })
@@ -135,7 +135,7 @@ impl Inodes {
 /// Nobody outside has a layer, but for who opened a file on one host that was made a disk on
 /// another one. Nor a void body, but for who still knows a deleted file whose lock could not be
 /// made void yet.
-pub(crate) fn must_be_file(body: &Inode) -> Result<()> {
+pub(crate) fn ensure_file(body: &Inode) -> Result<()> {
     let why = match body.kind {
         FileKind::Layer => "the file was made a disk since it was opened: open it again",
         FileKind::Deleted => "the file was deleted",

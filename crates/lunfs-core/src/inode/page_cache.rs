@@ -17,7 +17,7 @@ use std::rc::{Rc, Weak};
 use lunfs_format::{Lock, LockObject};
 
 use super::Inodes;
-use super::state::Elsewhere;
+use super::state::RemoteChanges;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::Entry;
 use crate::types::{Boxed, FileId};
@@ -62,7 +62,7 @@ impl Inodes {
 
     /// Takes the cached pages back of a file whose lock is about to be released. The caller has no
     /// guard of it, and keeps the answer until the lock is released.
-    pub(crate) async fn take_pages_back(&self, entry: &Entry) -> Option<Box<dyn Any>> {
+    pub(crate) async fn evict_pages(&self, entry: &Entry) -> Option<Box<dyn Any>> {
         if !self.has_pages(entry) {
             return None;
         }
@@ -110,10 +110,10 @@ impl Inodes {
     }
 
     fn count_uncached(&self, file: FileId, count: impl FnOnce(u32) -> u32) {
-        let inode = self.inode(file);
+        let inode = self.state(file);
         let it = inode.elsewhere.get();
         // What was filled before is old.
-        inode.elsewhere.set(Elsewhere {
+        inode.elsewhere.set(RemoteChanges {
             uncached: count(it.uncached),
             changes: it.changes + 1,
             ..it
@@ -133,13 +133,13 @@ impl Inodes {
     pub(crate) fn note_released(&self, entry: &Entry, lock: &Lock) {
         if let Some(inode) = self.states.borrow().get(&file_of(entry)) {
             let elsewhere = inode.elsewhere.get();
-            inode.elsewhere.set(Elsewhere { seen: Some(*lock), ..elsewhere });
+            inode.elsewhere.set(RemoteChanges { seen: Some(*lock), ..elsewhere });
         }
     }
 
     /// An error of kind `Stale` if the file was changed since `changes_elsewhere` was `changes`.
     /// The caller has its guard.
-    pub(crate) fn must_be_unchanged(&self, file: FileId, changes: Option<u64>) -> Result<()> {
+    pub(crate) fn ensure_unchanged(&self, file: FileId, changes: Option<u64>) -> Result<()> {
         match changes {
             Some(changes) if changes == CHANGING || changes != self.changes_elsewhere(file) => {
                 Err(Error::new(Kind::Stale, "another host has changed the file since it was read"))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use lunfs_format::{BlockNo, Holder, Inode, Lock, MapEntry};
 
-use super::extent_guards::Turns;
+use super::extent_guards::ExtentGuards;
 use super::handles::Handles;
 use crate::store::allocate::Reservation;
 use crate::types::FileId;
@@ -32,7 +32,7 @@ impl Default for WriteBackLimits {
 }
 
 /// A changed map entry whose data may not be durable yet.
-pub struct Delta {
+pub struct PendingExtent {
     /// The entry as it will be.
     pub entry: MapEntry,
     /// Space it uses that no transaction knows.
@@ -46,7 +46,7 @@ pub struct Delta {
     pub complete: u64,
 }
 
-impl Delta {
+impl PendingExtent {
     /// Blocks that the file has more once it is in a transaction.
     pub fn growth(&self) -> i64 {
         let reserved = self.reserved.as_ref().map_or(0, |reserved| reserved.len as i64);
@@ -59,7 +59,7 @@ pub struct Pending {
     /// The body as it will be, but for the map.
     pub body: Inode,
     /// Changed map entries by extent.
-    pub deltas: BTreeMap<u64, Delta>,
+    pub extents: BTreeMap<u64, PendingExtent>,
 }
 
 /// A file that this host uses.
@@ -81,18 +81,18 @@ pub struct InodeState {
     /// Changes that are not in a transaction yet.
     pub pending: RefCell<Option<Pending>>,
     /// Who writes to which of its extents.
-    pub turns: Turns,
+    pub extent_guards: ExtentGuards,
     /// Writes that somebody else makes, and may have been answered already.
-    pub lent: Cell<u32>,
+    pub direct_writes: Cell<u32>,
     /// Changes by other hosts.
-    pub elsewhere: Cell<Elsewhere>,
+    pub elsewhere: Cell<RemoteChanges>,
 }
 
 impl InodeState {
     /// Does it have space reserved in the group with this lock?
     pub fn reserves_in(&self, group: BlockNo) -> bool {
         self.pending.borrow().as_ref().is_some_and(|p| {
-            p.deltas
+            p.extents
                 .values()
                 .flat_map(|d| d.reserved.iter().chain(&d.outgrown))
                 .any(|r| r.guard.entry.addr == group)
@@ -102,13 +102,13 @@ impl InodeState {
     /// Blocks that it has more than its body says.
     pub fn growth(&self) -> i64 {
         let pending = self.pending.borrow();
-        pending.as_ref().map_or(0, |p| p.deltas.values().map(Delta::growth).sum())
+        pending.as_ref().map_or(0, |p| p.extents.values().map(PendingExtent::growth).sum())
     }
 
     /// Has this extent another run than any transaction knows?
     pub fn has_moved(&self, index: u64) -> bool {
         let pending = self.pending.borrow();
-        let delta = pending.as_ref().and_then(|p| p.deltas.get(&index));
+        let delta = pending.as_ref().and_then(|p| p.extents.get(&index));
         delta.is_some_and(|delta| delta.reserved.is_some())
     }
 
@@ -120,7 +120,7 @@ impl InodeState {
     /// Is what is pending something else than `written`? If not, it is forgotten.
     pub fn is_changed_from(&self, written: &Inode) -> bool {
         let mut pending = self.pending.borrow_mut();
-        if pending.as_ref().is_some_and(|p| p.deltas.is_empty() && p.body == *written) {
+        if pending.as_ref().is_some_and(|p| p.extents.is_empty() && p.body == *written) {
             *pending = None;
         }
         pending.is_some()
@@ -140,14 +140,14 @@ impl InodeState {
     ) -> T {
         let mut pending = self.pending.borrow_mut();
         let pending =
-            pending.get_or_insert_with(|| Pending { body: current(), deltas: BTreeMap::new() });
+            pending.get_or_insert_with(|| Pending { body: current(), extents: BTreeMap::new() });
         f(pending)
     }
 }
 
 /// What is known of changes by other hosts to a file that is open here.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Elsewhere {
+pub(crate) struct RemoteChanges {
     /// The lock as this host released it, or last read it.
     pub(super) seen: Option<Lock>,
     pub(super) changes: u64,
@@ -155,7 +155,7 @@ pub(crate) struct Elsewhere {
     pub(super) uncached: u32,
 }
 
-impl Elsewhere {
+impl RemoteChanges {
     /// Takes note of the lock as it is on disk. `binds`: its stamp describes the body.
     pub(super) fn note(&mut self, lock: &Lock, binds: bool) {
         let is_same = self.seen.is_none_or(|seen| {

@@ -17,7 +17,7 @@ use super::Inodes;
 use crate::error::{Error, Kind, Result};
 use crate::lock::lvb_matches;
 use crate::lock::state::{Judged, judge};
-use crate::lock::table::{ReadGuard, Wish};
+use crate::lock::table::{LockId, ReadGuard};
 use crate::store::tree::NodeStore;
 use crate::types::FileId;
 
@@ -34,9 +34,9 @@ const COUNTED_MAX: usize = 16_384;
 
 /// How often objects were read without their locks.
 #[derive(Default)]
-pub struct Readings(BTreeMap<FileId, u32>);
+pub struct UnlockedReads(BTreeMap<FileId, u32>);
 
-impl Readings {
+impl UnlockedReads {
     /// Counts one more; true when it is time to take the lock.
     fn is_worth_the_lock(&mut self, id: FileId) -> bool {
         if self.0.len() >= COUNTED_MAX {
@@ -120,11 +120,11 @@ enum Look {
 
 impl Inodes {
     /// An object for reading.
-    async fn view(&self, id: FileId) -> Result<View<'_>> {
-        let wish = Wish::from(id);
+    async fn view_or_acquire(&self, id: FileId) -> Result<View<'_>> {
+        let lock_id = LockId::from(id);
         let (mut torn, mut asked) = (0, 0);
         loop {
-            if let Some(guard) = self.locks.read_held(wish).await {
+            if let Some(guard) = self.locks.shared_if_held(lock_id).await {
                 return Ok(View::held(self, id, guard));
             }
             match self.look_unheld(id).await? {
@@ -132,17 +132,17 @@ impl Inodes {
                     let body = Rc::from(body);
                     return Ok(View { inodes: self, id, body, hold: Hold::Seen { lock } });
                 }
-                Look::Take => drop(self.locks.hold(wish).await?),
+                Look::Take => drop(self.locks.acquire(lock_id).await?),
                 Look::Ask(holder, generation) if asked < ASKED_MAX => {
                     asked += 1;
-                    self.locks.ask_to_read(wish, holder, generation).await?;
+                    self.locks.request_release(lock_id, holder, generation).await?;
                 }
-                Look::Ask(..) => drop(self.locks.hold(wish).await?),
+                Look::Ask(..) => drop(self.locks.acquire(lock_id).await?),
                 Look::Torn if torn < ATTEMPTS_MAX => {
                     torn += 1;
                     self.device.count(|c| c.reads_retried += 1);
                 }
-                Look::Torn => drop(self.locks.hold(wish).await?),
+                Look::Torn => drop(self.locks.acquire(lock_id).await?),
             }
         }
     }
@@ -150,7 +150,7 @@ impl Inodes {
     async fn look_unheld(&self, id: FileId) -> Result<Look> {
         let (lock, bytes) = loop {
             let began = self.members.lives_learned.get();
-            let (lock, bytes) = self.locks.read_object(id.addr).await?;
+            let (lock, bytes) = self.locks.read_inode_lock(id.addr).await?;
             let holder = lock.and_then(|lock| lock.holder);
             // Only what was read after its holder was recovered has what that replay brought.
             if holder.is_none_or(|holder| !self.members.learned_since(holder.slot, began)) {
@@ -184,13 +184,13 @@ impl Inodes {
         if body.kind == FileKind::Deleted {
             return Err(gone());
         }
-        self.openers_seen.borrow_mut().note(id, &body);
+        self.remote_openers.borrow_mut().note(id, &body);
         self.note_lock(id, &lock, binds);
         Ok(Look::Seen(Box::new(body), lock))
     }
 
     /// Runs `read` on a view until what it read is consistent. Errors count only if it was.
-    pub(crate) async fn reading<T>(
+    pub(crate) async fn with_view<T>(
         &self,
         id: FileId,
         mut read: impl AsyncFnMut(&View<'_>) -> Result<T>,
@@ -208,7 +208,7 @@ impl Inodes {
         read: &mut impl AsyncFnMut(&View<'_>) -> Result<T>,
     ) -> Result<T> {
         for _ in 0..ATTEMPTS_MAX {
-            let view = self.view(id).await?;
+            let view = self.view_or_acquire(id).await?;
             let result = read(&view).await;
             if view.is_held() || view.is_valid().await? {
                 return result;
@@ -217,8 +217,8 @@ impl Inodes {
         }
         // Writers are faster than we read: read under the lock.
         loop {
-            drop(self.locks.hold(Wish::from(id)).await?);
-            if let Some(guard) = self.locks.read_held(Wish::from(id)).await {
+            drop(self.locks.acquire(LockId::from(id)).await?);
+            if let Some(guard) = self.locks.shared_if_held(LockId::from(id)).await {
                 return read(&View::held(self, id, guard)).await;
             }
         }

@@ -12,9 +12,9 @@ use lunfs_format::{BlockNo, Content, Inode, LockObject, Tree};
 
 use super::Inodes;
 use super::map::{EMPTY_ENTRY, EXTENT, MAP_INLINE};
-use super::state::{Delta, InodeState, WriteBackLimits};
+use super::state::{InodeState, PendingExtent, WriteBackLimits};
 use crate::error::{Error, Kind, Result};
-use crate::lock::table::{Wish, WriteGuard};
+use crate::lock::table::{LockId, WriteGuard};
 use crate::store::allocate::Purpose;
 use crate::store::tree;
 use crate::types::FileId;
@@ -44,7 +44,7 @@ impl Inodes {
         if !self.states.borrow().get(&id).is_some_and(|i| i.is_dirty()) {
             return Ok(None);
         }
-        self.locks.hold(Wish::from(id)).await.map(Some)
+        self.locks.acquire(LockId::from(id)).await.map(Some)
     }
 
     /// Writes back the pending changes of a file whose guard the caller has: flush, then one or
@@ -59,7 +59,7 @@ impl Inodes {
             // must be there when the record with the new size is durable.
             let grows = pending.body.size > self.store.cached_inode(id.addr).size;
             let below = inode.written.get().filter(|_| grows);
-            pending.deltas.values().map(|d| d.complete).max().max(below)
+            pending.extents.values().map(|d| d.complete).max().max(below)
         };
         if let Some(complete) = newest {
             // A crash before this flush ends may lose the data, but no record points to it yet
@@ -82,21 +82,21 @@ impl Inodes {
 
     /// One transaction of deltas; the last one carries the body. `true`: more are left.
     async fn write_back_some(&self, inode: &InodeState) -> Result<bool> {
-        let deltas = {
+        let extents = {
             let mut pending = inode.pending.borrow_mut();
             let Some(p) = pending.as_mut() else { return Ok(false) };
             let is_cut = p.body.size < self.store.cached_inode(inode.id.addr).size;
-            let keys = p.deltas.keys().copied();
+            let keys = p.extents.keys().copied();
             // A file is cut from its end.
             let mut keys: Vec<u64> = if is_cut { keys.rev().collect() } else { keys.collect() };
             keys.truncate(self.write_back_limits.get().together);
-            keys.iter().filter_map(|k| Some((*k, p.deltas.remove(k)?))).collect()
+            keys.iter().filter_map(|k| Some((*k, p.extents.remove(k)?))).collect()
         };
-        match self.log_deltas(inode, deltas).await {
+        match self.log_deltas(inode, extents).await {
             Ok(more) => Ok(more),
-            Err((deltas, e)) => {
+            Err((extents, e)) => {
                 // What could not be logged stays pending; its space stays reserved.
-                put_back(inode, deltas);
+                put_back(inode, extents);
                 Err(e)
             }
         }
@@ -106,13 +106,13 @@ impl Inodes {
     async fn log_deltas(
         &self,
         inode: &InodeState,
-        mut deltas: Vec<(u64, Delta)>,
-    ) -> std::result::Result<bool, (Vec<(u64, Delta)>, Error)> {
+        mut extents: Vec<(u64, PendingExtent)>,
+    ) -> std::result::Result<bool, (Vec<(u64, PendingExtent)>, Error)> {
         let lock = inode.id.addr;
-        let images = IMAGES_PER_DELTA * deltas.len() as u64 + 8;
+        let images = IMAGES_PER_DELTA * extents.len() as u64 + 8;
         let mut tx = match self.store.begin(images, Purpose::Metadata).await {
             Ok(tx) => tx,
-            Err(e) => return Err((deltas, e)),
+            Err(e) => return Err((extents, e)),
         };
         let mut map = match inode.pending.borrow().as_ref().map(|p| p.body.content.clone()) {
             Some(Content::Tree(map)) => map,
@@ -121,7 +121,7 @@ impl Inodes {
         let mut nodes = 0;
         let mut logged = 0;
         let mut headers = BTreeSet::new();
-        for (index, delta) in &deltas {
+        for (index, delta) in &extents {
             let runs = delta.reserved.iter().map(|r| r.start);
             let runs = runs.chain(delta.replaced.iter().map(|(start, _)| *start));
             headers.extend(runs.filter_map(|start| self.members.geometry().group_of(start)));
@@ -140,28 +140,28 @@ impl Inodes {
             };
             nodes += store.nodes;
             if let Err(e) = done {
-                return Err((deltas, e));
+                return Err((extents, e));
             }
             logged += 1;
         }
-        put_back(inode, deltas.split_off(logged));
-        let blocks = nodes + deltas.iter().map(|(_, delta)| delta.growth()).sum::<i64>();
+        put_back(inode, extents.split_off(logged));
+        let blocks = nodes + extents.iter().map(|(_, delta)| delta.growth()).sum::<i64>();
         let (body, more) = {
             let pending = inode.pending.borrow();
             let p = pending.as_ref().expect("pending until written back");
             let mut body = p.body.clone();
-            if !(deltas.is_empty() && matches!(body.content, Content::Empty | Content::Bytes(_))) {
+            if !(extents.is_empty() && matches!(body.content, Content::Empty | Content::Bytes(_))) {
                 body.content = Content::Tree(map);
             }
             body.blocks = body.blocks.saturating_add_signed(blocks);
-            end_between(&self.store.cached_inode(lock), &mut body, &p.deltas);
-            (body, !p.deltas.is_empty())
+            end_between(&self.store.cached_inode(lock), &mut body, &p.extents);
+            (body, !p.extents.is_empty())
         };
-        for (start, len) in deltas.iter().flat_map(|(_, d)| &d.replaced) {
+        for (start, len) in extents.iter().flat_map(|(_, d)| &d.replaced) {
             tx.free_run(*start, *len);
         }
         if let Err(e) = tx.prepare().await {
-            return Err((deltas, e));
+            return Err((extents, e));
         }
         {
             let mut pending = inode.pending.borrow_mut();
@@ -169,7 +169,7 @@ impl Inodes {
             p.body.content = body.content.clone();
             p.body.blocks = body.blocks;
         }
-        for (_, mut delta) in deltas {
+        for (_, mut delta) in extents {
             if let Some(reserved) = delta.reserved.take() {
                 tx.use_reserved(reserved);
             }
@@ -182,13 +182,13 @@ impl Inodes {
         Ok(more)
     }
 
-    pub(crate) fn note_dirty(&self) {
+    pub(crate) fn wake_write_back(&self) {
         self.dirtied.notify_one();
     }
 
     /// Writes back every file with pending changes, with space from other hosts if need be.
     pub(crate) async fn write_back_with_space(&self) -> Result<()> {
-        self.store.seeking_space(async || self.write_back_dirty().await).await
+        self.store.retry_for_space(async || self.write_back_dirty().await).await
     }
 
     /// Writes back every file with pending changes. An error of one does not keep the others.
@@ -221,7 +221,7 @@ impl Inodes {
     }
 
     /// Writes back the files that have space reserved in this group; `false`: not all could be.
-    pub(crate) async fn write_back_users(&self, group: BlockNo) -> Result<bool> {
+    pub(crate) async fn write_back_group(&self, group: BlockNo) -> Result<bool> {
         let users: Vec<_> = self
             .states
             .borrow()
@@ -255,7 +255,7 @@ impl Inodes {
 /// in between leaves a shorter file, without holes where data was written and without valid grains
 /// beyond its end. One that falls covers what is not taken away yet, and what is below still shows
 /// there: a crash leaves no hole in what remains.
-fn end_between(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, Delta>) {
+fn end_between(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, PendingExtent>) {
     let (Some((first, _)), Some((last, _))) = (left.first_key_value(), left.last_key_value())
     else {
         return;
@@ -269,10 +269,10 @@ fn end_between(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, Delta>) {
 }
 
 /// Makes deltas pending again that no transaction has.
-fn put_back(inode: &InodeState, deltas: Vec<(u64, Delta)>) {
+fn put_back(inode: &InodeState, extents: Vec<(u64, PendingExtent)>) {
     if let Some(pending) = inode.pending.borrow_mut().as_mut() {
-        for (index, delta) in deltas {
-            pending.deltas.entry(index).or_insert(delta);
+        for (index, delta) in extents {
+            pending.extents.entry(index).or_insert(delta);
         }
     }
 }

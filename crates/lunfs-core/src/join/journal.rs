@@ -14,7 +14,7 @@ use crate::lock::lvb_matches;
 use crate::lock::state::{Judged, judge};
 use crate::membership::Intent;
 use crate::membership::liveness::{claim_wait, interval};
-use crate::store::allocate::PEEKS;
+use crate::store::allocate::PEEK_BATCH;
 use crate::volume::Volume;
 
 /// How often a joiner without place for a journal looks for a group that another host let go.
@@ -70,7 +70,7 @@ impl Volume {
         let mut rest = groups.rev();
         let mut place = Place::None;
         loop {
-            let some: Vec<u64> = rest.by_ref().take(PEEKS).collect();
+            let some: Vec<u64> = rest.by_ref().take(PEEK_BATCH).collect();
             if some.is_empty() {
                 return Ok(place);
             }
@@ -126,7 +126,7 @@ impl Volume {
         // A look at all groups of a large volume takes seconds.
         let end = self.device.now() + claim_wait(self.sb.timing);
         for _ in 0..ASK_ROUNDS {
-            to_ask = self.store.ring_for_space(to_ask).await?;
+            to_ask = self.store.request_space(to_ask).await?;
             self.device.sleep_about(pause).await;
             let mut place = self.journal_among(1..self.store.initialised().await?).await?;
             if let Place::Held(index, holder) = place {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use lunfs_format::{BlockNo, Holder, INIT_LIMIT_LOCK, Lock, LockObject, RECORD, Request, Version};
 
 use super::state::{Judged, acquired, deleted, given_back, is_given_on, judge};
-use super::table::{Entry, ReadGuard, Wish, WishKind, WriteGuard};
+use super::table::{Entry, LockId, LockKind, ReadGuard, WriteGuard};
 use super::{Locks, lvb_matches};
 use crate::device::Settled;
 use crate::env::Instant;
@@ -38,10 +38,10 @@ enum Attempt {
 
 impl Locks {
     /// Takes a lock for changing its object, waiting for other hosts if need be.
-    pub(crate) async fn hold(&self, wish: impl Into<Wish>) -> Result<WriteGuard> {
-        let wish = wish.into();
+    pub(crate) async fn acquire(&self, lock_id: impl Into<LockId>) -> Result<WriteGuard> {
+        let lock_id = lock_id.into();
         loop {
-            let entry = self.table.entry(wish.addr, wish.birth, wish.object());
+            let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
             let turn = entry.rw.clone().write_owned();
             let guard = match entry.object {
                 // It is waited for with an end.
@@ -49,7 +49,7 @@ impl Locks {
                 _ => self.lifecycle.unless_interrupted(turn).await?,
             };
             if entry.held.get().is_none() {
-                self.acquire(&entry).await?;
+                self.acquire_on_lun(&entry).await?;
             }
             if !self.table.is_known(&entry) {
                 continue;
@@ -61,24 +61,24 @@ impl Locks {
 
     /// Takes several locks. Misses retry without holding any while they wait; after a few misses
     /// they are taken in address order.
-    pub(crate) async fn hold_all(&self, wishes: &[Wish]) -> Result<Vec<WriteGuard>> {
-        let mut wishes = wishes.to_vec();
-        wishes.sort();
-        wishes.dedup();
+    pub(crate) async fn acquire_all(&self, lock_ids: &[LockId]) -> Result<Vec<WriteGuard>> {
+        let mut lock_ids = lock_ids.to_vec();
+        lock_ids.sort();
+        lock_ids.dedup();
         for _ in 0..MISSES_MAX {
-            for wish in &wishes {
-                drop(self.hold(*wish).await?);
+            for lock_id in &lock_ids {
+                drop(self.acquire(*lock_id).await?);
             }
-            if let Some(guards) = self.try_hold_all(&wishes).await {
+            if let Some(guards) = self.try_acquire_all(&lock_ids).await {
                 return Ok(guards);
             }
         }
         // Files that are held while waiting must have nothing pending: a group they reserved
         // space in could not be released meanwhile (the invariant above).
         let mut guards = Vec::new();
-        for wish in &wishes {
-            let guard = self.hold(*wish).await?;
-            if wish.kind == WishKind::Inode {
+        for lock_id in &lock_ids {
+            let guard = self.acquire(*lock_id).await?;
+            if lock_id.kind == LockKind::Inode {
                 self.protected().write_back(&guard).await?;
             }
             guards.push(guard);
@@ -86,10 +86,10 @@ impl Locks {
         Ok(guards)
     }
 
-    async fn try_hold_all(&self, wishes: &[Wish]) -> Option<Vec<WriteGuard>> {
+    async fn try_acquire_all(&self, lock_ids: &[LockId]) -> Option<Vec<WriteGuard>> {
         let mut guards = Vec::new();
-        for wish in wishes {
-            let entry = self.table.exactly(*wish)?;
+        for lock_id in lock_ids {
+            let entry = self.table.find_exact(*lock_id)?;
             let guard = entry.rw.clone().write_owned().await;
             if !self.table.is_known(&entry) || entry.held.get().is_none() {
                 return None;
@@ -101,8 +101,8 @@ impl Locks {
     }
 
     /// Takes a lock only if that needs no waiting for another host.
-    pub(crate) async fn try_take(&self, wish: Wish) -> Result<Option<ReadGuard>> {
-        let entry = self.table.entry(wish.addr, wish.birth, wish.object());
+    pub(crate) async fn try_acquire_shared(&self, lock_id: LockId) -> Result<Option<ReadGuard>> {
+        let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
         if let Some(guard) = entry.try_read() {
             return Ok(Some(guard));
         }
@@ -119,8 +119,8 @@ impl Locks {
 
     /// Takes a lock for changing its object if no other host holds it. Waits for other tasks of
     /// this host only.
-    pub(crate) async fn try_hold(&self, wish: Wish) -> Result<Option<WriteGuard>> {
-        let entry = self.table.entry(wish.addr, wish.birth, wish.object());
+    pub(crate) async fn try_acquire(&self, lock_id: LockId) -> Result<Option<WriteGuard>> {
+        let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
         let guard = entry.rw.clone().write_owned().await;
         while entry.held.get().is_none() {
             match self.attempt(&entry).await? {
@@ -134,15 +134,18 @@ impl Locks {
 
     /// A read guard if this host holds the lock. Interrupted, it has none: the caller then waits
     /// for the lock itself, which says so.
-    pub(crate) async fn read_held(&self, wish: Wish) -> Option<ReadGuard> {
-        let guard =
-            self.lifecycle.unless_interrupted(self.table.exactly(wish)?.read()).await.ok()??;
+    pub(crate) async fn shared_if_held(&self, lock_id: LockId) -> Option<ReadGuard> {
+        let guard = self
+            .lifecycle
+            .unless_interrupted(self.table.find_exact(lock_id)?.read())
+            .await
+            .ok()??;
         guard.entry.used.set(self.device.now());
         Some(guard)
     }
 
     /// Takes the lock on disk; the caller has the write guard.
-    async fn acquire(&self, entry: &Rc<Entry>) -> Result<()> {
+    async fn acquire_on_lun(&self, entry: &Rc<Entry>) -> Result<()> {
         let mut rung: Option<(Holder, Version, Instant)> = None;
         let mut pause = POLL.0;
         let began = self.device.now();
@@ -205,21 +208,21 @@ impl Locks {
 
     /// Waits until a live holder lets go of an object that we only want to read, or did and took it
     /// again.
-    pub(crate) async fn ask_to_read(
+    pub(crate) async fn request_release(
         &self,
-        wish: Wish,
+        lock_id: LockId,
         holder: Holder,
         generation: Version,
     ) -> Result<()> {
-        let entry = self.table.entry(wish.addr, wish.birth, wish.object());
+        let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
         self.mark_contended(&entry);
-        let mut rung = self.members.ring(holder, &[wish.addr], Request::LetGo).await?;
+        let mut rung = self.members.ring(holder, &[lock_id.addr], Request::LetGo).await?;
         let mut pause = POLL.0;
         let end = self.device.now() + RING_AGAIN;
         while self.device.now() < end {
             self.device.sleep_about(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
-            let (lock, _) = self.read_lock(wish.addr).await?;
+            let (lock, _) = self.read_lock(lock_id.addr).await?;
             let judged = lock
                 .map(|l| judge(&l, self.members.me(), |slot| self.members.known_incarnation(slot)));
             // A holder that was recovered meanwhile stays named: its lock is stale.
@@ -228,7 +231,7 @@ impl Locks {
                 return Ok(());
             }
             if !rung {
-                rung = self.members.ring(holder, &[wish.addr], Request::LetGo).await?;
+                rung = self.members.ring(holder, &[lock_id.addr], Request::LetGo).await?;
             }
             self.members.recover_holder_if_dead(holder).await?;
         }
@@ -237,7 +240,7 @@ impl Locks {
 
     async fn attempt(&self, entry: &Rc<Entry>) -> Result<Attempt> {
         let (lock, body) = match entry.object {
-            LockObject::Inode => self.read_object(entry.addr).await?,
+            LockObject::Inode => self.read_inode_lock(entry.addr).await?,
             _ => match self.read_lock(entry.addr).await? {
                 (None, _) => return Err(Error::damaged(entry.addr, "a lock is always here")),
                 found => found,

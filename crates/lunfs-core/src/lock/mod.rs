@@ -98,7 +98,7 @@ impl Locks {
     }
 
     /// Makes a lock that this host has just initialised on disk known as held.
-    pub(crate) fn adopt_new(&self, addr: BlockNo, lock: Lock) {
+    pub(crate) fn insert_new(&self, addr: BlockNo, lock: Lock) {
         self.table.forget(addr);
         let entry = self.table.entry(addr, lock.generation.birth, lock.object);
         entry.held.set(Some(lock));
@@ -124,7 +124,7 @@ impl Locks {
     /// The same of an object that may be gone. `None`: something else is here, because the object
     /// was deleted and its place serves again. A lock that is damaged is not that: whoever took it
     /// for a deleted file would answer "gone", or leave an orphan where it is.
-    pub(crate) async fn read_object(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
+    pub(crate) async fn read_inode_lock(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
         let bytes = self.device.read(addr, 2).await?;
         let lock = match Lock::decode(&bytes[..RECORD], self.sb.volume, addr) {
             Ok(lock) => Some(lock),

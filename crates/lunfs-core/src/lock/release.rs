@@ -14,7 +14,7 @@ use tokio::sync::OwnedRwLockWriteGuard;
 
 use super::Locks;
 use super::state::{RELEASE, ReleaseStep, released};
-use super::table::{Entry, Wish, WishKind, WriteGuard};
+use super::table::{Entry, LockId, LockKind, WriteGuard};
 use crate::error::{Kind, Result};
 
 /// How often a group that is to be given up is looked at for changes to write back.
@@ -49,13 +49,13 @@ impl Locks {
             |lock: &Lock| lock.holder == Some(self.members.me()) && lock.generation.count > 1;
         let Some(lock) = lock.filter(is_ours) else { return Ok(None) };
         let kind = match lock.object {
-            LockObject::Group => WishKind::Group,
-            LockObject::Inode => WishKind::Inode,
-            LockObject::System => WishKind::System,
+            LockObject::Group => LockKind::Group,
+            LockObject::Inode => LockKind::Inode,
+            LockObject::System => LockKind::System,
             LockObject::Journal => return Ok(None),
         };
-        let wish = Wish { addr, birth: lock.generation.birth, kind };
-        match self.hold(wish).await {
+        let lock_id = LockId { addr, birth: lock.generation.birth, kind };
+        match self.acquire(lock_id).await {
             Ok(guard) => Ok(Some(guard.entry)),
             Err(e) if e.kind == Kind::Stopped => Err(e),
             Err(_) => Ok(None),

@@ -181,12 +181,15 @@ mod tests {
         let (me, other) = (holder(1, 1), holder(2, 5));
         let mine = acquired(&prepared(7, other, 1), me, 2);
         let given = released(&mine, me.slot, Some(other), Lvb::default(), 3);
-        let later = released(&given, other.slot, None, Lvb::default(), 4);
-        assert!(is_given_on(&given, me, &later));
+        let merge_schedule = released(&given, other.slot, None, Lvb::default(), 4);
+        assert!(is_given_on(&given, me, &merge_schedule));
         assert!(!is_given_on(&given, me, &mine), "an older one");
         assert!(!is_given_on(&given, me, &Lock { nonce: 9, ..given }), "another one of that time");
         assert!(!is_given_on(&mine, me, &given), "it was still ours");
-        let next = Lock { generation: Version { birth: 8, ..later.generation }, ..later };
+        let next = Lock {
+            generation: Version { birth: 8, ..merge_schedule.generation },
+            ..merge_schedule
+        };
         assert!(!is_given_on(&given, me, &next), "another object's");
     }
 

@@ -134,8 +134,8 @@ impl Table {
     }
 
     /// The entry of the lock that is meant.
-    pub fn exactly(&self, wish: Wish) -> Option<Rc<Entry>> {
-        self.entries.borrow().get(&(wish.addr, wish.birth)).cloned()
+    pub fn find_exact(&self, lock_id: LockId) -> Option<Rc<Entry>> {
+        self.entries.borrow().get(&(lock_id.addr, lock_id.birth)).cloned()
     }
 
     pub(super) fn is_known(&self, entry: &Rc<Entry>) -> bool {
@@ -211,18 +211,18 @@ impl Table {
 
 /// Which lock an operation wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Wish {
+pub struct LockId {
     /// Its address.
     pub addr: BlockNo,
     /// Birth of the object that is meant.
     pub birth: u64,
     /// What it covers.
-    pub kind: WishKind,
+    pub kind: LockKind,
 }
 
 /// What a wished lock covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WishKind {
+pub enum LockKind {
     /// A file.
     Inode,
     /// A group.
@@ -231,18 +231,18 @@ pub enum WishKind {
     System,
 }
 
-impl From<FileId> for Wish {
-    fn from(id: FileId) -> Wish {
-        Wish { addr: id.addr, birth: id.birth, kind: WishKind::Inode }
+impl From<FileId> for LockId {
+    fn from(id: FileId) -> LockId {
+        LockId { addr: id.addr, birth: id.birth, kind: LockKind::Inode }
     }
 }
 
-impl Wish {
+impl LockId {
     pub(super) fn object(self) -> LockObject {
         match self.kind {
-            WishKind::Inode => LockObject::Inode,
-            WishKind::Group => LockObject::Group,
-            WishKind::System => LockObject::System,
+            LockKind::Inode => LockObject::Inode,
+            LockKind::Group => LockObject::Group,
+            LockKind::System => LockObject::System,
         }
     }
 }

@@ -38,7 +38,7 @@ use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::file::Files;
 use crate::file::attributes::Edit;
-use crate::inode::{Inodes, must_be_file};
+use crate::inode::{Inodes, ensure_file};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
 use crate::lock::table::WriteGuard;
@@ -127,15 +127,15 @@ impl FileLocks {
         })
     }
 
-    fn range_lock(&self, wish: &RangeRequest) -> RangeLock {
+    fn range_lock(&self, request: &RangeRequest) -> RangeLock {
         RangeLock {
-            first: wish.first,
-            last: wish.last,
-            lock_owner: LockOwner { host: self.members.me(), id: wish.id },
-            handle: wish.handle,
-            pid: wish.pid,
-            call: wish.call,
-            mode: wish.mode,
+            first: request.first,
+            last: request.last,
+            lock_owner: LockOwner { host: self.members.me(), id: request.id },
+            handle: request.handle,
+            pid: request.pid,
+            call: request.call,
+            mode: request.mode,
             state: RangeState::Held,
         }
     }
@@ -144,11 +144,11 @@ impl FileLocks {
     pub fn lock_range<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeRequest,
+        request: &'a RangeRequest,
         turn: &'a Rc<Turn>,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
-            let lock = self.range_lock(wish);
+            let lock = self.range_lock(request);
             self.lock_owners.borrow_mut().begin(file, &lock, turn);
             let done = self.ask_until_had(file, &lock, turn).await;
             if self.lock_owners.borrow_mut().end(file, turn) {
@@ -266,11 +266,11 @@ impl FileLocks {
     pub fn unlock_range<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeRequest,
+        request: &'a RangeRequest,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
-            let range = self.range_lock(wish);
-            if !self.lock_owners.borrow().has(file, wish.id, wish.call) {
+            let range = self.range_lock(request);
+            if !self.lock_owners.borrow().has(file, request.id, request.call) {
                 return Ok(());
             }
             match self.change_range_locks(file, |table| table.unlock(&range)).await {
@@ -301,10 +301,10 @@ impl FileLocks {
     pub fn find_range_lock<'a>(
         &'a self,
         file: FileId,
-        wish: &'a RangeRequest,
+        request: &'a RangeRequest,
     ) -> Boxed<'a, Result<Option<RangeLock>>> {
         Box::pin(async move {
-            let lock = self.range_lock(wish);
+            let lock = self.range_lock(request);
             let mut seen = BTreeSet::new();
             loop {
                 let first = |table: &mut RangeLocks| {
@@ -343,9 +343,9 @@ impl FileLocks {
     ) -> Result<T> {
         self.store
             .with_space(async || {
-                let held = self.locks.hold(file).await;
+                let held = self.locks.acquire(file).await;
                 let guard = match held
-                    .and_then(|it| must_be_file(&self.inodes.current(file)).map(|()| it))
+                    .and_then(|it| ensure_file(&self.inodes.current(file)).map(|()| it))
                 {
                     Err(e) if e.kind == Kind::Stale => {
                         self.lock_owners.borrow_mut().forget(file);
@@ -386,7 +386,7 @@ impl FileLocks {
             (RangeLock::key(number).to_vec(), lock.map(|lock| lock.encode().to_vec()))
         };
         let mut edits: Vec<Edit> = old.changes_to(new).into_iter().map(edit).collect();
-        if edits.is_empty() || self.files.edit_inside(file, &edits).await? {
+        if edits.is_empty() || self.files.edit_inline(file, &edits).await? {
             return Ok(());
         }
         // Nodes take space, which must not be what accepted writes need. What is new comes first:
@@ -425,7 +425,7 @@ impl FileLocks {
     }
 
     /// Another host says that it granted something to a program of this one.
-    pub(crate) fn look_at_ranges(&self, locks: &[lunfs_format::BlockNo]) {
+    pub(crate) fn wake_waiters(&self, locks: &[lunfs_format::BlockNo]) {
         for file in self.lock_owners.borrow().files_at(locks) {
             if !self.lock_owners.borrow().wake(file) {
                 // To one that has given up meanwhile: it must not stay in the way.

@@ -202,14 +202,14 @@ impl LockOwners {
     fn waits_for(&self, lock_owner: LockOwner) -> Vec<LockOwner> {
         let mut others = Vec::new();
         for of in self.files.values() {
-            let waits = |(turn, wish): &&(Rc<Turn>, RangeLock)| {
-                wish.lock_owner == lock_owner
+            let waits = |(turn, request): &&(Rc<Turn>, RangeLock)| {
+                request.lock_owner == lock_owner
                     && turn.number().is_some()
                     && turn.state.get() == State::Open
             };
-            for (_, wish) in of.turns.iter().filter(waits) {
+            for (_, request) in of.turns.iter().filter(waits) {
                 let held = of.own.iter().filter(|(_, lock)| lock.state == RangeState::Held);
-                let blocks = held.filter(|(_, lock)| conflict(lock, wish));
+                let blocks = held.filter(|(_, lock)| conflict(lock, request));
                 others.extend(blocks.map(|(_, lock)| lock.lock_owner));
             }
         }

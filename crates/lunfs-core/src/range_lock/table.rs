@@ -106,27 +106,27 @@ impl RangeLocks {
     }
 
     /// What a request has to wait for.
-    pub fn in_the_way<'a>(&'a self, wish: &'a RangeLock) -> impl Iterator<Item = &'a RangeLock> {
+    pub fn in_the_way<'a>(&'a self, request: &'a RangeLock) -> impl Iterator<Item = &'a RangeLock> {
         let settled = self.entries.values().filter(|lock| lock.state != RangeState::Waiting);
-        settled.filter(|lock| conflict(lock, wish))
+        settled.filter(|lock| conflict(lock, request))
     }
 
     /// Before anything is asked for: `flock` gives up the lock that it changes, as everywhere, so
     /// that two that both want to raise theirs do not wait for each other.
-    pub fn prepare(&mut self, wish: &RangeLock) {
-        let is_changed = |lock: &RangeLock| is_held_by(lock, wish) && lock.mode != wish.mode;
-        if wish.call == LockCall::Flock {
+    pub fn prepare(&mut self, request: &RangeLock) {
+        let is_changed = |lock: &RangeLock| is_held_by(lock, request) && lock.mode != request.mode;
+        if request.call == LockCall::Flock {
             self.entries.retain(|_, lock| !is_changed(lock));
         }
     }
 
     /// A lock owner has the lock from now on, in place of what it had there.
-    pub fn lock(&mut self, wish: &RangeLock) {
-        self.unlock(wish);
-        let mut lock = RangeLock { state: RangeState::Held, ..*wish };
+    pub fn lock(&mut self, request: &RangeLock) {
+        self.unlock(request);
+        let mut lock = RangeLock { state: RangeState::Held, ..*request };
         let is_one = |other: &RangeLock| {
-            let is_alike = (other.mode, other.handle) == (wish.mode, wish.handle);
-            is_held_by(other, wish) && is_alike && touch(other, wish)
+            let is_alike = (other.mode, other.handle) == (request.mode, request.handle);
+            is_held_by(other, request) && is_alike && touch(other, request)
         };
         let mut number = None;
         for (joined, other) in self.entries.extract_if(.., |_, other| is_one(other)) {
@@ -162,9 +162,9 @@ impl RangeLocks {
     }
 
     /// A request that has to wait; returns its number.
-    pub fn queue(&mut self, wish: &RangeLock) -> u64 {
+    pub fn queue(&mut self, request: &RangeLock) -> u64 {
         let number = self.next_number();
-        self.entries.insert(number, RangeLock { state: RangeState::Waiting, ..*wish });
+        self.entries.insert(number, RangeLock { state: RangeState::Waiting, ..*request });
         number
     }
 
@@ -175,12 +175,13 @@ impl RangeLocks {
 
     /// Makes a lock of a request that was granted; `false`: it was not.
     pub fn take(&mut self, number: u64) -> bool {
-        let Some(wish) = self.get(number).filter(|lock| lock.state == RangeState::Granted) else {
+        let Some(request) = self.get(number).filter(|lock| lock.state == RangeState::Granted)
+        else {
             return false;
         };
-        let wish = *wish;
+        let request = *request;
         self.withdraw(number);
-        self.lock(&wish);
+        self.lock(&request);
         true
     }
 
@@ -190,9 +191,9 @@ impl RangeLocks {
         let waiting: Vec<(u64, RangeLock)> =
             self.iter().filter(waits).map(|(number, lock)| (number, *lock)).collect();
         let mut granted = Vec::new();
-        for (number, wish) in waiting {
-            if self.in_the_way(&wish).next().is_none() {
-                self.entries.insert(number, RangeLock { state: RangeState::Granted, ..wish });
+        for (number, request) in waiting {
+            if self.in_the_way(&request).next().is_none() {
+                self.entries.insert(number, RangeLock { state: RangeState::Granted, ..request });
                 granted.push(number);
             }
         }

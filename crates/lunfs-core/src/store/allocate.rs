@@ -23,11 +23,11 @@ use self::shares::Kept;
 use super::Store;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
-use crate::lock::table::{ReadGuard, Wish, WishKind};
+use crate::lock::table::{LockId, LockKind, ReadGuard};
 
 /// Groups read in one search for a free one, and at once.
 const SEARCH_MAX: usize = 4096;
-pub(crate) const PEEKS: usize = 32;
+pub(crate) const PEEK_BATCH: usize = 32;
 /// How long a search in vain is not repeated, unless there are more groups. Who needs space asks
 /// the hosts that have it meanwhile.
 const VAIN: Duration = Duration::from_secs(1);
@@ -355,9 +355,9 @@ impl Store {
         }
     }
 
-    fn group_wish(&self, index: u64) -> Wish {
+    fn group_lock(&self, index: u64) -> LockId {
         let addr = self.members.geometry().group_start(index);
-        Wish { addr, birth: 0, kind: WishKind::Group }
+        LockId { addr, birth: 0, kind: LockKind::Group }
     }
 
     /// Takes one more group that nobody holds, with a place for this.
@@ -384,7 +384,7 @@ impl Store {
                     return Ok(true);
                 }
             }
-            (rest, count) = (behind, (2 * count).min(PEEKS));
+            (rest, count) = (behind, (2 * count).min(PEEK_BATCH));
         }
         Ok(false)
     }
@@ -392,9 +392,11 @@ impl Store {
     /// Takes a group after a look at it, if nobody was faster.
     async fn take_if_free(&self, index: u64, look: Result<bool>) -> Result<bool> {
         let taken = match look {
-            Ok(true) => {
-                self.locks.try_take(self.group_wish(index)).await.map(|guard| guard.is_some())
-            }
+            Ok(true) => self
+                .locks
+                .try_acquire_shared(self.group_lock(index))
+                .await
+                .map(|guard| guard.is_some()),
             look => look,
         };
         let mut alloc = self.alloc.borrow_mut();
@@ -458,15 +460,15 @@ impl Store {
     /// volume has no more, or another host is at it and `wait` is not allowed.
     pub(crate) async fn extend_init_limit(&self, wait: bool) -> Result<bool> {
         let at = lunfs_format::INIT_LIMIT_LOCK;
-        let wish = Wish { addr: at, birth: 0, kind: WishKind::System };
+        let lock_id = LockId { addr: at, birth: 0, kind: LockKind::System };
         let seen = self.initialised().await?;
         if seen >= self.sb.group_count {
             return Ok(false);
         }
         let guard = if wait {
-            self.locks.hold(wish).await?
+            self.locks.acquire(lock_id).await?
         } else {
-            match self.locks.try_hold(wish).await? {
+            match self.locks.try_acquire(lock_id).await? {
                 Some(guard) => guard,
                 None => return Ok(false),
             }

@@ -21,7 +21,7 @@ impl Store {
     }
 
     /// Forgets nodes while there are too many.
-    pub(crate) async fn forget_loop(&self) -> Result<()> {
+    pub(crate) async fn evict_loop(&self) -> Result<()> {
         let crowded = self.cache.borrow().crowded.clone();
         let mut first = 0;
         loop {
@@ -48,7 +48,7 @@ impl Store {
         let Some(_guard) = entry.read().await else { return };
         // Of what is not in place yet the disk has an older image.
         let journal = self.journal();
-        let may_go = |at: BlockNo| is_due(at) && journal.is_in_place(at);
+        let may_go = |at: BlockNo| is_due(at) && journal.is_checkpointed(at);
         let gone = self.cache.borrow_mut().forget_nodes(lock, may_go);
         self.device.count(|c| c.nodes_forgotten += gone);
     }

@@ -41,14 +41,14 @@ pub struct Revoked(pub BlockNo);
 
 /// What has been finished but is not in a record yet.
 #[derive(Default)]
-struct Compound {
+struct RunningTransaction {
     /// Blocks with the generation of the lock that covers each.
     blocks: BTreeMap<BlockNo, (BlockNo, Version)>,
     revokes: BTreeSet<BlockNo>,
     freed: Vec<Freed>,
 }
 
-impl Compound {
+impl RunningTransaction {
     fn is_empty(&self) -> bool {
         self.blocks.is_empty() && self.revokes.is_empty() && self.freed.is_empty()
     }
@@ -83,7 +83,7 @@ pub struct Journal {
     headers: [BlockNo; 2],
     ring_start: BlockNo,
     ring_blocks: u64,
-    running: RefCell<Compound>,
+    running: RefCell<RunningTransaction>,
     admitted: Cell<u64>,
     /// Blocks of the record that is being written.
     flying: Cell<u64>,
@@ -199,7 +199,7 @@ impl Journal {
                 return Ok(Admission { journal: self.clone(), blocks });
             }
             self.starved.set(true);
-            self.wanted.set(self.wanted.get().max(self.mark()));
+            self.wanted.set(self.wanted.get().max(self.last_sequence()));
             self.work.notify_one();
             either(progress, device.until_stopped()).await;
             device.wait_for_lease().await?;
@@ -228,13 +228,13 @@ impl Journal {
     }
 
     /// Number of the compound that holds everything finished so far.
-    pub fn mark(&self) -> u64 {
+    pub fn last_sequence(&self) -> u64 {
         self.closed.get() + u64::from(!self.running.borrow().is_empty())
     }
 
     /// Waits until everything finished so far is durable.
     pub async fn commit(&self, device: &Device) -> Result<()> {
-        self.commit_to(device, self.mark()).await
+        self.commit_to(device, self.last_sequence()).await
     }
 
     /// Waits until compound `mark` is durable.
@@ -268,7 +268,7 @@ impl Journal {
     }
 
     /// Does the disk have the newest image of this block in its place?
-    pub fn is_in_place(&self, at: BlockNo) -> bool {
+    pub fn is_checkpointed(&self, at: BlockNo) -> bool {
         let is_newer = self.running.borrow().blocks.contains_key(&at)
             || self.in_flight.borrow().contains(&at)
             || self.dirty.borrow().contains_key(&at);
@@ -284,12 +284,12 @@ impl Journal {
     }
 
     /// The lock of a new inode was written, and not flushed: the next record waits for that.
-    pub fn follows_lock(&self, device: &Device) {
+    pub fn order_after_lock_write(&self, device: &Device) {
         self.lock_written.set(Some(device.flushes_begun()));
     }
 
     /// Waits for work.
-    pub async fn worked(&self) {
+    pub async fn wait_for_work(&self) {
         self.work.notified().await;
     }
 
@@ -407,7 +407,7 @@ impl Journal {
     }
 
     /// Waits until a durable record has freed space.
-    pub async fn freed(&self) {
+    pub async fn wait_for_freed(&self) {
         self.has_freed.notified().await;
     }
 
@@ -440,7 +440,7 @@ impl Journal {
 
     /// Writes in place what the given locks cover, and flushes: their bodies may then be read by
     /// whoever gets the locks (R6). Everything finished under them must be durable.
-    pub async fn place_locks(&self, device: &Device, locks: &BTreeSet<BlockNo>) -> Result<()> {
+    pub async fn checkpoint_locks(&self, device: &Device, locks: &BTreeSet<BlockNo>) -> Result<()> {
         self.to_place.borrow_mut().extend(locks);
         let placing = self.begin_placing(device).await;
         let mut wanted = self.to_place.take();

@@ -15,14 +15,14 @@ use crate::lock::table::Entry;
 use crate::types::FileId;
 
 /// The nodes of an object whose guard the caller has.
-pub(crate) struct Held<'v> {
+pub(crate) struct HeldTree<'v> {
     /// The volume.
     pub store: &'v Store,
     /// The object.
     pub id: FileId,
 }
 
-impl NodeStore for Held<'_> {
+impl NodeStore for HeldTree<'_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<lunfs_format::Node>> {
         self.store.node_of(self.id.addr, at).await
     }
@@ -173,7 +173,7 @@ impl Store {
     }
 
     /// An entry from the disk: nothing is read, written or freed where it cannot point to.
-    pub(crate) fn checked(&self, entry: MapEntry) -> Result<MapEntry> {
+    pub(crate) fn validate_entry(&self, entry: MapEntry) -> Result<MapEntry> {
         if let Some(start) = entry.block {
             self.check_run(start, u64::from(entry.grains))?;
         }

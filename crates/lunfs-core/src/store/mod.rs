@@ -16,7 +16,7 @@ use lunfs_format::{SlotNo, Superblock};
 use tokio::sync::Mutex;
 
 use self::allocate::Allocator;
-use self::allocate::reclaim::Fruitless;
+use self::allocate::reclaim::FailedSearch;
 use self::cache::Cache;
 use self::journal::Journal;
 use crate::base::Base;
@@ -55,7 +55,7 @@ pub struct Store {
     journal: OnceCell<Rc<Journal>>,
     /// This host's orphan list, once it has joined.
     orphan_list: OnceCell<FileId>,
-    /// Held while orphans are being freed.
+    /// HeldTree while orphans are being freed.
     pub(crate) reaping: Mutex<()>,
     /// Counts transactions that gave a layer a further child.
     pub(crate) layers_shared: Cell<u64>,
@@ -64,7 +64,7 @@ pub struct Store {
     /// The operation being polled must not use root's reserve.
     is_for_user: Cell<bool>,
     /// The last search for space that failed.
-    space_sought: Mutex<Fruitless>,
+    failed_search: Mutex<FailedSearch>,
 }
 
 impl Store {
@@ -85,7 +85,7 @@ impl Store {
             layers_shared: Cell::default(),
             privileges_lost: Cell::default(),
             is_for_user: Cell::default(),
-            space_sought: Mutex::default(),
+            failed_search: Mutex::default(),
         })
     }
 
@@ -109,20 +109,20 @@ impl Store {
         self.journal.get().expect("a mounted volume has a journal")
     }
 
-    pub(crate) fn own_orphans(&self) -> FileId {
+    pub(crate) fn orphan_list(&self) -> FileId {
         *self.orphan_list.get().expect("a mounted volume has an orphan directory")
     }
 
     /// Does our own list have anything that may be freed now?
     pub(crate) fn has_orphans(&self) -> bool {
-        let own = self.own_orphans();
+        let own = self.orphan_list();
         self.locks.table.get(own.addr).is_some_and(|e| e.held().is_some())
             && self.cached_inode(own.addr).size > 0
     }
 
     /// A finished transaction took privileges from a file.
     pub(crate) fn note_lost_privileges(&self) {
-        self.privileges_lost.set(self.journal().mark());
+        self.privileges_lost.set(self.journal().last_sequence());
     }
 
     /// Privileges are lost rarely, and writes come all the time: those of any file are waited for,

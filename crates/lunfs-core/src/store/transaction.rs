@@ -20,7 +20,7 @@ use super::orphan::Orphan;
 use super::tree::{self, NodeStore, NodeStoreMut};
 use super::{SET_IDS, Store};
 use crate::error::{Error, Kind, Result};
-use crate::lifecycle::others_first;
+use crate::lifecycle::yield_now;
 use crate::lock::table::{ReadGuard, WriteGuard};
 
 /// Images that one operation may need beyond those it names: headers of groups and the path in
@@ -63,7 +63,7 @@ impl Store {
     pub(crate) async fn begin(&self, blocks: u64, purpose: Purpose) -> Result<Transaction<'_>> {
         // Where all is cached, a task of thousands of transactions would never wait for anything,
         // and this host has to heartbeat.
-        others_first().await;
+        yield_now().await;
         let admission = self.journal().admit(&self.device, blocks + SLACK).await?;
         Ok(Transaction {
             store: self,
@@ -269,10 +269,10 @@ impl<'v> Transaction<'v> {
         if self.listed.is_empty() && self.unlisted.is_empty() {
             return Ok(());
         }
-        let own = self.store.own_orphans();
+        let own = self.store.orphan_list();
         // Last of all guards, and its holder waits for nothing but the disk. It lasts until the
         // changes are in the cache, which is when this transaction is dropped.
-        let guard = self.store.locks.hold(own).await?;
+        let guard = self.store.locks.acquire(own).await?;
         let listed = std::mem::take(&mut self.listed);
         let unlisted = std::mem::take(&mut self.unlisted);
         let mut bodies: BTreeMap<BlockNo, Inode> = BTreeMap::new();

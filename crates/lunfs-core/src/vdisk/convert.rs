@@ -43,7 +43,7 @@ impl Disks {
         if !self.file_locks.range_locks(file).await?.is_empty() {
             return Err(Error::new(Kind::Busy, "a program has locked the file"));
         }
-        let guards = self.locks.hold_all(&[dir.into(), file.into()]).await?;
+        let guards = self.locks.acquire_all(&[dir.into(), file.into()]).await?;
         self.inodes.write_back_all(&guards).await?;
         if self.dirs.find_held(dir, name).await? != Some(file) {
             return Err(Error::new(Kind::NotFound, "the file was replaced meanwhile"));
@@ -51,23 +51,23 @@ impl Disks {
         self.must_be_adoptable(file).await?;
         if matches!(self.inodes.current(file).content, Content::Bytes(_)) {
             // A layer has a map and no bytes in its inode.
-            self.data.move_out(&self.inodes.inode(file), file).await?;
+            self.data.convert_inline(&self.inodes.state(file), file).await?;
             self.inodes.write_back_all(&guards).await?;
         }
-        let mut parent = self.dirs.opened(dir)?;
+        let mut parent = self.dirs.open_dir(dir)?;
         let body = self.inodes.current(file);
         let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
         let reserved = self.store.reserve(2, Purpose::New).await?;
         let disk = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.dirs.init_lock(&reserved).await?;
         self.dirs.insert(&mut tx, &mut parent, name, disk, FileKind::File).await?;
-        tx.put_inode(dir.addr, parent.into_body());
+        tx.put_inode(dir.addr, parent.into_inode());
         tx.put_new_inode(reserved, disk_of(&body, file));
         tx.put_inode(file.addr, layer_of(body, disk));
         tx.prepare().await?;
-        self.locks.adopt_new(disk.addr, lock);
+        self.locks.insert_new(disk.addr, lock);
         tx.apply();
-        self.inodes.inode(disk).top.set(Some(file));
+        self.inodes.state(disk).top.set(Some(file));
         Ok(disk)
     }
 

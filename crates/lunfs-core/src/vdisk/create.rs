@@ -12,7 +12,7 @@ use crate::chain::take_guard;
 use crate::directory::Directories;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::edit;
-use crate::lock::table::Wish;
+use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
 use crate::types::{Attr, Boxed, FileId, FileKind, New};
@@ -32,12 +32,12 @@ impl Disks {
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            Directories::checked_name(name)?;
+            Directories::validate_name(name)?;
             Self::checked_disk(&new, size)?;
             let made = self
                 .store
                 .with_space(async || {
-                    let guard = self.locks.hold(Wish::from(dir)).await?;
+                    let guard = self.locks.acquire(LockId::from(dir)).await?;
                     self.inodes.write_back(&guard).await?;
                     self.make_disk(dir, name, &new, (size, None)).await
                 })
@@ -56,7 +56,7 @@ impl Disks {
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            Directories::checked_name(name)?;
+            Directories::validate_name(name)?;
             Self::checked_disk(&new, 0)?;
             let made = self
                 .store
@@ -79,10 +79,10 @@ impl Disks {
         // A merge may put another layer in its place between the look and the guards.
         loop {
             let below = self.named(source, snapshot).await?.ok_or_else(|| no_snapshot(snapshot))?;
-            let wishes = [dir.into(), source.into(), below.into()];
-            let guards = match self.locks.hold_all(&wishes).await {
+            let lock_ids = [dir.into(), source.into(), below.into()];
+            let guards = match self.locks.acquire_all(&lock_ids).await {
                 Err(e) if e.kind == Kind::Stale => {
-                    drop(self.locks.hold(dir).await?);
+                    drop(self.locks.acquire(dir).await?);
                     self.is_layer_lost(source, snapshot, below.into()).await?;
                     continue;
                 }
@@ -107,7 +107,7 @@ impl Disks {
         name: &[u8],
         new: &New,
     ) -> Result<FileId> {
-        let (mut guards, top) = self.chains.hold_disk_and(source, Some(dir)).await?;
+        let (mut guards, top) = self.chains.lock_disk_and(source, Some(dir)).await?;
         if self.inodes.current(source).nlink == 0 {
             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
         }
@@ -118,7 +118,7 @@ impl Disks {
         let clone = self.disk_in(&mut tx, (dir, name), new, below).await?;
         tx.prepare().await?;
         for (id, lock) in clone {
-            self.locks.adopt_new(id.addr, lock);
+            self.locks.insert_new(id.addr, lock);
         }
         self.apply_with_tops(tx, vec![raised]);
         self.share_merged(source, clone[0].0);
@@ -140,7 +140,7 @@ impl Disks {
     }
 
     async fn named(&self, source: FileId, snapshot: &[u8]) -> Result<Option<FileId>> {
-        let _guard = self.locks.hold(source).await?;
+        let _guard = self.locks.acquire(source).await?;
         Ok(self.snapshot_held(source, snapshot).await?.map(|found| found.layer.into()))
     }
 
@@ -162,7 +162,7 @@ impl Disks {
         let made = self.disk_in(&mut tx, (dir, name), new, (size, below)).await?;
         tx.prepare().await?;
         for (id, lock) in made {
-            self.locks.adopt_new(id.addr, lock);
+            self.locks.insert_new(id.addr, lock);
         }
         tx.apply();
         Ok(made[0].0)
@@ -177,7 +177,7 @@ impl Disks {
         new: &New,
         (size, mut below): (u64, Option<(FileId, Inode)>),
     ) -> Result<[(FileId, Lock); 2]> {
-        let mut parent = self.dirs.opened(dir)?;
+        let mut parent = self.dirs.open_dir(dir)?;
         if self.dirs.find_held(dir, name).await?.is_some() {
             return Err(Kind::Exists.into());
         }
@@ -194,13 +194,13 @@ impl Disks {
             top: Some(top_id.into()),
             size: 0,
             content: Content::Empty,
-            ..self.dirs.new_body(dir, new)
+            ..self.dirs.new_inode(dir, new)
         };
         let mut store = tx.tree(id.addr);
         edit(&mut store, &mut body.xattrs, &inherited.attributes).await?;
         body.blocks = body.blocks.saturating_add_signed(store.nodes);
         self.dirs.insert(tx, &mut parent, name, id, FileKind::File).await?;
-        tx.put_inode(dir.addr, parent.into_body());
+        tx.put_inode(dir.addr, parent.into_inode());
         tx.put_new_inode(file, body);
         if let Some((below, body)) = &mut below {
             self.count_depth(*below, body).await?;

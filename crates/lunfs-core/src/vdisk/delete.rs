@@ -19,16 +19,16 @@ impl Disks {
     /// Has a layer freed that nobody refers to any more.
     pub(super) fn reap_if_unused(&self, id: FileId, body: &Inode) {
         if body.layer.names == 0 && body.layer.children == 0 {
-            self.inodes.inode(id).unlinked.set(true);
+            self.inodes.state(id).unlinked.set(true);
             self.files.reap_if_closed(id);
         }
     }
 
     /// Gives up all layers of a deleted disk.
-    pub(crate) async fn give_up_layers(&self, disk: FileId) -> Result<()> {
+    pub(crate) async fn release_layers(&self, disk: FileId) -> Result<()> {
         loop {
             let found = {
-                let _guard = self.locks.hold(disk).await?;
+                let _guard = self.locks.acquire(disk).await?;
                 let body = self.inodes.current(disk);
                 if body.top.is_none() {
                     return Ok(());
@@ -48,7 +48,7 @@ impl Disks {
 
     /// `false`: a snapshot came meanwhile.
     async fn give_up_top(&self, disk: FileId) -> Result<bool> {
-        let (guard, id, top) = self.chains.hold_disk(disk).await?;
+        let (guard, id, top) = self.chains.lock_disk(disk).await?;
         is_nameless(disk, &self.inodes.current(disk))?;
         if self.first_snapshot(disk).await?.is_some() {
             return Ok(false);
@@ -71,9 +71,9 @@ impl Disks {
     }
 
     /// Takes the reference of a layer that is being freed to the one below it.
-    pub(crate) async fn leave_below(&self, id: FileId) -> Result<()> {
+    pub(crate) async fn release_backing(&self, id: FileId) -> Result<()> {
         let below = {
-            let _guard = self.locks.hold(id).await?;
+            let _guard = self.locks.acquire(id).await?;
             let body = self.inodes.current(id);
             if body.kind != FileKind::Layer {
                 return Ok(());
@@ -86,7 +86,7 @@ impl Disks {
             FileId::from(below)
         };
         let guards =
-            self.locks.hold_all(&[id.into(), below.into()]).await.map_err(|e| match e.kind {
+            self.locks.acquire_all(&[id.into(), below.into()]).await.map_err(|e| match e.kind {
                 Kind::Stale => Error::damaged(id.addr.plus(1), "the layer below it is gone"),
                 _ => e,
             })?;
@@ -104,7 +104,7 @@ impl Disks {
         tx.finish().await?;
         drop(guards);
         if lower.layer.children == 1 {
-            self.chains.later.borrow_mut().fork_ended();
+            self.chains.merge_schedule.borrow_mut().fork_ended();
         }
         self.reap_if_unused(below, &lower);
         Ok(())

@@ -18,9 +18,9 @@ use lunfs_format::MapEntry;
 
 use super::Disks;
 use super::moment::{Moment, Page, Run, Runs, Still, Walk};
-use crate::chain::lookup::{Note, Stack, shown_below};
+use crate::chain::lookup::{Chain, Collector, blocks_below_limit};
 use crate::error::Result;
-use crate::inode::map::{EXTENT, GRAIN};
+use crate::inode::map::{BLOCK_SIZE, EXTENT};
 use crate::types::{Boxed, FileId};
 
 /// A run of bytes that may differ from what it was.
@@ -52,7 +52,7 @@ impl Run for Change {
 #[derive(Default)]
 struct Written(u64);
 
-impl Note for Written {
+impl Collector for Written {
     fn add(&mut self, grains: u64, entry: &MapEntry, _: u64, _: usize) {
         self.0 |= entry.mask & grains;
     }
@@ -70,7 +70,7 @@ struct Own {
 /// One of two moments.
 struct Side {
     /// The layers that the other one has not.
-    own: Stack,
+    own: Chain,
     /// Bytes up to which it shows what both have, as far as the new one reaches.
     limit: u64,
     size: u64,
@@ -80,12 +80,12 @@ struct Side {
 struct Fork {
     old: Side,
     new: Side,
-    shared: Stack,
+    shared: Chain,
 }
 
 impl Fork {
     fn of(old: &Still, new: &Still) -> Fork {
-        let (above, below) = (old.stack.layers(), new.stack.layers());
+        let (above, below) = (old.chain.layers(), new.chain.layers());
         let known: BTreeMap<FileId, usize> = above.iter().map(|it| it.id).zip(0..).collect();
         // Below the first layer that both have, both have all.
         let meet = below.iter().position(|layer| known.contains_key(&layer.id));
@@ -94,15 +94,15 @@ impl Fork {
             None => [above.len(), below.len()],
         };
         let side = |still: &Still, from: usize| Side {
-            own: still.stack.part(&still.stack.layers()[..from]),
-            limit: still.stack.layers().get(from).map_or(0, |layer| layer.limit.min(new.size)),
+            own: still.chain.part(&still.chain.layers()[..from]),
+            limit: still.chain.layers().get(from).map_or(0, |layer| layer.limit.min(new.size)),
             size: still.size,
         };
         let (before, now) = (side(old, from_old), side(new, from_new));
         // All that shows on either side.
         let shared = match before.limit > now.limit {
-            true => old.stack.part(&above[from_old..]),
-            false => new.stack.part(&below[from_new..]),
+            true => old.chain.part(&above[from_old..]),
+            false => new.chain.part(&below[from_new..]),
         };
         Fork { old: before, new: now, shared }
     }
@@ -147,7 +147,7 @@ impl Fork {
 
 /// Grains of an extent that end at or below a byte.
 fn whole_below(index: u64, byte: u64) -> u64 {
-    shown_below(index, byte / GRAIN * GRAIN)
+    blocks_below_limit(index, byte / BLOCK_SIZE * BLOCK_SIZE)
 }
 
 impl Disks {
@@ -182,7 +182,7 @@ impl Disks {
                 let gap = walk.next;
                 walk.skip_to(self.next_apart(fork, gap).await?);
                 if size > fork.old.size {
-                    let added = (gap * EXTENT).max(fork.old.size / GRAIN * GRAIN);
+                    let added = (gap * EXTENT).max(fork.old.size / BLOCK_SIZE * BLOCK_SIZE);
                     let hole = |at, len| Change { at, len, has_data: false };
                     found.add(added, walk.next * EXTENT, hole);
                 }
@@ -203,7 +203,8 @@ impl Disks {
         let each = || blocks.clone().zip(old.iter().copied().zip(new.iter().copied()));
         let mut shared = vec![0; old.len()];
         if each().any(|(index, (old, new))| fork.needs_shared(index, old, new)) {
-            let looked = self.chains.look_below::<Written>(&fork.shared, blocks.clone()).await?;
+            let looked =
+                self.chains.resolve_extents::<Written>(&fork.shared, blocks.clone()).await?;
             for (data, shown) in shared.iter_mut().zip(looked) {
                 *data = shown.found()?.0;
             }
@@ -212,8 +213,8 @@ impl Disks {
         for ((index, (old, new)), shared) in each().zip(shared) {
             let (changed, data) = fork.judge(index, old, new, shared);
             for grain in (0..u64::from(u64::BITS)).filter(|grain| changed >> grain & 1 == 1) {
-                let (at, has_data) = (index * EXTENT + grain * GRAIN, data >> grain & 1 == 1);
-                found.add(at, at + GRAIN, |at, len| Change { at, len, has_data });
+                let (at, has_data) = (index * EXTENT + grain * BLOCK_SIZE, data >> grain & 1 == 1);
+                found.add(at, at + BLOCK_SIZE, |at, len| Change { at, len, has_data });
             }
             is_blank &= old.data | new.data | shared == 0;
         }
@@ -221,9 +222,9 @@ impl Disks {
     }
 
     async fn own_of(&self, side: &Side, blocks: Range<u64>) -> Result<Vec<Own>> {
-        let looked = self.chains.look_below::<Written>(&side.own, blocks).await?;
+        let looked = self.chains.resolve_extents::<Written>(&side.own, blocks).await?;
         let own = looked.into_iter().map(|shown| {
-            let shared = shown.missing & shown_below(shown.index, side.limit);
+            let shared = shown.missing & blocks_below_limit(shown.index, side.limit);
             Ok(Own { data: shown.found()?.0, shared })
         });
         own.collect()

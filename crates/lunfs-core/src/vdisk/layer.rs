@@ -14,8 +14,8 @@ impl Disks {
     /// another one from being put above it, they are counted.
     pub(super) async fn count_depth(&self, id: FileId, body: &mut Inode) -> Result<()> {
         if body.layer.depth >= LAYERS_MAX {
-            let stack = self.chains.stack_from(id, body.layer.below, body.layer.visible).await?;
-            body.layer.depth = u32::try_from(stack.ids().len()).unwrap_or(u32::MAX);
+            let chain = self.chains.chain_from(id, body.layer.below, body.layer.visible).await?;
+            body.layer.depth = u32::try_from(chain.ids().len()).unwrap_or(u32::MAX);
         }
         Ok(())
     }
@@ -33,7 +33,7 @@ impl Disks {
         }
         let disk = below.and_then(|(_, body)| body.layer.disk);
         let hints = below.map_or(Tree::Empty, |(id, body)| {
-            ancestors::listing([id.into()].into_iter().chain(ancestors::listed(body)))
+            ancestors::encode_hints([id.into()].into_iter().chain(ancestors::listed(body)))
         });
         let below = below.map(|(id, _)| LayerRef::from(id));
         Ok(Inode {

@@ -6,9 +6,9 @@ use lunfs_format::MapEntry;
 
 use super::Disks;
 use super::moment::{Moment, Page, Run, Runs, Still, Walk};
-use crate::chain::lookup::Note;
+use crate::chain::lookup::Collector;
 use crate::error::Result;
-use crate::inode::map::{EXTENT, GRAIN};
+use crate::inode::map::{BLOCK_SIZE, EXTENT};
 use crate::types::Boxed;
 
 /// Grains of an extent.
@@ -63,7 +63,7 @@ impl Default for Grains {
     }
 }
 
-impl Note for Grains {
+impl Collector for Grains {
     fn add(&mut self, grains: u64, entry: &MapEntry, _: u64, depth: usize) {
         for (grain, said) in (0..).zip(&mut self.0).filter(|(grain, _)| grains >> grain & 1 == 1) {
             let start = entry.block.filter(|_| entry.mask >> grain & 1 == 1);
@@ -85,7 +85,7 @@ impl Disks {
                     while let Some(blocks) = walk.region(found.list.len()) {
                         if self.map_region(&still, blocks, &mut found).await? {
                             let gap = walk.next;
-                            let said = self.next_said(&[&still.stack], gap).await?;
+                            let said = self.next_said(&[&still.chain], gap).await?;
                             walk.skip_to(said);
                             found.add(gap * EXTENT, walk.next * EXTENT, |at, len| Mapped {
                                 at,
@@ -109,12 +109,12 @@ impl Disks {
         found: &mut Runs<Mapped>,
     ) -> Result<bool> {
         let mut is_blank = true;
-        for shown in self.chains.look_below::<Grains>(&still.stack, blocks).await? {
+        for shown in self.chains.resolve_extents::<Grains>(&still.chain, blocks).await? {
             let start = shown.index * EXTENT;
             for (grain, said) in (0..).zip(shown.found()?.0) {
                 is_blank &= said.is_none();
-                let from = start + grain * GRAIN;
-                found.add(from, from + GRAIN, |at, len| {
+                let from = start + grain * BLOCK_SIZE;
+                found.add(from, from + BLOCK_SIZE, |at, len| {
                     let place = |place| place + (at - from);
                     let said = said.map(|it| Said { place: it.place.map(place), ..it });
                     Mapped { at, len, said }

@@ -163,8 +163,8 @@ impl Disks {
 
     /// The guards of some objects; `None`: one of them is gone.
     async fn hold_layers(&self, ids: &[FileId]) -> Result<Option<Vec<WriteGuard>>> {
-        let wishes: Vec<_> = ids.iter().map(|id| (*id).into()).collect();
-        match self.locks.hold_all(&wishes).await {
+        let lock_ids: Vec<_> = ids.iter().map(|id| (*id).into()).collect();
+        match self.locks.acquire_all(&lock_ids).await {
             Err(e) if e.kind == Kind::Stale => Ok(None),
             held => held.map(Some),
         }

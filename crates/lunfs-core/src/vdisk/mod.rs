@@ -7,7 +7,7 @@
 //! | `snapshot` | freezing, listing and deleting snapshots |
 //! | `rollback` | making a disk what it was at one of them |
 //! | `read` | reading a snapshot in place |
-//! | `stack` | what shows from the layers below |
+//! | `chain` | what shows from the layers below |
 //! | `ancestors` | which these are, as a hint |
 //! | `moment` | a disk as it is now or was at a snapshot, with all its layers |
 //! | `changes` | what may differ between two moments |
@@ -84,7 +84,7 @@ pub struct Disks {
     files: Rc<Files>,
     dirs: Rc<Directories>,
     file_locks: Rc<FileLocks>,
-    /// Held during a merge.
+    /// HeldTree during a merge.
     merging: Mutex<()>,
     /// By disk: the layers that merges changed since this host acquired its lock.
     merged: RefCell<BTreeMap<BlockNo, BTreeSet<BlockNo>>>,
@@ -133,17 +133,17 @@ impl Disks {
     ) -> Boxed<'a, Result<bool>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
-            let guard = self.locks.hold(disk).await?;
+            let guard = self.locks.acquire(disk).await?;
             if self.inodes.current(disk).top.is_none() {
                 return Ok(true);
             }
             drop(guard);
-            let guards = self.chains.hold_disk(disk).await?;
+            let guards = self.chains.lock_disk(disk).await?;
             let user = self.inodes.current(disk).user;
             // Only under a mark of ours: a rollback takes away the mark, and it means both.
             let before = self
                 .inodes
-                .inode(disk)
+                .state(disk)
                 .used_before
                 .get()
                 .filter(|_| user == Some(self.members.me()));
@@ -151,7 +151,7 @@ impl Disks {
             if last.is_some_and(|last| !users.iter().flatten().any(|user| last.contains(user))) {
                 return Ok(false);
             }
-            self.chains.use_disk(disk).await?;
+            self.chains.become_user(disk).await?;
             drop(guards);
             self.data.fsync(disk).await?;
             Ok(true)
@@ -161,8 +161,8 @@ impl Disks {
     /// Says so if another host uses a disk.
     pub fn is_used_elsewhere(&self, disk: FileId) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            let _guard = self.locks.hold(disk).await?;
-            self.chains.used_by_nobody_else(&self.inodes.current(disk)).await
+            let _guard = self.locks.acquire(disk).await?;
+            self.chains.ensure_no_other_user(&self.inodes.current(disk)).await
         })
     }
 }

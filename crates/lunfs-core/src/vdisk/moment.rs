@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::Disks;
 use super::snapshot::no_snapshot;
-use crate::chain::lookup::{REGION, Stack};
+use crate::chain::lookup::{Chain, REGION};
 use crate::error::Result;
 use crate::inode::map::EXTENT;
 use crate::lock::table::{ReadGuard, WriteGuard};
@@ -38,7 +38,7 @@ pub struct Page<T> {
 
 /// All layers of a disk at a moment, from above.
 pub(super) struct Still {
-    pub stack: Stack,
+    pub chain: Chain,
     /// Bytes of the disk then.
     pub size: u64,
     /// Of a snapshot.
@@ -131,19 +131,19 @@ impl Disks {
         let disks = [Some(moment.disk), other.map(|(disk, _)| disk)];
         let (guards, still) = match moment.snapshot {
             Some(name) => {
-                let wishes: Vec<_> = disks.into_iter().flatten().map(Into::into).collect();
-                let guards = self.locks.hold_all(&wishes).await?;
+                let lock_ids: Vec<_> = disks.into_iter().flatten().map(Into::into).collect();
+                let guards = self.locks.acquire_all(&lock_ids).await?;
                 (guards, self.moment_of(moment.disk, name).await?)
             }
             None => {
-                let (guards, top) = self.chains.hold_disk_and(moment.disk, disks[1]).await?;
-                self.chains.use_disk(moment.disk).await?;
+                let (guards, top) = self.chains.lock_disk_and(moment.disk, disks[1]).await?;
+                self.chains.become_user(moment.disk).await?;
                 for guard in guards.iter().filter(|guard| guard.entry.addr == top.addr) {
                     self.inodes.write_back(guard).await?;
                 }
-                let (stack, size) =
-                    (self.chains.stack_with(top).await?, self.inodes.current(top).size);
-                (guards, Still { stack, size, origin: None })
+                let (chain, size) =
+                    (self.chains.chain_with_top(top).await?, self.inodes.current(top).size);
+                (guards, Still { chain, size, origin: None })
             }
         };
         let other = match other {
@@ -157,17 +157,17 @@ impl Disks {
         self.chains.top_of(disk)?;
         let found = self.snapshot_held(disk, name).await?;
         let found = found.ok_or_else(|| no_snapshot(name))?;
-        let stack = self.stack_of_snapshot(disk, found.layer, found.size).await?;
+        let chain = self.stack_of_snapshot(disk, found.layer, found.size).await?;
         // For itself: a look at all of a disk must not push out what its guest needs.
-        let stack = Stack::default().part(stack.layers());
-        Ok(Still { stack, size: found.size, origin: Some(found.origin.into()) })
+        let chain = Chain::default().part(chain.layers());
+        Ok(Still { chain, size: found.size, origin: Some(found.origin.into()) })
     }
 
     /// The first extent from one on of which any of these stacks says something.
-    pub(super) async fn next_said(&self, stacks: &[&Stack], from: u64) -> Result<Option<u64>> {
+    pub(super) async fn next_said(&self, cached: &[&Chain], from: u64) -> Result<Option<u64>> {
         let mut first = None;
-        for stack in stacks {
-            let next = self.chains.indices_below(stack, from, 1).await?.first().copied();
+        for chain in cached {
+            let next = self.chains.backing_extents(chain, from, 1).await?.first().copied();
             first = first.into_iter().chain(next).min();
         }
         Ok(first)

@@ -7,10 +7,10 @@ use std::rc::Rc;
 
 use super::Disks;
 use super::snapshot::no_snapshot;
-use crate::chain::lookup::Stack;
+use crate::chain::lookup::Chain;
 use crate::error::{Kind, Result};
 use crate::inode::map::SIZE_MAX;
-use crate::lock::table::Wish;
+use crate::lock::table::LockId;
 use crate::types::{Boxed, FileId};
 
 impl Disks {
@@ -25,17 +25,17 @@ impl Disks {
     ) -> Boxed<'a, Result<Vec<u8>>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
-            let guard = match self.locks.read_held(Wish::from(disk)).await {
+            let guard = match self.locks.shared_if_held(LockId::from(disk)).await {
                 Some(guard) => guard,
-                None => self.locks.hold(disk).await?.downgrade(),
+                None => self.locks.acquire(disk).await?.downgrade(),
             };
             let found = self.snapshot_held(disk, name).await?;
             let found = found.ok_or_else(|| no_snapshot(name))?;
             let len = (len as u64).min(found.size.saturating_sub(at.min(SIZE_MAX)));
             let mut out = vec![0; usize::try_from(len).map_err(|_| Kind::TooLong)?];
             if !out.is_empty() {
-                let stack = self.stack_of_snapshot(disk, found.layer, found.size).await?;
-                self.data.read_stack(&stack, at, &mut out).await?;
+                let chain = self.stack_of_snapshot(disk, found.layer, found.size).await?;
+                self.data.read_chain(&chain, at, &mut out).await?;
             }
             drop(guard);
             // R1: what was read is given only by a host whose lease is open.
@@ -50,13 +50,13 @@ impl Disks {
         disk: FileId,
         layer: lunfs_format::LayerRef,
         size: u64,
-    ) -> Result<Rc<Stack>> {
+    ) -> Result<Rc<Chain>> {
         let id = FileId::from(layer);
-        if let Some((_, stack)) = self.chains.stacks.borrow().get(&id) {
-            return Ok(stack.clone());
+        if let Some((_, chain)) = self.chains.cached.borrow().get(&id) {
+            return Ok(chain.clone());
         }
-        let stack = Rc::new(self.chains.stack_from(disk, Some(layer), size).await?);
-        self.chains.keep_stack(id, disk.addr, &stack);
-        Ok(stack)
+        let chain = Rc::new(self.chains.chain_from(disk, Some(layer), size).await?);
+        self.chains.cache_chain(id, disk.addr, &chain);
+        Ok(chain)
     }
 }

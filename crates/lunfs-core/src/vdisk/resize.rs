@@ -24,7 +24,7 @@ impl Disks {
             self.store
                 .with_space(async || {
                     loop {
-                        let (guard, id, top) = self.chains.hold_disk(disk).await?;
+                        let (guard, id, top) = self.chains.lock_disk(disk).await?;
                         if self.inodes.current(disk).nlink == 0 {
                             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
                         }
@@ -52,7 +52,7 @@ impl Disks {
             if body.user.is_some_and(|user| user != self.members.me()) {
                 // Not waited for: who has it may himself wait for the disk.
                 let top =
-                    body.top.and_then(|top| self.locks.table.exactly(FileId::from(top).into()));
+                    body.top.and_then(|top| self.locks.table.find_exact(FileId::from(top).into()));
                 lent.extend(top.and_then(|top| top.try_write()));
                 lent.push(guard);
             }

@@ -42,7 +42,7 @@ impl Disks {
         if body.nlink == 0 {
             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
         }
-        self.chains.used_by_nobody_else(&body).await?;
+        self.chains.ensure_no_other_user(&body).await?;
         self.is_closed_here(disk)?;
         // What is pending of the disk and of the layer would be put over what is made here. What
         // is pending of the old top goes with it, without a place that it may not find.
@@ -53,7 +53,7 @@ impl Disks {
         }
         self.put_top_on(disk, top, below).await?;
         drop(guards);
-        let old = self.inodes.inode(top);
+        let old = self.inodes.state(top);
         old.unlinked.set(true);
         self.files.reap_if_closed(top);
         Ok(())
@@ -69,7 +69,7 @@ impl Disks {
     ) -> Result<(Vec<WriteGuard>, FileId, FileId)> {
         loop {
             let layer = self.layer_of(disk, name).await?;
-            let (guards, top) = match self.chains.hold_disk_and(disk, Some(layer.into())).await {
+            let (guards, top) = match self.chains.lock_disk_and(disk, Some(layer.into())).await {
                 Err(e) if e.kind == Kind::Stale => {
                     self.is_layer_lost(disk, name, layer).await?;
                     continue;
@@ -116,11 +116,11 @@ impl Disks {
         // From here on nothing waits: who opened the disk meanwhile has the old one, and whoever
         // does it later gets the new one.
         self.is_closed_here(disk)?;
-        *self.inodes.inode(old).pending.borrow_mut() = None;
-        self.locks.adopt_new(new.addr, lock);
+        *self.inodes.state(old).pending.borrow_mut() = None;
+        self.locks.insert_new(new.addr, lock);
         tx.apply();
-        self.chains.forget_stack(old.addr);
-        self.inodes.inode(disk).top.set(Some(new));
+        self.chains.invalidate_chain(old.addr);
+        self.inodes.state(disk).top.set(Some(new));
         Ok(())
     }
 }

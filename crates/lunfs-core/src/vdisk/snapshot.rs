@@ -15,10 +15,10 @@ use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp};
 
 use super::Disks;
 use super::layer::list_if_loose;
-use crate::chain::{ancestors, table_of, take_guard};
+use crate::chain::{ancestors, snapshot_table, take_guard};
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::transaction::Transaction;
 use crate::store::tree;
 use crate::types::{Boxed, FileId};
@@ -75,7 +75,7 @@ impl Disks {
     pub fn snapshot_all<'a>(&'a self, all: &'a [(FileId, &'a [u8])]) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            all.iter().try_for_each(|(_, name)| checked_name(name))?;
+            all.iter().try_for_each(|(_, name)| validate_name(name))?;
             if all.len() > DISKS_AT_ONCE_MAX {
                 let why = format!("{DISKS_AT_ONCE_MAX} disks can be frozen together at most");
                 return Err(Error::new(Kind::Invalid, why));
@@ -91,7 +91,7 @@ impl Disks {
     /// Freezes the tops under their names.
     async fn freeze_all(&self, all: &[(FileId, &[u8])]) -> Result<()> {
         let disks: Vec<FileId> = all.iter().map(|(disk, _)| *disk).collect();
-        let (mut guards, tops) = self.chains.hold_disks(&disks, None).await?;
+        let (mut guards, tops) = self.chains.lock_disks(&disks, None).await?;
         let old: Result<Vec<_>> = tops.iter().map(|top| take_guard(&mut guards, *top)).collect();
         let old = old?;
         for (disk, name) in all {
@@ -144,10 +144,10 @@ impl Disks {
         // place to the old top: who syncs the disk from now on looks at the new one only.
         let lock = self.dirs.init_lock(&made).await?;
         let mut top = self.new_layer(frozen.size, Some((old, &frozen)))?;
-        if let Some((_, stack)) = self.chains.stacks.borrow().get(&old) {
+        if let Some((_, chain)) = self.chains.cached.borrow().get(&old) {
             // What is known is better than what was listed once.
-            let below = [old].into_iter().chain(stack.ids()).map(LayerRef::from);
-            top.xattrs = ancestors::listing(below);
+            let below = [old].into_iter().chain(chain.ids()).map(LayerRef::from);
+            top.xattrs = ancestors::encode_hints(below);
         }
         tx.put_new_inode(made, top);
         frozen.layer.frozen = true;
@@ -157,7 +157,7 @@ impl Disks {
             let created = self.device.wall();
             let (layer, origin) = (old.into(), old.into());
             let value = Snapshot { layer, size: frozen.size, created, origin }.encode();
-            let mut table = table_of(&mut body);
+            let mut table = snapshot_table(&mut body);
             let mut store = tx.tree(disk.addr);
             tree::insert(&mut store, &mut table, SNAPSHOTS_INLINE, name, &value).await?;
             body.blocks = body.blocks.saturating_add_signed(store.nodes);
@@ -171,12 +171,12 @@ impl Disks {
     /// Makes a prepared transaction visible that gives disks new tops.
     pub(super) fn apply_with_tops(&self, tx: Transaction<'_>, raised: Vec<Raised>) {
         for Raised { new, lock, .. } in &raised {
-            self.locks.adopt_new(new.addr, *lock);
+            self.locks.insert_new(new.addr, *lock);
         }
         tx.apply();
         for Raised { disk, old, frozen, new, .. } in raised {
-            self.chains.raise_stack((old, frozen), new);
-            self.inodes.inode(disk).top.set(Some(new));
+            self.chains.push_top((old, frozen), new);
+            self.inodes.state(disk).top.set(Some(new));
         }
     }
 
@@ -184,7 +184,7 @@ impl Disks {
     pub fn snapshots(&self, disk: FileId) -> Boxed<'_, Result<Vec<SnapshotStatus>>> {
         Box::pin(async move {
             self.inodes
-                .reading(disk, async |view| {
+                .with_view(disk, async |view| {
                     if view.body.top.is_none() {
                         return Err(Error::new(Kind::Invalid, "it is a plain file, not a disk"));
                     }
@@ -234,7 +234,7 @@ impl Disks {
         layer: LayerRef,
     ) -> Result<bool> {
         let id = FileId::from(layer);
-        let guards = match self.locks.hold_all(&[disk.into(), id.into()]).await {
+        let guards = match self.locks.acquire_all(&[disk.into(), id.into()]).await {
             Err(e) if e.kind == Kind::Stale => return self.is_layer_lost(disk, name, layer).await,
             other => other?,
         };
@@ -244,7 +244,7 @@ impl Disks {
         }
         let (mut body, mut frozen) = (self.inodes.current(disk), self.inodes.current(id));
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        let mut table = table_of(&mut body);
+        let mut table = snapshot_table(&mut body);
         let mut store = tx.tree(disk.addr);
         tree::remove(&mut store, &mut table, SNAPSHOTS_INLINE, name).await?;
         body.blocks = body.blocks.saturating_add_signed(store.nodes);
@@ -257,7 +257,7 @@ impl Disks {
         tx.put_inode(disk.addr, body);
         tx.put_inode(id.addr, frozen.clone());
         tx.finish().await?;
-        self.chains.forget_stack(id.addr);
+        self.chains.invalidate_chain(id.addr);
         drop(guards);
         self.reap_if_unused(id, &frozen);
         Ok(true)
@@ -266,7 +266,7 @@ impl Disks {
     /// The layer that a snapshot of a disk names. Without the disk's guard a merge may put another
     /// one in its place.
     pub(super) async fn layer_of(&self, disk: FileId, name: &[u8]) -> Result<LayerRef> {
-        let _guard = self.locks.hold(disk).await?;
+        let _guard = self.locks.acquire(disk).await?;
         self.chains.top_of(disk)?;
         let found = self.snapshot_held(disk, name).await?;
         Ok(found.ok_or_else(|| no_snapshot(name))?.layer)
@@ -279,7 +279,7 @@ impl Disks {
         name: &[u8],
         layer: LayerRef,
     ) -> Result<bool> {
-        let _guard = self.locks.hold(disk).await?;
+        let _guard = self.locks.acquire(disk).await?;
         if self.snapshot_held(disk, name).await?.map(|found| found.layer) != Some(layer) {
             return Ok(false);
         }
@@ -292,16 +292,16 @@ impl Disks {
         disk: FileId,
         name: &[u8],
     ) -> Result<Option<Snapshot>> {
-        let table = table_of(&mut self.inodes.current(disk));
-        let store = Held { store: &self.store, id: disk };
+        let table = snapshot_table(&mut self.inodes.current(disk));
+        let store = HeldTree { store: &self.store, id: disk };
         let value = tree::get(&store, &table, name).await?;
         value.map(|value| decode(disk, &value)).transpose()
     }
 
     /// The first snapshot of a disk whose guard the caller has.
     pub(super) async fn first_snapshot(&self, disk: FileId) -> Result<Option<(Vec<u8>, LayerRef)>> {
-        let table = table_of(&mut self.inodes.current(disk));
-        let store = Held { store: &self.store, id: disk };
+        let table = snapshot_table(&mut self.inodes.current(disk));
+        let store = HeldTree { store: &self.store, id: disk };
         let found = tree::scan(&store, &table, Bound::Unbounded, 1).await?;
         let first = found.into_iter().next();
         first.map(|(name, value)| Ok((name.into_vec(), decode(disk, &value)?.layer))).transpose()
@@ -314,7 +314,7 @@ pub(super) fn no_snapshot(name: &[u8]) -> Error {
     Error::new(Kind::NotFound, format!("the disk has no snapshot \"{name}\""))
 }
 
-fn checked_name(name: &[u8]) -> Result<()> {
+fn validate_name(name: &[u8]) -> Result<()> {
     if name.is_empty() || name.iter().any(|byte| matches!(byte, 0 | b'/' | b'@')) {
         return Err(Error::new(Kind::Invalid, "not a name of a snapshot"));
     }

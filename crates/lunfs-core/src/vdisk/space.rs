@@ -16,7 +16,7 @@ use lunfs_format::{Inode, LayerRef};
 
 use super::Disks;
 use crate::chain::LAYERS_MAX;
-use crate::chain::ancestors::Ahead;
+use crate::chain::ancestors::ReadAhead;
 use crate::error::{Error, Result};
 use crate::types::{Boxed, FileId};
 
@@ -58,7 +58,7 @@ impl Disks {
         Box::pin(async move {
             self.store
                 .with_space(async || {
-                    let (guard, top, top_guard) = self.chains.hold_disk(disk).await?;
+                    let (guard, top, top_guard) = self.chains.lock_disk(disk).await?;
                     let _guards = (guard.downgrade(), top_guard.downgrade());
                     self.count_space(disk, top).await
                 })
@@ -97,7 +97,7 @@ impl Disks {
         names: &BTreeMap<FileId, Vec<u8>>,
     ) -> Result<BTreeMap<FileId, Counted>> {
         let above = self.inodes.current(top);
-        let (mut ahead, mut below) = (Ahead::new(&above), above.layer.below);
+        let (mut ahead, mut below) = (ReadAhead::new(&above), above.layer.below);
         let (mut layers, mut is_lone) = (BTreeMap::new(), true);
         while let Some(layer) = below {
             if layers.len() > LAYERS_MAX as usize {

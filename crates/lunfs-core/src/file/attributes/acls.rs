@@ -6,10 +6,10 @@ use lunfs_format::{Acl, FileKind, Inode, Tree};
 use super::{Edit, pieces_of, read_value, replacing};
 use crate::error::{Error, Kind, Result};
 use crate::file::{Files, acl};
-use crate::inode::must_be_file;
-use crate::lock::table::{Wish, WriteGuard};
+use crate::inode::ensure_file;
+use crate::lock::table::{LockId, WriteGuard};
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore};
 use crate::types::{AclKind, Boxed, FileId, New};
 
@@ -41,7 +41,7 @@ impl Files {
     pub fn get_acl(&self, file: FileId, kind: AclKind) -> Boxed<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             self.inodes
-                .reading(file, async |view| {
+                .with_view(file, async |view| {
                     let found = match kind {
                         AclKind::Access => access_list(view, file, &view.body).await?,
                         AclKind::Default => stored(view, file, &view.body, kind).await?,
@@ -68,10 +68,10 @@ impl Files {
             let purpose = if list.is_some() { Purpose::New } else { Purpose::Metadata };
             self.store
                 .with_space(async || {
-                    let guard = self.locks.hold(Wish::from(file)).await?;
+                    let guard = self.locks.acquire(LockId::from(file)).await?;
                     self.inodes.write_back(&guard).await?;
                     let mut body = self.inodes.current(file);
-                    must_be_file(&body)?;
+                    ensure_file(&body)?;
                     let kept = match kind {
                         AclKind::Default if list.is_some() && body.kind != FileKind::Directory => {
                             return Err(Error::new(
@@ -81,7 +81,7 @@ impl Files {
                         }
                         AclKind::Default => list.clone(),
                         AclKind::Access => {
-                            let store = Held { store: &self.store, id: file };
+                            let store = HeldTree { store: &self.store, id: file };
                             let shown = match &list {
                                 Some(list) => acl::mode_of(list),
                                 None => shown_mode(&store, file, &body).await? & !SPECIAL,
@@ -109,7 +109,7 @@ impl Files {
         kind: AclKind,
         list: Option<&Acl>,
     ) -> Result<Vec<Edit>> {
-        let store = Held { store: &self.store, id: file };
+        let store = HeldTree { store: &self.store, id: file };
         let old = pieces_of(&store, &body.xattrs, kind.name()).await?;
         Ok(replacing(old, kind.name(), list.map(Acl::encode).as_deref()))
     }
@@ -122,7 +122,7 @@ impl Files {
         file: FileId,
         mode: u32,
     ) -> Result<bool> {
-        let store = Held { store: &self.store, id: file };
+        let store = HeldTree { store: &self.store, id: file };
         let Some(list) = access_list(&store, file, &self.inodes.current(file)).await? else {
             return Ok(false);
         };
@@ -137,7 +137,7 @@ impl Files {
 
     /// What a new file gets from the directory `dir`, whose guard the caller has.
     pub(crate) async fn inherited(&self, dir: FileId, new: &New) -> Result<Inherited> {
-        let (store, body) = (Held { store: &self.store, id: dir }, self.inodes.current(dir));
+        let (store, body) = (HeldTree { store: &self.store, id: dir }, self.inodes.current(dir));
         let default = match new.kind {
             crate::types::FileKind::Symlink => None,
             _ => stored(&store, dir, &body, AclKind::Default).await?,

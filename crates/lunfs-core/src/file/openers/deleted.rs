@@ -27,7 +27,7 @@ use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::file::Files;
 use crate::inode::handles::decoded;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::types::FileId;
 
 /// Files that hosts are asked about at once: two entries of a doorbell. The others are left to
@@ -154,9 +154,9 @@ impl Files {
     }
 
     async fn openers_of_deleted(&self, file: FileId) -> Result<Vec<Holder>> {
-        let _guard = self.locks.hold(file).await?;
+        let _guard = self.locks.acquire(file).await?;
         let (store, xattrs) =
-            (Held { store: &self.store, id: file }, self.inodes.current(file).xattrs);
+            (HeldTree { store: &self.store, id: file }, self.inodes.current(file).xattrs);
         let openers = decoded(&entries(&store, &xattrs).await?);
         let elsewhere = openers.iter().filter(|opener| self.is_elsewhere(file, opener));
         Ok(elsewhere.map(|opener| opener.host).collect())
@@ -209,9 +209,9 @@ impl Files {
         }
         let hosts = self.members.living_hosts().await?;
         let locks: Vec<BlockNo> = files.iter().map(|file| file.addr).collect();
-        let parts = || locks.chunks(DOORBELL_LOCKS);
+        let extent_ranges = || locks.chunks(DOORBELL_LOCKS);
         let questions =
-            hosts.iter().flat_map(|host| parts().map(|part| self.ask_host(*host, part)));
+            hosts.iter().flat_map(|host| extent_ranges().map(|part| self.ask_host(*host, part)));
         let mut is_answered = true;
         for answer in join_all(questions).await {
             is_answered &= answer?;
@@ -276,7 +276,7 @@ impl Files {
 
     /// Another host asks about these files: they may be deleted, or closed where it has some that
     /// this one keeps. When this returns, what is deleted and open here says so in its body.
-    pub(crate) async fn look_at_deleted(&self, locks: &[BlockNo]) -> Result<()> {
+    pub(crate) async fn answer_deleted_query(&self, locks: &[BlockNo]) -> Result<()> {
         let closed: Vec<FileId> = {
             let mut deleted = self.deleted.borrow_mut();
             locks.iter().for_each(|file| deleted.suspects.add(*file));
@@ -308,7 +308,7 @@ impl Files {
     }
 
     async fn record_if_deleted(&self, file: FileId) -> Result<()> {
-        let guard = self.locks.hold(file).await?;
+        let guard = self.locks.acquire(file).await?;
         if self.inodes.current(file).nlink > 0 {
             return Ok(());
         }

@@ -11,7 +11,7 @@ fn lock_owner(slot: u32, id: u64) -> LockOwner {
     LockOwner { host: Holder { slot: SlotNo(slot), incarnation: Incarnation(1) }, id }
 }
 
-fn wish(lock_owner: LockOwner, (first, last): (u64, u64), mode: RangeMode) -> RangeLock {
+fn request(lock_owner: LockOwner, (first, last): (u64, u64), mode: RangeMode) -> RangeLock {
     RangeLock {
         first,
         last,
@@ -58,31 +58,32 @@ impl Model {
         }
     }
 
-    fn is_free(&self, wish: &RangeLock) -> bool {
+    fn is_free(&self, request: &RangeLock) -> bool {
         let may = |other: Option<RangeMode>| match other {
             None => true,
-            Some(other) => (other, wish.mode) == (RangeMode::Read, RangeMode::Read),
+            Some(other) => (other, request.mode) == (RangeMode::Read, RangeMode::Read),
         };
         let others = self.held.iter().filter(|((lock_owner, call), _)| {
-            *lock_owner != wish.lock_owner && *call == wish.call as u8
+            *lock_owner != request.lock_owner && *call == request.call as u8
         });
-        let held = others
-            .map(|(_, held)| held[bytes(wish)].iter().all(|byte| may(byte.map(|(mode, _)| mode))));
+        let held = others.map(|(_, held)| {
+            held[bytes(request)].iter().all(|byte| may(byte.map(|(mode, _)| mode)))
+        });
         let granted = self.granted.values().map(|other| {
-            other.lock_owner == wish.lock_owner
-                || other.call != wish.call
+            other.lock_owner == request.lock_owner
+                || other.call != request.call
                 || may(Some(other.mode))
-                || !bytes(wish).any(|byte| bytes(other).contains(&byte))
+                || !bytes(request).any(|byte| bytes(other).contains(&byte))
         });
         held.chain(granted).all(|is_free| is_free)
     }
 
     fn grant(&mut self) {
-        for (number, wish) in std::mem::take(&mut self.waiting) {
-            if self.is_free(&wish) {
-                self.granted.insert(number, wish);
+        for (number, request) in std::mem::take(&mut self.waiting) {
+            if self.is_free(&request) {
+                self.granted.insert(number, request);
             } else {
-                self.waiting.push((number, wish));
+                self.waiting.push((number, request));
             }
         }
     }
@@ -123,7 +124,7 @@ impl Model {
 struct Random(u64);
 
 impl Random {
-    fn below(&mut self, end: u64) -> u64 {
+    fn backing_runs(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         (self.0 >> 33) % end
     }
@@ -137,42 +138,42 @@ fn a_random_history_is_that_of_single_bytes() {
     for _ in 0..400 {
         let (mut table, mut model) = (RangeLocks::default(), Model::default());
         for _ in 0..80 {
-            let (a, b) = (random.below(BYTES as u64), random.below(BYTES as u64));
+            let (a, b) = (random.backing_runs(BYTES as u64), random.below(BYTES as u64));
             let end = |byte: u64| if byte == BYTES as u64 - 1 { LOCK_LAST } else { byte };
-            let mode = if random.below(2) == 0 { RangeMode::Read } else { RangeMode::Write };
-            let who = lock_owner(random.below(2) as u32, random.below(3));
-            let call = if random.below(5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
+            let mode = if random.backing_runs(2) == 0 { RangeMode::Read } else { RangeMode::Write };
+            let who = lock_owner(random.backing_runs(2) as u32, random.below(3));
+            let call = if random.backing_runs(5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
             let range =
                 if call == LockCall::Flock { (0, LOCK_LAST) } else { (a.min(b), end(a.max(b))) };
-            let handle = random.below(3);
-            let wish = RangeLock { call, handle, ..wish(who, range, mode) };
-            let act = random.below(10);
+            let handle = random.backing_runs(3);
+            let request = RangeLock { call, handle, ..request(who, range, mode) };
+            let act = random.backing_runs(10);
             match act {
                 0..5 => {
                     if call == LockCall::Flock {
                         let held = model.held.get(&(who, call as u8)).and_then(|held| held[0]);
                         if held.is_some_and(|(held, _)| held != mode) {
-                            model.set(&wish, None);
+                            model.set(&request, None);
                         }
                     }
-                    table.prepare(&wish);
-                    let is_free = table.in_the_way(&wish).next().is_none();
-                    assert_eq!(is_free, model.is_free(&wish), "{wish:?} in {table:?}");
+                    table.prepare(&request);
+                    let is_free = table.in_the_way(&request).next().is_none();
+                    assert_eq!(is_free, model.is_free(&request), "{request:?} in {table:?}");
                     if is_free {
-                        table.lock(&wish);
-                        model.set(&wish, Some(mode));
+                        table.lock(&request);
+                        model.set(&request, Some(mode));
                         met[0] += 1;
-                    } else if random.below(2) == 0 {
-                        model.waiting.push((table.queue(&wish), wish));
+                    } else if random.backing_runs(2) == 0 {
+                        model.waiting.push((table.queue(&request), request));
                         met[1] += 1;
                     }
                 }
                 5..8 => {
-                    table.unlock(&wish);
-                    model.set(&wish, None);
+                    table.unlock(&request);
+                    model.set(&request, None);
                 }
                 8 => {
-                    let gone = match random.below(2) {
+                    let gone = match random.backing_runs(2) {
                         0 => Gone::Process(who.id),
                         _ => Gone::Handle(handle),
                     };
@@ -180,14 +181,14 @@ fn a_random_history_is_that_of_single_bytes() {
                     model.leave(who.host, gone);
                 }
                 _ => {
-                    let pick = random.below(4) as usize;
+                    let pick = random.backing_runs(4) as usize;
                     let asked = model.waiting.iter().map(|(number, _)| *number);
                     let all: Vec<u64> = asked.chain(model.granted.keys().copied()).collect();
                     let Some(number) = all.get(pick).copied() else { continue };
                     match model.granted.remove(&number) {
-                        Some(wish) if random.below(3) > 0 => {
+                        Some(request) if random.backing_runs(3) > 0 => {
                             assert!(table.take(number));
-                            model.set(&wish, Some(wish.mode));
+                            model.set(&request, Some(request.mode));
                             met[2] += 1;
                         }
                         granted => {
@@ -213,7 +214,7 @@ fn a_random_history_is_that_of_single_bytes() {
 #[test]
 fn who_raises_a_lock_with_flock_gives_it_up_first() {
     let [a, b] = [1, 2].map(|id| lock_owner(0, id));
-    let of = |who, mode| RangeLock { call: LockCall::Flock, ..wish(who, (0, LOCK_LAST), mode) };
+    let of = |who, mode| RangeLock { call: LockCall::Flock, ..request(who, (0, LOCK_LAST), mode) };
     let mut table = RangeLocks::default();
     for who in [a, b] {
         table.lock(&of(who, RangeMode::Read));
@@ -238,7 +239,7 @@ fn the_end_of_an_open_file_leaves_what_the_next_one_has_locked() {
     let same = lock_owner(0, 7);
     for call in [LockCall::Fcntl, LockCall::Flock] {
         let of =
-            |handle| RangeLock { handle, call, ..wish(same, (0, LOCK_LAST), RangeMode::Write) };
+            |handle| RangeLock { handle, call, ..request(same, (0, LOCK_LAST), RangeMode::Write) };
         let mut table = RangeLocks::default();
         table.lock(&of(1));
         table.lock(&of(2));
@@ -253,8 +254,8 @@ fn the_end_of_an_open_file_leaves_what_the_next_one_has_locked() {
 fn entries_of_a_life_that_is_over_are_in_nobodys_way() {
     let dead = lock_owner(3, 1);
     let mut table = RangeLocks::default();
-    table.lock(&wish(dead, (0, 9), RangeMode::Write));
-    let mine = wish(lock_owner(4, 1), (5, 5), RangeMode::Write);
+    table.lock(&request(dead, (0, 9), RangeMode::Write));
+    let mine = request(lock_owner(4, 1), (5, 5), RangeMode::Write);
     let number = table.queue(&mine);
     table.forget(|host| host.slot == SlotNo(9));
     assert_eq!(table.grant(), [0; 0]);
@@ -267,11 +268,11 @@ fn entries_of_a_life_that_is_over_are_in_nobodys_way() {
 fn what_is_written_is_what_changed() {
     let me = lock_owner(1, 1);
     let mut old = RangeLocks::default();
-    old.lock(&wish(me, (0, 99), RangeMode::Write));
-    old.lock(&wish(me, (200, 299), RangeMode::Read));
+    old.lock(&request(me, (0, 99), RangeMode::Write));
+    old.lock(&request(me, (200, 299), RangeMode::Read));
     let mut new = old.clone();
     assert_eq!(old.changes_to(&new), []);
-    new.unlock(&wish(me, (10, 19), RangeMode::Write));
+    new.unlock(&request(me, (10, 19), RangeMode::Write));
     let mut written = old.clone();
     let changes = old.changes_to(&new);
     assert_eq!(changes.len(), 2, "one is shorter, one is new");
@@ -290,9 +291,9 @@ fn what_is_written_is_what_changed() {
 fn there_is_always_a_next_number() {
     let me = lock_owner(1, 1);
     let mut table = RangeLocks::default();
-    table.entries.insert(RangeLock::NUMBER_MAX, wish(me, (0, 0), RangeMode::Read));
-    assert_eq!(table.queue(&wish(me, (5, 5), RangeMode::Read)), 0);
-    assert_eq!(table.queue(&wish(me, (6, 6), RangeMode::Read)), 1);
+    table.entries.insert(RangeLock::NUMBER_MAX, request(me, (0, 0), RangeMode::Read));
+    assert_eq!(table.queue(&request(me, (5, 5), RangeMode::Read)), 0);
+    assert_eq!(table.queue(&request(me, (6, 6), RangeMode::Read)), 1);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use lunfs_format::{Holder, Request};
 use tokio::sync::oneshot;
 
 use super::rooms::Room;
-use super::{PEEKS, SEARCH_MAX};
+use super::{PEEK_BATCH, SEARCH_MAX};
 use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::lifecycle::upcall;
@@ -43,7 +43,7 @@ enum Freeing {
 
 /// The last search for space in which this host found none.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Fruitless {
+pub(crate) struct FailedSearch {
     /// When it began,
     began: Instant,
     /// and before when there is no other one.
@@ -89,7 +89,7 @@ impl Store {
             return Ok(true);
         }
         let called = self.device.now();
-        let mut fruitless = self.space_sought.lock().await;
+        let mut fruitless = self.failed_search.lock().await;
         if fruitless.began >= called {
             return Ok(goes_on);
         }
@@ -102,7 +102,7 @@ impl Store {
         let mut to_ask = self.members.other_hosts().await?;
         let mut reading = Duration::ZERO;
         for look in 1..=SHOWING_LOOKS {
-            to_ask = self.ring_for_space(to_ask).await?;
+            to_ask = self.request_space(to_ask).await?;
             self.device.sleep(SHOWING / SHOWING_LOOKS).await;
             // Only the last look has to find whatever there is.
             let most = if look == SHOWING_LOOKS { usize::MAX } else { SEARCH_MAX };
@@ -113,7 +113,7 @@ impl Store {
             reading = self.device.now().since(looked);
         }
         let rest_until = self.device.now() + (reading * REST).min(REST_MAX);
-        *fruitless = Fruitless { began, rest_until };
+        *fruitless = FailedSearch { began, rest_until };
         Ok(goes_on)
     }
 
@@ -129,7 +129,7 @@ impl Store {
         let is_idle = self.reaping.try_lock().is_ok();
         if is_idle {
             self.lifecycle.spawn_service(&self.weak, |store| async move {
-                if let Err(e) = store.show_space().await {
+                if let Err(e) = store.publish_free_space().await {
                     tracing::warn!(event = "reap", error = %e, "what is deleted is not free yet");
                 }
                 drop(ended);
@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// Asks hosts to show their space. Returns those whose doorbell is full of requests of others.
-    pub(crate) async fn ring_for_space(&self, hosts: Vec<Holder>) -> Result<Vec<Holder>> {
+    pub(crate) async fn request_space(&self, hosts: Vec<Holder>) -> Result<Vec<Holder>> {
         let mut not_rung = Vec::new();
         for host in hosts {
             if !self.members.ring(host, &[], Request::ShowSpace).await? {
@@ -164,7 +164,7 @@ impl Store {
     }
 
     /// Puts what is freed here into the headers of its groups, where other hosts see it.
-    pub(crate) async fn show_space(&self) -> Result<()> {
+    pub(crate) async fn publish_free_space(&self) -> Result<()> {
         upcall(&self.reaper).reap_orphans().await?;
         self.settle_freed().await
     }
@@ -179,7 +179,7 @@ impl Store {
             let all = alloc.all_from_home(initialised);
             all.filter(|index| !alloc.held.contains_key(index)).take(most).collect()
         };
-        for part in foreign.chunks(PEEKS) {
+        for part in foreign.chunks(PEEK_BATCH) {
             found.extend(self.with_room(part).await?);
             if found.len() >= CANDIDATES {
                 break;
@@ -189,7 +189,7 @@ impl Store {
         found.sort_unstable();
         let mut taken = 0;
         for (_, index) in found.iter().rev() {
-            match self.locks.hold(self.group_wish(*index)).await {
+            match self.locks.acquire(self.group_lock(*index)).await {
                 Ok(_) => taken += 1,
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 // Its holder died or does not give it up, or its header is damaged: there are more.
@@ -231,14 +231,14 @@ impl Store {
     /// Runs an operation; when no space is left, other hosts are asked for some and it runs again.
     pub(crate) async fn with_space<T>(&self, op: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         let _operation = self.lifecycle.operation()?;
-        let answer = self.seeking_space(op).await;
+        let answer = self.retry_for_space(op).await;
         // What it says of the volume ("exists", attributes) may be of the past on a host that was
         // stopped meanwhile.
         self.device.wait_for_lease().await?;
         answer
     }
 
-    pub(crate) async fn seeking_space<T>(
+    pub(crate) async fn retry_for_space<T>(
         &self,
         mut op: impl AsyncFnMut() -> Result<T>,
     ) -> Result<T> {

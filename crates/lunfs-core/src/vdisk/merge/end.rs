@@ -12,7 +12,7 @@
 use lunfs_format::{Content, Inode, Layer, Snapshot, Tree};
 
 use super::{Merge, Step};
-use crate::chain::table_of;
+use crate::chain::snapshot_table;
 use crate::error::Result;
 use crate::store::allocate::Purpose;
 use crate::store::orphan::Orphan;
@@ -71,10 +71,10 @@ impl Disks {
         tx.finish().await?;
         self.note_merged(lone.disk, objects);
         if gone == top {
-            self.inodes.inode(lone.disk).top.set(Some(stays));
-            self.chains.forget_stack(top.addr);
+            self.inodes.state(lone.disk).top.set(Some(stays));
+            self.chains.invalidate_chain(top.addr);
         }
-        self.chains.change_stacks([lone.disk, top], |stack| stack.replace(gone, stays));
+        self.chains.update_chains([lone.disk, top], |chain| chain.replace(gone, stays));
         drop(guards);
         self.reap_if_unused(gone, &emptied);
         Ok(Step::Done(stays))
@@ -130,7 +130,7 @@ impl Disks {
                 return Ok(false);
             };
             let value = Snapshot { layer: lower.into(), ..found }.encode();
-            let mut table = table_of(&mut disk);
+            let mut table = snapshot_table(&mut disk);
             let mut store = tx.tree(lone.disk.addr);
             tree::insert(&mut store, &mut table, SNAPSHOTS_INLINE, name, &value).await?;
             disk.blocks = disk.blocks.saturating_add_signed(store.nodes);

@@ -16,10 +16,10 @@ use std::ops::Bound;
 use futures_util::future::join_all;
 use lunfs_format::{EntryBytes, Inode, Layer, Version};
 
-use crate::chain::table_of;
+use crate::chain::snapshot_table;
 use crate::error::{Kind, Result};
 use crate::lock::state::{Judged, judge};
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::FileId;
 use crate::vdisk::Disks;
@@ -61,7 +61,7 @@ impl Disks {
     /// The layers that a disk has for itself. `None`: it is gone. Busy: another host uses it.
     pub(super) async fn lone_layers(&self, disk: FileId) -> Result<Option<Lone>> {
         let (mut lone, ids, named) = {
-            let (_guard, top, _top) = match self.chains.hold_disk(disk).await {
+            let (_guard, top, _top) = match self.chains.lock_disk(disk).await {
                 Err(e) if e.kind == Kind::Stale => return Ok(None),
                 held => held?,
             };
@@ -69,9 +69,9 @@ impl Disks {
             if body.nlink == 0 {
                 return Ok(None);
             }
-            self.chains.used_by_nobody_else(&body).await?;
+            self.chains.ensure_no_other_user(&body).await?;
             let generation = self.locks.table.generation(disk.addr).unwrap_or_default();
-            let ids = self.chains.stack(top).await?.ids();
+            let ids = self.chains.chain(top).await?.ids();
             let (below, depth, shared) = (Vec::new(), ids.len(), self.store.layers_shared.get());
             let lone = Lone { disk, top, below, depth, generation, shared };
             (lone, ids, self.named_layers(disk).await?)
@@ -120,8 +120,8 @@ impl Disks {
         &self,
         disk: FileId,
     ) -> Result<BTreeMap<FileId, Vec<u8>>> {
-        let table = table_of(&mut self.inodes.current(disk));
-        let store = Held { store: &self.store, id: disk };
+        let table = snapshot_table(&mut self.inodes.current(disk));
+        let store = HeldTree { store: &self.store, id: disk };
         let mut named = BTreeMap::new();
         let mut after: Option<EntryBytes> = None;
         loop {
@@ -138,18 +138,19 @@ impl Disks {
     /// The body of a layer with all that anybody has counted. On the disk it is so only where
     /// nobody holds the lock.
     pub(super) async fn layer_now(&self, id: FileId) -> Result<Inode> {
-        let known = self.locks.table.exactly(id.into()).is_some_and(|entry| entry.held().is_some());
+        let known =
+            self.locks.table.find_exact(id.into()).is_some_and(|entry| entry.held().is_some());
         if !known {
-            let (lock, bytes) = self.locks.read_object(id.addr).await?;
+            let (lock, bytes) = self.locks.read_inode_lock(id.addr).await?;
             if let Some(lock) = lock.filter(|lock| lock.generation.birth == id.birth)
                 && judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot))
                     == Judged::Free
-                && let Some(body) = self.chains.layer_in(id.into(), &lock, &bytes)?
+                && let Some(body) = self.chains.decode_layer(id.into(), &lock, &bytes)?
             {
                 return Ok(body);
             }
         }
-        let _guard = self.locks.hold(id).await?;
+        let _guard = self.locks.acquire(id).await?;
         Ok(self.inodes.current(id))
     }
 }

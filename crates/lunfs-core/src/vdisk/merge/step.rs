@@ -16,12 +16,12 @@ use lunfs_format::{Content, Inode, MapEntry};
 
 use super::join::{Copy, Joined, held, joined};
 use super::{Merge, Step};
-use crate::chain::lookup::Patch;
+use crate::chain::lookup::BlockRun;
 use crate::error::{Error, Result};
 use crate::inode::map::{MAP_INLINE, entry_in, entry_of};
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::transaction::content_tree;
 use crate::store::tree;
 use crate::types::FileId;
@@ -60,8 +60,8 @@ impl Disks {
             Err(e) => {
                 // Nothing of it stays pending: written back later, it would change a frozen layer
                 // beside others, who read those without a lock.
-                self.inodes.inode(lower).forget_changes();
-                self.chains.forget_stack(lower.addr);
+                self.inodes.state(lower).forget_changes();
+                self.chains.invalidate_chain(lower.addr);
                 return Err(e);
             }
         }
@@ -98,16 +98,16 @@ impl Disks {
         let (from, to) = merge.way();
         let has_below = self.inodes.current(merge.lower).layer.below.is_some();
         let [source, target] = [from, to].map(|id| content_tree(&mut self.inodes.current(id)));
-        let store = Held { store: &self.store, id: from };
+        let store = HeldTree { store: &self.store, id: from };
         let found = tree::scan(&store, &source, Bound::Unbounded, MOVES_MAX).await?;
         let mut moves: Vec<Move> = Vec::new();
         let mut is_copying = false;
         for (key, value) in found {
             let (index, entry) = entry_of(from, &key, &value)?;
-            let store = Held { store: &self.store, id: to };
+            let store = HeldTree { store: &self.store, id: to };
             let (from, to) = (
-                self.store.checked(entry)?,
-                self.store.checked(entry_in(&store, to, &target, index).await?)?,
+                self.store.validate_entry(entry)?,
+                self.store.validate_entry(entry_in(&store, to, &target, index).await?)?,
             );
             let (upper, lower) =
                 if merge.way().0 == merge.upper { (&from, &to) } else { (&to, &from) };
@@ -124,8 +124,8 @@ impl Disks {
         // A crash between this and the next record must not bring anything back that shows what is
         // written over: a name, another layer above, an entry without these grains.
         self.store.journal().commit(&self.device).await?;
-        let copies = Patch::runs(mask, from, u64::MAX).map(async |run| {
-            let grains = usize::try_from(run.grains()).expect("at most 64");
+        let copies = BlockRun::runs(mask, from, u64::MAX).map(async |run| {
+            let grains = usize::try_from(run.blocks()).expect("at most 64");
             let data = self.device.read(run.block, grains).await?;
             self.device.write(to.plus(run.from), data, false).await
         });
@@ -177,10 +177,10 @@ impl Disks {
         tx.put_inode(to.addr, target);
         tx.finish().await?;
         self.note_merged(merge.lone.disk, [from, to]);
-        self.chains.change_stacks([merge.lone.disk, merge.top], |stack| {
-            stack.set_map(from, &source_map);
-            stack.set_map(to, &target_map);
-            stack.forget_blocks(&moved);
+        self.chains.update_chains([merge.lone.disk, merge.top], |chain| {
+            chain.set_map(from, &source_map);
+            chain.set_map(to, &target_map);
+            chain.invalidate_extents(&moved);
         });
         Ok(moved.len() as u64)
     }
@@ -204,16 +204,16 @@ impl Disks {
         // What is cut off here must not show after a crash: the limit that hides it is durable.
         self.store.journal().commit(&self.device).await?;
         self.note_merged(lone.disk, [upper, lower]);
-        self.chains.forget_stack(lone.disk.addr);
-        self.chains.forget_stack(top.addr);
-        if self.data.cut_some(guard, lower, visible).await? {
+        self.chains.invalidate_chain(lone.disk.addr);
+        self.chains.invalidate_chain(top.addr);
+        if self.data.truncate_step(guard, lower, visible).await? {
             return Ok(true);
         }
         self.data.resize(guard, lower, visible).await?;
         self.data.resize(guard, lower, above.size).await?;
         self.inodes.write_back(guard).await?;
         // What it took to zero a grain is known of no layer that is frozen.
-        self.chains.forget_stack(lower.addr);
+        self.chains.invalidate_chain(lower.addr);
         // A crash before this record shows less of the lower layer, and there is nothing behind
         // that. After it the zeroes behind the old end must be there.
         self.inodes.flush_data(self.device.flushes_begun()).await?;

@@ -14,7 +14,7 @@ use lunfs_format::{BlockNo, Content, EntryBytes, Lock, LockMode};
 use crate::chain::LAYERS_MAX;
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
-use crate::store::load::Held;
+use crate::store::load::HeldTree;
 use crate::store::orphan::Orphan;
 use crate::store::tree;
 use crate::types::FileId;
@@ -48,7 +48,7 @@ impl Disks {
     /// Begins to merge what can be merged, unless that is under way.
     pub(crate) fn merge_if_due(&self) {
         let is_due = self.store.has_orphans()
-            || !self.chains.later.borrow().disks_due(self.device.now()).is_empty();
+            || !self.chains.merge_schedule.borrow().disks_due(self.device.now()).is_empty();
         if is_due && !self.options.read_only && self.merging.try_lock().is_ok() {
             self.lifecycle.spawn(&self.weak, |disks| async move {
                 if let Err(e) = disks.merge_due().await
@@ -77,12 +77,16 @@ impl Disks {
             };
             match next {
                 Some(next) => {
-                    self.chains.later.borrow_mut().layers.insert(layer, self.device.now() + next);
+                    self.chains
+                        .merge_schedule
+                        .borrow_mut()
+                        .layers
+                        .insert(layer, self.device.now() + next);
                 }
                 None => self.unlist_layer(layer).await?,
             }
         }
-        let due = self.chains.later.borrow().disks_due(self.device.now());
+        let due = self.chains.merge_schedule.borrow().disks_due(self.device.now());
         for disk in due {
             self.merge_or_put_off(disk).await?;
         }
@@ -117,20 +121,20 @@ impl Disks {
             }
             Ok(layers) => LOOK_MIN.max(LOOK_EACH * u32::try_from(layers).unwrap_or(u32::MAX)),
         };
-        let mut later = self.chains.later.borrow_mut();
-        later.disks.remove(&disk);
+        let mut merge_schedule = self.chains.merge_schedule.borrow_mut();
+        merge_schedule.disks.remove(&disk);
         if self.inodes.is_open(disk) {
-            later.disks.insert(disk, self.device.now() + next);
+            merge_schedule.disks.insert(disk, self.device.now() + next);
         }
         Ok(next)
     }
 
     /// Layers that are listed here, and whose time has come.
     async fn listed_layers(&self) -> Result<Vec<FileId>> {
-        let own = self.store.own_orphans();
-        let _guard = self.locks.hold(own).await?;
+        let own = self.store.orphan_list();
+        let _guard = self.locks.acquire(own).await?;
         let Content::Tree(tree) = self.inodes.current(own).content else { return Ok(Vec::new()) };
-        let store = Held { store: &self.store, id: own };
+        let store = HeldTree { store: &self.store, id: own };
         let first = Orphan::Layer(FileId { addr: BlockNo(0), birth: 0 }).key();
         let now = self.device.now();
         let mut due = Vec::new();
@@ -148,7 +152,7 @@ impl Disks {
                         "an orphan directory with an unknown entry",
                     ));
                 };
-                if self.chains.later.borrow().is_due(layer, now) {
+                if self.chains.merge_schedule.borrow().is_due(layer, now) {
                     due.push(layer);
                 }
             }
@@ -157,9 +161,9 @@ impl Disks {
     }
 
     async fn unlist_layer(&self, layer: FileId) -> Result<()> {
-        self.chains.later.borrow_mut().layers.remove(&layer);
+        self.chains.merge_schedule.borrow_mut().layers.remove(&layer);
         let mut tx = self.store.begin(4, Purpose::Metadata).await?;
-        tx.unlist_orphan(self.store.own_orphans().addr, Orphan::Layer(layer));
+        tx.unlist_orphan(self.store.orphan_list().addr, Orphan::Layer(layer));
         match tx.finish().await {
             Err(e) if e.kind == Kind::NotFound => Ok(()),
             done => done,
@@ -168,7 +172,7 @@ impl Disks {
 
     /// What is above a listed layer. But for that layer it is a hint: nothing is held meanwhile.
     async fn above(&self, layer: FileId) -> Result<Above> {
-        let (lock, _) = self.locks.read_object(layer.addr).await?;
+        let (lock, _) = self.locks.read_inode_lock(layer.addr).await?;
         let is_there =
             |lock: &Lock| lock.generation.birth == layer.birth && lock.mode != LockMode::Deleted;
         if !lock.as_ref().is_some_and(is_there) {
