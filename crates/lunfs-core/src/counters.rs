@@ -1,5 +1,5 @@
-//! What a mount has met since it joined. The simulator insists that what a proof needs does not
-//! stay zero, and that what must not happen does.
+//! Event counters of a mount. The simulator uses them to check that rare paths are covered and
+//! forbidden ones never taken. Their names are a released interface.
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -10,12 +10,12 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// Adds those of another mount.
+            /// Adds the counters of another mount.
             pub fn add(&mut self, other: &Counters) {
                 $(self.$name += other.$name;)*
             }
 
-            /// Names and numbers, for people and scripts.
+            /// All counters by name.
             pub fn list(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name),)*]
             }
@@ -28,7 +28,7 @@ counters! {
     takeovers,
     /// Claims handed back because of an error.
     claims_handed_back,
-    /// Claims that end with this host, because a write of the replay failed.
+    /// Claims kept until this host exits, because a replay write failed.
     claims_kept,
     /// Claims of slots whose former claimer had died.
     claims_after_claimer,
@@ -40,7 +40,7 @@ counters! {
     images_applied,
     /// Images that replay refused because their lock had moved on (R7).
     images_refused,
-    /// Images that replay found in place already.
+    /// Images that replay found already checkpointed.
     images_in_place,
     /// Images that a revoke cancelled.
     revokes_used,
@@ -50,7 +50,7 @@ counters! {
     in_doubt_not_landed,
     /// Compare-and-writes in doubt that another host's image ended.
     in_doubt_lost,
-    /// Times the lease ended and the host later went on.
+    /// Times an expired lease was renewed.
     resumes,
     /// Heartbeats that succeeded.
     pulses,
@@ -58,28 +58,28 @@ counters! {
     locks_acquired,
     /// Locks taken from a dead holder.
     locks_stale,
-    /// Locks handed to a named successor.
+    /// Locks transferred to a named successor.
     handovers,
     /// Locks released on request or to make room.
     locks_released,
     /// Requests put into doorbells.
     rings,
-    /// Requests served from the own doorbells.
+    /// Requests served from this host's doorbell.
     rings_served,
     /// Journal records written.
     commits,
     /// Images in those records.
     images_logged,
-    /// Transactions with more images than they had asked room for: must stay zero.
+    /// Transactions that exceeded their journal reservation: must stay zero.
     transactions_too_large,
     /// Times the journal's tail moved.
     checkpoints,
-    /// Reads without a lock that had to be done again.
+    /// Lockless reads that were retried.
     reads_retried,
-    /// Nodes of trees that were forgotten to make room, and are read again when they are needed.
+    /// Tree nodes evicted from the cache.
     nodes_forgotten,
     /// Layers that were merged with the one above or below.
     layers_merged,
-    /// Extents of which a merge copied some grains.
+    /// Extents in which a merge copied blocks.
     merges_copied,
 }

@@ -1,10 +1,10 @@
-//! What can go wrong, for callers: a kind to act upon, a sentence to read.
+//! Errors of the core: a kind for callers and a message for users.
 
 use lunfs_format::{BlockNo, DecodeError};
 
 use crate::env::IoError;
 
-/// What a caller can act upon.
+/// The class of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// No such file or name.
@@ -19,15 +19,15 @@ pub enum Kind {
     NotEmpty,
     /// A name or value is too long.
     TooLong,
-    /// A file would be larger than files can be.
+    /// The maximum file size would be exceeded.
     TooLarge,
     /// No space, after all hosts were asked.
     NoSpace,
-    /// Somebody uses it.
+    /// The object is in use.
     Busy,
     /// The file is gone; the handle is stale.
     Stale,
-    /// An argument makes no sense.
+    /// Invalid argument.
     Invalid,
     /// The mount is read-only.
     ReadOnly,
@@ -37,32 +37,32 @@ pub enum Kind {
     TooManyLinks,
     /// The extended attribute does not exist.
     NoAttribute,
-    /// Another program has locked it.
+    /// Another process holds a conflicting lock.
     Locked,
-    /// A file has as many range locks as it may have.
+    /// The file has the maximum number of byte-range locks.
     NoLocks,
-    /// Programs would wait for each other for ever.
+    /// Waiting would deadlock.
     Deadlock,
-    /// The program gave up while it waited.
+    /// A signal interrupted the wait.
     Interrupted,
-    /// Bytes on the volume are not what they must be.
+    /// On-disk metadata is corrupt.
     Corrupt,
     /// The device failed.
     Io,
-    /// This host was fenced or stopped itself: nothing is written any more.
+    /// This host was fenced or has self-fenced, and no longer writes.
     Stopped,
 }
 
-/// What to do about damage.
-const CHECK_IT: &str = "; unmount everywhere and run `lunfs check`";
+/// Advice appended to corruption errors.
+const RUN_CHECK_ADVICE: &str = "; unmount everywhere and run `lunfs check`";
 
 /// An error of the core.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct Error {
-    /// What a caller can act upon.
+    /// The class of the error.
     pub kind: Kind,
-    /// What happened, and where.
+    /// The message.
     pub what: String,
 }
 
@@ -70,16 +70,16 @@ pub struct Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// An error of `kind` with its sentence.
+    /// Creates an error with a message.
     pub fn new(kind: Kind, what: impl Into<String>) -> Error {
         Error { kind, what: what.into() }
     }
 
-    /// Neither copy of the superblock is of use.
+    /// Neither copy of the superblock is usable.
     pub fn no_volume(kind: Kind, whys: &[impl AsRef<str>]) -> Error {
         let whys: Vec<&str> = whys.iter().map(AsRef::as_ref).collect();
-        let cure = "check the path; if a volume should be here, write nothing to the device";
-        Error::new(kind, format!("no lunfs volume here: {}; {cure}", whys.join("; ")))
+        let advice = "check the path; if a volume should be here, write nothing to the device";
+        Error::new(kind, format!("no lunfs volume here: {}; {advice}", whys.join("; ")))
     }
 
     /// A structure at `at` that cannot be decoded.
@@ -87,26 +87,25 @@ impl Error {
         Error::damaged(at, why)
     }
 
-    /// What lies at `at` is not what it must be.
+    /// Corruption in block `at`.
     pub fn damaged(at: BlockNo, why: impl std::fmt::Display) -> Error {
         Error::damage(format!("block {at} is corrupt: {why}"))
     }
 
-    /// Bytes on the volume are not what they must be. `what` says where, and what was not done for
-    /// it; what to do follows.
+    /// Corruption. `what` gives the location and the consequence; advice is appended.
     pub fn damage(what: impl std::fmt::Display) -> Error {
-        Error::new(Kind::Corrupt, format!("{what}{CHECK_IT}"))
+        Error::new(Kind::Corrupt, format!("{what}{RUN_CHECK_ADVICE}"))
     }
 
-    /// What happened, for the check, which knows better what to do.
+    /// The message without the advice to run the checker, for use by the checker.
     pub(crate) fn cause(&self) -> &str {
-        self.what.strip_suffix(CHECK_IT).unwrap_or(&self.what)
+        self.what.strip_suffix(RUN_CHECK_ADVICE).unwrap_or(&self.what)
     }
 }
 
 impl Kind {
-    /// What happened, where the caller knows where.
-    fn sentence(self) -> &'static str {
+    /// The default message.
+    fn message(self) -> &'static str {
         match self {
             Kind::NotFound => "no such file or name",
             Kind::Exists => "the name exists",
@@ -114,29 +113,29 @@ impl Kind {
             Kind::NotDirectory => "it is not a directory",
             Kind::NotEmpty => "the directory has entries",
             Kind::TooLong => "the name or value is too long",
-            Kind::TooLarge => "files are not that large",
+            Kind::TooLarge => "the file is too large",
             Kind::NoSpace => "no space is left, all hosts were asked",
-            Kind::Busy => "somebody uses it",
+            Kind::Busy => "it is in use",
             Kind::Stale => "the file is gone",
-            Kind::Invalid => "an argument makes no sense",
+            Kind::Invalid => "invalid argument",
             Kind::ReadOnly => "the mount is read-only",
             Kind::Unsupported => "the volume does not support this",
             Kind::TooManyLinks => "too many links",
             Kind::NoAttribute => "there is no such extended attribute",
-            Kind::Locked => "another program has locked it",
-            Kind::NoLocks => "the file has as many locks as it may have",
-            Kind::Deadlock => "programs would wait for each other for ever",
-            Kind::Interrupted => "the program gave up",
-            Kind::Corrupt => "bytes on the volume are not what they must be",
+            Kind::Locked => "another process has locked it",
+            Kind::NoLocks => "the file has too many locks",
+            Kind::Deadlock => "waiting would deadlock",
+            Kind::Interrupted => "interrupted by a signal",
+            Kind::Corrupt => "the volume is corrupt",
             Kind::Io => "the device failed",
-            Kind::Stopped => "this host has stopped: it writes nothing any more",
+            Kind::Stopped => "this host has stopped and no longer writes",
         }
     }
 }
 
 impl From<Kind> for Error {
     fn from(kind: Kind) -> Error {
-        Error::new(kind, kind.sentence())
+        Error::new(kind, kind.message())
     }
 }
 

@@ -1,4 +1,4 @@
-//! An empty volume.
+//! Formatting a volume and reading its superblock.
 
 use lunfs_format::{
     BLOCK, Block, BlockNo, COMPAT_SERIALS, Content, DOORBELLS, Doorbell, FileKind, Geometry, Group,
@@ -11,17 +11,17 @@ use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::types::Boxed;
 
-/// Groups that format initialises; others follow when they are needed.
-const GROUPS_FIRST: u64 = 64;
+/// Groups initialised at format time; the rest are initialised on demand.
+const INITIAL_GROUPS: u64 = 64;
 
-/// How to format.
+/// Parameters of a new volume.
 #[derive(Clone, Debug)]
 pub struct FormatOptions {
     /// Name of the volume, at most 64 bytes.
     pub label: String,
     /// Timing of heartbeats.
     pub timing: Timing,
-    /// Sizes that are wished for.
+    /// Requested sizes.
     pub sizes: Sizes,
 }
 
@@ -38,15 +38,15 @@ fn lock(object: LockObject, birth: u64, lvb: Lvb, payload: u64, nonce: u64) -> L
     }
 }
 
-/// A block that holds one record.
+/// Encodes a lock sector, padded to a block.
 pub(crate) fn lock_block(volume: VolumeId, at: BlockNo, lock: &Lock) -> Vec<u8> {
     let mut block = vec![0; BLOCK];
     block[..RECORD].copy_from_slice(&lock.encode(volume, at)[..]);
     block
 }
 
-fn lvb_of(version: Version, body: &Block) -> Lvb {
-    Lvb { version, checksum: stored_checksum(body) }
+fn lvb_of(version: Version, protected: &Block) -> Lvb {
+    Lvb { version, checksum: stored_checksum(protected) }
 }
 
 fn group_with(sb: &Superblock, index: u64, used: u32, version: u64) -> Vec<(BlockNo, Vec<u8>)> {
@@ -57,17 +57,17 @@ fn group_with(sb: &Superblock, index: u64, used: u32, version: u64) -> Vec<(Bloc
     if used > 0 {
         group.bitmap.set_run(2, used, true);
     }
-    let body = group.encode(sb.volume, at.plus(1));
-    let lock = lock(LockObject::Group, 0, lvb_of(group.version, &body), 0, 0);
-    vec![(at.plus(1), body.to_vec()), (at, lock_block(sb.volume, at, &lock))]
+    let protected = group.encode(sb.volume, at.plus(1));
+    let lock = lock(LockObject::Group, 0, lvb_of(group.version, &protected), 0, 0);
+    vec![(at.plus(1), protected.to_vec()), (at, lock_block(sb.volume, at, &lock))]
 }
 
-/// Body and lock of an empty group, in the order to write them.
+/// Header and lock of an empty group, in write order.
 pub(crate) fn empty_group(sb: &Superblock, index: u64) -> Vec<(BlockNo, Vec<u8>)> {
     group_with(sb, index, 0, 1)
 }
 
-/// Body and lock of an empty directory at `at`, in the order to write them.
+/// Inode and lock of an empty directory at `at`, in write order.
 pub(crate) fn empty_directory(
     volume: VolumeId,
     at: BlockNo,
@@ -76,7 +76,7 @@ pub(crate) fn empty_directory(
     nonce: u64,
 ) -> Vec<(BlockNo, Vec<u8>)> {
     let version = Version { birth, count: 1 };
-    let body = Inode {
+    let protected = Inode {
         version,
         owner: at,
         kind: FileKind::Directory,
@@ -100,8 +100,8 @@ pub(crate) fn empty_directory(
         xattrs: Tree::Empty,
     }
     .encode(volume, at.plus(1));
-    let lock = lock(LockObject::Inode, birth, lvb_of(version, &body), 0, nonce);
-    vec![(at.plus(1), body.to_vec()), (at, lock_block(volume, at, &lock))]
+    let lock = lock(LockObject::Inode, birth, lvb_of(version, &protected), 0, nonce);
+    vec![(at.plus(1), protected.to_vec()), (at, lock_block(volume, at, &lock))]
 }
 
 pub(crate) fn random16(env: &Env) -> [u8; 16] {
@@ -139,7 +139,7 @@ fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
     })
 }
 
-/// Writes an empty volume over whatever is there. The caller made sure that nothing of value is.
+/// Overwrites the LUN with an empty volume. The caller has checked that it holds no data.
 pub fn format_volume<'a>(
     env: &'a Env,
     options: &'a FormatOptions,
@@ -151,14 +151,14 @@ pub fn format_volume<'a>(
         let sb = plan(env, options)?;
         let write =
             |at: BlockNo, data: Vec<u8>| env.lun.write(at.offset(), data, false, Instant::FAR);
-        // First the old superblocks go: a crash from here on leaves no volume rather than half of
+        // Erase the old superblocks first, so that a crash leaves no volume rather than a mix of
         // two.
         for at in SUPERBLOCK_COPIES {
             write(at, vec![0; BLOCK]).await?;
         }
         env.lun.flush().await?;
-        write(HEARTBEAT_START, heartbeats(env, &sb)).await?;
-        let groups = sb.group_count.min(GROUPS_FIRST);
+        write(HEARTBEAT_START, empty_slots(env, &sb)).await?;
+        let groups = sb.group_count.min(INITIAL_GROUPS);
         let init_limit = lock(LockObject::System, 0, Lvb::default(), groups, env.rng.next());
         write(INIT_LIMIT_LOCK, lock_block(sb.volume, INIT_LIMIT_LOCK, &init_limit)).await?;
         let rename = lock(LockObject::System, 0, Lvb::default(), 0, env.rng.next());
@@ -184,7 +184,7 @@ pub fn format_volume<'a>(
     })
 }
 
-fn heartbeats(env: &Env, sb: &Superblock) -> Vec<u8> {
+fn empty_slots(env: &Env, sb: &Superblock) -> Vec<u8> {
     let geometry = sb.geometry();
     let step = geometry.logical_block as usize;
     let mut bytes = vec![0; geometry.slot_len() * geometry.slot_count as usize];
@@ -209,11 +209,11 @@ pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
         for at in SUPERBLOCK_COPIES {
             match env.lun.read(at.offset(), BLOCK).await {
                 Ok(bytes) => match Superblock::decode(&bytes, at) {
-                    Ok(sb) => return check(env, sb),
+                    Ok(sb) => return ensure_fits_lun(env, sb),
                     Err(e) => whys.push(format!("block {at}: {e}")),
                 },
                 Err(e) => {
-                    // There may be a volume; we could not look.
+                    // An unreadable copy may still be valid.
                     kind = Kind::Io;
                     whys.push(format!("block {at}: {e}"));
                 }
@@ -223,7 +223,7 @@ pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
     })
 }
 
-fn check(env: &Env, sb: Superblock) -> Result<Superblock> {
+fn ensure_fits_lun(env: &Env, sb: Superblock) -> Result<Superblock> {
     let device = env.lun.capabilities();
     if device.size / (BLOCK as u64) < sb.volume_blocks {
         return Err(Error::new(

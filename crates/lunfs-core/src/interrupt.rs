@@ -1,10 +1,10 @@
-//! Signals to programs: what ends the wait of an operation for other hosts.
+//! Interrupting an operation that waits for another host.
 //!
-//! An operation that gives up must not have an effect later: whoever comes after its program would
-//! lose what it writes. So it is never dropped. It gives up where it waits for a lock of a file or
-//! directory, before it has changed anything under it, and its program is told when it has ended.
+//! An interrupted operation must have no later effect, or it could overwrite newer data. So its
+//! future is never dropped. It fails while waiting for an inode lock, before changing anything
+//! under that lock, and the caller gets its reply only after the operation has ended.
 //!
-//! The wait for a group has a bound of its own, and so has a takeover that is under way.
+//! Waits for a group lock or a running takeover are not interruptible; they have their own bounds.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use crate::error::{Kind, Result};
 use crate::lifecycle::Lifecycle;
 
-/// Whether the program that waits for an operation has a signal.
+/// Raised when the process waiting for an operation receives a signal.
 #[derive(Default)]
 pub struct Interrupt {
     is_raised: Cell<bool>,
@@ -25,13 +25,13 @@ pub struct Interrupt {
 }
 
 impl Interrupt {
-    /// Has the operation give up where it waits.
+    /// Makes the operation fail at its next interruptible wait.
     pub fn raise(&self) {
         self.is_raised.set(true);
         self.raised.notify_waiters();
     }
 
-    /// Ends when it is raised.
+    /// Waits until the interrupt is raised.
     pub(crate) async fn wait(&self) {
         let raised = self.raised.notified();
         if !self.is_raised.get() {
@@ -49,7 +49,7 @@ impl Lifecycle {
     ) -> T {
         let mut operation = pin!(operation);
         poll_fn(|context| {
-            // Whatever is polled in here belongs to this operation, and nothing else does.
+            // The interrupt is installed only while this operation is polled.
             let outer = self.interrupt.replace(Some(Rc::clone(interrupt)));
             let polled = operation.as_mut().poll(context);
             self.interrupt.replace(outer);
@@ -58,17 +58,17 @@ impl Lifecycle {
         .await
     }
 
-    /// Waits for a turn, unless the operation is interrupted before. Dropping `turn` gives it up.
-    pub async fn unless_interrupted<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
+    /// Awaits `future`, which must be cancel-safe, unless the operation is interrupted first.
+    pub async fn unless_interrupted<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let interrupt = self.interrupt.borrow().clone();
-        let Some(interrupt) = interrupt else { return Ok(turn.await) };
-        match select(pin!(turn), pin!(interrupt.wait())).await {
+        let Some(interrupt) = interrupt else { return Ok(future.await) };
+        match select(pin!(future), pin!(interrupt.wait())).await {
             Either::Left((done, _)) => Ok(done),
             Either::Right(_) => Err(Kind::Interrupted.into()),
         }
     }
 
-    /// Is the operation that runs now to give up?
+    /// Whether the current operation has been interrupted.
     pub fn is_interrupted(&self) -> bool {
         self.interrupt.borrow().as_ref().is_some_and(|interrupt| interrupt.is_raised.get())
     }

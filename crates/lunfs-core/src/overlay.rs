@@ -1,4 +1,4 @@
-//! A disk on which nothing is written: what was written is in memory, and covers what is there.
+//! A copy-on-write overlay that keeps all writes in memory and never modifies the LUN.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,12 +6,12 @@ use std::rc::Rc;
 
 use crate::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
 
-/// The smallest unit in which any disk is written.
+/// The smallest write unit of any LUN.
 const SECTOR: usize = 512;
 
 type Written = Rc<RefCell<BTreeMap<u64, Box<[u8]>>>>;
 
-/// A disk, with what was written in memory.
+/// A LUN with an in-memory write overlay.
 pub struct Overlay {
     below: Rc<dyn Lun>,
     /// Sectors, by their offsets.
@@ -19,14 +19,14 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// Covers a disk that nobody else changes.
+    /// Wraps a LUN, which must not change while the overlay exists.
     pub fn new(below: Rc<dyn Lun>) -> Overlay {
         Overlay { below, written: Rc::default() }
     }
 }
 
-/// Puts what was written over what was read at `at`.
-fn cover(written: &Written, at: u64, bytes: &mut [u8]) {
+/// Copies overlaid sectors into `bytes`, which were read at `at`.
+fn apply_overlay(written: &Written, at: u64, bytes: &mut [u8]) {
     let end = at + bytes.len() as u64;
     for (offset, block) in written.borrow().range(at..end) {
         let start = usize::try_from(offset - at).expect("within what was read");
@@ -48,11 +48,11 @@ impl Lun for Overlay {
 
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let (read, written) = (self.below.read(at, len), Rc::clone(&self.written));
-        // A block that cannot be read can be once it was written.
+        // An unreadable block becomes readable once it is overwritten.
         let covered = self.written.borrow().range(at..at + len as u64).count() * SECTOR;
         Box::pin(async move {
             let mut bytes = if covered == len { vec![0; len] } else { read.await? };
-            cover(&written, at, &mut bytes);
+            apply_overlay(&written, at, &mut bytes);
             Ok(bytes)
         })
     }
@@ -85,8 +85,8 @@ impl Lun for Overlay {
         let (read, written) = (self.below.read(at, expect.len()), Rc::clone(&self.written));
         Box::pin(async move {
             let mut found = read.await?;
-            // From here on nothing waits: the disk does not change, and the rest is in memory.
-            cover(&written, at, &mut found);
+            // Atomic: the LUN does not change, and there is no await from here on.
+            apply_overlay(&written, at, &mut found);
             if found != expect {
                 return Ok(Compared::Miscompare);
             }

@@ -1,8 +1,8 @@
 //! Hosts that share locks, die, and are taken over: the shipped rules without any clock.
 //!
 //! What the guards are, the core decides: `lock::judge`, `acquired`, `released`, `RELEASE`;
-//! `claim::judge`, `claimed`, `freed`, `handed_back`, `STEPS`, `end`, `leaving`, `is_due`;
-//! `settle::answered`, `looked`; `replay::decide`; `Liveness::attempt`, `found`; `exit_record`.
+//! `claim::decide_takeover`, `claimed`, `freed`, `handed_back`, `STEPS`, `end`, `leaving`, `is_due`;
+//! `settle::classify_completion`, `classify_read_back`; `replay::decide`; `Liveness::attempt`, `found`; `exit_record`.
 //!
 //! What is abstracted, and why nothing is lost by it:
 //!
@@ -330,7 +330,7 @@ impl Hosts {
             ClaimTask::Idle => {
                 for slot in (0..self.slots).filter(|slot| *slot != me.slot) {
                     match state.verdict(at, slot, self) {
-                        Verdict::Leave => {}
+                        Verdict::Ignore => {}
                         Verdict::Claim => actions.push(Action::Claim(me, slot)),
                         Verdict::FenceThenClaim => {
                             let victim = state.slots[slot as usize].of_life();

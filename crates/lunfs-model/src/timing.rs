@@ -1,7 +1,7 @@
 //! One host that heartbeats and writes, one that watches it: what the lease and the wait promise.
 //!
 //! Guards: `Liveness::attempt`, `written`, `found`; `lease_is_open`, `extended`; `Observation`;
-//! `claim::judge`. Time passes in ticks of one heartbeat interval; everything else happens between two
+//! `claim::decide_takeover`. Time passes in ticks of one heartbeat interval; everything else happens between two
 //! ticks in any order, as often as it likes. Clocks that run at different speeds are left out: they
 //! stretch the wait by a factor (docs/protocol.md), and do not change what follows what.
 //!
@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use lunfs_core::claim::{Evidence, Verdict, judge};
+use lunfs_core::claim::{Evidence, Verdict, decide_takeover};
 use lunfs_core::env::Instant;
 use lunfs_core::liveness::{Found, Liveness, Observation, extended, lease_is_open};
 use lunfs_format::{Heartbeat, Timing as Declared};
@@ -235,8 +235,10 @@ impl Timing {
         made
     }
 
-    fn is_ripe(&self, state: &State) -> bool {
-        state.watch.is_some_and(|w| self.observation(w).is_ripe() && state.slot == Some(w.seen))
+    fn is_claimable(&self, state: &State) -> bool {
+        state
+            .watch
+            .is_some_and(|w| self.observation(w).is_claimable() && state.slot == Some(w.seen))
     }
 
     /// The image `nonce` was confirmed: the lease may be longer.
@@ -340,9 +342,9 @@ impl Timing {
 
     fn claim(&self, state: &mut State) -> Option<()> {
         let there = self.heartbeat(state.slot?);
-        let silent = self.is_ripe(state);
+        let silent = self.is_claimable(state);
         let evidence = Evidence { gone: None, silent, claimer_over: false };
-        if judge(&there, evidence) == Verdict::Leave {
+        if decide_takeover(&there, evidence) == Verdict::Ignore {
             return None;
         }
         if self.fence == Fence::Mark {
@@ -546,7 +548,7 @@ impl Model for Timing {
         let mut state = last.clone();
         self.apply(&mut state, &action)?;
         let is_open = !state.is_over && lease_is_open(ago(0), ago(0) + ticks(state.lease));
-        let may_claim = state.slot.is_none() || self.is_ripe(&state);
+        let may_claim = state.slot.is_none() || self.is_claimable(&state);
         if is_open && may_claim && !state.went_back {
             state.broken.get_or_insert(Broken::Outlived);
         }

@@ -1,6 +1,6 @@
-//! What the entries of trees mean: names, runs, extended attributes, orphans. Pure.
+//! Decodes and validates tree entries: names, runs, extended attributes, orphans. No I/O.
 //!
-//! Keys are known to rise (`tree`), so a name comes twice only under a wrong hash.
+//! Keys are known to be ascending (`tree`), so a duplicate name implies a wrong hash.
 
 use std::hash::Hasher;
 
@@ -18,11 +18,11 @@ const ACLS: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default
 /// Bytes of a piece of an extended attribute.
 const PIECE: usize = 1024;
 
-/// Sentences about what is wrong.
+/// Error messages.
 pub(super) type Faults = Vec<String>;
 
 /// A name in a directory.
-pub(super) struct Named {
+pub(super) struct DirectoryEntry {
     pub name: Vec<u8>,
     pub value: EntryValue,
 }
@@ -33,38 +33,38 @@ pub(super) struct Run {
     pub index: u64,
     pub start: BlockNo,
     pub len: u64,
-    /// Grains up to the last one that holds data.
+    /// Blocks up to the last one that holds data.
     pub valid: u64,
 }
 
-/// What the map of a file was found to hold.
+/// Summary of a file's map.
 #[derive(Default)]
 pub(super) struct Map {
     /// Blocks of its runs.
     pub held: u64,
-    /// Extents that lie behind the end of the file.
+    /// Extents beyond the end of the file.
     pub beyond: u64,
-    /// The first one that has data there.
-    pub shows: Option<u64>,
+    /// The first extent with data beyond the end.
+    pub exposed: Option<u64>,
     /// Entries were damaged.
     pub is_partial: bool,
 }
 
 impl Map {
-    /// Takes note of a run of a file of `size` bytes.
+    /// Adds a run of a file of `size` bytes.
     pub fn add(&mut self, run: &Run, size: u64) {
         self.held += run.len;
         let start = run.index.saturating_mul(EXTENT);
         self.beyond += u64::from(start >= size);
-        // Whoever makes the file longer zeroes up to the end of its last grain only.
+        // Extending a file only zeroes the rest of its last block.
         let end = size.next_multiple_of(BLOCK as u64);
         if run.valid > 0 && start.saturating_add(run.valid * BLOCK as u64) > end {
-            self.shows = self.shows.or(Some(run.index));
+            self.exposed = self.exposed.or(Some(run.index));
         }
     }
 }
 
-/// Something without a name.
+/// An entry of an orphan list.
 pub(super) enum Orphan {
     File {
         addr: BlockNo,
@@ -74,40 +74,39 @@ pub(super) enum Orphan {
         start: BlockNo,
         len: u64,
     },
-    /// It is to be merged, or was: that frees nothing of it.
+    /// A pending or finished merge. The entry owns no blocks.
     Layer,
 }
 
-/// How a name is shown.
-pub(super) fn shown(name: &[u8]) -> String {
+/// Escapes a name for display.
+pub(super) fn escaped(name: &[u8]) -> String {
     String::from_utf8_lossy(name).escape_debug().to_string()
 }
 
 /// The entries of a directory.
-pub(super) fn names(entries: Vec<Entry>, hash_key: &[u8; 16]) -> (Vec<Named>, Faults) {
+pub(super) fn names(entries: Vec<Entry>, hash_key: &[u8; 16]) -> (Vec<DirectoryEntry>, Faults) {
     let mut names = Vec::new();
     let mut faults = Faults::new();
     for (key, value) in entries {
         let Some((hash, name)) = key.split_first_chunk::<8>() else {
-            faults.push(format!("a key of {} bytes is no entry of a directory", key.len()));
+            faults.push(format!("a key of {} bytes is not a directory entry", key.len()));
             continue;
         };
         let mut hasher = siphasher::sip::SipHasher24::new_with_key(hash_key);
         hasher.write(name);
         if u64::from_be_bytes(*hash) != (hasher.finish() >> 1 | 16) {
             faults.push(format!(
-                "the name \"{}\" lies under the hash of another name: it is listed but cannot be \
-                 looked up",
-                shown(name)
+                "the name \"{}\" has the wrong hash: it is listed but cannot be looked up",
+                escaped(name)
             ));
         }
         if let Some(why) = fault_of_name(name) {
-            faults.push(format!("the name \"{}\" {why}", shown(name)));
+            faults.push(format!("the name \"{}\" {why}", escaped(name)));
         }
         match EntryValue::decode(&value) {
-            Ok(value) => names.push(Named { name: name.to_vec(), value }),
+            Ok(value) => names.push(DirectoryEntry { name: name.to_vec(), value }),
             Err(why) => {
-                faults.push(format!("what the name \"{}\" refers to is lost: {why}", shown(name)));
+                faults.push(format!("the entry \"{}\" has a damaged target: {why}", escaped(name)));
             }
         }
     }
@@ -133,7 +132,7 @@ pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
     let mut faults = Faults::new();
     for (key, value) in entries {
         let Ok(index) = <[u8; 8]>::try_from(key.as_slice()).map(u64::from_be_bytes) else {
-            faults.push(format!("a key of {} bytes is no file block of a map", key.len()));
+            faults.push(format!("a key of {} bytes is not an extent index", key.len()));
             continue;
         };
         match MapEntry::decode(&value) {
@@ -143,8 +142,7 @@ pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
             }
             Ok(_) => {}
             Err(why) => faults.push(format!(
-                "the map entry of file block {index} is damaged ({why}): {} KiB of contents are \
-                 lost",
+                "the map entry of extent {index} is damaged ({why}): {} KiB of contents are lost",
                 EXTENT_BLOCKS * 4
             )),
         }
@@ -152,22 +150,22 @@ pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
     (runs, faults)
 }
 
-/// What is wrong with the extended attributes, and the range locks beside them.
+/// Validates the extended attributes and the byte-range locks that share their tree.
 pub(super) fn attributes(entries: &[Entry]) -> Faults {
     let mut faults = Faults::new();
     let mut last: Option<(&[u8], u8, usize)> = None;
     for (key, value) in entries {
         if RangeLock::is_key(key) {
             let wrong = RangeLock::number_of(key).and(RangeLock::decode(value)).err();
-            faults.extend(wrong.map(|why| format!("a lock of a program is damaged: {why}")));
+            faults.extend(wrong.map(|why| format!("a byte-range lock is damaged: {why}")));
             continue;
         }
         let Some(([name @ .., 0], piece)) = key.split_last().map(|(piece, name)| (name, *piece))
         else {
-            faults.push(format!("a key of {} bytes is no extended attribute", key.len()));
+            faults.push(format!("a key of {} bytes is not an extended attribute", key.len()));
             continue;
         };
-        let attribute = format!("the extended attribute \"{}\"", shown(name));
+        let attribute = format!("the extended attribute \"{}\"", escaped(name));
         if name.len() > NAME_MAX || name.contains(&0) {
             faults.push(format!("{attribute} has no valid name"));
         }
@@ -175,8 +173,8 @@ pub(super) fn attributes(entries: &[Entry]) -> Faults {
             faults.push(format!("piece {piece} of {attribute} has {} bytes", value.len()));
         }
         let before = last.filter(|(other, ..)| *other == name);
-        let wanted = before.map_or(Some(0), |(_, piece, _)| piece.checked_add(1));
-        if wanted != Some(piece) {
+        let expected = before.map_or(Some(0), |(_, piece, _)| piece.checked_add(1));
+        if expected != Some(piece) {
             faults.push(format!("{attribute} lacks a piece before piece {piece}"));
         }
         if let Some((_, piece, len)) = before
@@ -190,19 +188,19 @@ pub(super) fn attributes(entries: &[Entry]) -> Faults {
     faults
 }
 
-/// What is wrong with the access control lists among the extended attributes.
-pub(super) fn lists(entries: &[Entry]) -> Faults {
-    let judge = |name: &[u8]| {
+/// Validates the access control lists among the extended attributes.
+pub(super) fn acls(entries: &[Entry]) -> Faults {
+    let validate = |name: &[u8]| {
         let is_piece = |key: &[u8]| key.strip_prefix(name).is_some_and(|rest| rest.len() == 2);
         let pieces = entries.iter().filter(|(key, _)| is_piece(key));
         let value: Vec<u8> = pieces.flat_map(|(_, piece)| piece.to_vec()).collect();
         let why = Acl::decode(&value).err().filter(|_| !value.is_empty())?;
-        Some(format!("its \"{}\" makes no sense: {why}", shown(name)))
+        Some(format!("its \"{}\" is invalid: {why}", escaped(name)))
     };
-    ACLS.iter().filter_map(|name| judge(name)).collect()
+    ACLS.iter().filter_map(|name| validate(name)).collect()
 }
 
-/// What is wrong with the pieces of a long target of a symbolic link.
+/// Validates the pieces of a long symbolic link target.
 pub(super) fn target(pieces: &[Entry], size: u64) -> Faults {
     let is_next = |(number, (key, _)): (u8, &Entry)| **key == [number];
     if !(0..).zip(pieces).all(is_next) {
@@ -212,7 +210,7 @@ pub(super) fn target(pieces: &[Entry], size: u64) -> Faults {
     rules::count("bytes of its target", size, len).into_iter().collect()
 }
 
-/// The entries of an orphan directory.
+/// The entries of an orphan list.
 pub(super) fn orphans(entries: &[Entry]) -> (Vec<Orphan>, Faults) {
     let mut orphans = Vec::new();
     let mut faults = Faults::new();
@@ -223,7 +221,8 @@ pub(super) fn orphans(entries: &[Entry]) -> (Vec<Orphan>, Faults) {
         match orphan(key) {
             Some(orphan) => orphans.push(orphan),
             None => {
-                faults.push(format!("a key of {} bytes is no orphan: something leaks", key.len()));
+                faults
+                    .push(format!("a key of {} bytes is not an orphan: space may leak", key.len()));
             }
         }
     }

@@ -1,170 +1,176 @@
-//! One object: its lock, its body, its trees.
+//! Checks one object: its lock, its inode and its trees.
 
 use lunfs_format::{
-    BlockNo, Content, FileKind, Inode, Lock, LockMode, LockObject, Tree, stored_checksum,
+    BlockNo, Content, FileKind, Inode, LayerRef, Lock, LockMode, LockObject, Snapshot, Tree,
+    stored_checksum,
 };
 
-use super::content::{self, Faults, Orphan};
-use super::media::Pair;
+use super::content::{self, Faults, Orphan, escaped};
+use super::layers::Referrer;
+use super::media::LockedBlock;
+use super::references::{Purpose, Reference};
 use super::rules;
-use super::space::{Purpose, Reference};
-use super::tree::{self, Entry, Found};
-use super::walk::{Place, Walk};
+use super::suspects::Basis;
+use super::tree::{self, Entry, TreeScan};
+use super::walk::{Origin, Walk};
 use crate::error::Result;
 
-/// What an object is to the walk.
+/// Longest name of a snapshot in bytes.
+const SNAPSHOT_NAME_MAX: usize = 255;
+
+/// The role in which an object was reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Named,
     Orphan,
-    OrphanDirectory,
+    OrphanList,
     Layer,
 }
 
 impl Walk<'_, '_> {
-    /// Judges an object that was just read, and follows what it refers to.
-    pub async fn examine(&mut self, at: BlockNo, pair: &Pair) -> Result<()> {
+    /// Checks an object and follows its references.
+    pub async fn examine(&mut self, at: BlockNo, pair: &LockedBlock) -> Result<()> {
         self.locks.insert(at, pair.lock.ok());
-        let role = match self.objects.get(&at).map(|object| &object.place) {
-            Some(Place::Root | Place::Name { .. }) => Role::Named,
-            Some(Place::OrphanDirectory(_)) => Role::OrphanDirectory,
-            Some(Place::Orphan { .. }) => Role::Orphan,
-            Some(Place::Layer { .. }) => Role::Layer,
+        let role = match self.objects.get(&at).map(|object| &object.origin) {
+            Some(Origin::Root | Origin::Name { .. }) => Role::Named,
+            Some(Origin::OrphanList(_)) => Role::OrphanList,
+            Some(Origin::Orphan { .. }) => Role::Orphan,
+            Some(Origin::Layer { .. }) => Role::Layer,
             None => return Ok(()),
         };
-        match self.opened(at, role, pair) {
-            Ok(Some(body)) => self.follow(at, role, body).await,
+        match self.decode_inode(at, role, pair) {
+            Ok(Some(inode)) => self.follow(at, role, inode).await,
             Ok(None) => Ok(()),
             Err(why) => {
-                self.error(at, at, &format!("{why}; what it holds is lost"));
+                self.error(at, at, &format!("{why}; its contents are lost"));
                 Ok(())
             }
         }
     }
 
-    /// The body, unless the object holds nothing any more. `Err`: it cannot be used.
-    fn opened(
+    /// Decodes and validates the inode. `None`: a deleted orphan. `Err`: unusable.
+    fn decode_inode(
         &mut self,
         at: BlockNo,
         role: Role,
-        pair: &Pair,
+        pair: &LockedBlock,
     ) -> std::result::Result<Option<Inode>, String> {
         let lock = pair.lock.map_err(|why| format!("its lock is damaged: {why}"))?;
-        self.judge_birth(at, &lock)?;
+        self.check_birth(at, &lock)?;
         let is_deleted = role == Role::Orphan && lock.mode == LockMode::Deleted;
         if !is_deleted && let Some(why) = rules::lock(&lock, LockObject::Inode) {
             return Err(why);
         }
-        let body = Inode::decode(&pair.body, self.media.volume(), at.plus(1))
-            .map_err(|why| format!("its body is damaged: {why}"))?;
-        let lvb = rules::lvb(&lock, body.version, stored_checksum(&pair.body));
+        let inode = Inode::decode(&pair.protected, self.media.volume(), at.plus(1))
+            .map_err(|why| format!("its inode is damaged: {why}"))?;
+        let lvb = rules::lvb(&lock, inode.version, stored_checksum(&pair.protected));
         let faults = [
-            rules::owner(body.owner, at),
-            rules::birth(body.version, &lock),
+            rules::owner(inode.owner, at),
+            rules::birth(inode.version, &lock),
             lvb.filter(|_| !is_deleted),
         ];
         self.report(at, faults.into_iter().flatten().collect());
-        match (role, body.kind) {
+        match (role, inode.kind) {
             (Role::Orphan, FileKind::Deleted) => {
-                self.report(at, rules::void(&body).into_iter().collect());
+                self.report(at, rules::deleted(&inode).into_iter().collect());
                 Ok(None)
             }
             (_, FileKind::Deleted) => Err("it was deleted but is still referred to".into()),
-            _ if is_deleted => Err("its lock is void but its body is not".into()),
+            _ if is_deleted => Err("its lock is marked deleted but its inode is not".into()),
             _ => {
-                self.judge_kind(at, &body);
-                Ok(Some(body))
+                self.check_kind(at, &inode);
+                Ok(Some(inode))
             }
         }
     }
 
-    fn judge_birth(&self, at: BlockNo, lock: &Lock) -> std::result::Result<(), String> {
-        let wanted = self.objects.get(&at).and_then(|object| object.birth);
+    fn check_birth(&self, at: BlockNo, lock: &Lock) -> std::result::Result<(), String> {
+        let expected = self.objects.get(&at).and_then(|object| object.birth);
         let found = lock.generation.birth;
-        match wanted {
-            Some(wanted) if wanted != found => Err(format!(
-                "what leads to it means a file of birth {wanted}, but one of birth {found} is there"
+        match expected {
+            Some(expected) if expected != found => Err(format!(
+                "its reference expects birth {expected}, but an inode of birth {found} is there"
             )),
             Some(_) | None => Ok(()),
         }
     }
 
-    fn judge_kind(&mut self, at: BlockNo, body: &Inode) {
-        if let Some(wanted) = self.objects.get(&at).and_then(|object| object.kind)
-            && wanted != body.kind
+    fn check_kind(&mut self, at: BlockNo, inode: &Inode) {
+        if let Some(expected) = self.objects.get(&at).and_then(|object| object.kind)
+            && expected != inode.kind
         {
-            let (wanted, found) = (kind_name(wanted), kind_name(body.kind));
+            let (expected, found) = (kind_name(expected), kind_name(inode.kind));
             self.error(
                 at.plus(1),
                 at,
-                &format!("its name says that it is {wanted}, it is {found}"),
+                &format!("according to its directory entry it is {expected}, it is {found}"),
             );
         }
     }
 
-    /// Walks the trees of an object and judges what they hold.
-    async fn follow(&mut self, at: BlockNo, role: Role, mut body: Inode) -> Result<()> {
-        let content = std::mem::take(&mut body.content);
-        self.judge_content(at, role, &body, &content);
+    /// Walks the trees of an object and checks their entries.
+    async fn follow(&mut self, at: BlockNo, role: Role, mut inode: Inode) -> Result<()> {
+        let content = std::mem::take(&mut inode.content);
+        self.check_content(at, role, &inode, &content);
         let has_map =
-            body.kind == FileKind::Layer || body.kind == FileKind::File && body.top.is_none();
+            inode.kind == FileKind::Layer || inode.kind == FileKind::File && inode.top.is_none();
         let (content, map) = match content {
-            content if has_map => self.map(at, body.size, &content).await?,
+            content if has_map => self.map(at, inode.size, &content).await?,
             Content::Tree(tree) => (self.tree(at, &tree).await?, content::Map::default()),
             Content::Empty | Content::Bytes(_) => Default::default(),
         };
-        let xattrs = self.tree(at, &body.xattrs).await?;
-        if body.kind != FileKind::Layer {
+        let xattrs = self.tree(at, &inode.xattrs).await?;
+        if inode.kind != FileKind::Layer {
             self.report(at, content::attributes(&xattrs.entries));
             if !xattrs.is_partial {
-                self.report(at, content::lists(&xattrs.entries));
+                self.report(at, content::acls(&xattrs.entries));
             }
         }
-        if body.kind == FileKind::Symlink && !content.entries.is_empty() && !content.is_partial {
-            self.report(at, content::target(&content.entries, body.size));
+        if inode.kind == FileKind::Symlink && !content.entries.is_empty() && !content.is_partial {
+            self.report(at, content::target(&content.entries, inode.size));
         }
-        let is_whole = !content.is_partial && !xattrs.is_partial;
+        let is_intact = !content.is_partial && !xattrs.is_partial;
         let nodes = (content.nodes.len() + xattrs.nodes.len()) as u64;
-        let held = match (role, body.kind) {
-            (Role::OrphanDirectory, FileKind::Directory) => {
-                self.orphans(at, &body, &content);
+        let held = match (role, inode.kind) {
+            (Role::OrphanList, FileKind::Directory) => {
+                self.orphans(at, &inode, &content);
                 Some(0)
             }
             (_, FileKind::Directory) => {
-                self.directory(at, role, &body, content);
+                self.directory(at, role, &inode, content);
                 Some(0)
             }
-            (_, FileKind::File) if body.top.is_some() => {
-                self.disk(at, &body, &content);
+            (_, FileKind::File) if inode.top.is_some() => {
+                self.disk(at, &inode, &content);
                 Some(0)
             }
             (_, FileKind::Layer) => {
-                self.layer(at, &body);
-                self.file(at, role, &body, &map)
+                self.layer(at, &inode);
+                self.file(at, role, &inode, &map)
             }
-            (_, FileKind::File) => self.file(at, role, &body, &map),
+            (_, FileKind::File) => self.file(at, role, &inode, &map),
             _ => Some(0),
         };
         if role != Role::Orphan
-            && is_whole
+            && is_intact
             && let Some(held) = held
         {
             self.report(
                 at,
-                rules::count("blocks", body.blocks, nodes + held).into_iter().collect(),
+                rules::count("blocks", inode.blocks, nodes + held).into_iter().collect(),
             );
         }
-        self.judge_nlink(at, role, &body);
+        self.check_nlink(at, role, &inode);
         Ok(())
     }
 
-    /// Reads a tree, reports what is wrong with its nodes, and refers to them.
-    async fn tree(&mut self, at: BlockNo, tree: &Tree) -> Result<Found> {
+    /// Reads a tree, reports faulty nodes and accounts for its blocks.
+    async fn tree(&mut self, at: BlockNo, tree: &Tree) -> Result<TreeScan> {
         let found = tree::read(self.media, at, tree).await?;
         Ok(self.add_nodes(at, found))
     }
 
-    fn add_nodes(&mut self, at: BlockNo, mut found: Found) -> Found {
+    fn add_nodes(&mut self, at: BlockNo, mut found: TreeScan) -> TreeScan {
         for (node, why) in std::mem::take(&mut found.faults) {
             self.error(node, at, &why);
         }
@@ -180,23 +186,24 @@ impl Walk<'_, '_> {
         }
     }
 
-    /// Does the content go with the kind?
-    fn judge_content(&mut self, at: BlockNo, role: Role, body: &Inode, content: &Content) {
-        let fault = match (body.kind, content) {
-            // What is being emptied has a size of zero.
+    /// Checks that the content fits the file kind.
+    fn check_content(&mut self, at: BlockNo, role: Role, inode: &Inode, content: &Content) {
+        let fault = match (inode.kind, content) {
+            // An orphan that is being truncated already has size zero.
             _ if role == Role::Orphan => None,
-            (FileKind::File, Content::Bytes(bytes)) if bytes.len() as u64 > body.size => {
+            (FileKind::File, Content::Bytes(bytes)) if bytes.len() as u64 > inode.size => {
                 Some(format!(
-                    "it has {} bytes of content but a size of {}: the others show when it grows",
+                    "it has {} bytes of content but a size of {}: the excess becomes visible when \
+                     it grows",
                     bytes.len(),
-                    body.size
+                    inode.size
                 ))
             }
             (FileKind::File | FileKind::Directory | FileKind::Deleted | FileKind::Layer, _) => None,
             (FileKind::Symlink, Content::Bytes(target)) => {
-                rules::count("bytes of its target", body.size, target.len() as u64)
+                rules::count("bytes of its target", inode.size, target.len() as u64)
             }
-            // Long targets have a tree, which is judged when it was read.
+            // A long target is checked after its tree has been read.
             (FileKind::Symlink, Content::Tree(_)) => None,
             (FileKind::Symlink, Content::Empty) => Some("its target is lost".into()),
             (_, Content::Empty) => None,
@@ -205,32 +212,32 @@ impl Walk<'_, '_> {
         self.report(at, fault.into_iter().collect());
     }
 
-    fn judge_nlink(&mut self, at: BlockNo, role: Role, body: &Inode) {
+    fn check_nlink(&mut self, at: BlockNo, role: Role, inode: &Inode) {
         match role {
-            Role::Orphan if body.nlink > 0 => {
-                let what = format!("it is an orphan but counts {} links", body.nlink);
+            Role::Orphan if inode.nlink > 0 => {
+                let what = format!("it is an orphan but counts {} links", inode.nlink);
                 self.error(at.plus(1), at, &what);
             }
-            Role::Orphan | Role::OrphanDirectory | Role::Layer => {}
+            Role::Orphan | Role::OrphanList | Role::Layer => {}
             Role::Named => {
-                let count = match body.kind {
+                let count = match inode.kind {
                     FileKind::File => &mut self.tally.files,
                     FileKind::Directory => &mut self.tally.directories,
                     FileKind::Symlink => &mut self.tally.symlinks,
                     _ => &mut self.tally.others,
                 };
                 *count += 1;
-                if body.kind != FileKind::Directory
+                if inode.kind != FileKind::Directory
                     && let Some(object) = self.objects.get_mut(&at)
                 {
-                    object.nlink = Some(body.nlink);
+                    object.nlink = Some(inode.nlink);
                 }
             }
         }
     }
 
-    /// The names of a directory.
-    fn directory(&mut self, at: BlockNo, role: Role, body: &Inode, found: Found) {
+    /// Checks the entries of a directory.
+    fn directory(&mut self, at: BlockNo, role: Role, inode: &Inode, found: TreeScan) {
         let count = found.entries.len() as u64;
         if role == Role::Orphan {
             if count > 0 {
@@ -240,56 +247,55 @@ impl Walk<'_, '_> {
             return;
         }
         let (names, faults) = content::names(found.entries, &self.media.superblock.hash_key);
-        let is_whole = !found.is_partial && faults.is_empty();
+        let is_intact = !found.is_partial && faults.is_empty();
         self.report(at, faults);
-        if is_whole {
+        if is_intact {
             let is_directory = |kind: FileKind| kind == FileKind::Directory;
             let below = names.iter().filter(|named| is_directory(named.value.kind)).count() as u64;
-            let links = rules::count("links", body.nlink.into(), 2 + below);
-            let size = rules::count("names", body.size, count);
+            let links = rules::count("links", inode.nlink.into(), 2 + below);
+            let size = rules::count("names", inode.size, count);
             self.report(at, [links, size].into_iter().flatten().collect());
         }
-        self.judge_parent(at, body);
+        self.check_parent(at, inode);
         for named in names {
-            let place = Place::Name { directory: at, name: named.name };
+            let origin = Origin::Name { directory: at, name: named.name };
             let value = named.value;
-            self.reach(value.addr, Some(value.birth), Some(value.kind), place);
+            self.reach(value.addr, Some(value.birth), Some(value.kind), origin);
         }
     }
 
-    fn judge_parent(&mut self, at: BlockNo, body: &Inode) {
-        let parent = match self.objects.get(&at).map(|object| &object.place) {
-            Some(Place::Root) => at,
-            Some(Place::Name { directory, .. }) => *directory,
-            Some(Place::OrphanDirectory(_) | Place::Orphan { .. } | Place::Layer { .. }) | None => {
+    fn check_parent(&mut self, at: BlockNo, inode: &Inode) {
+        let parent = match self.objects.get(&at).map(|object| &object.origin) {
+            Some(Origin::Root) => at,
+            Some(Origin::Name { directory, .. }) => *directory,
+            Some(Origin::OrphanList(_) | Origin::Orphan { .. } | Origin::Layer { .. }) | None => {
                 return;
             }
         };
         let birth = self.objects.get(&parent).and_then(|object| object.birth);
         let is_right =
-            body.parent == parent && birth.is_none_or(|birth| birth == body.parent_birth);
+            inode.parent == parent && birth.is_none_or(|birth| birth == inode.parent_birth);
         if !is_right {
             let what = format!(
-                "it says that its parent is the directory {} of birth {}, it is in {parent} of \
-                 birth {}: \"..\" leads astray",
-                body.parent,
-                body.parent_birth,
+                "its stored parent is the directory {} of birth {}, it is in {parent} of birth {}: \
+                 \"..\" is wrong",
+                inode.parent,
+                inode.parent_birth,
                 birth.unwrap_or_default()
             );
             self.error(at.plus(1), at, &what);
         }
     }
 
-    /// Reads the map of a file and refers to its runs. Their number goes into millions, so none of
-    /// them is kept.
+    /// Reads a file's map and accounts for its runs. They are streamed, as there can be millions.
     async fn map(
         &mut self,
         at: BlockNo,
         size: u64,
         content: &Content,
-    ) -> Result<(Found, content::Map)> {
+    ) -> Result<(TreeScan, content::Map)> {
         let mut map = content::Map::default();
-        let Content::Tree(tree) = content else { return Ok((Found::default(), map)) };
+        let Content::Tree(tree) = content else { return Ok((TreeScan::default(), map)) };
         let media = self.media;
         let each = |leaf| self.add_runs(at, size, &mut map, leaf);
         let found = tree::read_leaves(media, at, tree, each).await?;
@@ -307,35 +313,32 @@ impl Walk<'_, '_> {
         }
     }
 
-    /// Judges the map of a file. Returns the blocks of its runs, unless some are lost.
-    fn file(&mut self, at: BlockNo, role: Role, body: &Inode, map: &content::Map) -> Option<u64> {
+    /// Checks a file's map. Returns its block count, unless entries are lost.
+    fn file(&mut self, at: BlockNo, role: Role, inode: &Inode, map: &content::Map) -> Option<u64> {
         if map.beyond > 0 && role != Role::Orphan {
-            let what = format!(
-                "{}: {} file blocks are allocated beyond the end",
-                self.path(at),
-                map.beyond
-            );
-            self.claims.note(at.plus(1), what);
+            let what =
+                format!("{}: {} extents are allocated beyond the end", self.path(at), map.beyond);
+            self.suspects.note(at.plus(1), what);
         }
-        if let Some(index) = map.shows
+        if let Some(index) = map.exposed
             && role != Role::Orphan
-            && (body.nlink > 0 || role == Role::Layer)
+            && (inode.nlink > 0 || role == Role::Layer)
         {
             let what = format!(
-                "file block {index} has data beyond the end of the file, which would show if the \
-                 file grew; truncate it to its own size"
+                "extent {index} has data beyond the end of the file, which would show if the file \
+                 grew; truncate it to its own size"
             );
             self.error(at.plus(1), at, &what);
         }
         (!map.is_partial).then_some(map.held)
     }
 
-    /// The entries of an orphan directory.
-    fn orphans(&mut self, at: BlockNo, body: &Inode, found: &Found) {
+    /// Checks the entries of an orphan list.
+    fn orphans(&mut self, at: BlockNo, inode: &Inode, found: &TreeScan) {
         let (orphans, faults) = content::orphans(&found.entries);
         self.report(at, faults);
         if !found.is_partial {
-            let size = rules::count("orphans", body.size, found.entries.len() as u64);
+            let size = rules::count("orphans", inode.size, found.entries.len() as u64);
             self.report(at, size.into_iter().collect());
         }
         for orphan in orphans {
@@ -343,7 +346,7 @@ impl Walk<'_, '_> {
             match orphan {
                 Orphan::Layer => {}
                 Orphan::File { addr, birth } => {
-                    self.reach(addr, Some(birth), None, Place::Orphan { directory: at });
+                    self.reach(addr, Some(birth), None, Origin::Orphan { directory: at });
                 }
                 Orphan::Run { start, len: 0 } => {
                     self.error(at.plus(1), at, &format!("the run at block {start} is empty"));
@@ -352,6 +355,62 @@ impl Walk<'_, '_> {
                     self.refer(Reference { start, len, owner: at, purpose: Purpose::FreedRun });
                 }
             }
+        }
+    }
+
+    /// Follows a disk's top layer and snapshots.
+    fn disk(&mut self, at: BlockNo, inode: &Inode, found: &TreeScan) {
+        if let Some(top) = inode.top {
+            self.reach_layer(top, at, &Referrer::Top);
+        }
+        for (name, value) in &found.entries {
+            let escaped = escaped(name);
+            if name.is_empty() || name.len() > SNAPSHOT_NAME_MAX {
+                self.error(
+                    at.plus(1),
+                    at,
+                    &format!("the snapshot \"{escaped}\" has no valid name"),
+                );
+            }
+            match Snapshot::decode(value) {
+                Ok(snapshot) => self.reach_layer(snapshot.layer, at, &Referrer::Snapshot),
+                Err(why) => {
+                    let what = format!("the snapshot \"{escaped}\" has a damaged target: {why}");
+                    self.error(at.plus(1), at, &what);
+                }
+            }
+        }
+        if inode.size != 0 {
+            self.error(
+                at.plus(1),
+                at,
+                "it is a disk and has a size, which only its top layer may have",
+            );
+        }
+    }
+
+    /// Records a layer's stored fields and follows its backing layer.
+    fn layer(&mut self, at: BlockNo, inode: &Inode) {
+        let birth = inode.version.birth;
+        let layer = inode.layer;
+        self.layers.set_stored(at, layer, inode.size);
+        if let Some(below) = layer.below {
+            let id = LayerRef { addr: at, birth };
+            self.reach_layer(below, at, &Referrer::Child { id, layer });
+        }
+    }
+
+    fn reach_layer(&mut self, layer: LayerRef, above: BlockNo, by: &Referrer) {
+        self.layers.add_reference(layer, by);
+        let origin = Origin::Layer { above };
+        self.reach(layer.addr, Some(layer.birth), Some(FileKind::Layer), origin);
+    }
+
+    /// Reports wrong reference counts. Conclusive only after a complete walk of an idle volume.
+    pub(super) fn check_layers(&mut self) {
+        for (at, fault) in self.layers.faults() {
+            let what = format!("{}: {fault}", self.path(at));
+            self.suspects.error(at.plus(1), Basis::Volume, what);
         }
     }
 }
@@ -365,7 +424,7 @@ fn kind_name(kind: FileKind) -> &'static str {
         FileKind::Socket => "a socket",
         FileKind::CharDevice => "a character device",
         FileKind::BlockDevice => "a block device",
-        FileKind::Deleted => "void",
+        FileKind::Deleted => "deleted",
         FileKind::Layer => "a layer",
     }
 }

@@ -1,18 +1,17 @@
-//! Giving up what cannot be read of a dead host's journal: the way out where recovery refuses it,
-//! and with it all that its host had locked.
+//! Discards the unreadable parts of a dead host's journal. This is the last resort when replay
+//! refuses the journal, which leaves all of the host's locks held.
 //!
 //! ```text
-//! nobody has the volume mounted -> what is left of each journal, put in place in memory
-//!     -> a check of that: nothing is used twice? -> in place on the disk -> groups counted anew
-//!     -> flush -> the header says that nothing is to be replayed. The next mount frees the slot
+//! exclude all hosts -> replay the remains in memory -> check for cross-linked blocks
+//!     -> replay to the LUN -> rebuild groups -> flush -> write an empty journal header
 //! ```
 //!
-//! Invariants:
-//! - Until its header is written, recovery refuses the journal as before, and what its host had
-//!   locked stays locked. So a crash leaves the same work to be done again.
-//! - A tree node is written only where the tree of its own lock has it. The lost record may have
-//!   freed that block, and it may be another file's contents by now.
-//! - Nothing becomes free: what refers to it may be what is lost.
+//! The next mount frees the slot. Invariants:
+//! - Until the header is written, replay still refuses the journal and the locks stay held, so the
+//!   operation can be rerun after a crash.
+//! - A tree node is written only if its owner's tree references it. The lost record may have freed
+//!   the block, which may now hold another file's data.
+//! - No block is freed: its reference may be among the lost changes.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -24,14 +23,15 @@ use lunfs_format::{
     SlotNo, Version, kind, kind_of,
 };
 
-use super::claim::{Basis, Claims};
 use super::groups::whole_ring;
 use super::media::Media;
-use super::repair::{Repair, Work, space_kept};
-use super::report::{Options, Severity};
-use super::run::walked;
+use super::plan::space_without_freeing;
+use super::repair::Repairer;
+use super::report::{Options, Repair, Severity};
+use super::run::check_with;
 use super::slots::Slots;
 use super::space;
+use super::suspects::{Basis, Suspects};
 use super::unreplayed::records;
 use super::walk::Walk;
 use crate::claim::freed;
@@ -39,7 +39,7 @@ use crate::device::Device;
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::journal::headers::{Headers, UNREADABLE};
-use crate::journal::replay::{Unapplied, Wanted, apply};
+use crate::journal::replay::{ReplayError, ReplaySet, apply};
 use crate::journal::salvage::Ring;
 use crate::membership::keep_hosts_out;
 use crate::overlay::Overlay;
@@ -48,28 +48,28 @@ use crate::types::{Boxed, Identity};
 /// A journal of which the unreadable part was given up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GivenUp {
-    /// Whose.
+    /// The journal's slot.
     pub slot: SlotNo,
     /// The name of its host.
     pub host: String,
     /// Why it could not be replayed.
     pub why: String,
-    /// Files and directories that the host had locked: what it had synced last may be missing.
+    /// Paths that the host had locked. Their last synced changes may be missing.
     pub in_doubt: Vec<String>,
 }
 
 impl fmt::Display for GivenUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let GivenUp { slot, host, why, .. } = self;
-        write!(f, "what cannot be read of the journal of slot {slot} (host {host:?}): {why}")
+        write!(f, "the unreadable part of the journal of slot {slot} (host {host:?}): {why}")
     }
 }
 
-/// A dead host, and what its journal wants in place.
+/// A dead host and the images to replay for it.
 #[derive(Clone)]
-struct Dead {
+struct DeadHost {
     heartbeat: Heartbeat,
-    wanted: Wanted,
+    replay_set: ReplaySet,
     refused: Option<Refused>,
 }
 
@@ -80,70 +80,70 @@ struct Refused {
     why: Error,
     /// Its last record.
     last: u64,
-    /// Blocks of its ring that the device does not read.
+    /// Unreadable blocks of its ring.
     unreadable: Vec<BlockNo>,
 }
 
-impl Dead {
-    fn life(&self) -> Holder {
+impl DeadHost {
+    fn holder(&self) -> Holder {
         Holder { slot: self.heartbeat.slot, incarnation: self.heartbeat.incarnation }
     }
 }
 
-/// Gives up what cannot be read of the journals that recovery refuses, and puts the rest in place,
-/// on a volume that nobody has mounted. Returns nothing if each journal can be replayed.
+/// Replays the readable parts of all refused journals of an unmounted volume and discards the rest.
+/// Returns an empty list if no journal is refused.
 ///
 /// `identity` and `others_are_gone`: as for [`repair`](super::repair()).
 ///
 /// # Errors
-/// `Busy`: somebody has the volume mounted. `Corrupt`: what is left would mix files; in both cases
-/// nothing was changed. Any other: what a read or write met; doing it again goes on.
+/// `Busy`: the volume is mounted. `Corrupt`: the result would cross-link files. In both cases
+/// nothing was changed. After an I/O error, run it again.
 pub fn give_up_journals<'a>(
     env: &'a Env,
     identity: &'a Identity,
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Vec<GivenUp>>> {
     Box::pin(async move {
-        let _alone = keep_hosts_out(env, identity, others_are_gone).await?;
-        // As before every replay: the last record may have come no further than a cache of the
-        // disk, and a power loss could leave half of it in place.
+        let _exclusive = keep_hosts_out(env, identity, others_are_gone).await?;
+        // As before every replay: the last record may only be in the write cache, and a power loss
+        // could leave it half applied.
         env.lun.flush().await?;
-        let media = Media::open(&*env.lun, &mut Claims::default()).await?;
+        let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
         let mut dead = dead_hosts(&media).await?;
         if dead.iter().all(|host| host.refused.is_none()) {
             return Ok(Vec::new());
         }
-        let mut trial = tried(env, &media, &dead).await?;
+        let mut trial = dry_run(env, &media, &dead).await?;
         if !trial.broken.is_empty() {
-            // Most blocks of a directory are there, and one that leads to them is not. What is in
-            // place may be older and whole.
+            // A directory lacks an inner node. Its checkpointed version may be older but
+            // consistent.
             let mut older = dead.clone();
             for host in older.iter_mut().filter(|host| host.refused.is_some()) {
-                host.wanted.images.retain(|_, image| !trial.broken.contains(&image.lock));
+                host.replay_set.images.retain(|_, image| !trial.broken.contains(&image.lock));
             }
-            let again = tried(env, &media, &older).await?;
+            let again = dry_run(env, &media, &older).await?;
             if again.clash.is_none() && (trial.clash.is_some() || again.reached > trial.reached) {
                 (trial, dead) = (again, older);
             }
         }
         if let Some(clash) = trial.clash {
-            let what = "what is left of a journal does not say which of two files has some blocks, \
-                        so nothing was changed; copy what can be read, and restore the rest";
+            let what = "the readable part of a journal assigns the same blocks to two files, so \
+                        nothing was changed; copy what can be read, and restore the rest";
             return Err(Error::new(Kind::Corrupt, format!("{what}: {clash}")));
         }
         for host in dead.iter_mut().filter(|host| host.refused.is_some()) {
-            host.wanted.images.retain(|at, _| !trial.unreferenced.contains(at));
+            host.replay_set.images.retain(|at, _| !trial.unreferenced.contains(at));
         }
-        let work = Work { env, media: &media, identity };
-        put_down(&work, &dead, &trial.counted).await?;
-        Ok(told(&dead, &trial))
+        let repairer = Repairer { env, media: &media, identity };
+        write_result(&repairer, &dead, &trial.counted).await?;
+        Ok(summarise(&dead, &trial))
     })
 }
 
-fn told(dead: &[Dead], trial: &Trial) -> Vec<GivenUp> {
+fn summarise(dead: &[DeadHost], trial: &Trial) -> Vec<GivenUp> {
     let refused = dead.iter().filter_map(|host| Some((host, host.refused.as_ref()?)));
-    let told = refused.map(|(host, refused)| {
-        let locked = trial.locked.iter().filter(|(holder, _)| *holder == host.life());
+    let journals = refused.map(|(host, refused)| {
+        let locked = trial.locked.iter().filter(|(holder, _)| *holder == host.holder());
         GivenUp {
             slot: host.heartbeat.slot,
             host: host.heartbeat.name.clone(),
@@ -151,35 +151,35 @@ fn told(dead: &[Dead], trial: &Trial) -> Vec<GivenUp> {
             in_doubt: locked.map(|(_, path)| path.clone()).collect(),
         }
     });
-    told.collect()
+    journals.collect()
 }
 
 // ---- read ------------------------------------------------------------------------------------
 
-/// All slots in use, with what is to be put in place of each.
-async fn dead_hosts(media: &Media<'_>) -> Result<Vec<Dead>> {
+/// All used slots, with the images to replay for each.
+async fn dead_hosts(media: &Media<'_>) -> Result<Vec<DeadHost>> {
     let slots = Slots::read(media).await?;
     if let Some(slot) = slots.damaged().next() {
-        let why = format!("slot {slot} is damaged, and nobody knows which journal it has");
+        let why = format!("slot {slot} is damaged, so its journal is unknown");
         return Err(Error::new(Kind::Corrupt, why));
     }
     let mut dead = Vec::new();
     for heartbeat in slots.live().filter_map(|slot| slots.heartbeat(slot)) {
-        let (wanted, refused) = match heartbeat.journal {
+        let (replay_set, refused) = match heartbeat.journal {
             Some(group) if is_journal_of(media, group, heartbeat.slot).await? => {
                 match records(media, heartbeat, group).await {
-                    Ok(wanted) => (wanted.unwrap_or_default(), None),
+                    Ok(replay_set) => (replay_set.unwrap_or_default(), None),
                     Err(why) => remains(media, heartbeat, group, why).await?,
                 }
             }
-            Some(_) | None => (Wanted::default(), None),
+            Some(_) | None => (ReplaySet::default(), None),
         };
-        dead.push(Dead { heartbeat: heartbeat.clone(), wanted, refused });
+        dead.push(DeadHost { heartbeat: heartbeat.clone(), replay_set, refused });
     }
     Ok(dead)
 }
 
-/// A host may have died before it had the group that it names.
+/// A host may have died before acquiring the group that its heartbeat names.
 async fn is_journal_of(media: &Media<'_>, group: BlockNo, slot: SlotNo) -> Result<bool> {
     if media.geometry.group_of(group).is_none() {
         return Ok(false);
@@ -193,79 +193,82 @@ async fn remains(
     heartbeat: &Heartbeat,
     group: BlockNo,
     why: Error,
-) -> Result<(Wanted, Option<Refused>)> {
+) -> Result<(ReplaySet, Option<Refused>)> {
     let read = async |at, count| media.blocks(at, count).await;
     let headers = Headers::read(media.volume(), group, read).await?;
     let tail = match &headers.newest {
-        // The slot is what is damaged: it is older than its journal.
+        // The slot is older than its journal, so the slot is at fault.
         Some(header) if header.incarnation > heartbeat.incarnation => return Err(why),
         Some(header) if header.incarnation == heartbeat.incarnation => header.tail_sequence,
-        // What was in place before the tail is found there.
+        // Records before the lost tail are checkpointed, and replay skips them.
         Some(_) | None => 0,
     };
     let bytes = whole_ring(media, group).await?;
     let dead = Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation };
-    let place = media.journal(group);
-    let ring = Ring { place: &place, dead, bytes: &bytes, is_blank_unwritten: headers.has_damage };
+    let location = media.journal(group);
+    let ring =
+        Ring { location: &location, dead, bytes: &bytes, is_blank_unwritten: headers.has_damage };
     let left = ring.remains(tail);
     let blocks = (group.plus(JOURNAL_RING).0..).map(BlockNo).zip(bytes.chunks_exact(BLOCK));
     let unreadable = blocks.filter(|(_, block)| *block == UNREADABLE).map(|(at, _)| at).collect();
-    Ok((left.wanted, Some(Refused { group, why, last: left.last, unreadable })))
+    Ok((left.replay_set, Some(Refused { group, why, last: left.last, unreadable })))
 }
 
 // ---- try -------------------------------------------------------------------------------------
 
-/// What a volume would be with all that is left in place.
+/// The result of a replay in memory.
 struct Trial {
-    /// Files of all kinds that have a name and can be read.
+    /// Named, readable files of all kinds.
     reached: u64,
-    /// Two that have the same blocks, one of which a refused host had locked.
+    /// Two cross-linked objects, one of which a refused host had locked.
     clash: Option<String>,
     /// Damaged directories that a refused host had locked.
     broken: BTreeSet<BlockNo>,
-    /// Tree nodes that the tree of their lock does not have.
+    /// Tree nodes that their owner's tree does not reference.
     unreferenced: BTreeSet<BlockNo>,
-    /// Groups to be counted anew.
+    /// Groups to rebuild.
     counted: Vec<Repair>,
-    /// What refused hosts had locked.
+    /// Paths that refused hosts had locked.
     locked: Vec<(Holder, String)>,
 }
 
-/// Recovers all hosts in memory, and walks what comes of that.
-async fn tried(env: &Env, media: &Media<'_>, dead: &[Dead]) -> Result<Trial> {
-    let disk = Rc::new(Overlay::new(Rc::clone(&env.lun)));
-    let trial = Env { lun: disk, ..env.clone() };
-    put_in_place(&trial, media, dead).await?;
-    for Dead { heartbeat, .. } in dead {
+/// Recovers all hosts in memory and checks the result.
+async fn dry_run(env: &Env, media: &Media<'_>, dead: &[DeadHost]) -> Result<Trial> {
+    let lun = Rc::new(Overlay::new(Rc::clone(&env.lun)));
+    let trial = Env { lun, ..env.clone() };
+    replay_all(&trial, media, dead).await?;
+    for DeadHost { heartbeat, .. } in dead {
         let mut record = vec![0; media.superblock.logical_block as usize];
         record[..RECORD].copy_from_slice(&freed(heartbeat, 0).encode(media.volume())[..]);
         let at = media.geometry.slot_offset(heartbeat.slot);
         trial.lun.write(at, record, true, Instant::FAR).await?;
     }
-    let (_, seen) = walked(&*trial.lun, &Options::default(), |walk| seen(walk, dead)).await?;
-    seen
+    let (_, result) =
+        check_with(&*trial.lun, &Options::default(), |walk| evaluate(walk, dead)).await?;
+    result
 }
 
-fn seen(walk: &Walk<'_, '_>, dead: &[Dead]) -> Result<Trial> {
-    if !walk.groups.is_complete || walk.groups.hide_a_journal() {
+fn evaluate(walk: &Walk<'_, '_>, dead: &[DeadHost]) -> Result<Trial> {
+    if !walk.groups.is_complete || walk.groups.has_unknown_journal() {
         let why =
-            "not all clusters can be read, so nobody knows what is in use; nothing was changed";
+            "not all groups can be read, so the blocks in use are unknown; nothing was changed";
         return Err(Error::new(Kind::Corrupt, why));
     }
-    let refused: Vec<&Dead> = dead.iter().filter(|host| host.refused.is_some()).collect();
+    let refused: Vec<&DeadHost> = dead.iter().filter(|host| host.refused.is_some()).collect();
     let holder_of = |lock: &BlockNo| {
         let holder = walk.locks.get(lock).copied().flatten()?.holder?;
-        refused.iter().any(|host| host.life() == holder).then_some(holder)
+        refused.iter().any(|host| host.holder() == holder).then_some(holder)
     };
-    let errors = walk.claims.0.iter().filter(|claim| claim.finding.severity == Severity::Error);
-    let broken = errors.filter_map(|claim| match &claim.basis {
+    let errors =
+        walk.suspects.0.iter().filter(|suspect| suspect.finding.severity == Severity::Error);
+    let broken = errors.filter_map(|suspect| match &suspect.basis {
         Basis::Locks(locks) => locks.first().copied(),
         Basis::Fixed | Basis::Volume => None,
     });
     let is_directory = |at: &BlockNo| {
         walk.objects.get(at).is_some_and(|object| object.kind == Some(FileKind::Directory))
     };
-    let images = refused.iter().flat_map(|host| &host.wanted.images);
+    let images = refused.iter().flat_map(|host| &host.replay_set.images);
     let nodes = images.filter(|(_, image)| kind_of(&image.bytes) == Some(kind::NODE));
     let clash = walk
         .clashes
@@ -274,10 +277,10 @@ fn seen(walk: &Walk<'_, '_>, dead: &[Dead]) -> Result<Trial> {
     let locked = walk.objects.keys().filter_map(|at| Some((holder_of(at)?, walk.path(*at))));
     let start = |group| walk.media.geometry.group_start(group);
     let counted = space::counted(walk).filter_map(|found| {
-        // What the lost record said of a group may have been its last version. It is made anew
-        // behind that, whatever its bitmap says.
+        // The lost record may have held the group's newest version. Rebuild the header with a
+        // higher one, even if the bitmap is correct.
         let is_held = holder_of(&start(found.group)).is_some();
-        space_kept(found, is_held, walk.media.geometry.group_blocks)
+        space_without_freeing(found, is_held, walk.media.geometry.group_blocks)
     });
     let tally = &walk.tally;
     Ok(Trial {
@@ -295,44 +298,49 @@ fn seen(walk: &Walk<'_, '_>, dead: &[Dead]) -> Result<Trial> {
 
 // ---- write -----------------------------------------------------------------------------------
 
-/// Puts in place what the journals want, where the replay would.
-async fn put_in_place(env: &Env, media: &Media<'_>, dead: &[Dead]) -> Result<()> {
+/// Writes the images under the normal replay rules.
+async fn replay_all(env: &Env, media: &Media<'_>, dead: &[DeadHost]) -> Result<()> {
     let device = Device::new(env.clone(), media.superblock.logical_block);
-    // Nobody else can write: every host is kept out.
+    // All hosts are excluded, so no lease is needed.
     device.set_lease(Instant::FAR);
     for host in dead {
-        let done = apply(&device, (media.volume(), host.life()), &host.wanted, &Cell::new(0)).await;
+        let done =
+            apply(&device, (media.volume(), host.holder()), &host.replay_set, &Cell::new(0)).await;
         done.map_err(|why| match why {
-            Unapplied::Unread(e) | Unapplied::Unwritten(e) | Unapplied::Bad(e) => e,
+            ReplayError::Read(e) | ReplayError::Write(e) | ReplayError::BadBlock(e) => e,
         })?;
     }
     Ok(())
 }
 
-async fn put_down(work: &Work<'_>, dead: &[Dead], counted: &[Repair]) -> Result<()> {
-    let disk = &work.env.lun;
+async fn write_result(
+    repairer: &Repairer<'_>,
+    dead: &[DeadHost],
+    counted: &[Repair],
+) -> Result<()> {
+    let lun = &repairer.env.lun;
     let refused = || dead.iter().filter_map(|host| Some((host, host.refused.as_ref()?)));
-    // First: a block that can be read again after a crash would make the journal whole. Its replay
-    // would then use blocks that the groups, counted anew without it, call free.
+    // First: if a bad block became readable after a crash, the journal would be complete again, and
+    // its replay would use blocks that are free in the rebuilt groups.
     for at in refused().flat_map(|(_, refused)| &refused.unreadable) {
-        disk.write(at.offset(), vec![0; BLOCK], true, Instant::FAR).await?;
+        lun.write(at.offset(), vec![0; BLOCK], true, Instant::FAR).await?;
     }
-    put_in_place(work.env, work.media, dead).await?;
+    replay_all(repairer.env, repairer.media, dead).await?;
     for repair in counted {
-        work.apply(repair).await?;
+        repairer.apply(repair).await?;
     }
-    disk.flush().await?;
-    // Last: from here on the next mount frees the slot, and what its host had locked can be taken.
-    // A crash before the second copy leaves an old one, which counts: recovery refuses it.
+    lun.flush().await?;
+    // Last: the next mount can now free the slot and its locks. After a crash between the two
+    // copies the old header takes precedence, and replay still refuses the journal.
     for (host, Refused { group, last, .. }) in refused() {
-        let header = empty(host.life(), last + 1);
-        work.apply(&Repair::Header { at: *group, header, has_died: true }).await?;
+        let header = empty_header(host.holder(), last + 1);
+        repairer.apply(&Repair::Header { at: *group, header, has_died: true }).await?;
     }
-    Ok(disk.flush().await?)
+    Ok(lun.flush().await?)
 }
 
-/// The header of a journal of which all records before `next` are done with.
-fn empty(Holder { slot, incarnation }: Holder, next: u64) -> JournalHeader {
+/// The header of an empty journal whose next record is `next`.
+fn empty_header(Holder { slot, incarnation }: Holder, next: u64) -> JournalHeader {
     JournalHeader {
         slot,
         incarnation,

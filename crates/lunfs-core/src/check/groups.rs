@@ -1,4 +1,4 @@
-//! The system locks, and what each group serves for.
+//! Checks the system locks, group headers and journal headers.
 
 use std::collections::BTreeMap;
 
@@ -9,59 +9,59 @@ use lunfs_format::{
     RecordHead, SlotNo, stored_checksum,
 };
 
-use super::claim::{Basis, Claims};
-use super::media::{Media, PARALLEL, Pair};
+use super::media::{LockedBlock, Media, PARALLEL};
 use super::rules;
 use super::slots::Slots;
-use super::unreplayed::CURE;
+use super::suspects::{Basis, Suspects};
+use super::unreplayed::GIVE_UP_ADVICE;
 use crate::error::Result;
 use crate::journal::headers::{Headers, read_ring};
 use crate::journal::salvage::Ring;
 
-/// Blocks of a group that are not handed out: its lock and its header.
-pub(super) const FIXED: u64 = 2;
+/// Reserved blocks of a group: its lock and its header.
+pub(super) const RESERVED_BLOCKS: u64 = 2;
 
 /// How often both copies of a header are read before they count as damaged.
-const READINGS: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 /// Blocks of a ring read at once.
 const RING_READ: usize = 256;
 
-/// What a group serves for.
-pub(super) enum Use {
-    /// Files; these blocks are in use. `None`: its lock or header is damaged and does not say.
+/// The use of a group.
+pub(super) enum GroupUse {
+    /// Files, with the allocation bitmap. `None`: the lock or header is damaged.
     Files(Option<Bitmap>),
     /// A journal.
     Journal,
-    /// A journal, and nobody knows whose.
+    /// A journal of an unknown slot.
     Unknown,
 }
 
 /// A journal.
 pub(super) struct Journal {
-    /// Whose it is, by its lock or header.
+    /// Its slot, according to its lock or header.
     pub slot: SlotNo,
     /// First block of its group.
     pub start: BlockNo,
-    /// Its lock is damaged: only its header says whose it is.
+    /// Its lock is damaged, so the slot comes from the header.
     pub is_lockless: bool,
     /// The valid header with the highest version.
     newest: Option<JournalHeader>,
-    /// No copy is valid, or only one of an earlier life than that of its user.
+    /// No valid header exists for the incarnation that uses the journal.
     pub lacks_header: bool,
-    /// What the header said, by the records, if they prove it. Only where it is lacking.
+    /// A missing header, if it can be reconstructed from the records.
     salvaged: Option<JournalHeader>,
     /// Copies of the header that are valid.
     copies: usize,
-    /// Its host lived to use it, so there must be a header and an orphan directory.
+    /// The journal has been used, so it must have a header and an orphan list.
     pub has_begun: bool,
 }
 
 /// All groups.
 #[derive(Default)]
 pub(super) struct Groups {
-    /// By number: those initialised.
-    pub uses: Vec<Use>,
-    /// `false`: the initialised limit is damaged, and nobody knows which groups were initialised.
+    /// The initialised groups, by number.
+    pub uses: Vec<GroupUse>,
+    /// `false`: the initialised limit is damaged, so the set of groups is unknown.
     pub is_complete: bool,
     pub journals: Vec<Journal>,
     /// Locks as first read.
@@ -70,19 +70,20 @@ pub(super) struct Groups {
 
 impl Groups {
     /// Reads the system locks and all groups that were ever initialised.
-    pub async fn read(media: &Media<'_>, claims: &mut Claims) -> Result<Groups> {
+    pub async fn read(media: &Media<'_>, suspects: &mut Suspects) -> Result<Groups> {
         let mut groups = Groups::default();
-        let init_limit = groups.system_lock(media, INIT_LIMIT_LOCK, "frontier", claims).await?;
-        groups.system_lock(media, RENAME_LOCK, "rename", claims).await?;
+        let init_limit =
+            groups.system_lock(media, INIT_LIMIT_LOCK, "initialised limit", suspects).await?;
+        groups.system_lock(media, RENAME_LOCK, "rename", suspects).await?;
         let Some(init_limit) = init_limit else { return Ok(groups) };
         groups.is_complete = true;
         let count = media.superblock.group_count;
         if init_limit.payload > count {
-            claims.error(
+            suspects.error(
                 INIT_LIMIT_LOCK,
                 Basis::Fixed,
                 format!(
-                    "the frontier says that {} of {count} clusters are initialised",
+                    "the initialised limit reports that {} of {count} groups are initialised",
                     init_limit.payload
                 ),
             );
@@ -91,16 +92,16 @@ impl Groups {
         for chunk in all.chunks(PARALLEL) {
             let reads = chunk.iter().map(|index| media.pair(media.geometry.group_start(*index)));
             for (index, pair) in chunk.iter().zip(join_all(reads).await) {
-                groups.add(media, *index, &pair?, claims).await?;
+                groups.add(media, *index, &pair?, suspects).await?;
             }
         }
         Ok(groups)
     }
 
-    /// Is there a journal of which nobody knows whose it is? It may hold what was never replayed,
-    /// and list what nothing else refers to.
-    pub fn hide_a_journal(&self) -> bool {
-        self.uses.iter().any(|group| matches!(group, Use::Unknown))
+    /// Whether a journal's slot is unknown. It may hold unreplayed records and the only references
+    /// to orphans.
+    pub fn has_unknown_journal(&self) -> bool {
+        self.uses.iter().any(|group| matches!(group, GroupUse::Unknown))
     }
 
     async fn system_lock(
@@ -108,7 +109,7 @@ impl Groups {
         media: &Media<'_>,
         at: BlockNo,
         name: &str,
-        claims: &mut Claims,
+        suspects: &mut Suspects,
     ) -> Result<Option<Lock>> {
         let lock = media.lock(at).await?;
         let fault = match &lock {
@@ -117,7 +118,7 @@ impl Groups {
         };
         if let Some(why) = fault {
             let basis = Basis::Locks(vec![at]);
-            claims.error(at, basis, format!("the system lock {name:?} cannot be taken: {why}"));
+            suspects.error(at, basis, format!("the system lock {name:?} cannot be taken: {why}"));
         }
         self.locks.insert(at, lock.ok());
         Ok(lock.ok())
@@ -127,41 +128,41 @@ impl Groups {
         &mut self,
         media: &Media<'_>,
         index: u64,
-        pair: &Pair,
-        claims: &mut Claims,
+        pair: &LockedBlock,
+        suspects: &mut Suspects,
     ) -> Result<()> {
         let start = media.geometry.group_start(index);
         self.locks.insert(start, pair.lock.ok());
         let (at, found, faults) = match &pair.lock {
             Ok(lock) if lock.object == LockObject::Group => {
-                let header = Group::decode(&pair.body, media.volume(), start.plus(1));
+                let header = Group::decode(&pair.protected, media.volume(), start.plus(1));
                 let faults = match &header {
                     Err(why) => vec![format!("its header is damaged: {why}")],
-                    Ok(header) => header_faults(media, start, lock, header, &pair.body),
+                    Ok(header) => header_faults(media, start, lock, header, &pair.protected),
                 };
                 let sound = header.ok().filter(|_| faults.is_empty());
-                (start.plus(1), Use::Files(sound.map(|header| header.bitmap)), faults)
+                (start.plus(1), GroupUse::Files(sound.map(|header| header.bitmap)), faults)
             }
             Ok(lock) if lock.object == LockObject::Journal => {
                 let (found, fault) = self.add_journal(media, start, lock.payload).await?;
                 (start, found, fault.into_iter().collect())
             }
             Ok(lock) => {
-                let found = self.add_lockless(media, start, &pair.body).await?;
+                let found = self.add_lockless(media, start, &pair.protected).await?;
                 (start, found, rules::lock(lock, LockObject::Group).into_iter().collect())
             }
             Err(why) => {
-                let found = self.add_lockless(media, start, &pair.body).await?;
+                let found = self.add_lockless(media, start, &pair.protected).await?;
                 (start, found, vec![format!("its lock is damaged: {why}")])
             }
         };
         let consequence = match found {
-            Use::Files(_) => "nothing can be allocated or freed in it",
-            Use::Journal | Use::Unknown => "nobody can use or replay this journal",
+            GroupUse::Files(_) => "nothing can be allocated or freed in it",
+            GroupUse::Journal | GroupUse::Unknown => "this journal cannot be used or replayed",
         };
         for why in faults {
-            let what = format!("cluster {index}: {why}; {consequence}");
-            claims.error(at, Basis::Locks(vec![start]), what);
+            let what = format!("group {index}: {why}; {consequence}");
+            suspects.error(at, Basis::Locks(vec![start]), what);
         }
         self.uses.push(found);
         Ok(())
@@ -172,75 +173,76 @@ impl Groups {
         media: &Media<'_>,
         start: BlockNo,
         slot: u64,
-    ) -> Result<(Use, Option<String>)> {
+    ) -> Result<(GroupUse, Option<String>)> {
         match u32::try_from(slot) {
             Ok(slot) if slot < media.geometry.slot_count => {
                 self.journals.push(Journal::read(media, start, Some(SlotNo(slot))).await?);
-                Ok((Use::Journal, None))
+                Ok((GroupUse::Journal, None))
             }
             Ok(_) | Err(_) => {
                 let why = format!("it is the journal of slot {slot}, which does not exist");
-                Ok((Use::Unknown, Some(why)))
+                Ok((GroupUse::Unknown, Some(why)))
             }
         }
     }
 
-    /// A group whose lock does not say what it is. A journal is made of an empty group, stays
-    /// one for ever, and says itself whose it is.
+    /// Classifies a group whose lock is invalid. A journal is made from an empty group, remains a
+    /// journal permanently, and names its slot in its header.
     async fn add_lockless(
         &mut self,
         media: &Media<'_>,
         start: BlockNo,
         header: &[u8],
-    ) -> Result<Use> {
+    ) -> Result<GroupUse> {
         let header = Group::decode(header, media.volume(), start.plus(1));
         if header.is_ok_and(|header| !header.is_empty()) {
-            return Ok(Use::Files(None));
+            return Ok(GroupUse::Files(None));
         }
         let journal = Journal::read(media, start, None).await?;
         if !journal.has_begun {
-            return Ok(Use::Files(None));
+            return Ok(GroupUse::Files(None));
         }
         if journal.newest.is_none() || journal.slot.0 >= media.geometry.slot_count {
-            return Ok(Use::Unknown);
+            return Ok(GroupUse::Unknown);
         }
         self.journals.push(journal);
-        Ok(Use::Journal)
+        Ok(GroupUse::Journal)
     }
 
-    /// Why nothing can refer to these blocks, if nothing can.
-    pub fn fault_of_place(&self, media: &Media<'_>, start: BlockNo, len: u64) -> Option<String> {
+    /// The reason, if any, why these blocks cannot be referenced.
+    pub fn address_fault(&self, media: &Media<'_>, start: BlockNo, len: u64) -> Option<String> {
         let Some(index) = media.geometry.group_of(start) else {
-            return Some("it lies outside of all clusters".into());
+            return Some("it lies outside of all groups".into());
         };
         let first = media.geometry.group_start(index);
         let offset = start.0 - first.0;
-        if offset < FIXED {
-            return Some(format!("it lies over the lock or the header of cluster {index}"));
+        if offset < RESERVED_BLOCKS {
+            return Some(format!("it lies over the lock or the header of group {index}"));
         }
         let end = offset.checked_add(len);
         if end.is_none_or(|end| end > u64::from(media.geometry.group_blocks)) {
-            return Some(format!("it reaches over the end of cluster {index}"));
+            return Some(format!("it reaches over the end of group {index}"));
         }
         match usize::try_from(index).ok().and_then(|index| self.uses.get(index)) {
-            Some(Use::Files(_) | Use::Unknown) => None,
-            Some(Use::Journal) => Some(format!("it lies in cluster {index}, which is a journal")),
+            Some(GroupUse::Files(_) | GroupUse::Unknown) => None,
+            Some(GroupUse::Journal) => {
+                Some(format!("it lies in group {index}, which is a journal"))
+            }
             None if !self.is_complete => None,
-            None => Some(format!("it lies in cluster {index}, which was never initialised")),
+            None => Some(format!("it lies in group {index}, which was never initialised")),
         }
     }
 
-    /// Reports what is wrong with the journals, read before `slots` were; returns the slots whose
-    /// journals may have to be replayed.
-    pub fn judge_journals(
+    /// Checks the journals, which were read before `slots`. Returns the slots that may need replay.
+    pub fn check_journals(
         &self,
         media: &Media<'_>,
         slots: &Slots,
-        claims: &mut Claims,
+        suspects: &mut Suspects,
     ) -> Vec<SlotNo> {
         let mut pending = Vec::new();
         for journal in &self.journals {
-            if journal.judge(media, slots, claims) {
+            if journal.validate(media, slots, suspects) {
                 pending.push(journal.slot);
             }
         }
@@ -255,20 +257,19 @@ fn header_faults(
     start: BlockNo,
     lock: &Lock,
     header: &Group,
-    body: &[u8],
+    protected: &[u8],
 ) -> Vec<String> {
     let blocks = media.geometry.group_blocks;
     let wrong_index = (media.geometry.group_of(start) != Some(header.index))
-        .then(|| format!("its header is that of cluster {}", header.index));
-    let wrong_blocks = (header.blocks != blocks).then(|| {
-        format!("its header has {} blocks, the volume's clusters {blocks}", header.blocks)
-    });
+        .then(|| format!("its header is that of group {}", header.index));
+    let wrong_blocks = (header.blocks != blocks)
+        .then(|| format!("its header has {} blocks, the volume's groups {blocks}", header.blocks));
     [
         rules::lock(lock, LockObject::Group),
         wrong_index,
         wrong_blocks,
         rules::owner(header.owner, start),
-        rules::lvb(lock, header.version, stored_checksum(body)),
+        rules::lvb(lock, header.version, stored_checksum(protected)),
     ]
     .into_iter()
     .flatten()
@@ -276,20 +277,20 @@ fn header_faults(
 }
 
 impl Journal {
-    /// Reads what is in a journal but its records. `slot`: whose it is, if its lock says so.
+    /// Reads a journal's metadata. `slot` comes from its lock, if that is valid.
     async fn read(media: &Media<'_>, start: BlockNo, slot: Option<SlotNo>) -> Result<Journal> {
-        // Read before the headers: a host says that it uses its journal after it wrote them.
-        let life = match slot {
+        // Read before the headers: a host announces its journal after writing them.
+        let user = match slot {
             Some(slot) => user_of(media, start, slot).await?,
             None => None,
         };
         let lacks = |headers: &Headers| match &headers.newest {
-            Some(header) => Some(header.slot) == slot && Some(header.incarnation) < life,
+            Some(header) => Some(header.slot) == slot && Some(header.incarnation) < user,
             None => true,
         };
         let mut headers = Headers::default();
-        // A live host writes one after the other: it is not that both are just being written.
-        for _ in 0..READINGS {
+        // Retry: a live host writes one copy at a time, so both cannot stay torn.
+        for _ in 0..READ_ATTEMPTS {
             let read = async |at, count| media.blocks(at, count).await;
             headers = Headers::read(media.volume(), start, read).await?;
             if !lacks(&headers) {
@@ -298,7 +299,7 @@ impl Journal {
         }
         let lacks_header = lacks(&headers);
         let newest = headers.newest;
-        let has_begun = newest.is_some() || life.is_some() || has_records(media, start).await?;
+        let has_begun = newest.is_some() || user.is_some() || has_records(media, start).await?;
         Ok(Journal {
             slot: slot.or(newest.map(|header| header.slot)).unwrap_or_default(),
             start,
@@ -307,7 +308,7 @@ impl Journal {
             lacks_header,
             salvaged: match slot {
                 Some(slot) if lacks_header => {
-                    salvaged(media, start, (slot, life), &headers).await?
+                    salvaged(media, start, (slot, user), &headers).await?
                 }
                 _ => None,
             },
@@ -316,39 +317,40 @@ impl Journal {
         })
     }
 
-    /// What its header said in the life that this heartbeat is of.
+    /// The reconstructed header, if it belongs to this heartbeat's incarnation.
     pub fn salvaged_in(&self, heartbeat: &Heartbeat) -> Option<JournalHeader> {
         self.salvaged.filter(|header| header.incarnation == heartbeat.incarnation)
     }
 
-    /// The last life that used it, if its header says so.
-    pub fn life(&self) -> Option<Incarnation> {
+    /// The last incarnation that used the journal, according to its header.
+    pub fn incarnation(&self) -> Option<Incarnation> {
         let header = self.newest.as_ref().filter(|header| header.slot == self.slot)?;
         Some(header.incarnation)
     }
 
-    /// The lock of its orphan directory.
+    /// The lock of its orphan list.
     pub fn orphans(&self) -> BlockNo {
         self.start.plus(JOURNAL_ORPHANS)
     }
 
-    /// Reports what is wrong; `true`: it may have to be replayed.
-    fn judge(&self, media: &Media<'_>, slots: &Slots, claims: &mut Claims) -> bool {
+    /// Reports faults. Returns whether the journal may need replay.
+    fn validate(&self, media: &Media<'_>, slots: &Slots, suspects: &mut Suspects) -> bool {
         let slot = self.slot;
         let name = format!("the journal of slot {slot}");
         let heartbeat = slots.heartbeat(slot);
         if heartbeat.is_some_and(|heartbeat| heartbeat.journal != Some(self.start)) {
-            let what = "is not the one that the slot's pulse names: nobody will use or replay it";
-            claims.note(self.start, format!("{name} {what}"));
+            let what =
+                "is not the one that the slot's heartbeat names: it will not be used or replayed";
+            suspects.note(self.start, format!("{name} {what}"));
         }
         let at = self.start.plus(JOURNAL_HEADERS[0]);
         let Some(header) = self.newest.as_ref().filter(|_| !self.lacks_header) else {
-            // Its host lived to write a header, whatever else is damaged.
+            // A host that made progress has written a header.
             let was_live = |heartbeat: &Heartbeat| {
                 heartbeat.state != HeartbeatState::Free && heartbeat.progress > 0
             };
             if self.has_begun || heartbeat.is_some_and(was_live) {
-                let (fate, cure) = match heartbeat {
+                let (consequence, advice) = match heartbeat {
                     Some(heartbeat) if heartbeat.state == HeartbeatState::Free => {
                         ("nothing in it has to be replayed", "")
                     }
@@ -357,46 +359,46 @@ impl Journal {
                         "",
                     ),
                     _ => (
-                        "it cannot be replayed. What its host had made durable last is not in \
-                         place, and what it had locked gives errors: ",
-                        CURE,
+                        "it cannot be replayed. The host's last synced changes are missing, and \
+                         the files it had locked return errors: ",
+                        GIVE_UP_ADVICE,
                     ),
                 };
                 let copies = match self.newest {
                     None => "both copies of its header are",
                     Some(_) => "the copy of its header that was written last is",
                 };
-                let what = format!("{name}: {copies} damaged; {fate}{cure}");
-                claims.error(at, Basis::Fixed, what);
+                let what = format!("{name}: {copies} damaged; {consequence}{advice}");
+                suspects.error(at, Basis::Fixed, what);
             } else {
-                claims.note(at, format!("{name} was never begun: its host died while it joined"));
+                suspects.note(at, format!("{name} was never begun: its host died while it joined"));
             }
             return false;
         };
         if self.copies == 1 && header.version.count > 1 {
-            claims.note(
+            suspects.note(
                 at,
                 format!("{name}: one copy of its header is not valid, as a torn write leaves it"),
             );
         }
         if header.slot != slot {
             let what = format!("{name}: its header is that of slot {}", header.slot);
-            claims.error(at, Basis::Fixed, format!("{what}; it cannot be replayed"));
+            suspects.error(at, Basis::Fixed, format!("{what}; it cannot be replayed"));
             return false;
         }
         if let Some(why) = rules::journal(header, media.geometry.ring_blocks(), slots) {
-            claims.error(at, Basis::Fixed, format!("{name}: {why}"));
+            suspects.error(at, Basis::Fixed, format!("{name}: {why}"));
         }
         slots.live().any(|live| live == slot)
             && heartbeat.is_some_and(|heartbeat| heartbeat.incarnation == header.incarnation)
     }
 }
 
-/// The life of a slot that uses this journal, and so has written its header.
+/// The incarnation that uses this journal and has therefore written its header.
 async fn user_of(media: &Media<'_>, start: BlockNo, slot: SlotNo) -> Result<Option<Incarnation>> {
     let at = media.geometry.slot_offset(slot);
-    let record = media.bytes(at, media.superblock.logical_block as usize).await?;
-    let heartbeat = Heartbeat::decode(&record, media.volume(), slot).ok().filter(|heartbeat| {
+    let sector = media.bytes(at, media.superblock.logical_block as usize).await?;
+    let heartbeat = Heartbeat::decode(&sector, media.volume(), slot).ok().filter(|heartbeat| {
         heartbeat.state != HeartbeatState::Free
             && heartbeat.progress > 0
             && heartbeat.journal == Some(start)
@@ -404,23 +406,23 @@ async fn user_of(media: &Media<'_>, start: BlockNo, slot: SlotNo) -> Result<Opti
     Ok(heartbeat.map(|heartbeat| heartbeat.incarnation))
 }
 
-/// The header of a journal by its records: those of the life that uses it, or, where none does, of
-/// the last one that wrote any.
+/// Reconstructs a header from the records of the current user or, if there is none, of the last
+/// incarnation that wrote any.
 async fn salvaged(
     media: &Media<'_>,
     start: BlockNo,
-    (slot, life): (SlotNo, Option<Incarnation>),
+    (slot, user): (SlotNo, Option<Incarnation>),
     headers: &Headers,
 ) -> Result<Option<JournalHeader>> {
     let (ring, bytes) = (start.plus(JOURNAL_RING), whole_ring(media, start).await?);
     let heads = (ring.0..).map(BlockNo).zip(bytes.chunks_exact(BLOCK));
     let heads = heads.filter_map(|(at, block)| RecordHead::decode(block, media.volume(), at).ok());
-    let lives = heads.filter(|head| head.slot == slot).map(|head| head.incarnation);
-    let Some(incarnation) = life.or_else(|| lives.max()) else { return Ok(None) };
-    let place = media.journal(start);
+    let writers = heads.filter(|head| head.slot == slot).map(|head| head.incarnation);
+    let Some(incarnation) = user.or_else(|| writers.max()) else { return Ok(None) };
+    let location = media.journal(start);
     let dead = Holder { slot, incarnation };
     let is_blank_unwritten = headers.has_damage;
-    Ok(Ring { place: &place, dead, bytes: &bytes, is_blank_unwritten }.header())
+    Ok(Ring { location: &location, dead, bytes: &bytes, is_blank_unwritten }.header())
 }
 
 /// All blocks of the ring of a journal.
@@ -434,8 +436,8 @@ pub(super) async fn whole_ring(media: &Media<'_>, start: BlockNo) -> Result<Vec<
     Ok(bytes)
 }
 
-/// Was anything ever written to the ring? The header is there before the first record; a host
-/// that died while it joined leaves neither, and an orphan directory that may not be whole.
+/// Whether the ring holds any record. The header precedes the first record; a host that died while
+/// joining leaves neither, and possibly an incomplete orphan list.
 async fn has_records(media: &Media<'_>, start: BlockNo) -> Result<bool> {
     let ring: Vec<u64> = (0..media.geometry.ring_blocks()).collect();
     for piece in ring.chunks(RING_READ) {

@@ -1,80 +1,44 @@
-//! Disks and layers: what refers to each layer, against what it says of that itself.
+//! Checks disks and layers: compares the references to each layer with its stored counts.
 
 use std::collections::BTreeMap;
 
-use lunfs_format::{BlockNo, FileKind, Inode, Layer, LayerRef, Snapshot};
+use lunfs_format::{BlockNo, Layer, LayerRef};
 
-use super::claim::Basis;
-use super::content::shown;
-use super::tree::Found;
-use super::walk::{Place, Walk};
-
-/// Longest name of a snapshot in bytes.
-const NAME_MAX: usize = 255;
-
-/// What was found of one layer.
+/// The collected state of one layer.
 #[derive(Default)]
-struct Seen {
-    /// Of what refers to it: names, children.
+struct LayerUse {
+    /// The names and children found.
     found: Layer,
-    /// Something refers to it that needs it to be frozen.
+    /// A snapshot or child requires the layer to be frozen.
     needs_frozen: bool,
-    /// Something refers to it that writes to it.
+    /// A disk writes to the layer.
     needs_open: bool,
-    /// What its body says.
-    says: Option<(Layer, u64)>,
-    /// The longest reach of a reference to it.
+    /// The layer fields and size stored in its inode.
+    stored: Option<(Layer, u64)>,
+    /// The most bytes visible through any child.
     visible: u64,
 }
 
 /// All layers.
 #[derive(Default)]
-pub(super) struct Layers(BTreeMap<BlockNo, Seen>);
+pub(super) struct Layers(BTreeMap<BlockNo, LayerUse>);
 
 /// How a layer is referred to.
-enum Referrer {
+pub(super) enum Referrer {
     Top,
     Snapshot,
     Child { id: LayerRef, layer: Layer },
 }
 
-impl Walk<'_, '_> {
-    /// A disk: its top and its snapshots.
-    pub(super) fn disk(&mut self, at: BlockNo, body: &Inode, found: &Found) {
-        if let Some(top) = body.top {
-            self.reach_layer(top, at, &Referrer::Top);
-        }
-        for (name, value) in &found.entries {
-            let shown = shown(name);
-            if name.is_empty() || name.len() > NAME_MAX {
-                self.error(at.plus(1), at, &format!("the snapshot \"{shown}\" has no valid name"));
-            }
-            match Snapshot::decode(value) {
-                Ok(snapshot) => self.reach_layer(snapshot.layer, at, &Referrer::Snapshot),
-                Err(why) => {
-                    let what = format!("what the snapshot \"{shown}\" refers to is lost: {why}");
-                    self.error(at.plus(1), at, &what);
-                }
-            }
-        }
-        if body.size != 0 {
-            self.error(at.plus(1), at, "it is a disk and has a size of its own, beside its top");
-        }
+impl Layers {
+    /// Records the fields and size stored in a layer's inode.
+    pub fn set_stored(&mut self, at: BlockNo, layer: Layer, size: u64) {
+        self.0.entry(at).or_default().stored = Some((layer, size));
     }
 
-    /// A layer: what it says of itself, and what is below it.
-    pub(super) fn layer(&mut self, at: BlockNo, body: &Inode) {
-        let birth = body.version.birth;
-        let layer = body.layer;
-        self.layers.0.entry(at).or_default().says = Some((layer, body.size));
-        if let Some(below) = layer.below {
-            let id = LayerRef { addr: at, birth };
-            self.reach_layer(below, at, &Referrer::Child { id, layer });
-        }
-    }
-
-    fn reach_layer(&mut self, layer: LayerRef, above: BlockNo, by: &Referrer) {
-        let seen = self.layers.0.entry(layer.addr).or_default();
+    /// Records a reference to a layer.
+    pub fn add_reference(&mut self, layer: LayerRef, by: &Referrer) {
+        let seen = self.0.entry(layer.addr).or_default();
         match by {
             Referrer::Top => {
                 seen.found.names += 1;
@@ -91,36 +55,22 @@ impl Walk<'_, '_> {
                 seen.visible = seen.visible.max(layer.visible);
             }
         }
-        let place = Place::Layer { above };
-        self.reach(layer.addr, Some(layer.birth), Some(FileKind::Layer), place);
     }
 
-    /// Reports layers that count other referrers than they have. Only after a whole walk of a
-    /// volume at rest is that known.
-    pub(super) fn judge_layers(&mut self) {
-        let depths = self.layers.depths();
+    /// The layers whose stored fields contradict the references.
+    pub fn faults(&self) -> Vec<(BlockNo, String)> {
+        let depths = self.depths();
         let depth = |at: &BlockNo| depths.get(at).copied().unwrap_or_default();
-        let faults: Vec<(BlockNo, String)> = self
-            .layers
-            .0
-            .iter()
-            .filter_map(|(at, seen)| seen.fault(depth(at)).map(|why| (*at, why)))
-            .collect();
-        for (at, fault) in faults {
-            let what = format!("{}: {fault}", self.path(at));
-            self.claims.error(at.plus(1), Basis::Volume, what);
-        }
+        self.0.iter().filter_map(|(at, seen)| seen.fault(depth(at)).map(|why| (*at, why))).collect()
     }
-}
 
-impl Layers {
-    /// How many layers are below each.
+    /// The length of each layer's backing chain.
     fn depths(&self) -> BTreeMap<BlockNo, u32> {
-        let below = |at: BlockNo| self.0.get(&at)?.says.as_ref()?.0.below.map(|below| below.addr);
+        let below = |at: BlockNo| self.0.get(&at)?.stored.as_ref()?.0.below.map(|below| below.addr);
         let mut depths: BTreeMap<BlockNo, u32> = BTreeMap::new();
         for start in self.0.keys() {
             let mut path = vec![*start];
-            // Layers that make a circle are as deep as there are layers.
+            // The number of layers bounds a cycle.
             while let Some(next) = below(path[path.len() - 1])
                 && !depths.contains_key(&next)
                 && path.len() <= self.0.len()
@@ -141,34 +91,35 @@ impl Layers {
     }
 }
 
-impl Seen {
+impl LayerUse {
     fn fault(&self, depth: u32) -> Option<String> {
-        let (says, size) = self.says?;
+        let (stored, size) = self.stored?;
         let found = &self.found;
         let counts = |layer: &Layer| {
             (layer.names, layer.children, layer.children_addresses, layer.children_births)
         };
-        if counts(&says) != counts(found) {
+        if counts(&stored) != counts(found) {
             return Some(format!(
                 "it counts {} names and {} children, there are {} and {}",
-                says.names, says.children, found.names, found.children
+                stored.names, stored.children, found.names, found.children
             ));
         }
-        if self.needs_frozen && !says.frozen {
+        if self.needs_frozen && !stored.frozen {
             return Some("a snapshot or a layer above needs it, and it is not frozen".into());
         }
-        if self.needs_open && says.frozen {
+        if self.needs_open && stored.frozen {
             return Some("a disk writes to it, and it is frozen".into());
         }
         if self.needs_open && found.names + found.children > 1 {
             return Some("a disk writes to it, and something else refers to it".into());
         }
-        if says.depth < depth {
-            let says = says.depth;
-            return Some(format!("it counts {says} layers below at most, and there are {depth}"));
+        if stored.depth < depth {
+            let stored = stored.depth;
+            return Some(format!("it counts {stored} layers below at most, and there are {depth}"));
         }
-        (self.visible > size)
-            .then(|| format!("{} bytes of it show above, but it has {size}", self.visible))
+        (self.visible > size).then(|| {
+            format!("{} bytes of it are visible to a child, but it has {size}", self.visible)
+        })
     }
 }
 
@@ -177,10 +128,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layers_are_counted_down_to_the_lowest_and_a_circle_ends() {
+    fn depth_follows_the_backing_chain_and_terminates_on_a_cycle() {
         let seen = |below: Option<u64>| {
             let below = below.map(|at| LayerRef { addr: BlockNo(at), birth: 1 });
-            Seen { says: Some((Layer { below, ..Layer::default() }, 0)), ..Seen::default() }
+            LayerUse {
+                stored: Some((Layer { below, ..Layer::default() }, 0)),
+                ..LayerUse::default()
+            }
         };
         let layers =
             [(1, None), (2, Some(1)), (3, Some(2)), (4, Some(2)), (5, Some(6)), (6, Some(5))];

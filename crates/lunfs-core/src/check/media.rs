@@ -1,4 +1,4 @@
-//! Reading a volume: the superblock, blocks, locks with their bodies.
+//! The checker's read access to a volume.
 //!
 //! Invariant: nothing is read outside the volume.
 
@@ -7,38 +7,38 @@ use lunfs_format::{
     stored_checksum,
 };
 
-use super::claim::{Basis, Claims};
+use super::suspects::{Basis, Suspects};
 use crate::env::Lun;
 use crate::error::{Error, Kind, Result};
-use crate::journal::replay::Place;
+use crate::journal::headers::JournalLocation;
 
-/// Reads under way at once.
+/// Concurrent reads.
 pub(super) const PARALLEL: usize = 32;
 /// Attempts of one read.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// A volume that is being read.
 pub(super) struct Media<'d> {
-    disk: &'d dyn Lun,
+    lun: &'d dyn Lun,
     pub superblock: Superblock,
     pub geometry: Geometry,
-    /// Copies of the superblock that were read and are none.
+    /// Copies of the superblock that are readable but invalid.
     pub damaged_copies: Vec<BlockNo>,
 }
 
-/// A lock and the block behind it.
-pub(super) struct Pair {
+/// A lock and its protected block.
+pub(super) struct LockedBlock {
     pub lock: std::result::Result<Lock, DecodeError>,
-    pub body: Vec<u8>,
+    pub protected: Vec<u8>,
 }
 
 impl<'d> Media<'d> {
-    /// Reads both copies of the superblock; one valid copy is enough to go on.
-    pub async fn open(disk: &'d dyn Lun, claims: &mut Claims) -> Result<Media<'d>> {
-        let device = disk.capabilities();
+    /// Reads both copies of the superblock; one valid copy suffices.
+    pub async fn open(lun: &'d dyn Lun, suspects: &mut Suspects) -> Result<Media<'d>> {
+        let device = lun.capabilities();
         let mut copies = Vec::new();
         for at in SUPERBLOCK_COPIES {
-            let copy = match read(disk, device.size, at.offset(), BLOCK).await {
+            let copy = match read(lun, device.size, at.offset(), BLOCK).await {
                 Ok(bytes) => Superblock::decode(&bytes, at)
                     .map_err(|why| Error::new(Kind::Corrupt, format!("block {at}: {why}"))),
                 Err(why) => Err(why),
@@ -49,7 +49,7 @@ impl<'d> Media<'d> {
             |copy: &Result<Superblock>| copy.as_ref().is_err_and(|why| why.kind == Kind::Corrupt);
         let damaged = copies.iter().filter(|(_, copy)| is_damaged(copy));
         let damaged_copies = damaged.map(|(at, _)| *at).collect();
-        let superblock = choose(copies, claims)?;
+        let superblock = choose(copies, suspects)?;
         let geometry = superblock.geometry();
         if device.size / (BLOCK as u64) < superblock.volume_blocks {
             return Err(Error::new(
@@ -61,7 +61,7 @@ impl<'d> Media<'d> {
                 ),
             ));
         }
-        Ok(Media { disk, superblock, geometry, damaged_copies })
+        Ok(Media { lun, superblock, geometry, damaged_copies })
     }
 
     /// The identity of the volume.
@@ -69,10 +69,10 @@ impl<'d> Media<'d> {
         self.superblock.volume
     }
 
-    /// Where the journal lies whose group begins at `group`.
-    pub fn journal(&self, group: BlockNo) -> Place {
+    /// The location of the journal in the group at `group`.
+    pub fn journal(&self, group: BlockNo) -> JournalLocation {
         let geometry = &self.geometry;
-        Place {
+        JournalLocation {
             volume: self.volume(),
             group,
             group_blocks: geometry.group_blocks.into(),
@@ -88,21 +88,22 @@ impl<'d> Media<'d> {
     /// Reads bytes of the volume.
     pub async fn bytes(&self, at: u64, len: usize) -> Result<Vec<u8>> {
         let size = self.superblock.volume_blocks * BLOCK as u64;
-        read(self.disk, size, at, len).await
+        read(self.lun, size, at, len).await
     }
 
-    /// Reads a lock and the block behind it.
-    pub async fn pair(&self, at: BlockNo) -> Result<Pair> {
+    /// Reads a lock and its protected block.
+    pub async fn pair(&self, at: BlockNo) -> Result<LockedBlock> {
         let mut bytes = self.blocks(at, 2).await?;
-        let mut body = bytes.split_off(BLOCK);
+        let mut protected = bytes.split_off(BLOCK);
         let lock = self.lock_in(&bytes, at);
         let is_bound = |lock: Lock| lock.mode == LockMode::Free;
-        if lock.is_ok_and(|lock| is_bound(lock) && lock.lvb.checksum != stored_checksum(&body)) {
-            // One read of two blocks is not one moment: a body that was read before its holder let
-            // go is no damage.
-            body = self.blocks(at.plus(1), 1).await?;
+        if lock.is_ok_and(|lock| is_bound(lock) && lock.lvb.checksum != stored_checksum(&protected))
+        {
+            // A two-block read is not atomic: the protected block may have been read before the
+            // release.
+            protected = self.blocks(at.plus(1), 1).await?;
         }
-        Ok(Pair { lock, body })
+        Ok(LockedBlock { lock, protected })
     }
 
     /// Reads a lock alone.
@@ -112,13 +113,13 @@ impl<'d> Media<'d> {
 
     /// The lock in the first logical block of `bytes`.
     pub fn lock_in(&self, bytes: &[u8], at: BlockNo) -> std::result::Result<Lock, DecodeError> {
-        let record = bytes.get(..self.superblock.logical_block as usize);
-        Lock::decode(record.ok_or(DecodeError::BadLength)?, self.volume(), at)
+        let sector = bytes.get(..self.superblock.logical_block as usize);
+        Lock::decode(sector.ok_or(DecodeError::BadLength)?, self.volume(), at)
     }
 }
 
 /// Reads bytes below `size`.
-async fn read(disk: &dyn Lun, size: u64, at: u64, len: usize) -> Result<Vec<u8>> {
+async fn read(lun: &dyn Lun, size: u64, at: u64, len: usize) -> Result<Vec<u8>> {
     let fail = |why: &str| {
         let block = at / BLOCK as u64;
         Error::new(Kind::Io, format!("block {block} cannot be read, so nothing is proven: {why}"))
@@ -128,9 +129,9 @@ async fn read(disk: &dyn Lun, size: u64, at: u64, len: usize) -> Result<Vec<u8>>
     }
     let mut attempt = 1;
     loop {
-        match disk.read(at, len).await {
+        match lun.read(at, len).await {
             Ok(bytes) if bytes.len() == len => return Ok(bytes),
-            Ok(bytes) => return Err(fail(&format!("{} bytes came of {len}", bytes.len()))),
+            Ok(bytes) => return Err(fail(&format!("short read: {} of {len} bytes", bytes.len()))),
             Err(why) if attempt == ATTEMPTS_MAX => return Err(fail(&why.to_string())),
             Err(_) => attempt += 1,
         }
@@ -139,8 +140,8 @@ async fn read(disk: &dyn Lun, size: u64, at: u64, len: usize) -> Result<Vec<u8>>
 
 type Copies = Vec<(BlockNo, Result<Superblock>)>;
 
-/// The superblock to go on with.
-fn choose(copies: Copies, claims: &mut Claims) -> Result<Superblock> {
+/// Selects the superblock to use.
+fn choose(copies: Copies, suspects: &mut Suspects) -> Result<Superblock> {
     let mut valid: Vec<Superblock> = Vec::new();
     let mut refused = Vec::new();
     for (at, copy) in copies {
@@ -150,24 +151,24 @@ fn choose(copies: Copies, claims: &mut Claims) -> Result<Superblock> {
         }
     }
     if valid.is_empty() {
-        // One that cannot be read may be good: then nothing is proven.
-        let unread = refused.iter().any(|(_, why)| why.kind == Kind::Io);
+        // An unreadable copy may be valid, so corruption is not proven.
+        let read_error = refused.iter().any(|(_, why)| why.kind == Kind::Io);
         let whys: Vec<&str> = refused.iter().map(|(_, why)| why.what.as_str()).collect();
-        return Err(Error::no_volume(if unread { Kind::Io } else { Kind::Corrupt }, &whys));
+        return Err(Error::no_volume(if read_error { Kind::Io } else { Kind::Corrupt }, &whys));
     }
     for (at, why) in refused {
-        let what = format!("a copy of the superblock is of no use: {}", why.what);
-        claims.error(at, Basis::Fixed, what);
+        let what = format!("a copy of the superblock is unusable: {}", why.what);
+        suspects.error(at, Basis::Fixed, what);
     }
     if valid.windows(2).any(|pair| pair[0] != pair[1]) {
-        claims.error(
+        suspects.error(
             SUPERBLOCK_COPIES[1],
             Basis::Fixed,
             "the two copies of the superblock differ: hosts may disagree about the volume; the \
-             check goes on with the one of the higher geometry epoch",
+             check uses the one with the higher geometry epoch",
         );
     }
-    // Of equal ones the first.
+    // The first copy wins a tie.
     let best =
         valid.into_iter().reduce(|a, b| if b.geometry_epoch > a.geometry_epoch { b } else { a });
     Ok(best.expect("one copy is valid"))

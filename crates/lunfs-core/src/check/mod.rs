@@ -1,41 +1,42 @@
-//! The walker: reads a whole volume, changes nothing, and says what is wrong. What can be mended
-//! without guessing is mended in a second step, if that is asked for.
+//! The checker: reads a whole volume and reports inconsistencies. Repair is a separate, optional
+//! step, limited to faults that need no guessing.
 //!
-//! It shares no code with the rest of the core, or it would share its mistakes: what it knows comes
-//! from docs/format.md and the decoders of `lunfs-format`. Only journals are read by the reader of
-//! the replay: the question is what that one refuses.
+//! To avoid sharing bugs with the rest of the core, it relies only on docs/format.md and the
+//! decoders of `lunfs-format`. Journals are the exception: they are read by the replay code, since
+//! the question is whether replay would refuse them.
 //!
 //! ```text
-//!  superblocks -> slots -> groups, journals -> walk from the root and the orphan directories
+//!  superblocks -> slots -> groups, journals -> walk from the root and the orphan lists
 //!                                                  |  objects, names, references to blocks
 //!                                                  v
-//!              slots again -> names and links, space (R12) -> settle -> Report
+//!              slots again -> names and links, space (R12) -> confirm -> Report
 //! ```
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | `report` | options, findings, the report |
-//! | `claim` | findings that may still turn out to be changes under way |
+//! | `report` | options, findings, repairs, the report |
+//! | `suspects` | findings that may turn out to be concurrent changes |
 //! | `media` | reading, the superblock |
 //! | `slots`, `groups` | the heartbeat region; system locks, groups, journals |
-//! | `unreplayed` | journals that recovery would refuse |
-//! | `walk`, `examine`, `tree` | collecting: objects, their trees, references |
-//! | `content`, `rules` | judging what a block or tree says: pure |
-//! | `space` | every block is referenced exactly once, and the bitmaps say so (R12) |
-//! | `nameless` | files in space that seems to be lost |
-//! | `settle` | what holds on a volume in use |
+//! | `unreplayed` | journals that replay would refuse |
+//! | `content`, `rules` | validation of blocks and tree entries: pure |
+//! | `references`, `layers` | the references found to blocks and to layers |
+//! | `walk`, `examine`, `tree` | traversal of objects and their trees |
+//! | `space` | every used block has exactly one reference, and the bitmaps agree (R12) |
+//! | `nameless` | unreachable inodes in leaked space |
+//! | `confirm` | the errors that hold on a mounted volume |
+//! | `plan` | the possible repairs |
 //! | `run` | one check from start to end |
-//! | `repair` | what can be mended, and mending it |
-//! | `give_up` | putting in place what is left of a journal that recovery refuses |
+//! | `repair` | writing the repairs |
+//! | `give_up` | partial replay of a refused journal |
 //!
-//! - Nothing read is believed: any bytes end in a report. Each object is walked once, and each node
-//!   once for each tree that leads to it and whose object owns it; nothing recurses. So the walk
-//!   ends, in memory proportional to metadata.
-//! - While hosts are live, an error stays one only if every lock that it rests on was free or stale
-//!   and unchanged from the first read to a second one at the end: then nobody changed what it
-//!   covers.
+//! - Input is untrusted: any bytes yield a report. Each object is visited once, each node once
+//!   per owning tree, and nothing recurses. So the walk terminates, with memory proportional to the
+//!   metadata.
+//! - While hosts are live, an error is confirmed only if each lock it depends on was free or stale,
+//!   and is unchanged when read again at the end.
 
-mod claim;
+mod confirm;
 mod content;
 mod examine;
 mod give_up;
@@ -43,13 +44,15 @@ mod groups;
 mod layers;
 mod media;
 mod nameless;
+mod plan;
+mod references;
 mod repair;
 mod report;
 mod rules;
 mod run;
-mod settle;
 mod slots;
 mod space;
+mod suspects;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -57,6 +60,6 @@ mod unreplayed;
 mod walk;
 
 pub use give_up::{GivenUp, give_up_journals};
-pub use repair::{Repair, repair};
-pub use report::{Finding, Options, Report, Severity};
+pub use repair::repair;
+pub use report::{Finding, Options, Repair, Report, Severity};
 pub use run::check;

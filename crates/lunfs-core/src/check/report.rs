@@ -1,37 +1,35 @@
-//! How to check, and what a check says.
+//! Options and results of a check.
 
 use std::fmt;
 
-use lunfs_format::{BlockNo, SlotNo};
+use lunfs_format::{Bitmap, BlockNo, Incarnation, JournalHeader, SlotNo};
 
-use super::repair::Repair;
-
-/// How to check.
+/// Options of a check.
 #[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
-    /// Nobody may have the volume mounted: a slot that is not free is an error.
+    /// The volume must not be mounted: a used slot is an error.
     pub offline: bool,
-    /// Called now and then with the blocks accounted for so far and the blocks in use.
+    /// Called periodically with the blocks accounted for and the blocks in use.
     pub progress: Option<&'a dyn Fn(u64, u64)>,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Worth knowing; or it may only look wrong because hosts use the volume.
+    /// Informational, or possibly a concurrent change.
     Note,
     /// The volume is damaged.
     Error,
 }
 
-/// Something found.
+/// An error or note.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The block that it is about.
+    /// The affected block.
     pub at: Option<BlockNo>,
-    /// What is wrong, where, and what it means.
+    /// The fault, its location and its consequence.
     pub what: String,
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
 }
 
@@ -48,7 +46,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What a volume was found to be.
+/// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Everything found, in the order of the walk.
@@ -73,18 +71,18 @@ pub struct Report {
     pub live_slots: Vec<SlotNo>,
     /// Slots whose journals may hold records that wait for replay.
     pub pending_journals: Vec<SlotNo>,
-    /// What a repair would mend.
+    /// The possible repairs.
     pub repairs: Vec<Repair>,
 }
 
 impl Report {
-    /// Is nothing damaged?
+    /// Whether there are no errors.
     pub fn is_clean(&self) -> bool {
         self.errors().next().is_none()
     }
 
-    /// Says of the host in a slot what is known from elsewhere: its heartbeat says that it lives, also
-    /// long after its death.
+    /// Replaces a host's state in the findings by one determined externally. A heartbeat stays
+    /// `Live` long after its host has died.
     pub fn tell_presence(&mut self, slot: SlotNo, presence: &str) {
         let host = format!("slot {slot} (host ");
         for finding in self.findings.iter_mut().filter(|found| found.what.starts_with(&host)) {
@@ -97,5 +95,94 @@ impl Report {
     /// The findings that mean damage.
     pub fn errors(&self) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(|finding| finding.severity == Severity::Error)
+    }
+}
+
+/// A possible repair.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Repair {
+    /// Restores a copy of the superblock from the other one.
+    Superblock {
+        /// The damaged copy.
+        at: BlockNo,
+    },
+    /// Rebuilds the lock of a journal.
+    Journal {
+        /// The slot named by its header.
+        slot: SlotNo,
+        /// Where its group begins.
+        at: BlockNo,
+    },
+    /// Rebuilds the header of a journal.
+    Header {
+        /// Where its group begins.
+        at: BlockNo,
+        /// The new header.
+        header: JournalHeader,
+        /// Its host died, and the next host that mounts replays it.
+        has_died: bool,
+    },
+    /// Rebuilds a heartbeat that is damaged or part of a cycle of claims.
+    Heartbeat {
+        /// Which slot.
+        slot: SlotNo,
+        /// The last incarnation according to the journal, or the new one of a free slot.
+        incarnation: Incarnation,
+        /// Its journal.
+        journal: Option<BlockNo>,
+        /// The journal was used: the next host that mounts replays it. Otherwise the slot is free.
+        has_died: bool,
+        /// The progress counter. 0: the host was still joining, so its journal may lack a header.
+        progress: u64,
+    },
+    /// Clears a damaged doorbell entry.
+    Doorbell {
+        /// The doorbell's slot.
+        slot: SlotNo,
+        /// The index of the entry.
+        entry: u32,
+    },
+    /// Rebuilds the bitmap, header and lock of a group.
+    Space {
+        /// Which group.
+        group: u64,
+        /// The bitmap on disk. `None`: the header or lock is damaged.
+        stored: Option<Bitmap>,
+        /// The new bitmap.
+        rebuilt: Bitmap,
+    },
+}
+
+impl fmt::Display for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Repair::Superblock { at } => write!(f, "the copy of the superblock in block {at}"),
+            Repair::Journal { slot, .. } => write!(f, "the lock of the journal of slot {slot}"),
+            Repair::Header { header, has_died, .. } => {
+                let what = if *has_died { "all its records are there" } else { "it is empty" };
+                write!(f, "the header of the journal of slot {}: {what}", header.slot)
+            }
+            Repair::Heartbeat { slot, has_died: true, incarnation, .. } => {
+                write!(
+                    f,
+                    "the heartbeat of slot {slot}: it died in incarnation {incarnation}, the next \
+                     mount "
+                )?;
+                f.write_str("recovers it")
+            }
+            Repair::Heartbeat { slot, .. } => write!(f, "the heartbeat of slot {slot}: it is free"),
+            Repair::Doorbell { slot, entry } => write!(f, "doorbell entry {entry} of slot {slot}"),
+            Repair::Space { group, stored: Some(stored), rebuilt } => {
+                let (before, after) = (stored.count_free(), rebuilt.count_free());
+                write!(f, "the bitmap of group {group}: {after} blocks are free, not {before}")
+            }
+            Repair::Space { group, stored: None, rebuilt } => {
+                write!(
+                    f,
+                    "header and lock of group {group}: {} blocks are free",
+                    rebuilt.count_free()
+                )
+            }
+        }
     }
 }

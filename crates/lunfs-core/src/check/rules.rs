@@ -1,4 +1,4 @@
-//! What a lock and its body must be: pure judgements. `None`: nothing is wrong.
+//! Pure validation rules for locks and protected blocks. Each returns the fault, if there is one.
 
 use lunfs_format::{
     BlockNo, Content, Holder, Inode, JournalHeader, Lock, LockMode, LockObject, Tree, Version,
@@ -6,14 +6,14 @@ use lunfs_format::{
 
 use super::slots::Slots;
 
-/// What is wrong with a lock that must cover `object`.
+/// Validates a lock that must cover `object`.
 pub(super) fn lock(lock: &Lock, object: LockObject) -> Option<String> {
     if lock.object != object {
         return Some(format!("its lock covers {}, not {}", covers(lock.object), covers(object)));
     }
     match lock.mode {
         LockMode::Free | LockMode::Exclusive => None,
-        LockMode::Deleted => Some("its lock says that nothing is here any more".into()),
+        LockMode::Deleted => Some("its lock is marked deleted".into()),
         LockMode::Shared | LockMode::MultiWriter | LockMode::Frozen => {
             Some(format!("its lock is in mode {:?}, which this version does not know", lock.mode))
         }
@@ -22,77 +22,78 @@ pub(super) fn lock(lock: &Lock, object: LockObject) -> Option<String> {
 
 fn covers(object: LockObject) -> &'static str {
     match object {
-        LockObject::Group => "a cluster",
-        LockObject::Inode => "a descriptor",
+        LockObject::Group => "a group",
+        LockObject::Inode => "an inode",
         LockObject::Journal => "a journal",
-        LockObject::System => "something of the whole volume",
+        LockObject::System => "a system object",
     }
 }
 
-/// What a body's version and checksum say against the stamp: it binds while nobody holds the lock,
-/// and under a holder the body is not older.
+/// Compares a protected block with the lock value block. They must match while the lock is free;
+/// while it is held, the block must not be older.
 pub(super) fn lvb(lock: &Lock, version: Version, checksum: u32) -> Option<String> {
-    let saw = lock.lvb.version;
-    if version < saw {
+    let expected = lock.lvb.version;
+    if version < expected {
         return Some(format!(
-            "its body has version {version}, its lock saw {saw}: a write was lost, and what it \
-             changed with it"
+            "its protected block has version {version}, its lock records {expected}: a write was \
+             lost"
         ));
     }
     if lock.mode != LockMode::Free {
         return None;
     }
-    if version > saw {
+    if version > expected {
         return Some(format!(
-            "its body has version {version}, but nobody holds its lock, which saw {saw}: somebody \
-             wrote without holding it"
+            "its protected block has version {version}, but its lock is free and records \
+             {expected}: it was written without the lock"
         ));
     }
     (checksum != lock.lvb.checksum).then(|| {
         format!(
-            "its body has the checksum {checksum:#010x}, its lock saw {:#010x} at the same version \
-             {saw}: two different images of one version were written",
+            "its protected block has the checksum {checksum:#010x}, its lock records {:#010x} at \
+             the same version {expected}: two different images of one version were written",
             lock.lvb.checksum
         )
     })
 }
 
-/// What is wrong with who a body says it belongs to.
+/// Validates the owner field of a protected block.
 pub(super) fn owner(found: BlockNo, lock: BlockNo) -> Option<String> {
-    (found != lock)
-        .then(|| format!("its body belongs to the lock in block {found}, not to its own"))
+    (found != lock).then(|| {
+        format!("its protected block belongs to the lock in block {found}, not to its own")
+    })
 }
 
-/// What is wrong with the age of an inode's body: it was made together with its lock.
-pub(super) fn birth(body: Version, lock: &Lock) -> Option<String> {
-    let (found, wanted) = (body.birth, lock.generation.birth);
-    (found != wanted).then(|| {
+/// Checks that an inode has the same birth as its lock.
+pub(super) fn birth(inode: Version, lock: &Lock) -> Option<String> {
+    let (found, expected) = (inode.birth, lock.generation.birth);
+    (found != expected).then(|| {
         format!(
-            "its body is of birth {found}, its lock of birth {wanted}: the body is what another \
-             file left at this place"
+            "its inode is of birth {found}, its lock of birth {expected}: the inode is left over \
+             from another file"
         )
     })
 }
 
-/// What is wrong with a void body.
-pub(super) fn void(body: &Inode) -> Option<String> {
-    let is_empty = body.content == Content::Empty && body.xattrs == Tree::Empty;
-    (!is_empty).then(|| "it is void but still has content, which will never be freed".into())
+/// Checks that a deleted inode is empty.
+pub(super) fn deleted(inode: &Inode) -> Option<String> {
+    let is_empty = inode.content == Content::Empty && inode.xattrs == Tree::Empty;
+    (!is_empty).then(|| "it is deleted but still has content, which will never be freed".into())
 }
 
 /// Compares two numbers that must be the same.
-pub(super) fn count(what: &str, said: u64, found: u64) -> Option<String> {
-    (said != found).then(|| format!("{what}: it says {said}, there are {found}"))
+pub(super) fn count(what: &str, stored: u64, found: u64) -> Option<String> {
+    (stored != found).then(|| format!("{what}: the stored count is {stored}, there are {found}"))
 }
 
-/// What is wrong with who holds a lock that was read before these slots were.
+/// Validates the holder of a lock that was read before `slots`.
 pub(super) fn holder(lock: &Lock, slots: &Slots) -> Option<String> {
     let holder = lock.holder?;
     let why = slots.fault_of(holder)?;
-    Some(format!("its lock is held by {holder}, but {why}; nobody can ever take it over"))
+    Some(format!("its lock is held by {holder}, but {why}; it can never be acquired"))
 }
 
-/// What is wrong with the newest header of a journal that was read before these slots were.
+/// Validates the newest header of a journal that was read before `slots`.
 pub(super) fn journal(header: &JournalHeader, ring: u64, slots: &Slots) -> Option<String> {
     let position = header.tail_position;
     if position >= ring {

@@ -1,4 +1,4 @@
-//! The heartbeat region: which hosts there are, and which life each slot has reached.
+//! Checks the heartbeat region and provides the state and incarnation of each slot.
 
 use futures_util::future::join_all;
 use lunfs_format::{
@@ -6,8 +6,8 @@ use lunfs_format::{
     SlotNo,
 };
 
-use super::claim::{Basis, Claims};
 use super::media::Media;
+use super::suspects::{Basis, Suspects};
 use crate::error::Result;
 
 /// Slots read at once.
@@ -59,8 +59,8 @@ impl Slots {
         self.heartbeats().filter(|(_, slot)| slot.heartbeat.is_err()).map(|(number, _)| number)
     }
 
-    /// Slots whose claimers lead back to them: nobody may recover one before another.
-    pub fn in_circles(&self) -> impl Iterator<Item = &Heartbeat> {
+    /// Slots in a cycle of claims, of which none can be recovered first.
+    pub fn in_claim_cycles(&self) -> impl Iterator<Item = &Heartbeat> {
         let claimer = |of: SlotNo| Some(self.heartbeat(of)?.claimer?.slot);
         let is_in_one = move |heartbeat: &&Heartbeat| {
             let claimers = std::iter::successors(claimer(heartbeat.slot), move |of| claimer(*of));
@@ -83,18 +83,18 @@ impl Slots {
         self.heartbeats().filter(move |(_, slot)| is_live(slot)).map(|(number, _)| number)
     }
 
-    /// Was nobody there from the first reading, this one, to the second? Whoever came and went
+    /// Whether the volume was unmounted from this read until `later`. A mount in between would have
     /// raised an incarnation.
-    pub fn is_at_rest_until(&self, later: &Slots) -> bool {
-        let life = |slot: &Slot| match &slot.heartbeat {
+    pub fn is_idle_until(&self, later: &Slots) -> bool {
+        let free_at = |slot: &Slot| match &slot.heartbeat {
             Ok(heartbeat) if heartbeat.state == HeartbeatState::Free => Some(heartbeat.incarnation),
             Ok(_) | Err(_) => None,
         };
         let mut pairs = self.all.iter().zip(&later.all);
-        pairs.all(|(a, b)| life(a).is_some() && life(a) == life(b))
+        pairs.all(|(a, b)| free_at(a).is_some() && free_at(a) == free_at(b))
     }
 
-    /// May this holder be using what it holds, or may somebody replay its journal?
+    /// Whether this holder, or a replay of its journal, may still write.
     pub fn may_live(&self, holder: Holder) -> bool {
         match self.all.get(holder.slot.0 as usize).map(|slot| &slot.heartbeat) {
             None => false,
@@ -103,14 +103,14 @@ impl Slots {
         }
     }
 
-    /// Why nobody can be this holder, which was read before these slots were. Incarnations only
-    /// rise, so a life that has not begun now had not begun then.
+    /// The reason, if any, why a holder read before these slots is impossible. Incarnations only
+    /// rise, so one that has not begun now had not begun then.
     pub fn fault_of(&self, holder: Holder) -> Option<String> {
         let Holder { slot: number, incarnation } = holder;
         let Some(slot) = self.all.get(number.0 as usize) else {
             return Some(format!("there is no slot {number}"));
         };
-        // A heartbeat that cannot be decoded was reported; nobody can judge its lives.
+        // A damaged heartbeat is reported separately, and its incarnation is unknown.
         let heartbeat = slot.heartbeat.as_ref().ok()?;
         let (has_begun, state) = match heartbeat.state {
             HeartbeatState::Free => (incarnation < heartbeat.incarnation, "free"),
@@ -118,36 +118,38 @@ impl Slots {
         };
         let now = heartbeat.incarnation;
         (!has_begun).then(|| {
-            format!("life {incarnation} of slot {number} has not begun: it is {state} at {now}")
+            format!(
+                "incarnation {incarnation} of slot {number} has not begun: it is {state} at {now}"
+            )
         })
     }
 
-    /// Reports damaged records and slots in use.
-    pub fn judge(&self, offline: bool, claims: &mut Claims) {
-        for Heartbeat { slot, .. } in self.in_circles() {
+    /// Reports damaged sectors and used slots.
+    pub fn validate(&self, offline: bool, suspects: &mut Suspects) {
+        for Heartbeat { slot, .. } in self.in_claim_cycles() {
             let at = BlockNo(self.geometry.slot_offset(*slot) / BLOCK as u64);
-            let what = format!("slot {slot} is being recovered by a host that waits for it itself");
-            claims.error(at, Basis::Fixed, what);
+            let what = format!("slot {slot} is part of a cycle of claims and cannot be recovered");
+            suspects.error(at, Basis::Fixed, what);
         }
         for (number, slot) in self.heartbeats() {
             let block = |offset: u64| BlockNo(offset / BLOCK as u64);
             let at = block(self.geometry.slot_offset(number));
             match &slot.heartbeat {
-                Err(why) => claims.error(
+                Err(why) => suspects.error(
                     at,
                     Basis::Fixed,
                     format!(
-                        "the pulse of slot {number} is damaged ({why}): nobody can join in this \
-                         slot, and nobody knows whether its locks are stale"
+                        "the heartbeat of slot {number} is damaged ({why}): the slot is unusable, \
+                         and its locks cannot be recovered"
                     ),
                 ),
                 Ok(heartbeat) if heartbeat.state != HeartbeatState::Free => {
                     let what = in_use(heartbeat);
                     if offline {
-                        let meant = "the volume was said to be mounted nowhere";
-                        claims.error(at, Basis::Fixed, format!("{what}; {meant}"));
+                        let conflict = "an offline check requires an unmounted volume";
+                        suspects.error(at, Basis::Fixed, format!("{what}; {conflict}"));
                     } else {
-                        claims.note(at, what);
+                        suspects.note(at, what);
                     }
                 }
                 Ok(_) => {}
@@ -155,7 +157,7 @@ impl Slots {
             for (entry, why) in &slot.bells {
                 let at = block(self.geometry.doorbell_offset(number, *entry));
                 let what = format!("doorbell entry {entry} of slot {number} is damaged ({why})");
-                claims.error(at, Basis::Fixed, format!("{what}: nobody can ring there"));
+                suspects.error(at, Basis::Fixed, format!("{what}: it cannot receive requests"));
             }
         }
     }
@@ -163,12 +165,12 @@ impl Slots {
 
 impl Slot {
     fn decode(media: &Media<'_>, number: SlotNo, bytes: &[u8]) -> Slot {
-        let mut records = bytes.chunks_exact(media.superblock.logical_block as usize);
-        let heartbeat = records.next().ok_or(DecodeError::BadLength);
+        let mut sectors = bytes.chunks_exact(media.superblock.logical_block as usize);
+        let heartbeat = sectors.next().ok_or(DecodeError::BadLength);
         let heartbeat =
-            heartbeat.and_then(|record| Heartbeat::decode(record, media.volume(), number));
-        let bells = (0..DOORBELLS).zip(records).filter_map(|(entry, record)| {
-            let bell = Doorbell::decode(record, media.volume(), number, entry);
+            heartbeat.and_then(|sector| Heartbeat::decode(sector, media.volume(), number));
+        let bells = (0..DOORBELLS).zip(sectors).filter_map(|(entry, sector)| {
+            let bell = Doorbell::decode(sector, media.volume(), number, entry);
             Some((entry, bell.err()?))
         });
         Slot { heartbeat, bells: bells.collect() }

@@ -1,6 +1,6 @@
-//! Walking a tree of nodes, row by row from the root to the leaves.
+//! Walks a B+tree breadth first.
 //!
-//! Invariant: each block is read once for one tree, so that a tree of any shape ends.
+//! Invariant: each block is read once per tree, so the walk terminates on any input.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node, NodeBlock, Tree};
 use super::media::{Media, PARALLEL};
 use crate::error::Result;
 
-/// Levels that a tree may have; no host goes deeper.
+/// Maximum height of a tree.
 const LEVELS_MAX: u16 = 12;
 /// Bytes that an entry may take, so that two fit in each node.
 const ENTRY_MAX: usize = NODE_CAPACITY / 2;
@@ -18,69 +18,68 @@ const ENTRY_MAX: usize = NODE_CAPACITY / 2;
 /// A key and its value.
 pub(super) use lunfs_format::Entry;
 
-/// What a tree was found to hold.
+/// The result of walking a tree.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct TreeScan {
     /// Blocks of its nodes.
     pub nodes: Vec<BlockNo>,
-    /// Entries of its leaves, in order, where they were kept.
+    /// The leaf entries in order, unless they were streamed.
     pub entries: Vec<Entry>,
-    /// What is wrong, and in which block.
+    /// Faults and their blocks.
     pub faults: Vec<(BlockNo, String)>,
-    /// Nodes were left out: entries are missing.
+    /// Nodes were skipped, so entries are missing.
     pub is_partial: bool,
 }
 
-/// Where a node is expected, and what may be in it.
-struct Seat {
+/// The address, level and key range that a parent specifies for a node.
+struct NodeSpec {
     at: BlockNo,
     /// `None`: the root, which has any level.
     level: Option<u16>,
-    /// Keys are not below this,
+    /// Inclusive lower bound of the keys.
     lower: EntryBytes,
-    /// and below this.
+    /// Exclusive upper bound.
     upper: Option<EntryBytes>,
 }
 
 /// Reads all of a tree whose object has its lock at `owner`.
-pub(super) async fn read(media: &Media<'_>, owner: BlockNo, tree: &Tree) -> Result<Found> {
+pub(super) async fn read(media: &Media<'_>, owner: BlockNo, tree: &Tree) -> Result<TreeScan> {
     let mut entries = Vec::new();
     let found = read_leaves(media, owner, tree, |leaf| entries.extend(leaf)).await?;
-    Ok(Found { entries, ..found })
+    Ok(TreeScan { entries, ..found })
 }
 
-/// The same for trees that are too large to be kept: `each` gets the entries of one leaf after the
-/// other.
+/// Like [`read`], but streams the entries of each leaf to `each`.
 pub(super) async fn read_leaves(
     media: &Media<'_>,
     owner: BlockNo,
     tree: &Tree,
     mut each: impl FnMut(Vec<Entry>),
-) -> Result<Found> {
-    let mut found = Found::default();
-    let body = owner.plus(1);
+) -> Result<TreeScan> {
+    let mut found = TreeScan::default();
+    let inode = owner.plus(1);
     match tree {
         Tree::Empty => {}
         Tree::Inline(root) if root.level > 0 => {
-            found.leave_out(body, "the tree's root lies in the descriptor and is no leaf");
+            found.skip_subtree(inode, "the tree's root lies in the inode and is not a leaf");
         }
         Tree::Inline(root) => {
-            found.judge(root, &Seat::of_root(body));
+            found.validate(root, &NodeSpec::of_root(inode));
             each(root.entries.clone());
         }
-        Tree::Root(root) => found.rows(media, owner, *root, each).await?,
+        Tree::Root(root) => found.walk_levels(media, owner, *root, each).await?,
     }
     Ok(found)
 }
 
-impl Seat {
-    fn of_root(at: BlockNo) -> Seat {
-        Seat { at, level: None, lower: EntryBytes::new(), upper: None }
+impl NodeSpec {
+    fn of_root(at: BlockNo) -> NodeSpec {
+        NodeSpec { at, level: None, lower: EntryBytes::new(), upper: None }
     }
 
     /// Where the children of a node are expected.
-    fn children<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = Seat> + 'a {
-        node.entries.iter().enumerate().map(|(index, (key, value))| Seat {
+    fn children<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = NodeSpec> + 'a {
+        node.entries.iter().enumerate().map(|(index, (key, value))| NodeSpec {
             // Decoding proved the length.
             at: BlockNo(value.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))),
             level: node.level.checked_sub(1),
@@ -93,13 +92,13 @@ impl Seat {
     }
 }
 
-impl Found {
-    fn leave_out(&mut self, at: BlockNo, why: &str) {
-        self.faults.push((at, format!("{why}; what is below it is lost")));
+impl TreeScan {
+    fn skip_subtree(&mut self, at: BlockNo, why: &str) {
+        self.faults.push((at, format!("{why}; its subtree is lost")));
         self.is_partial = true;
     }
 
-    async fn rows(
+    async fn walk_levels(
         &mut self,
         media: &Media<'_>,
         owner: BlockNo,
@@ -107,23 +106,23 @@ impl Found {
         mut each: impl FnMut(Vec<Entry>),
     ) -> Result<()> {
         let mut seen = BTreeSet::new();
-        let mut row = vec![Seat::of_root(root)];
+        let mut row = vec![NodeSpec::of_root(root)];
         while !row.is_empty() {
             let row_now = std::mem::take(&mut row);
-            let seats: Vec<Seat> =
-                row_now.into_iter().filter(|seat| self.accept(media, seat, &mut seen)).collect();
-            for seats in seats.chunks(PARALLEL) {
-                let reads = seats.iter().map(|seat| media.blocks(seat.at, 1));
-                for (seat, bytes) in seats.iter().zip(join_all(reads).await) {
-                    let block = NodeBlock::decode(&bytes?, media.volume(), seat.at);
+            let specs: Vec<NodeSpec> =
+                row_now.into_iter().filter(|spec| self.accept(media, spec, &mut seen)).collect();
+            for specs in specs.chunks(PARALLEL) {
+                let reads = specs.iter().map(|spec| media.blocks(spec.at, 1));
+                for (spec, bytes) in specs.iter().zip(join_all(reads).await) {
+                    let block = NodeBlock::decode(&bytes?, media.volume(), spec.at);
                     let block =
                         block.map_err(|why| format!("a node of its tree is damaged: {why}"));
-                    match block.and_then(|block| seat.fill(block, owner)) {
-                        Err(why) => self.leave_out(seat.at, &why),
+                    match block.and_then(|block| spec.validate(block, owner)) {
+                        Err(why) => self.skip_subtree(spec.at, &why),
                         Ok(node) => {
-                            self.judge(&node, seat);
+                            self.validate(&node, spec);
                             if node.level > 0 {
-                                row.extend(seat.children(&node));
+                                row.extend(spec.children(&node));
                             } else {
                                 each(node.entries);
                             }
@@ -135,24 +134,24 @@ impl Found {
         Ok(())
     }
 
-    /// Can there be a node, and is it not one that was met before?
-    fn accept(&mut self, media: &Media<'_>, seat: &Seat, seen: &mut BTreeSet<BlockNo>) -> bool {
-        if media.geometry.group_of(seat.at).is_none() {
-            self.leave_out(seat.at, "a node of its tree lies outside of all clusters");
+    /// Accepts a node address that lies within a group and has not been visited.
+    fn accept(&mut self, media: &Media<'_>, spec: &NodeSpec, seen: &mut BTreeSet<BlockNo>) -> bool {
+        if media.geometry.group_of(spec.at).is_none() {
+            self.skip_subtree(spec.at, "a node of its tree lies outside of all groups");
             return false;
         }
-        if !seen.insert(seat.at) {
-            self.leave_out(seat.at, "its tree leads to one node twice");
+        if !seen.insert(spec.at) {
+            self.skip_subtree(spec.at, "its tree leads to one node twice");
             return false;
         }
-        self.nodes.push(seat.at);
+        self.nodes.push(spec.at);
         true
     }
 
-    /// Reports what is wrong in a node without leaving it out.
-    fn judge(&mut self, node: &Node, seat: &Seat) {
+    /// Reports faults that leave a node usable.
+    fn validate(&mut self, node: &Node, spec: &NodeSpec) {
         let mut fault =
-            |why: &str| self.faults.push((seat.at, format!("a node of its tree {why}")));
+            |why: &str| self.faults.push((spec.at, format!("a node of its tree {why}")));
         let too_long = |(key, value): &Entry| 4 + key.len() + value.len().max(8) > ENTRY_MAX;
         if node.entries.iter().any(too_long) {
             fault("has an entry that is too long");
@@ -160,21 +159,21 @@ impl Found {
         // The first key of an inner node is empty and stands for the lower bound.
         let keys = node.entries.iter().skip(usize::from(node.level > 0)).map(|(key, _)| key);
         let is_below = |key: &EntryBytes| match node.level {
-            0 => *key < seat.lower,
-            _ => *key <= seat.lower,
+            0 => *key < spec.lower,
+            _ => *key <= spec.lower,
         };
         if keys.clone().any(is_below) {
             fault("has a key below its range: it cannot be found");
         }
-        if keys.clone().any(|key| seat.upper.as_ref().is_some_and(|upper| key >= upper)) {
+        if keys.clone().any(|key| spec.upper.as_ref().is_some_and(|upper| key >= upper)) {
             fault("has a key above its range: it cannot be found");
         }
     }
 }
 
-impl Seat {
-    /// Is it the node that belongs here?
-    fn fill(&self, block: NodeBlock, owner: BlockNo) -> std::result::Result<Node, String> {
+impl NodeSpec {
+    /// Checks the owner and level of a node, and that it is not empty.
+    fn validate(&self, block: NodeBlock, owner: BlockNo) -> std::result::Result<Node, String> {
         if block.owner != owner {
             return Err(format!("a node of its tree belongs to the lock in block {}", block.owner));
         }
@@ -184,8 +183,8 @@ impl Seat {
         }
         match self.level {
             None if level >= LEVELS_MAX => Err(format!("the root of its tree is at level {level}")),
-            Some(wanted) if level != wanted => {
-                Err(format!("a node of its tree is at level {level}, not {wanted}"))
+            Some(expected) if level != expected => {
+                Err(format!("a node of its tree is at level {level}, not {expected}"))
             }
             None | Some(_) => Ok(block.node),
         }

@@ -1,29 +1,28 @@
-//! The walk from the root and the orphan directories: what there is, how it was reached, and what
-//! it refers to.
+//! Traverses all objects from the root and the orphan lists, recording their paths and references.
 //!
-//! Invariant: an object enters the queue once, when something first refers to it.
+//! Invariant: an object is queued once, at its first reference.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::future::join_all;
 use lunfs_format::{BlockNo, FileKind, INIT_LIMIT_LOCK, Lock, SlotNo};
 
-use super::claim::{Basis, Claims};
-use super::content::shown;
+use super::content::escaped;
 use super::groups::Groups;
 use super::layers::Layers;
 use super::media::{Media, PARALLEL};
+use super::references::{Purpose, Reference, References, blocks};
 use super::rules;
-use super::space::{Purpose, Reference, References, blocks};
+use super::suspects::{Basis, Suspects};
 use crate::error::Result;
 
-/// Names of a path that are shown.
+/// Maximum number of path components shown.
 const NAMES_SHOWN: usize = 64;
 
 /// How an object was first reached.
-pub(super) enum Place {
+pub(super) enum Origin {
     Root,
-    OrphanDirectory(SlotNo),
+    OrphanList(SlotNo),
     Name {
         directory: BlockNo,
         name: Vec<u8>,
@@ -37,16 +36,16 @@ pub(super) enum Place {
     },
 }
 
-/// What was reached at one lock.
+/// An object that the walk has reached.
 pub(super) struct Object {
-    pub place: Place,
-    /// Its birth, as what first led to it says.
+    pub origin: Origin,
+    /// Its birth, according to the first reference.
     pub birth: Option<u64>,
-    /// Its kind, as its first name says.
+    /// Its kind, according to the first reference.
     pub kind: Option<FileKind>,
     /// Names found.
     pub names: u64,
-    /// Links that its body counts, of anything with names but directories.
+    /// The inode's link count, for named objects other than directories.
     pub nlink: Option<u32>,
 }
 
@@ -60,31 +59,31 @@ pub(super) struct Tally {
     pub orphans: u64,
 }
 
-/// A walk and all that it collects.
+/// The state of a traversal.
 pub(super) struct Walk<'a, 'd> {
     pub media: &'a Media<'d>,
     pub groups: &'a Groups,
-    /// What is wrong with what was walked.
-    pub claims: Claims,
+    /// Provisional findings.
+    pub suspects: Suspects,
     pub objects: BTreeMap<BlockNo, Object>,
     /// Locks as first read.
     pub locks: BTreeMap<BlockNo, Option<Lock>>,
     pub references: References,
-    /// Pairs of objects that have the same blocks.
+    /// Pairs of cross-linked objects.
     pub clashes: Vec<(BlockNo, BlockNo)>,
-    /// Who refers to each layer, and what it says about that.
+    /// References to layers.
     pub layers: Layers,
     pub tally: Tally,
     queue: VecDeque<BlockNo>,
 }
 
 impl<'a, 'd> Walk<'a, 'd> {
-    /// A walk that has not begun.
+    /// Creates an empty walk.
     pub fn new(media: &'a Media<'d>, groups: &'a Groups) -> Walk<'a, 'd> {
         Walk {
             media,
             groups,
-            claims: Claims::default(),
+            suspects: Suspects::default(),
             objects: BTreeMap::new(),
             locks: groups.locks.clone(),
             references: References::default(),
@@ -98,12 +97,12 @@ impl<'a, 'd> Walk<'a, 'd> {
     /// Walks everything. `progress` is called with the blocks accounted for.
     pub async fn run(&mut self, progress: impl Fn(u64)) -> Result<()> {
         let root = &self.media.superblock;
-        self.reach(root.root, Some(root.root_birth), Some(FileKind::Directory), Place::Root);
+        self.reach(root.root, Some(root.root_birth), Some(FileKind::Directory), Origin::Root);
         let begun = self.groups.journals.iter().filter(|journal| journal.has_begun);
         for journal in begun {
-            // It lies in a journal, where no bitmap counts it.
-            let place = Place::OrphanDirectory(journal.slot);
-            self.enter(journal.orphans(), None, Some(FileKind::Directory), place);
+            // The orphan list lies within the journal, which has no bitmap.
+            let origin = Origin::OrphanList(journal.slot);
+            self.enter(journal.orphans(), None, Some(FileKind::Directory), origin);
         }
         while !self.queue.is_empty() {
             let batch: Vec<BlockNo> = self.queue.drain(..PARALLEL.min(self.queue.len())).collect();
@@ -116,34 +115,39 @@ impl<'a, 'd> Walk<'a, 'd> {
         Ok(())
     }
 
-    /// Was all seen that refers to blocks?
+    /// Whether all references to blocks are known.
     ///
-    /// Where the storage lost a write, the old image is there and valid: a leaf that lacks a name,
-    /// say. All that tells is that something else does not fit, a count or a version. So whatever
-    /// is wrong may mean that there is more.
-    pub fn is_whole(&self) -> bool {
-        !self.claims.have_errors() && !self.groups.hide_a_journal()
+    /// A lost write leaves a valid old image, such as a leaf without a new name. The only symptom
+    /// is a mismatched count or version elsewhere, so any error may hide references.
+    pub fn is_intact(&self) -> bool {
+        !self.suspects.have_errors() && !self.groups.has_unknown_journal()
     }
 
-    /// Something refers to an object.
-    pub fn reach(&mut self, at: BlockNo, birth: Option<u64>, kind: Option<FileKind>, place: Place) {
+    /// Records a reference to an object.
+    pub fn reach(
+        &mut self,
+        at: BlockNo,
+        birth: Option<u64>,
+        kind: Option<FileKind>,
+        origin: Origin,
+    ) {
         if self.objects.contains_key(&at) {
-            self.reach_again(at, birth, kind, &place);
+            self.reach_again(at, birth, kind, &origin);
             return;
         }
         let reference = Reference { start: at, len: 2, owner: at, purpose: Purpose::Inode };
-        if let Some(why) = self.groups.fault_of_place(self.media, at, 2) {
-            let what = format!("{} refers to block {at}: {why}", self.path_of(&place));
-            self.misplaced(at, lock_of(&place), &what);
+        if let Some(why) = self.groups.address_fault(self.media, at, 2) {
+            let what = format!("{} refers to block {at}: {why}", self.path_of(&origin));
+            self.misplaced(at, lock_of(&origin), &what);
             return;
         }
-        self.enter(at, birth, kind, place);
+        self.enter(at, birth, kind, origin);
         self.add(reference);
     }
 
-    fn enter(&mut self, at: BlockNo, birth: Option<u64>, kind: Option<FileKind>, place: Place) {
-        let names = u64::from(matches!(place, Place::Name { .. }));
-        self.objects.insert(at, Object { place, birth, kind, names, nlink: None });
+    fn enter(&mut self, at: BlockNo, birth: Option<u64>, kind: Option<FileKind>, origin: Origin) {
+        let names = u64::from(matches!(origin, Origin::Name { .. }));
+        self.objects.insert(at, Object { origin, birth, kind, names, nlink: None });
         self.queue.push_back(at);
     }
 
@@ -152,16 +156,16 @@ impl<'a, 'd> Walk<'a, 'd> {
         at: BlockNo,
         birth: Option<u64>,
         kind: Option<FileKind>,
-        place: &Place,
+        origin: &Origin,
     ) {
-        let (here, before) = (self.path_of(place), self.path(at));
+        let (here, before) = (self.path_of(origin), self.path(at));
         let Some(object) = self.objects.get_mut(&at) else { return };
         let mut locks: Vec<BlockNo> =
-            [lock_of(&object.place), lock_of(place)].into_iter().flatten().collect();
+            [lock_of(&object.origin), lock_of(origin)].into_iter().flatten().collect();
         locks.dedup();
         let is_directory = [kind, object.kind].contains(&Some(FileKind::Directory));
-        let what = match (&object.place, place) {
-            (Place::Name { .. }, Place::Name { .. }) => {
+        let what = match (&object.origin, origin) {
+            (Origin::Name { .. }, Origin::Name { .. }) => {
                 object.names += 1;
                 if is_directory {
                     Some(format!("the directory {before} has a second name, {here}"))
@@ -171,32 +175,32 @@ impl<'a, 'd> Walk<'a, 'd> {
                     None
                 }
             }
-            (Place::Layer { .. }, Place::Layer { .. }) if object.birth == birth => None,
-            (Place::Layer { .. }, Place::Layer { .. }) => {
+            (Origin::Layer { .. }, Origin::Layer { .. }) if object.birth == birth => None,
+            (Origin::Layer { .. }, Origin::Layer { .. }) => {
                 Some(format!("{before} is referred to as a layer of two births"))
             }
-            (Place::OrphanDirectory(_), _) => {
+            (Origin::OrphanList(_), _) => {
                 Some(format!("{here} leads to {before}, which must not have a name"))
             }
-            (Place::Orphan { .. }, Place::Orphan { .. }) => {
+            (Origin::Orphan { .. }, Origin::Orphan { .. }) => {
                 Some(format!("{before} is listed as an orphan twice: it will be freed twice"))
             }
-            (Place::Orphan { .. }, _) => {
+            (Origin::Orphan { .. }, _) => {
                 Some(format!("{here} is listed as an orphan: it will be freed under its name"))
             }
-            (_, Place::Orphan { .. }) => {
+            (_, Origin::Orphan { .. }) => {
                 Some(format!("{before} is listed as an orphan: it will be freed under its name"))
             }
-            _ => Some(format!("{here} is the same as {before}: directories make a circle")),
+            _ => Some(format!("{here} is the same as {before}: directories form a cycle")),
         };
         if let Some(what) = what {
-            self.claims.error(at, Basis::Locks(locks), what);
+            self.suspects.error(at, Basis::Locks(locks), what);
         }
     }
 
-    /// Something refers to blocks that are no inode.
+    /// Records a reference to blocks other than an inode.
     pub fn refer(&mut self, new: Reference) {
-        if let Some(why) = self.groups.fault_of_place(self.media, new.start, new.len) {
+        if let Some(why) = self.groups.address_fault(self.media, new.start, new.len) {
             let (path, purpose) = (self.path(new.owner), new.purpose.name());
             let what = format!("{path} has {purpose} at {}: {why}", blocks(new.start.0, new.len));
             self.misplaced(new.start, Some(new.owner), &what);
@@ -205,49 +209,50 @@ impl<'a, 'd> Walk<'a, 'd> {
         self.add(new);
     }
 
-    /// A reference to where nothing can be. It may also be our picture of the groups that is old.
+    /// Reports a reference to an invalid address. Our view of the groups may be stale, so the error
+    /// also depends on their locks.
     fn misplaced(&mut self, at: BlockNo, owner: Option<BlockNo>, what: &str) {
         let geometry = &self.media.geometry;
         let group = geometry.group_of(at).map(|index| geometry.group_start(index));
         let group = group.filter(|lock| self.locks.contains_key(lock));
         let locks = owner.into_iter().chain(group).chain([INIT_LIMIT_LOCK]).collect();
-        self.claims.error(at, Basis::Locks(locks), format!("{what}; it was not followed"));
+        self.suspects.error(at, Basis::Locks(locks), format!("{what}; it was not followed"));
     }
 
     fn add(&mut self, new: Reference) {
         for old in self.references.add(new) {
             self.clashes.push((old.owner, new.owner));
-            let say = |r: &Reference| format!("{} of {}", r.purpose.name(), self.path(r.owner));
+            let describe =
+                |r: &Reference| format!("{} of {}", r.purpose.name(), self.path(r.owner));
             let what = format!(
-                "{} are used twice, as {} and as {}: whoever writes one destroys the other",
+                "{} are used twice, as {} and as {}: writing one destroys the other",
                 blocks(old.start.0, old.len),
-                say(&old),
-                say(&new),
+                describe(&old),
+                describe(&new),
             );
             let locks = [self.basis_of(&old), self.basis_of(&new)].into_iter().flatten().collect();
-            self.claims.error(old.start, Basis::Locks(locks), what);
+            self.suspects.error(old.start, Basis::Locks(locks), what);
         }
     }
 
-    /// The lock that covers what says that there is such a reference.
+    /// The lock that protects the block containing this reference.
     fn basis_of(&self, reference: &Reference) -> Option<BlockNo> {
         match reference.purpose {
-            Purpose::Inode => lock_of(&self.objects.get(&reference.owner)?.place),
+            Purpose::Inode => lock_of(&self.objects.get(&reference.owner)?.origin),
             Purpose::Node | Purpose::Contents | Purpose::FreedRun => Some(reference.owner),
         }
     }
 
-    /// Reports what is wrong with an object. What is wrong with how it was reached also rests on
-    /// what led to it.
+    /// Reports a fault of an object. It also depends on the lock of the object's parent.
     pub fn error(&mut self, at: BlockNo, object: BlockNo, what: &str) {
-        let place = self.objects.get(&object).and_then(|object| lock_of(&object.place));
-        let locks = [object].into_iter().chain(place).collect();
+        let origin = self.objects.get(&object).and_then(|object| lock_of(&object.origin));
+        let locks = [object].into_iter().chain(origin).collect();
         let what = format!("{}: {what}", self.path(object));
-        self.claims.error(at, Basis::Locks(locks), what);
+        self.suspects.error(at, Basis::Locks(locks), what);
     }
 
-    /// Reports all files whose names are not as many as their links.
-    pub fn judge_links(&mut self) {
+    /// Reports files whose link count differs from their number of names.
+    pub fn check_links(&mut self) {
         let faults: Vec<(BlockNo, String)> = self
             .objects
             .iter()
@@ -258,51 +263,51 @@ impl<'a, 'd> Walk<'a, 'd> {
             .collect();
         for (at, fault) in faults {
             let what = format!("{}: {fault}", self.path(at));
-            self.claims.error(at.plus(1), Basis::Volume, what);
+            self.suspects.error(at.plus(1), Basis::Volume, what);
         }
     }
 
     /// The path of an object, by the names that first led to it.
     pub fn path(&self, at: BlockNo) -> String {
         match self.objects.get(&at) {
-            Some(object) => match object.place {
-                Place::Orphan { .. } => format!("the orphan {at}"),
-                _ => self.path_of(&object.place),
+            Some(object) => match object.origin {
+                Origin::Orphan { .. } => format!("the orphan {at}"),
+                _ => self.path_of(&object.origin),
             },
             None => format!("the object {at}"),
         }
     }
 
-    fn path_of(&self, place: &Place) -> String {
+    fn path_of(&self, origin: &Origin) -> String {
         let mut names = Vec::new();
-        let mut place = place;
+        let mut origin = origin;
         for _ in 0..NAMES_SHOWN {
-            match place {
-                Place::Name { directory, name } => {
-                    names.push(shown(name));
+            match origin {
+                Origin::Name { directory, name } => {
+                    names.push(escaped(name));
                     match self.objects.get(directory) {
-                        Some(object) => place = &object.place,
+                        Some(object) => origin = &object.origin,
                         None => break,
                     }
                 }
-                Place::Root => return format!("/{}", joined(&names)),
-                Place::OrphanDirectory(slot) => {
-                    return format!("the orphan directory of slot {slot}");
+                Origin::Root => return format!("/{}", joined(&names)),
+                Origin::OrphanList(slot) => {
+                    return format!("the orphan list of slot {slot}");
                 }
-                Place::Orphan { directory } => return self.path(*directory),
-                Place::Layer { above } => return format!("a layer of {}", self.path(*above)),
+                Origin::Orphan { directory } => return self.path(*directory),
+                Origin::Layer { above } => return format!("a layer of {}", self.path(*above)),
             }
         }
         format!(".../{}", joined(&names))
     }
 }
 
-/// The lock that covers what led to an object.
-fn lock_of(place: &Place) -> Option<BlockNo> {
-    match place {
-        Place::Root | Place::OrphanDirectory(_) => None,
-        Place::Name { directory, .. } | Place::Orphan { directory } => Some(*directory),
-        Place::Layer { above } => Some(*above),
+/// The lock of the parent through which an object was reached.
+fn lock_of(origin: &Origin) -> Option<BlockNo> {
+    match origin {
+        Origin::Root | Origin::OrphanList(_) => None,
+        Origin::Name { directory, .. } | Origin::Orphan { directory } => Some(*directory),
+        Origin::Layer { above } => Some(*above),
     }
 }
 

@@ -1,21 +1,19 @@
-//! The shared device behind the lease gate: every read, write and compare-and-write of the core
-//! passes here.
+//! The lease gate above the LUN: every read, write and compare-and-write of the core passes here.
 //!
 //! Invariants:
-//! - R1: a write is submitted only while the lease is open, and the disk looks at the clock again
-//!   when it submits. What was read is delivered only once the lease is open after the read.
-//! - A write that failed or is in doubt stops this host for good: nothing is retried into the
-//!   unknown. A write for a dead host that is being recovered is its recoverer's to care for.
-//! - R11: a flush that failed stops this host for good, also one beneath a write that is durable
-//!   when it is answered.
-//! - A compare-and-write in doubt is settled before its caller learns anything (R2).
+//! - R1: a write is submitted only while the lease is open, and the LUN rechecks the clock at
+//!   submission. Read data is returned only once the lease is open after the read.
+//! - A write that fails or is in doubt self-fences this host and is never retried. Failed replay
+//!   writes for a dead host are left to the takeover.
+//! - R11: a failed flush self-fences this host, including the flush that implements FUA.
+//! - R2: a compare-and-write in doubt is settled before it returns.
 //!
-//! Heartbeats do not pass here; they are what opens the gate (liveness.rs).
+//! Heartbeats bypass the gate, since they open it (membership/heartbeat.rs).
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `settle` | how a compare-and-write ended (R2): pure decisions |
-//! | `watchdog` | a host whose services hang fences itself |
+//! | `settle` | the outcome of a compare-and-write (R2): pure decisions |
+//! | `watchdog` | self-fence when a service hangs |
 
 pub mod settle;
 mod watchdog;
@@ -29,11 +27,11 @@ use tokio::sync::Notify;
 use crate::counters::Counters;
 use crate::env::{Env, Instant, IoError, IoFuture};
 use crate::error::{Error, Kind, Result};
-use settle::{Answered, Looked, answered, looked, unseen_stops};
+use settle::{Completion, ReadBack, classify_completion, classify_read_back, is_unreadable_fatal};
 use watchdog::Watchdog;
 pub use watchdog::{HANG_MAX, Service};
 
-/// How often a failed read is tried again before it is an error.
+/// Attempts before a read fails.
 const READ_ATTEMPTS: u32 = 5;
 /// Pause before a read or an unsettled compare-and-write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -43,8 +41,8 @@ pub fn lease_is_open(now: Instant, until: Instant) -> bool {
     now < until
 }
 
-/// The end of a lease after a good heartbeat whose own ends at `until`: a late answer shortens nothing,
-/// and opens nothing that is over.
+/// The lease expiry after a heartbeat that is valid until `until`. A late completion neither
+/// shortens the lease nor reopens an expired one.
 pub fn extended(lease_until: Instant, until: Instant) -> Instant {
     lease_until.max(until)
 }
@@ -61,33 +59,34 @@ pub enum Settled {
 /// How a compare-and-write ended, settled or not.
 #[derive(Debug)]
 pub enum Exchanged {
-    /// What became of it is known.
+    /// The outcome is known.
     Settled(Settled),
-    /// It cannot be written, and one of the attempts may yet land.
+    /// The block cannot be written, and an attempt may still land.
     Unwritten,
-    /// The same, and with it what lies beside the block. This program keeps the lock of that unit.
+    /// As `Unwritten`, for the whole write unit around the block. This process keeps the unit
+    /// locked.
     KeepsUnit(IoError),
 }
 
-/// Work that nobody may leave halfway: if it is dropped before its end, the host stops.
-pub struct Unended<'v> {
+/// Guards work that must not be cancelled: dropping it while armed self-fences the host.
+pub struct CancelGuard<'v> {
     device: Option<&'v Device>,
     why: &'static str,
 }
 
-impl Unended<'_> {
-    /// It begins. `why` the host stops if it does not end.
-    pub fn new<'v>(device: &'v Device, why: &'static str) -> Unended<'v> {
-        Unended { device: Some(device), why }
+impl CancelGuard<'_> {
+    /// Arms the guard. `why` is the reason for the self-fence.
+    pub fn new<'v>(device: &'v Device, why: &'static str) -> CancelGuard<'v> {
+        CancelGuard { device: Some(device), why }
     }
 
-    /// It has ended, well or not.
-    pub fn end(mut self) {
+    /// Marks the work as finished, whether or not it succeeded.
+    pub fn disarm(mut self) {
         self.device = None;
     }
 }
 
-impl Drop for Unended<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(device) = self.device {
             device.self_fence(self.why);
@@ -95,25 +94,25 @@ impl Drop for Unended<'_> {
     }
 }
 
-/// The disk behind the lease gate.
+/// The LUN, gated by the lease.
 pub struct Device {
-    /// The four doors.
+    /// The environment traits.
     pub env: Env,
     logical_block: usize,
     lease_until: Cell<Instant>,
     stopped: RefCell<Option<String>>,
-    /// A flush failed: what was answered before may be lost.
+    /// A flush failed: completed writes may be lost.
     has_lost_writes: Cell<bool>,
     changed: Notify,
     flushes_begun: Cell<u64>,
     flushes_ended: Cell<u64>,
     watchdog: Watchdog,
-    /// What happened so far.
+    /// Event counters.
     pub counters: Cell<Counters>,
 }
 
 impl Device {
-    /// A gate that is closed until the first `open_until`.
+    /// Creates a device whose gate is closed until a lease is set.
     pub fn new(env: Env, logical_block: u32) -> Device {
         Device {
             env,
@@ -139,22 +138,22 @@ impl Device {
         self.env.clock.wall()
     }
 
-    /// A number that no image on the disk has had.
+    /// A random value that makes a sector image unique.
     pub fn nonce(&self) -> u64 {
         self.env.rng.next()
     }
 
-    /// Ends after `d`.
+    /// Sleeps for `d`.
     pub fn sleep(&self, d: Duration) -> IoFuture<()> {
         self.env.clock.sleep(d)
     }
 
-    /// Ends at `at` or later.
+    /// Sleeps at least until `at`.
     pub fn sleep_until(&self, at: Instant) -> IoFuture<()> {
         self.env.clock.sleep_until(at)
     }
 
-    /// Sleeps between half and one and a half of `d`, so that hosts do not march in step.
+    /// Sleeps for `d` with 50 % jitter, so that hosts do not run in lockstep.
     pub async fn sleep_about(&self, d: Duration) {
         let parts = u32::try_from(self.nonce() % 1024).expect("small");
         self.sleep(d / 2 + d * parts / 1024).await;
@@ -167,19 +166,19 @@ impl Device {
         self.counters.set(counters);
     }
 
-    /// A good heartbeat extends the lease; it never shortens it.
+    /// Extends the lease after a successful heartbeat; never shortens it.
     pub fn extend_lease(&self, until: Instant) {
         self.lease_until.set(extended(self.lease_until.get(), until));
         self.changed.notify_waiters();
     }
 
-    /// Sets the end of the lease, for joining only.
+    /// Sets the lease expiry, for joining and for offline tools only.
     pub fn set_lease(&self, until: Instant) {
         self.lease_until.set(until);
         self.changed.notify_waiters();
     }
 
-    /// Moment at which the lease ends.
+    /// The lease expiry.
     pub fn lease_until(&self) -> Instant {
         self.lease_until.get()
     }
@@ -189,13 +188,17 @@ impl Device {
         self.stopped.borrow().is_none() && lease_is_open(self.now(), self.lease_until.get())
     }
 
-    /// Fences this host for good: it writes nothing any more. The first reason stays. Returns the
-    /// error for whoever asked for what led to it.
+    /// Permanently blocks all writes of this host and returns the error for the caller. Only the
+    /// first reason is recorded.
     pub fn self_fence(&self, why: impl Into<String>) -> Error {
         let why = why.into();
         let mut stopped = self.stopped.borrow_mut();
         if stopped.is_none() {
-            tracing::error!(event = "stop", why, "this host stops writing for good");
+            tracing::error!(
+                event = "stop",
+                why,
+                "this host has fenced itself and no longer writes"
+            );
             *stopped = Some(why.clone());
         }
         drop(stopped);
@@ -204,14 +207,14 @@ impl Device {
         Error::new(Kind::Stopped, why)
     }
 
-    /// Closes the gate for good after a clean unmount.
+    /// Closes the gate permanently after a clean unmount.
     pub fn close(&self) {
         self.stopped.borrow_mut().get_or_insert_with(|| "unmounted".into());
         self.lease_until.set(Instant(0));
         self.changed.notify_waiters();
     }
 
-    /// Why this host stopped, if it did.
+    /// The reason if the gate is closed permanently, by self-fence or unmount.
     pub fn stopped(&self) -> Option<String> {
         self.stopped.borrow().clone()
     }
@@ -221,7 +224,7 @@ impl Device {
         self.has_lost_writes.get()
     }
 
-    /// Waits until this host stops; returns why.
+    /// Waits until the gate is closed permanently; returns the reason.
     pub async fn until_stopped(&self) -> String {
         loop {
             let changed = self.changed.notified();
@@ -232,7 +235,7 @@ impl Device {
         }
     }
 
-    /// Waits until the lease is open; returns the moment it ends.
+    /// Waits until the lease is open; returns its expiry.
     pub async fn wait_for_lease(&self) -> Result<Instant> {
         loop {
             let changed = self.changed.notified();
@@ -257,7 +260,7 @@ impl Device {
             }
             self.sleep(RETRY_PAUSE).await;
         };
-        // R1: a host that was stopped while it read must not deliver what it found.
+        // R1: the data may be stale if the lease expired during the read.
         self.wait_for_lease().await?;
         Ok(data)
     }
@@ -267,25 +270,25 @@ impl Device {
         self.read_at(at.offset(), blocks * BLOCK).await
     }
 
-    /// Reads one record, which lies at the start of a logical block.
+    /// Reads one logical block, which starts with a heartbeat, doorbell or lock sector.
     pub async fn read_record(&self, at: u64) -> Result<Vec<u8>> {
         self.read_at(at, self.logical_block).await
     }
 
-    /// Writes at a block. A failure stops this host.
+    /// Writes blocks. A failure self-fences this host.
     pub async fn write(&self, at: BlockNo, data: Vec<u8>, fua: bool) -> Result<()> {
         match self.write_for_dead_host(at, data, fua).await {
             Err(e) if e.kind == Kind::Io => {
-                // It may land at any time: whoever takes over must fence us first, and we must not
-                // act as if it had or had not happened.
+                // The write may still land at any time. The recovering host must fence this one
+                // first, and this one cannot assume either outcome.
                 Err(self.self_fence(e.what))
             }
             done => done,
         }
     }
 
-    /// Writes at a block that is a dead host's, whom we are recovering. A failure is the caller's
-    /// to care for: that write may land at any time while this host lives.
+    /// Writes blocks on behalf of a dead host. The caller handles a failure: the write may still
+    /// land for as long as this host lives.
     pub async fn write_for_dead_host(&self, at: BlockNo, data: Vec<u8>, fua: bool) -> Result<()> {
         loop {
             let until = self.wait_for_lease().await?;
@@ -301,7 +304,7 @@ impl Device {
         }
     }
 
-    /// Makes everything answered so far durable.
+    /// Makes all completed writes durable.
     pub async fn flush(&self) -> Result<()> {
         self.wait_for_lease().await?;
         let number = self.flushes_begun.get() + 1;
@@ -315,26 +318,25 @@ impl Device {
         }
     }
 
-    /// Stops this host after a flush that failed, also one beneath a write with `fua` or a
-    /// compare-and-write: what was answered before may be lost, and a later flush that succeeds
-    /// would not say so (R11).
+    /// Self-fences after a failed flush, including one within a FUA write or a compare-and-write.
+    /// Completed writes may be lost, and a later flush would not report it (R11).
     pub fn flush_failed(&self, e: &IoError) -> Error {
         self.has_lost_writes.set(true);
         self.self_fence(format!("a flush failed: {e}"));
         Error::new(Kind::Stopped, e.to_string())
     }
 
-    /// Flushes begun so far. What was answered by now is durable once a later one ended.
+    /// The number of flushes begun. Writes completed by now are durable once a later flush ends.
     pub fn flushes_begun(&self) -> u64 {
         self.flushes_begun.get()
     }
 
-    /// Makes what was answered when `begun` flushes had begun durable, if no flush has since.
+    /// Flushes, unless a flush numbered above `begun` has completed.
     pub async fn flush_after(&self, begun: u64) -> Result<()> {
         if self.is_flushed_after(begun) { Ok(()) } else { self.flush().await }
     }
 
-    /// Is what was answered when `begun` flushes had begun durable?
+    /// Whether a flush numbered above `begun` has completed.
     pub fn is_flushed_after(&self, begun: u64) -> bool {
         self.flushes_ended.get() > begun
     }
@@ -345,10 +347,11 @@ impl Device {
         bytes
     }
 
-    /// Replaces `expect` by `new` at byte offset `at`, tried until `end` at least once, and settles
-    /// every doubt before it answers. `None`: it cannot be written, and one of the attempts may yet
-    /// land. The block held `expect` until `end`, or a write of it failed, after which nothing is
-    /// tried again.
+    /// Replaces `expect` by `new` at byte offset `at` and settles any doubt. Tries at least once,
+    /// and retries until `end`.
+    ///
+    /// `None`: an attempt may still land. Either the block held `expect` until `end`, or the write
+    /// itself failed, which is never retried.
     pub async fn compare_and_write(
         &self,
         at: u64,
@@ -361,7 +364,7 @@ impl Device {
         }
     }
 
-    /// The same, for a block beside which others have theirs.
+    /// Like [`Self::compare_and_write`], for a block that shares its write unit with other hosts.
     pub async fn exchange(
         &self,
         at: u64,
@@ -372,34 +375,34 @@ impl Device {
         loop {
             let until = self.wait_for_lease().await?;
             let (old, image) = (self.padded(expect), self.padded(new));
-            let answer = self.env.lun.compare_and_write(at, old, image, until).await;
-            let last = answered(&answer);
+            let result = self.env.lun.compare_and_write(at, old, image, until).await;
+            let last = classify_completion(&result);
             match last {
-                Answered::Done => {
+                Completion::Done => {
                     if doubt {
                         self.count(|c| c.in_doubt_not_landed += 1);
                     }
                     return Ok(Exchanged::Settled(Settled::Won));
                 }
-                Answered::Never => continue,
-                Answered::Stray => {
-                    let error = answer.expect_err("only an error says so");
+                Completion::NotSubmitted => continue,
+                Completion::Stray => {
+                    let error = result.expect_err("classified as an error");
                     tracing::error!(event = "write_failed", at, %error);
                     return Ok(match error {
                         IoError::StrayUnit(_) => Exchanged::KeepsUnit(error),
                         _ => Exchanged::Unwritten,
                     });
                 }
-                Answered::Doubt => doubt = true,
-                Answered::Unlike | Answered::Undone => {}
-                Answered::Unflushed => {
-                    let e = answer.expect_err("only an error says so");
+                Completion::InDoubt => doubt = true,
+                Completion::Miscompare | Completion::NotWritten => {}
+                Completion::Unflushed => {
+                    let e = result.expect_err("classified as an error");
                     return Err(self.flush_failed(&e));
                 }
             }
             let found = match self.read_record(at).await {
                 Ok(found) => found,
-                Err(e) if unseen_stops(doubt, last) && e.kind != Kind::Stopped => {
+                Err(e) if is_unreadable_fatal(doubt, last) && e.kind != Kind::Stopped => {
                     self.self_fence(format!(
                         "a compare-and-write at byte {at} stays in doubt: {e}"
                     ));
@@ -407,20 +410,20 @@ impl Device {
                 }
                 Err(e) => return Err(e),
             };
-            match looked(&found[..RECORD], &expect[..], &new[..]) {
-                Looked::Won => {
-                    // That it can be read does not make it durable. A crash before this flush ends
-                    // may take it back; nothing was done yet that follows from it.
+            match classify_read_back(&found[..RECORD], &expect[..], &new[..]) {
+                ReadBack::Won => {
+                    // Readable does not imply durable. A crash before this flush may undo the
+                    // write, which is safe because nothing depends on it yet.
                     self.flush().await?;
                     self.count(|c| c.in_doubt_landed += 1);
                     return Ok(Exchanged::Settled(Settled::Won));
                 }
-                Looked::Lost => {
+                ReadBack::Lost => {
                     self.count(|c| c.in_doubt_lost += u64::from(doubt));
                     return Ok(Exchanged::Settled(Settled::Lost(found)));
                 }
-                Looked::Again if self.now() >= end => return Ok(Exchanged::Unwritten),
-                Looked::Again => self.sleep(RETRY_PAUSE).await,
+                ReadBack::Again if self.now() >= end => return Ok(Exchanged::Unwritten),
+                ReadBack::Again => self.sleep(RETRY_PAUSE).await,
             }
         }
     }

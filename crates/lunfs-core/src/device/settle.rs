@@ -1,84 +1,83 @@
-//! How a compare-and-write ended: decisions without I/O (R2).
+//! Determines the outcome of a compare-and-write (R2). No I/O.
 //!
 //! ```text
 //!                 written
 //!  submitted ------------------------------------------> Won
-//!   ^  |  +--- its flush failed ------------------------> stop (R11)
-//!   |  |  +--- its write failed ------------------------> nothing more; whose block it is decides
-//!   |  |  miscompare, in doubt, failed                    ^
-//!   |  v                                                  |
-//!   | look --- the new image -----------------------------+
-//!   |  |  +--- neither of the two ----------------------> Lost
-//!   |  |  +--- cannot look, and may have been done -----> stop
+//!   ^  |  +--- its flush failed ------------------------> self-fence (R11)
+//!   |  |  +--- its write failed ------------------------> no retry; the caller decides
+//!   |  |  miscompare, in doubt, failed
+//!   |  v
+//!   | read back --- the new image ----------------------> Won
+//!   |  |  +--- neither image ---------------------------> Lost
+//!   |  |  +--- unreadable, and may have landed ---------> self-fence
 //!   +--+ still the compared image
 //! ```
 //!
-//! Sound because images never repeat: once another image than the compared one is there, no late
-//! attempt can land any more.
+//! This is sound because images never repeat: once the compared image is replaced, no late attempt
+//! can land.
 
 use crate::env::{Compared, IoError};
 
-/// What an answer of the device says of one attempt.
+/// The meaning of one attempt's completion status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answered {
-    /// It was done.
+pub enum Completion {
+    /// Written.
     Done,
-    /// The block held another image: an earlier attempt's, if the device or a path tried twice what
-    /// it had done. Look before it is believed.
-    Unlike,
-    /// It was not done and never will be: look, and try again.
-    Undone,
-    /// It may have been done or may still be: look, and remember the doubt.
-    Doubt,
-    /// It may land over whatever is there by then: do not look, do not try again.
+    /// The block held another image. It may be ours, if the LUN or a path retried a command that
+    /// had succeeded: read back.
+    Miscompare,
+    /// Not written, and never will be: read back and retry.
+    NotWritten,
+    /// May have landed or may still land: read back and remember the doubt.
+    InDoubt,
+    /// May land unconditionally at any time: neither read back nor retry.
     Stray,
-    /// It was never submitted: wait for the gate again.
-    Never,
-    /// Its flush failed, and with it all that was answered before: stop, whatever the block shows.
+    /// Never submitted: wait for the lease again.
+    NotSubmitted,
+    /// The flush failed, so earlier writes may be lost: self-fence, whatever the block holds.
     Unflushed,
 }
 
-/// Reads an answer.
-pub fn answered(answer: &Result<Compared, IoError>) -> Answered {
-    match answer {
-        Ok(Compared::Written) => Answered::Done,
-        Ok(Compared::Miscompare) => Answered::Unlike,
-        Err(IoError::Failed(_) | IoError::Held(_)) => Answered::Undone,
-        Err(IoError::InDoubt(_)) => Answered::Doubt,
-        Err(IoError::Stray(_) | IoError::StrayUnit(_)) => Answered::Stray,
-        Err(IoError::TooLate) => Answered::Never,
-        Err(IoError::Unflushed(_)) => Answered::Unflushed,
+/// Classifies a completion status.
+pub fn classify_completion(result: &Result<Compared, IoError>) -> Completion {
+    match result {
+        Ok(Compared::Written) => Completion::Done,
+        Ok(Compared::Miscompare) => Completion::Miscompare,
+        Err(IoError::Failed(_) | IoError::Held(_)) => Completion::NotWritten,
+        Err(IoError::InDoubt(_)) => Completion::InDoubt,
+        Err(IoError::Stray(_) | IoError::StrayUnit(_)) => Completion::Stray,
+        Err(IoError::TooLate) => Completion::NotSubmitted,
+        Err(IoError::Unflushed(_)) => Completion::Unflushed,
     }
 }
 
-/// What a look at the block says of all attempts so far.
+/// The outcome of all attempts so far, according to a read of the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Looked {
-    /// One of them was done.
+pub enum ReadBack {
+    /// An attempt landed.
     Won,
-    /// None was, and none ever will be.
+    /// No attempt landed, and none can.
     Lost,
-    /// Still the compared image: an attempt may yet land. The same once more settles it, since
-    /// whichever lands first replaces the compared image, and then the other cannot.
+    /// The block still holds the compared image, so an attempt may still land. Retrying is safe:
+    /// the first attempt to land makes all others miscompare.
     Again,
 }
 
-/// Judges what was found where `expect` was to be replaced by `new`.
-pub fn looked<I: PartialEq + ?Sized>(found: &I, expect: &I, new: &I) -> Looked {
+/// Classifies the image found where `expect` was to be replaced by `new`.
+pub fn classify_read_back<I: PartialEq + ?Sized>(found: &I, expect: &I, new: &I) -> ReadBack {
     if found == new {
-        Looked::Won
+        ReadBack::Won
     } else if found != expect {
-        Looked::Lost
+        ReadBack::Lost
     } else {
-        Looked::Again
+        ReadBack::Again
     }
 }
 
-/// Must the host stop if it cannot look after the last answer? Where an attempt is in doubt, or may
-/// have been done although the answer says "another image", to go on would be to guess who holds
-/// what.
-pub fn unseen_stops(doubt: bool, last: Answered) -> bool {
-    doubt || matches!(last, Answered::Unlike | Answered::Doubt)
+/// Whether a failed read-back requires a self-fence. It does if any attempt may have landed, since
+/// ownership of the block is then unknown.
+pub fn is_unreadable_fatal(doubt: bool, last: Completion) -> bool {
+    doubt || matches!(last, Completion::Miscompare | Completion::InDoubt)
 }
 
 #[cfg(test)]
@@ -86,36 +85,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_with_neither_image_is_lost_for_ever() {
-        assert_eq!(looked("old", "old", "new"), Looked::Again);
-        assert_eq!(looked("new", "old", "new"), Looked::Won);
-        assert_eq!(looked("other", "old", "new"), Looked::Lost);
+    fn a_third_image_means_the_race_is_lost() {
+        assert_eq!(classify_read_back("old", "old", "new"), ReadBack::Again);
+        assert_eq!(classify_read_back("new", "old", "new"), ReadBack::Won);
+        assert_eq!(classify_read_back("other", "old", "new"), ReadBack::Lost);
     }
 
     #[test]
-    fn only_a_plain_answer_is_believed_without_a_look() {
-        let said = || String::from("said");
+    fn only_success_is_trusted_without_a_read_back() {
+        let message = || String::from("error");
         let rows = [
-            (Ok(Compared::Written), Answered::Done),
-            (Ok(Compared::Miscompare), Answered::Unlike),
-            (Err(IoError::Failed(said())), Answered::Undone),
-            (Err(IoError::InDoubt(said())), Answered::Doubt),
-            (Err(IoError::Stray(said())), Answered::Stray),
-            (Err(IoError::StrayUnit(said())), Answered::Stray),
-            (Err(IoError::Held(said())), Answered::Undone),
-            (Err(IoError::TooLate), Answered::Never),
-            (Err(IoError::Unflushed(said())), Answered::Unflushed),
+            (Ok(Compared::Written), Completion::Done),
+            (Ok(Compared::Miscompare), Completion::Miscompare),
+            (Err(IoError::Failed(message())), Completion::NotWritten),
+            (Err(IoError::InDoubt(message())), Completion::InDoubt),
+            (Err(IoError::Stray(message())), Completion::Stray),
+            (Err(IoError::StrayUnit(message())), Completion::Stray),
+            (Err(IoError::Held(message())), Completion::NotWritten),
+            (Err(IoError::TooLate), Completion::NotSubmitted),
+            (Err(IoError::Unflushed(message())), Completion::Unflushed),
         ];
-        for (answer, meaning) in rows {
-            assert_eq!(answered(&answer), meaning, "{answer:?}");
+        for (result, meaning) in rows {
+            assert_eq!(classify_completion(&result), meaning, "{result:?}");
         }
     }
 
     #[test]
-    fn only_what_was_never_done_may_go_unseen() {
-        for last in [Answered::Unlike, Answered::Doubt] {
-            assert!(unseen_stops(false, last) && unseen_stops(true, last));
+    fn failed_read_back_is_fatal_if_an_attempt_may_have_landed() {
+        for last in [Completion::Miscompare, Completion::InDoubt] {
+            assert!(is_unreadable_fatal(false, last) && is_unreadable_fatal(true, last));
         }
-        assert!(unseen_stops(true, Answered::Undone) && !unseen_stops(false, Answered::Undone));
+        assert!(
+            is_unreadable_fatal(true, Completion::NotWritten)
+                && !is_unreadable_fatal(false, Completion::NotWritten)
+        );
     }
 }

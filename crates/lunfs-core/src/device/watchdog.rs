@@ -1,5 +1,5 @@
-//! Services that must not hang: a host that serves nobody must not look alive for ever. It fences
-//! itself, so that others may take over.
+//! Self-fences a host that still sends heartbeats while one of its services hangs, so that other
+//! hosts can take it over.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,33 +10,33 @@ use crate::env::Instant;
 /// A service that hangs for longer makes the host fence itself.
 pub const HANG_MAX: Duration = Duration::from_secs(30);
 
-/// Services that others wait for.
+/// Services that other hosts depend on.
 #[derive(Clone, Copy)]
 pub enum Service {
-    /// Writing a record of the journal.
+    /// Writing a journal record.
     Commit = 0,
-    /// Reading the own doorbell.
+    /// Reading this host's doorbell.
     Doorbell = 1,
-    /// Writing in place. Whoever hangs in it holds up all locks and the whole journal.
+    /// Checkpointing. A hang here blocks all lock releases and the journal.
     Place = 2,
 }
 
-/// Since when each service has been at work.
+/// The time of the last progress of each busy service.
 #[derive(Default)]
 pub struct Watchdog([Cell<Option<Instant>>; 3]);
 
 impl Device {
-    /// A service begins to work, or has come further.
+    /// Records that a service has started or made progress.
     pub fn begin_work(&self, service: Service) {
         self.watchdog.0[service as usize].set(Some(self.now()));
     }
 
-    /// It waits for more.
+    /// Records that a service is idle.
     pub fn end_work(&self, service: Service) {
         self.watchdog.0[service as usize].set(None);
     }
 
-    /// Is it at work?
+    /// Whether a service is busy.
     pub fn is_working(&self, service: Service) -> bool {
         self.watchdog.0[service as usize].get().is_some()
     }

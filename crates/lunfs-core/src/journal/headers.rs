@@ -1,16 +1,29 @@
-//! Reading a journal although some of its blocks are bad.
+//! Reads a journal's headers and ring, tolerating bad blocks.
 //!
-//! A block that cannot be read is treated like one whose bytes are damaged: either may hold
-//! anything, and neither may hide what the other blocks prove.
+//! An unreadable block is treated as damaged: its contents are unknown, but the other blocks remain
+//! usable.
 
 use lunfs_format::{BLOCK, BlockNo, JOURNAL_HEADERS, JournalHeader, VolumeId};
 
 use crate::error::{Error, Kind, Result};
 
-/// What stands for a block of a ring that cannot be read. It decodes to nothing, and is not blank.
+/// Placeholder for an unreadable ring block. It neither decodes nor is blank.
 pub const UNREADABLE: [u8; BLOCK] = [0xEE; BLOCK];
-/// Unreadable blocks among those that are read at once. Where there are more, the path fails.
+/// Unreadable blocks tolerated per read. More indicate a path failure.
 const UNREADABLE_MAX: usize = 8;
+
+/// The location of a journal.
+#[derive(Clone, Debug)]
+pub struct JournalLocation {
+    /// The volume.
+    pub volume: VolumeId,
+    /// First block of the journal's group.
+    pub group: BlockNo,
+    /// Blocks of that group.
+    pub group_blocks: u64,
+    /// The block range of all groups.
+    pub groups: std::ops::Range<BlockNo>,
+}
 
 /// The two copies of a journal's header, as they were read.
 #[derive(Debug, Default)]
@@ -19,11 +32,11 @@ pub struct Headers {
     pub newest: Option<JournalHeader>,
     /// Valid copies.
     pub valid: usize,
-    /// A copy was written once and is damaged or unreadable by now. One that reads as zeroes may
-    /// never have been written, or may be lost together with the blocks behind it.
+    /// A copy was written but is damaged or unreadable. An all-zero copy does not count: it may
+    /// never have been written, or may have been lost together with the following blocks.
     pub has_damage: bool,
     /// Why a copy could not be read.
-    pub unread: Option<Error>,
+    pub read_error: Option<Error>,
 }
 
 impl Headers {
@@ -38,7 +51,7 @@ impl Headers {
             let at = group.plus(offset);
             match read(at, 1).await {
                 Err(e) if e.kind == Kind::Io => {
-                    headers.unread = Some(e);
+                    headers.read_error = Some(e);
                     headers.has_damage = true;
                 }
                 read => headers.add(&read?, volume, at),

@@ -1,23 +1,21 @@
-//! What a journal still says that recovery refuses, for a volume whose owner gives up the rest.
-//! Pure.
+//! Extracts the usable parts of a journal that replay refuses, for `--give-up-journals`. No I/O.
 //!
-//! A replay puts in place all that was durable or nothing. Here every image counts that is whole,
-//! and every revoke that can be read, also in a record of which another block is damaged. So the
-//! blocks that only the lost images changed are older than those around them, and a revoke may be
-//! missing: whoever uses this looks at what comes of it before anything is written.
+//! Replay is all or nothing. Here every intact image and readable revoke counts, even in a damaged
+//! record. Blocks changed only by lost images stay outdated and revokes may be missing, so the
+//! caller must check the result before writing it.
 
 use std::collections::BTreeMap;
 
 use lunfs_format::{RecordEntry, RecordHead, peek_header, stored_checksum};
 
-use super::replay::{Image, Wanted};
+use super::replay::{Image, ReplaySet};
 use super::salvage::Ring;
 
-/// What is left of a journal.
+/// The usable parts of a journal.
 pub struct Remains {
-    /// What it wants in place.
-    pub wanted: Wanted,
-    /// The last record of which anything is left.
+    /// The images to write.
+    pub replay_set: ReplaySet,
+    /// The highest sequence number found.
     pub last: u64,
 }
 
@@ -25,7 +23,7 @@ pub struct Remains {
 type Heads = BTreeMap<u16, (u64, RecordHead)>;
 
 impl Ring<'_> {
-    /// What is left of the records from number `tail` on.
+    /// Collects the usable parts of the records from sequence number `tail` on.
     pub fn remains(&self, tail: u64) -> Remains {
         let mut records: BTreeMap<u64, Heads> = BTreeMap::new();
         for position in 0..self.len() {
@@ -34,14 +32,14 @@ impl Ring<'_> {
                 record.insert(head.head_index, (position, head));
             }
         }
-        let mut wanted = Wanted::default();
+        let mut replay_set = ReplaySet::default();
         for heads in records.range(tail..).map(|(_, heads)| heads) {
-            self.collect(heads, &mut wanted);
+            self.collect(heads, &mut replay_set);
         }
-        Remains { wanted, last: records.keys().next_back().copied().unwrap_or_default() }
+        Remains { replay_set, last: records.keys().next_back().copied().unwrap_or_default() }
     }
 
-    fn collect(&self, heads: &Heads, wanted: &mut Wanted) {
+    fn collect(&self, heads: &Heads, replay_set: &mut ReplaySet) {
         // The next head, and where its images begin: known while no head before it is missing.
         let mut next = None;
         for (index, (position, head)) in heads {
@@ -52,33 +50,33 @@ impl Ring<'_> {
             for entry in &head.entries {
                 if let RecordEntry::Image { block, .. } = *entry {
                     if let Some(image) = self.image(at, entry) {
-                        wanted.images.insert(block, image);
+                        replay_set.images.insert(block, image);
                     }
                     at += 1;
                 }
             }
             next = Some((index + 1, at));
         }
-        // Last: they cancel the images of their own record, too.
+        // Revokes last: they also cancel images of their own record.
         for entry in heads.values().flat_map(|(_, head)| &head.entries) {
             if let RecordEntry::Revoke { block } = entry {
-                wanted.revoked += u64::from(wanted.images.remove(block).is_some());
+                replay_set.revoked += u64::from(replay_set.images.remove(block).is_some());
             }
         }
-        wanted.records += 1;
+        replay_set.records += 1;
     }
 
-    /// The image of an entry, if it is whole.
+    /// The image of an entry, if it is intact.
     fn image(&self, position: u64, entry: &RecordEntry) -> Option<Image> {
         let RecordEntry::Image { block, lock, lock_generation, version, checksum } = *entry else {
             return None;
         };
         let (bytes, _) = self.block(position);
         let found = peek_header(bytes).ok()?;
-        let is_whole = stored_checksum(bytes) == checksum
-            && found.volume == self.place.volume
+        let is_intact = stored_checksum(bytes) == checksum
+            && found.volume == self.location.volume
             && (found.address, found.owner, found.version) == (block.0, lock, version)
-            && self.place.groups.contains(&block);
-        is_whole.then(|| Image { lock, lock_generation, version, bytes: bytes.to_vec() })
+            && self.location.groups.contains(&block);
+        is_intact.then(|| Image { lock, lock_generation, version, bytes: bytes.to_vec() })
     }
 }

@@ -1,15 +1,14 @@
-//! Replaying a dead host's journal.
+//! Replays a dead host's journal.
 //!
 //! Invariants:
-//! - R7: an image goes in place only where its covering lock is, on disk now, held by the dead
-//!   incarnation at exactly that generation, and the block there is invalid, of another kind or of
-//!   a lower version.
+//! - R7: an image is written only if the dead incarnation still holds its lock on disk, at exactly
+//!   the logged generation, and the home block is invalid, of another kind or of a lower version.
 //! - A revoke cancels every earlier image of its block.
-//! - R8: idempotent; a torn last record ends the journal; a broken record that a later one calls
-//!   durable is corruption.
+//! - R8: replay is idempotent. A torn last record ends the journal; a broken record that a later
+//!   one reports as durable is corruption.
 //!
-//! Reading is one pass, deciding is pure (`decide`), writing comes last: another host may start
-//! over at any moment with the same result.
+//! The whole journal is read before the first write, and `decide` is pure, so another host can
+//! restart the replay at any point with the same result.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -20,51 +19,38 @@ use lunfs_format::{
     RecordEntry, RecordHead, Version, VolumeId, chain, kind, kind_of, peek_header, stored_checksum,
 };
 
-use super::headers::{Headers, UNREADABLE, read_ring};
+use super::headers::{Headers, JournalLocation, UNREADABLE, read_ring};
 use super::salvage::{self, Ring};
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 
-/// Reads and writes under way at once.
+/// Concurrent reads and writes.
 const PARALLEL: usize = 32;
-/// How often a lock, or a record that is not whole, is read before it is believed: a reading can
-/// be wrong where the disk is not, and what is not replayed now is lost.
-const READINGS: usize = 3;
+/// Reads of an invalid lock or record before it counts as invalid. A read can return bad data
+/// transiently, and a skipped image is lost permanently.
+const READ_ATTEMPTS: usize = 3;
 /// Blocks of the ring read at once.
 const READ_BLOCKS: u64 = 256;
 
-/// Reads blocks: through the lease of the host that recovers, or without one for a check.
+/// Reads blocks: through the lease gate in a takeover, directly in the checker.
 pub type Source<'s> = dyn Fn(BlockNo, usize) -> LocalBoxFuture<'s, Result<Vec<u8>>> + 's;
 
-/// Where a journal lies.
-#[derive(Clone, Debug)]
-pub struct Place {
-    /// The volume.
-    pub volume: VolumeId,
-    /// First block of the journal's group.
-    pub group: BlockNo,
-    /// Blocks of that group.
-    pub group_blocks: u64,
-    /// All blocks of groups.
-    pub groups: std::ops::Range<BlockNo>,
-}
-
-/// What a replay did.
+/// Statistics of a replay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayStats {
     /// Records found.
     pub records: u64,
-    /// Images written in place.
+    /// Images written.
     pub applied: u64,
-    /// Images refused because their lock had moved on.
+    /// Images skipped because their lock had changed.
     pub refused: u64,
-    /// Images that were in place already.
+    /// Images that were already checkpointed.
     pub in_place: u64,
     /// Images cancelled by a revoke.
     pub revoked: u64,
 }
 
-/// One image as the journal has it.
+/// A logged block image.
 #[derive(Clone, Debug)]
 pub struct Image {
     /// The lock that covers it.
@@ -82,21 +68,22 @@ pub struct Image {
 pub enum Decision {
     /// Write it.
     Apply,
-    /// Its lock is somebody else's, or of another time: what is there now is newer.
+    /// Skip it: the lock has another holder or generation, so the home block is newer.
     Refuse,
     /// The block has this version or a later one.
-    InPlace,
+    Checkpointed,
 }
 
-/// R7, for one image: `lock` as it is on disk now, `there` the version of the valid block in its
-/// place (`None`: not a valid block of that address and of the image's kind). Of another kind is
-/// what lay in the free space before: the lock of a file that was never recorded has the birth
-/// that this image has.
+/// Applies R7 to one image. `lock` is the current lock on disk. `on_disk` is the version of the
+/// home block, if that is valid for its address and of the image's kind.
+///
+/// The kind matters because free space may hold the lock of a file that was never committed, with
+/// the same birth as this image.
 pub fn decide(
     dead: Holder,
     image: &Image,
     lock: Option<&Lock>,
-    there: Option<Version>,
+    on_disk: Option<Version>,
 ) -> Decision {
     let covered = lock.is_some_and(|lock| {
         lock.mode == LockMode::Exclusive
@@ -106,24 +93,23 @@ pub fn decide(
     if !covered {
         return Decision::Refuse;
     }
-    match there {
-        Some(version) if version >= image.version => Decision::InPlace,
+    match on_disk {
+        Some(version) if version >= image.version => Decision::Checkpointed,
         Some(_) | None => Decision::Apply,
     }
 }
 
-/// All that the journal of a dead host wants in place; `None`: it is empty. `began`: its host lived
-/// to write a header, so a missing one is damage.
+/// Reads the images to replay for a dead host; `None` if the journal is empty. `began`: the host is
+/// known to have written a header, so a missing one is corruption.
 ///
-/// Where the header of this life is damaged, the records tell where it began. `progress` rises with
-/// each piece of them.
+/// A damaged header is reconstructed from the records. `progress` counts the chunks read.
 pub async fn read(
     source: &Source<'_>,
-    place: &Place,
+    location: &JournalLocation,
     (dead, began): (Holder, bool),
     progress: &Cell<u64>,
-) -> Result<Option<Wanted>> {
-    let headers = headers(source, place).await?;
+) -> Result<Option<ReplaySet>> {
+    let headers = headers(source, location).await?;
     let header = match &headers.newest {
         Some(h) if h.incarnation > dead.incarnation => {
             return Err(Error::damage(format!(
@@ -134,101 +120,108 @@ pub async fn read(
         }
         Some(h) if h.incarnation == dead.incarnation => *h,
         Some(_) | None if !began => return Ok(None),
-        Some(_) | None => match salvaged(source, place, dead, &headers, progress).await {
-            // It may be readable again later.
-            Err(e) if e.kind == Kind::Corrupt => return Err(headers.unread.unwrap_or(e)),
-            salvaged => salvaged?,
+        Some(_) | None => match salvage_header(source, location, dead, &headers, progress).await {
+            // Prefer the I/O error: it may be transient.
+            Err(e) if e.kind == Kind::Corrupt => return Err(headers.read_error.unwrap_or(e)),
+            header => header?,
         },
     };
-    let wanted = match read_from(source, place, dead, &header, progress).await {
-        // The copy that was written last may be the damaged one: newer records may have been
-        // written over the one that this copy begins with.
+    let replay_set = match read_from(source, location, dead, &header, progress).await {
+        // The newer copy may be the damaged one, and the tail of the older copy may have been
+        // overwritten since.
         Err(e) if e.kind == Kind::Corrupt && headers.has_damage => {
-            match salvaged(source, place, dead, &headers, progress).await {
-                Ok(header) => read_from(source, place, dead, &header, progress).await,
+            match salvage_header(source, location, dead, &headers, progress).await {
+                Ok(header) => read_from(source, location, dead, &header, progress).await,
                 Err(_) => Err(e),
             }
         }
         read => read,
     };
-    wanted.map(Some)
+    replay_set.map(Some)
 }
 
-async fn salvaged(
+async fn salvage_header(
     source: &Source<'_>,
-    place: &Place,
+    location: &JournalLocation,
     dead: Holder,
     headers: &Headers,
     progress: &Cell<u64>,
 ) -> Result<JournalHeader> {
-    let ring_blocks = place.group_blocks - JOURNAL_RING;
+    let ring_blocks = location.group_blocks - JOURNAL_RING;
     let mut bytes = Vec::new();
     for first in (0..ring_blocks).step_by(usize::try_from(READ_BLOCKS).expect("fits")) {
         let count = READ_BLOCKS.min(ring_blocks - first);
-        bytes.extend(read_piece(source, place, first, count).await?);
+        bytes.extend(read_chunk(source, location, first, count).await?);
         progress.set(progress.get() + 1);
     }
-    let ring = Ring { place, dead, bytes: &bytes, is_blank_unwritten: headers.has_damage };
+    let ring = Ring { location, dead, bytes: &bytes, is_blank_unwritten: headers.has_damage };
     let header = ring.header();
-    let header = header.ok_or_else(|| Error::damage(salvage::refusal(place, dead)))?;
+    let header = header.ok_or_else(|| Error::damage(salvage::refusal(location, dead)))?;
     tracing::warn!(
         event = "journal_header_damaged",
         slot = dead.slot.0,
-        at = place.group.plus(JOURNAL_HEADERS[0]).0,
-        "the journal is replayed by its records, all of which are there"
+        at = location.group.plus(JOURNAL_HEADERS[0]).0,
+        "header reconstructed from the records, which are complete"
     );
     Ok(header)
 }
 
-async fn headers(source: &Source<'_>, place: &Place) -> Result<Headers> {
-    Headers::read(place.volume, place.group, async |at, count| source(at, count).await).await
+async fn headers(source: &Source<'_>, location: &JournalLocation) -> Result<Headers> {
+    Headers::read(location.volume, location.group, async |at, count| source(at, count).await).await
 }
 
-async fn read_piece(source: &Source<'_>, place: &Place, first: u64, count: u64) -> Result<Vec<u8>> {
-    let (at, count) = (place.group.plus(JOURNAL_RING + first), usize::try_from(count));
+async fn read_chunk(
+    source: &Source<'_>,
+    location: &JournalLocation,
+    first: u64,
+    count: u64,
+) -> Result<Vec<u8>> {
+    let (at, count) = (location.group.plus(JOURNAL_RING + first), usize::try_from(count));
     read_ring(at, count.expect("fits"), async |at, count| source(at, count).await).await
 }
 
-/// The valid header with the highest version. A copy that cannot be read is one that is not valid,
-/// as long as there is another.
-pub async fn newest_header(device: &Device, place: &Place) -> Result<Option<JournalHeader>> {
-    let headers = headers(&|at, count| device.read(at, count).boxed_local(), place).await?;
-    match (headers.newest, headers.unread) {
+/// The valid header with the highest version. An unreadable copy is ignored if the other is valid.
+pub async fn newest_header(
+    device: &Device,
+    location: &JournalLocation,
+) -> Result<Option<JournalHeader>> {
+    let headers = headers(&|at, count| device.read(at, count).boxed_local(), location).await?;
+    match (headers.newest, headers.read_error) {
         (None, Some(e)) => Err(e),
         (newest, _) => Ok(newest),
     }
 }
 
-/// The ring, read ahead in large pieces.
+/// Reads the ring with read-ahead.
 struct Reader<'a, 's> {
     source: &'a Source<'s>,
-    place: Place,
+    location: JournalLocation,
     ring_blocks: u64,
-    piece: Option<(u64, Vec<u8>)>,
+    chunk: Option<(u64, Vec<u8>)>,
     progress: &'a Cell<u64>,
 }
 
 impl Reader<'_, '_> {
     fn address(&self, position: u64) -> BlockNo {
-        self.place.group.plus(JOURNAL_RING + position % self.ring_blocks)
+        self.location.group.plus(JOURNAL_RING + position % self.ring_blocks)
     }
 
     /// A block, or [`UNREADABLE`].
     async fn any_block(&mut self, position: u64) -> Result<Vec<u8>> {
         let position = position % self.ring_blocks;
         let first = position - position % READ_BLOCKS;
-        if self.piece.as_ref().is_none_or(|(f, _)| *f != first) {
+        if self.chunk.as_ref().is_none_or(|(f, _)| *f != first) {
             let len = READ_BLOCKS.min(self.ring_blocks - first);
-            self.piece = Some((first, read_piece(self.source, &self.place, first, len).await?));
+            self.chunk = Some((first, read_chunk(self.source, &self.location, first, len).await?));
             self.progress.set(self.progress.get() + 1);
         }
-        let (_, bytes) = self.piece.as_ref().expect("just read");
+        let (_, bytes) = self.chunk.as_ref().expect("just read");
         let start = usize::try_from(position - first).expect("fits") * BLOCK;
         Ok(bytes[start..start + BLOCK].to_vec())
     }
 
-    /// A block where a record is or may be. If it cannot be read, that is no end of the journal: it
-    /// may hold what was acknowledged, and be readable again.
+    /// Reads a block that may belong to a record. An unreadable one is an error, not the end of the
+    /// journal: it may hold acknowledged changes and become readable again.
     async fn block(&mut self, position: u64) -> Result<Vec<u8>> {
         let bytes = self.any_block(position).await?;
         if bytes != UNREADABLE {
@@ -238,33 +231,38 @@ impl Reader<'_, '_> {
         Err(Error::new(Kind::Io, why))
     }
 
-    /// Refuses an image that is not of the block that its entry names, or of none in a group: it
-    /// would be written there, over whatever that is.
-    fn require_own(&self, entry: &RecordEntry, found: &Header, position: u64) -> Result<()> {
+    /// Rejects an image that does not match its entry or lies outside the groups. Replaying it
+    /// would overwrite an unrelated block.
+    fn ensure_matches_entry(
+        &self,
+        entry: &RecordEntry,
+        found: &Header,
+        position: u64,
+    ) -> Result<()> {
         let RecordEntry::Image { block, lock, version, .. } = *entry else { return Ok(()) };
-        let is_own = found.volume == self.place.volume
+        let is_own = found.volume == self.location.volume
             && (found.address, found.owner, found.version) == (block.0, lock, version)
-            && self.place.groups.contains(&block);
+            && self.location.groups.contains(&block);
         if is_own {
             return Ok(());
         }
-        let why = format!("an image of block {block} in a journal is of another one");
+        let why = format!("an image of block {block} in a journal does not match its entry");
         Err(Error::damaged(self.address(position), why))
     }
 
-    /// The head at `position` if it is one of this journal's life.
+    /// The record head at `position`, if it belongs to the incarnation `dead`.
     async fn head(&mut self, dead: Holder, position: u64) -> Result<Option<(RecordHead, u32)>> {
         let bytes = self.block(position).await?;
         Ok(self.head_in(&bytes, dead, position).map(|head| (head, stored_checksum(&bytes))))
     }
 
     fn head_in(&self, bytes: &[u8], dead: Holder, position: u64) -> Option<RecordHead> {
-        let head = RecordHead::decode(bytes, self.place.volume, self.address(position)).ok();
+        let head = RecordHead::decode(bytes, self.location.volume, self.address(position)).ok();
         head.filter(|h| h.slot == dead.slot && h.incarnation == dead.incarnation)
     }
 }
 
-/// A whole record.
+/// An intact record.
 struct Record {
     entries: Vec<RecordEntry>,
     images: Vec<Vec<u8>>,
@@ -272,7 +270,7 @@ struct Record {
     blocks: u64,
 }
 
-/// Reads the record with this sequence at this position, if all of it is there.
+/// Reads record `sequence` at `position`, if it is intact.
 async fn record(
     reader: &mut Reader<'_, '_>,
     dead: Holder,
@@ -307,7 +305,7 @@ async fn record(
             let bytes = reader.block(at).await?;
             match peek_header(&bytes) {
                 Ok(found) if stored_checksum(&bytes) == *checksum => {
-                    reader.require_own(entry, &found, at)?;
+                    reader.ensure_matches_entry(entry, &found, at)?;
                 }
                 _ => return Ok(None),
             }
@@ -321,9 +319,9 @@ async fn record(
     Ok(Some(Record { entries, images, chain: chain(sequence, &checksums), blocks: at - position }))
 }
 
-/// Everything the journal wants in place: the newest image of each block that no revoke cancels.
+/// The newest image of each block that no revoke cancels.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct ReplaySet {
     /// By block.
     pub images: BTreeMap<BlockNo, Image>,
     /// Records found.
@@ -332,52 +330,53 @@ pub struct Wanted {
     pub revoked: u64,
 }
 
-/// Reads the whole journal from its tail. `progress` rises with each piece.
+/// Reads the journal from its tail. `progress` counts the chunks read.
 async fn read_from(
     source: &Source<'_>,
-    place: &Place,
+    location: &JournalLocation,
     dead: Holder,
     header: &JournalHeader,
     progress: &Cell<u64>,
-) -> Result<Wanted> {
-    let ring_blocks = place.group_blocks - JOURNAL_RING;
-    let mut reader = Reader { source, place: place.clone(), ring_blocks, piece: None, progress };
-    let mut wanted = Wanted::default();
+) -> Result<ReplaySet> {
+    let ring_blocks = location.group_blocks - JOURNAL_RING;
+    let mut reader =
+        Reader { source, location: location.clone(), ring_blocks, chunk: None, progress };
+    let mut replay_set = ReplaySet::default();
     let (mut sequence, mut position) = (header.tail_sequence, header.tail_position);
     if position >= ring_blocks {
-        let why = format!("the journal of slot {} begins behind its ring", dead.slot);
-        return Err(Error::damaged(place.group.plus(JOURNAL_HEADERS[0]), why));
+        let why = format!("the journal of slot {} begins beyond its ring", dead.slot);
+        return Err(Error::damaged(location.group.plus(JOURNAL_HEADERS[0]), why));
     }
     let mut previous = header.previous;
     let mut walked = 0;
     while walked < ring_blocks {
         let mut found = None;
-        for _ in 0..READINGS {
+        for _ in 0..READ_ATTEMPTS {
             found = record(&mut reader, dead, sequence, position, previous).await?;
             if found.is_some() {
                 break;
             }
-            reader.piece = None;
+            reader.chunk = None;
         }
         let Some(record) = found else { break };
-        collect(&mut wanted, &record);
+        collect(&mut replay_set, &record);
         walked += record.blocks;
         position = (position + record.blocks) % ring_blocks;
         previous = record.chain;
         sequence += 1;
-        wanted.records += 1;
+        replay_set.records += 1;
     }
-    refuse_broken(&mut reader, dead, sequence).await?;
-    Ok(wanted)
+    ensure_no_gap(&mut reader, dead, sequence).await?;
+    Ok(replay_set)
 }
 
-fn collect(wanted: &mut Wanted, record: &Record) {
+fn collect(replay_set: &mut ReplaySet, record: &Record) {
     let mut images = record.images.iter();
     for entry in &record.entries {
         match *entry {
             RecordEntry::Image { block, lock, lock_generation, version, .. } => {
                 let bytes = images.next().expect("counted").clone();
-                wanted.images.insert(block, Image { lock, lock_generation, version, bytes });
+                replay_set.images.insert(block, Image { lock, lock_generation, version, bytes });
             }
             RecordEntry::Revoke { .. } => {}
         }
@@ -385,16 +384,16 @@ fn collect(wanted: &mut Wanted, record: &Record) {
     // Revokes last: they cancel the images of their own record too.
     for entry in &record.entries {
         if let RecordEntry::Revoke { block } = entry
-            && wanted.images.remove(block).is_some()
+            && replay_set.images.remove(block).is_some()
         {
-            wanted.revoked += 1;
+            replay_set.revoked += 1;
         }
     }
 }
 
-/// `missing` is the first record that is not whole. If a later one says that it was
-/// durable, the journal is damaged in its middle, and what it acknowledged is lost: stop.
-async fn refuse_broken(reader: &mut Reader<'_, '_>, dead: Holder, missing: u64) -> Result<()> {
+/// Fails if a later record reports `missing`, the first broken record, as durable: acknowledged
+/// changes are then lost.
+async fn ensure_no_gap(reader: &mut Reader<'_, '_>, dead: Holder, missing: u64) -> Result<()> {
     for position in 0..reader.ring_blocks {
         let bytes = reader.any_block(position).await?;
         let Some(head) = reader.head_in(&bytes, dead, position) else { continue };
@@ -411,46 +410,48 @@ async fn refuse_broken(reader: &mut Reader<'_, '_>, dead: Holder, missing: u64) 
     Ok(())
 }
 
-/// Why not all of a journal is in place.
-pub enum Unapplied {
-    /// Something could not be read: every write was answered and went well.
-    Unread(Error),
+/// The failure of a replay.
+pub enum ReplayError {
+    /// A read failed. All writes completed successfully.
+    Read(Error),
     /// A write failed, and may land while this host lives.
-    Unwritten(Error),
-    /// The same of a block that could not be read either, while others can: it is bad.
-    Bad(Error),
+    Write(Error),
+    /// As `Write`, for a block that is also unreadable while other blocks are readable.
+    BadBlock(Error),
 }
 
-/// Puts in place what R7 allows. Does not flush. `progress` rises with each image that is dealt
-/// with.
+/// Writes the images that R7 allows, without flushing. `progress` counts the images processed.
 pub async fn apply(
     device: &Device,
     (volume, dead): (VolumeId, Holder),
-    wanted: &Wanted,
+    replay_set: &ReplaySet,
     progress: &Cell<u64>,
-) -> std::result::Result<Replayed, Unapplied> {
-    let mut done =
-        Replayed { records: wanted.records, revoked: wanted.revoked, ..Replayed::default() };
-    let images: Vec<(&BlockNo, &Image)> = wanted.images.iter().collect();
+) -> std::result::Result<ReplayStats, ReplayError> {
+    let mut done = ReplayStats {
+        records: replay_set.records,
+        revoked: replay_set.revoked,
+        ..ReplayStats::default()
+    };
+    let images: Vec<(&BlockNo, &Image)> = replay_set.images.iter().collect();
     for chunk in images.chunks(PARALLEL) {
         let jobs = chunk.iter().map(async |(at, image)| {
             let done = apply_one(device, volume, dead, **at, image).await;
             progress.set(progress.get() + 1);
             done
         });
-        let mut unread = None;
-        for answer in join_all(jobs).await {
-            match answer {
+        let mut read_error = None;
+        for result in join_all(jobs).await {
+            match result {
                 Ok(Decision::Apply) => done.applied += 1,
                 Ok(Decision::Refuse) => done.refused += 1,
-                Ok(Decision::InPlace) => done.in_place += 1,
-                // The worse of two errors: what was not read lets the claim go.
-                Err(Unapplied::Unread(e)) => unread = Some(e),
+                Ok(Decision::Checkpointed) => done.in_place += 1,
+                // A write error takes precedence: after a read error the claim is handed back.
+                Err(ReplayError::Read(e)) => read_error = Some(e),
                 Err(unwritten) => return Err(unwritten),
             }
         }
-        if let Some(e) = unread {
-            return Err(Unapplied::Unread(e));
+        if let Some(e) = read_error {
+            return Err(ReplayError::Read(e));
         }
     }
     Ok(done)
@@ -462,39 +463,39 @@ async fn apply_one(
     dead: Holder,
     at: BlockNo,
     image: &Image,
-) -> std::result::Result<Decision, Unapplied> {
-    let lock = lock_of(device, volume, image).await.map_err(Unapplied::Unread)?;
-    let there = match device.read(at, 1).await {
-        // What it held is here, and most blocks are good again once they are written. If nothing
-        // can be read now, it is the path that fails.
+) -> std::result::Result<Decision, ReplayError> {
+    let lock = lock_of(device, volume, image).await.map_err(ReplayError::Read)?;
+    let on_disk = match device.read(at, 1).await {
+        // The journal has the contents, and rewriting usually fixes a bad block. If the lock is
+        // unreadable too, the path has failed.
         Err(e) if e.kind == Kind::Io => {
-            device.read_record(image.lock.offset()).await.map_err(Unapplied::Unread)?;
+            device.read_record(image.lock.offset()).await.map_err(ReplayError::Read)?;
             None
         }
-        read => Some(read.map_err(Unapplied::Unread)?),
+        read => Some(read.map_err(ReplayError::Read)?),
     };
     let kind = kind_of(&image.bytes);
-    let version = there
+    let version = on_disk
         .as_ref()
-        .and_then(|there| peek_header(there).ok())
+        .and_then(|on_disk| peek_header(on_disk).ok())
         .filter(|h| h.volume == volume && h.address == at.0 && Some(h.kind) == kind)
         .map(|h| h.version);
     let decision = decide(dead, image, lock.as_ref(), version);
     if decision == Decision::Apply {
         let done = device.write_for_dead_host(at, image.bytes.clone(), false).await;
-        done.map_err(if there.is_some() { Unapplied::Unwritten } else { Unapplied::Bad })?;
+        done.map_err(if on_disk.is_some() { ReplayError::Write } else { ReplayError::BadBlock })?;
     }
     Ok(decision)
 }
 
-/// The lock of an image as it is now; `None`: there is none. One that stays damaged covers nothing,
-/// and all else that its host had locked must not wait for it.
+/// Reads the current lock of an image. A persistently damaged lock counts as absent (`None`), so
+/// that it does not block the recovery of the host's other locks.
 async fn lock_of(device: &Device, volume: VolumeId, image: &Image) -> Result<Option<Lock>> {
-    for _ in 0..READINGS {
+    for _ in 0..READ_ATTEMPTS {
         let bytes = device.read_record(image.lock.offset()).await?;
         match Lock::decode(&bytes, volume, image.lock) {
             Ok(lock) => return Ok(Some(lock)),
-            // It may be gone, but a reading of another place would look the same.
+            // The lock may be gone, or the read may have been misdirected.
             Err(_) if kind_of(&bytes) != Some(kind::LOCK) => {}
             Err(e) => {
                 let at = image.lock.0;
@@ -542,30 +543,30 @@ mod tests {
     }
 
     #[test]
-    fn an_image_goes_in_place_only_under_its_own_lock_of_its_own_time() {
-        let there = Some(version(3, 6));
-        assert_eq!(decide(dead(), &image(), Some(&lock()), there), Decision::Apply);
-        assert_eq!(decide(dead(), &image(), None, there), Decision::Refuse);
+    fn an_image_is_replayed_only_under_its_lock_generation() {
+        let on_disk = Some(version(3, 6));
+        assert_eq!(decide(dead(), &image(), Some(&lock()), on_disk), Decision::Apply);
+        assert_eq!(decide(dead(), &image(), None, on_disk), Decision::Refuse);
         let later = Lock { generation: version(1, 6), ..lock() };
-        assert_eq!(decide(dead(), &image(), Some(&later), there), Decision::Refuse);
+        assert_eq!(decide(dead(), &image(), Some(&later), on_disk), Decision::Refuse);
         let other = Holder { slot: SlotNo(2), incarnation: Incarnation(6) };
         let taken = Lock { holder: Some(other), ..lock() };
-        assert_eq!(decide(dead(), &image(), Some(&taken), there), Decision::Refuse);
+        assert_eq!(decide(dead(), &image(), Some(&taken), on_disk), Decision::Refuse);
         let free = Lock { mode: LockMode::Free, holder: None, ..lock() };
-        assert_eq!(decide(dead(), &image(), Some(&free), there), Decision::Refuse);
+        assert_eq!(decide(dead(), &image(), Some(&free), on_disk), Decision::Refuse);
     }
 
     #[test]
-    fn an_image_never_replaces_its_like_or_a_later_one() {
-        let judged = |there| decide(dead(), &image(), Some(&lock()), there);
-        assert_eq!(judged(Some(version(3, 7))), Decision::InPlace);
-        assert_eq!(judged(Some(version(3, 8))), Decision::InPlace);
-        assert_eq!(judged(Some(version(4, 1))), Decision::InPlace);
+    fn an_image_never_replaces_an_equal_or_newer_version() {
+        let judged = |on_disk| decide(dead(), &image(), Some(&lock()), on_disk);
+        assert_eq!(judged(Some(version(3, 7))), Decision::Checkpointed);
+        assert_eq!(judged(Some(version(3, 8))), Decision::Checkpointed);
+        assert_eq!(judged(Some(version(4, 1))), Decision::Checkpointed);
         assert_eq!(judged(Some(version(2, 99))), Decision::Apply);
         assert_eq!(judged(None), Decision::Apply);
     }
 
-    /// Within one host: the image of a freed block must not come back over what is there now.
+    /// The image of a freed block must not overwrite its new contents.
     #[test]
     fn a_revoke_cancels_the_images_of_its_own_and_of_earlier_records() {
         let entry = |block| RecordEntry::Image {
@@ -580,11 +581,11 @@ mod tests {
             let count = entries.iter().filter(|e| matches!(e, RecordEntry::Image { .. })).count();
             Record { images: vec![Vec::new(); count], entries, chain: 0, blocks: 1 }
         };
-        let mut wanted = Wanted::default();
-        collect(&mut wanted, &record(vec![entry(1), entry(2)]));
-        collect(&mut wanted, &record(vec![revoke(1), entry(3), revoke(3)]));
-        collect(&mut wanted, &record(vec![entry(4)]));
-        let left: Vec<u64> = wanted.images.keys().map(|at| at.0).collect();
-        assert_eq!((left, wanted.revoked), (vec![2, 4], 2));
+        let mut replay_set = ReplaySet::default();
+        collect(&mut replay_set, &record(vec![entry(1), entry(2)]));
+        collect(&mut replay_set, &record(vec![revoke(1), entry(3), revoke(3)]));
+        collect(&mut replay_set, &record(vec![entry(4)]));
+        let left: Vec<u64> = replay_set.images.keys().map(|at| at.0).collect();
+        assert_eq!((left, replay_set.revoked), (vec![2, 4], 2));
     }
 }

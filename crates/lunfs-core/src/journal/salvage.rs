@@ -1,24 +1,24 @@
-//! Where the replay of a journal begins whose headers are damaged, by its records alone. Pure.
+//! Reconstructs a damaged journal header from the records. No I/O.
 //!
-//! Each life writes its records one behind the other, from the start of the ring on, and round it.
-//! So they tell more than the header does: all that are whole, back from the last one, are
-//! replayed, also those before the lost tail. What was in place already is found there (R7), and a
-//! revoke is always later than what it cancels.
+//! Each incarnation writes its records consecutively from the start of the ring, wrapping around.
+//! The unbroken sequence that ends at the last record is replayed, including records before the
+//! lost tail. That is safe: checkpointed images are skipped (R7), and a revoke always follows the
+//! images it cancels.
 //!
-//! What has to be proven is that no record is missing before the first of them:
+//! It remains to prove that no record is missing before the first of the sequence:
 //!
 //! ```text
-//!  first record is number 1         none was before it
-//!  first record is a later one      the one before it was written over, by the last ones:
+//!  first record is number 1         it has no predecessor
+//!  first record is a later one      the newest records overwrote its predecessor:
 //!
-//!     ... | last record | rest of the one before the first | first record | ...
-//!                         every block of it is whole, and none begins a record
+//!     ... | last record | remainder of the predecessor | first record | ...
+//!                         every block is intact, and none starts a record
 //! ```
 //!
-//! A record that was damaged instead still lies there with the block that is damaged: refused.
+//! A damaged predecessor leaves a damaged block in that gap, and the journal is refused.
 //!
-//! A life that wrote no record has nothing to replay. That is proven by the first block of the
-//! ring, where its first record would begin: it holds what an earlier life left, or nothing.
+//! An incarnation that wrote no record has nothing to replay. The first block of the ring proves
+//! this if it is blank or belongs to an earlier incarnation.
 
 use std::collections::BTreeMap;
 
@@ -27,23 +27,22 @@ use lunfs_format::{
     chain, peek_header, stored_checksum,
 };
 
-use super::headers::{UNREADABLE, is_blank};
-use super::replay::Place;
+use super::headers::{JournalLocation, UNREADABLE, is_blank};
 
-/// The ring of a journal, whole.
+/// The complete ring of a journal, in memory.
 pub struct Ring<'r> {
-    /// Where the journal lies.
-    pub place: &'r Place,
-    /// Whose records count.
+    /// The location of the journal.
+    pub location: &'r JournalLocation,
+    /// The incarnation whose records count.
     pub dead: Holder,
     /// All blocks of the ring.
     pub bytes: &'r [u8],
-    /// A header is damaged without being zeroed: so a block of zeroes was never written.
+    /// A header is damaged but not zeroed, so an all-zero block can be taken as never written.
     pub is_blank_unwritten: bool,
 }
 
-/// A record that is whole.
-struct Whole {
+/// An intact record.
+struct IntactRecord {
     chain: u64,
     end: u64,
 }
@@ -56,27 +55,27 @@ impl Ring<'_> {
     pub(super) fn block(&self, position: u64) -> (&[u8], BlockNo) {
         let position = position % self.len();
         let start = usize::try_from(position).expect("in memory") * BLOCK;
-        let at = self.place.group.plus(lunfs_format::JOURNAL_RING + position);
+        let at = self.location.group.plus(lunfs_format::JOURNAL_RING + position);
         (&self.bytes[start..start + BLOCK], at)
     }
 
     pub(super) fn head(&self, position: u64) -> Option<RecordHead> {
         let (bytes, at) = self.block(position);
-        RecordHead::decode(bytes, self.place.volume, at).ok()
+        RecordHead::decode(bytes, self.location.volume, at).ok()
     }
 
     pub(super) fn is_own(&self, head: &RecordHead) -> bool {
         (head.slot, head.incarnation) == (self.dead.slot, self.dead.incarnation)
     }
 
-    /// The first heads of this life's records, by their numbers, with their positions.
-    fn firsts(&self) -> BTreeMap<u64, (u64, RecordHead)> {
+    /// The position and first head of each record of this incarnation, by sequence number.
+    fn first_heads(&self) -> BTreeMap<u64, (u64, RecordHead)> {
         let heads = (0..self.len()).filter_map(|position| Some((position, self.head(position)?)));
         let first = heads.filter(|(_, head)| self.is_own(head) && head.head_index == 0);
         first.map(|(position, head)| (head.sequence, (position, head))).collect()
     }
 
-    fn whole(&self, position: u64, first: &RecordHead) -> Option<Whole> {
+    fn intact(&self, position: u64, first: &RecordHead) -> Option<IntactRecord> {
         let (mut checksums, mut images) = (Vec::new(), Vec::new());
         for index in 0..first.head_count {
             let at = position + u64::from(index);
@@ -96,13 +95,13 @@ impl Ring<'_> {
             let bytes = self.block(at).0;
             peek_header(bytes).is_ok() && stored_checksum(bytes) == *checksum
         };
-        let is_whole =
+        let is_intact =
             images.len() == first.image_count as usize && (begin..).zip(&images).all(is_there);
         let end = (begin + images.len() as u64) % self.len();
-        is_whole.then(|| Whole { chain: chain(first.sequence, &checksums), end })
+        is_intact.then(|| IntactRecord { chain: chain(first.sequence, &checksums), end })
     }
 
-    /// Did this life provably write no record?
+    /// Whether this incarnation provably wrote no record.
     fn is_unwritten(&self) -> bool {
         let mut heads = (0..self.len()).filter_map(|position| self.head(position));
         if heads.any(|head| self.is_own(&head)) {
@@ -115,8 +114,8 @@ impl Ring<'_> {
         if is_blank(first) {
             return self.is_blank_unwritten;
         }
-        // An image: of an earlier life, or of this one after a turn round the ring. Then there are
-        // records of this one elsewhere, unless their heads are what cannot be read.
+        // An image, from an earlier incarnation or from this one after wrapping. In the latter case
+        // its record heads would have been found, unless they are unreadable.
         let is_readable = self.bytes.chunks_exact(BLOCK).all(|block| block != UNREADABLE);
         peek_header(first).is_ok() && is_readable
     }
@@ -132,37 +131,38 @@ impl Ring<'_> {
         }
     }
 
-    /// A header from which a replay finds all that this life had made durable; `None`: that cannot
-    /// be proven.
+    /// A header from which replay finds all durable records of this incarnation. `None` if that
+    /// cannot be proven.
     pub fn header(&self) -> Option<JournalHeader> {
         if self.is_unwritten() {
             return Some(self.header_at(1, 0, 0));
         }
-        let firsts = self.firsts();
+        let first_heads = self.first_heads();
         // The last one may be torn; the one before it was durable when it was written.
-        let mut last = firsts.iter().rev().take(2).filter_map(|(sequence, (position, head))| {
-            Some((*sequence, *position, self.whole(*position, head)?.end))
-        });
+        let mut last =
+            first_heads.iter().rev().take(2).filter_map(|(sequence, (position, head))| {
+                Some((*sequence, *position, self.intact(*position, head)?.end))
+            });
         let (last, position, end) = last.next()?;
         let (mut sequence, mut position) = (last, position);
-        while let Some((before, head)) = sequence.checked_sub(1).and_then(|s| firsts.get(&s))
-            && let Some(whole) = self.whole(*before, head)
-            && whole.end == position
-            && whole.chain == firsts[&sequence].1.previous
+        while let Some((before, head)) = sequence.checked_sub(1).and_then(|s| first_heads.get(&s))
+            && let Some(intact) = self.intact(*before, head)
+            && intact.end == position
+            && intact.chain == first_heads[&sequence].1.previous
         {
             (sequence, position) = (sequence - 1, *before);
         }
-        let previous = firsts[&sequence].1.previous;
-        let is_all = match sequence {
+        let previous = first_heads[&sequence].1.previous;
+        let is_complete = match sequence {
             1 => (position, previous) == (0, 0),
-            _ => self.is_written_over(end, position, last),
+            _ => self.is_overwritten(end, position, last),
         };
-        is_all.then(|| self.header_at(sequence, position, previous))
+        is_complete.then(|| self.header_at(sequence, position, previous))
     }
 
-    /// Is all that lies between the last record and the first one the rest of one record, whose
-    /// beginning the last ones were written over? One behind the `last` may have been torn there.
-    fn is_written_over(&self, end: u64, first: u64, last: u64) -> bool {
+    /// Whether the gap between the last and the first record holds only the remainder of an
+    /// overwritten record. It may also hold a torn successor of `last`.
+    fn is_overwritten(&self, end: u64, first: u64, last: u64) -> bool {
         let gap = (first + self.len() - end) % self.len();
         (end..end + gap).all(|position| {
             let begins_none = self.head(position).is_none_or(|head| {
@@ -173,9 +173,9 @@ impl Ring<'_> {
     }
 }
 
-/// Why nothing is replayed, for people.
-pub fn refusal(place: &Place, dead: Holder) -> String {
-    let [one, other] = JOURNAL_HEADERS.map(|offset| place.group.plus(offset));
+/// The error message for a header that cannot be reconstructed.
+pub fn refusal(location: &JournalLocation, dead: Holder) -> String {
+    let [one, other] = JOURNAL_HEADERS.map(|offset| location.group.plus(offset));
     format!(
         "the journal header of slot {} (blocks {one} and {other}) is damaged, and its records do \
          not prove that they are all there; nothing was replayed",

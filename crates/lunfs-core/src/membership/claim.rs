@@ -1,16 +1,16 @@
-//! When and how a dead slot is taken over: decisions without I/O (R4).
+//! Decides when and how a dead slot is taken over (R4). No I/O.
 //!
 //! ```text
-//!   Live/Joining --judge--> Claimed(by us) --STEPS--> Free, incarnation + 1
-//!        |                     ^   |   |
-//!        +--exit record--> Dead -+   |   +-- a write of ours failed: kept, or the claimer stops
-//!                         ^--------+ anything else failed: handed back
+//!   Live/Joining ---decide---> Claimed(by us) --STEPS--> Free, incarnation + 1
+//!        |                        ^   |   |
+//!        +--exit record--> Dead --+   |   +-- a replay write failed: claim kept, or self-fence
+//!                           ^---------+ any other failure: handed back
 //! ```
 //!
 //! Invariants:
-//! - A slot is claimed on evidence, or because it says itself that its host is gone.
-//! - A claim is handed back only when no write of its replay may land any more.
-//! - Whoever keeps a claim never frees a slot: not the dead one's, and not its own.
+//! - A slot is claimed only on evidence of death, or if it is marked dead.
+//! - A claim is handed back only when none of its replay writes can still land.
+//! - A host that keeps a claim frees neither the claimed slot nor its own.
 
 use std::time::Duration;
 
@@ -18,17 +18,20 @@ use lunfs_format::{ClaimFailure, Heartbeat, HeartbeatState, Holder, Incarnation,
 
 use crate::env::Instant;
 
-/// How long the parent of a program that is gone may take to write its exit record.
+/// Time allowed for the parent of a dead process to write the exit record.
 pub const EXIT_RECORD_GRACE: Duration = Duration::from_millis(400);
 
-/// What is known that speaks for a takeover.
+/// A takeover fails after this long without progress.
+pub(crate) const CLAIM_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Evidence for a takeover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// The program is proven gone, its writes drained, for this long.
+    /// How long the process has been known to be gone, with its writes drained.
     pub gone: Option<Duration>,
-    /// It was silent for the whole wait.
+    /// The host has been silent for the full timeout.
     pub silent: bool,
-    /// In state claimed: the claimer's life is over.
+    /// For a claimed slot: the claimer's incarnation has ended.
     pub claimer_over: bool,
 }
 
@@ -36,40 +39,58 @@ pub struct Evidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Nothing: it is free, lives, or is being recovered.
-    Leave,
-    /// Claim it; its program is gone.
+    Ignore,
+    /// Claim it; its process is gone.
     Claim,
-    /// Stop its program first, then claim it.
+    /// Fence its process, then claim it.
     FenceThenClaim,
 }
 
 /// The recovery table.
-pub fn judge(heartbeat: &Heartbeat, evidence: Evidence) -> Verdict {
+pub fn decide_takeover(heartbeat: &Heartbeat, evidence: Evidence) -> Verdict {
     let grace = if heartbeat.has_parent { EXIT_RECORD_GRACE } else { Duration::ZERO };
     match heartbeat.state {
-        HeartbeatState::Free => Verdict::Leave,
+        HeartbeatState::Free => Verdict::Ignore,
         HeartbeatState::Dead => Verdict::Claim,
         HeartbeatState::Claimed if evidence.claimer_over => Verdict::Claim,
-        HeartbeatState::Claimed => Verdict::Leave,
+        HeartbeatState::Claimed => Verdict::Ignore,
         HeartbeatState::Joining | HeartbeatState::Live => match evidence.gone {
             Some(since) if since >= grace => Verdict::Claim,
-            // Its parent is about to say what died.
-            Some(_) => Verdict::Leave,
+            // Wait for the exit record.
+            Some(_) => Verdict::Ignore,
             None if evidence.silent => Verdict::FenceThenClaim,
-            None => Verdict::Leave,
+            None => Verdict::Ignore,
         },
     }
 }
 
-/// Is the life of a claimer over, whose slot is known to have reached `incarnation`? A claim of our
-/// own is one that was left over: whoever keeps one must not ask (`is_due`).
+/// Whether a claim is abandoned, given the known `incarnation` of the claimer's slot. This host's
+/// own claim counts as abandoned, so callers must exclude a kept claim first (`is_due`).
 pub fn is_claimer_over(claimer: Holder, me: Holder, incarnation: Option<u64>) -> bool {
     claimer == me || incarnation.is_some_and(|now| now > claimer.incarnation.0)
 }
 
-/// May a life be recovered now that could not be recovered, and is to be tried `again` then?
-pub fn is_due(again: Option<Instant>, now: Instant) -> bool {
-    again.is_none_or(|again| again <= now)
+/// The slot and incarnation of a heartbeat.
+pub(crate) fn holder_of(claim: &Heartbeat) -> Holder {
+    Holder { slot: claim.slot, incarnation: claim.incarnation }
+}
+
+/// When a failed recovery may be retried by this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// At this time or later.
+    At(Instant),
+    /// Never: a replay write may still land, so this host keeps the claim until it is fenced.
+    ClaimKept,
+}
+
+/// Whether recovery may be attempted now. `retry` is `None` if it has not failed before.
+pub fn is_due(retry: Option<Retry>, now: Instant) -> bool {
+    match retry {
+        None => true,
+        Some(Retry::At(at)) => at <= now,
+        Some(Retry::ClaimKept) => false,
+    }
 }
 
 /// Did an earlier claimer die in its claim of this slot?
@@ -87,7 +108,7 @@ pub fn claimed(victim: &Heartbeat, me: Holder, nonce: u64) -> Heartbeat {
     claim
 }
 
-/// The image that frees a slot, after a recovery or by who leaves: the life in it is over.
+/// The image that frees a slot and ends its incarnation, after recovery or at unmount.
 pub fn freed(last: &Heartbeat, nonce: u64) -> Heartbeat {
     let mut free = Heartbeat::free(last.slot, Incarnation(last.incarnation.0 + 1), nonce);
     free.journal = last.journal;
@@ -105,21 +126,21 @@ pub fn handed_back(claim: &Heartbeat, failure: ClaimFailure, nonce: u64) -> Hear
     back
 }
 
-/// Can a slot that says `now` be one whose `claim` was handed back? The next claimer may have come
-/// before the last one could see that.
+/// Whether `now` can follow a successful hand-back of `claim`. The next claimer may overwrite the
+/// slot before the previous one reads it back.
 pub fn is_handed_on(claim: &Heartbeat, now: &Heartbeat) -> bool {
     let of = |heartbeat: &Heartbeat| (heartbeat.incarnation, heartbeat.claim_attempts);
     of(now) > of(claim)
 }
 
-/// What a claimer does between its claim and its end.
+/// A step of a takeover, performed under the claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
-    /// Proves that nothing of the victim lands any more.
+    /// Ensures that no write of the victim can still land.
     Fence,
-    /// Puts in place what its journal has.
+    /// Replays its journal.
     Replay,
-    /// Makes durable what is on the disk until then.
+    /// Flushes the LUN.
     Flush,
 }
 
@@ -128,52 +149,51 @@ pub enum Step {
 pub const STEPS: [Step; 4] = [
     // After the claim, so that the victim cannot have come back in between.
     Step::Fence,
-    // The last record may have come no further than a cache of the disk when its host died. A power
-    // loss after the first write of the replay could then take it, and leave some of its images:
-    // half a transaction.
+    // The last record may only be in the LUN's write cache. A power loss during replay could then
+    // lose the record but keep some of its images: half a transaction.
     Step::Flush,
     Step::Replay,
-    // Before the slot is free: then its locks are stale, and whoever takes one reads the body.
+    // Before the slot is freed: its locks then become stale, and the next holder reads the blocks.
     Step::Flush,
 ];
 
-/// How the work of a claim went.
+/// The outcome of the takeover steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Worked {
-    /// All of it was done.
+pub enum StepsOutcome {
+    /// All steps succeeded.
     Done,
-    /// Not all, but every write of ours was answered and went well.
-    Answered,
+    /// A step failed, but all writes completed successfully.
+    Failed,
     /// A write of ours failed: it may land while this host lives.
-    Unanswered,
-    /// This host stopped meanwhile.
+    WriteInDoubt,
+    /// This host self-fenced in the meantime.
     Stopped,
 }
 
 /// How a claim ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ClaimEnd {
     /// The slot becomes free.
     Free,
-    /// Dead again: somebody else may be able to.
+    /// The slot returns to `Dead`, so that another host can try.
     HandBack,
-    /// Nobody may touch that journal while this host lives. It works on.
+    /// This host keeps running and keeps the claim, so that no other host replays the journal.
     Keep,
-    /// As `Keep`, and this host stops.
-    Stop,
+    /// As `Keep`, but this host self-fences.
+    SelfFence,
 }
 
-/// Decides how a claim ends; `inherited`: an earlier claimer died in it.
+/// Decides how a claim ends. `inherited`: an earlier claimer died while holding it.
 ///
-/// The first to meet a write that fails stops, as after any other: its path may be the reason.
-/// When an earlier claimer died already, the block is, and stopping would take down every host in
-/// turn.
-pub fn end(worked: Worked, inherited: bool) -> End {
-    match worked {
-        Worked::Done => End::Free,
-        Worked::Answered => End::HandBack,
-        Worked::Unanswered if inherited => End::Keep,
-        Worked::Unanswered | Worked::Stopped => End::Stop,
+/// The first claimer self-fences on a failed write, since its path may be at fault. If an earlier
+/// claimer has already died, the block is the likely cause, and self-fencing would take down every
+/// host in turn.
+pub fn end(outcome: StepsOutcome, inherited: bool) -> ClaimEnd {
+    match outcome {
+        StepsOutcome::Done => ClaimEnd::Free,
+        StepsOutcome::Failed => ClaimEnd::HandBack,
+        StepsOutcome::WriteInDoubt if inherited => ClaimEnd::Keep,
+        StepsOutcome::WriteInDoubt | StepsOutcome::Stopped => ClaimEnd::SelfFence,
     }
 }
 
@@ -182,12 +202,12 @@ pub fn end(worked: Worked, inherited: bool) -> End {
 pub enum Leaving {
     /// Its slot becomes free.
     Free,
-    /// It stops, and others take it over: it keeps the claim of this slot. To free its own would
-    /// say that nothing of its can land any more.
+    /// It self-fences and must be taken over, because it keeps the claim of this slot. Freeing its
+    /// own slot would assert that none of its writes can still land.
     Stop(SlotNo),
 }
 
-/// Decides how a host leaves that keeps a claim, or none.
+/// Decides how a host leaves, given the slot whose claim it keeps.
 pub fn leaving(kept: Option<SlotNo>) -> Leaving {
     kept.map_or(Leaving::Free, Leaving::Stop)
 }
@@ -210,30 +230,30 @@ mod tests {
     #[test]
     fn a_slot_is_claimed_only_on_evidence() {
         use HeartbeatState::{Claimed, Dead, Free, Joining, Live};
-        use Verdict::{Claim, FenceThenClaim, Leave};
+        use Verdict::{Claim, FenceThenClaim, Ignore};
         let rows = [
-            (Free, false, evidence(Some(9999), true, true), Leave),
+            (Free, false, evidence(Some(9999), true, true), Ignore),
             (Dead, false, evidence(None, false, false), Claim),
-            (Claimed, false, evidence(Some(9999), true, false), Leave),
+            (Claimed, false, evidence(Some(9999), true, false), Ignore),
             (Claimed, false, evidence(None, false, true), Claim),
-            (Live, false, evidence(None, false, false), Leave),
+            (Live, false, evidence(None, false, false), Ignore),
             (Live, false, evidence(None, true, false), FenceThenClaim),
             (Live, false, evidence(Some(0), false, false), Claim),
-            (Live, true, evidence(Some(100), false, false), Leave),
-            (Live, true, evidence(Some(100), true, false), Leave),
+            (Live, true, evidence(Some(100), false, false), Ignore),
+            (Live, true, evidence(Some(100), true, false), Ignore),
             (Live, true, evidence(Some(400), false, false), Claim),
             (Joining, false, evidence(None, true, false), FenceThenClaim),
             (Joining, true, evidence(Some(400), false, false), Claim),
         ];
         for (state, has_parent, evidence, verdict) in rows {
-            let found = judge(&heartbeat(state, has_parent), evidence);
+            let found = decide_takeover(&heartbeat(state, has_parent), evidence);
             assert_eq!(found, verdict, "{state:?}, parent {has_parent}, {evidence:?}");
         }
     }
 
     #[test]
-    fn a_claim_is_over_with_its_claimers_life() {
-        let holder = |slot, life| Holder { slot: SlotNo(slot), incarnation: Incarnation(life) };
+    fn a_claim_ends_with_its_claimers_incarnation() {
+        let holder = |slot, number| Holder { slot: SlotNo(slot), incarnation: Incarnation(number) };
         let over = |known| is_claimer_over(holder(1, 5), holder(2, 9), known);
         assert!(!over(None) && !over(Some(4)) && !over(Some(5)) && over(Some(6)));
         assert!(is_claimer_over(holder(2, 9), holder(2, 9), Some(9)));
@@ -247,11 +267,11 @@ mod tests {
         assert_eq!(back.claim_failure, ClaimFailure::Io);
         assert!(is_handed_on(&claim, &claimed(&back, holder(3), 3)));
         assert!(is_handed_on(&claim, &freed(&back, 3)));
-        assert!(!is_handed_on(&claim, &Heartbeat { nonce: 9, ..claim.clone() }), "a foreign hand");
+        assert!(!is_handed_on(&claim, &Heartbeat { nonce: 9, ..claim.clone() }), "a foreign write");
     }
 
     #[test]
-    fn a_free_slot_keeps_its_journal_and_begins_another_life() {
+    fn a_freed_slot_keeps_its_journal_and_advances_its_incarnation() {
         let journal = Some(lunfs_format::BlockNo(7));
         let last =
             Heartbeat { journal, geometry_epoch: 3, ..heartbeat(HeartbeatState::Live, false) };
@@ -260,17 +280,28 @@ mod tests {
         assert_eq!((free.journal, free.geometry_epoch), (journal, 3));
     }
 
-    /// Every row.
     #[test]
     fn a_claim_whose_write_failed_is_never_handed_back() {
         let rows = [
-            (Worked::Done, End::Free, End::Free),
-            (Worked::Answered, End::HandBack, End::HandBack),
-            (Worked::Unanswered, End::Stop, End::Keep),
-            (Worked::Stopped, End::Stop, End::Stop),
+            (StepsOutcome::Done, ClaimEnd::Free, ClaimEnd::Free),
+            (StepsOutcome::Failed, ClaimEnd::HandBack, ClaimEnd::HandBack),
+            (StepsOutcome::WriteInDoubt, ClaimEnd::SelfFence, ClaimEnd::Keep),
+            (StepsOutcome::Stopped, ClaimEnd::SelfFence, ClaimEnd::SelfFence),
         ];
-        for (worked, first, inherited) in rows {
-            assert_eq!((end(worked, false), end(worked, true)), (first, inherited), "{worked:?}");
+        for (outcome, first, inherited) in rows {
+            assert_eq!(
+                (end(outcome, false), end(outcome, true)),
+                (first, inherited),
+                "{outcome:?}"
+            );
         }
+    }
+
+    #[test]
+    fn a_kept_claim_is_never_retried() {
+        let later = Some(Retry::At(Instant(5)));
+        assert!(is_due(None, Instant(0)));
+        assert!(!is_due(later, Instant(4)) && is_due(later, Instant(5)));
+        assert!(!is_due(Some(Retry::ClaimKept), Instant::FAR));
     }
 }

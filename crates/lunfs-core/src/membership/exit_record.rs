@@ -1,43 +1,43 @@
-//! What the parent of a dead program says in its slot: decisions without I/O.
+//! Decides how the parent of a dead process writes the exit record. No I/O.
 //!
 //! ```text
-//!  drained -> read the slot ---- ours, joining or live --> compare-and-write of the word --> said
-//!                ^   |  +--- a word of ours ------------------------------------------+--> said
-//!                |   +--- anything else ----------------------------------> nothing to say
-//!                +------------- another image, an error, no answer -------------------+
+//!  drained -> read the slot ---- ours, joining or live --> compare-and-write --> written
+//!                ^   |  +--- our exit record --------------------------|------> written
+//!                |   +--- anything else -------------------------------|------> skipped
+//!                +------------- miscompare, error, timeout ------------+
 //! ```
 //!
-//! Sound although the lease is over: the word replaces exactly the image that was just read. A
-//! heartbeat still in flight then finds another image, and a claim makes the word find one.
+//! This is safe without a lease because the exit record replaces exactly the image just read. A
+//! heartbeat still in flight then miscompares, and after a claim the exit record does.
 
 use lunfs_format::{Heartbeat, HeartbeatState, Incarnation};
 
-/// Why a parent has no say in a slot.
+/// Why no exit record is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Why {
-    /// The slot has begun another life.
-    #[error("the slot has a new life")]
+    /// The slot has a new incarnation.
+    #[error("the slot has a new incarnation")]
     NewLife,
-    /// Another program runs the slot.
-    #[error("another program has the slot")]
+    /// Another process occupies the slot.
+    #[error("another process has the slot")]
     OtherProgram,
-    /// The life is over: the slot was freed, claimed, or has an exit record.
+    /// The slot was freed or claimed, or already has an exit record.
     #[error("the slot is {0:?}")]
     Over(HeartbeatState),
 }
 
-/// What to do about a slot as it was read.
+/// The next step after reading the slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Say {
-    /// Replace exactly what was read by this, and read again unless the answer is "written".
+    /// Compare-and-write this image over the one read. Unless that succeeds, read again.
     Word(Box<Heartbeat>),
-    /// Nothing: an attempt that was not answered, or answered with an error, had landed.
+    /// Done: an attempt that failed or timed out has landed.
     Said,
-    /// Nothing, for good.
+    /// Done: no exit record is to be written.
     Nothing(Why),
 }
 
-/// The parent of one dead program, whose I/O is proven drained.
+/// Tracks the exit record of a dead process whose I/O has drained.
 #[derive(Clone, Debug)]
 pub struct ExitRecord {
     run: [u8; 16],
@@ -46,28 +46,28 @@ pub struct ExitRecord {
 }
 
 impl ExitRecord {
-    /// For the program `run` in the life `incarnation` of its slot.
+    /// For the process `run`, which occupied its slot in `incarnation`.
     pub fn new(run: [u8; 16], incarnation: Incarnation) -> ExitRecord {
         ExitRecord { run, incarnation, tried: Vec::new() }
     }
 
-    /// Decides by what the slot says now; `nonce` was never used before.
+    /// Decides the next step from the slot's current image. `nonce` must be fresh.
     pub fn look(&mut self, found: &Heartbeat, nonce: u64) -> Say {
         if self.tried.contains(found) {
             return Say::Said;
         }
         match exit_record(found, self.run, self.incarnation, nonce) {
-            Ok(word) => {
-                self.tried.push(word.clone());
-                Say::Word(Box::new(word))
+            Ok(image) => {
+                self.tried.push(image.clone());
+                Say::Word(Box::new(image))
             }
             Err(why) => Say::Nothing(why),
         }
     }
 }
 
-/// What the parent of the program `run` puts into its slot: it replaces the wait, never the fence,
-/// and says *program*, not *machine*.
+/// The exit record of the process `run`. It replaces the silence timeout, never the fence, and
+/// reports the death of the process, not of the machine.
 pub fn exit_record(
     found: &Heartbeat,
     run: [u8; 16],
@@ -83,13 +83,13 @@ pub fn exit_record(
     if found.run != run {
         return Err(Why::OtherProgram);
     }
-    let mut word = found.clone();
-    word.state = HeartbeatState::Dead;
-    word.program_only = true;
-    word.io_clean = true;
-    word.counter += 1;
-    word.nonce = nonce;
-    Ok(word)
+    let mut image = found.clone();
+    image.state = HeartbeatState::Dead;
+    image.program_only = true;
+    image.io_clean = true;
+    image.counter += 1;
+    image.nonce = nonce;
+    Ok(image)
 }
 
 #[cfg(test)]
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     const RUN: [u8; 16] = [9; 16];
-    const LIFE: Incarnation = Incarnation(4);
+    const INCARNATION: Incarnation = Incarnation(4);
 
     fn live() -> Heartbeat {
         Heartbeat {
@@ -108,13 +108,13 @@ mod tests {
             counter: 100,
             progress: 50,
             has_parent: true,
-            ..Heartbeat::free(SlotNo(3), LIFE, 1)
+            ..Heartbeat::free(SlotNo(3), INCARNATION, 1)
         }
     }
 
     #[test]
-    fn the_exit_record_changes_what_it_must_and_nothing_else() {
-        let word = exit_record(&live(), RUN, LIFE, 77).expect("its own");
+    fn the_exit_record_preserves_unrelated_fields() {
+        let image = exit_record(&live(), RUN, INCARNATION, 77).expect("the slot is ours");
         let expected = Heartbeat {
             state: HeartbeatState::Dead,
             counter: 101,
@@ -123,13 +123,13 @@ mod tests {
             io_clean: true,
             ..live()
         };
-        assert_eq!(word, expected);
+        assert_eq!(image, expected);
         let joining = Heartbeat { state: HeartbeatState::Joining, ..live() };
-        assert!(exit_record(&joining, RUN, LIFE, 77).is_ok());
+        assert!(exit_record(&joining, RUN, INCARNATION, 77).is_ok());
     }
 
     #[test]
-    fn the_exit_record_speaks_only_for_its_own_program() {
+    fn the_exit_record_applies_only_to_its_own_process() {
         let me = Holder { slot: SlotNo(1), incarnation: Incarnation(1) };
         let claimed = Heartbeat { state: HeartbeatState::Claimed, claimer: Some(me), ..live() };
         let rows = [
@@ -140,20 +140,20 @@ mod tests {
             (claimed, Why::Over(HeartbeatState::Claimed)),
         ];
         for (found, why) in rows {
-            assert_eq!(exit_record(&found, RUN, LIFE, 1), Err(why));
+            assert_eq!(exit_record(&found, RUN, INCARNATION, 1), Err(why));
         }
     }
 
     #[test]
-    fn a_word_that_landed_without_an_answer_was_said() {
-        let mut parent = ExitRecord::new(RUN, LIFE);
-        let Say::Word(first) = parent.look(&live(), 1) else { panic!("its own") };
-        // A heartbeat in flight came first: the word goes over that one.
+    fn an_unacknowledged_exit_record_is_recognised() {
+        let mut parent = ExitRecord::new(RUN, INCARNATION);
+        let Say::Word(first) = parent.look(&live(), 1) else { panic!("the slot is ours") };
+        // A heartbeat in flight landed first: the exit record replaces it.
         let later = Heartbeat { counter: 101, nonce: 5, ..live() };
-        let Say::Word(second) = parent.look(&later, 2) else { panic!("its own") };
+        let Say::Word(second) = parent.look(&later, 2) else { panic!("the slot is ours") };
         assert_eq!(parent.look(&second, 3), Say::Said);
         assert_eq!(parent.look(&first, 3), Say::Said);
-        // The same word of somebody else is none of ours.
+        // An exit record with another nonce is not ours.
         let other = Heartbeat { nonce: 9, ..*first };
         assert_eq!(parent.look(&other, 3), Say::Nothing(Why::Over(HeartbeatState::Dead)));
     }

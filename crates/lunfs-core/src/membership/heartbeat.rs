@@ -1,95 +1,95 @@
-//! Our own heartbeats: they prove to other hosts that this one lives, and open the lease gate.
+//! Sends this host's heartbeats, which prove liveness to other hosts and renew the lease.
 //!
-//! What an answer means, liveness.rs decides. Timing second by second: docs/protocol.md#fencing.
+//! liveness.rs interprets the results. Timing: docs/protocol.md#fencing.
 
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use lunfs_format::{Heartbeat, RECORD};
 
-use crate::device::settle::{Answered, answered};
+use crate::device::settle::{Completion, classify_completion};
 use crate::device::{Service, lease_is_open};
 use crate::env::{Compared, Instant, IoError};
 use crate::error::Result;
 use crate::lifecycle::Phase;
-use crate::membership::liveness::{Found, heartbeats_well, interval};
+use crate::membership::liveness::{Found, heartbeats_timely, interval};
 use crate::membership::{Intent, Membership};
 
-/// Heartbeats under way at once.
+/// Heartbeats in flight at once.
 const HEARTBEATS_MAX: usize = 4;
 
-/// What became of one heartbeat.
-struct Pulsed {
+/// The result of one heartbeat.
+struct HeartbeatOutcome {
     image: Heartbeat,
-    answer: std::result::Result<Compared, IoError>,
-    /// What a look afterwards found, and which confirmed image was the last when it began.
-    seen: Option<(Look, u64)>,
+    result: std::result::Result<Compared, IoError>,
+    /// The slot as read back, and the counter of the confirmed image when that read began.
+    seen: Option<(SlotContents, u64)>,
 }
 
-/// What a look at the own slot found.
-enum Look {
-    Whole(Box<Heartbeat>),
-    /// Bytes that are no heartbeat of this slot.
+/// The contents of this host's slot.
+enum SlotContents {
+    Valid(Box<Heartbeat>),
+    /// Not a valid heartbeat for this slot.
     Damaged,
 }
 
 impl Membership {
-    /// Did our own heartbeats go well, so that what we saw of others counts (R3)?
-    pub(crate) fn are_heartbeats_well(&self) -> bool {
-        heartbeats_well(self.device.now(), self.pulsed_at.get(), self.sb.timing)
+    /// Whether our heartbeats are timely, so that the silence of other hosts counts (R3).
+    pub(crate) fn are_heartbeats_timely(&self) -> bool {
+        heartbeats_timely(self.device.now(), self.last_heartbeat.get(), self.sb.timing)
     }
 
-    /// Heartbeats until stopped, or until this host leaves or `is_over` and every heartbeat was answered:
-    /// one that failed unheard could land when another host has the slot.
+    /// Sends heartbeats until a self-fence, unmount or `is_over`. In the last two cases it first
+    /// drains those in flight: one that failed unnoticed could land on the slot's next host.
     pub(crate) async fn heartbeat_loop(&self, is_over: impl Fn() -> bool) {
-        let _pulsing = self.pulsing.lock().await;
-        let mut flying = FuturesUnordered::new();
+        let _running = self.heartbeat_running.lock().await;
+        let mut in_flight = FuturesUnordered::new();
         let mut due = self.device.now();
         loop {
             let is_leaving = self.lifecycle.phase.get() >= Phase::Leaving;
-            let may_end = flying.is_empty() && (is_leaving || is_over());
+            let may_end = in_flight.is_empty() && (is_leaving || is_over());
             if may_end || self.device.stopped().is_some() {
                 return;
             }
             if self.device.now() >= due {
                 due = self.device.now() + interval(self.sb.timing);
                 self.device.self_fence_if_hung();
-                if flying.len() < HEARTBEATS_MAX && !is_leaving {
-                    flying.push(self.send_heartbeat());
+                if in_flight.len() < HEARTBEATS_MAX && !is_leaving {
+                    in_flight.push(self.send_heartbeat());
                 }
             }
             let sooner = self.heartbeat_now.notified();
             let wait = select(Box::pin(sooner), self.device.sleep_until(due));
-            if flying.is_empty() {
+            if in_flight.is_empty() {
                 if let Either::Left(_) = wait.await {
                     due = self.device.now();
                 }
                 continue;
             }
-            match select(flying.next(), wait).await {
-                Either::Left((Some(pulsed), _)) => self.heartbeat_answered(pulsed),
+            match select(in_flight.next(), wait).await {
+                Either::Left((Some(outcome), _)) => self.complete_heartbeat(outcome),
                 Either::Left((None, _)) | Either::Right((Either::Right(_), _)) => {}
                 Either::Right((Either::Left(_), _)) => due = self.device.now(),
             }
-            self.notice_expired_lease();
+            self.log_lease_expiry();
         }
     }
 
-    /// Submits one heartbeat and looks at the slot unless it is plainly good. It passes no gate: it
-    /// is what opens it.
-    async fn send_heartbeat(&self) -> Pulsed {
+    /// Submits one heartbeat and reads the slot back if the result is inconclusive. Bypasses the
+    /// lease gate.
+    async fn send_heartbeat(&self) -> HeartbeatOutcome {
         let intent = self.intent.get();
         let progress = self.progress.get();
-        let (who, machine) = (&self.options.identity, self.machine_shown());
+        let (identity, machine) = (&self.options.identity, self.published_machine());
         let (expect, image) = {
             let mut live = self.live.borrow_mut();
-            let live = live.as_mut().expect("pulses begin after the slot is taken");
+            let live = live.as_mut().expect("heartbeats begin after the slot is taken");
             live.attempt(self.device.now(), self.device.nonce(), |heartbeat| {
                 heartbeat.state = intent.state;
                 heartbeat.journal = intent.journal;
                 heartbeat.progress = progress;
                 heartbeat.machine = machine;
-                (heartbeat.pid, heartbeat.pid_start) = (who.pid, who.pid_start);
+                (heartbeat.pid, heartbeat.pid_start) = (identity.pid, identity.pid_start);
             })
         };
         let offset = self.geometry().slot_offset(self.slot());
@@ -98,59 +98,69 @@ impl Membership {
             bytes[..RECORD].copy_from_slice(&p.encode(self.sb.volume)[..]);
             bytes
         };
-        let disk = &self.device.env.lun;
-        let answer = disk.compare_and_write(offset, pad(&expect), pad(&image), Instant::FAR).await;
-        if let Err(IoError::Held(why)) = &answer {
+        let lun = &self.device.env.lun;
+        let result = lun.compare_and_write(offset, pad(&expect), pad(&image), Instant::FAR).await;
+        if let Err(IoError::Held(why)) = &result {
             if self.device.has_lease() {
                 tracing::warn!(event = "pulse_blocked", slot = self.slot().0, why);
             }
-            self.heartbeat_was_blocked().await;
+            self.fence_blocking_hosts().await;
         }
-        let is_told =
-            matches!(answered(&answer), Answered::Done | Answered::Stray | Answered::Unflushed);
-        let seen = if is_told {
+        let is_conclusive = matches!(
+            classify_completion(&result),
+            Completion::Done | Completion::Stray | Completion::Unflushed
+        );
+        let seen = if is_conclusive {
             None
         } else {
             let confirmed = self.confirmed_counter();
-            let bytes = disk.read(offset, self.sb.logical_block as usize).await;
-            let look = |bytes: Vec<u8>| {
+            let bytes = lun.read(offset, self.sb.logical_block as usize).await;
+            let decode = |bytes: Vec<u8>| {
                 let heartbeat = Heartbeat::decode(&bytes[..RECORD], self.sb.volume, self.slot());
-                heartbeat.map_or(Look::Damaged, |heartbeat| Look::Whole(Box::new(heartbeat)))
+                heartbeat.map_or(SlotContents::Damaged, |heartbeat| {
+                    SlotContents::Valid(Box::new(heartbeat))
+                })
             };
-            bytes.ok().map(|bytes| (look(bytes), confirmed))
+            bytes.ok().map(|bytes| (decode(bytes), confirmed))
         };
-        Pulsed { image, answer, seen }
+        HeartbeatOutcome { image, result, seen }
     }
 
     fn confirmed_counter(&self) -> u64 {
         self.live.borrow().as_ref().map_or(0, |live| live.confirmed().counter)
     }
 
-    fn heartbeat_answered(&self, pulsed: Pulsed) {
-        if let (Answered::Unflushed, Err(e)) = (answered(&pulsed.answer), &pulsed.answer) {
-            // That the heartbeat is in the slot does not help: what was answered before it may be lost.
+    fn complete_heartbeat(&self, outcome: HeartbeatOutcome) {
+        if let (Completion::Unflushed, Err(e)) =
+            (classify_completion(&outcome.result), &outcome.result)
+        {
+            // Even if the heartbeat landed, earlier writes may be lost.
             self.device.flush_failed(e);
             return;
         }
-        if let (Answered::Stray, Err(e)) = (answered(&pulsed.answer), &pulsed.answer) {
-            // It may land when somebody else has this slot, who would be told that he is dead.
+        if let (Completion::Stray, Err(e)) = (classify_completion(&outcome.result), &outcome.result)
+        {
+            // It could land on the slot's next host, which would conclude that it was taken over.
             self.device.self_fence(e.to_string());
             return;
         }
         let mut slot = self.live.borrow_mut();
         let Some(live) = slot.as_mut() else { return };
-        if pulsed.answer == Ok(Compared::Written) {
-            if let Some(until) = live.written(&pulsed.image) {
+        if outcome.result == Ok(Compared::Written) {
+            if let Some(until) = live.written(&outcome.image) {
                 drop(slot);
                 self.heartbeat_landed(until);
             }
             return;
         }
-        if matches!(answered(&pulsed.answer), Answered::Undone | Answered::Never) {
-            live.never(&pulsed.image);
+        if matches!(
+            classify_completion(&outcome.result),
+            Completion::NotWritten | Completion::NotSubmitted
+        ) {
+            live.discard_attempt(&outcome.image);
         }
-        let Some((seen, confirmed)) = pulsed.seen else { return };
-        let Look::Whole(seen) = seen else {
+        let Some((seen, confirmed)) = outcome.seen else { return };
+        let SlotContents::Valid(seen) = seen else {
             let is_current = confirmed == live.confirmed().counter;
             drop(slot);
             if is_current {
@@ -168,19 +178,19 @@ impl Membership {
             Found::Unchanged => {}
             Found::Foreign(why) => drop(self.device.self_fence(why)),
             Found::BackInTime => drop(self.device.self_fence(
-                "the device shows an older pulse of this host than one it had confirmed: it went \
-                 back in time; nothing more is written, check the array before mounting again",
+                "the device shows an older heartbeat of this host than one it had confirmed: it \
+                 went back in time; nothing more is written, check the array before mounting again",
             )),
         }
     }
 
-    /// Our heartbeat is damaged on the disk. Nothing of ours can replace it (R2), so the lease was the
-    /// last one; a single bad reading is not believed while it lasts.
+    /// Handles a damaged heartbeat sector. No heartbeat can replace it (R2), so the lease cannot be
+    /// renewed. Until the lease expires, the damage is assumed to be a transient misread.
     fn self_fence_if_damaged(&self) {
         if !self.device.has_lease() {
             self.device.self_fence(format!(
-                "the pulse of this host, slot {}, is damaged on the disk: nothing more is written; \
-                 unmount everywhere and run `lunfs check --repair`",
+                "the heartbeat of this host, slot {}, is damaged on the disk: nothing more is \
+                 written; unmount everywhere and run `lunfs check --repair`",
                 self.slot()
             ));
         }
@@ -190,22 +200,22 @@ impl Membership {
         let now = self.device.now();
         self.device.count(|c| c.pulses += 1);
         if lease_is_open(now, until) {
-            self.pulsed_at.set(now);
+            self.last_heartbeat.set(now);
             if !self.was_open.replace(true) {
                 self.device.count(|c| c.resumes += 1);
                 tracing::warn!(event = "resumed", slot = self.slot().0, "the lease is open again");
             }
         }
         self.device.extend_lease(until);
-        self.pulsed.notify_waiters();
+        self.heartbeat_done.notify_waiters();
     }
 
-    fn notice_expired_lease(&self) {
+    fn log_lease_expiry(&self) {
         if !self.device.has_lease()
             && self.device.stopped().is_none()
             && self.was_open.replace(false)
         {
-            tracing::warn!(event = "suspended", slot = self.slot().0, "the lease is over");
+            tracing::warn!(event = "suspended", slot = self.slot().0, "the lease has expired");
         }
     }
 
@@ -214,21 +224,21 @@ impl Membership {
         self.progress.set(self.progress.get() + 1);
     }
 
-    /// Has our heartbeats say something, and waits until one that does is on disk.
+    /// Sets the contents of our heartbeats and waits until one with these contents is on disk.
     pub(crate) async fn announce(&self, intent: Intent) -> Result<()> {
         self.intent.set(intent);
         loop {
-            let pulsed = self.pulsed.notified();
-            let said = self.live.borrow().as_ref().is_some_and(|live| {
+            let heartbeat_done = self.heartbeat_done.notified();
+            let is_announced = self.live.borrow().as_ref().is_some_and(|live| {
                 let heartbeat = live.confirmed();
                 let is_named = heartbeat.pid == self.options.identity.pid;
                 is_named && heartbeat.state == intent.state && heartbeat.journal == intent.journal
             });
-            if said {
+            if is_announced {
                 return Ok(());
             }
             self.heartbeat_now.notify_one();
-            pulsed.await;
+            heartbeat_done.await;
             self.device.wait_for_lease().await?;
         }
     }

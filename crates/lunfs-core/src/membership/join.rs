@@ -1,35 +1,35 @@
-//! Coming to a slot: who may join, and where.
+//! Admission checks and slot acquisition for a joining host.
 
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
+use super::claim::holder_of;
 use super::liveness::{Liveness, claim_wait, interval, lease};
-use super::slots::{Seen, is_run, may_join};
-use super::takeover::dead_of;
+use super::slots::{Seen, is_running, join_conflict};
 use super::{Intent, Membership};
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
 
-/// How often a joiner that frees a slot looks for one: others may be faster to take it.
+/// Attempts to acquire a slot. Another host may take the one that this host just freed.
 const SLOT_TRIES: u32 = 4;
-/// How many free slots that are of no use a joiner tries: more would hardly be better.
-const USELESS_MAX: usize = 4;
-/// For how many times the silence of a dead host a joiner waits to know who lives: silence counts
-/// only while reads are fast.
+/// Unusable free slots to try before giving up.
+const UNUSABLE_MAX: usize = 4;
+/// Bound on the wait to learn which hosts are alive, in silence timeouts. Silence accumulates only
+/// while reads are fast.
 const SILENCES_MAX: u32 = 5;
 
 /// Free slots whose journals cannot be used, and why.
 pub type Unfit = Vec<(SlotNo, Error)>;
 
 impl Membership {
-    /// Finds a free slot and takes it. Where none is and nobody has the volume, one is freed first.
-    pub(crate) async fn take_slot(&self, unfit: &Unfit) -> Result<Heartbeat> {
+    /// Acquires a free slot. If there is none and the volume is not mounted, recovers one first.
+    pub(crate) async fn take_slot(&self, unusable: &Unfit) -> Result<Heartbeat> {
         for _ in 0..SLOT_TRIES {
-            if unfit.len() < USELESS_MAX
-                && let Some(joined) = self.take_free_slot(unfit).await?
+            if unusable.len() < UNUSABLE_MAX
+                && let Some(joined) = self.take_free_slot(unusable).await?
             {
                 return Ok(joined);
             }
-            if let Some((_, why)) = unfit.first() {
+            if let Some((_, why)) = unusable.first() {
                 return Err(why.clone());
             }
             if !self.recover_without_slot().await? {
@@ -44,13 +44,14 @@ impl Membership {
         Err(Error::new(Kind::Busy, why))
     }
 
-    async fn take_free_slot(&self, unfit: &Unfit) -> Result<Option<Heartbeat>> {
-        let seen = self.look_at_strangers().await?;
-        self.refuse_beside(heartbeats(&seen))?;
-        // Slots with a journal first: on a full volume there is no place for another one.
-        let is_fit = |heartbeat: &&Heartbeat| unfit.iter().all(|(slot, _)| *slot != heartbeat.slot);
+    async fn take_free_slot(&self, unusable: &Unfit) -> Result<Option<Heartbeat>> {
+        let seen = self.await_foreign_hosts().await?;
+        self.ensure_no_conflict(heartbeats(&seen))?;
+        // Prefer slots with a journal: a full volume has no room for a new one.
+        let is_usable =
+            |heartbeat: &&Heartbeat| unusable.iter().all(|(slot, _)| *slot != heartbeat.slot);
         let with_journal =
-            heartbeats(&seen).filter(is_fit).filter(|heartbeat| heartbeat.journal.is_some());
+            heartbeats(&seen).filter(is_usable).filter(|heartbeat| heartbeat.journal.is_some());
         let without = heartbeats(&seen).filter(|heartbeat| heartbeat.journal.is_none());
         let mut unwritten = Vec::new();
         for free in with_journal.chain(without) {
@@ -63,7 +64,7 @@ impl Membership {
             let Some(Settled::Won) = taken else {
                 self.device.env.fence.leave(free.slot);
                 unwritten.extend(taken.is_none().then_some(free.slot));
-                if unwritten.len() < USELESS_MAX {
+                if unwritten.len() < UNUSABLE_MAX {
                     continue;
                 }
                 break;
@@ -83,28 +84,29 @@ impl Membership {
         }
     }
 
-    /// Reads all slots, until it is known of every host of another boot whether it lives. On this
-    /// machine it died with that boot. But another machine may have the disk, also one with the
-    /// same id, where neither mark nor process can be seen from here: who lives there heartbeats.
-    async fn look_at_strangers(&self) -> Result<Vec<Seen>> {
+    /// Scans all slots until every host with another boot id is known to be alive or dead. It may
+    /// be from an earlier boot of this machine, or on another machine, even one with the same
+    /// machine id. Only its heartbeats distinguish the two.
+    async fn await_foreign_hosts(&self) -> Result<Vec<Seen>> {
         let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
         let mut known: Vec<Heartbeat> = Vec::new();
         loop {
             let submitted = self.device.now();
             let seen = self.region.scan(&self.device).await?;
             heartbeats(&seen).for_each(|heartbeat| self.observe(heartbeat, submitted));
-            let is_unclear =
-                |heartbeat: &&Heartbeat| is_run(heartbeat) && self.is_stranger(heartbeat);
+            let is_unclear = |heartbeat: &&Heartbeat| {
+                is_running(heartbeat) && self.is_live_foreign_host(heartbeat)
+            };
             let unclear: Vec<Heartbeat> = heartbeats(&seen).filter(is_unclear).cloned().collect();
-            let mut has_pulsed = false;
-            for stranger in &unclear {
-                match known.iter().find(|before| before.slot == stranger.slot) {
-                    Some(before) => has_pulsed |= before != stranger,
-                    None => self.must_end(stranger).await?,
+            let mut has_advanced = false;
+            for foreign in &unclear {
+                match known.iter().find(|before| before.slot == foreign.slot) {
+                    Some(before) => has_advanced |= before != foreign,
+                    None => self.ensure_silence_is_proof(foreign).await?,
                 }
             }
-            self.must_be_recoverable(&seen).await?;
-            if unclear.is_empty() || has_pulsed || self.device.now() >= end {
+            self.ensure_recoverable(&seen).await?;
+            if unclear.is_empty() || has_advanced || self.device.now() >= end {
                 return Ok(seen);
             }
             known = unclear;
@@ -112,60 +114,67 @@ impl Membership {
         }
     }
 
-    /// Refuses at once where silence would prove nothing.
-    async fn must_end(&self, stranger: &Heartbeat) -> Result<()> {
-        self.must_be_over(stranger).await?;
-        let (slot, name) = (stranger.slot.0, &stranger.name);
-        tracing::info!(event = "stranger", slot, name, "of another boot: does it pulse?");
+    /// Fails at once if silence would not prove that this host is dead.
+    async fn ensure_silence_is_proof(&self, foreign: &Heartbeat) -> Result<()> {
+        self.ensure_exited(foreign).await?;
+        let (slot, name) = (foreign.slot.0, &foreign.name);
+        tracing::info!(
+            event = "stranger",
+            slot,
+            name,
+            "host of another boot; waiting for its heartbeat"
+        );
         Ok(())
     }
 
-    async fn must_be_over(&self, stranger: &Heartbeat) -> Result<()> {
-        let ended = self.device.env.fence.ended(stranger).await;
+    async fn ensure_exited(&self, foreign: &Heartbeat) -> Result<()> {
+        let ended = self.device.env.fence.ended(foreign).await;
         ended.map_err(|e| Error::new(Kind::Busy, format!("{e}; nothing was changed")))
     }
 
-    /// Refuses beside dead hosts of other boots that this one could not recover: what they had
-    /// locked, often the root directory, would be an error for every program.
-    async fn must_be_recoverable(&self, seen: &[Seen]) -> Result<()> {
+    /// Fails if a dead host of another boot cannot be recovered from here. Everything it had
+    /// locked, often the root directory, would be inaccessible.
+    async fn ensure_recoverable(&self, seen: &[Seen]) -> Result<()> {
         let boot = self.options.identity.boot;
-        // A claimer that lives here had the proof, and goes on.
-        let is_at_work = |claimer: Holder| {
-            let is_it =
-                |host: &&Heartbeat| is_run(host) && host.boot == boot && dead_of(host) == claimer;
-            heartbeats(seen).find(is_it).is_some_and(|host| !self.is_proven_gone(host))
+        // A live claimer on this machine has the proof and will finish the recovery.
+        let is_active = |claimer: Holder| {
+            let is_claimer = |host: &&Heartbeat| {
+                is_running(host) && host.boot == boot && holder_of(host) == claimer
+            };
+            heartbeats(seen).find(is_claimer).is_some_and(|host| !self.is_proven_gone(host))
         };
         let is_dead = |heartbeat: &&Heartbeat| {
             matches!(heartbeat.state, HeartbeatState::Dead | HeartbeatState::Claimed)
                 && heartbeat.boot != boot
         };
         for dead in heartbeats(seen).filter(is_dead) {
-            if !dead.claimer.is_some_and(is_at_work) {
-                self.must_be_over(dead).await?;
+            if !dead.claimer.is_some_and(is_active) {
+                self.ensure_exited(dead).await?;
             }
         }
         Ok(())
     }
 
-    /// Of another boot, and not silent for long enough to be dead?
-    fn is_stranger(&self, heartbeat: &Heartbeat) -> bool {
+    /// Whether a host has another boot id and has not yet been silent for the timeout.
+    fn is_live_foreign_host(&self, heartbeat: &Heartbeat) -> bool {
         heartbeat.boot != self.options.identity.boot && !self.is_silent(heartbeat)
     }
 
-    /// Refuses to join beside hosts that may live. Those that are dead we recover once we are in.
-    fn refuse_beside<'p>(&self, others: impl Iterator<Item = &'p Heartbeat>) -> Result<()> {
-        let who = &self.options.identity;
+    /// Fails if a possibly live host conflicts with this one. Dead hosts are recovered after
+    /// joining.
+    fn ensure_no_conflict<'p>(&self, others: impl Iterator<Item = &'p Heartbeat>) -> Result<()> {
+        let identity = &self.options.identity;
         let may_live = |heartbeat: &&Heartbeat| {
-            let is_known = heartbeat.boot == who.boot;
-            is_run(heartbeat)
+            let is_known = heartbeat.boot == identity.boot;
+            is_running(heartbeat)
                 && if is_known {
                     !self.is_proven_gone(heartbeat)
                 } else {
-                    self.is_stranger(heartbeat)
+                    self.is_live_foreign_host(heartbeat)
                 }
         };
         let alive: Vec<&Heartbeat> = others.filter(may_live).collect();
-        match may_join(&alive, &self.options.name, who.boot) {
+        match join_conflict(&alive, &self.options.name, identity.boot) {
             Some(why) => Err(Error::new(Kind::Busy, why)),
             None => Ok(()),
         }
@@ -184,52 +193,52 @@ impl Membership {
         self.device.env.fence.enter(slot).map_err(|e| Error::new(Kind::Io, e.to_string()))
     }
 
-    /// It names no process yet. If it is given up and lands later, whoever meets it finds the mark
-    /// free and frees the slot: nobody takes it for the heartbeat of a host that hangs.
+    /// The first image names no process. If it is abandoned and lands late, other hosts find the
+    /// liveness lock free and free the slot, instead of fencing this process as hung.
     fn first_heartbeat(&self, free: &Heartbeat) -> Heartbeat {
-        let who = &self.options.identity;
+        let identity = &self.options.identity;
         Heartbeat {
             state: HeartbeatState::Joining,
-            has_parent: who.has_parent,
+            has_parent: identity.has_parent,
             counter: 1,
             progress: 0,
             nonce: self.device.nonce(),
-            run: who.run,
-            boot: who.boot,
-            machine: self.machine_shown(),
+            run: identity.run,
+            boot: identity.boot,
+            machine: self.published_machine(),
             program_only: true,
             name: self.options.name.clone(),
             timing: self.sb.timing,
-            pid_namespace: who.pid_namespace,
+            pid_namespace: identity.pid_namespace,
             geometry_epoch: self.sb.geometry_epoch,
             journal: free.journal,
             ..Heartbeat::free(free.slot, free.incarnation, 0)
         }
     }
 
-    /// Recovers hosts of other boots, whose silence the joiner has waited for: a machine that
-    /// starts with this one finds its disk free, and the next mount waits for nobody. Not for ever:
-    /// one may not be recoverable.
+    /// Recovers the hosts of other boots whose silence has already been awaited, so that a guest
+    /// started now finds its disk free and the next mount need not wait. Bounded, since recovery
+    /// may fail.
     pub(crate) async fn recover_strangers(&self, seen: &[Seen]) -> Result<()> {
         let boot = self.options.identity.boot;
-        let is_left =
-            |heartbeat: &&Heartbeat| is_run(heartbeat) || heartbeat.state == HeartbeatState::Dead;
-        let strangers = heartbeats(seen).filter(is_left).filter(|heartbeat| heartbeat.boot != boot);
-        let lives: Vec<Holder> = strangers
+        let is_left = |heartbeat: &&Heartbeat| {
+            is_running(heartbeat) || heartbeat.state == HeartbeatState::Dead
+        };
+        let foreign = heartbeats(seen).filter(is_left).filter(|heartbeat| heartbeat.boot != boot);
+        let hosts: Vec<Holder> = foreign
             .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
             .collect();
-        let is_done = |life: &Holder| self.is_over(*life) || self.is_unrecovered(*life);
-        self.recover_until(async || Ok(lives.iter().all(is_done))).await.map(drop)
+        let is_done = |host: &Holder| self.is_over(*host) || self.is_unrecovered(*host);
+        self.recover_until(async || Ok(hosts.iter().all(is_done))).await.map(drop)
     }
 
-    /// Two hosts of one name, or of two machines, that joined at once: the one in the higher slot
-    /// goes.
+    /// Resolves concurrent joins with the same name or from two machines: the higher slot yields.
     pub(crate) fn refuse_twin(&self, seen: &[Seen]) -> Result<()> {
-        let goes_first = |heartbeat: &&Heartbeat| {
+        let has_precedence = |heartbeat: &&Heartbeat| {
             heartbeat.slot < self.slot()
                 || (heartbeat.slot > self.slot() && heartbeat.state == HeartbeatState::Live)
         };
-        self.refuse_beside(heartbeats(seen).filter(goes_first))
+        self.ensure_no_conflict(heartbeats(seen).filter(has_precedence))
     }
 }
 

@@ -1,9 +1,9 @@
-//! Freeing our own slot, once all that this host wrote is durable and in place.
+//! Frees this host's slot, once all its writes are checkpointed and durable.
 
 use futures_util::future::{Either, select};
 use lunfs_format::{BlockNo, Heartbeat, SlotNo};
 
-use crate::device::{Settled, Unended};
+use crate::device::{CancelGuard, Settled};
 use crate::error::{Error, Result};
 use crate::lifecycle::Phase;
 use crate::membership::Membership;
@@ -13,7 +13,8 @@ use crate::membership::liveness::Found;
 const TOO_LATE: &str = "the lease ended before the slot was free";
 
 impl Membership {
-    /// Stops instead of leaving: to free our slot would say that nothing of ours can land any more.
+    /// Self-fences instead of leaving: a free slot would assert that none of our writes can still
+    /// land.
     pub(crate) fn self_fence_with_claim(&self, dead: SlotNo, own: &str) -> Error {
         let why = format!(
             "{own}; a write for the dead host in slot {dead} failed and may still land: others \
@@ -22,25 +23,25 @@ impl Membership {
         self.device.self_fence(why)
     }
 
-    /// Frees our slot. All that was written is answered and in place.
+    /// Frees our slot. All writes must be complete and checkpointed.
     pub(crate) async fn leave_slot(&self) -> Result<()> {
-        // Who gives up here may have freed the slot already, and another host be in it.
-        let unended = Unended::new(&self.device, "leaving was given up halfway");
-        let left = match self.end_heartbeats().await {
+        // If this is cancelled, the slot may already be free and in use by another host.
+        let guard = CancelGuard::new(&self.device, "leaving was given up halfway");
+        let left = match self.drain_heartbeats().await {
             Ok(()) => self.free_slot().await,
             Err(e) => Err(e),
         };
-        unended.end();
+        guard.disarm();
         left
     }
 
-    /// Waits for the answers of all heartbeats under way. One that fails may land later, over that of
-    /// whoever comes into the slot, and has to stop this host before anybody can.
-    async fn end_heartbeats(&self) -> Result<()> {
+    /// Drains the heartbeats in flight. A failed one could land on the slot's next host, so it must
+    /// self-fence this host before the slot is freed.
+    async fn drain_heartbeats(&self) -> Result<()> {
         self.lifecycle.reach(Phase::Leaving);
         self.heartbeat_now.notify_one();
-        let over = self.device.sleep_until(self.device.lease_until());
-        match select(std::pin::pin!(self.pulsing.lock()), over).await {
+        let expiry = self.device.sleep_until(self.device.lease_until());
+        match select(std::pin::pin!(self.heartbeat_running.lock()), expiry).await {
             Either::Left(_) => Ok(()),
             Either::Right(_) => Err(self.device.self_fence(TOO_LATE)),
         }
@@ -55,8 +56,8 @@ impl Membership {
             };
             let free = freed(&confirmed, self.device.nonce());
             let swap = std::pin::pin!(self.region.swap(&self.device, &confirmed, &free));
-            let over = self.device.sleep_until(self.device.lease_until());
-            let settled = match select(swap, over).await {
+            let expiry = self.device.sleep_until(self.device.lease_until());
+            let settled = match select(swap, expiry).await {
                 Either::Left((settled, _)) => match settled? {
                     Some(settled) => settled,
                     None => {
@@ -65,8 +66,8 @@ impl Membership {
                     }
                 },
                 Either::Right(((), _)) => {
-                    // Nothing heartbeats any more: the gate would stay closed for ever. All is in
-                    // place, so whoever takes over finds nothing to replay.
+                    // Without heartbeats the gate would never reopen. Everything is checkpointed,
+                    // so the takeover has nothing to replay.
                     return Err(self.device.self_fence(TOO_LATE));
                 }
             };
@@ -96,12 +97,12 @@ impl Membership {
         }
     }
 
-    /// Leaves as a host that was never here.
+    /// Frees the slot after a failed join.
     pub(crate) async fn give_slot_back(&self) -> Result<()> {
         if let Leaving::Stop(dead) = leaving(self.kept_claim()) {
             return Err(self.self_fence_with_claim(dead, "it cannot join"));
         }
-        // Others may use the slot at once. All that was written there was answered.
+        // All writes have completed, so the slot can be reused at once.
         self.leave_slot().await?;
         self.device.close();
         self.device.env.fence.leave(self.slot());

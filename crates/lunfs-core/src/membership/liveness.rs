@@ -1,23 +1,22 @@
-//! Are we alive, and are they? Decisions without I/O or clock.
+//! Tracks this host's lease and the silence of other hosts. No I/O and no clock.
 //!
 //! ```text
-//!            heartbeat confirmed                lease over
-//!  Joining ------------------> Live ------------------------> Suspended
-//!                               ^                                 |
-//!                               |  a heartbeat of the exact last      |
-//!                               +---------- image confirmed, -----+
-//!                               |           its lease still open  |
-//!                               |                                 |
-//!                               +--- a foreign image was seen ----+---> stopped for good
-//!                                    or an older own one
+//!          heartbeat confirmed         lease ends
+//!  Joining ------------------> Live -------------> Lease expired
+//!                              |  ^                   |   |
+//!                              |  +-- heartbeat ------+   |
+//!                              |      confirmed in time   |
+//!                              +--------------------------+--> Self-fenced
+//!                                foreign or older image
 //! ```
 //!
 //! Invariants:
 //! - The lease counts from the first submission of the image that is known to be on disk (R1).
-//! - Only an image in doubt since the last confirmed heartbeat is believed to be ours (R2).
-//! - An observer's wait is good time with a tail without gaps (R3).
+//! - Only an image in doubt since the last confirmed heartbeat is accepted as ours (R2).
+//! - Silence is a sum of good time, in which the observer's own I/O was timely, and must end in a
+//!   tail without gaps (R3).
 //!
-//! Timing second by second: docs/protocol.md#fencing.
+//! Timing: docs/protocol.md#fencing.
 
 use std::time::Duration;
 
@@ -26,15 +25,15 @@ use lunfs_format::{Heartbeat, HeartbeatState, Timing};
 pub use crate::device::{extended, lease_is_open};
 use crate::env::Instant;
 
-/// How long one good heartbeat lets a host write.
+/// How long a successful heartbeat allows a host to write.
 pub fn lease(timing: Timing) -> Duration {
     Duration::from_millis(u64::from(timing.lease_ms))
 }
 
-/// Do our own heartbeats go well, so that what we see of others counts (R3)? `pulsed` is when the last
-/// good one was answered.
-pub fn heartbeats_well(now: Instant, pulsed: Instant, timing: Timing) -> bool {
-    now.since(pulsed) <= lease(timing) / 2
+/// Whether our heartbeats are timely, so that the silence of other hosts counts (R3). `last` is the
+/// completion time of the last successful one.
+pub fn heartbeats_timely(now: Instant, last: Instant, timing: Timing) -> bool {
+    now.since(last) <= lease(timing) / 2
 }
 
 /// Pause between heartbeats.
@@ -47,7 +46,7 @@ pub fn claim_wait(timing: Timing) -> Duration {
     Duration::from_millis(u64::from(timing.claim_ms))
 }
 
-/// An attempt whose answer has not settled.
+/// A heartbeat whose outcome is unknown.
 #[derive(Clone, Debug)]
 struct Attempt {
     image: Heartbeat,
@@ -61,13 +60,13 @@ pub enum Found {
     Ours(Instant),
     /// Nothing new: the last confirmed image.
     Unchanged,
-    /// Somebody claimed or freed our slot: stop for good.
+    /// Another host claimed or freed our slot: self-fence.
     Foreign(String),
-    /// An older image of ours: the device went back in time. Stop everything.
+    /// An older image of ours: the LUN was rolled back. Self-fence.
     BackInTime,
 }
 
-/// Our own slot.
+/// The state of this host's slot.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     confirmed: Heartbeat,
@@ -87,7 +86,7 @@ impl Liveness {
         &self.confirmed
     }
 
-    /// Attempts whose answer is outstanding.
+    /// The number of attempts in doubt.
     pub fn in_doubt(&self) -> usize {
         self.doubt.len()
     }
@@ -110,31 +109,31 @@ impl Liveness {
         (self.confirmed.clone(), image)
     }
 
-    /// The compare-and-write of `image` was answered with success.
+    /// Records that `image` was written; returns the new lease expiry.
     pub fn written(&mut self, image: &Heartbeat) -> Option<Instant> {
         self.confirm(image)
     }
 
     /// The compare-and-write of `image` will never land.
-    pub fn never(&mut self, image: &Heartbeat) {
+    pub fn discard_attempt(&mut self, image: &Heartbeat) {
         self.doubt.retain(|a| a.image != *image);
     }
 
     fn confirm(&mut self, image: &Heartbeat) -> Option<Instant> {
         let attempt = self.doubt.iter().find(|a| a.image == *image)?.clone();
         self.confirmed = attempt.image;
-        // A confirmation drops all others for ever: they compare with an image that is gone.
+        // The other attempts can no longer land: their compared image is gone.
         self.doubt.clear();
         Some(attempt.submitted + lease(self.confirmed.timing))
     }
 
-    /// As `found`, for a look that began when the image with `counter` was the confirmed one.
-    /// `None`: another was confirmed since, so the look may have seen the one before it.
+    /// Like `found`, for a read that began while the image with `counter` was the confirmed one.
+    /// `None`: another has been confirmed since, so the read may be stale.
     pub fn found_since(&mut self, counter: u64, seen: &Heartbeat) -> Option<Found> {
         (counter == self.confirmed.counter).then(|| self.found(seen))
     }
 
-    /// Judges what a read after a miscompare or a doubt found in our slot (R2).
+    /// Classifies the image read from our slot after a miscompare or a write in doubt (R2).
     pub fn found(&mut self, seen: &Heartbeat) -> Found {
         if *seen == self.confirmed {
             return Found::Unchanged;
@@ -157,7 +156,7 @@ impl Liveness {
     }
 }
 
-/// What one observer knows of another host's silence.
+/// The observed silence of another host.
 #[derive(Clone, Debug)]
 pub struct Observation {
     seen: Heartbeat,
@@ -168,14 +167,14 @@ pub struct Observation {
     since: Instant,
 }
 
-/// The victim's intervals without a gap that must end an observation.
+/// Length of the gapless tail of a silence, in heartbeat intervals of the observed host.
 const TAIL: u32 = 3;
 
 impl Observation {
-    /// The first look at an image, by a read answered at `answered`.
-    pub fn first(seen: Heartbeat, answered: Instant) -> Observation {
+    /// Starts observing an image whose read completed at `completed`.
+    pub fn first(seen: Heartbeat, completed: Instant) -> Observation {
         let (good, tail) = (Duration::ZERO, Duration::ZERO);
-        Observation { seen, good, tail, began: answered, since: answered }
+        Observation { seen, good, tail, began: completed, since: completed }
     }
 
     /// The image last seen.
@@ -183,17 +182,16 @@ impl Observation {
         &self.seen
     }
 
-    /// A further look: the read was submitted at `submitted` and answered at `answered`;
-    /// `well` says whether our own heartbeats went well since the last look. An unchanged image was
-    /// silent from the last look's submission to this one's. Time in which we were slow
-    /// ourselves does not count.
-    pub fn look(&mut self, seen: &Heartbeat, submitted: Instant, answered: Instant, well: bool) {
+    /// Adds a read of the slot. `timely`: our own heartbeats were timely since the previous read.
+    /// An unchanged image adds the time between the two submissions to the silence, unless this
+    /// host was slow itself.
+    pub fn look(&mut self, seen: &Heartbeat, submitted: Instant, completed: Instant, timely: bool) {
         if *seen != self.seen {
-            *self = Observation::first(seen.clone(), answered);
+            *self = Observation::first(seen.clone(), completed);
             return;
         }
         let gap = lease(self.seen.timing) / 2;
-        let slow = !well || answered.since(submitted) > gap || submitted.since(self.since) > gap;
+        let slow = !timely || completed.since(submitted) > gap || submitted.since(self.since) > gap;
         if slow {
             self.tail = Duration::ZERO;
         } else {
@@ -204,24 +202,24 @@ impl Observation {
         self.since = submitted.max(self.since);
     }
 
-    /// From now on the observer heartbeats, too. What it saw while it only read counts, but who could
-    /// write as little as read it then has the time to heartbeat that he has after any stall.
-    pub fn begin_tail(&mut self) {
+    /// Restarts the tail but keeps the accumulated silence. The observed host may have been unable
+    /// to write until now, and gets the same time to send a heartbeat as after any stall.
+    pub fn restart_tail(&mut self) {
         self.tail = Duration::ZERO;
     }
 
     /// Has it been silent long enough to be fenced and claimed?
-    pub fn is_ripe(&self) -> bool {
+    pub fn is_claimable(&self) -> bool {
         self.is_silent() && self.tail >= interval(self.seen.timing) * TAIL
     }
 
-    /// Has it been silent for as long as a host is that is dead?
+    /// Whether the silence has reached the timeout, regardless of the tail.
     pub fn is_silent(&self) -> bool {
         self.good >= claim_wait(self.seen.timing)
     }
 
-    /// Was it overdue when it was last looked at? Who lives and is well has pulsed by then. It
-    /// proves nothing: it is the reason to look again soon.
+    /// Whether a healthy host would have sent a heartbeat by the last read. This proves nothing,
+    /// but is a reason to read again soon.
     pub fn is_overdue(&self) -> bool {
         self.since.since(self.began) > lease(self.seen.timing) / 2
     }
@@ -261,17 +259,16 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_counts_from_the_submission_not_from_the_answer() {
+    fn the_lease_counts_from_submission_not_completion() {
         let mut us = Liveness::new(live());
         let image = attempt(&mut us, 1000, 2);
         assert_eq!(us.written(&image), Some(at(5000)));
     }
 
-    /// The answer of the first attempt is lost, the second one miscompares, and the slot
-    /// holds the first one's image: an observer saw it when it landed, so the lease must not
-    /// count from the second.
+    /// The first attempt lands but its completion is lost, and the second miscompares. An observer
+    /// may have counted silence since the first, so the lease must not count from the second.
     #[test]
-    fn a_lost_answer_counts_from_the_attempt_that_is_found() {
+    fn the_lease_counts_from_the_attempt_that_landed() {
         let mut us = Liveness::new(live());
         let first = attempt(&mut us, 0, 2);
         attempt(&mut us, 8000, 3);
@@ -311,14 +308,14 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_of_a_heartbeat_that_was_overtaken_means_nothing() {
+    fn late_completion_of_a_confirmed_heartbeat_is_ignored() {
         let mut us = Liveness::new(live());
         let first = attempt(&mut us, 0, 2);
         us.found(&first);
         assert_eq!(us.written(&first), None);
     }
 
-    fn watched(seconds: u64) -> Observation {
+    fn silent_for(seconds: u64) -> Observation {
         let mut seen = Observation::first(live(), at(0));
         for second in 1..=seconds {
             seen.look(&live(), at(second * 1000), at(second * 1000 + 1), true);
@@ -327,32 +324,32 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_ripe_after_the_wait_and_not_before() {
-        assert!(!watched(11).is_ripe());
-        assert!(watched(12).is_ripe());
+    fn a_host_is_claimable_only_after_the_silence_timeout() {
+        assert!(!silent_for(11).is_claimable());
+        assert!(silent_for(12).is_claimable());
     }
 
     #[test]
     fn a_heartbeat_ends_the_silence() {
-        let mut seen = watched(11);
+        let mut seen = silent_for(11);
         let mut next = live();
         next.counter += 1;
         seen.look(&next, at(12_000), at(12_001), true);
         assert_eq!(seen.silence(), Duration::ZERO);
     }
 
-    /// The whole group stalls; when the device comes back nobody may claim anybody who has
-    /// not had time to heartbeat.
+    /// After a stall of the whole LUN, every host gets time to send a heartbeat before it is
+    /// claimed.
     #[test]
-    fn a_common_stall_does_not_count_and_needs_a_tail_of_good_looks() {
-        let mut seen = watched(11);
+    fn a_common_stall_is_not_silence_and_restarts_the_tail() {
+        let mut seen = silent_for(11);
         seen.look(&live(), at(31_000), at(31_001), true);
-        assert!(!seen.is_ripe());
+        assert!(!seen.is_claimable());
         seen.look(&live(), at(32_000), at(32_001), true);
         seen.look(&live(), at(33_000), at(33_001), true);
-        assert!(!seen.is_ripe());
+        assert!(!seen.is_claimable());
         seen.look(&live(), at(34_000), at(34_001), true);
-        assert!(seen.is_ripe());
+        assert!(seen.is_claimable());
     }
 
     /// An array with a spike every few seconds must not keep a takeover from ever happening.
@@ -365,11 +362,11 @@ mod tests {
                 seen.look(&live(), at(base + second * 1000), at(base + second * 1000), true);
             }
         }
-        assert!(seen.is_ripe());
+        assert!(seen.is_claimable());
     }
 
     #[test]
-    fn while_our_own_heartbeats_go_badly_nothing_counts() {
+    fn silence_does_not_count_while_our_heartbeats_are_late() {
         let mut seen = Observation::first(live(), at(0));
         for second in 1..=30 {
             seen.look(&live(), at(second * 1000), at(second * 1000), false);

@@ -1,23 +1,22 @@
-//! Which hosts have the volume: our own slot and heartbeats, monitoring the others, taking over the
-//! dead.
+//! Cluster membership: this host's slot and heartbeats, monitoring other hosts, and takeovers.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `liveness` | our own heartbeats, other hosts' silence (R1..R3): pure decisions |
+//! | `liveness` | our lease and the silence of other hosts (R1..R3): pure decisions |
 //! | `claim` | when and how a dead slot is taken over (R4): pure decisions |
-//! | `exit_record` | what the parent of a dead program writes to its slot: pure decisions |
-//! | `slots` | the heartbeat region: slots and doorbells |
-//! | `heartbeat`, `requests` | our own heartbeats; requests to other hosts |
-//! | `monitor` | what is known of other slots |
-//! | `takeover`, `unrecovered` | claim, fence, replay, free; dead hosts that cannot be recovered |
-//! | `blocked` | a host that another one keeps from its heartbeat |
-//! | `join`, `leave` | taking a slot and freeing it |
-//! | `marks`, `alone`, `vacant` | a volume that no host has: freeing a slot, writing it over |
+//! | `exit_record` | the exit record of a dead process: pure decisions |
+//! | `slots` | I/O on the heartbeat region: slots and doorbells |
+//! | `heartbeat`, `requests` | sending heartbeats; sending requests to other hosts |
+//! | `monitor` | the observed state of other slots, and failed recoveries |
+//! | `takeover` | claim, fence, replay, free |
+//! | `blocked` | fencing a process that blocks our heartbeat |
+//! | `join`, `leave` | acquiring and freeing our slot |
+//! | `slotless` | recovery when every slot has a dead host |
+//! | `offline` | excluding all hosts during format and repair |
 //!
-//! Uses the device and the reading of journals. What happens after a takeover (the orphans of the
-//! dead host) is not decided here: `Recovered` tells the layers above.
+//! Depends on the device and on journal replay. The layers above adopt a dead host's orphans when
+//! notified through `Recovered`.
 
-mod alone;
 mod blocked;
 pub mod claim;
 pub mod exit_record;
@@ -25,13 +24,12 @@ mod heartbeat;
 mod join;
 mod leave;
 pub mod liveness;
-mod marks;
 mod monitor;
+mod offline;
 mod requests;
+mod slotless;
 mod slots;
 mod takeover;
-mod unrecovered;
-mod vacant;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,17 +43,16 @@ use crate::env::Instant;
 use crate::lifecycle::Lifecycle;
 use crate::types::MountOptions;
 use liveness::Liveness;
-use monitor::Watch;
-use unrecovered::Unrecovered;
+use monitor::{MonitoredSlot, Unrecovered};
 
 pub use join::Unfit;
+pub use offline::keep_hosts_out;
 pub use slots::Region;
-pub use vacant::keep_hosts_out;
 
 /// The slot number of a host that has none yet.
 const NO_SLOT: SlotNo = SlotNo(u32::MAX);
 
-/// What our heartbeats say.
+/// The variable contents of our heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Intent {
     /// Joining or live.
@@ -64,55 +61,54 @@ pub struct Intent {
     pub journal: Option<BlockNo>,
 }
 
-/// Told when a dead host was recovered and its slot is free.
+/// Notified when a dead host has been recovered and its slot is free.
 pub trait Recovered {
     /// The journal of the dead host, its slot, and the incarnation that the slot has now.
     fn recovered(&self, journal: BlockNo, slot: SlotNo, incarnation: u64);
 }
 
-/// This host among the hosts of a volume.
+/// This host's membership of a volume.
 pub struct Membership {
     device: Rc<Device>,
     lifecycle: Rc<Lifecycle>,
     sb: Rc<Superblock>,
     options: Rc<MountOptions>,
-    above: Weak<dyn Recovered>,
+    listener: Weak<dyn Recovered>,
     /// The heartbeat region.
     pub region: Region,
     me: Cell<Holder>,
     live: RefCell<Option<Liveness>>,
-    /// What our heartbeats are to say.
+    /// The contents of the next heartbeat.
     pub intent: Cell<Intent>,
-    /// A heartbeat is to be sent at once.
+    /// Triggers an immediate heartbeat.
     pub heartbeat_now: Notify,
-    pulsed: Notify,
-    /// When a write last proved that this host could send heartbeats: one, or a write in its place.
-    pulsed_at: Cell<Instant>,
-    /// Held while heartbeats are under way.
-    pulsing: Mutex<()>,
+    heartbeat_done: Notify,
+    /// The time of the last successful heartbeat, or of the probe write that replaces a blocked
+    /// one.
+    last_heartbeat: Cell<Instant>,
+    /// Held by the heartbeat loop.
+    heartbeat_running: Mutex<()>,
     was_open: Cell<bool>,
-    /// Rises with the work of this host.
+    /// Progress counter, published in heartbeats.
     pub progress: Cell<u64>,
     /// This host has a journal of its own.
     pub has_journal: Cell<bool>,
-    /// The incarnation that each slot was seen to have reached, and the count of `lives_learned`
-    /// then.
+    /// The highest incarnation seen in each slot, and the value of `incarnation_epoch` at the time.
     known: RefCell<BTreeMap<SlotNo, (u64, u64)>>,
-    /// How often one of them has risen.
+    /// Incremented whenever a known incarnation rises.
     pub lives_learned: Cell<u64>,
-    watches: RefCell<BTreeMap<SlotNo, Watch>>,
+    monitored: RefCell<BTreeMap<SlotNo, MonitoredSlot>>,
     /// Dead hosts that this one could not recover.
     unrecovered: RefCell<BTreeMap<Holder, Unrecovered>>,
-    /// Pieces of dead hosts' journals that this one has read, and images that it has dealt with: a
-    /// replay that goes on does not hang.
-    replayed: Cell<u64>,
-    /// The replay under way has begun to write.
-    is_placing: Cell<bool>,
+    /// Journal chunks read plus images processed; distinguishes a slow replay from a hung one.
+    replay_progress: Cell<u64>,
+    /// The current replay has started writing.
+    replay_is_writing: Cell<bool>,
     /// Slots whose heartbeat cannot be decoded, and since when.
     damaged: RefCell<BTreeMap<SlotNo, Instant>>,
     /// Held during a takeover.
     pub recovering: Mutex<()>,
-    /// This host cannot send heartbeats, and looks for the one that is in its way.
+    /// Held while searching for the process that blocks our heartbeat.
     unblocking: Mutex<()>,
 }
 
@@ -123,32 +119,32 @@ impl Membership {
         lifecycle: &Rc<Lifecycle>,
         sb: &Rc<Superblock>,
         options: &Rc<MountOptions>,
-        above: Weak<dyn Recovered>,
+        listener: Weak<dyn Recovered>,
     ) -> Membership {
         Membership {
             device: device.clone(),
             lifecycle: lifecycle.clone(),
             sb: sb.clone(),
             options: options.clone(),
-            above,
+            listener,
             region: Region { volume: sb.volume, geometry: sb.geometry() },
             me: Cell::new(Holder { slot: NO_SLOT, incarnation: Incarnation(0) }),
             live: RefCell::new(None),
             intent: Cell::new(Intent { state: HeartbeatState::Joining, journal: None }),
             heartbeat_now: Notify::new(),
-            pulsed: Notify::new(),
+            heartbeat_done: Notify::new(),
             // No heartbeat without a slot.
-            pulsed_at: Cell::new(Instant::FAR),
-            pulsing: Mutex::new(()),
+            last_heartbeat: Cell::new(Instant::FAR),
+            heartbeat_running: Mutex::new(()),
             was_open: Cell::new(true),
             progress: Cell::new(0),
             has_journal: Cell::new(false),
             known: RefCell::default(),
             lives_learned: Cell::new(0),
-            watches: RefCell::default(),
+            monitored: RefCell::default(),
             unrecovered: RefCell::default(),
-            replayed: Cell::new(0),
-            is_placing: Cell::new(false),
+            replay_progress: Cell::new(0),
+            replay_is_writing: Cell::new(false),
             damaged: RefCell::default(),
             recovering: Mutex::new(()),
             unblocking: Mutex::new(()),
@@ -160,7 +156,7 @@ impl Membership {
         self.me.get().slot
     }
 
-    /// This mount's slot and the number of its life.
+    /// This mount's slot and incarnation.
     pub fn me(&self) -> Holder {
         self.me.get()
     }
@@ -177,7 +173,7 @@ impl Membership {
             (*reached, *learned) = (incarnation, self.lives_learned.get());
         }
         let now = *reached;
-        // Who was recovered is of no concern any more.
+        // Forget failures for incarnations that have since been recovered.
         let mut unrecovered = self.unrecovered.borrow_mut();
         unrecovered.retain(|dead, _| dead.slot != slot || dead.incarnation.0 >= now);
     }
@@ -186,7 +182,7 @@ impl Membership {
         self.known.borrow().get(&slot).map(|(reached, _)| *reached)
     }
 
-    /// Did this host learn that a life in this slot was over when `lives_learned` was beyond that?
+    /// Whether the known incarnation of `slot` has risen since the given epoch.
     pub(crate) fn learned_since(&self, slot: SlotNo, lives_learned: u64) -> bool {
         self.known.borrow().get(&slot).is_some_and(|(_, learned)| *learned > lives_learned)
     }

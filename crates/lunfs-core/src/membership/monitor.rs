@@ -1,5 +1,5 @@
-//! Monitoring other slots: whether a host is alive there, and the evidence if it is not.
-//! takeover.rs acts on it.
+//! The observed state of other slots: the evidence on which takeover.rs acts, and the recoveries
+//! that failed. Nothing here writes or fences.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -8,58 +8,57 @@ use futures_util::future::join_all;
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
 use super::Membership;
-use super::claim::{Evidence, is_claimer_over};
+use super::claim::{CLAIM_DEADLINE, Evidence, Retry, holder_of, is_claimer_over, is_due};
 use super::liveness::{Observation, claim_wait};
-use super::slots::is_run;
-use super::takeover::CLAIM_DEADLINE;
+use super::slots::is_running;
 use crate::env::{Instant, ProcessState};
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::types::Identity;
 
-/// Pause between two looks at a slot that somebody waits for.
-const LOOK: Duration = Duration::from_millis(150);
+/// Poll interval for a slot that an operation is waiting for.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// What this host watches of another slot.
-pub struct Watch {
+/// The observed state of another slot.
+pub struct MonitoredSlot {
     observation: Observation,
-    looked: Instant,
+    last_read: Instant,
     gone_since: Option<Instant>,
 }
 
-impl Watch {
-    /// Should this host have pulsed again?
+impl MonitoredSlot {
+    /// Whether the host has missed a heartbeat.
     fn is_overdue(&self) -> bool {
-        is_run(self.observation.seen()) && self.observation.is_overdue()
+        is_running(self.observation.seen()) && self.observation.is_overdue()
     }
 }
 
 impl Membership {
     /// Is it time to read this slot again?
     pub(crate) fn is_read_due(&self, slot: SlotNo) -> bool {
-        let watches = self.watches.borrow();
-        watches.get(&slot).is_none_or(|w| self.device.now().since(w.looked) >= LOOK)
+        let monitored = self.monitored.borrow();
+        monitored.get(&slot).is_none_or(|w| self.device.now().since(w.last_read) >= POLL_INTERVAL)
     }
 
     /// Good time for which a watched slot has been silent.
     pub(crate) fn silence_of(&self, slot: SlotNo) -> Option<Duration> {
-        self.watches.borrow().get(&slot).map(|w| w.observation.silence())
+        self.monitored.borrow().get(&slot).map(|w| w.observation.silence())
     }
 
-    /// Hosts that were overdue when they were last looked at. Silence counts only between looks
-    /// that are close to each other.
+    /// The slots that were overdue at their last read. They need frequent reads, since silence only
+    /// counts between closely spaced ones.
     pub(crate) fn overdue(&self) -> Vec<SlotNo> {
-        let watches = self.watches.borrow();
-        let overdue = watches.iter().filter(|(_, watch)| watch.is_overdue());
+        let monitored = self.monitored.borrow();
+        let overdue = monitored.iter().filter(|(_, peer)| peer.is_overdue());
         overdue.map(|(slot, _)| *slot).collect()
     }
 
-    /// The heartbeat that was read there last.
+    /// The last heartbeat read from a slot.
     pub(crate) fn last_seen(&self, slot: SlotNo) -> Option<Heartbeat> {
-        self.watches.borrow().get(&slot).map(|w| w.observation.seen().clone())
+        self.monitored.borrow().get(&slot).map(|w| w.observation.seen().clone())
     }
 
-    /// Takes note of a slot whose heartbeat cannot be decoded. It is neither free nor live: nobody may
-    /// guess whether its host lives, or which life it was.
+    /// Records that a heartbeat cannot be decoded. The slot is neither free nor live: its state and
+    /// incarnation must not be guessed.
     pub(crate) fn note_damaged(&self, slot: SlotNo) {
         let now = self.device.now();
         if let Entry::Vacant(unknown) = self.damaged.borrow_mut().entry(slot) {
@@ -68,24 +67,24 @@ impl Membership {
                 event = "slot_damaged",
                 slot = slot.0,
                 at = self.geometry().slot_offset(slot),
-                "the pulse of this slot is damaged: nobody can tell whether its host lives, so \
-                 what it had locked stays locked; unmount everywhere and run `lunfs check --repair`"
+                "the heartbeat of this slot is damaged: the state of its host is unknown, so its \
+                 locks stay held; unmount everywhere and run `lunfs check --repair`"
             );
         }
     }
 
-    /// Has this slot been damaged for so long that nobody is about to mend it? A host that lives
-    /// does not write over it; one that was read in a bad moment has pulsed since.
+    /// Whether a slot is persistently damaged. A live host does not overwrite real damage, and a
+    /// transient misread would have cleared by now.
     pub(crate) fn is_damaged(&self, slot: SlotNo) -> bool {
         let since = self.damaged.borrow().get(&slot).copied();
         since.is_some_and(|since| self.device.now().since(since) > claim_wait(self.sb.timing))
     }
 
-    /// The damaged slot because of which nobody can recover this one: its own, its claimer's, or
-    /// that of whoever claimed the claimer's.
+    /// The damaged slot that prevents the recovery of `slot`: itself, or one in its chain of
+    /// claimers.
     pub(crate) fn damaged_before(&self, slot: SlotNo) -> Option<SlotNo> {
-        let watches = self.watches.borrow();
-        let claimer = |slot| watches.get(&slot)?.observation.seen().claimer;
+        let monitored = self.monitored.borrow();
+        let claimer = |slot| monitored.get(&slot)?.observation.seen().claimer;
         let (mut seen, mut next) = (Vec::new(), Some(slot));
         while let Some(slot) = next.filter(|slot| !seen.contains(slot)) {
             if self.is_damaged(slot) {
@@ -97,59 +96,38 @@ impl Membership {
         None
     }
 
-    /// Is the program that wrote this heartbeat gone, with all its writes? A mark of life speaks only
-    /// for programs of this boot of this machine.
+    /// Whether the process of this heartbeat is gone and its writes have drained. Liveness locks
+    /// only cover processes of the current boot of this machine.
     pub(crate) fn is_proven_gone(&self, heartbeat: &Heartbeat) -> bool {
         heartbeat.boot == self.options.identity.boot
             && self.device.env.fence.process_state(heartbeat.slot) == ProcessState::Gone
     }
 
-    /// Is this life over, and all that it had locked free?
-    pub(crate) fn is_over(&self, life: Holder) -> bool {
-        self.known_incarnation(life.slot).is_some_and(|reached| reached > life.incarnation.0)
+    /// Whether this incarnation has ended, which makes its locks stale.
+    pub(crate) fn is_over(&self, host: Holder) -> bool {
+        self.known_incarnation(host.slot).is_some_and(|reached| reached > host.incarnation.0)
     }
 
-    /// Does a life go on? Who has just lost his power looks like one that lives. So the answer
-    /// waits while his slot is silent, until he heartbeats or was recovered, but not for ever.
-    pub(crate) async fn confirm_alive(&self, life: Holder) -> Result<bool> {
-        let end = self.device.now() + 2 * claim_wait(self.sb.timing);
-        while !self.is_over(life) {
-            self.recover_if_dead(life.slot).await?;
-            if self.is_over(life) {
-                break;
-            }
-            let is_known = self.is_unrecovered(life) || !self.may_be_dead(life.slot);
-            if is_known || self.device.now() >= end {
-                return Ok(true);
-            }
-            self.device.sleep(LOOK).await;
-        }
-        Ok(false)
-    }
-
-    /// Does what was last seen of a slot speak for the death of its host? Of a damaged one nobody
-    /// will know soon.
-    fn may_be_dead(&self, slot: SlotNo) -> bool {
-        let watches = self.watches.borrow();
-        let Some(watch) = watches.get(&slot) else { return false };
-        let is_given_up = matches!(
-            watch.observation.seen().state,
-            HeartbeatState::Dead | HeartbeatState::Claimed
-        );
-        (is_given_up || watch.gone_since.is_some() || watch.is_overdue())
+    /// Whether the last read suggests that the host is dead. `false` for a damaged slot, where
+    /// waiting would not help.
+    pub(super) fn may_be_dead(&self, slot: SlotNo) -> bool {
+        let monitored = self.monitored.borrow();
+        let Some(peer) = monitored.get(&slot) else { return false };
+        let is_declared_dead =
+            matches!(peer.observation.seen().state, HeartbeatState::Dead | HeartbeatState::Claimed);
+        (is_declared_dead || peer.gone_since.is_some() || peer.is_overdue())
             && !self.damaged.borrow().contains_key(&slot)
     }
 
-    /// Has somebody had a claim of that life for longer than a takeover may take that gets nowhere?
-    /// He may keep it for as long as he lives.
-    pub(crate) fn is_claimed_for_long(&self, dead: Holder) -> bool {
+    /// Whether a claim on `dead` has outlasted the takeover deadline, and so may be a kept claim.
+    pub(crate) fn is_claim_stuck(&self, dead: Holder) -> bool {
         self.is_claimed_for(dead, CLAIM_DEADLINE)
     }
 
-    /// Has somebody had a claim of that life for longer than this?
+    /// Whether a claim on `dead` has been observed for longer than `time`.
     pub(crate) fn is_claimed_for(&self, dead: Holder, time: Duration) -> bool {
-        let watches = self.watches.borrow();
-        watches.get(&dead.slot).map(|watch| &watch.observation).is_some_and(|observed| {
+        let monitored = self.monitored.borrow();
+        monitored.get(&dead.slot).map(|peer| &peer.observation).is_some_and(|observed| {
             let seen = observed.seen();
             seen.incarnation == dead.incarnation
                 && seen.state == HeartbeatState::Claimed
@@ -157,37 +135,37 @@ impl Membership {
         })
     }
 
-    /// Has this very heartbeat been there for as long as that of a dead host?
+    /// Whether exactly this heartbeat has been unchanged for the silence timeout.
     pub(crate) fn is_silent(&self, heartbeat: &Heartbeat) -> bool {
-        let watches = self.watches.borrow();
-        let watch =
-            watches.get(&heartbeat.slot).filter(|watch| watch.observation.seen() == heartbeat);
-        watch.is_some_and(|watch| watch.observation.is_silent())
+        let monitored = self.monitored.borrow();
+        let peer =
+            monitored.get(&heartbeat.slot).filter(|peer| peer.observation.seen() == heartbeat);
+        peer.is_some_and(|peer| peer.observation.is_silent())
     }
 
-    /// How this host names its machine in its slot. Hosts of version 3d66919 fence and recover on a
-    /// device only hosts that name the plain machine id. Where one of them is live on this machine,
-    /// its own slot shows that id already.
-    pub(crate) fn machine_shown(&self) -> [u8; 16] {
-        let who = &self.options.identity;
-        let watches = self.watches.borrow();
-        let mut seen = watches.values().map(|watch| watch.observation.seen());
-        if seen.any(|heartbeat| is_older_neighbour(heartbeat, who)) {
-            who.machine_id
+    /// The machine identity to publish in our slot. On a block device, version 3d66919 fences and
+    /// recovers only hosts that publish the plain machine id. If such a host is live on this
+    /// machine, its slot already discloses that id.
+    pub(crate) fn published_machine(&self) -> [u8; 16] {
+        let identity = &self.options.identity;
+        let monitored = self.monitored.borrow();
+        let mut seen = monitored.values().map(|peer| peer.observation.seen());
+        if seen.any(|heartbeat| is_local_legacy_host(heartbeat, identity)) {
+            identity.machine_id
         } else {
-            who.machine_on(self.sb.volume)
+            identity.machine_on(self.sb.volume)
         }
     }
 
-    /// This host has a slot, and heartbeats from now on.
+    /// Records that this host has a slot and now sends heartbeats.
     pub(crate) fn begin_heartbeats(&self, now: Instant) {
-        self.pulsed_at.set(now);
-        let mut watches = self.watches.borrow_mut();
-        watches.remove(&self.slot());
-        watches.values_mut().for_each(|watch| watch.observation.begin_tail());
+        self.last_heartbeat.set(now);
+        let mut monitored = self.monitored.borrow_mut();
+        monitored.remove(&self.slot());
+        monitored.values_mut().for_each(|peer| peer.observation.restart_tail());
     }
 
-    /// Takes note of a heartbeat that was read.
+    /// Records a heartbeat that was read.
     pub(crate) fn observe(&self, heartbeat: &Heartbeat, submitted: Instant) {
         self.note_incarnation(heartbeat.slot, heartbeat.incarnation.0);
         self.damaged.borrow_mut().remove(&heartbeat.slot);
@@ -195,31 +173,34 @@ impl Membership {
             return;
         }
         let now = self.device.now();
-        let well = self.are_heartbeats_well();
+        let timely = self.are_heartbeats_timely();
         let gone = self.is_proven_gone(heartbeat);
-        let mut watches = self.watches.borrow_mut();
-        match watches.get_mut(&heartbeat.slot) {
-            Some(watch) => {
-                let seen = watch.observation.seen();
-                let new_life = seen.incarnation != heartbeat.incarnation;
-                if is_run(heartbeat) && seen != heartbeat {
-                    self.note_pulsing(heartbeat);
+        let mut monitored = self.monitored.borrow_mut();
+        match monitored.get_mut(&heartbeat.slot) {
+            Some(peer) => {
+                let seen = peer.observation.seen();
+                let is_new_incarnation = seen.incarnation != heartbeat.incarnation;
+                if is_running(heartbeat) && seen != heartbeat {
+                    self.note_alive(heartbeat);
                 }
-                watch.observation.look(heartbeat, submitted, now, well);
-                if watch.is_overdue() && self.is_blocked(heartbeat) {
-                    // It may run, and has to have the time to heartbeat once nobody blocks it.
-                    watch.observation.begin_tail();
+                peer.observation.look(heartbeat, submitted, now, timely);
+                if peer.is_overdue() && self.is_blocked(heartbeat) {
+                    // The host may be healthy, and needs time for a heartbeat once it is unblocked.
+                    peer.observation.restart_tail();
                 }
-                watch.looked = now;
-                watch.gone_since =
-                    if gone { watch.gone_since.filter(|_| !new_life).or(Some(now)) } else { None };
+                peer.last_read = now;
+                peer.gone_since = if gone {
+                    peer.gone_since.filter(|_| !is_new_incarnation).or(Some(now))
+                } else {
+                    None
+                };
             }
             None => {
-                watches.insert(
+                monitored.insert(
                     heartbeat.slot,
-                    Watch {
+                    MonitoredSlot {
                         observation: Observation::first(heartbeat.clone(), now),
-                        looked: now,
+                        last_read: now,
                         gone_since: gone.then_some(now),
                     },
                 );
@@ -228,19 +209,19 @@ impl Membership {
     }
 
     pub(crate) fn evidence(&self, heartbeat: &Heartbeat) -> Evidence {
-        let watches = self.watches.borrow();
-        let watch = watches.get(&heartbeat.slot);
+        let monitored = self.monitored.borrow();
+        let peer = monitored.get(&heartbeat.slot);
         Evidence {
-            gone: watch.and_then(|w| w.gone_since).map(|since| self.device.now().since(since)),
-            silent: watch
-                .is_some_and(|w| w.observation.is_ripe() && w.observation.seen() == heartbeat),
+            gone: peer.and_then(|w| w.gone_since).map(|since| self.device.now().since(since)),
+            silent: peer
+                .is_some_and(|w| w.observation.is_claimable() && w.observation.seen() == heartbeat),
             claimer_over: heartbeat
                 .claimer
                 .is_some_and(|c| is_claimer_over(c, self.me(), self.known_incarnation(c.slot))),
         }
     }
 
-    /// The live hosts but this one.
+    /// All other hosts in state `Live`.
     pub(crate) async fn other_hosts(&self) -> Result<Vec<Holder>> {
         let seen =
             self.region.scan(&self.device).await?.into_iter().filter_map(|seen| seen.heartbeat);
@@ -252,40 +233,125 @@ impl Membership {
             .collect())
     }
 
-    /// The other hosts whose programs may be alive. One that joins later finds no name of what was
-    /// deleted before.
+    /// All other hosts whose processes may be alive. A host that joins later cannot find a file
+    /// that was unlinked before.
     pub(crate) async fn living_hosts(&self) -> Result<Vec<Holder>> {
         let slots = (0..self.sb.slot_count).map(SlotNo).filter(|slot| *slot != self.slot());
-        let marked =
+        let locked =
             slots.filter(|slot| self.device.env.fence.process_state(*slot) != ProcessState::Gone);
         let mut hosts = Vec::new();
-        for seen in join_all(marked.map(|slot| self.region.heartbeat(&self.device, slot))).await {
+        for seen in join_all(locked.map(|slot| self.region.heartbeat(&self.device, slot))).await {
             let heartbeat = seen?;
-            if is_run(&heartbeat) && !self.is_proven_gone(&heartbeat) {
+            if is_running(&heartbeat) && !self.is_proven_gone(&heartbeat) {
                 hosts.push(Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation });
             }
         }
         Ok(hosts)
     }
 
-    /// Was this volume ever mounted in this incarnation of a slot? A copy that was made before was
-    /// not, whatever else it shares with its original.
-    pub fn has_had_incarnation(&self, life: Holder) -> bool {
-        let reached = self.known_incarnation(life.slot).unwrap_or(0);
+    /// Whether this volume was ever mounted by the given incarnation. `false` on a copy taken
+    /// earlier.
+    pub fn has_had_incarnation(&self, host: Holder) -> bool {
+        let reached = self.known_incarnation(host.slot).unwrap_or(0);
         // The next host in a free slot takes the incarnation that is written there.
         let is_taken = || {
-            self.last_seen(life.slot)
+            self.last_seen(host.slot)
                 .is_some_and(|heartbeat| heartbeat.state != HeartbeatState::Free)
         };
-        reached > life.incarnation.0
-            || (reached == life.incarnation.0 && life != self.me() && is_taken())
+        reached > host.incarnation.0
+            || (reached == host.incarnation.0 && host != self.me() && is_taken())
     }
 }
 
-/// Is there a host of version 3d66919 on our machine? Later versions set `program_only` while they
-/// live: two of them that show the plain machine id would else take each other for older ones, and
-/// show it for good.
-fn is_older_neighbour(heartbeat: &Heartbeat, who: &Identity) -> bool {
-    let is_here = heartbeat.boot == who.boot && heartbeat.machine == who.machine_id;
-    who.machine_id != [0; 16] && is_here && is_run(heartbeat) && !heartbeat.program_only
+/// Whether this is a host of version 3d66919 on our machine. Later versions set `program_only`
+/// while alive; otherwise two of them that publish the plain machine id would mistake each other
+/// for old hosts and publish it permanently.
+fn is_local_legacy_host(heartbeat: &Heartbeat, identity: &Identity) -> bool {
+    let is_here = heartbeat.boot == identity.boot && heartbeat.machine == identity.machine_id;
+    identity.machine_id != [0; 16] && is_here && is_running(heartbeat) && !heartbeat.program_only
+}
+
+/// A failed recovery. It is retried after a pause. Once it has been failing for the silence
+/// timeout, a waiting operation triggers an early retry and gets the error if that fails too.
+pub(crate) struct Unrecovered {
+    retry: Retry,
+    /// The times of the first and the last failure.
+    since: Instant,
+    last: Instant,
+    why: Error,
+}
+
+/// Pause between retries while an operation is waiting.
+const WAITER_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+impl Unrecovered {
+    /// The error for an operation that has waited since `began`, if it should give up. The fault
+    /// may have been fixed since the last attempt, so a retry is scheduled first.
+    fn obstacle(&mut self, began: Instant, now: Instant, timeout: Duration) -> Option<Error> {
+        if now.since(self.since) < timeout {
+            return None;
+        }
+        match &mut self.retry {
+            Retry::At(at) if self.last < began => {
+                *at = (*at).min(self.last + WAITER_RETRY_PAUSE);
+                None
+            }
+            Retry::At(_) | Retry::ClaimKept => Some(self.why.clone()),
+        }
+    }
+}
+
+impl Membership {
+    /// Whether the recovery of this host may be attempted now.
+    pub(crate) fn is_due(&self, heartbeat: &Heartbeat) -> bool {
+        let unrecovered = self.unrecovered.borrow();
+        is_due(unrecovered.get(&holder_of(heartbeat)).map(|failed| failed.retry), self.device.now())
+    }
+
+    /// Records a failed recovery, to be retried after `pause`.
+    pub(crate) fn note_unrecovered(&self, dead: &Heartbeat, pause: Duration, why: Error) {
+        self.note_failure(dead, Retry::At(self.device.now() + pause), why);
+    }
+
+    /// Records a failed recovery.
+    pub(super) fn note_failure(&self, dead: &Heartbeat, retry: Retry, why: Error) {
+        let now = self.device.now();
+        let mut unrecovered = self.unrecovered.borrow_mut();
+        let since = unrecovered.get(&holder_of(dead)).map_or(now, |before| before.since);
+        let failed = Unrecovered { retry, since, last: now, why };
+        let _ = unrecovered.insert(holder_of(dead), failed);
+    }
+
+    /// Forgets the failed fence of a host that has resumed its heartbeats. A kept claim remains.
+    pub(crate) fn note_alive(&self, heartbeat: &Heartbeat) {
+        let host = holder_of(heartbeat);
+        let mut unrecovered = self.unrecovered.borrow_mut();
+        unrecovered.retain(|of, failed| *of != host || failed.retry == Retry::ClaimKept);
+    }
+
+    /// Whether this host failed to recover `dead`, or another host's takeover appears stuck.
+    pub(crate) fn is_unrecovered(&self, dead: Holder) -> bool {
+        self.unrecovered.borrow().contains_key(&dead) || self.is_claim_stuck(dead)
+    }
+
+    /// The error for an operation that has waited for a lock of `holder` since `began`. `None`:
+    /// keep waiting, the holder is alive or may still be recovered.
+    pub(crate) fn obstacle(&self, holder: Holder, began: Instant) -> Option<Error> {
+        if let Some(failed) = self.unrecovered.borrow_mut().get_mut(&holder) {
+            return failed.obstacle(began, self.device.now(), claim_wait(self.sb.timing));
+        }
+        // Allow two deadlines: the other host's takeover may have restarted.
+        self.is_claimed_for(holder, 2 * CLAIM_DEADLINE).then(|| {
+            let why = "the host that recovers it is not finishing; find it with `lunfs hosts`, \
+                       check its log and its storage, then unmount it";
+            Error::new(Kind::Io, why)
+        })
+    }
+
+    /// A slot whose claim this host keeps.
+    pub(crate) fn kept_claim(&self) -> Option<SlotNo> {
+        let unrecovered = self.unrecovered.borrow();
+        let kept = unrecovered.iter().find(|(_, failed)| failed.retry == Retry::ClaimKept);
+        kept.map(|(dead, _)| dead.slot)
+    }
 }

@@ -1,4 +1,4 @@
-//! Requests to other hosts: entries of their doorbells.
+//! Sends requests to other hosts through their doorbells.
 
 use lunfs_format::{BellState, BlockNo, Doorbell, Holder, Request};
 
@@ -6,8 +6,8 @@ use crate::error::{Error, Result};
 use crate::membership::Membership;
 
 impl Membership {
-    /// Rings for locks at their holder; `false`: the doorbell is full. A full or lost one is tried
-    /// again by the caller.
+    /// Sends a request for `locks` to their holder. `false`: the doorbell is full. The caller
+    /// retries in that case, and if the request is lost.
     pub(crate) async fn ring(
         &self,
         holder: Holder,
@@ -17,14 +17,14 @@ impl Membership {
         Ok(self.ring_at(holder, locks, request).await?.is_some())
     }
 
-    /// The same; returns the entry in which the request waits.
+    /// Like `ring`, but returns the doorbell entry used.
     pub(crate) async fn ring_at(
         &self,
         holder: Holder,
         locks: &[BlockNo],
         request: Request,
     ) -> Result<Option<(u32, Doorbell)>> {
-        // Who asks for no lock has seen the slot itself.
+        // Without locks, the holder was read from the slot table and is in range.
         if let Some(block) = locks.first().filter(|_| holder.slot.0 >= self.sb.slot_count) {
             let (slot, count) = (holder.slot, self.sb.slot_count);
             return Err(Error::damaged(

@@ -18,7 +18,7 @@ use crate::error::{Error, Kind, Result};
 
 /// Slots read at once by a scan.
 const SCAN: u32 = 64;
-/// How long a change of a dead host's slot or of a doorbell is tried: others wait meanwhile.
+/// Retry limit for writes to a dead host's slot or a doorbell, which block other work.
 const SWAP_MAX: Duration = Duration::from_secs(2);
 
 /// A slot as it was read.
@@ -26,7 +26,7 @@ const SWAP_MAX: Duration = Duration::from_secs(2);
 pub struct Seen {
     /// Which slot.
     pub slot: SlotNo,
-    /// Its heartbeat; `None`: corrupt, neither free nor live, nobody may guess.
+    /// Its heartbeat. `None`: damaged or unreadable, so neither free nor live.
     pub heartbeat: Option<Heartbeat>,
 }
 
@@ -35,7 +35,7 @@ pub struct Seen {
 pub struct Region {
     /// The volume.
     pub volume: VolumeId,
-    /// Where things lie.
+    /// The layout of the volume.
     pub geometry: Geometry,
 }
 
@@ -54,7 +54,7 @@ impl Region {
         Ok(self.decode(slot, &bytes))
     }
 
-    /// Reads a heartbeat that must be readable.
+    /// Reads a heartbeat; a damaged one is an error.
     pub async fn heartbeat(&self, device: &Device, slot: SlotNo) -> Result<Heartbeat> {
         self.read(device, slot).await?.heartbeat.ok_or_else(|| {
             let at = BlockNo(self.geometry.slot_offset(slot) / BLOCK as u64);
@@ -102,8 +102,8 @@ impl Region {
             .collect())
     }
 
-    /// The same slots one by one, of which not all can be read: one bad block must not keep
-    /// everybody from seeing the others. `error` is why, if none can be read.
+    /// Reads the slots one by one, so that one bad block does not hide the others. Returns `error`
+    /// if none is readable.
     async fn read_each(
         &self,
         device: &Device,
@@ -146,8 +146,8 @@ impl Region {
         self.swap_until(device, (expect, new), Instant::FAR).await
     }
 
-    /// The same of a slot that nobody may be able to write, tried for a while only. `None`: it
-    /// cannot be written now, but the change may land later.
+    /// Like `swap`, with a time limit. `None`: the slot cannot be written now, but the change may
+    /// land later.
     pub async fn try_swap(
         &self,
         device: &Device,
@@ -192,12 +192,12 @@ impl Region {
         Ok(None)
     }
 
-    /// Replaces one doorbell entry. `false`: another host was faster, or it cannot be written now;
-    /// should it land later, its host is asked once more for what it has given.
+    /// Replaces one doorbell entry. `false`: another host was faster, or the entry cannot be
+    /// written now. A late landing only repeats a request.
     ///
-    /// Where the storage writes the whole slot for it, a write that fails could put back an earlier
-    /// heartbeat. So this program keeps the lock of that unit, and has to end for the host of that slot
-    /// to heartbeat again.
+    /// If the write unit covers the whole slot, a failed write could restore an old heartbeat. This
+    /// process then keeps the unit locked, and must exit before that slot's host can send
+    /// heartbeats again.
     pub async fn swap_bell(
         &self,
         device: &Device,
@@ -219,20 +219,20 @@ impl Region {
         }
     }
 
-    /// The bytes of all slots.
+    /// The byte range of all slots.
     pub fn bytes(&self) -> Range<u64> {
         let start = self.geometry.slot_offset(SlotNo(0));
         start..start + self.geometry.slot_len() as u64 * u64::from(self.geometry.slot_count)
     }
 }
 
-/// Does somebody run this slot, or did when that was written?
-pub fn is_run(heartbeat: &Heartbeat) -> bool {
+/// Whether the heartbeat was written by a joining or live host.
+pub fn is_running(heartbeat: &Heartbeat) -> bool {
     matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live)
 }
 
-/// May a host of this name and boot join beside these, of which each may live? The reason if not.
-pub fn may_join(alive: &[&Heartbeat], name: &str, boot: [u8; 16]) -> Option<String> {
+/// The reason, if any, why a host with this name and boot id conflicts with the hosts in `alive`.
+pub fn join_conflict(alive: &[&Heartbeat], name: &str, boot: [u8; 16]) -> Option<String> {
     for heartbeat in alive {
         let Heartbeat { slot, name: other, .. } = heartbeat;
         if heartbeat.boot != boot {

@@ -1,19 +1,12 @@
-//! Taking over a dead slot: claim, fence, replay, flush, free (R4), as claim.rs decides.
-//!
-//! ```text
-//!   Live/Joining --silent or gone--> [fence if silent] --> Claimed(by us) --> fence --> replay
-//!      |                                                      |                          |
-//!      +--exit record--> Dead ----------------------------------+      error: Dead <-------+
-//!                                                                                        |
-//!                                            Free, incarnation + 1 <------- flush -------+
-//! ```
+//! Takes over a dead host: claim, fence, flush, replay, flush, free (R4). claim.rs has the states
+//! and decisions, monitor.rs the evidence. The functions follow in call order.
 //!
 //! Invariants:
-//! - Nothing is replayed before the fence is confirmed after the claim.
-//! - A claim is handed back only after every replay write of ours was answered; a claimer
-//!   that overran its deadline stops instead.
-//! - A replay write that failed may land later. Its claim is never handed back nor tried again by
-//!   the claimer: it ends with the claimer's life, and whoever comes next fences the claimer first.
+//! - Replay starts only after a fence that was confirmed after the claim.
+//! - A claim is handed back only after all its replay writes have completed. A replay that overruns
+//!   its deadline while writing counts as a failed write.
+//! - A failed replay write may land later, so its claim is neither handed back nor retried. It ends
+//!   with the claimer's incarnation, and the next host fences the claimer first.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -25,28 +18,107 @@ use lunfs_format::{
 
 use super::Membership;
 use super::claim::{
-    End, STEPS, Step, Verdict, Worked, claimed, end, freed, handed_back, is_due, is_handed_on,
-    is_inherited, judge,
+    CLAIM_DEADLINE, ClaimEnd, Retry, STEPS, Step, StepsOutcome, Verdict, claimed, decide_takeover,
+    end, freed, handed_back, holder_of, is_handed_on, is_inherited,
 };
+use super::monitor::POLL_INTERVAL;
 use super::slots::Seen;
-use crate::device::{Settled, Unended};
+use crate::device::{CancelGuard, Settled};
 use crate::env::{FenceError, IoFuture, ProcessState};
 use crate::error::{Error, Kind, Result};
-use crate::journal::replay::{self, Place, Replayed, Unapplied};
+use crate::journal::headers::JournalLocation;
+use crate::journal::replay::{self, ReplayError, ReplayStats};
 use crate::membership::liveness::{claim_wait, interval};
 
-/// A takeover that gets nowhere for longer makes its host stop.
-pub(crate) const CLAIM_DEADLINE: Duration = Duration::from_secs(60);
 /// Pause after a fence that was not confirmed.
 const FENCE_PAUSE: Duration = Duration::from_secs(2);
-/// The same where it takes somebody else to help.
+/// Pause after a failure that needs an administrator.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
 
 /// Slots read by each scan for overdue hosts.
 const SCAN: u32 = 64;
 
 impl Membership {
-    /// Reads a slot, draws conclusions, and recovers it if it is dead.
+    /// Reads the given slots and all overdue ones, and takes over dead hosts.
+    pub(crate) async fn scan_and_recover(&self, first: SlotNo, count: u32) -> Result<()> {
+        let submitted = self.device.now();
+        let seen = if count > SCAN {
+            self.region.scan(&self.device).await?
+        } else {
+            let around = first.0..first.0.saturating_add(count);
+            let overdue = self.overdue().into_iter().filter(|slot| !around.contains(&slot.0));
+            let overdue = join_all(overdue.map(|slot| self.region.read(&self.device, slot)));
+            let around = self.region.read_range(&self.device, first, count);
+            let (around, overdue) = join(around, overdue).await;
+            // An unreadable overdue slot adds no evidence.
+            around?.into_iter().chain(overdue.into_iter().flatten()).collect()
+        };
+        let mut suspects = Vec::new();
+        for Seen { slot, heartbeat } in &seen {
+            let Some(heartbeat) = heartbeat else {
+                self.note_damaged(*slot);
+                continue;
+            };
+            self.observe(heartbeat, submitted);
+            if heartbeat.state != lunfs_format::HeartbeatState::Free
+                && heartbeat.slot != self.slot()
+            {
+                suspects.push(heartbeat.slot);
+            }
+        }
+        for slot in suspects {
+            match self.recover_if_seen_dead(slot).await {
+                Err(e) if e.kind == Kind::Stopped => return Err(e),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes over the holder of an awaited lock if it is dead. Slot reads are rate-limited.
+    pub(crate) async fn recover_holder_if_dead(&self, holder: Holder) -> Result<()> {
+        let gone = self.device.env.fence.process_state(holder.slot) == ProcessState::Gone;
+        if gone || self.is_read_due(holder.slot) || self.known_incarnation(holder.slot).is_none() {
+            self.recover_if_dead(holder.slot).await?;
+        }
+        Ok(())
+    }
+
+    /// Recovers dead hosts until `done`, for at most two silence timeouts.
+    pub(crate) async fn recover_until(&self, done: impl AsyncFn() -> Result<bool>) -> Result<bool> {
+        let end = self.device.now() + 2 * claim_wait(self.sb.timing);
+        loop {
+            if done().await? {
+                return Ok(true);
+            }
+            if self.device.now() >= end {
+                return Ok(false);
+            }
+            self.scan_and_recover(SlotNo(0), self.sb.slot_count).await?;
+            self.device.sleep_about(interval(self.sb.timing) / 4).await;
+        }
+    }
+
+    /// Returns whether a host is still alive, and takes it over if it is dead. A host that just
+    /// lost power appears alive, so while its slot is silent this waits a bounded time for a
+    /// heartbeat or its recovery.
+    pub(crate) async fn confirm_alive(&self, host: Holder) -> Result<bool> {
+        let end = self.device.now() + 2 * claim_wait(self.sb.timing);
+        while !self.is_over(host) {
+            self.recover_if_dead(host.slot).await?;
+            if self.is_over(host) {
+                break;
+            }
+            let is_known = self.is_unrecovered(host) || !self.may_be_dead(host.slot);
+            if is_known || self.device.now() >= end {
+                return Ok(true);
+            }
+            self.device.sleep(POLL_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
+    /// Reads a slot and takes its host over if it is dead.
     pub(crate) async fn recover_if_dead(&self, slot: SlotNo) -> Result<()> {
         match self.read_and_observe(slot).await? {
             Some(heartbeat) => self.recover_claimers_first(heartbeat).await,
@@ -54,13 +126,13 @@ impl Membership {
         }
     }
 
-    /// Reads a slot and learns from it. `None`: it is our own, or damaged.
+    /// Reads a slot and updates the monitor. `None`: it is our own, or damaged.
     async fn read_and_observe(&self, slot: SlotNo) -> Result<Option<Heartbeat>> {
         if slot == self.me().slot {
             return Ok(None);
         }
         if slot.0 >= self.sb.slot_count {
-            let why = format!("something names slot {slot}, of {}", self.sb.slot_count);
+            let why = format!("metadata names slot {slot}, of {}", self.sb.slot_count);
             return Err(Error::damage(why));
         }
         let submitted = self.device.now();
@@ -72,7 +144,7 @@ impl Membership {
         Ok(seen.heartbeat)
     }
 
-    /// Draws conclusions from what was just learned of a slot.
+    /// Like `recover_if_dead`, using the last heartbeat read.
     pub(crate) async fn recover_if_seen_dead(&self, slot: SlotNo) -> Result<()> {
         match self.last_seen(slot) {
             Some(heartbeat) => self.recover_claimers_first(heartbeat).await,
@@ -80,27 +152,21 @@ impl Membership {
         }
     }
 
-    /// May this host try to recover that life again, after it could not?
-    pub(crate) fn is_due(&self, heartbeat: &Heartbeat) -> bool {
-        let unrecovered = self.unrecovered.borrow();
-        is_due(unrecovered.get(&dead_of(heartbeat)).map(|failed| failed.again), self.device.now())
-    }
-
-    /// The claimer may have died as well, and so may the next one: the last of them is recovered
-    /// first, then its claim is void. They may be as many as there are slots.
+    /// Recovers a chain of dead claimers from its end: recovering a claimer invalidates its claim.
+    /// The number of slots bounds the chain.
     async fn recover_claimers_first(&self, heartbeat: Heartbeat) -> Result<()> {
         let mut claimed = vec![heartbeat];
         while let Some(last) = claimed.last()
             && let Some(claimer) = last.claimer
         {
-            if claimed.iter().any(|heartbeat| dead_of(heartbeat) == claimer) {
-                self.note_circle(last, claimer.slot);
+            if claimed.iter().any(|heartbeat| holder_of(heartbeat) == claimer) {
+                self.note_claim_cycle(last, claimer.slot);
                 claimed.pop();
                 break;
             }
             match self.read_and_observe(claimer.slot).await? {
-                Some(next) if dead_of(&next) == claimer => claimed.push(next),
-                // Its life is over, and whoever came into its slot has nothing to do with this.
+                Some(next) if holder_of(&next) == claimer => claimed.push(next),
+                // The claimer's incarnation has ended; the slot's new host is unrelated.
                 Some(_) | None => break,
             }
         }
@@ -111,34 +177,35 @@ impl Membership {
     }
 
     async fn recover(&self, heartbeat: &Heartbeat) -> Result<()> {
-        let verdict = judge(heartbeat, self.evidence(heartbeat));
-        if verdict == Verdict::Leave || !self.device.has_lease() || !self.is_due(heartbeat) {
+        let verdict = decide_takeover(heartbeat, self.evidence(heartbeat));
+        if verdict == Verdict::Ignore || !self.device.has_lease() || !self.is_due(heartbeat) {
             return Ok(());
         }
-        // A claim would wait for the program that holds the lock of that slot, and nobody would
-        // look at that one meanwhile: looks that are too far from each other are no silence.
+        // The claim would block on the process that has the slot's write unit locked. That process
+        // would go unmonitored meanwhile, so its silence would never accumulate.
         if self.is_blocked(heartbeat) {
             return Ok(());
         }
-        let _one = self.recovering.lock().await;
+        let _serialised = self.recovering.lock().await;
         let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
-        // Whoever had the turn before may have failed at this very slot: the claim that it keeps
-        // looks like one that was left over.
+        // The previous holder of the mutex may have failed on this slot, and on disk a kept claim
+        // is indistinguishable from an abandoned one.
         if fresh != *heartbeat || !self.is_due(heartbeat) {
             return Ok(());
         }
-        self.fence_and_claim(&fresh, verdict).await
+        self.take_over(&fresh, verdict).await
     }
 
-    /// Hosts that reached one disk under two names, say, and took each other for dead.
-    fn note_circle(&self, heartbeat: &Heartbeat, claimer: SlotNo) {
+    /// Records a cycle of claims, as left by hosts that used one LUN under two names and took each
+    /// other for dead.
+    fn note_claim_cycle(&self, heartbeat: &Heartbeat, claimer: SlotNo) {
         if self.is_due(heartbeat) {
             tracing::error!(
                 event = "claimed_in_a_circle",
                 slot = heartbeat.slot.0,
                 claimer = claimer.0,
-                "two dead hosts were recovering each other, so nobody may recover either: what \
-                 they had locked stays locked; unmount everywhere and run `lunfs check --repair`"
+                "two dead hosts were recovering each other, so neither can be recovered and their \
+                 locks stay held; unmount everywhere and run `lunfs check --repair`"
             );
             let why = "two dead hosts were recovering each other; unmount everywhere and run \
                        `lunfs check --repair`";
@@ -146,7 +213,7 @@ impl Membership {
         }
     }
 
-    async fn fence_and_claim(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
+    async fn take_over(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
         let slot = victim.slot.0;
         if verdict == Verdict::FenceThenClaim && !self.fence_silent(victim).await {
             return Ok(());
@@ -156,13 +223,12 @@ impl Membership {
         match self.region.try_swap(&self.device, victim, &claim).await? {
             Some(Settled::Won) => {}
             Some(Settled::Lost(_)) => return Ok(()),
-            None => return self.put_off(victim),
+            None => return self.defer_recovery(victim),
         }
-        // Whoever waited for the dead host's locks may go away halfway: what was written for it may
-        // still land then, under a claim of which nobody here knows any more. This host must be
-        // fenced before anybody goes on there, as after a write that failed.
-        let why = "a takeover was given up halfway: what it wrote may still land";
-        let unended = Unended::new(&self.device, why);
+        // The operation that drives this takeover may be cancelled with replay writes in flight. As
+        // after a failed write, this host must then be fenced before another replay starts.
+        let why = "a takeover was given up halfway: its writes may still land";
+        let guard = CancelGuard::new(&self.device, why);
         if inherited {
             self.device.count(|c| c.claims_after_claimer += 1);
         }
@@ -179,19 +245,19 @@ impl Membership {
             Either::Left((done, _)) => done,
             Either::Right(_) => Err(self.overrun()),
         };
-        let ended = self.end_claim(&claim, inherited, done).await;
-        unended.end();
+        let ended = self.finish_claim(&claim, inherited, done).await;
+        guard.disarm();
         ended
     }
 
-    /// Ends the program of a silent host. `false`: that is not proven, and tried again later.
+    /// Kills the process of a silent host. `false`: the fence is unconfirmed and is retried later.
     pub(crate) async fn fence_silent(&self, victim: &Heartbeat) -> bool {
         let slot = victim.slot.0;
-        // The last look may have been a moment before it was blocked.
+        // The host may have become blocked since the last read.
         if self.is_blocked(victim) {
             return false;
         }
-        tracing::warn!(event = "fence", slot, name = victim.name, "silent host is stopped");
+        tracing::warn!(event = "fence", slot, name = victim.name, "fencing silent host");
         let fenced = self.device.env.fence.fence(victim).await;
         if let Err(e) = &fenced {
             tracing::error!(event = "fence_failed", slot, error = %e);
@@ -201,15 +267,15 @@ impl Membership {
         fenced.is_ok()
     }
 
-    /// Ends when a claim has got nowhere for too long: a slow disk may need minutes for all that is
-    /// to be put in place. Time for which we are suspended does not count: the storage hangs for
-    /// others, too.
+    /// Completes when the takeover has made no progress for `CLAIM_DEADLINE`; a slow LUN may need
+    /// minutes in total. Time without a lease does not count, since the storage is then stalled for
+    /// other hosts too.
     pub(crate) async fn deadline(&self) {
         let step = Duration::from_secs(1);
-        let (mut left, mut seen) = (CLAIM_DEADLINE, self.replayed.get());
+        let (mut left, mut seen) = (CLAIM_DEADLINE, self.replay_progress.get());
         while !left.is_zero() {
             self.device.sleep(step).await;
-            let now = self.replayed.get();
+            let now = self.replay_progress.get();
             if std::mem::replace(&mut seen, now) != now {
                 left = CLAIM_DEADLINE;
             } else if self.device.has_lease() {
@@ -218,12 +284,11 @@ impl Membership {
         }
     }
 
-    /// What a takeover came to that got nowhere for too long.
+    /// The failure of a takeover that missed its deadline.
     pub(crate) fn overrun(&self) -> Failure {
         let why = Error::new(Kind::Io, "the claim overran its deadline");
-        match self.is_placing.get() {
-            // Its writes may still land, as one that failed: nobody may touch that journal before
-            // we are fenced ourselves.
+        match self.replay_is_writing.get() {
+            // Writes in flight may still land: no host may replay until this one is fenced.
             true => Failure::Write(why),
             false => Failure::Io(why),
         }
@@ -231,26 +296,29 @@ impl Membership {
 
     /// The steps of a takeover. A crash in any of them: the slot is still claimed, and the next
     /// claimer does all of them again.
-    async fn fence_and_replay(&self, claim: &Heartbeat) -> std::result::Result<Replayed, Failure> {
+    async fn fence_and_replay(
+        &self,
+        claim: &Heartbeat,
+    ) -> std::result::Result<ReplayStats, Failure> {
         let fenced = || self.device.env.fence.fence(claim);
-        self.take_steps(claim, fenced).await
+        self.run_steps(claim, fenced).await
     }
 
-    /// The same of a slot whose program is proven over.
+    /// Like `fence_and_replay`, for a process that is known to have exited.
     pub(crate) async fn replay_fenced(
         &self,
         victim: &Heartbeat,
-    ) -> std::result::Result<Replayed, Failure> {
-        self.take_steps(victim, || Box::pin(async { Ok(()) })).await
+    ) -> std::result::Result<ReplayStats, Failure> {
+        self.run_steps(victim, || Box::pin(async { Ok(()) })).await
     }
 
-    async fn take_steps(
+    async fn run_steps(
         &self,
         claim: &Heartbeat,
         fenced: impl Fn() -> IoFuture<std::result::Result<(), FenceError>>,
-    ) -> std::result::Result<Replayed, Failure> {
-        self.is_placing.set(false);
-        let mut done = Replayed::default();
+    ) -> std::result::Result<ReplayStats, Failure> {
+        self.replay_is_writing.set(false);
+        let mut done = ReplayStats::default();
         for step in STEPS {
             match step {
                 Step::Fence => fenced().await.map_err(|e| Failure::Fence(e.to_string()))?,
@@ -262,70 +330,77 @@ impl Membership {
     }
 
     /// Nothing is replayed without a journal: a joiner may have died before its own existed.
-    async fn replay_claimed(&self, claim: &Heartbeat) -> std::result::Result<Replayed, Failure> {
-        let nothing = Ok(Replayed::default());
+    async fn replay_claimed(&self, claim: &Heartbeat) -> std::result::Result<ReplayStats, Failure> {
+        let nothing = Ok(ReplayStats::default());
         let Some(group) = claim.journal else { return nothing };
         if !self.is_journal_of(group, claim.slot).await.map_err(Failure::of)? {
             return nothing;
         }
-        let place = self.journal_place(group);
-        let dead = dead_of(claim);
+        let location = self.journal_place(group);
+        let dead = holder_of(claim);
         // A joiner has made no progress yet, and may have died before its journal's first header.
         let began = claim.progress > 0;
         let source = |at, count| self.device.read(at, count).boxed_local();
-        let wanted = replay::read(&source, &place, (dead, began), &self.replayed).await;
-        let Some(wanted) = wanted.map_err(Failure::of)? else { return nothing };
-        self.is_placing.set(true);
+        let replay_set =
+            replay::read(&source, &location, (dead, began), &self.replay_progress).await;
+        let Some(replay_set) = replay_set.map_err(Failure::of)? else { return nothing };
+        self.replay_is_writing.set(true);
         let done =
-            replay::apply(&self.device, (self.sb.volume, dead), &wanted, &self.replayed).await;
+            replay::apply(&self.device, (self.sb.volume, dead), &replay_set, &self.replay_progress)
+                .await;
         done.map_err(|e| match e {
-            Unapplied::Unwritten(e) if e.kind == Kind::Io => Failure::Write(e),
-            Unapplied::Bad(e) if e.kind == Kind::Io => Failure::BadBlock(e),
-            Unapplied::Unwritten(e) | Unapplied::Bad(e) | Unapplied::Unread(e) => Failure::of(e),
+            ReplayError::Write(e) if e.kind == Kind::Io => Failure::Write(e),
+            ReplayError::BadBlock(e) if e.kind == Kind::Io => Failure::BadBlock(e),
+            ReplayError::Write(e) | ReplayError::BadBlock(e) | ReplayError::Read(e) => {
+                Failure::of(e)
+            }
         })
     }
 
-    /// Frees the slot after a replay, or hands the claim back, or keeps it. `inherited`: an earlier
-    /// claimer died in its claim, so a write that fails now is not the fault of this host's path.
-    async fn end_claim(
+    /// Frees the slot, hands the claim back, or keeps it. `inherited`: an earlier claimer died
+    /// while holding the claim, so a failed write is not blamed on this host's path.
+    async fn finish_claim(
         &self,
         claim: &Heartbeat,
         inherited: bool,
-        done: std::result::Result<Replayed, Failure>,
+        done: std::result::Result<ReplayStats, Failure>,
     ) -> Result<()> {
-        let worked = done.as_ref().map_or_else(Failure::worked, |_| Worked::Done);
+        let outcome = done.as_ref().map_or_else(Failure::outcome, |_| StepsOutcome::Done);
         let is_block_bad = inherited || matches!(done, Err(Failure::BadBlock(_)));
-        let done = match (end(worked, is_block_bad), done) {
-            (End::Free | End::HandBack, Ok(done)) => done,
-            (End::Keep | End::Stop, Ok(_)) => unreachable!("nothing failed"),
-            (End::Free | End::HandBack, Err(failure)) => {
+        let done = match (end(outcome, is_block_bad), done) {
+            (ClaimEnd::Free | ClaimEnd::HandBack, Ok(done)) => done,
+            (ClaimEnd::Keep | ClaimEnd::SelfFence, Ok(_)) => unreachable!("nothing failed"),
+            (ClaimEnd::Free | ClaimEnd::HandBack, Err(failure)) => {
                 return self.hand_back(claim, &failure).await;
             }
-            (End::Keep, Err(failure)) => {
-                self.keep(claim, &failure);
+            (ClaimEnd::Keep, Err(failure)) => {
+                self.keep_claim(claim, &failure);
                 return Ok(());
             }
-            (End::Stop, Err(failure)) => return Err(self.self_fence_in_claim(claim, failure)),
+            (ClaimEnd::SelfFence, Err(failure)) => {
+                return Err(self.self_fence_in_claim(claim, failure));
+            }
         };
         let free = freed(claim, self.device.nonce());
         match self.region.try_swap(&self.device, claim, &free).await? {
             Some(Settled::Won) => {}
             Some(Settled::Lost(found)) if self.is_later(&found, claim) => {}
-            Some(Settled::Lost(_)) => return Err(self.self_fence_robbed(claim.slot)),
-            // All is in place. Should it land later, that is said then; else it is done again.
-            None => return self.put_off(claim),
+            Some(Settled::Lost(_)) => return Err(self.self_fence_on_lost_claim(claim.slot)),
+            // The replay is durable, so a late landing is correct. Otherwise the takeover is
+            // repeated.
+            None => return self.defer_recovery(claim),
         }
         self.note_recovered(claim, &free, done);
         if let Some(journal) = claim.journal
-            && let Some(above) = self.above.upgrade()
+            && let Some(listener) = self.listener.upgrade()
         {
-            above.recovered(journal, claim.slot, free.incarnation.0);
+            listener.recovered(journal, claim.slot, free.incarnation.0);
         }
         Ok(())
     }
 
-    /// A slot is free again, with all that its host had made durable in place.
-    pub(crate) fn note_recovered(&self, dead: &Heartbeat, free: &Heartbeat, done: Replayed) {
+    /// Records a completed recovery.
+    pub(crate) fn note_recovered(&self, dead: &Heartbeat, free: &Heartbeat, done: ReplayStats) {
         self.note_incarnation(dead.slot, free.incarnation.0);
         self.device.count(|c| {
             c.takeovers += 1;
@@ -356,24 +431,24 @@ impl Membership {
             "the dead host could not be recovered by this host"
         );
         let back = handed_back(claim, failure.code(), self.device.nonce());
-        // Somebody else may be able to; we try again, but not at once.
+        // Back off, so that another host can try.
         let pause = Duration::from_millis(500) * (1 << claim.claim_attempts.min(6));
         self.note_unrecovered(claim, pause, failure.error());
         match self.region.try_swap(&self.device, claim, &back).await? {
             Some(Settled::Won) => {}
             Some(Settled::Lost(found)) if self.is_handed_on(&found, claim) => {}
-            Some(Settled::Lost(_)) => return Err(self.self_fence_robbed(claim.slot)),
-            None => return self.put_off(claim),
+            Some(Settled::Lost(_)) => return Err(self.self_fence_on_lost_claim(claim.slot)),
+            None => return self.defer_recovery(claim),
         }
         self.device.count(|c| c.claims_handed_back += 1);
         Ok(())
     }
 
-    /// The slot of a dead host can be read and not written. What we tried may land later: a claim
-    /// that nobody works on is one that was left over, and is taken up like any other.
-    fn put_off(&self, dead: &Heartbeat) -> Result<()> {
+    /// Defers the recovery of a slot that is readable but not writable. A claim that lands late
+    /// counts as abandoned and is retaken.
+    fn defer_recovery(&self, dead: &Heartbeat) -> Result<()> {
         if self.is_blocked(dead) {
-            let why = "another program holds the lock of its slot";
+            let why = "another process holds the lock of its slot";
             self.note_unrecovered(dead, FENCE_PAUSE, Error::new(Kind::Io, why));
             return Ok(());
         }
@@ -382,20 +457,20 @@ impl Membership {
             slot = dead.slot.0,
             name = dead.name,
             at = self.geometry().slot_offset(dead.slot),
-            "the slot of a dead host cannot be written: what it had locked stays locked until the \
-             storage writes there again"
+            "the slot of a dead host cannot be written: its locks stay held until the storage \
+             accepts the write"
         );
-        let why = "its slot cannot be written; mend the storage";
+        let why = "its slot cannot be written; repair the storage";
         self.note_unrecovered(dead, LONG_PAUSE, Error::new(Kind::Io, why));
         Ok(())
     }
 
-    fn self_fence_robbed(&self, slot: SlotNo) -> Error {
+    fn self_fence_on_lost_claim(&self, slot: SlotNo) -> Error {
         self.device.self_fence(format!("slot {slot} changed under its claimer"));
         Error::new(Kind::Stopped, "a claimed slot changed")
     }
 
-    /// This host stopped, or has to: a write of its replay failed.
+    /// Self-fences after a failed replay write, unless already fenced.
     fn self_fence_in_claim(&self, claim: &Heartbeat, failure: Failure) -> Error {
         let (Failure::Write(e)
         | Failure::BadBlock(e)
@@ -403,7 +478,7 @@ impl Membership {
         | Failure::Io(e)
         | Failure::Corrupt(e)) = failure
         else {
-            unreachable!("a fence that failed stops nobody")
+            unreachable!("a failed fence hands the claim back")
         };
         if self.device.stopped().is_some() {
             return e;
@@ -412,38 +487,38 @@ impl Membership {
         Error::new(Kind::Stopped, e.what)
     }
 
-    /// A replay write failed, and may still land: nobody may replay that journal, or change what
-    /// its host had locked, before we are fenced ourselves. So the claim ends with our life.
-    fn keep(&self, claim: &Heartbeat, failed: &Failure) {
+    /// Keeps the claim for the rest of this incarnation. A failed replay write may still land, so
+    /// no host may replay the journal or take the dead host's locks until this one is fenced.
+    fn keep_claim(&self, claim: &Heartbeat, failed: &Failure) {
         let slot = claim.slot.0;
         tracing::error!(
             event = "claim_kept",
             slot,
             name = claim.name,
             error = %failed,
-            "the dead host cannot be recovered: what it had locked stays locked; once the storage \
-             is well, unmount this host, and another one recovers both"
+            "the dead host cannot be recovered: its locks stay held; once the storage is repaired, \
+             unmount this host, and another one recovers both"
         );
-        let why = format!("{failed}; mend the storage, then unmount this host");
-        self.note_unrecovered(claim, Duration::MAX, Error::new(Kind::Io, why));
+        let why = format!("{failed}; repair the storage, then unmount this host");
+        self.note_failure(claim, Retry::ClaimKept, Error::new(Kind::Io, why));
         self.device.count(|c| c.claims_kept += 1);
     }
 
-    /// Is this image of a slot one of a later life: did our change land, and somebody join since?
+    /// Whether `found` has a later incarnation: our write landed and another host has joined since.
     pub(crate) fn is_later(&self, found: &[u8], than: &Heartbeat) -> bool {
         Heartbeat::decode(&found[..RECORD], self.sb.volume, than.slot)
             .is_ok_and(|now| now.incarnation > than.incarnation)
     }
 
-    /// The same of a claim that was handed back: did somebody claim it or join since?
+    /// Whether our hand-back landed and another host has claimed or joined since.
     fn is_handed_on(&self, found: &[u8], claim: &Heartbeat) -> bool {
         Heartbeat::decode(&found[..RECORD], self.sb.volume, claim.slot)
             .is_ok_and(|now| is_handed_on(claim, &now))
     }
 
-    pub(crate) fn journal_place(&self, group: BlockNo) -> Place {
+    pub(crate) fn journal_place(&self, group: BlockNo) -> JournalLocation {
         let geometry = self.geometry();
-        Place {
+        JournalLocation {
             volume: self.sb.volume,
             group,
             group_blocks: u64::from(self.sb.group_blocks),
@@ -451,7 +526,7 @@ impl Membership {
         }
     }
 
-    /// Is this group, by its lock, the journal of this slot?
+    /// Whether the lock of `group` marks it as the journal of `slot`.
     pub(crate) async fn is_journal_of(&self, group: BlockNo, slot: SlotNo) -> Result<bool> {
         if self.geometry().group_of(group).is_none() {
             return Ok(false);
@@ -461,75 +536,9 @@ impl Membership {
             .map_err(|e| Error::corrupt(group, &e))?;
         Ok(lock.object == LockObject::Journal && lock.payload == u64::from(slot.0))
     }
-
-    /// Reads these slots and those whose hosts are overdue, wherever they are, and recovers who is
-    /// dead.
-    pub(crate) async fn scan_and_recover(&self, first: SlotNo, count: u32) -> Result<()> {
-        let submitted = self.device.now();
-        let seen = if count > SCAN {
-            self.region.scan(&self.device).await?
-        } else {
-            let around = first.0..first.0.saturating_add(count);
-            let overdue = self.overdue().into_iter().filter(|slot| !around.contains(&slot.0));
-            let overdue = join_all(overdue.map(|slot| self.region.read(&self.device, slot)));
-            let around = self.region.read_range(&self.device, first, count);
-            let (around, overdue) = join(around, overdue).await;
-            // One that cannot be read says as little as before.
-            around?.into_iter().chain(overdue.into_iter().flatten()).collect()
-        };
-        let mut suspects = Vec::new();
-        for Seen { slot, heartbeat } in &seen {
-            let Some(heartbeat) = heartbeat else {
-                self.note_damaged(*slot);
-                continue;
-            };
-            self.observe(heartbeat, submitted);
-            if heartbeat.state != lunfs_format::HeartbeatState::Free
-                && heartbeat.slot != self.slot()
-            {
-                suspects.push(heartbeat.slot);
-            }
-        }
-        for slot in suspects {
-            match self.recover_if_seen_dead(slot).await {
-                Err(e) if e.kind == Kind::Stopped => return Err(e),
-                Ok(()) | Err(_) => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// Recovers dead hosts until `done`, or until all had the time to prove that they live.
-    pub(crate) async fn recover_until(&self, done: impl AsyncFn() -> Result<bool>) -> Result<bool> {
-        let end = self.device.now() + 2 * claim_wait(self.sb.timing);
-        loop {
-            if done().await? {
-                return Ok(true);
-            }
-            if self.device.now() >= end {
-                return Ok(false);
-            }
-            self.scan_and_recover(SlotNo(0), self.sb.slot_count).await?;
-            self.device.sleep_about(interval(self.sb.timing) / 4).await;
-        }
-    }
-
-    /// Looks whether the holder of something we wait for is still alive, and recovers it if not.
-    pub(crate) async fn recover_holder_if_dead(&self, holder: Holder) -> Result<()> {
-        let gone = self.device.env.fence.process_state(holder.slot) == ProcessState::Gone;
-        if gone || self.is_read_due(holder.slot) || self.known_incarnation(holder.slot).is_none() {
-            self.recover_if_dead(holder.slot).await?;
-        }
-        Ok(())
-    }
 }
 
-/// The life that a claim is about.
-pub(crate) fn dead_of(claim: &Heartbeat) -> Holder {
-    Holder { slot: claim.slot, incarnation: claim.incarnation }
-}
-
-/// Why a claim came to nothing.
+/// The failure of a takeover.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("its fence is not confirmed: {0}")]
@@ -556,7 +565,7 @@ impl Failure {
         }
     }
 
-    /// For who waits for a lock of the dead host.
+    /// The error for operations that wait for the dead host's locks.
     fn error(&self) -> Error {
         match self {
             Failure::Fence(why) => Error::new(Kind::Io, why),
@@ -568,11 +577,11 @@ impl Failure {
         }
     }
 
-    fn worked(&self) -> Worked {
+    fn outcome(&self) -> StepsOutcome {
         match self {
-            Failure::Fence(_) | Failure::Io(_) | Failure::Corrupt(_) => Worked::Answered,
-            Failure::Write(_) | Failure::BadBlock(_) => Worked::Unanswered,
-            Failure::Stopped(_) => Worked::Stopped,
+            Failure::Fence(_) | Failure::Io(_) | Failure::Corrupt(_) => StepsOutcome::Failed,
+            Failure::Write(_) | Failure::BadBlock(_) => StepsOutcome::WriteInDoubt,
+            Failure::Stopped(_) => StepsOutcome::Stopped,
         }
     }
 

@@ -1,7 +1,9 @@
 //! How a program learns what became of its compare-and-writes.
 
 use lunfs_core::env::{Compared, IoError};
-use lunfs_core::settle::{Answered, Looked, answered, looked, unseen_stops};
+use lunfs_core::settle::{
+    Completion, ReadBack, classify_completion, classify_read_back, is_unreadable_fatal,
+};
 
 use super::state::{Author, Flight, Op, State, Swap};
 use crate::image::Life;
@@ -47,14 +49,14 @@ impl State {
                 return None;
             }
         };
-        let last = answered(&answer);
+        let last = classify_completion(&answer);
         let doubt = match last {
-            Answered::Done => return sees.then_some(Told::Won),
-            Answered::Never | Answered::Stray | Answered::Unflushed => {
+            Completion::Done => return sees.then_some(Told::Won),
+            Completion::NotSubmitted | Completion::Stray | Completion::Unflushed => {
                 unreachable!("nothing here answers so")
             }
-            Answered::Doubt => true,
-            Answered::Unlike | Answered::Undone => op.doubt,
+            Completion::InDoubt => true,
+            Completion::Miscompare | Completion::NotWritten => op.doubt,
         };
         // An attempt before this one may be under way still.
         if how == How::Failed && !op.doubt {
@@ -63,16 +65,20 @@ impl State {
             self.flights.retain(|f| *f != flight);
         }
         if !sees {
-            return Some(if unseen_stops(doubt, last) { Told::Stop } else { Told::Error });
+            return Some(if is_unreadable_fatal(doubt, last) { Told::Stop } else { Told::Error });
         }
         let found = match op.swap {
-            Swap::Slot { expect, new } => looked(&self.slots[expect.slot as usize], &expect, &new),
-            Swap::Lock { lock, expect, new } => looked(&self.locks[lock as usize], &expect, &new),
+            Swap::Slot { expect, new } => {
+                classify_read_back(&self.slots[expect.slot as usize], &expect, &new)
+            }
+            Swap::Lock { lock, expect, new } => {
+                classify_read_back(&self.locks[lock as usize], &expect, &new)
+            }
         };
         Some(match found {
-            Looked::Won => Told::Won,
-            Looked::Lost => Told::Lost,
-            Looked::Again => Told::Again(self.swap(by, op.swap, doubt)),
+            ReadBack::Won => Told::Won,
+            ReadBack::Lost => Told::Lost,
+            ReadBack::Again => Told::Again(self.swap(by, op.swap, doubt)),
         })
     }
 }

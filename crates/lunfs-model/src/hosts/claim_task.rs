@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lunfs_core::claim::{
-    EXIT_RECORD_GRACE, End, Evidence, STEPS, Step, Verdict, Worked, claimed, end, freed,
-    handed_back, is_claimer_over, is_due, is_inherited, judge,
+    ClaimEnd, EXIT_RECORD_GRACE, Evidence, Retry, STEPS, Step, StepsOutcome, Verdict, claimed,
+    decide_takeover, end, freed, handed_back, is_claimer_over, is_due, is_inherited,
 };
 use lunfs_core::env::Instant;
 use lunfs_core::journal::replay::{Decision, Image, decide};
@@ -20,9 +20,9 @@ impl State {
     pub fn verdict(&self, at: usize, slot: u8, model: &Hosts) -> Verdict {
         let program = &self.programs[at];
         let there = self.slots[slot as usize];
-        let kept = (program.kept == Some(there.of_life())).then_some(Instant::FAR);
+        let kept = (program.kept == Some(there.of_life())).then_some(Retry::ClaimKept);
         if !is_due(kept, Instant(0)) {
-            return Verdict::Leave;
+            return Verdict::Ignore;
         }
         // A mark of life is there with this fence only.
         let gone = model.fence == Fence::Mark && self.mark_is_free(slot);
@@ -38,7 +38,7 @@ impl State {
                 Says::Free | Says::Live | Says::Dead => false,
             },
         };
-        judge(&there.heartbeat(), evidence)
+        decide_takeover(&there.heartbeat(), evidence)
     }
 
     /// Begins to claim a slot as it is now.
@@ -108,7 +108,7 @@ impl State {
             self.programs[at].claim_task =
                 ClaimTask::Working { claim, inherited, step: step + 1, left };
         } else {
-            self.end(at, claim, inherited, Worked::Done);
+            self.end(at, claim, inherited, StepsOutcome::Done);
         }
         Some(())
     }
@@ -155,7 +155,7 @@ impl State {
         if self.replays(self.programs[at].me) {
             return None;
         }
-        self.end(at, claim, inherited, Worked::Answered);
+        self.end(at, claim, inherited, StepsOutcome::Failed);
         Some(())
     }
 
@@ -167,22 +167,22 @@ impl State {
         if !self.replays(self.programs[at].me) {
             return None;
         }
-        self.end(at, claim, inherited, Worked::Unanswered);
+        self.end(at, claim, inherited, StepsOutcome::WriteInDoubt);
         Some(())
     }
 
-    fn end(&mut self, at: usize, claim: SlotImage, inherited: bool, worked: Worked) {
+    fn end(&mut self, at: usize, claim: SlotImage, inherited: bool, outcome: StepsOutcome) {
         let me = self.programs[at].me;
         let nonce = u64::from(self.nonce(claim.slot));
-        let new = match end(worked, inherited) {
-            End::Free => freed(&claim.heartbeat(), nonce),
-            End::HandBack => handed_back(&claim.heartbeat(), ClaimFailure::Io, nonce),
-            End::Keep => {
+        let new = match end(outcome, inherited) {
+            ClaimEnd::Free => freed(&claim.heartbeat(), nonce),
+            ClaimEnd::HandBack => handed_back(&claim.heartbeat(), ClaimFailure::Io, nonce),
+            ClaimEnd::Keep => {
                 self.programs[at].kept = Some(claim.of_life());
                 self.programs[at].claim_task = ClaimTask::Idle;
                 return;
             }
-            End::Stop => return self.stop(at),
+            ClaimEnd::SelfFence => return self.stop(at),
         };
         let swap = Swap::Slot { expect: claim, new: SlotImage::of(&new) };
         let op = self.swap(me, swap, false);

@@ -154,7 +154,7 @@ impl Hosts {
             ClaimTask::Idle => {
                 let others = (0..self.slots).filter(|slot| *slot != program.me.slot);
                 let may_claim = |slot: &u8| match state.verdict(at, *slot, self) {
-                    Verdict::Leave => false,
+                    Verdict::Ignore => false,
                     Verdict::Claim => true,
                     Verdict::FenceThenClaim => self.is_fenced(state, *slot),
                 };

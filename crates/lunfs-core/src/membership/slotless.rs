@@ -1,18 +1,16 @@
-//! Recovering without a slot: where every slot has a dead host, nobody could join to recover any.
+//! Recovery without a slot, for a volume in which every slot has a dead host.
 //!
 //! ```text
-//! no slot is free -> all liveness locks -> every slot's program has ended -> all slots silent
-//!     -> flush -> replay of one -> flush -> that slot Free, incarnation + 1 -> marks back -> join
+//! no slot is free -> all liveness locks -> all processes have exited -> all slots silent
+//!     -> flush -> replay one -> flush -> its slot Free, incarnation + 1 -> unlock -> join
 //! ```
 //!
 //! Invariants:
-//! - Nothing is written before every liveness lock is ours, every slot's program is proven over, and no
-//!   slot has changed for as long as the silence that is death: then nobody writes or claims, and
-//!   nobody joins, since no slot is free. So there is no claim and no lease
-//!   (docs/protocol.md#joining).
-//! - Marks are given back when all that was written is answered and went well, or else not before
-//!   this program ends.
-//! - A crash between any two steps leaves a dead slot as before: a replay is idempotent (R8).
+//! - Nothing is written until this process holds all liveness locks, every slot's process has
+//!   exited, and no slot has changed for the silence timeout. No host can then write, claim or join,
+//!   so neither claim nor lease is needed (docs/protocol.md#joining).
+//! - The liveness locks are released only if all writes succeeded, otherwise at process exit.
+//! - A crash at any step leaves the slot dead: replay is idempotent (R8).
 
 use futures_util::future::{Either, select};
 use lunfs_format::{Heartbeat, HeartbeatState};
@@ -20,26 +18,27 @@ use lunfs_format::{Heartbeat, HeartbeatState};
 use super::Membership;
 use super::claim::freed;
 use super::liveness::claim_wait;
-use super::marks::Marks;
+use super::offline::LivenessLocks;
 use super::takeover::Failure;
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
-use crate::journal::replay::Replayed;
+use crate::journal::replay::ReplayStats;
 
 impl Membership {
-    /// Every slot is in use. Recovers one of them if nobody has the volume mounted. `false`:
-    /// somebody may have, or none can be recovered.
+    /// Recovers one slot of a volume that has no free slot and is not mounted. `false`: it may be
+    /// mounted, or no slot can be recovered.
     pub(crate) async fn recover_without_slot(&self) -> Result<bool> {
-        let mut marks = match Marks::take_all(&self.device.env, self.sb.slot_count) {
+        let mut liveness_locks = match LivenessLocks::take_all(&self.device.env, self.sb.slot_count)
+        {
             Err(e) if e.kind == Kind::Busy => return Ok(false),
             taken => taken?,
         };
-        // Read under the marks: who freed a slot meanwhile did it before.
+        // Read under the liveness locks, so that no slot is freed after the read.
         let Some(dead) = self.all_heartbeats().await? else {
             tracing::error!(
                 event = "alone",
-                "no slot is free, and one is damaged: nobody can tell whether its host lives; run \
-                 `lunfs check --repair`"
+                "no slot is free, and one is damaged: the state of its host is unknown; run `lunfs \
+                 check --repair`"
             );
             return Ok(false);
         };
@@ -47,26 +46,26 @@ impl Membership {
             return Ok(true);
         }
         for heartbeat in &dead {
-            if let Err(e) = marks.ended(heartbeat).await {
-                tracing::warn!(event = "alone", slot = heartbeat.slot.0, error = %e, "not over");
+            if let Err(e) = liveness_locks.ended(heartbeat).await {
+                tracing::warn!(event = "alone", slot = heartbeat.slot.0, error = %e, "the process has not exited");
                 return Ok(false);
             }
         }
-        // A host of which neither mark nor process can be seen from here heartbeats all the same.
+        // A host whose liveness lock and process are invisible from here still sends heartbeats.
         self.device.sleep(claim_wait(self.sb.timing)).await;
         if self.all_heartbeats().await?.as_ref() != Some(&dead) {
             return Ok(false);
         }
         for victim in &dead {
-            marks.keep();
-            match self.replay_alone(victim).await {
+            liveness_locks.hold_until_exit();
+            match self.replay_unclaimed(victim).await {
                 Ok(done) => {
-                    self.free_alone(victim, done).await?;
-                    marks.let_go();
+                    self.free_unclaimed(victim, done).await?;
+                    liveness_locks.release_on_drop();
                     return Ok(true);
                 }
                 Err(failure @ (Failure::Fence(_) | Failure::Io(_) | Failure::Corrupt(_))) => {
-                    marks.let_go();
+                    liveness_locks.release_on_drop();
                     let slot = victim.slot.0;
                     tracing::error!(event = "alone", slot, error = %failure, "cannot be recovered");
                 }
@@ -79,8 +78,8 @@ impl Membership {
         Ok(false)
     }
 
-    /// Frees the slot, unless its parent said its exit record meanwhile: then we look again.
-    async fn free_alone(&self, victim: &Heartbeat, done: Replayed) -> Result<()> {
+    /// Frees the slot. If an exit record arrived in the meantime, the caller starts over.
+    async fn free_unclaimed(&self, victim: &Heartbeat, done: ReplayStats) -> Result<()> {
         let free = freed(victim, self.device.nonce());
         match self.region.swap(&self.device, victim, &free).await? {
             Some(Settled::Won) => {
@@ -94,25 +93,28 @@ impl Membership {
             }
             Some(Settled::Lost(_)) => {
                 let found = self.region.heartbeat(&self.device, victim.slot).await?;
-                let is_word = found.state == HeartbeatState::Dead
+                let is_exit_record = found.state == HeartbeatState::Dead
                     && found.incarnation == victim.incarnation
                     && victim.state != HeartbeatState::Dead;
-                if is_word {
+                if is_exit_record {
                     return Ok(());
                 }
-                let why = format!("slot {} changed although nobody can have it", victim.slot);
+                let why = format!("slot {} changed although all hosts are excluded", victim.slot);
                 Err(self.device.self_fence(why))
             }
         }
     }
 
-    /// What all slots say; `None`: one of them is damaged.
+    /// The heartbeats of all slots; `None` if one is damaged.
     async fn all_heartbeats(&self) -> Result<Option<Vec<Heartbeat>>> {
         Ok(self.region.scan(&self.device).await?.into_iter().map(|seen| seen.heartbeat).collect())
     }
 
-    /// The steps of a takeover without a claim, of a slot whose program has ended.
-    async fn replay_alone(&self, victim: &Heartbeat) -> std::result::Result<Replayed, Failure> {
+    /// Runs the takeover steps without a claim, for a slot whose process has exited.
+    async fn replay_unclaimed(
+        &self,
+        victim: &Heartbeat,
+    ) -> std::result::Result<ReplayStats, Failure> {
         let work = std::pin::pin!(self.replay_fenced(victim));
         let deadline = std::pin::pin!(self.deadline());
         match select(work, deadline).await {
