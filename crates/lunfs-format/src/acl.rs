@@ -1,18 +1,18 @@
 //! A POSIX access control list: the value of an extended attribute.
 //!
-//! Bytes: docs/format.md#acl-entry.
+//! Layout: docs/format.md#acl-entry.
 
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::layout::{numbered, raw};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::schema::{numbered, raw};
 
-/// Permission bits that an ACL speaks of.
+/// The mode bits that an ACL covers.
 const MODE_MAX: u32 = 0o777;
 const PERMISSIONS_MAX: u32 = 7;
-/// What entries say as their user or group that name none.
-const NOBODY: u32 = u32::MAX;
+/// The id stored in entries that name no user or group.
+const UNDEFINED_ID: u32 = u32::MAX;
 
 raw! {
     RawAclEntry, LAYOUT, "ACL entry" {
@@ -23,45 +23,45 @@ raw! {
 }
 
 numbered! {
-    /// Whom an entry speaks of.
+    /// The class of users that an entry applies to.
     pub enum AclTag, "tag" {
         /// The owner of the file.
         Owner = 1,
-        /// A user.
+        /// A named user.
         User = 2,
         /// The group of the file.
         OwningGroup = 4,
-        /// A group.
+        /// A named group.
         Group = 8,
-        /// All of them but the owner: they have no more than this.
+        /// Upper bound for the permissions of named users and all groups.
         Mask = 16,
-        /// Everybody else.
+        /// All other users.
         Others = 32,
     }
 }
 
-/// What somebody may do.
+/// One entry of an ACL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AclEntry {
-    /// Whom it speaks of.
+    /// The class of users that the entry applies to.
     pub tag: AclTag,
     /// 4 read, 2 write, 1 execute.
     pub permissions: u32,
-    /// The user or group, if it names one.
+    /// The uid or gid of a named user or group.
     pub id: Option<u32>,
 }
 
 /// An access control list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
-    /// Permission bits that the inode got together with this list. Zero in default lists.
+    /// The inode's permission bits when this ACL was set. Zero in default ACLs.
     pub mode: u32,
-    /// In the order of their tags.
+    /// Entries, sorted by tag.
     pub entries: Vec<AclEntry>,
 }
 
 impl Acl {
-    /// Reads the value of the attribute.
+    /// Decodes the attribute value.
     pub fn decode(bytes: &[u8]) -> Result<Acl, DecodeError> {
         let (mode, entries) = U16::read_from_prefix(bytes).map_err(|_| DecodeError::BadLength)?;
         let acl = Acl { mode: mode.get().into(), entries: Acl::decode_entries(entries)? };
@@ -69,43 +69,43 @@ impl Acl {
         Ok(acl)
     }
 
-    /// Reads entries as they also stand in what Linux gives and takes.
+    /// Decodes bare entries, which have the layout of Linux's ACL attributes.
     pub fn decode_entries(bytes: &[u8]) -> Result<Vec<AclEntry>, DecodeError> {
         let raw = <[RawAclEntry]>::ref_from_bytes(bytes).map_err(|_| DecodeError::BadLength)?;
         raw.iter()
             .map(|entry| {
                 let tag = AclTag::from_number(entry.tag)?;
-                let names_one = matches!(tag, AclTag::User | AclTag::Group);
+                let is_named = matches!(tag, AclTag::User | AclTag::Group);
                 let id = entry.id.get();
-                require((id != NOBODY) == names_one, "id", id)?;
+                require((id != UNDEFINED_ID) == is_named, "id", id)?;
                 let permissions = entry.permissions.get().into();
-                Ok(AclEntry { tag, permissions, id: names_one.then_some(id) })
+                Ok(AclEntry { tag, permissions, id: is_named.then_some(id) })
             })
             .collect()
     }
 
-    /// Makes the value of the attribute.
+    /// Encodes the value of the attribute.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self) -> Vec<u8> {
-        must_be_valid("ACL", self.check());
+        assert_valid("ACL", self.check());
         let mut bytes = U16::new(self.mode as u16).as_bytes().to_vec();
         bytes.extend(self.encode_entries());
         bytes
     }
 
-    /// Makes the entries only.
+    /// Encodes the entries without the mode.
     pub fn encode_entries(&self) -> Vec<u8> {
         let raw = self.entries.iter().map(|entry| RawAclEntry {
             tag: u16::from(entry.tag.number()).into(),
             permissions: (entry.permissions as u16).into(),
-            id: entry.id.unwrap_or(NOBODY).into(),
+            id: entry.id.unwrap_or(UNDEFINED_ID).into(),
         });
         raw.flat_map(|entry| entry.as_bytes().to_vec()).collect()
     }
 
-    /// Refuses what leaves open what somebody may do.
+    /// Rejects an incomplete, unsorted or ambiguous ACL.
     pub fn check(&self) -> Result<(), DecodeError> {
         require(self.mode <= MODE_MAX, "mode", self.mode)?;
         let mut last = 0;
@@ -120,8 +120,8 @@ impl Acl {
         for tag in [AclTag::Owner, AclTag::OwningGroup, AclTag::Others] {
             require(has(tag), "tag", 0u64)?;
         }
-        let names_some = has(AclTag::User) || has(AclTag::Group);
-        require(!names_some || has(AclTag::Mask), "tag", 0u64)
+        let has_named = has(AclTag::User) || has(AclTag::Group);
+        require(!has_named || has(AclTag::Mask), "tag", 0u64)
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
     use crate::testing::Random;
 
     #[test]
-    fn an_acl_survives_the_disk() {
+    fn an_acl_round_trips() {
         let value = crate::samples::acl();
         assert_eq!(Acl::decode(&value.encode()), Ok(value.clone()));
         let mut random = Random::new();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acl_that_leaves_something_open_is_refused() {
+    fn an_incomplete_or_ambiguous_acl_is_refused() {
         let sample = crate::samples::acl();
         let without = |tag: AclTag| {
             let entries = sample.entries.iter().copied().filter(|entry| entry.tag != tag);

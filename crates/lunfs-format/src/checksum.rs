@@ -1,37 +1,37 @@
-//! CRC-32C of records and blocks.
+//! CRC-32C of sectors and blocks.
 
-/// Bytes before the checksum field: the magic.
-const BEFORE: usize = 4;
-/// Bytes of the checksum field.
-const FIELD: usize = 4;
+/// Offset of the checksum field, which follows the magic.
+const FIELD_OFFSET: usize = 4;
+/// Size of the checksum field.
+const FIELD_LEN: usize = 4;
 
-/// The checksum field of an encoded record or block.
+/// The checksum field of an encoded sector or block.
 ///
 /// # Panics
 /// If `block` has less than 8 bytes.
 pub fn stored_checksum(block: &[u8]) -> u32 {
-    let field = block.get(BEFORE..).and_then(|rest| rest.first_chunk());
-    u32::from_le_bytes(*field.expect("an encoded record or block has a checksum"))
+    let field = block.get(FIELD_OFFSET..).and_then(|rest| rest.first_chunk());
+    u32::from_le_bytes(*field.expect("an encoded sector or block has a checksum"))
 }
 
-/// Whether all bytes are zero: nothing was ever written here, or it was discarded.
+/// Whether all bytes are zero, as in a block that was never written or was discarded.
 pub fn is_blank(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// What the checksum field of `bytes` should be: the CRC of all bytes with that field zero.
+/// Computes the CRC of `bytes` with the checksum field taken as zero.
 pub(crate) fn checksum(bytes: &[u8]) -> u32 {
-    let (magic, rest) = bytes.split_at(BEFORE.min(bytes.len()));
-    let mut head = [0; BEFORE + FIELD];
+    let (magic, rest) = bytes.split_at(FIELD_OFFSET.min(bytes.len()));
+    let mut head = [0; FIELD_OFFSET + FIELD_LEN];
     head.iter_mut().zip(magic).for_each(|(to, from)| *to = *from);
-    crc32c::crc32c_append(crc32c::crc32c(&head), rest.get(FIELD..).unwrap_or_default())
+    crc32c::crc32c_append(crc32c::crc32c(&head), rest.get(FIELD_LEN..).unwrap_or_default())
 }
 
 /// Fills the checksum field of `bytes`.
 pub(crate) fn seal(bytes: &mut [u8]) {
     let sum = checksum(bytes);
-    let field = bytes.get_mut(BEFORE..).and_then(|rest| rest.first_chunk_mut());
-    *field.expect("a record or block has a checksum") = sum.to_le_bytes();
+    let field = bytes.get_mut(FIELD_OFFSET..).and_then(|rest| rest.first_chunk_mut());
+    *field.expect("a sector or block has a checksum") = sum.to_le_bytes();
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_that_of_the_bytes_with_its_field_zero() {
+    fn the_checksum_treats_its_own_field_as_zero() {
         let mut bytes = [7; 64];
         bytes[4..8].fill(0);
         let expected = crc32c::crc32c(&bytes);

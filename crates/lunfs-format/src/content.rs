@@ -1,6 +1,6 @@
-//! What an inode holds in its area: bytes, or where a tree starts.
+//! The contents of an inode's inline area: inline data or the root of a B+tree.
 //!
-//! Bytes: docs/format.md#inode.
+//! Layout: docs/format.md#inode.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
@@ -9,29 +9,29 @@ use crate::error::{DecodeError, require};
 use crate::node::{INLINE_HEADER, Node};
 use crate::units::BlockNo;
 
-const FORM_NOTHING: u16 = 0;
+const FORM_EMPTY: u16 = 0;
 pub(crate) const FORM_BYTES: u16 = 1;
 const FORM_NODE: u16 = 2;
 const FORM_ROOT: u16 = 3;
 
-/// Where a tree starts.
+/// The root of a B+tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Tree {
-    /// It has no entries.
+    /// The tree has no entries.
     #[default]
     Empty,
-    /// Its root node lies in the inode.
+    /// The root node is stored in the inode.
     Inline(Node),
-    /// Its root node lies in a block of its own.
+    /// The root node is stored in a separate block.
     Root(BlockNo),
 }
 
-/// What an inode holds besides extended attributes.
+/// The content of an inode, excluding extended attributes.
 ///
-/// `Empty` and `Tree(Tree::Empty)` are the same bytes and read back as `Empty`.
+/// `Empty` and `Tree(Tree::Empty)` have the same encoding and decode as `Empty`.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Content {
-    /// Nothing.
+    /// No content.
     #[default]
     Empty,
     /// The bytes of a small file, or the target of a symlink.
@@ -43,7 +43,7 @@ pub enum Content {
 impl Content {
     pub(crate) fn form(&self) -> u16 {
         match self {
-            Content::Empty => FORM_NOTHING,
+            Content::Empty => FORM_EMPTY,
             Content::Bytes(_) => FORM_BYTES,
             Content::Tree(tree) => tree.form(),
         }
@@ -79,7 +79,7 @@ impl Content {
 impl Tree {
     pub(crate) fn form(&self) -> u16 {
         match self {
-            Tree::Empty => FORM_NOTHING,
+            Tree::Empty => FORM_EMPTY,
             Tree::Inline(_) => FORM_NODE,
             Tree::Root(_) => FORM_ROOT,
         }
@@ -109,8 +109,8 @@ impl Tree {
     ) -> Result<Tree, DecodeError> {
         let bad_len = || DecodeError::field(len_field, bytes.len() as u64);
         match form {
-            FORM_NOTHING if bytes.is_empty() => Ok(Tree::Empty),
-            FORM_NOTHING => Err(bad_len()),
+            FORM_EMPTY if bytes.is_empty() => Ok(Tree::Empty),
+            FORM_EMPTY => Err(bad_len()),
             FORM_NODE => Node::decode_inline(bytes).map(Tree::Inline),
             FORM_ROOT => {
                 let root = U64::read_from_bytes(bytes).map_err(|_| bad_len())?;

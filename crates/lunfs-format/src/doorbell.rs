@@ -1,17 +1,17 @@
-//! A doorbell entry: one host asks another to hand locks over, to show what space is free, or to
-//! look at what its programs wait for.
+//! A doorbell entry: a request to another host to transfer or release locks, publish free space, or
+//! re-read byte-range locks.
 //!
-//! Bytes: docs/format.md#doorbell.
+//! Layout: docs/format.md#doorbell.
 
 use zerocopy::little_endian::{U16, U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::geometry::{DOORBELLS, is_slot, record_address};
-use crate::header::{Heading, RawHeader, Structure, kind, make, open};
-use crate::layout::{Layout, numbered, raw};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::geometry::{DOORBELLS, is_slot, sector_address};
+use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
+use crate::schema::{Layout, numbered, raw};
 use crate::units::{BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Version, VolumeId};
 
-/// Locks that one entry can ask for.
+/// Maximum number of locks in one request.
 pub const DOORBELL_LOCKS: usize = 32;
 
 raw! {
@@ -38,51 +38,50 @@ impl Structure for RawDoorbell {
 }
 
 numbered! {
-    /// Whether somebody waits at an entry.
+    /// The state of a doorbell entry.
     pub enum BellState, "state" {
-        /// Nobody ever did.
+        /// Never used.
         Empty = 1,
-        /// Somebody does.
+        /// A request is pending.
         Rung = 2,
-        /// The holder has answered.
+        /// The target host has served the request.
         Served = 3,
     }
 }
 
 numbered! {
-    /// What is asked for.
+    /// The type of a request.
     pub enum Request, "request" {
-        /// Hand the locks over to the ringer, by name.
+        /// Transfer the locks to the requester.
         Transfer = 1,
-        /// Let go of the locks: the ringer only wants to read what they cover.
+        /// Release the locks: the requester only reads the blocks they protect.
         LetGo = 2,
-        /// Put what was freed into the headers of its groups: the ringer looks for free space.
+        /// Write freed space to the group headers: the requester needs space.
         ShowSpace = 3,
-        /// Look at the range locks of these files: a program of yours was granted one.
+        /// Re-read the byte-range locks of these files: a waiting request was granted.
         LookAtRanges = 4,
     }
 }
 
-/// What somebody asks of the host that the slot belongs to.
+/// A request to the host that owns the slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Doorbell {
-    /// Whether somebody waits.
+    /// The state of the entry.
     pub state: BellState,
-    /// What is asked for.
+    /// The type of the request.
     pub request: Request,
-    /// Who asks.
+    /// The requesting host.
     pub ringer: Holder,
-    /// Which life of the holder is asked; another one's request is void.
+    /// The incarnation addressed. Any other incarnation ignores the request.
     pub target_incarnation: Incarnation,
     /// Random at each write.
     pub nonce: u64,
-    /// The locks, or those of the files, that it is about: 1 to 32, none where space is asked for,
-    /// up to 32 in an empty entry.
+    /// Lock addresses: 1 to 32, none in a request for space, up to 32 in an empty entry.
     pub locks: Vec<BlockNo>,
 }
 
 impl Doorbell {
-    /// An entry that nobody ever used.
+    /// An unused entry.
     pub fn empty(nonce: u64) -> Doorbell {
         Doorbell {
             state: BellState::Empty,
@@ -94,16 +93,16 @@ impl Doorbell {
         }
     }
 
-    /// Reads an entry of the holder's `slot`.
+    /// Decodes doorbell `entry` of `slot`.
     pub fn decode(
         bytes: &[u8],
         volume: VolumeId,
         slot: SlotNo,
         entry: u32,
     ) -> Result<Doorbell, DecodeError> {
-        let raw = open::<RawDoorbell>(bytes, Some(volume), address(slot, entry)?)?;
+        let raw = decode_raw::<RawDoorbell>(bytes, Some(volume), address(slot, entry)?)?;
         raw.header.require_no_owner()?;
-        // The nonce tells two writes apart; no one compares the age of doorbells.
+        // Doorbells are unversioned; the nonce distinguishes writes.
         require(raw.header.birth == 0, "birth", raw.header.birth)?;
         require(raw.header.version == 0, "version", raw.header.version)?;
         let Some((locks, unused)) = raw.locks.split_at_checked(raw.lock_count.get() as usize)
@@ -128,15 +127,16 @@ impl Doorbell {
         Ok(doorbell)
     }
 
-    /// Makes the record of an entry of the holder's `slot`.
+    /// Encodes doorbell `entry` of `slot`.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self, volume: VolumeId, slot: SlotNo, entry: u32) -> Box<Record> {
-        must_be_valid("doorbell", self.check());
+        assert_valid("doorbell", self.check());
         let address = address(slot, entry).expect("a slot has 7 doorbell entries");
-        let heading = Heading { volume, address, version: Version::default(), owner: BlockNo(0) };
-        make(heading, |raw: &mut RawDoorbell| {
+        let fields =
+            HeaderFields { volume, address, version: Version::default(), owner: BlockNo(0) };
+        encode_with(fields, |raw: &mut RawDoorbell| {
             raw.state = u16::from(self.state.number()).into();
             raw.request = u16::from(self.request.number()).into();
             raw.ringer_slot = self.ringer.slot.0.into();
@@ -144,8 +144,8 @@ impl Doorbell {
             raw.target_incarnation = self.target_incarnation.0.into();
             raw.nonce = self.nonce.into();
             raw.lock_count = (self.locks.len() as u32).into();
-            for (place, lock) in raw.locks.iter_mut().zip(&self.locks) {
-                *place = lock.0.into();
+            for (field, lock) in raw.locks.iter_mut().zip(&self.locks) {
+                *field = lock.0.into();
             }
         })
     }
@@ -165,14 +165,14 @@ impl Doorbell {
 
 fn address(slot: SlotNo, entry: u32) -> Result<u64, DecodeError> {
     require(entry < DOORBELLS, "entry", entry)?;
-    Ok(record_address(slot, 1 + entry))
+    Ok(sector_address(slot, 1 + entry))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{disk_tests, with, with_bytes};
+    use crate::testing::{codec_tests, with, with_bytes};
 
     const SLOT: SlotNo = SlotNo(3);
 
@@ -181,7 +181,7 @@ mod tests {
         Doorbell { locks, state: BellState::Served, ..samples::doorbell() }
     }
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::doorbell(), samples::doorbell_granted(), full(), Doorbell::empty(5);
         encode: |bell: &Doorbell, volume, at: u64| bell.encode(volume, SlotNo(at as u32), 6),
         decode: |bytes: &[u8], volume, at: u64| {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_another_entry_is_refused() {
+    fn a_sector_written_for_another_entry_is_refused() {
         let bytes = samples::doorbell().encode(VOLUME, SLOT, 2);
         let decode = |entry| Doorbell::decode(bytes.as_slice(), VOLUME, SLOT, entry).unwrap_err();
         assert_eq!(decode(3), DecodeError::Misdirected { found: 3 * 8 + 1 + 2 });
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_requests_are_refused() {
+    fn invalid_requests_are_refused() {
         let bytes = samples::doorbell().encode(VOLUME, SLOT, 0);
         for (field, value) in [
             ("state", 0),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_space_names_no_lock() {
+    fn a_request_for_space_names_no_lock() {
         let space = samples::doorbell_space();
         let bytes = space.encode(VOLUME, SLOT, 0);
         assert_eq!(Doorbell::decode(bytes.as_slice(), VOLUME, SLOT, 0), Ok(space));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_not_counted_is_refused() {
+    fn a_lock_beyond_the_count_is_refused() {
         let bytes = samples::doorbell().encode(VOLUME, SLOT, 0);
         let bytes = with_bytes(bytes.as_slice(), 104 + 3 * 8, &[1]);
         let error = Doorbell::decode(&bytes, VOLUME, SLOT, 0).unwrap_err();

@@ -1,29 +1,29 @@
-//! Why bytes were refused.
+//! Decoding errors.
 
 use crate::units::VolumeId;
 
-/// Why bytes were refused.
+/// The reason why a structure could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes are more or fewer than the structure has.
-    #[error("the length is not that of the structure")]
+    /// The input does not have the size of the structure.
+    #[error("wrong length for the structure")]
     BadLength,
     /// The bytes do not start with `LNFS`.
-    #[error("no lunfs structure is here")]
+    #[error("bad magic: not a lunfs structure")]
     BadMagic,
-    /// The bytes are not those that were written.
+    /// The checksum does not match the contents.
     #[error("the checksum does not match")]
     BadChecksum,
-    /// Another structure is here.
-    #[error("a structure of kind {found} is here")]
+    /// The block holds another kind of structure.
+    #[error("unexpected structure of kind {found}")]
     WrongKind {
-        /// Its kind.
+        /// The kind in the header.
         found: u16,
     },
-    /// A version of lunfs wrote this that this one does not know.
-    #[error("format {found} is not known")]
+    /// The format version is not supported.
+    #[error("unsupported format {found}")]
     WrongFormat {
-        /// Its format.
+        /// The format version in the header.
         found: u16,
     },
     /// The structure belongs to another volume.
@@ -41,63 +41,63 @@ pub enum DecodeError {
     /// A reserved byte is not zero: a newer version wrote it.
     #[error("the reserved byte {offset} is not zero")]
     Reserved {
-        /// Where the byte lies in the structure.
+        /// Offset of the byte in the structure.
         offset: usize,
     },
-    /// The volume uses features that this version does not know.
-    #[error("the features {incompat:#x} are not known")]
+    /// The volume uses unsupported features.
+    #[error("unsupported features {incompat:#x}")]
     UnknownFeatures {
-        /// The bits of `incompat` that are not known.
+        /// The unsupported bits of `incompat`.
         incompat: u64,
     },
-    /// A text is not UTF-8 padded with zeroes, or too long.
-    #[error("{field} is not a text")]
+    /// A string is too long or is not zero-padded UTF-8.
+    #[error("{field} is not a valid string")]
     BadText {
-        /// Which one.
+        /// The name of the field.
         field: &'static str,
     },
-    /// A field has a value that it must not have.
+    /// A field has an invalid value.
     #[error("{field} must not be {value}")]
     BadField {
-        /// Which one, as docs/format.md calls it.
+        /// The name of the field in docs/format.md.
         field: &'static str,
-        /// What it has.
+        /// The invalid value.
         value: u64,
     },
-    /// An entry of a node does not fit or has a value of a wrong length.
+    /// A node entry overruns the node or has a value of the wrong length.
     #[error("entry {index} of the node is malformed")]
     BadEntry {
-        /// Which one.
+        /// Index of the entry.
         index: usize,
     },
-    /// The keys of a node do not rise.
+    /// The keys of a node are not strictly ascending.
     #[error("the key of entry {index} of the node is out of order")]
     KeyOrder {
-        /// Which one.
+        /// Index of the entry.
         index: usize,
     },
 }
 
 impl DecodeError {
-    /// A field has a value that it must not have.
+    /// Shorthand for [`DecodeError::BadField`].
     pub(crate) fn field(field: &'static str, value: impl Into<u64>) -> DecodeError {
         DecodeError::BadField { field, value: value.into() }
     }
 }
 
-/// Refuses `value` of `field` unless `good`.
+/// Refuses `value` of `field` unless `is_valid`.
 pub(crate) fn require(
-    good: bool,
+    is_valid: bool,
     field: &'static str,
     value: impl Into<u64>,
 ) -> Result<(), DecodeError> {
-    if good { Ok(()) } else { Err(DecodeError::field(field, value)) }
+    if is_valid { Ok(()) } else { Err(DecodeError::field(field, value)) }
 }
 
-/// Panics if what is about to be written would be refused when read: nothing may damage a volume
-/// because of a mistake in this program.
-pub(crate) fn must_be_valid(what: &str, checked: Result<(), DecodeError>) {
+/// Panics if a structure about to be written would not decode, so that a bug cannot corrupt the
+/// volume.
+pub(crate) fn assert_valid(structure: &str, checked: Result<(), DecodeError>) {
     if let Err(error) = checked {
-        panic!("refusing to write an invalid {what}: {error}");
+        panic!("refusing to write an invalid {structure}: {error}");
     }
 }

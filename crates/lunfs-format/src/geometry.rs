@@ -1,124 +1,125 @@
-//! Where things lie on a volume.
+//! The layout of a volume.
 //!
-//! Invariant: a `Geometry` follows from the size of the volume, its logical block, its group size
-//! and its slots; whatever a superblock says beyond these four is compared with it.
+//! Invariant: a `Geometry` is derived from the volume size, logical block size, group size and slot
+//! count. The other geometry fields of a superblock are validated against it.
 //!
-//! Map: docs/format.md#map-of-a-volume.
+//! Map: docs/format.md#volume-layout.
 
 use crate::units::{BLOCK, BlockNo, SlotNo};
 
-/// The system lock that counts the groups ever initialised.
+/// The system lock that stores the number of initialised groups.
 pub const INIT_LIMIT_LOCK: BlockNo = BlockNo(258);
-/// The system lock that a rename of a directory takes.
+/// The system lock that serialises directory renames.
 pub const RENAME_LOCK: BlockNo = BlockNo(260);
 /// The first block of the heartbeat region.
 pub const HEARTBEAT_START: BlockNo = BlockNo(1024);
-/// Most slots of a heartbeat region, and as many as there are unless fewer are wished.
+/// Maximum and default number of slots.
 pub const SLOT_COUNT_MAX: u32 = 1024;
-/// Dead hosts keep their slots until somebody recovers them.
+/// Leaves room for dead hosts, which keep their slots until they are recovered.
 const SLOT_COUNT_MIN: u32 = 64;
 
-/// Slots are counted from zero to here.
+/// Whether `slot` is within the limit of the format.
 pub(crate) fn is_slot(slot: SlotNo) -> bool {
     slot.0 < SLOT_COUNT_MAX
 }
 
-/// Doorbell entries of each slot.
+/// Doorbell entries per slot.
 pub const DOORBELLS: u32 = 7;
 
-/// Where the lock of the orphan directory lies in a journal's group; its body is behind it.
+/// Offset of the orphan directory's lock in a journal group. Its inode is the next block.
 pub const JOURNAL_ORPHANS: u64 = 2;
-/// Where the two copies of the journal header lie in a journal's group.
+/// Offsets of the two journal header copies in a journal group.
 pub const JOURNAL_HEADERS: [u64; 2] = [4, 5];
-/// Where the ring of records starts in a journal's group.
+/// Offset of the record ring in a journal group.
 pub const JOURNAL_RING: u64 = 6;
 
 /// Logical blocks of a slot: the heartbeat and the doorbell entries.
-const SLOT_RECORDS: u32 = 1 + DOORBELLS;
+const SLOT_SECTORS: u32 = 1 + DOORBELLS;
 const GROUP_BLOCKS_MIN: u32 = 1024;
 const GROUP_BLOCKS_MAX: u32 = 16384;
 const GROUPS_MIN: u64 = 4;
-/// Groups start at a multiple of so many blocks, as stripes of arrays do.
+/// Alignment of the first group in blocks, to match RAID stripes.
 const GROUPS_ALIGN: u64 = 1024;
 /// A map entry holds a block number of 40 bits.
 const VOLUME_BLOCKS_MAX: u64 = 1 << 40;
-/// As many groups a volume should have at least, before groups become larger.
+/// The default group size grows only while the volume keeps this many groups.
 const GROUPS_WANTED: u64 = 64;
 
-/// Why a volume cannot be made like this.
+/// The reason why a geometry is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The volume is too small.
     #[error("the volume is too small: {need} bytes are needed")]
     TooSmall {
-        /// Bytes that suffice.
+        /// Minimum size in bytes.
         need: u64,
     },
     /// The volume is too large.
     #[error("the volume is too large: {limit} bytes are the limit")]
     TooLarge {
-        /// Bytes that are possible.
+        /// Maximum size in bytes.
         limit: u64,
     },
     /// The logical block is neither 512 bytes nor 4 KiB.
     #[error("a logical block of {found} bytes is not supported")]
     BadLogicalBlock {
-        /// Its bytes.
+        /// The requested size in bytes.
         found: u32,
     },
-    /// The group size is no power of two between 1024 and 16384.
-    #[error("{found} blocks are no cluster: it has a power of two from 1024 to 16384")]
+    /// The group size is not a power of two from 1024 to 16384.
+    #[error("{found} blocks per allocation group: must be a power of two from 1024 to 16384")]
     BadGroupBlocks {
-        /// Its blocks.
+        /// The requested size in blocks.
         found: u32,
     },
-    /// The number of slots is no power of two between 64 and 1024.
-    #[error("{found} slots: a volume has a power of two from 64 to 1024")]
+    /// The slot count is not a power of two from 64 to 1024.
+    #[error("{found} slots: the count must be a power of two from 64 to 1024")]
     BadSlotCount {
-        /// Slots.
+        /// The requested count.
         found: u32,
     },
 }
 
-/// Sizes that may be wished for.
+/// Optional overrides of the default geometry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
-    /// Blocks of a group; `None`: it grows with the volume.
+    /// Blocks per group. The default grows with the volume.
     pub group_blocks: Option<u32>,
-    /// Slots of the heartbeat region, one for each host; `None`: the most.
+    /// Number of slots, one per host. Defaults to the maximum.
     pub slot_count: Option<u32>,
-    /// Logical block in bytes; `None`: the unit of the device that the volume is made on.
+    /// Logical block size in bytes. Defaults to that of the LUN.
     pub logical_block: Option<u32>,
 }
 
-/// Where things lie on a volume.
+/// The layout of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Unit of compare-and-write in bytes: 512 or 4096.
     pub logical_block: u32,
-    /// Blocks of a group.
+    /// Blocks per group.
     pub group_blocks: u32,
-    /// Slots of the heartbeat region.
+    /// Number of slots.
     pub slot_count: u32,
-    /// Blocks of the volume.
+    /// Size of the volume in blocks.
     pub volume_blocks: u64,
-    /// Whole groups that fit.
+    /// Number of whole groups.
     pub group_count: u64,
     /// First block of group 0.
     pub groups_start: BlockNo,
 }
 
 impl Geometry {
-    /// Lays out a volume of `size` bytes on a device with this unit.
+    /// Lays out a volume of `size` bytes on a LUN with logical blocks of `device_unit` bytes.
     pub fn plan(size: u64, device_unit: u32, sizes: Sizes) -> Result<Geometry, PlanError> {
         let volume_blocks = size / BLOCK as u64;
         let logical_block = sizes.logical_block.unwrap_or(device_unit);
-        let group_blocks = sizes.group_blocks.unwrap_or_else(|| default_group(volume_blocks));
+        let group_blocks =
+            sizes.group_blocks.unwrap_or_else(|| default_group_blocks(volume_blocks));
         let slot_count = sizes.slot_count.unwrap_or(SLOT_COUNT_MAX);
         Geometry::of(volume_blocks, logical_block, group_blocks, slot_count)
     }
 
-    /// The geometry that follows from these four numbers.
+    /// Validates the four parameters and derives the other fields.
     pub(crate) fn of(
         volume_blocks: u64,
         logical_block: u32,
@@ -139,7 +140,7 @@ impl Geometry {
         if volume_blocks > VOLUME_BLOCKS_MAX {
             return Err(PlanError::TooLarge { limit: VOLUME_BLOCKS_MAX * BLOCK as u64 });
         }
-        let slot_len = u64::from(SLOT_RECORDS) * u64::from(logical_block);
+        let slot_len = u64::from(SLOT_SECTORS) * u64::from(logical_block);
         let heartbeat_blocks = u64::from(slot_count) * slot_len / BLOCK as u64;
         let heartbeat_end = HEARTBEAT_START.0 + heartbeat_blocks;
         let groups_start = BlockNo(heartbeat_end.next_multiple_of(GROUPS_ALIGN));
@@ -157,12 +158,12 @@ impl Geometry {
         })
     }
 
-    /// Bytes of a slot.
+    /// Size of a slot in bytes.
     pub fn slot_len(&self) -> usize {
-        SLOT_RECORDS as usize * self.logical_block as usize
+        SLOT_SECTORS as usize * self.logical_block as usize
     }
 
-    /// Where a slot starts, and its heartbeat, in bytes.
+    /// Byte offset of a slot, and so of its heartbeat.
     ///
     /// # Panics
     /// If there is no such slot.
@@ -171,7 +172,7 @@ impl Geometry {
         HEARTBEAT_START.offset() + u64::from(slot.0) * self.slot_len() as u64
     }
 
-    /// Where a doorbell entry of a slot starts, in bytes.
+    /// Byte offset of a doorbell entry.
     ///
     /// # Panics
     /// If there is no such slot or entry.
@@ -180,9 +181,9 @@ impl Geometry {
         self.slot_offset(slot) + u64::from(1 + entry) * u64::from(self.logical_block)
     }
 
-    /// The address in the header of a record of the heartbeat region: index 0 is the heartbeat.
-    pub fn record_address(&self, slot: SlotNo, index: u32) -> u64 {
-        record_address(slot, index)
+    /// The header address of sector `index` of a slot. Index 0 is the heartbeat.
+    pub fn sector_address(&self, slot: SlotNo, index: u32) -> u64 {
+        sector_address(slot, index)
     }
 
     /// The first block of a group: its lock.
@@ -190,25 +191,25 @@ impl Geometry {
         self.groups_start.plus(index.saturating_mul(u64::from(self.group_blocks)))
     }
 
-    /// The group that a block lies in, if it lies in one.
+    /// The group that contains `block`, if any.
     pub fn group_of(&self, block: BlockNo) -> Option<u64> {
-        let behind = block.0.checked_sub(self.groups_start.0)?;
-        let index = behind / u64::from(self.group_blocks);
+        let offset = block.0.checked_sub(self.groups_start.0)?;
+        let index = offset / u64::from(self.group_blocks);
         (index < self.group_count).then_some(index)
     }
 
-    /// Blocks of the ring of a journal.
+    /// Size of a journal ring in blocks.
     pub fn ring_blocks(&self) -> u64 {
         u64::from(self.group_blocks) - JOURNAL_RING
     }
 }
 
-/// The same with both logical block sizes.
-pub(crate) fn record_address(slot: SlotNo, index: u32) -> u64 {
-    u64::from(slot.0) * u64::from(SLOT_RECORDS) + u64::from(index)
+/// The header address of a slot's sector, independent of the logical block size.
+pub(crate) fn sector_address(slot: SlotNo, index: u32) -> u64 {
+    u64::from(slot.0) * u64::from(SLOT_SECTORS) + u64::from(index)
 }
 
-fn default_group(volume_blocks: u64) -> u32 {
+fn default_group_blocks(volume_blocks: u64) -> u32 {
     let wanted = (volume_blocks / GROUPS_WANTED)
         .clamp(u64::from(GROUP_BLOCKS_MIN), u64::from(GROUP_BLOCKS_MAX));
     1 << wanted.ilog2()
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_wishes_are_refused() {
+    fn invalid_sizes_are_refused() {
         let plan = |size, logical, group_blocks| {
             let sizes = Sizes { group_blocks, ..Sizes::default() };
             Geometry::plan(size, logical, sizes).unwrap_err()
@@ -297,13 +298,13 @@ mod tests {
     }
 
     #[test]
-    fn the_records_of_a_slot_lie_one_after_the_other() {
+    fn the_sectors_of_a_slot_are_contiguous() {
         let geometry = Geometry::plan(64 * MIB, 512, Sizes::default()).unwrap();
         let slot = SlotNo(5);
         assert_eq!(geometry.slot_offset(slot), 1024 * 4096 + 5 * 4096);
         assert_eq!(geometry.doorbell_offset(slot, 0), geometry.slot_offset(slot) + 512);
         assert_eq!(geometry.doorbell_offset(slot, 6), geometry.slot_offset(slot) + 7 * 512);
-        assert_eq!(geometry.record_address(slot, 7), 47);
+        assert_eq!(geometry.sector_address(slot, 7), 47);
         assert_eq!(geometry.ring_blocks(), 1018);
     }
 }

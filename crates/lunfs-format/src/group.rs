@@ -1,23 +1,23 @@
-//! The group header: which blocks of a group are in use.
+//! The header of an allocation group, with its block bitmap.
 //!
-//! Invariants: the lock and the header itself are always in use; nothing at or above the
-//! group's end is.
+//! Invariants: the bits of the lock and the header are always set; bits beyond the end of the group
+//! are always clear.
 //!
-//! Bytes: docs/format.md#group.
+//! Layout: docs/format.md#allocation-group.
 
 use zerocopy::little_endian::{U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::header::{Heading, RawHeader, Structure, kind, make, open};
-use crate::layout::{Layout, raw};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
+use crate::schema::{Layout, raw};
 use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 
 /// Blocks of a group that are never free: its lock and its header.
-const FIXED: u32 = 2;
+const RESERVED_BLOCKS: u32 = 2;
 const WORD: u32 = u64::BITS;
 
 raw! {
-    RawGroup, LAYOUT, "Cluster" {
+    RawGroup, LAYOUT, "Allocation group" {
         header: RawHeader,
         index: U64,
         blocks: U32,
@@ -35,36 +35,36 @@ impl Structure for RawGroup {
     const FIELDS: Layout = LAYOUT;
 }
 
-/// A group of blocks.
+/// The header of an allocation group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// Version of the header.
     pub version: Version,
-    /// Address of the lock that covers it.
+    /// Address of the lock that protects it.
     pub owner: BlockNo,
     /// Number of the group.
     pub index: u64,
-    /// Blocks of the group.
+    /// Size of the group in blocks.
     pub blocks: u32,
-    /// Which of them are in use.
+    /// The allocation bitmap.
     pub bitmap: Bitmap,
 }
 
 impl Group {
-    /// A group of which nothing is allocated, without version and owner yet.
+    /// An empty group, with version and owner unset.
     ///
     /// # Panics
-    /// If no group has so many blocks.
+    /// If `blocks` is not a valid group size.
     pub fn new(index: u64, blocks: u32) -> Group {
-        must_be_valid("cluster", check_blocks(blocks));
+        assert_valid("group", check_blocks(blocks));
         let mut bitmap = Bitmap { blocks, words: vec![0; (blocks / WORD) as usize] };
-        bitmap.set_run(0, FIXED, true);
+        bitmap.set_run(0, RESERVED_BLOCKS, true);
         Group { version: Version::default(), owner: BlockNo(0), index, blocks, bitmap }
     }
 
-    /// Reads the header at `at`.
+    /// Decodes the header at `at`.
     pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Group, DecodeError> {
-        let raw = open::<RawGroup>(bytes, Some(volume), at.0)?;
+        let raw = decode_raw::<RawGroup>(bytes, Some(volume), at.0)?;
         let blocks = raw.blocks.get();
         check_blocks(blocks)?;
         let Some((words, beyond)) = raw.bitmap.split_at_checked((blocks / WORD) as usize) else {
@@ -85,32 +85,33 @@ impl Group {
         Ok(group)
     }
 
-    /// Makes the block that lies at `at`.
+    /// Encodes the block for address `at`.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
-        must_be_valid("cluster", self.check());
-        let heading = Heading { volume, address: at.0, version: self.version, owner: self.owner };
-        make(heading, |raw: &mut RawGroup| {
+        assert_valid("group", self.check());
+        let fields =
+            HeaderFields { volume, address: at.0, version: self.version, owner: self.owner };
+        encode_with(fields, |raw: &mut RawGroup| {
             raw.index = self.index.into();
             raw.blocks = self.blocks.into();
             raw.free = self.bitmap.count_free().into();
-            for (place, word) in raw.bitmap.iter_mut().zip(&self.bitmap.words) {
-                *place = (*word).into();
+            for (field, word) in raw.bitmap.iter_mut().zip(&self.bitmap.words) {
+                *field = (*word).into();
             }
         })
     }
 
-    /// Is nothing in it in use but its lock and header?
+    /// Whether only the lock and the header are allocated.
     pub fn is_empty(&self) -> bool {
-        self.bitmap.count_free() == self.blocks - FIXED
+        self.bitmap.count_free() == self.blocks - RESERVED_BLOCKS
     }
 
     fn check(&self) -> Result<(), DecodeError> {
         check_blocks(self.blocks)?;
         require(self.bitmap.blocks == self.blocks, "blocks", self.bitmap.blocks)?;
-        let fixed_in_use = (0..FIXED).all(|block| self.bitmap.get(block));
+        let fixed_in_use = (0..RESERVED_BLOCKS).all(|block| self.bitmap.get(block));
         require(fixed_in_use, "bitmap", self.bitmap.word(0))
     }
 }
@@ -120,7 +121,7 @@ fn check_blocks(blocks: u32) -> Result<(), DecodeError> {
     require(good, "blocks", blocks)
 }
 
-/// Which blocks of a group are in use.
+/// The allocation bitmap of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bitmap {
     blocks: u32,
@@ -128,7 +129,7 @@ pub struct Bitmap {
 }
 
 impl Bitmap {
-    /// Whether block `index` is in use; nothing behind the group's end can be had.
+    /// Whether block `index` is in use. Blocks beyond the end of the group count as used.
     pub fn get(&self, index: u32) -> bool {
         index >= self.blocks || self.word(index / WORD) & (1 << (index % WORD)) != 0
     }
@@ -136,11 +137,11 @@ impl Bitmap {
     /// Marks the `len` blocks from `start` on as in use or free.
     ///
     /// # Panics
-    /// If they reach behind the group's end, or the lock or header would become free.
+    /// If the run extends beyond the group, or the lock or header would become free.
     pub fn set_run(&mut self, start: u32, len: u32, used: bool) {
         let end = start.checked_add(len).filter(|end| *end <= self.blocks);
-        let end = end.expect("a run of blocks ends within its cluster");
-        assert!(used || start >= FIXED, "a cluster's lock and header are never free");
+        let end = end.expect("a run of blocks ends within its group");
+        assert!(used || start >= RESERVED_BLOCKS, "a group's lock and header are never free");
         let mut at = start;
         while at < end {
             let bits = (WORD - at % WORD).min(end - at);
@@ -152,7 +153,7 @@ impl Bitmap {
         }
     }
 
-    /// The first run of `len` free blocks that starts at or behind `from`.
+    /// The first run of `len` free blocks that starts at or after `from`.
     pub fn find_run(&self, len: u32, from: u32) -> Option<u32> {
         let mut start = self.next(from, false);
         while start < self.blocks {
@@ -165,13 +166,13 @@ impl Bitmap {
         None
     }
 
-    /// The first group of 64 blocks, all free, that starts at or behind `from`.
+    /// The first aligned run of 64 free blocks that starts at or after `from`.
     pub fn find_group(&self, from: u32) -> Option<u32> {
         let first = from.div_ceil(WORD);
         (first..self.blocks / WORD).find(|index| self.word(*index) == 0).map(|index| index * WORD)
     }
 
-    /// The first run of `len` free blocks inside a group of 64 of which others are in use.
+    /// The first run of `len` free blocks within a partly used aligned run of 64.
     pub fn find_beside(&self, len: u32) -> Option<u32> {
         (0..self.blocks / WORD).find_map(|index| {
             let word = self.word(index);
@@ -180,18 +181,18 @@ impl Bitmap {
         })
     }
 
-    /// What is in use here or there, of bitmaps of one size.
+    /// The blocks used in either bitmap. Both must have the same size.
     pub fn union(&self, other: &Bitmap) -> Bitmap {
         let words = self.words.iter().zip(&other.words).map(|(one, two)| one | two).collect();
         Bitmap { blocks: self.blocks, words }
     }
 
-    /// Blocks that are free.
+    /// The number of free blocks.
     pub fn count_free(&self) -> u32 {
         self.words.iter().map(|word| word.count_zeros()).sum()
     }
 
-    /// The first block at or behind `from` that is in use, or free; the group's end if none is.
+    /// The first block at or after `from` whose bit equals `used`, or the end of the group.
     fn next(&self, from: u32, used: bool) -> u32 {
         let mut at = from;
         while at < self.blocks {
@@ -210,7 +211,7 @@ impl Bitmap {
     }
 }
 
-/// The lowest place in `bits` at which `len` of them in a row are set.
+/// The lowest position in `bits` of `len` consecutive set bits.
 fn first_run(bits: u64, len: u32) -> Option<u32> {
     let (mut starts, mut checked) = (bits, 1);
     while checked < len.min(WORD) {
@@ -225,18 +226,18 @@ fn first_run(bits: u64, len: u32) -> Option<u32> {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{Random, disk_tests, with, with_bytes};
+    use crate::testing::{Random, codec_tests, with, with_bytes};
 
     const AT_BLOCK: BlockNo = BlockNo(2049);
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::group(), Group::new(0, 1024), Group::new(9, 16384);
         encode: |group: &Group, volume, at| group.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| Group::decode(bytes, volume, BlockNo(at)),
     }
 
     #[test]
-    fn a_bitmap_that_contradicts_the_numbers_is_refused() {
+    fn a_bitmap_that_contradicts_the_counts_is_refused() {
         let bytes = samples::group().encode(VOLUME, AT_BLOCK);
         let first_word = samples::group().bitmap.word(0);
         for (field, value) in [
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_behind_the_end_is_refused() {
+    fn a_bit_beyond_the_end_is_refused() {
         let bytes = samples::group().encode(VOLUME, AT_BLOCK);
         let bytes = with_bytes(bytes.as_slice(), 128 + 2048 / 8, &[1]);
         let error = Group::decode(&bytes, VOLUME, AT_BLOCK).unwrap_err();
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bits_lie_as_documented() {
+    fn the_bit_order_is_as_documented() {
         let mut group = Group::new(0, 1024);
         group.bitmap.set_run(13, 1, true);
         let bytes = group.encode(VOLUME, AT_BLOCK);
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_found_as_if_every_block_were_looked_at() {
+    fn run_searches_agree_with_a_linear_scan() {
         let mut random = Random::new();
         let mut bitmap = Group::new(0, 1024).bitmap;
         let mut model = vec![false; 1024];
@@ -293,13 +294,17 @@ mod tests {
                 .find(|at| model.get(*at..at + len).is_some_and(|run| !run.contains(&true)));
             let found = bitmap.find_run(len as u32, from as u32);
             assert_eq!(found.map(|at| at as usize), expected, "{len} blocks from {from}");
-            let group = (0..1024).step_by(64).find(|at| *at >= from && is_free(&model, *at, 64));
-            assert_eq!(bitmap.find_group(from as u32).map(|at| at as usize), group, "from {from}");
+            let aligned = (0..1024).step_by(64).find(|at| *at >= from && is_free(&model, *at, 64));
+            assert_eq!(
+                bitmap.find_group(from as u32).map(|at| at as usize),
+                aligned,
+                "from {from}"
+            );
             let len = 1 + len % 64;
-            let beside = (0..1024)
+            let partial = (0..1024)
                 .filter(|at| at % 64 + len <= 64 && is_free(&model, *at, len))
                 .find(|at| !is_free(&model, at / 64 * 64, 64));
-            assert_eq!(bitmap.find_beside(len as u32).map(|at| at as usize), beside, "{len}");
+            assert_eq!(bitmap.find_beside(len as u32).map(|at| at as usize), partial, "{len}");
             let free = model.iter().filter(|used| !**used).count();
             assert_eq!(bitmap.count_free() as usize, free);
             assert!((0..1024).all(|at| bitmap.get(at) == model[at as usize]));
@@ -307,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_found_behind_the_end() {
+    fn no_run_is_found_beyond_the_end() {
         let bitmap = Group::new(0, 1024).bitmap;
         assert_eq!(bitmap.find_run(1022, 0), Some(2));
         assert_eq!(bitmap.find_run(1023, 0), None);
@@ -323,8 +328,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "ends within its cluster")]
-    fn a_run_behind_the_end_is_a_mistake() {
+    #[should_panic(expected = "ends within its group")]
+    fn setting_a_run_beyond_the_end_panics() {
         Group::new(0, 1024).bitmap.set_run(1023, 2, true);
     }
 }

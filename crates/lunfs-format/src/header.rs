@@ -1,23 +1,23 @@
-//! The header that starts every record and every metadata block.
+//! The common header of sectors and metadata blocks.
 //!
-//! Invariants: nothing behind the header is looked at before magic, checksum, format, kind,
-//! volume and address were found right; nothing is written without all of them.
+//! Invariants: the payload is not interpreted until magic, checksum, format, kind, volume and
+//! address are verified; every encoded structure carries all of them.
 //!
-//! Bytes: docs/format.md#header.
+//! Layout: docs/format.md#header.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::checksum::{checksum, seal};
 use crate::error::{DecodeError, require};
-use crate::layout::{Layout, raw};
+use crate::schema::{Layout, raw};
 use crate::units::{BLOCK, BlockNo, RECORD, Version, VolumeId};
 
 const MAGIC: [u8; 4] = *b"LNFS";
 const FORMAT: u16 = 0;
 
-/// Births, versions and generations lie below. No volume lives long enough to count up to here, and
-/// whoever raises one that was read may rely on it.
+/// Exclusive upper bound of births, versions and generations. No volume reaches it in practice, and
+/// it guarantees that incrementing a decoded value cannot overflow.
 const VERSION_END: u64 = 1 << 63;
 
 /// The kinds of structures.
@@ -68,16 +68,16 @@ impl RawHeader {
         BlockNo(self.owner.get())
     }
 
-    /// Refuses a header that names a lock, in structures that no lock covers.
+    /// Rejects a non-zero owner, for structures that no lock protects.
     pub(crate) fn require_no_owner(&self) -> Result<(), DecodeError> {
         require(self.owner == 0, "owner", self.owner.get())
     }
 }
 
-/// What a header says of the structure that it starts.
+/// A decoded header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What the structure is: see [`kind`].
+    /// The kind of structure: see [`kind`].
     pub kind: u16,
     /// The volume that it belongs to.
     pub volume: VolumeId,
@@ -86,17 +86,17 @@ pub struct Header {
     pub address: u64,
     /// Its version, or the generation of a lock.
     pub version: Version,
-    /// The lock that covers it, or zero.
+    /// The lock that protects it, or zero.
     pub owner: BlockNo,
 }
 
-/// The kind that a header claims, if there is one. Nothing is checked but the magic.
+/// The kind field of a header. Only the magic is verified.
 pub fn kind_of(bytes: &[u8]) -> Option<u16> {
     let (header, _) = RawHeader::ref_from_prefix(bytes).ok()?;
     (header.magic == MAGIC).then(|| header.kind.get())
 }
 
-/// What the header of any structure says; only the checksum and the format are checked.
+/// Decodes the header of any structure without verifying its kind, volume or address.
 pub fn peek_header(bytes: &[u8]) -> Result<Header, DecodeError> {
     let size = match kind_of(bytes) {
         Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD,
@@ -112,7 +112,7 @@ pub fn peek_header(bytes: &[u8]) -> Result<Header, DecodeError> {
     })
 }
 
-/// A structure with a header, as it lies on disk.
+/// An on-disk structure that starts with a header.
 pub(crate) trait Structure:
     FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned
 {
@@ -120,10 +120,9 @@ pub(crate) trait Structure:
     const FIELDS: Layout;
 }
 
-/// Finds a structure in `bytes`, with a right header and no reserved byte set. A record may come
-/// with the rest of its logical block, which must be zero. Only superblocks are opened without
-/// knowing the volume.
-pub(crate) fn open<R: Structure>(
+/// Verifies the header and reserved fields and returns the raw structure. A sector may be followed
+/// by the rest of its logical block, which must be zero. `volume` is `None` only for superblocks.
+pub(crate) fn decode_raw<R: Structure>(
     bytes: &[u8],
     volume: Option<VolumeId>,
     address: u64,
@@ -146,18 +145,19 @@ pub(crate) fn open<R: Structure>(
     R::ref_from_bytes(structure).map_err(|_| DecodeError::BadLength)
 }
 
-/// What goes into the header of a new structure.
+/// The header fields that the caller supplies when encoding.
 #[derive(Clone, Copy)]
-pub(crate) struct Heading {
+pub(crate) struct HeaderFields {
     pub volume: VolumeId,
     pub address: u64,
     pub version: Version,
     pub owner: BlockNo,
 }
 
-/// Makes the bytes of a structure: zeroes, then what `fill` sets, then header and checksum.
-pub(crate) fn make<R: Structure, const SIZE: usize>(
-    heading: Heading,
+/// Encodes a structure: `fill` sets the fields of a zeroed buffer, then header and checksum are
+/// added.
+pub(crate) fn encode_with<R: Structure, const SIZE: usize>(
+    fields: HeaderFields,
     fill: impl FnOnce(&mut R),
 ) -> Box<[u8; SIZE]> {
     let mut bytes = Box::new([0; SIZE]);
@@ -174,19 +174,19 @@ pub(crate) fn make<R: Structure, const SIZE: usize>(
         kind: R::KIND.into(),
         format: FORMAT.into(),
         reserved0: 0.into(),
-        volume: heading.volume.0,
-        address: heading.address.into(),
-        birth: heading.version.birth.into(),
-        version: heading.version.count.into(),
-        owner: heading.owner.0.into(),
+        volume: fields.volume.0,
+        address: fields.address.into(),
+        birth: fields.version.birth.into(),
+        version: fields.version.count.into(),
+        owner: fields.owner.0.into(),
     };
     seal(bytes.as_mut_slice());
     bytes
 }
 
-/// Refuses bytes that are not zero; `offset` is where `bytes` start in the structure.
+/// Rejects non-zero bytes. `offset` is the position of `bytes` in the structure.
 pub(crate) fn require_zero(bytes: &[u8], offset: usize) -> Result<(), DecodeError> {
-    // Without an early end this is a few instructions for 64 bytes; most bytes are zero.
+    // Fast path: a loop without early exit vectorises, and the bytes are normally zero.
     if bytes.iter().fold(0, |all, byte| all | byte) == 0 {
         return Ok(());
     }
@@ -196,7 +196,7 @@ pub(crate) fn require_zero(bytes: &[u8], offset: usize) -> Result<(), DecodeErro
     }
 }
 
-/// Refuses a structure with a reserved byte set; `offset` is where it starts in a larger one.
+/// Rejects non-zero reserved fields. `offset` is the position in the enclosing structure.
 pub(crate) fn require_reserved_zero(
     structure: &[u8],
     layout: &Layout,
@@ -240,7 +240,7 @@ mod tests {
     use crate::testing::{Random, with};
 
     #[test]
-    fn a_header_is_read_without_knowing_what_follows() {
+    fn a_header_decodes_without_knowing_the_kind() {
         let bytes = samples::leaf().encode(VOLUME, BlockNo(9));
         let expected = Header {
             kind: kind::NODE,
@@ -255,17 +255,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_structure_has_no_kind() {
+    fn bytes_without_a_header_have_no_kind() {
         assert_eq!(kind_of(&[0; 4096]), None);
         assert_eq!(kind_of(b"LNFS"), None);
         assert_eq!(peek_header(&[0; 4096]), Err(DecodeError::BadMagic));
         assert_eq!(peek_header(&[]), Err(DecodeError::BadLength));
     }
 
-    /// Found by damaged volumes: who takes a lock raises its generation, and the last one there is
-    /// ended the program of each host in turn.
+    /// Found by fuzzing: acquiring a lock increments its generation, and a generation at the
+    /// maximum crashed each host in turn.
     #[test]
-    fn a_version_that_cannot_be_raised_for_ever_is_refused() {
+    fn a_version_that_could_overflow_is_refused() {
         for (field, count) in [("version", 1 << 63), ("version", u64::MAX), ("birth", u64::MAX)] {
             let bytes = samples::leaf().encode(VOLUME, BlockNo(9));
             let bytes = with(bytes.as_slice(), &LAYOUT, field, count);
@@ -275,12 +275,12 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_make_a_look_at_the_header_panic() {
+    fn peeking_at_random_bytes_never_panics() {
         let mut random = Random::new();
         for _ in 0..10_000 {
             let mut bytes: Vec<u8> = (0..random.below(700)).map(|_| random.byte()).collect();
-            for (byte, letter) in bytes.iter_mut().zip(MAGIC) {
-                *byte = letter;
+            for (byte, source) in bytes.iter_mut().zip(MAGIC) {
+                *byte = source;
             }
             let _ = kind_of(&bytes);
             assert!(peek_header(&bytes).is_err());

@@ -1,16 +1,16 @@
-//! The heartbeat of a slot: is this host alive, and may it be taken over.
+//! The heartbeat sector of a slot: liveness and takeover state of one host.
 //!
-//! Invariants: a claimer is named exactly in state claimed; the header's version is incarnation
-//! and counter, so that a heartbeat never looks older than an earlier one.
+//! Invariants: a claimer is present exactly in state claimed; the header version is (incarnation,
+//! counter), so it never decreases.
 //!
-//! Bytes: docs/format.md#heartbeat.
+//! Layout: docs/format.md#heartbeat.
 
 use zerocopy::little_endian::{U16, U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::geometry::{is_slot, record_address};
-use crate::header::{Heading, RawHeader, Structure, kind, make, open};
-use crate::layout::{Layout, numbered, raw};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::geometry::{is_slot, sector_address};
+use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
+use crate::schema::{Layout, numbered, raw};
 use crate::superblock::{Timing, check_text, put_text, text};
 use crate::units::{BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Version, VolumeId};
 
@@ -19,7 +19,7 @@ const PROGRAM_ONLY: u16 = 2;
 const IO_CLEAN: u16 = 4;
 
 raw! {
-    RawHeartbeat, LAYOUT, "Pulse" {
+    RawHeartbeat, LAYOUT, "Heartbeat" {
         header: RawHeader,
         state: U16,
         flags: U16,
@@ -61,58 +61,58 @@ impl Structure for RawHeartbeat {
 }
 
 numbered! {
-    /// What a slot is used for.
+    /// The state of a slot.
     pub enum HeartbeatState, "state" {
-        /// Nobody uses it.
+        /// Unused.
         Free = 1,
-        /// A host is about to.
+        /// A host is joining.
         Joining = 2,
-        /// A host uses it.
+        /// A host has the volume mounted.
         Live = 3,
-        /// Another host takes over what its host left.
+        /// Another host is recovering the slot.
         Claimed = 4,
-        /// Its host is gone and said so; nobody has claimed it.
+        /// The slot holds an exit record and is not claimed yet.
         Dead = 5,
     }
 }
 
 numbered! {
-    /// Why the last claim of a slot was handed back.
+    /// The reason why the last claim of a slot was abandoned.
     pub enum ClaimFailure, "claim_failure" {
-        /// None was.
+        /// No claim has failed.
         None = 0,
         /// The fence was not confirmed.
         Fence = 1,
-        /// The device failed.
+        /// An I/O error occurred.
         Io = 2,
-        /// The journal cannot be read.
+        /// The journal is corrupt.
         Corrupt = 3,
     }
 }
 
-/// What a slot says of its host.
+/// A decoded heartbeat sector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Own number.
+    /// The slot number.
     pub slot: SlotNo,
-    /// Number of the slot's current life.
+    /// The slot's current incarnation.
     pub incarnation: Incarnation,
-    /// What the slot is used for.
+    /// The state of the slot.
     pub state: HeartbeatState,
-    /// A parent watches the program.
+    /// A parent process monitors the daemon.
     pub has_parent: bool,
-    /// The exit record says that the program ended, not the machine. While a host lives: it is of a
-    /// version after 3d66919.
+    /// In an exit record: only the process ended, not the machine. In a joining or live slot: the
+    /// host runs a version after 3d66919.
     pub program_only: bool,
     /// The I/O of the host was proven drained.
     pub io_clean: bool,
-    /// Heartbeats of this life.
+    /// Heartbeats sent by this incarnation.
     pub counter: u64,
-    /// Rises when the host served its doorbells and commits.
+    /// Increases as the host serves its doorbells and commits.
     pub progress: u64,
     /// Random at each write.
     pub nonce: u64,
-    /// Random, made when the program started.
+    /// Random id chosen at process start.
     pub run: [u8; 16],
     /// Boot id of the machine.
     pub boot: [u8; 16],
@@ -122,28 +122,28 @@ pub struct Heartbeat {
     pub name: String,
     /// The journal's group.
     pub journal: Option<BlockNo>,
-    /// The timing that this host keeps.
+    /// The timing that this host uses.
     pub timing: Timing,
-    /// The program's process, in `pid_namespace`.
+    /// The daemon's pid in `pid_namespace`.
     pub pid: u32,
     /// Start time of the process, in clock ticks since boot.
     pub pid_start: u64,
     /// Inode of the process's pid namespace.
     pub pid_namespace: u64,
-    /// Who takes over: exactly in state claimed.
+    /// The recovering host; present exactly in state claimed.
     pub claimer: Option<Holder>,
-    /// Claims begun since this life ended.
+    /// Claims started since this incarnation ended.
     pub claim_attempts: u32,
-    /// Why the last claim was handed back.
+    /// The reason why the last claim was abandoned.
     pub claim_failure: ClaimFailure,
-    /// A bit for each extent whose fence is confirmed.
+    /// One bit per LUN of the volume whose fence is confirmed.
     pub fence_progress: u64,
-    /// The geometry that this host sees.
+    /// The geometry epoch that this host uses.
     pub geometry_epoch: u64,
 }
 
 impl Heartbeat {
-    /// A slot that nobody uses, after its life `incarnation`.
+    /// The heartbeat sector of a free slot.
     pub fn free(slot: SlotNo, incarnation: Incarnation, nonce: u64) -> Heartbeat {
         Heartbeat {
             slot,
@@ -172,9 +172,9 @@ impl Heartbeat {
         }
     }
 
-    /// Reads the heartbeat of `slot`.
+    /// Decodes the heartbeat of `slot`.
     pub fn decode(bytes: &[u8], volume: VolumeId, slot: SlotNo) -> Result<Heartbeat, DecodeError> {
-        let raw = open::<RawHeartbeat>(bytes, Some(volume), record_address(slot, 0))?;
+        let raw = decode_raw::<RawHeartbeat>(bytes, Some(volume), sector_address(slot, 0))?;
         raw.header.require_no_owner()?;
         require(raw.slot == slot.0, "slot", raw.slot)?;
         require(raw.header.birth == raw.incarnation, "birth", raw.header.birth)?;
@@ -227,19 +227,19 @@ impl Heartbeat {
         Ok(heartbeat)
     }
 
-    /// Makes the record.
+    /// Encodes the sector.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self, volume: VolumeId) -> Box<Record> {
-        must_be_valid("pulse", self.check());
-        let heading = Heading {
+        assert_valid("heartbeat", self.check());
+        let fields = HeaderFields {
             volume,
-            address: record_address(self.slot, 0),
+            address: sector_address(self.slot, 0),
             version: Version { birth: self.incarnation.0, count: self.counter },
             owner: BlockNo(0),
         };
-        make(heading, |raw: &mut RawHeartbeat| {
+        encode_with(fields, |raw: &mut RawHeartbeat| {
             raw.state = u16::from(self.state.number()).into();
             raw.flags = self.flags().into();
             raw.slot = self.slot.0.into();
@@ -290,7 +290,7 @@ impl Heartbeat {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{disk_tests, with};
+    use crate::testing::{codec_tests, with};
 
     fn dead() -> Heartbeat {
         Heartbeat {
@@ -301,13 +301,13 @@ mod tests {
         }
     }
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::heartbeat(), dead(), Heartbeat::free(SlotNo(7), Incarnation(9), 1);
         encode: |heartbeat: &Heartbeat, volume, _| heartbeat.encode(volume),
         decode: |bytes: &[u8], volume, at| Heartbeat::decode(bytes, volume, SlotNo(at as u32)),
     }
 
-    /// Found by damaged volumes: whoever saw such a claim looked at the slot of its claimer.
+    /// Found by fuzzing: hosts that read such a claim tried to read the claimer's slot.
     #[test]
     fn a_claimer_in_a_slot_that_does_not_exist_is_refused() {
         let bytes = samples::heartbeat().encode(VOLUME);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_is_the_life_and_its_heartbeats() {
+    fn the_version_is_incarnation_and_counter() {
         let bytes = samples::heartbeat().encode(VOLUME);
         let header = crate::peek_header(bytes.as_slice()).unwrap();
         assert_eq!(header.version, Version { birth: 3, count: 1234 });
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_is_kept() {
+    fn every_flag_round_trips() {
         for bits in 0..8 {
             let heartbeat = Heartbeat {
                 has_parent: bits & 1 != 0,
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "refusing to write an invalid pulse")]
+    #[should_panic(expected = "refusing to write an invalid heartbeat")]
     fn a_claim_without_claimer_is_not_written() {
         Heartbeat { claimer: None, ..samples::heartbeat() }.encode(VOLUME);
     }

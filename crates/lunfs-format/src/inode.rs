@@ -1,28 +1,28 @@
 //! An inode: one file, directory, symlink or device node.
 //!
-//! Bytes: docs/format.md#inode.
+//! Layout: docs/format.md#inode.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{I64, U16, U32, U64};
 
 use crate::content::{Content, FORM_BYTES, Tree};
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::header::{Heading, RawHeader, Structure, kind, make, open, require_zero};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::header::{
+    HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind, require_zero,
+};
 use crate::layer::{Layer, LayerRef};
-use crate::layout::{Layout, numbered, raw};
+use crate::schema::{Layout, numbered, raw};
 use crate::units::{
-    BLOCK, Block, BlockNo, Holder, Incarnation, SlotNo, Timestamp, Version, VolumeId,
+    BLOCK, Block, BlockNo, Holder, Incarnation, SIZE_MAX, SlotNo, Timestamp, Version, VolumeId,
 };
 
-/// Bytes for content and extended attributes in an inode.
+/// Size of an inode's inline area, shared by content and extended attributes.
 pub const AREA: usize = 3840;
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 const MODE_MAX: u32 = 0o7777;
-/// The map of a layer does not change any more.
+/// The layer's map is immutable.
 const FLAG_FROZEN: u16 = 1;
-/// Largest size of a file; directories have fewer entries.
-pub const SIZE_MAX: u64 = 1 << 56;
 
 raw! {
     #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ raw! {
 }
 
 raw! {
-    RawInode, LAYOUT, "Descriptor" {
+    RawInode, LAYOUT, "Inode" {
         header: RawHeader,
         r#type: U16,
         flags: U16,
@@ -80,7 +80,7 @@ impl Structure for RawInode {
 }
 
 numbered! {
-    /// What an inode describes.
+    /// The type of an inode.
     pub enum FileKind, "type" {
         /// A file.
         File = 1,
@@ -96,9 +96,9 @@ numbered! {
         CharDevice = 6,
         /// A block device.
         BlockDevice = 7,
-        /// Nothing any more.
+        /// A deleted inode.
         Deleted = 8,
-        /// A layer of disks.
+        /// A layer of a virtual disk.
         Layer = 9,
     }
 }
@@ -108,9 +108,9 @@ numbered! {
 pub struct Inode {
     /// Version of the inode.
     pub version: Version,
-    /// Address of the lock that covers it.
+    /// Address of the lock that protects it.
     pub owner: BlockNo,
-    /// What it describes.
+    /// The type of the inode.
     pub kind: FileKind,
     /// Permission bits, set-id bits, sticky; no type bits.
     pub mode: u32,
@@ -122,9 +122,9 @@ pub struct Inode {
     pub nlink: u32,
     /// Device number of device nodes.
     pub rdev: u64,
-    /// Bytes; for directories the number of entries.
+    /// Size in bytes; for directories the number of entries.
     pub size: u64,
-    /// Blocks allocated, the inode's own two not counted.
+    /// Allocated blocks, excluding the inode and its lock.
     pub blocks: u64,
     /// Last access.
     pub atime: Timestamp,
@@ -132,26 +132,26 @@ pub struct Inode {
     pub mtime: Timestamp,
     /// Last change.
     pub ctime: Timestamp,
-    /// When it was made.
+    /// Creation time.
     pub btime: Timestamp,
     /// Directories: address of the parent.
     pub parent: BlockNo,
     /// Directories: birth of the parent.
     pub parent_birth: u64,
-    /// Disks: the layer that holds the contents. Then the content is the table of snapshots.
+    /// Disks: the top layer, which holds the data. `content` is then the snapshot table.
     pub top: Option<LayerRef>,
-    /// Disks: who uses it, in which life.
+    /// Disks: the host that has the disk in use.
     pub user: Option<Holder>,
-    /// Layers: what they are to each other. What is below is the parent on disk.
+    /// Layers: position in the backing chain. `below` is stored in the `parent` field.
     pub layer: Layer,
-    /// What it holds.
+    /// Inline data or the root of the content tree.
     pub content: Content,
     /// Extended attributes.
     pub xattrs: Tree,
 }
 
 impl Inode {
-    /// Bytes of the area that content and extended attributes take.
+    /// Bytes of the inline area in use.
     pub fn area_used(&self) -> usize {
         self.content.len() + self.xattrs.len()
     }
@@ -161,9 +161,9 @@ impl Inode {
         self.area_used() <= AREA
     }
 
-    /// Reads the inode at `at`.
+    /// Decodes the inode at `at`.
     pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Inode, DecodeError> {
-        let raw = open::<RawInode>(bytes, Some(volume), at.0)?;
+        let raw = decode_raw::<RawInode>(bytes, Some(volume), at.0)?;
         let Some((content, rest)) = raw.area.split_at_checked(usize::from(raw.content_len.get()))
         else {
             return Err(DecodeError::field("content_len", raw.content_len));
@@ -212,24 +212,25 @@ impl Inode {
         require(raw.flags.get() & !FLAG_FROZEN == 0, "flags", raw.flags)?;
         require(top.is_some() || raw.top_birth.get() == 0, "top_birth", raw.top_birth)?;
         require(inode.user.is_some() || raw.user_slot.get() == 0, "user_slot", raw.user_slot)?;
-        let is_orphan = is_layer && parent.is_none();
-        require(!is_orphan || raw.parent_birth.get() == 0, "parent_birth", raw.parent_birth)?;
+        let is_base_layer = is_layer && parent.is_none();
+        require(!is_base_layer || raw.parent_birth.get() == 0, "parent_birth", raw.parent_birth)?;
         inode.check()?;
         Ok(inode)
     }
 
-    /// Makes the block that lies at `at`.
+    /// Encodes the block for address `at`.
     ///
     /// # Panics
-    /// If `decode` would refuse it, as it does when content and extended attributes do not fit.
+    /// If `decode` would reject the result, e.g. because the inline area overflows.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
-        assert!(self.fits(), "content and extended attributes fit into a descriptor");
-        must_be_valid("descriptor", self.check());
-        let heading = Heading { volume, address: at.0, version: self.version, owner: self.owner };
+        assert!(self.fits(), "content and extended attributes fit into an inode");
+        assert_valid("inode", self.check());
+        let fields =
+            HeaderFields { volume, address: at.0, version: self.version, owner: self.owner };
         let mut area = Vec::with_capacity(AREA);
         self.content.encode(&mut area);
         self.xattrs.encode(&mut area);
-        make(heading, |raw: &mut RawInode| {
+        encode_with(fields, |raw: &mut RawInode| {
             raw.r#type = u16::from(self.kind.number()).into();
             raw.flags = if self.layer.frozen { FLAG_FROZEN } else { 0 }.into();
             raw.mode = self.mode.into();
@@ -265,8 +266,8 @@ impl Inode {
             raw.content_len = (self.content.len() as u16).into();
             raw.xattr_form = self.xattrs.form().into();
             raw.xattr_len = (self.xattrs.len() as u16).into();
-            for (place, byte) in raw.area.iter_mut().zip(area) {
-                *place = byte;
+            for (field, byte) in raw.area.iter_mut().zip(area) {
+                *field = byte;
             }
         })
     }
@@ -342,24 +343,24 @@ raw! {
     }
 }
 
-/// What a directory says of one name.
+/// The value of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryValue {
-    /// Address of the lock of what has the name.
+    /// Address of the target inode's lock.
     pub addr: BlockNo,
-    /// Its birth.
+    /// Birth of the target inode.
     pub birth: u64,
-    /// What it is.
+    /// Type of the target inode.
     pub kind: FileKind,
 }
 
 impl EntryValue {
-    /// Makes the value.
+    /// Encodes the value.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self) -> [u8; 17] {
-        must_be_valid("directory entry", self.check());
+        assert_valid("directory entry", self.check());
         let raw = RawEntryValue {
             address: self.addr.0.into(),
             birth: self.birth.into(),
@@ -368,7 +369,7 @@ impl EntryValue {
         zerocopy::transmute!(raw)
     }
 
-    /// Reads the value.
+    /// Decodes the value.
     pub fn decode(bytes: &[u8]) -> Result<EntryValue, DecodeError> {
         let raw = RawEntryValue::read_from_bytes(bytes).map_err(|_| DecodeError::BadLength)?;
         let value = EntryValue {
@@ -382,8 +383,8 @@ impl EntryValue {
 
     fn check(&self) -> Result<(), DecodeError> {
         require(self.addr.0 != 0, "address", self.addr.0)?;
-        let has_names = !matches!(self.kind, FileKind::Deleted | FileKind::Layer);
-        require(has_names, "type", self.kind.number())
+        let is_linkable = !matches!(self.kind, FileKind::Deleted | FileKind::Layer);
+        require(is_linkable, "type", self.kind.number())
     }
 }
 
@@ -391,7 +392,7 @@ impl EntryValue {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{Random, disk_tests, with, with_bytes};
+    use crate::testing::{Random, codec_tests, with, with_bytes};
 
     const AT_BLOCK: BlockNo = BlockNo(2051);
 
@@ -413,7 +414,7 @@ mod tests {
         }
     }
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::directory(), samples::symlink(), mapped(), device(), samples::disk(),
             samples::layer();
         encode: |inode: &Inode, volume, at| inode.encode(volume, BlockNo(at)),
@@ -469,8 +470,8 @@ mod tests {
         assert_eq!(decode(&nothing), DecodeError::field("content_len", 8u64));
         let zero_root = with(bytes.as_slice(), &LAYOUT, "area", 0);
         assert_eq!(decode(&zero_root), DecodeError::field("root", 0u64));
-        let behind = with_bytes(bytes.as_slice(), 256 + 8, &[1]);
-        assert_eq!(decode(&behind), DecodeError::Reserved { offset: 256 + 8 });
+        let trailing = with_bytes(bytes.as_slice(), 256 + 8, &[1]);
+        assert_eq!(decode(&trailing), DecodeError::Reserved { offset: 256 + 8 });
         let last = with_bytes(bytes.as_slice(), 4095, &[1]);
         assert_eq!(decode(&last), DecodeError::Reserved { offset: 4095 });
         let xattrs = with(bytes.as_slice(), &LAYOUT, "xattr_len", 1);
@@ -480,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn the_area_holds_exactly_what_fits() {
+    fn the_inline_area_can_be_filled_exactly() {
         let file = |len| Inode {
             kind: FileKind::File,
             content: Content::Bytes(vec![7; len]),
@@ -495,14 +496,14 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "fit into a descriptor")]
+    #[should_panic(expected = "fit into an inode")]
     fn content_that_does_not_fit_is_not_written() {
         let content = Content::Bytes(vec![0; AREA + 1]);
         Inode { content, ..samples::symlink() }.encode(VOLUME, AT_BLOCK);
     }
 
     #[test]
-    fn an_empty_tree_reads_back_as_nothing() {
+    fn an_empty_tree_decodes_as_empty_content() {
         let inode = Inode { content: Content::Tree(Tree::Empty), ..mapped() };
         let bytes = inode.encode(VOLUME, AT_BLOCK);
         let decoded = Inode::decode(bytes.as_slice(), VOLUME, AT_BLOCK).unwrap();
@@ -510,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_entry_survives_the_disk() {
+    fn a_directory_entry_round_trips() {
         let value = samples::entry_value();
         assert_eq!(EntryValue::decode(&value.encode()), Ok(value));
         assert_eq!(EntryValue::decode(&[1; 16]), Err(DecodeError::BadLength));
@@ -525,11 +526,11 @@ mod tests {
     }
 
     #[test]
-    fn a_name_never_leads_to_nothing() {
+    fn an_entry_for_a_deleted_inode_or_address_zero_is_refused() {
         let mut bytes = samples::entry_value().encode();
         bytes[16] = 8;
         assert_eq!(EntryValue::decode(&bytes), Err(DecodeError::field("type", 8u64)));
-        let nowhere = [[0; 8].as_slice(), &[1; 9]].concat();
-        assert_eq!(EntryValue::decode(&nowhere), Err(DecodeError::field("address", 0u64)));
+        let zero_address = [[0; 8].as_slice(), &[1; 9]].concat();
+        assert_eq!(EntryValue::decode(&zero_address), Err(DecodeError::field("address", 0u64)));
     }
 }

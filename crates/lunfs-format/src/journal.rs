@@ -1,20 +1,21 @@
 //! The journal of a slot: its header and the head blocks of its records.
 //!
-//! Bytes: docs/format.md#journal-header, docs/format.md#journal-record.
+//! Layout: docs/format.md#journal-header, docs/format.md#journal-record.
 
 use std::mem::offset_of;
 
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
+use crate::error::{DecodeError, assert_valid, require};
 use crate::header::{
-    Heading, RawHeader, Structure, kind, make, open, require_reserved_zero, require_zero,
+    HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind, require_reserved_zero,
+    require_zero,
 };
-use crate::layout::{Layout, raw};
+use crate::schema::{Layout, raw};
 use crate::units::{BLOCK, Block, BlockNo, Incarnation, SlotNo, Version, VolumeId};
 
-/// Entries of a head block.
+/// Maximum number of entries in a head block.
 pub const ENTRIES_PER_HEAD: usize = 62;
 
 const KIND_IMAGE: u16 = 1;
@@ -76,31 +77,31 @@ impl Structure for RawRecordHead {
     const FIELDS: Layout = RECORD_LAYOUT;
 }
 
-/// Where replay of a journal starts.
+/// The journal header, which points to the tail where replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalHeader {
-    /// Whose journal.
+    /// The slot that owns the journal.
     pub slot: SlotNo,
-    /// Which life of the slot wrote it.
+    /// The incarnation that wrote the header.
     pub incarnation: Incarnation,
-    /// Version of the header: of the two copies the higher one counts.
+    /// Version of the header. The copy with the higher version is current.
     pub version: Version,
-    /// First record that replay reads.
+    /// Sequence number of the first record to replay.
     pub tail_sequence: u64,
-    /// Where it lies: block of the ring.
+    /// Position of that record in the ring, in blocks.
     pub tail_position: u64,
-    /// Chain value that it must carry.
+    /// Chain value that the record must carry.
     pub previous: u64,
 }
 
 impl JournalHeader {
-    /// Reads the copy at `at`.
+    /// Decodes the copy at `at`.
     pub fn decode(
         bytes: &[u8],
         volume: VolumeId,
         at: BlockNo,
     ) -> Result<JournalHeader, DecodeError> {
-        let raw = open::<RawJournalHeader>(bytes, Some(volume), at.0)?;
+        let raw = decode_raw::<RawJournalHeader>(bytes, Some(volume), at.0)?;
         raw.header.require_no_owner()?;
         Ok(JournalHeader {
             slot: SlotNo(raw.slot.get()),
@@ -112,10 +113,11 @@ impl JournalHeader {
         })
     }
 
-    /// Makes the copy that lies at `at`.
+    /// Encodes the block for address `at`.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
-        let heading = Heading { volume, address: at.0, version: self.version, owner: BlockNo(0) };
-        make(heading, |raw: &mut RawJournalHeader| {
+        let fields =
+            HeaderFields { volume, address: at.0, version: self.version, owner: BlockNo(0) };
+        encode_with(fields, |raw: &mut RawJournalHeader| {
             raw.slot = self.slot.0.into();
             raw.incarnation = self.incarnation.0.into();
             raw.tail_sequence = self.tail_sequence.into();
@@ -125,14 +127,14 @@ impl JournalHeader {
     }
 }
 
-/// What a record does to one block.
+/// A record's operation on one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordEntry {
     /// Writes an image, which follows the head blocks.
     Image {
-        /// Where the image belongs.
+        /// Home location of the image.
         block: BlockNo,
-        /// The one lock that covers it.
+        /// The lock that protects the block.
         lock: BlockNo,
         /// Generation of the lock when the image was taken.
         lock_generation: Version,
@@ -143,7 +145,7 @@ pub enum RecordEntry {
     },
     /// Cancels every image of the block in this journal up to and including this record.
     Revoke {
-        /// Which block.
+        /// The revoked block.
         block: BlockNo,
     },
 }
@@ -151,30 +153,30 @@ pub enum RecordEntry {
 /// A head block of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordHead {
-    /// Whose record.
+    /// The slot that owns the journal.
     pub slot: SlotNo,
-    /// Which life of the slot wrote it.
+    /// The incarnation that wrote the record.
     pub incarnation: Incarnation,
-    /// Number of the record.
+    /// Sequence number of the record.
     pub sequence: u64,
-    /// Which head block of the record this is.
+    /// Index of this head block within the record.
     pub head_index: u16,
-    /// Head blocks of the record.
+    /// Number of head blocks in the record.
     pub head_count: u16,
-    /// Images of the whole record.
+    /// Number of images in the whole record.
     pub image_count: u32,
-    /// Chain value of the record before.
+    /// Chain value of the previous record.
     pub previous: u64,
     /// Every record up to this sequence was durable when this one was submitted.
     pub durable: u64,
-    /// At most 62.
+    /// At most [`ENTRIES_PER_HEAD`] entries.
     pub entries: Vec<RecordEntry>,
 }
 
 impl RecordHead {
-    /// Reads the head block at `at`.
+    /// Decodes the head block at `at`.
     pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<RecordHead, DecodeError> {
-        let raw = open::<RawRecordHead>(bytes, Some(volume), at.0)?;
+        let raw = decode_raw::<RawRecordHead>(bytes, Some(volume), at.0)?;
         raw.header.require_no_owner()?;
         let Some((entries, unused)) = raw.entries.split_at_checked(raw.entry_count.get() as usize)
         else {
@@ -198,19 +200,19 @@ impl RecordHead {
         Ok(head)
     }
 
-    /// Makes the block that lies at `at`.
+    /// Encodes the block for address `at`.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
-        must_be_valid("journal record", self.check());
-        let heading = Heading {
+        assert_valid("journal record", self.check());
+        let fields = HeaderFields {
             volume,
             address: at.0,
             version: Version { birth: self.incarnation.0, count: self.sequence },
             owner: BlockNo(0),
         };
-        make(heading, |raw: &mut RawRecordHead| {
+        encode_with(fields, |raw: &mut RawRecordHead| {
             raw.slot = self.slot.0.into();
             raw.head_index = self.head_index.into();
             raw.head_count = self.head_count.into();
@@ -218,8 +220,8 @@ impl RecordHead {
             raw.image_count = self.image_count.into();
             raw.previous = self.previous.into();
             raw.durable = self.durable.into();
-            for (place, entry) in raw.entries.iter_mut().zip(&self.entries) {
-                *place = entry.encode();
+            for (field, entry) in raw.entries.iter_mut().zip(&self.entries) {
+                *field = entry.encode();
             }
         })
     }
@@ -229,10 +231,10 @@ impl RecordHead {
         require(len <= ENTRIES_PER_HEAD, "entry_count", len as u64)?;
         require(self.head_index < self.head_count, "head_index", self.head_index)?;
         let is_image = |entry: &&RecordEntry| matches!(entry, RecordEntry::Image { .. });
-        let here = self.entries.iter().filter(is_image).count() as u64;
-        let all = u64::from(self.image_count);
-        let agrees = if self.head_count == 1 { here == all } else { here <= all };
-        require(agrees, "image_count", all)
+        let in_head = self.entries.iter().filter(is_image).count() as u64;
+        let total = u64::from(self.image_count);
+        let agrees = if self.head_count == 1 { in_head == total } else { in_head <= total };
+        require(agrees, "image_count", total)
     }
 }
 
@@ -289,8 +291,8 @@ impl RecordEntry {
     }
 }
 
-/// The chain value of a record, from the checksum fields of its head blocks: the next record
-/// carries it, so that a record of an earlier round of the ring is never taken for its successor.
+/// Computes a record's chain value from the checksums of its head blocks. The next record carries
+/// it, so a stale record from an earlier lap of the ring is never mistaken for the successor.
 pub fn chain(sequence: u64, head_checksums: &[u32]) -> u64 {
     head_checksums
         .iter()
@@ -301,9 +303,9 @@ pub fn chain(sequence: u64, head_checksums: &[u32]) -> u64 {
 mod header_tests {
     use super::*;
     use crate::samples;
-    use crate::testing::disk_tests;
+    use crate::testing::codec_tests;
 
-    disk_tests! {
+    codec_tests! {
         HEADER_LAYOUT, samples::journal_header();
         encode: |header: &JournalHeader, volume, at| header.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| JournalHeader::decode(bytes, volume, BlockNo(at)),
@@ -314,7 +316,7 @@ mod header_tests {
 mod record_tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{disk_tests, with, with_bytes};
+    use crate::testing::{codec_tests, with, with_bytes};
 
     const AT_BLOCK: BlockNo = BlockNo(5000);
     const FIRST: usize = 128;
@@ -325,7 +327,7 @@ mod record_tests {
         RecordHead { entries, head_index: 1, head_count: 2, ..samples::record_head() }
     }
 
-    disk_tests! {
+    codec_tests! {
         RECORD_LAYOUT, samples::record_head(), full();
         encode: |head: &RecordHead, volume, at| head.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| RecordHead::decode(bytes, volume, BlockNo(at)),

@@ -1,17 +1,17 @@
-//! What disks and layers say of each other: references, counts, snapshots.
+//! Metadata of virtual disks: layer references, reference counts and snapshots.
 //!
-//! Bytes: docs/format.md#inode and docs/format.md#snapshot.
+//! Layout: docs/format.md#inode and docs/format.md#snapshot.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{I64, U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::layout::raw;
-use crate::units::{BlockNo, Timestamp};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::schema::raw;
+use crate::units::{BlockNo, SIZE_MAX, Timestamp};
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
-/// Names a layer, or the disk of one.
+/// A reference to a layer or to its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LayerRef {
     /// Address of its lock.
@@ -30,13 +30,13 @@ impl LayerRef {
         this.map_or_else(Default::default, |layer| (layer.addr.0.into(), layer.birth.into()))
     }
 
-    /// The bytes of one in the list of the layers below another.
+    /// Encodes one element of a backing chain hint.
     pub fn encode(self) -> [u8; 16] {
         let raw: [U64; 2] = LayerRef::raw(Some(self)).into();
         zerocopy::transmute!(raw)
     }
 
-    /// Reads such a list. It is a hint: what is no layer is left out.
+    /// Decodes a backing chain hint, skipping invalid elements.
     pub fn decode_all(bytes: &[u8]) -> Vec<LayerRef> {
         let one = |bytes| <[U64; 2]>::read_from_bytes(bytes).ok();
         let pairs = bytes.chunks_exact(16).filter_map(one);
@@ -44,37 +44,37 @@ impl LayerRef {
     }
 }
 
-/// What a layer's body says beyond its map.
+/// The layer-specific fields of an inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Layer {
-    /// Its map does not change any more, but by a merge.
+    /// The map is immutable, except for merges.
     pub frozen: bool,
-    /// The layer below.
+    /// The backing layer.
     pub below: Option<LayerRef>,
-    /// Bytes up to which the layer below shows.
+    /// The backing layer is visible up to this byte offset.
     pub visible: u64,
-    /// Layers right above it.
+    /// Number of layers directly backed by this one.
     pub children: u32,
-    /// Names: the disk whose top it is, or snapshots.
+    /// Number of references from snapshots, or from the disk whose top layer this is.
     pub names: u32,
-    /// The addresses of its children, combined by XOR; with one child that is it.
+    /// XOR of the children's addresses; with one child, its address.
     pub children_addresses: u64,
-    /// The births of its children, likewise.
+    /// XOR of the children's births.
     pub children_births: u64,
-    /// Layers below it, at most.
+    /// Upper bound of the length of the backing chain.
     pub depth: u32,
-    /// The disk that it was made for, and whose top it is as long as it is not frozen.
+    /// The disk that the layer was created for. The layer is its top until frozen.
     pub disk: Option<LayerRef>,
 }
 
 impl Layer {
-    /// A layer above it came or went: the same is done either way, but for the count.
+    /// Adds `child` to the XOR sums or removes it. The caller adjusts `children`.
     pub fn combine(&mut self, child: LayerRef) {
         self.children_addresses ^= child.addr.0;
         self.children_births ^= child.birth;
     }
 
-    /// Its only child, if it has one only.
+    /// The child, if there is exactly one.
     pub fn only_child(&self) -> Option<LayerRef> {
         let addr = BlockNo(self.children_addresses);
         (self.children == 1).then_some(LayerRef { addr, birth: self.children_births })
@@ -93,27 +93,27 @@ raw! {
     }
 }
 
-/// What a disk's table of snapshots says of one name.
+/// An entry of a disk's snapshot table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The layer that is its top.
+    /// The snapshot's top layer.
     pub layer: LayerRef,
-    /// Bytes of the disk then.
+    /// Size of the disk in bytes when the snapshot was taken.
     pub size: u64,
-    /// When it was made.
+    /// Creation time.
     pub created: Timestamp,
-    /// The layer that was its top when it was made. Merges change the other one; this tells it from
-    /// all other snapshots for ever.
+    /// The top layer at creation. Unlike `layer` it survives merges, so it identifies the snapshot
+    /// permanently.
     pub origin: LayerRef,
 }
 
 impl Snapshot {
-    /// Makes the value.
+    /// Encodes the value.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self) -> [u8; 52] {
-        must_be_valid("snapshot", self.check());
+        assert_valid("snapshot", self.check());
         let raw = RawSnapshot {
             layer: self.layer.addr.0.into(),
             layer_birth: self.layer.birth.into(),
@@ -126,7 +126,7 @@ impl Snapshot {
         zerocopy::transmute!(raw)
     }
 
-    /// Reads the value.
+    /// Decodes the value.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
         let raw = RawSnapshot::read_from_bytes(bytes).map_err(|_| DecodeError::BadLength)?;
         let layer = LayerRef { addr: BlockNo(raw.layer.get()), birth: raw.layer_birth.get() };
@@ -141,7 +141,7 @@ impl Snapshot {
     fn check(&self) -> Result<(), DecodeError> {
         require(self.layer.addr.0 != 0, "layer", self.layer.addr.0)?;
         require(self.origin.addr.0 != 0, "origin", self.origin.addr.0)?;
-        require(self.size <= crate::inode::SIZE_MAX, "size", self.size)?;
+        require(self.size <= SIZE_MAX, "size", self.size)?;
         require(self.created.nanos < NANOS_PER_SECOND, "created_nanos", self.created.nanos)
     }
 }
@@ -152,7 +152,7 @@ mod tests {
     use crate::testing::Random;
 
     #[test]
-    fn a_snapshot_survives_the_disk() {
+    fn a_snapshot_round_trips() {
         let value = crate::samples::snapshot();
         assert_eq!(Snapshot::decode(&value.encode()), Ok(value));
         assert_eq!(Snapshot::decode(&[1; 51]), Err(DecodeError::BadLength));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_layers_survives_the_disk_and_any_bytes_are_a_list() {
+    fn a_chain_hint_round_trips_and_skips_invalid_elements() {
         let list = [3, 4].map(|n| LayerRef { addr: BlockNo(n), birth: 10 * n });
         let mut bytes = list.map(LayerRef::encode).concat();
         assert_eq!(bytes[..9], [3, 0, 0, 0, 0, 0, 0, 0, 30]);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn with_one_child_the_combination_is_the_child() {
+    fn the_xor_sums_identify_an_only_child() {
         let [a, b] = [7, 9].map(|n| LayerRef { addr: BlockNo(n * 100), birth: n });
         let mut layer = Layer { children: 2, ..Layer::default() };
         layer.combine(a);

@@ -1,10 +1,9 @@
-//! What the bytes of a lunfs volume mean.
+//! The on-disk format of lunfs.
 //!
-//! Bytes come in, checked values go out, and back. This crate reads no disk and knows no clock.
-//! `decode` accepts any bytes and never panics; `encode` panics rather than write what `decode`
-//! would refuse.
+//! Converts between bytes and validated values, without I/O or clocks. `decode` takes arbitrary
+//! bytes and never panics; `encode` panics rather than produce bytes that `decode` would reject.
 //!
-//! Bytes: docs/format.md.
+//! Layout: docs/format.md.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
@@ -21,8 +20,6 @@ mod heartbeat;
 mod inode;
 mod journal;
 mod layer;
-#[doc(hidden)]
-pub mod layout;
 mod lock;
 mod map_entry;
 mod node;
@@ -31,6 +28,7 @@ mod range_lock;
 #[cfg(test)]
 #[path = "../tests/samples/mod.rs"]
 mod samples;
+mod schema;
 mod signature;
 mod superblock;
 #[cfg(test)]
@@ -49,7 +47,7 @@ pub use geometry::{
 pub use group::{Bitmap, Group};
 pub use header::{Header, kind, kind_of, peek_header};
 pub use heartbeat::{ClaimFailure, Heartbeat, HeartbeatState};
-pub use inode::{AREA, EntryValue, FileKind, Inode, SIZE_MAX};
+pub use inode::{AREA, EntryValue, FileKind, Inode};
 pub use journal::{ENTRIES_PER_HEAD, JournalHeader, RecordEntry, RecordHead, chain};
 pub use layer::{Layer, LayerRef, Snapshot};
 pub use lock::{Lock, LockMode, LockObject, Lvb};
@@ -60,6 +58,36 @@ pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, Range
 pub use signature::SIGNATURE;
 pub use superblock::{COMPAT_SERIALS, SUPERBLOCK_COPIES, Superblock, Timing};
 pub use units::{
-    BLOCK, Block, BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Timestamp, Version,
-    VolumeId,
+    BLOCK, Block, BlockNo, Holder, Incarnation, RECORD, Record, SIZE_MAX, SlotNo, Timestamp,
+    Version, VolumeId,
 };
+
+/// Field tables of all structures, for the document test and the fuzzer.
+#[doc(hidden)]
+pub mod layout {
+    pub use crate::schema::{Field, Layout};
+
+    /// All structures, in the order of docs/format.md.
+    pub const ALL: [Layout; 17] = [
+        crate::header::LAYOUT,
+        crate::superblock::LAYOUT,
+        crate::heartbeat::LAYOUT,
+        crate::doorbell::LAYOUT,
+        crate::lock::LAYOUT,
+        crate::group::LAYOUT,
+        crate::inode::LAYOUT,
+        crate::layer::SNAPSHOT_LAYOUT,
+        crate::range_lock::LAYOUT,
+        crate::opener::LAYOUT,
+        crate::acl::LAYOUT,
+        crate::node::LAYOUT,
+        crate::journal::HEADER_LAYOUT,
+        crate::journal::RECORD_LAYOUT,
+        crate::journal::ENTRY_LAYOUT,
+        crate::signature::LAYOUT,
+        crate::inode::ENTRY_VALUE_LAYOUT,
+    ];
+
+    /// The bits of a map entry: name, first bit, end bit (exclusive).
+    pub const MAP_ENTRY: [(&str, u32, u32); 5] = crate::map_entry::BITS;
+}

@@ -1,15 +1,15 @@
-//! A lock: one logical block that says who may change an object.
+//! An on-disk lock: one sector that names the host allowed to modify a resource.
 //!
-//! Invariant: a holder is named exactly in mode exclusive.
+//! Invariant: a holder is present exactly in exclusive mode.
 //!
-//! Bytes: docs/format.md#lock.
+//! Layout: docs/format.md#lock.
 
 use zerocopy::little_endian::{U16, U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
+use crate::error::{DecodeError, assert_valid, require};
 use crate::geometry::is_slot;
-use crate::header::{Heading, RawHeader, Structure, kind, make, open};
-use crate::layout::{Layout, numbered, raw};
+use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
+use crate::schema::{Layout, numbered, raw};
 use crate::units::{BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Version, VolumeId};
 
 raw! {
@@ -38,71 +38,72 @@ impl Structure for RawLock {
 }
 
 numbered! {
-    /// Who may use the object.
+    /// The mode of a lock.
     pub enum LockMode, "mode" {
-        /// Whoever takes the lock.
+        /// Not held.
         Free = 1,
-        /// One host.
+        /// Held by one host.
         Exclusive = 2,
-        /// Hosts that only read.
+        /// Shared by readers.
         Shared = 3,
-        /// Hosts that write to its content only.
+        /// Shared by hosts that write data but no metadata.
         MultiWriter = 4,
-        /// Nobody may change it.
+        /// The resource is immutable.
         Frozen = 5,
-        /// There is no object here any more.
+        /// The resource was deleted.
         Deleted = 6,
     }
 }
 
 numbered! {
-    /// What a lock covers.
+    /// The kind of resource that a lock protects.
     pub enum LockObject, "object" {
-        /// A group of files.
+        /// An allocation group.
         Group = 1,
         /// A file, directory, symlink or device node.
         Inode = 2,
-        /// A group that is a journal.
+        /// A group used as a journal.
         Journal = 3,
-        /// Something of the whole volume.
+        /// Volume-wide state.
         System = 4,
     }
 }
 
-/// What the body was when no one held the lock exclusively. All zero: there is no stamp yet.
+/// Lock value block: identifies the protected block as of the last release. All zero if not set
+/// yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Lvb {
-    /// Version of the body.
+    /// Version of the protected block.
     pub version: Version,
-    /// Checksum field of the body.
+    /// Checksum field of the protected block.
     pub checksum: u32,
 }
 
-/// Who may change an object.
+/// A decoded lock sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// Who may use the object.
+    /// The lock mode.
     pub mode: LockMode,
-    /// What the lock covers.
+    /// The kind of resource protected.
     pub object: LockObject,
-    /// The one host of mode exclusive.
+    /// The holder, in exclusive mode.
     pub holder: Option<Holder>,
-    /// Rises at each change of the lock.
+    /// Increases with every change of the lock.
     pub generation: Version,
     /// Random at each write.
     pub nonce: u64,
-    /// What the body was when no one held the lock exclusively.
+    /// The lock value block.
     pub lvb: Lvb,
-    /// Who handed the lock to its holder; none: it was taken.
+    /// The host that transferred the lock to its holder; `None` if the holder acquired it.
     pub giver: Option<SlotNo>,
-    /// Initialised limit: groups initialised. Journal: the slot.
+    /// For the initialised limit, the number of initialised groups; for a journal, its slot.
     pub payload: u64,
 }
 
 impl Lock {
-    /// Reads the lock at `at`.
+    /// Decodes the lock at `at`.
     pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<Lock, DecodeError> {
-        let raw = open::<RawLock>(bytes, Some(volume), at.0)?;
+        let raw = decode_raw::<RawLock>(bytes, Some(volume), at.0)?;
         raw.header.require_no_owner()?;
         let mode = LockMode::from_number(raw.mode)?;
         let holder = match mode {
@@ -134,15 +135,15 @@ impl Lock {
         Ok(lock)
     }
 
-    /// Makes the record that lies at `at`.
+    /// Encodes the sector for address `at`.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Record> {
-        must_be_valid("lock", self.check());
-        let heading =
-            Heading { volume, address: at.0, version: self.generation, owner: BlockNo(0) };
-        make(heading, |raw: &mut RawLock| {
+        assert_valid("lock", self.check());
+        let fields =
+            HeaderFields { volume, address: at.0, version: self.generation, owner: BlockNo(0) };
+        encode_with(fields, |raw: &mut RawLock| {
             let holder = self.holder.unwrap_or_default();
             raw.mode = u16::from(self.mode.number()).into();
             raw.object = u16::from(self.object.number()).into();
@@ -160,7 +161,7 @@ impl Lock {
     fn check(&self) -> Result<(), DecodeError> {
         let is_exclusive = self.mode == LockMode::Exclusive;
         require(self.holder.is_some() == is_exclusive, "mode", self.mode.number())?;
-        // Who waits for a lock looks at its holder's slot: there must be one.
+        // Waiters read the holder's slot, so it must exist.
         if let Some(holder) = self.holder {
             require(is_slot(holder.slot), "holder_slot", holder.slot.0)?;
         }
@@ -173,7 +174,7 @@ impl Lock {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{disk_tests, with};
+    use crate::testing::{codec_tests, with};
 
     const AT_BLOCK: BlockNo = BlockNo(258);
 
@@ -188,7 +189,7 @@ mod tests {
         }
     }
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::lock(), free();
         encode: |lock: &Lock, volume, at| lock.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| Lock::decode(bytes, volume, BlockNo(at)),
@@ -210,8 +211,8 @@ mod tests {
         }
     }
 
-    /// Found by damaged volumes: whoever asked for such a lock looked for its holder behind the
-    /// last slot, and ended.
+    /// Found by fuzzing: a host waiting for such a lock crashed when it looked up the holder beyond
+    /// the last slot.
     #[test]
     fn a_holder_in_a_slot_that_does_not_exist_is_refused() {
         let bytes = samples::lock().encode(VOLUME, AT_BLOCK);
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_zero_as_giver_is_not_nobody() {
+    fn giver_slot_zero_differs_from_no_giver() {
         for giver in [None, Some(SlotNo(0)), Some(SlotNo(1023))] {
             let lock = Lock { giver, ..samples::lock() };
             let bytes = lock.encode(VOLUME, AT_BLOCK);
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_another_volume_is_refused() {
+    fn a_lock_of_another_volume_is_refused() {
         let bytes = samples::lock().encode(VOLUME, AT_BLOCK);
         let error = Lock::decode(bytes.as_slice(), VolumeId([9; 16]), AT_BLOCK).unwrap_err();
         assert_eq!(error, DecodeError::ForeignVolume { found: VOLUME });

@@ -1,54 +1,54 @@
-//! A map entry: where one extent lies.
+//! A map entry: the mapping of one extent.
 //!
-//! Bytes: docs/format.md#map-entry.
+//! Layout: docs/format.md#map-entry.
 
-use crate::error::{DecodeError, must_be_valid, require};
+use crate::error::{DecodeError, assert_valid, require};
 use crate::units::BlockNo;
 
-/// Blocks of an extent, and the grains that a map entry knows of.
+/// Blocks per extent, and bits in the mask of a map entry.
 pub const EXTENT_BLOCKS: u32 = 64;
 
-/// Name of each field, its first bit and the bit behind its last.
+/// Name, first bit and end bit (exclusive) of each field.
 pub(crate) const BITS: [(&str, u32, u32); 5] = [
     ("block", 0, ZERO_BIT),
-    ("zero", ZERO_BIT, GRAINS_BIT),
-    ("grains", GRAINS_BIT, RESERVED_BIT),
+    ("zero", ZERO_BIT, LENGTH_BIT),
+    ("blocks", LENGTH_BIT, RESERVED_BIT),
     ("reserved", RESERVED_BIT, 64),
     ("mask", 64, 128),
 ];
 
 const ZERO_BIT: u32 = 40;
-const GRAINS_BIT: u32 = 41;
+const LENGTH_BIT: u32 = 41;
 const RESERVED_BIT: u32 = 47;
 const LEN: usize = 16;
 
-/// Where one extent lies.
+/// The mapping of one extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapEntry {
     /// First block of the run that holds the extent.
     pub block: Option<BlockNo>,
-    /// Grains that are not valid read zero and never show the layer below.
+    /// Blocks that are not valid read as zeroes instead of falling through to the backing layer.
     pub zero: bool,
-    /// Length of the run in grains: 1 to 64.
+    /// Length of the run in blocks: 1 to 64.
     pub grains: u8,
-    /// Bit g: grain g of the extent is valid in the run.
+    /// Bit i is set if block i of the extent is valid in the run.
     pub mask: u64,
 }
 
 impl MapEntry {
-    /// Makes the value.
+    /// Encodes the value.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self) -> [u8; LEN] {
-        must_be_valid("map entry", self.check());
+        assert_valid("map entry", self.check());
         let low = self.block.unwrap_or_default().0
             | u64::from(self.zero) << ZERO_BIT
-            | u64::from(self.grains - 1) << GRAINS_BIT;
+            | u64::from(self.grains - 1) << LENGTH_BIT;
         (u128::from(low) | u128::from(self.mask) << 64).to_le_bytes()
     }
 
-    /// Reads the value.
+    /// Decodes the value.
     pub fn decode(bytes: &[u8]) -> Result<MapEntry, DecodeError> {
         let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| DecodeError::BadLength)?;
         let bits = u128::from_le_bytes(*bytes);
@@ -62,7 +62,7 @@ impl MapEntry {
         let entry = MapEntry {
             block: (block != 0).then_some(BlockNo(block)),
             zero: low >> ZERO_BIT & 1 != 0,
-            grains: (low >> GRAINS_BIT) as u8 + 1,
+            grains: (low >> LENGTH_BIT) as u8 + 1,
             mask: (bits >> 64) as u64,
         };
         entry.check()?;
@@ -70,7 +70,7 @@ impl MapEntry {
     }
 
     fn check(&self) -> Result<(), DecodeError> {
-        require((1..=64).contains(&self.grains), "grains", self.grains)?;
+        require((1..=64).contains(&self.grains), "blocks", self.grains)?;
         let valid_max = match self.block {
             Some(block) => {
                 require(block.0 != 0 && block.0 < 1 << ZERO_BIT, "block", block.0)?;
@@ -99,14 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn survives_the_disk() {
+    fn round_trips() {
         for entry in [samples::map_entry(), HOLE, MapEntry { zero: true, grains: 64, ..HOLE }] {
             assert_eq!(MapEntry::decode(&entry.encode()), Ok(entry));
         }
     }
 
     #[test]
-    fn the_bits_lie_as_documented() {
+    fn the_bit_order_is_as_documented() {
         let entry = samples::map_entry();
         let expected = 0xff_ffff_ffff | 1 << 40 | 47 << 41 | 0xffff_0000 << 64;
         assert_eq!(bits(&entry), expected);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grain_outside_the_run_is_never_valid() {
+    fn a_block_outside_the_run_is_never_valid() {
         let bad_mask = |mask| Err(DecodeError::BadField { field: "mask", value: mask });
         let run = MapEntry { block: Some(BlockNo(1)), zero: false, grains: 3, mask: 0 };
         for mask in 0..8 {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_decode_accepts_of_any_bytes_encode_writes_again() {
+    fn accepted_input_encodes_to_the_same_bytes() {
         let mut random = Random::new();
         for _ in 0..100_000 {
             let bytes: [u8; 16] = std::array::from_fn(|_| random.byte());
@@ -148,8 +148,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "refusing to write an invalid map entry: grains must not be 0")]
-    fn a_run_without_grains_is_not_written() {
+    #[should_panic(expected = "refusing to write an invalid map entry: blocks must not be 0")]
+    fn an_empty_run_is_not_written() {
         MapEntry { grains: 0, ..HOLE }.encode();
     }
 }

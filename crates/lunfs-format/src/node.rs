@@ -1,28 +1,30 @@
-//! A node of a tree: sorted entries in a block, or inside an inode.
+//! A B+tree node: sorted entries, in a block or inline in an inode.
 //!
-//! Invariants: keys rise strictly; above level 0 there is an entry, the first key is empty and
+//! Invariants: keys ascend strictly; above level 0 there is an entry, the first key is empty and
 //! each value is the address of a child.
 //!
-//! Bytes: docs/format.md#node.
+//! Layout: docs/format.md#node.
 
 use smallvec::SmallVec;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U32};
 
-use crate::error::{DecodeError, must_be_valid, require};
-use crate::header::{Heading, RawHeader, Structure, kind, make, open, require_zero};
-use crate::layout::{Layout, raw};
+use crate::error::{DecodeError, assert_valid, require};
+use crate::header::{
+    HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind, require_zero,
+};
+use crate::schema::{Layout, raw};
 use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 
-/// Bytes that the entries of a node may take in a block.
+/// Space for entries in a node block, in bytes.
 pub const NODE_CAPACITY: usize = 4024;
-/// Bytes before the entries of a node inside an inode.
+/// Size of the header of an inline node.
 pub const INLINE_HEADER: usize = 8;
 
-/// Bytes of an entry besides its key and value.
+/// Size of an entry's two length fields.
 const ENTRY_OVERHEAD: usize = 4;
-/// Bytes of a value above level 0.
-const CHILD: usize = 8;
+/// Size of a child pointer.
+const CHILD_LEN: usize = 8;
 
 raw! {
     RawNode, LAYOUT, "Node" {
@@ -41,29 +43,29 @@ impl Structure for RawNode {
     const FIELDS: Layout = LAYOUT;
 }
 
-/// Of an entry: a key or a value. Those of a file's map are short and need no memory of their own:
-/// each change of a node copies all of them.
+/// A key or value. Map keys and values fit without a heap allocation, which matters because every
+/// change of a node copies all its entries.
 pub type EntryBytes = SmallVec<[u8; 16]>;
 
 /// A key and its value.
 pub type Entry = (EntryBytes, EntryBytes);
 
-/// A node of a tree.
+/// A B+tree node.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Node {
-    /// 0: a leaf.
+    /// Height above the leaves.
     pub level: u16,
     /// Keys and values, sorted by key.
     pub entries: Vec<Entry>,
 }
 
 impl Node {
-    /// Bytes of all entries.
+    /// Encoded size of all entries.
     pub fn encoded_len(&self) -> usize {
         self.entries.iter().map(|(key, value)| ENTRY_OVERHEAD + key.len() + value.len()).sum()
     }
 
-    /// Reads a node inside an inode.
+    /// Decodes an inline node.
     pub(crate) fn decode_inline(bytes: &[u8]) -> Result<Node, DecodeError> {
         let (level, rest) = U16::read_from_prefix(bytes).map_err(|_| DecodeError::BadLength)?;
         let (count, rest) = U16::read_from_prefix(rest).map_err(|_| DecodeError::BadLength)?;
@@ -72,7 +74,7 @@ impl Node {
         Node::read(level.get(), count.get(), entries)
     }
 
-    /// Appends the node as it lies inside an inode.
+    /// Appends the inline encoding of the node.
     pub(crate) fn encode_inline(&self, out: &mut Vec<u8>) {
         out.extend(self.level.to_le_bytes());
         out.extend((self.entries.len() as u16).to_le_bytes());
@@ -80,7 +82,7 @@ impl Node {
         self.write(out);
     }
 
-    /// Refuses a node that breaks an invariant of all nodes.
+    /// Checks the invariants of the module header.
     pub(crate) fn check(&self) -> Result<(), DecodeError> {
         let len = self.encoded_len();
         require(len <= NODE_CAPACITY, "used", len as u64)?;
@@ -97,14 +99,14 @@ impl Node {
         require(self.level == 0 || !self.entries.is_empty(), "count", 0u64)
     }
 
-    /// Reads `count` entries that fill `bytes`.
+    /// Decodes `count` entries that fill `bytes`.
     fn read(level: u16, count: u16, bytes: &[u8]) -> Result<Node, DecodeError> {
         let mut entries = Vec::new();
         let mut rest = bytes;
         for index in 0..usize::from(count) {
-            let (entry, behind) = split_entry(rest).ok_or(DecodeError::BadEntry { index })?;
+            let (entry, tail) = split_entry(rest).ok_or(DecodeError::BadEntry { index })?;
             entries.push(entry);
-            rest = behind;
+            rest = tail;
         }
         require(rest.is_empty(), "used", bytes.len() as u64)?;
         let node = Node { level, entries };
@@ -123,7 +125,7 @@ impl Node {
 }
 
 fn check_inner(index: usize, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-    if value.len() != CHILD {
+    if value.len() != CHILD_LEN {
         return Err(DecodeError::BadEntry { index });
     }
     if index == 0 && !key.is_empty() {
@@ -140,21 +142,21 @@ fn split_entry(bytes: &[u8]) -> Option<(Entry, &[u8])> {
     Some(((key.into(), value.into()), rest))
 }
 
-/// A node in a block of its own.
+/// A node stored in a separate block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeBlock {
     /// Version of the block.
     pub version: Version,
-    /// Address of the lock that covers it.
+    /// Address of the lock that protects it.
     pub owner: BlockNo,
     /// The node.
     pub node: Node,
 }
 
 impl NodeBlock {
-    /// Reads the node at `at`.
+    /// Decodes the node at `at`.
     pub fn decode(bytes: &[u8], volume: VolumeId, at: BlockNo) -> Result<NodeBlock, DecodeError> {
-        let raw = open::<RawNode>(bytes, Some(volume), at.0)?;
+        let raw = decode_raw::<RawNode>(bytes, Some(volume), at.0)?;
         let used = raw.used.get() as usize;
         let Some((entries, unused)) = raw.entries.split_at_checked(used) else {
             return Err(DecodeError::field("used", raw.used));
@@ -167,21 +169,22 @@ impl NodeBlock {
         })
     }
 
-    /// Makes the block that lies at `at`.
+    /// Encodes the block for address `at`.
     ///
     /// # Panics
-    /// If `decode` would refuse it, as it does when the entries do not fit.
+    /// If `decode` would reject the result, e.g. because the entries do not fit.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
-        must_be_valid("node", self.node.check());
-        let heading = Heading { volume, address: at.0, version: self.version, owner: self.owner };
+        assert_valid("node", self.node.check());
+        let fields =
+            HeaderFields { volume, address: at.0, version: self.version, owner: self.owner };
         let mut entries = Vec::with_capacity(NODE_CAPACITY);
         self.node.write(&mut entries);
-        make(heading, |raw: &mut RawNode| {
+        encode_with(fields, |raw: &mut RawNode| {
             raw.level = self.node.level.into();
             raw.count = (self.node.entries.len() as u16).into();
             raw.used = (entries.len() as u32).into();
-            for (place, byte) in raw.entries.iter_mut().zip(entries) {
-                *place = byte;
+            for (field, byte) in raw.entries.iter_mut().zip(entries) {
+                *field = byte;
             }
         })
     }
@@ -191,7 +194,7 @@ impl NodeBlock {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{disk_tests, with, with_bytes};
+    use crate::testing::{codec_tests, with, with_bytes};
 
     const AT_BLOCK: BlockNo = BlockNo(2100);
 
@@ -204,7 +207,7 @@ mod tests {
         NodeBlock { node: Node { level: 0, entries }, ..samples::leaf() }
     }
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::leaf(), samples::inner(), empty(), full();
         encode: |node: &NodeBlock, volume, at| node.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| NodeBlock::decode(bytes, volume, BlockNo(at)),
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_do_not_rise_are_refused() {
+    fn unsorted_keys_are_refused() {
         let bytes = samples::leaf().encode(VOLUME, AT_BLOCK);
         let second_key = 72 + 28 + 4;
         let equal = with_bytes(bytes.as_slice(), second_key, &[0; 8]);
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_above_the_leaves_is_strict() {
+    fn a_malformed_inner_node_is_refused() {
         let leaf_as_inner = samples::leaf().encode(VOLUME, AT_BLOCK);
         let leaf_as_inner = with(leaf_as_inner.as_slice(), &LAYOUT, "level", 1);
         assert_eq!(decode(&leaf_as_inner), DecodeError::BadEntry { index: 0 });

@@ -1,6 +1,6 @@
-//! The record of a host that has a file open: an extended attribute that programs do not see.
+//! An opener entry: a hidden extended attribute for each host that has a file open.
 //!
-//! Bytes: docs/format.md#opener.
+//! Layout: docs/format.md#opener.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
@@ -8,13 +8,13 @@ use zerocopy::little_endian::U64;
 use crate::error::{DecodeError, require};
 use crate::geometry::is_slot;
 use crate::layer::LayerRef;
-use crate::layout::{numbered, raw};
+use crate::schema::{numbered, raw};
 use crate::units::{BlockNo, Holder, Incarnation, SlotNo};
 
-/// Names of attributes that begin with it are lunfs's own.
+/// Attribute names with this prefix are reserved for lunfs.
 const RESERVED: &[u8] = b"trusted.lunfs.";
 const PREFIX: &[u8] = b"trusted.lunfs.open.";
-/// The value has one piece.
+/// Key suffix: the name terminator and chunk number 0. The value has one chunk.
 const END: &[u8] = &[0, 0];
 
 raw! {
@@ -26,7 +26,7 @@ raw! {
 }
 
 numbered! {
-    /// What a file is open for.
+    /// The access mode of an open file.
     #[derive(PartialOrd, Ord)]
     pub enum Access, "access" {
         /// Reading.
@@ -39,17 +39,17 @@ numbered! {
 /// A host that has a file open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opener {
-    /// Which host. The record says nothing once its incarnation is over.
+    /// The host. The entry is stale once this incarnation has ended.
     pub host: Holder,
-    /// Which file. A program on an older host can copy the record to another file, where it says
-    /// nothing.
+    /// The file. A process on an older host can copy the attribute to another file, where it is
+    /// ignored.
     pub file: LayerRef,
-    /// What for.
+    /// The access mode.
     pub access: Access,
 }
 
 impl Opener {
-    /// The first key that a record can have.
+    /// Lower bound of all opener keys.
     pub const KEYS_FROM: &[u8] = PREFIX;
 
     /// Whether an attribute's name is reserved for lunfs.
@@ -57,18 +57,18 @@ impl Opener {
         name.starts_with(RESERVED)
     }
 
-    /// Whether a key is that of a record, valid or not.
+    /// Whether `key` belongs to an opener entry, valid or not.
     pub fn is_key(key: &[u8]) -> bool {
         key.starts_with(PREFIX)
     }
 
-    /// The key of a host's record.
+    /// The key of a host's entry.
     pub fn key(host: Holder) -> Vec<u8> {
         let host = format!("{}.{}", host.slot.0, host.incarnation.0);
         [PREFIX, host.as_bytes(), END].concat()
     }
 
-    /// Makes the value.
+    /// Encodes the value.
     pub fn encode(&self) -> [u8; 17] {
         zerocopy::transmute!(RawOpener {
             file: self.file.addr.0.into(),
@@ -77,7 +77,7 @@ impl Opener {
         })
     }
 
-    /// Reads a record.
+    /// Decodes an entry.
     pub fn decode(key: &[u8], value: &[u8]) -> Result<Opener, DecodeError> {
         let host = host_of(key).ok_or(DecodeError::BadLength)?;
         require(is_slot(host.slot), "slot", host.slot.0)?;
@@ -97,7 +97,7 @@ fn host_of(key: &[u8]) -> Option<Holder> {
         slot: SlotNo(slot.parse().ok()?),
         incarnation: Incarnation(incarnation.parse().ok()?),
     };
-    // There is one spelling of each number: "+1" and "01" are none.
+    // Accept only the canonical spelling, not "+1" or "01".
     (Opener::key(host) == key).then_some(host)
 }
 
@@ -107,7 +107,7 @@ mod tests {
     use crate::samples;
 
     #[test]
-    fn an_opener_survives_the_disk() {
+    fn an_opener_round_trips() {
         let opener = samples::opener();
         let key = Opener::key(opener.host);
         assert_eq!(key, b"trusted.lunfs.open.5.6\0\0");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_lunfs_did_not_write_is_refused() {
+    fn a_malformed_opener_is_refused() {
         let opener = samples::opener();
         let (key, value) = (Opener::key(opener.host), opener.encode());
         for key in [

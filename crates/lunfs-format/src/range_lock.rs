@@ -1,23 +1,23 @@
-//! What a program locked of a file, or waits for: an entry in the tree of extended attributes.
+//! A held or requested byte-range lock: an entry in the tree of extended attributes.
 //!
-//! Bytes: docs/format.md#range-lock.
+//! Layout: docs/format.md#byte-range-lock.
 
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
+use crate::error::{DecodeError, assert_valid, require};
 use crate::geometry::is_slot;
-use crate::layout::{numbered, raw};
+use crate::schema::{numbered, raw};
 use crate::units::{Holder, Incarnation, SlotNo};
 
 /// The last byte that can be locked.
 pub const LOCK_LAST: u64 = i64::MAX as u64;
 
-/// The first byte of the keys of range locks. No name of an attribute begins with it.
+/// First byte of the keys of byte-range locks. No attribute name starts with it.
 const KEY: u8 = 0;
 
 raw! {
-    RawRangeLock, LAYOUT, "Range lock" {
+    RawRangeLock, LAYOUT, "Byte-range lock" {
         first: U64,
         last: U64,
         lock_owner: U64,
@@ -32,9 +32,9 @@ raw! {
 }
 
 numbered! {
-    /// By which call it was asked for: locks of the two do not see each other.
+    /// The system call that requested the lock. The two kinds do not conflict.
     pub enum LockCall, "call" {
-        /// `fcntl`: of a process, or of an open file.
+        /// `fcntl`: a POSIX or open file description lock.
         Fcntl = 1,
         /// `flock`.
         Flock = 2,
@@ -42,59 +42,59 @@ numbered! {
 }
 
 numbered! {
-    /// What others may do meanwhile.
+    /// The mode of a byte-range lock.
     pub enum RangeMode, "mode" {
-        /// Lock it for reading.
+        /// Shared.
         Read = 1,
-        /// Nothing.
+        /// Exclusive.
         Write = 2,
     }
 }
 
 numbered! {
-    /// How far a request has come.
+    /// The state of a lock request.
     pub enum RangeState, "state" {
-        /// The program has the lock.
+        /// The owner holds the lock.
         Held = 1,
-        /// Others are in its way.
+        /// Blocked by a conflicting lock.
         Waiting = 2,
-        /// Nobody is any more; its host is about to make a lock of it.
+        /// No longer blocked; the owner's host has yet to mark it held.
         Granted = 3,
     }
 }
 
-/// Who has a range lock: a process or an open file.
+/// The owner of a byte-range lock: a process or an open file description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockOwner {
     /// Its host.
     pub host: Holder,
-    /// How that host's kernel calls it.
+    /// The lock owner id assigned by that host's kernel.
     pub id: u64,
 }
 
-/// Bytes of a file that a program has locked, or wants to.
+/// A held or requested byte-range lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeLock {
     /// First byte.
     pub first: u64,
     /// Last byte.
     pub last: u64,
-    /// Who has it.
+    /// The lock owner.
     pub lock_owner: LockOwner,
-    /// How its host calls the open file through which it was asked for. It goes with that file.
+    /// The host's handle of the open file used for the request. Closing it releases the lock.
     pub handle: u64,
-    /// The process that asked for it, for people.
+    /// The requesting process, for display only.
     pub pid: u32,
-    /// By which call.
+    /// The system call used.
     pub call: LockCall,
-    /// What others may do meanwhile.
+    /// The lock mode.
     pub mode: RangeMode,
-    /// How far it has come.
+    /// The state of the request.
     pub state: RangeState,
 }
 
 impl RangeLock {
-    /// The highest number that an entry can have.
+    /// The highest entry number.
     pub const NUMBER_MAX: u64 = i64::MAX as u64;
 
     /// The key of entry `number`.
@@ -104,12 +104,12 @@ impl RangeLock {
         key
     }
 
-    /// Whether this is a key of range locks, not of an attribute.
+    /// Whether `key` belongs to a byte-range lock rather than an attribute.
     pub fn is_key(key: &[u8]) -> bool {
         key.first() == Some(&KEY)
     }
 
-    /// The number in a key.
+    /// Decodes the entry number from a key.
     pub fn number_of(key: &[u8]) -> Result<u64, DecodeError> {
         let number = key.strip_prefix(&[KEY]).and_then(|rest| rest.try_into().ok());
         let number = u64::from_be_bytes(number.ok_or(DecodeError::BadLength)?);
@@ -117,12 +117,12 @@ impl RangeLock {
         Ok(number)
     }
 
-    /// Makes the value.
+    /// Encodes the value.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self) -> [u8; 51] {
-        must_be_valid("range lock", self.check());
+        assert_valid("byte-range lock", self.check());
         let raw = RawRangeLock {
             first: self.first.into(),
             last: self.last.into(),
@@ -138,7 +138,7 @@ impl RangeLock {
         zerocopy::transmute!(raw)
     }
 
-    /// Reads the value.
+    /// Decodes the value.
     pub fn decode(bytes: &[u8]) -> Result<RangeLock, DecodeError> {
         let raw = RawRangeLock::read_from_bytes(bytes).map_err(|_| DecodeError::BadLength)?;
         let host = Holder {
@@ -172,7 +172,7 @@ mod tests {
     use crate::testing::Random;
 
     #[test]
-    fn a_range_lock_survives_the_disk() {
+    fn a_range_lock_round_trips() {
         let value = crate::samples::range_lock();
         assert_eq!(RangeLock::decode(&value.encode()), Ok(value));
         assert_eq!(RangeLock::decode(&[1; 50]), Err(DecodeError::BadLength));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_locked_is_refused() {
+    fn fields_out_of_range_are_refused() {
         let lock = crate::samples::range_lock();
         let refused = |at: usize, value: &[u8]| {
             let mut bytes = lock.encode();
@@ -209,13 +209,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_lie_before_those_of_all_attributes() {
+    fn lock_keys_sort_before_attribute_keys() {
         let key = RangeLock::key(RangeLock::NUMBER_MAX);
         assert!(key.as_slice() < &b"\x01\0\0"[..] && RangeLock::is_key(&key));
         assert!(!RangeLock::is_key(b"user.a\0\0") && !RangeLock::is_key(b""));
         assert_eq!(RangeLock::number_of(&key), Ok(RangeLock::NUMBER_MAX));
-        let behind = RangeLock::key(1 << 63);
-        assert_eq!(RangeLock::number_of(&behind), Err(DecodeError::field("number", 1u64 << 63)));
+        let too_high = RangeLock::key(1 << 63);
+        assert_eq!(RangeLock::number_of(&too_high), Err(DecodeError::field("number", 1u64 << 63)));
         assert_eq!(RangeLock::number_of(&key[..8]), Err(DecodeError::BadLength));
         assert_eq!(RangeLock::number_of(b"user.ab\0\0"), Err(DecodeError::BadLength));
     }

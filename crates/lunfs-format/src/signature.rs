@@ -1,23 +1,23 @@
-//! The signature by which other programs see that a disk is in use.
+//! The signature that makes other tools recognise the LUN as in use.
 //!
-//! libblkid, and with it `wipefs`, `lsblk`, udev and every `mkfs`, does not know lunfs. It knows
-//! the first version of Oracle's group file system, which no kernel mounts any more, 8 KiB behind
-//! the start of a disk: a place where no such file system ever had its header, so that nothing but
-//! libblkid believes it. Its label says what is there.
+//! libblkid (and so `wipefs`, `lsblk`, udev and every `mkfs`) does not know lunfs. It does probe
+//! for OCFS version 1, which no kernel mounts any more, at an offset of 8 KiB. Real OCFS volumes
+//! never had their header there, so only libblkid accepts the signature. The label identifies
+//! lunfs.
 //!
-//! Nothing of lunfs reads it. Bytes: docs/format.md#signature.
+//! lunfs never decodes it. Bytes: docs/format.md#signature.
 
 use zerocopy::little_endian::U16;
 
-use crate::layout::raw;
+use crate::schema::raw;
 use crate::superblock::Superblock;
 use crate::units::{BLOCK, Block, BlockNo};
 
-/// Where it lies.
+/// Address of the signature block.
 pub const SIGNATURE: BlockNo = BlockNo(2);
 
 const MAGIC: [u8; 9] = *b"OracleCFS";
-/// What the label of each volume begins with, and the whole label of one that has none.
+/// Prefix of the label, or the whole label if the volume has none.
 const NAME: &str = "lunfs";
 
 raw! {
@@ -51,8 +51,8 @@ impl Superblock {
             volume_len: 16.into(),
             reserved2: [0; 3452],
         };
-        for (byte, letter) in raw.label.iter_mut().zip(label.bytes()) {
-            *byte = letter;
+        for (byte, source) in raw.label.iter_mut().zip(label.bytes()) {
+            *byte = source;
         }
         Box::new(zerocopy::transmute!(raw))
     }
@@ -63,15 +63,15 @@ mod tests {
     use super::*;
     use crate::{VolumeId, samples};
 
-    /// A copy that had got an identity of its own was shown with that of the original.
+    /// Regression: a resignatured copy was listed with the identity of the original.
     #[test]
-    fn programs_see_the_identity_of_a_copy() {
+    fn the_signature_of_a_copy_has_its_new_identity() {
         let copy = samples::superblock().with_identity(VolumeId([7; 16]));
         assert_eq!(copy.signature()[626..642], [7; 16]);
     }
 
     #[test]
-    fn the_label_says_that_it_is_lunfs() {
+    fn the_label_starts_with_lunfs() {
         let label = |label: &str| {
             let block = Superblock { label: label.into(), ..samples::superblock() }.signature();
             let len = usize::from(u16::from_le_bytes([block[624], block[625]]));

@@ -1,25 +1,25 @@
-//! The superblock: what a volume is.
+//! The superblock: identity, features, geometry and timing of a volume.
 //!
-//! Bytes: docs/format.md#superblock.
+//! Layout: docs/format.md#superblock.
 
 use zerocopy::little_endian::{U32, U64};
 
-use crate::error::{DecodeError, must_be_valid, require};
+use crate::error::{DecodeError, assert_valid, require};
 use crate::geometry::{Geometry, PlanError};
-use crate::header::{Heading, RawHeader, Structure, kind, make, open};
-use crate::layout::{Layout, raw};
+use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
 use crate::map_entry::EXTENT_BLOCKS;
+use crate::schema::{Layout, raw};
 use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 
-/// Where the two copies of the superblock lie.
+/// Addresses of the two superblock copies.
 pub const SUPERBLOCK_COPIES: [BlockNo; 2] = [BlockNo(0), BlockNo(256)];
 
-/// The bit of `compat` that says that version 3d66919 did not format the volume. That version gave
-/// exported files serials that repeat between volumes, and files of its volumes keep them.
+/// `compat` bit: the volume was not formatted by version 3d66919. That version gave exported files
+/// serials that repeat between volumes, and files on its volumes keep them.
 pub const COMPAT_SERIALS: u64 = 1;
-/// The bits of `incompat` that this version knows.
+/// The supported `incompat` bits.
 const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY;
-/// The volume was copied, and has an identity of its own beside that of all its blocks.
+/// The volume is a resignatured copy: its identity differs from the id in its block headers.
 const INCOMPAT_IDENTITY: u64 = 1;
 
 raw! {
@@ -58,30 +58,30 @@ impl Structure for RawSuperblock {
     const FIELDS: Layout = LAYOUT;
 }
 
-/// How fast hosts notice that another one is gone.
+/// Failure detection timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Timing {
-    /// One heartbeat each so many milliseconds.
+    /// Heartbeat interval.
     pub heartbeat_ms: u32,
-    /// How long a good heartbeat lets a host write.
+    /// How long a host may write after a successful heartbeat.
     pub lease_ms: u32,
-    /// Silence after which a host whose fence is not proven is fenced and claimed.
+    /// Time without heartbeats after which a host not proven dead is fenced and claimed.
     pub claim_ms: u32,
 }
 
-/// Shortest pause between two heartbeats.
+/// Minimum heartbeat interval.
 const HEARTBEAT_MS_MIN: u32 = 100;
-/// Longest silence before a host is claimed.
+/// Maximum claim timeout.
 const CLAIM_MS_MAX: u32 = 3_600_000;
 
 impl Timing {
-    /// For devices that answer quickly.
+    /// For LUNs with low latency.
     pub const FAST: Timing = Timing { heartbeat_ms: 1000, lease_ms: 4000, claim_ms: 12000 };
-    /// For devices that pause for seconds when a path fails.
+    /// For LUNs that stall for seconds during path failover.
     pub const CALM: Timing = Timing { heartbeat_ms: 1000, lease_ms: 4000, claim_ms: 16000 };
 
-    /// Hosts that heartbeat without a pause, or find a dead one only after hours, serve nobody: no
-    /// volume was made like that.
+    /// Rejects values that `format` never writes, with which hosts would send heartbeats
+    /// continuously or take hours to detect a failure.
     fn check(self) -> Result<(), DecodeError> {
         require(self.heartbeat_ms >= HEARTBEAT_MS_MIN, "heartbeat_ms", self.heartbeat_ms)?;
         require(self.claim_ms <= CLAIM_MS_MAX, "claim_ms", self.claim_ms)?;
@@ -90,30 +90,30 @@ impl Timing {
     }
 }
 
-/// What a volume is.
+/// A decoded superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// What all blocks of the volume name as theirs.
+    /// The volume id in all block headers.
     pub volume: VolumeId,
-    /// Identity of the volume: the same, unless it is a copy that was given another one.
+    /// The public identity. Equals `volume` except in a resignatured copy.
     pub identity: VolumeId,
-    /// Name for people, at most 64 bytes.
+    /// Label, at most 64 bytes.
     pub label: String,
-    /// Features that a version without them may ignore.
+    /// Features that an implementation may ignore.
     pub compat: u64,
-    /// Features that allow reading only.
+    /// Features required for writing.
     pub ro_compat: u64,
-    /// Features without which nothing may be touched.
+    /// Features required for any access.
     pub incompat: u64,
     /// Unit of compare-and-write in bytes: 512 or 4096.
     pub logical_block: u32,
-    /// Blocks of a group.
+    /// Blocks per group.
     pub group_blocks: u32,
-    /// Slots of the heartbeat region.
+    /// Number of slots.
     pub slot_count: u32,
-    /// Blocks of the volume.
+    /// Size of the volume in blocks.
     pub volume_blocks: u64,
-    /// Whole groups that fit.
+    /// Number of whole groups.
     pub group_count: u64,
     /// First block of group 0.
     pub groups_start: BlockNo,
@@ -121,23 +121,23 @@ pub struct Superblock {
     pub root: BlockNo,
     /// Birth of the root directory.
     pub root_birth: u64,
-    /// When the volume was made, in seconds since 1970.
+    /// Creation time in seconds since 1970.
     pub created_seconds: u64,
     /// Secret of the directory hash.
     pub hash_key: [u8; 16],
-    /// How fast hosts notice that another one is gone.
+    /// Failure detection timing.
     pub timing: Timing,
-    /// Rises when the volume grows; also the version of the superblock.
+    /// Increases when the volume grows; also the version of the superblock.
     pub geometry_epoch: u64,
 }
 
 impl Superblock {
-    /// Reads the copy that lies at `at`.
+    /// Decodes the copy at `at`.
     pub fn decode(bytes: &[u8], at: BlockNo) -> Result<Superblock, DecodeError> {
-        let raw = open::<RawSuperblock>(bytes, None, at.0)?;
+        let raw = decode_raw::<RawSuperblock>(bytes, None, at.0)?;
         let incompat = raw.incompat.get();
         if incompat & !INCOMPAT_KNOWN != 0 {
-            // The other fields may mean something else now.
+            // An unknown feature may change the meaning of the other fields.
             return Err(DecodeError::UnknownFeatures { incompat: incompat & !INCOMPAT_KNOWN });
         }
         let extent_blocks = raw.extent_blocks.get();
@@ -173,19 +173,19 @@ impl Superblock {
         Ok(superblock)
     }
 
-    /// Makes the copy that lies at `at`.
+    /// Encodes the block for address `at`.
     ///
     /// # Panics
-    /// If `decode` would refuse it.
+    /// If `decode` would reject the result.
     pub fn encode(&self, at: BlockNo) -> Box<Block> {
-        must_be_valid("superblock", self.check());
-        let heading = Heading {
+        assert_valid("superblock", self.check());
+        let fields = HeaderFields {
             volume: self.volume,
             address: at.0,
             version: Version { birth: 0, count: self.geometry_epoch },
             owner: BlockNo(0),
         };
-        make(heading, |raw: &mut RawSuperblock| {
+        encode_with(fields, |raw: &mut RawSuperblock| {
             raw.compat = self.compat.into();
             raw.ro_compat = self.ro_compat.into();
             raw.incompat = self.incompat.into();
@@ -211,15 +211,14 @@ impl Superblock {
         })
     }
 
-    /// The same volume under another identity. No block but this one changes: all others go on
-    /// naming `volume`.
+    /// Returns the superblock with a new identity. All block headers keep `volume`.
     pub fn with_identity(&self, identity: VolumeId) -> Superblock {
         let others = self.incompat & !INCOMPAT_IDENTITY;
         let incompat = if identity == self.volume { others } else { others | INCOMPAT_IDENTITY };
         Superblock { identity, incompat, ..self.clone() }
     }
 
-    /// Where things lie on the volume.
+    /// The layout of the volume.
     pub fn geometry(&self) -> Geometry {
         Geometry {
             logical_block: self.logical_block,
@@ -235,8 +234,8 @@ impl Superblock {
         check_text("label", &self.label)?;
         let unknown = self.incompat & !INCOMPAT_KNOWN;
         require(unknown == 0, "incompat", unknown)?;
-        let says_so = self.incompat & INCOMPAT_IDENTITY != 0;
-        require((self.identity != self.volume) == says_so, "incompat", self.incompat)?;
+        let has_feature = self.incompat & INCOMPAT_IDENTITY != 0;
+        require((self.identity != self.volume) == has_feature, "incompat", self.incompat)?;
         let expected = Geometry::of(
             self.volume_blocks,
             self.logical_block,
@@ -261,13 +260,12 @@ impl Superblock {
     }
 }
 
-/// Reads a text padded with zeroes.
-/// The identity of a volume; zeroes: that of its blocks.
+/// Decodes the identity. Zero stands for the volume id in the header.
 fn identity(raw: &RawSuperblock, incompat: u64) -> Result<VolumeId, DecodeError> {
     let found = VolumeId(raw.identity);
-    let is_there = found != VolumeId([0; 16]);
-    require(is_there == (incompat & INCOMPAT_IDENTITY != 0), "incompat", incompat)?;
-    Ok(if is_there { found } else { VolumeId(raw.header.volume) })
+    let is_set = found != VolumeId([0; 16]);
+    require(is_set == (incompat & INCOMPAT_IDENTITY != 0), "incompat", incompat)?;
+    Ok(if is_set { found } else { VolumeId(raw.header.volume) })
 }
 
 pub(crate) fn text(field: &'static str, bytes: &[u8; 64]) -> Result<String, DecodeError> {
@@ -278,16 +276,16 @@ pub(crate) fn text(field: &'static str, bytes: &[u8; 64]) -> Result<String, Deco
     Ok(text.to_owned())
 }
 
-/// Refuses a text that would not be the same after it was read back.
+/// Rejects a string that would not round-trip.
 pub(crate) fn check_text(field: &'static str, text: &str) -> Result<(), DecodeError> {
     let good = text.len() <= 64 && !text.contains('\0');
     if good { Ok(()) } else { Err(DecodeError::BadText { field }) }
 }
 
-/// Writes a text that was checked.
+/// Encodes a string that passed [`check_text`].
 pub(crate) fn put_text(bytes: &mut [u8; 64], text: &str) {
-    for (byte, letter) in bytes.iter_mut().zip(text.bytes()) {
-        *byte = letter;
+    for (byte, source) in bytes.iter_mut().zip(text.bytes()) {
+        *byte = source;
     }
 }
 
@@ -296,9 +294,9 @@ mod tests {
     use super::*;
     use crate::geometry::Sizes;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{disk_tests, with, with_bytes};
+    use crate::testing::{codec_tests, with, with_bytes};
 
-    disk_tests! {
+    codec_tests! {
         LAYOUT, samples::superblock();
         encode: |superblock: &Superblock, _, at| superblock.encode(BlockNo(at)),
         decode: |bytes: &[u8], _, at| Superblock::decode(bytes, BlockNo(at)),
@@ -311,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn features_that_are_not_known_are_refused_by_name() {
+    fn unknown_incompat_features_are_refused() {
         assert_eq!(refused("incompat", 6), DecodeError::UnknownFeatures { incompat: 6 });
         assert_eq!(refused("incompat", 1), DecodeError::BadField { field: "incompat", value: 1 });
         let other = refused("identity", 7);
@@ -319,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_an_identity_of_its_own_and_the_blocks_of_its_origin() {
+    fn a_new_identity_keeps_the_volume_id() {
         let origin = samples::superblock();
         let copy = origin.with_identity(VolumeId([7; 16]));
         let decoded = Superblock::decode(copy.encode(BlockNo(0)).as_slice(), BlockNo(0)).unwrap();
@@ -329,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_geometry_that_does_not_follow_is_refused() {
+    fn invalid_geometry_or_timing_is_refused() {
         for (field, value) in [
             ("logical_block", 1024),
             ("extent_blocks", 32),
@@ -355,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_with_large_logical_blocks_survives_the_disk() {
+    fn a_volume_with_large_logical_blocks_round_trips() {
         let geometry = {
             let sizes = Sizes { group_blocks: Some(4096), ..Sizes::default() };
             Geometry::plan(1 << 40, 4096, sizes).unwrap()
@@ -378,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_that_is_no_text_is_refused() {
+    fn a_malformed_label_is_refused() {
         let bytes = samples::superblock().encode(BlockNo(AT));
         for label in [&b"a\0b"[..], b"\xff"] {
             let bytes = with_bytes(bytes.as_slice(), 88, label);
@@ -388,7 +386,9 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "refusing to write an invalid superblock: label is not a text")]
+    #[should_panic(
+        expected = "refusing to write an invalid superblock: label is not a valid string"
+    )]
     fn a_label_that_is_too_long_is_not_written() {
         Superblock { label: "x".repeat(65), ..samples::superblock() }.encode(BlockNo(0));
     }

@@ -1,12 +1,12 @@
-//! Damage: what every structure must notice.
+//! Corruption tests shared by all structures.
 
 use crate::checksum::seal;
-use crate::layout::Layout;
+use crate::schema::Layout;
 
-/// Bytes of a header, which the random tests leave alone.
+/// Size of the header, which random corruption skips.
 pub(crate) const HEADER: usize = 64;
 
-/// Numbers that look random and are the same in each run.
+/// A deterministic RNG.
 pub(crate) struct Random(u64);
 
 impl Random {
@@ -25,7 +25,7 @@ impl Random {
         (self.number() >> 11) as usize % end
     }
 
-    /// A byte; small ones are frequent, because counts and kinds are small.
+    /// A random byte, biased towards the small values of counts and kinds.
     pub(crate) fn byte(&mut self) -> u8 {
         match self.below(3) {
             0 => 0,
@@ -35,15 +35,15 @@ impl Random {
     }
 }
 
-/// `bytes` with another value in a field, and the checksum that belongs to it.
+/// A copy of `bytes` with `field` set to `value` and a valid checksum.
 pub(crate) fn with(bytes: &[u8], layout: &Layout, field: &str, value: u64) -> Vec<u8> {
-    let is_it = |f: &&crate::layout::Field| f.name.trim_start_matches("r#") == field;
-    let field = layout.fields.iter().find(is_it).expect("the structure has the field");
+    let has_name = |f: &&crate::schema::Field| f.name.trim_start_matches("r#") == field;
+    let field = layout.fields.iter().find(has_name).expect("the structure has the field");
     let len = field.size.min(8);
     with_bytes(bytes, field.offset, &value.to_le_bytes()[..len])
 }
 
-/// `bytes` with other bytes at `offset`, and the checksum that belongs to them.
+/// A copy of `bytes` with `other` at `offset` and a valid checksum.
 pub(crate) fn with_bytes(bytes: &[u8], offset: usize, other: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     bytes[offset..offset + other.len()].copy_from_slice(other);
@@ -51,8 +51,8 @@ pub(crate) fn with_bytes(bytes: &[u8], offset: usize, other: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Bytes with the header of `sample` and something random behind it, or `sample` with a few
-/// random bytes. The checksum is right, so that the deeper checks are reached.
+/// A copy of `sample` with its whole payload or a few bytes randomised. The checksum is valid, so
+/// decoding reaches the field checks.
 pub(crate) fn damaged(sample: &[u8], layout: &Layout, random: &mut Random) -> Vec<u8> {
     let mut bytes = sample.to_vec();
     if random.below(4) == 0 {
@@ -63,7 +63,7 @@ pub(crate) fn damaged(sample: &[u8], layout: &Layout, random: &mut Random) -> Ve
             bytes[field.offset..field.offset + field.size].fill(0);
         }
     } else {
-        // Most that matters lies in front.
+        // Most fields are near the start.
         let end = [HEADER + 64, HEADER + 256, bytes.len()][random.below(3)];
         for _ in 0..=random.below(4) {
             let at = HEADER + random.below(end - HEADER);
@@ -74,9 +74,9 @@ pub(crate) fn damaged(sample: &[u8], layout: &Layout, random: &mut Random) -> Ve
     bytes
 }
 
-/// The tests that each structure with a header must pass. `at` is a number that stands for the
-/// address; it is 7 where the sample is meant to lie.
-macro_rules! disk_tests {
+/// Generates the tests for a structure with a header. `at` stands for the address; samples belong
+/// at 7.
+macro_rules! codec_tests {
     (
         $layout:ident,
         $($sample:expr),+;
@@ -90,7 +90,7 @@ macro_rules! disk_tests {
         }
 
         #[test]
-        fn survives_the_disk() {
+        fn round_trips() {
             $(
                 let bytes = $encode(&$sample, crate::samples::VOLUME, AT);
                 assert_eq!($decode(bytes.as_slice(), crate::samples::VOLUME, AT), Ok($sample));
@@ -98,7 +98,7 @@ macro_rules! disk_tests {
         }
 
         #[test]
-        fn every_flipped_bit_is_noticed() {
+        fn every_flipped_bit_is_detected() {
             for mut bytes in encoded() {
                 for bit in 0..bytes.len() * 8 {
                     bytes[bit / 8] ^= 1 << (bit % 8);
@@ -109,7 +109,7 @@ macro_rules! disk_tests {
         }
 
         #[test]
-        fn one_for_another_address_is_refused() {
+        fn a_misdirected_write_is_refused() {
             for bytes in encoded() {
                 let error = $decode(&bytes, crate::samples::VOLUME, AT + 1).unwrap_err();
                 assert!(matches!(error, crate::DecodeError::Misdirected { .. }), "{error}");
@@ -151,7 +151,7 @@ macro_rules! disk_tests {
         }
 
         #[test]
-        fn what_decode_accepts_of_any_bytes_encode_writes_again() {
+        fn accepted_input_encodes_to_the_same_bytes() {
             let mut random = crate::testing::Random::new();
             let mut accepted = 0;
             for _ in 0..4000 {
@@ -164,9 +164,9 @@ macro_rules! disk_tests {
                     }
                 }
             }
-            assert!(accepted > 0, "the test reaches no accepted bytes");
+            assert!(accepted > 0, "no corrupted input was accepted");
         }
     };
 }
 
-pub(crate) use disk_tests;
+pub(crate) use codec_tests;

@@ -1,15 +1,17 @@
-//! Numbers that must not be confused with each other.
+//! Sizes, and newtypes for addresses, ids and versions.
 
 use std::fmt;
 
-/// Bytes of a block.
+/// Size of a block in bytes.
 pub const BLOCK: usize = 4096;
-/// Bytes of a record.
+/// Size of a sector structure (heartbeat, doorbell, lock) in bytes.
 pub const RECORD: usize = 512;
+/// Maximum file size in bytes, and maximum number of directory entries.
+pub const SIZE_MAX: u64 = 1 << 56;
 
 /// The bytes of a metadata block.
 pub type Block = [u8; BLOCK];
-/// The bytes of a record.
+/// The bytes of a sector structure.
 pub type Record = [u8; RECORD];
 
 /// The number of a block, counted from the start of the volume.
@@ -17,13 +19,12 @@ pub type Record = [u8; RECORD];
 pub struct BlockNo(pub u64);
 
 impl BlockNo {
-    /// Where the block starts, in bytes. An address that no volume has gives the largest offset,
-    /// where every device refuses to read.
+    /// Byte offset of the block. Saturates, so a corrupt address fails to read instead of wrapping.
     pub fn offset(self) -> u64 {
         self.0.saturating_mul(BLOCK as u64)
     }
 
-    /// The block `blocks` behind this one.
+    /// The address `blocks` blocks further on; saturates.
     pub fn plus(self, blocks: u64) -> BlockNo {
         BlockNo(self.0.saturating_add(blocks))
     }
@@ -45,7 +46,7 @@ impl fmt::Display for SlotNo {
     }
 }
 
-/// The number of a slot's life: rises whenever somebody takes the slot.
+/// Identifies one use of a slot; increases from each use to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Incarnation(pub u64);
 
@@ -71,12 +72,12 @@ impl fmt::Display for VolumeId {
     }
 }
 
-/// The version of what is stored at an address, or the generation of a lock.
+/// The version of a metadata block, or the generation of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
-    /// Which allocation of the address; compared first.
+    /// Identifies the allocation of the address; compared first.
     pub birth: u64,
-    /// Which change since then, counted from one.
+    /// Changes since the allocation, counted from one.
     pub count: u64,
 }
 
@@ -94,7 +95,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// A moment of the calendar.
+/// A wall-clock time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp {
     /// Seconds since 1970.
@@ -103,12 +104,12 @@ pub struct Timestamp {
     pub nanos: u32,
 }
 
-/// One life of one slot: who may change something.
+/// A host, identified by slot and incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Holder {
     /// Its slot.
     pub slot: SlotNo,
-    /// Which life of the slot.
+    /// Its incarnation.
     pub incarnation: Incarnation,
 }
 
@@ -125,19 +126,19 @@ mod tests {
     #[test]
     fn versions_compare_birth_first() {
         let old = Version { birth: 1, count: 9 };
-        let reborn = Version { birth: 2, count: 1 };
-        assert!(old < old.next() && old.next() < reborn);
+        let reallocated = Version { birth: 2, count: 1 };
+        assert!(old < old.next() && old.next() < reallocated);
         assert_eq!(old.to_string(), "1.9");
     }
 
     #[test]
-    fn an_identity_reads_like_a_uuid() {
+    fn a_volume_id_is_displayed_as_a_uuid() {
         let id = VolumeId(std::array::from_fn(|i| i as u8 * 17));
         assert_eq!(id.to_string(), "00112233-4455-6677-8899-aabbccddeeff");
     }
 
     #[test]
-    fn an_absurd_address_does_not_wrap() {
+    fn address_arithmetic_saturates() {
         assert_eq!(BlockNo(3).plus(2).offset(), 5 * 4096);
         assert_eq!(BlockNo(u64::MAX).plus(1).offset(), u64::MAX);
     }

@@ -1,15 +1,15 @@
-//! The tables of docs/format.md say where the fields lie in the code.
+//! Checks the tables of docs/format.md against the code.
 
 use lunfs_format::layout::{ALL, Field, Layout, MAP_ENTRY};
 
-/// A table of the document: the section that it stands in, its column titles, its rows.
+/// A table of the document.
 struct Table {
     section: String,
     columns: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
-/// What the document says of a field.
+/// The description of one field.
 #[derive(Debug, PartialEq)]
 struct Row {
     name: String,
@@ -19,7 +19,7 @@ struct Row {
 }
 
 #[test]
-fn every_table_of_fields_is_that_of_the_code() {
+fn field_tables_match_the_code() {
     let tables = tables();
     let documented = tables.iter().filter(|table| table.columns[0] == "offset");
     let mut layouts = ALL.iter().filter(|layout| layout.structure != "Entry value");
@@ -27,7 +27,7 @@ fn every_table_of_fields_is_that_of_the_code() {
         let layout = layouts.next().expect("the code has a structure for each table");
         assert!(
             layout.structure.starts_with(&table.section),
-            "the table of {} stands in section {}",
+            "the table of {} is in section {}",
             layout.structure,
             table.section
         );
@@ -51,7 +51,7 @@ fn fields_leave_no_gap() {
 }
 
 #[test]
-fn the_table_of_map_entry_bits_is_that_of_the_code() {
+fn the_map_entry_table_matches_the_code() {
     let table = table("Map entry", "bits");
     for (row, (name, first, end)) in table.rows.iter().zip(MAP_ENTRY) {
         let bits = if end == first + 1 { first.to_string() } else { format!("{first}..{end}") };
@@ -61,8 +61,8 @@ fn the_table_of_map_entry_bits_is_that_of_the_code() {
 }
 
 #[test]
-fn a_directory_entry_is_that_of_the_code() {
-    let table = table("Descriptor", "tree");
+fn the_directory_entry_matches_the_code() {
+    let table = table("Inode", "tree");
     let row = table.rows.iter().find(|row| row[0] == "entries").unwrap();
     let layout = ALL.iter().find(|layout| layout.structure == "Entry value").unwrap();
     let coded: Vec<String> =

@@ -1,5 +1,5 @@
-//! The bytes of each structure are those of the golden images: a change of the format cannot
-//! happen by accident. `LUNFS_BLESS=1` writes the images anew.
+//! Compares each encoded structure with a golden image, so that the format cannot change by
+//! accident. `LUNFS_BLESS=1` regenerates the images.
 
 mod samples;
 
@@ -10,7 +10,7 @@ use samples::VOLUME;
 
 const AT: BlockNo = BlockNo(2051);
 
-fn is_golden(name: &str, bytes: &[u8]) {
+fn assert_golden(name: &str, bytes: &[u8]) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/{name}.bin"));
     if std::env::var_os("LUNFS_BLESS").is_some() {
         std::fs::write(&path, bytes).expect("the golden image is writable");
@@ -24,79 +24,79 @@ fn is_golden(name: &str, bytes: &[u8]) {
 #[test]
 fn a_superblock_is_golden() {
     for (name, at) in ["superblock", "superblock_second"].iter().zip(SUPERBLOCK_COPIES) {
-        is_golden(name, samples::superblock().encode(at).as_slice());
+        assert_golden(name, samples::superblock().encode(at).as_slice());
     }
 }
 
 #[test]
 fn a_heartbeat_is_golden() {
-    is_golden("pulse", samples::heartbeat().encode(VOLUME).as_slice());
+    assert_golden("pulse", samples::heartbeat().encode(VOLUME).as_slice());
     let free = Heartbeat::free(SlotNo(7), Incarnation(3), 42);
-    is_golden("pulse_free", free.encode(VOLUME).as_slice());
+    assert_golden("pulse_free", free.encode(VOLUME).as_slice());
 }
 
 #[test]
 fn a_doorbell_is_golden() {
-    is_golden("doorbell", samples::doorbell().encode(VOLUME, SlotNo(7), 6).as_slice());
+    assert_golden("doorbell", samples::doorbell().encode(VOLUME, SlotNo(7), 6).as_slice());
     let space = samples::doorbell_space().encode(VOLUME, SlotNo(7), 6);
-    is_golden("doorbell_space", space.as_slice());
+    assert_golden("doorbell_space", space.as_slice());
     let granted = samples::doorbell_granted().encode(VOLUME, SlotNo(7), 6);
-    is_golden("doorbell_granted", granted.as_slice());
-    is_golden("doorbell_empty", Doorbell::empty(42).encode(VOLUME, SlotNo(7), 0).as_slice());
+    assert_golden("doorbell_granted", granted.as_slice());
+    assert_golden("doorbell_empty", Doorbell::empty(42).encode(VOLUME, SlotNo(7), 0).as_slice());
 }
 
 #[test]
 fn a_lock_is_golden() {
-    is_golden("lock", samples::lock().encode(VOLUME, AT).as_slice());
+    assert_golden("lock", samples::lock().encode(VOLUME, AT).as_slice());
 }
 
 #[test]
 fn a_group_is_golden() {
-    is_golden("cluster", samples::group().encode(VOLUME, AT).as_slice());
+    assert_golden("cluster", samples::group().encode(VOLUME, AT).as_slice());
 }
 
 #[test]
 fn an_inode_is_golden() {
-    is_golden("directory", samples::directory().encode(VOLUME, AT).as_slice());
-    is_golden("symlink", samples::symlink().encode(VOLUME, AT).as_slice());
-    is_golden("disk", samples::disk().encode(VOLUME, AT).as_slice());
-    is_golden("layer", samples::layer().encode(VOLUME, AT).as_slice());
+    assert_golden("directory", samples::directory().encode(VOLUME, AT).as_slice());
+    assert_golden("symlink", samples::symlink().encode(VOLUME, AT).as_slice());
+    assert_golden("disk", samples::disk().encode(VOLUME, AT).as_slice());
+    assert_golden("layer", samples::layer().encode(VOLUME, AT).as_slice());
 }
 
 #[test]
 fn a_snapshot_is_golden() {
-    is_golden("snapshot", samples::snapshot().encode().as_slice());
+    assert_golden("snapshot", samples::snapshot().encode().as_slice());
 }
 
 #[test]
 fn a_range_lock_is_golden() {
-    is_golden("range_lock", samples::range_lock().encode().as_slice());
+    assert_golden("range_lock", samples::range_lock().encode().as_slice());
 }
 
 #[test]
 fn an_opener_is_golden() {
-    is_golden("opener", &samples::opener().encode());
+    assert_golden("opener", &samples::opener().encode());
 }
 
 #[test]
 fn an_acl_is_golden() {
-    is_golden("acl", &samples::acl().encode());
+    assert_golden("acl", &samples::acl().encode());
 }
 
 #[test]
 fn a_node_is_golden() {
-    is_golden("leaf", samples::leaf().encode(VOLUME, AT).as_slice());
-    is_golden("inner", samples::inner().encode(VOLUME, AT).as_slice());
+    assert_golden("leaf", samples::leaf().encode(VOLUME, AT).as_slice());
+    assert_golden("inner", samples::inner().encode(VOLUME, AT).as_slice());
 }
 
 #[test]
 fn a_journal_is_golden() {
-    is_golden("journal_header", samples::journal_header().encode(VOLUME, AT).as_slice());
-    is_golden("journal_record", samples::record_head().encode(VOLUME, AT).as_slice());
+    assert_golden("journal_header", samples::journal_header().encode(VOLUME, AT).as_slice());
+    assert_golden("journal_record", samples::record_head().encode(VOLUME, AT).as_slice());
 }
 
 #[test]
 fn the_values_of_trees_are_golden() {
-    is_golden("map_entry", &samples::map_entry().encode());
-    is_golden("entry_value", &samples::entry_value().encode());
+    assert_golden("map_entry", &samples::map_entry().encode());
+    assert_golden("entry_value", &samples::entry_value().encode());
 }

@@ -1,55 +1,31 @@
-//! Where each field lies, written once: the raw structures are made from the same lines as the
-//! tables that `tests/document.rs` compares with docs/format.md.
+//! Macros that declare on-disk structures. One declaration yields both the raw struct and the field
+//! table that `tests/document.rs` compares with docs/format.md.
 
 /// A field of a structure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
     /// Its name in docs/format.md.
     pub name: &'static str,
-    /// Where it lies in the structure.
+    /// Byte offset in the structure.
     pub offset: usize,
-    /// Its bytes.
+    /// Size in bytes.
     pub size: usize,
     /// Whether it must be zero.
     pub reserved: bool,
 }
 
-/// A structure.
+/// The field table of a structure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// Its name in docs/format.md.
     pub structure: &'static str,
-    /// Its bytes.
+    /// Size in bytes.
     pub size: usize,
     /// Its fields in order; the header is one field named `header`.
     pub fields: &'static [Field],
 }
 
-/// All structures, in the order of docs/format.md.
-pub const ALL: [Layout; 17] = [
-    crate::header::LAYOUT,
-    crate::superblock::LAYOUT,
-    crate::heartbeat::LAYOUT,
-    crate::doorbell::LAYOUT,
-    crate::lock::LAYOUT,
-    crate::group::LAYOUT,
-    crate::inode::LAYOUT,
-    crate::layer::SNAPSHOT_LAYOUT,
-    crate::range_lock::LAYOUT,
-    crate::opener::LAYOUT,
-    crate::acl::LAYOUT,
-    crate::node::LAYOUT,
-    crate::journal::HEADER_LAYOUT,
-    crate::journal::RECORD_LAYOUT,
-    crate::journal::ENTRY_LAYOUT,
-    crate::signature::LAYOUT,
-    crate::inode::ENTRY_VALUE_LAYOUT,
-];
-
-/// The bits of a map entry: name, first bit, the bit behind the last.
-pub const MAP_ENTRY: [(&str, u32, u32); 5] = crate::map_entry::BITS;
-
-/// Declares the structure as it lies on disk, and its `Layout`.
+/// Declares an on-disk structure and its `Layout`.
 ///
 /// A field followed by `= zero` is reserved. All field types have alignment one.
 macro_rules! raw {
@@ -72,16 +48,16 @@ macro_rules! raw {
             $(pub(crate) $field: $type,)*
         }
 
-        pub(crate) const $layout: $crate::layout::Layout = $crate::layout::Layout {
+        pub(crate) const $layout: $crate::schema::Layout = $crate::schema::Layout {
             structure: $title,
             size: size_of::<$name>(),
-            fields: &[$($crate::layout::Field {
+            fields: &[$($crate::schema::Field {
                 name: stringify!($field),
                 offset: std::mem::offset_of!($name, $field),
                 size: size_of::<$type>(),
                 reserved: {
-                    const MARKS: &[&str] = &[$(stringify!($zero))?];
-                    !MARKS.is_empty()
+                    const MARKERS: &[&str] = &[$(stringify!($zero))?];
+                    !MARKERS.is_empty()
                 },
             }),*],
         };
@@ -103,12 +79,12 @@ macro_rules! numbered {
         }
 
         impl $name {
-            /// The number that is stored.
+            /// The on-disk value.
             pub(crate) fn number(self) -> u8 {
                 self as u8
             }
 
-            /// What the stored number means.
+            /// Decodes the on-disk value.
             pub(crate) fn from_number(
                 number: impl Into<u64>,
             ) -> Result<$name, $crate::error::DecodeError> {
