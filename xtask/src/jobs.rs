@@ -1,8 +1,8 @@
-//! Programs that run side by side, each as if it were alone on the machine.
+//! Runs processes in parallel, isolated from each other.
 //!
-//! Tests wait for disks, timers and other processes more than they compute, so more of them run
-//! than there are cores. Some change mounts or look at all of them: each program has a mount
-//! namespace and a `/run/lunfs` of its own.
+//! Tests mostly wait for I/O, timers and other processes, so more jobs run than there are cores.
+//! Some tests change or enumerate mounts, so each job gets a private mount namespace and
+//! `/run/lunfs`.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -17,16 +17,16 @@ use anyhow::{Context, Result};
 use crate::prove::wait_within;
 use crate::root;
 
-/// A program that runs this long never ends.
-const PATIENCE: Duration = Duration::from_secs(1800);
+/// A job that runs longer is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Runs a program with what only it sees.
-const ALONE: &str = "mkdir -p /run/lunfs && mount -t tmpfs -o mode=755 tmpfs /run/lunfs && \
+/// Mounts a private `/run/lunfs` and executes the job.
+const ISOLATE: &str = "mkdir -p /run/lunfs && mount -t tmpfs -o mode=755 tmpfs /run/lunfs && \
                      exec \"$@\"";
 
 /// A program to run.
 pub struct Job {
-    /// How it is called in reports.
+    /// Name used in reports.
     pub name: String,
     /// Its path.
     pub program: PathBuf,
@@ -36,24 +36,24 @@ pub struct Job {
     pub dir: PathBuf,
 }
 
-/// A job that has ended.
-pub struct Done {
+/// A finished job.
+pub struct Finished {
     /// The job's name.
     pub name: String,
     /// How long it ran.
     pub took: Duration,
-    /// What it printed, and why it failed.
+    /// Its output, followed by the reason for a failure.
     pub output: String,
-    /// Its exit code, if it ended by itself.
+    /// Its exit code, if it exited normally.
     pub code: Option<i32>,
 }
 
-/// Runs all jobs and returns them in the order of their ends; `report` gets each at once.
-pub fn run(jobs: &[Job], mut report: impl FnMut(&Done)) -> Vec<Done> {
-    let at_once = std::thread::available_parallelism().map_or(1, usize::from) + 1;
+/// Runs all jobs and returns them in order of completion. Calls `report` as each finishes.
+pub fn run(jobs: &[Job], mut report: impl FnMut(&Finished)) -> Vec<Finished> {
+    let parallelism = std::thread::available_parallelism().map_or(1, usize::from) + 1;
     let (next, (sender, done)) = (AtomicUsize::new(0), mpsc::channel());
     std::thread::scope(|scope| {
-        for _ in 0..at_once {
+        for _ in 0..parallelism {
             let (next, sender) = (&next, sender.clone());
             scope.spawn(move || {
                 while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -67,7 +67,7 @@ pub fn run(jobs: &[Job], mut report: impl FnMut(&Done)) -> Vec<Done> {
 }
 
 impl Job {
-    fn run(&self) -> Done {
+    fn run(&self) -> Finished {
         let started = Instant::now();
         let log = root().join("target/jobs").join(self.name.replace(' ', "-"));
         let status = self.run_into(&log);
@@ -79,14 +79,14 @@ impl Job {
             Err(error) => writeln!(output, "{}: {error:#}", self.name),
         };
         let code = status.ok().and_then(|status| status.code());
-        Done { name: self.name.clone(), took: started.elapsed(), output, code }
+        Finished { name: self.name.clone(), took: started.elapsed(), output, code }
     }
 
-    /// The output goes to a file: a daemon that outlives the program would keep a pipe open.
+    /// Output goes to a file, because a daemon that outlives the job would keep a pipe open.
     fn run_into(&self, log: &Path) -> Result<ExitStatus> {
-        fs::create_dir_all(log.parent().context("a log has a folder")?)?;
+        fs::create_dir_all(log.parent().context("the log path has no parent")?)?;
         let output = File::create(log)?;
-        let mut child = alone(&self.program)
+        let mut child = isolated(&self.program)
             .args(&self.arguments)
             .current_dir(&self.dir)
             .env("CARGO_MANIFEST_DIR", &self.dir)
@@ -96,7 +96,7 @@ impl Job {
             .spawn()
             .context("cannot be started")?;
         let mut status = None;
-        let ended = wait_within("its end", PATIENCE, || {
+        let ended = wait_within("job exit", TIMEOUT, || {
             status = child.try_wait()?;
             Ok(status.is_some())
         });
@@ -105,17 +105,17 @@ impl Job {
             child.wait()?;
             return Err(error);
         }
-        status.context("it has ended")
+        status.context("no exit status")
     }
 }
 
-/// Without root nothing can be mounted, and the tests of mounts say that they were skipped.
-fn alone(program: &Path) -> Command {
+/// Isolation needs root. Without it, the tests that mount are skipped anyway.
+fn isolated(program: &Path) -> Command {
     if !rustix::process::geteuid().is_root() {
         return Command::new(program);
     }
     let mut command = Command::new("unshare");
-    command.args(["--mount", "--propagation", "private", "sh", "-c", ALONE, "sh"]).arg(program);
+    command.args(["--mount", "--propagation", "private", "sh", "-c", ISOLATE, "sh"]).arg(program);
     command
 }
 
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_fails_keeps_no_other_from_running() {
+    fn a_failing_job_does_not_stop_the_others() {
         let jobs = [job("test-fails", "echo broken; exit 3"), job("test-passes", "echo good")];
         let mut reported = 0;
         let mut done = run(&jobs, |_| reported += 1);

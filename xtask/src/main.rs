@@ -1,8 +1,7 @@
-//! What CI and developers run on this workspace, in plain Rust.
+//! Development and CI tasks of the workspace.
 //!
-//! `test` is everything a change must pass, `tidy` the rules no other tool checks, `prove` the
-//! claims of the README and the documents on real mounts, `fuzz` what any bytes may do. See
-//! docs/testing.md.
+//! `test` runs everything a change must pass, `tidy` checks project conventions, `prove` runs
+//! scenarios on real mounts, and `fuzz` runs libFuzzer. See docs/testing.md.
 
 mod deny;
 mod fuzz;
@@ -30,29 +29,29 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run everything a change must pass: what CI runs
+    /// Run everything a change must pass, as CI does
     Test(test::Options),
     /// Check the rules of CONTRIBUTING.md that no other tool checks
     Tidy,
     /// Run fuzz targets under libFuzzer
     Fuzz(fuzz::Options),
-    /// Change the core's rules one by one; a test or the simulator must notice each change
+    /// Mutate the core; a test or the simulator must detect each mutant
     Mutants(mutants::Options),
     /// Run one named scenario on real mounts, or list them
     Prove(prove::Options),
-    /// Kill, stop, unmount and mount real hosts at random, and look whether anything is lost
+    /// Kill, stop, unmount and mount real hosts at random, and verify that no data is lost
     Torture(prove::torture::Options),
-    /// Search for hours: enumeration, fuzzing, torture and seeds; adds a row to target/soak/runs.md
+    /// Run the long searches: enumeration, fuzzing, torture and the simulator
     Soak(soak::Options),
-    /// Write files and log what is durable; scenarios run it as a process of its own
+    /// Write files and log which are durable; spawned by scenarios
     #[command(hide = true)]
     ProveWriter(prove::writer::Options),
-    /// Be the first program of a virtual machine; a scenario boots it
+    /// Run as init of a guest; booted by scenarios
     #[command(hide = true)]
     ProveGuest(prove::guest::Options),
 }
 
-/// How a task ended when nothing went wrong on the way.
+/// The result of a task that ran without an internal error.
 enum Ending {
     Passed,
     Failed,
@@ -60,10 +59,10 @@ enum Ending {
 }
 
 fn main() -> ExitCode {
-    if let Some(cargo) = std::env::var_os(deny::STANDS_IN_FOR) {
-        return deny::stand_in(&cargo);
+    if let Some(cargo) = std::env::var_os(deny::REAL_CARGO) {
+        return deny::run_shim(&cargo);
     }
-    let ending = match Arguments::parse().task {
+    let result = match Arguments::parse().task {
         Task::Test(options) => test::run(&options),
         Task::Tidy => tidy::run(),
         Task::Fuzz(options) => fuzz::run(&options),
@@ -74,7 +73,7 @@ fn main() -> ExitCode {
         Task::ProveWriter(options) => prove::writer::run(&options),
         Task::ProveGuest(options) => prove::guest::run_init(&options),
     };
-    match ending {
+    match result {
         Ok(Ending::Passed) => ExitCode::SUCCESS,
         Ok(Ending::Failed) => ExitCode::FAILURE,
         Ok(Ending::CouldNotRun) => ExitCode::from(2),

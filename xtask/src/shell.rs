@@ -1,4 +1,4 @@
-//! Running other programs: print the line, run it, an exit code other than zero is an error.
+//! Runs external commands. A non-zero exit code is an error.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ where
     command
 }
 
-/// Cargo, the one that runs us.
+/// A command for the cargo that started xtask.
 pub fn cargo<const N: usize>(arguments: [&str; N]) -> Command {
     let mut cargo = command(cargo_program(), arguments);
     // Set by the outer cargo for this program only; another package's build must not see it.
@@ -46,20 +46,20 @@ pub fn run_quietly(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs the command and returns what it wrote to stdout.
+/// Runs the command and returns its stdout.
 pub fn output(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
         .output()
         .with_context(|| format!("cannot start {}", line(command)))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{}: {}\n{}", output.status, line(command), said.trim_end());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{}: {}\n{}", output.status, line(command), stderr.trim_end());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The command as one would type it.
+/// Formats the command line for display.
 pub fn line(command: &Command) -> String {
     let mut text = program_name(command.get_program());
     for argument in command.get_args() {

@@ -1,7 +1,6 @@
-//! `cargo xtask test`: everything a change must pass, with the time that is planned for each part.
+//! `cargo xtask test`: everything a change must pass, with a planned time for each part.
 //!
-//! Without options it runs what every change needs, with `--deep` short slices of the searches and
-//! scenarios that take hours when they are whole.
+//! `--deep` runs short slices of the searches and scenarios that take hours in full.
 
 mod programs;
 
@@ -10,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use clap::Args;
 
-use crate::jobs::{self, Done, Job};
+use crate::jobs::{self, Finished, Job};
 use crate::prove::world;
 use crate::{Ending, deny, in_ci, root, shell, tidy, tools};
 
@@ -31,14 +30,14 @@ struct Part {
     run: fn() -> Result<String>,
 }
 
-/// A slice of a scenario of `cargo xtask prove`. They run side by side.
+/// A short run of a `cargo xtask prove` scenario. Slices run in parallel.
 struct Slice {
     scenario: &'static str,
     rounds: Option<u32>,
     planned: u64,
 }
 
-/// What every change needs. What is cheap and says much comes first.
+/// The parts that every change must pass, cheap ones first.
 const PARTS: &[Part] = &[
     Part { name: "install", planned: 30, run: tools::install },
     Part { name: "fmt", planned: 5, run: fmt },
@@ -50,14 +49,14 @@ const PARTS: &[Part] = &[
     Part { name: "run tests", planned: 280, run: programs::run },
 ];
 
-/// What comes before the slices.
+/// The parts that `--deep` runs before the slices.
 const DEEP_PARTS: &[Part] = &[
     Part { name: "doc", planned: 30, run: doc },
     Part { name: "install suites", planned: 80, run: tools::install_suites },
     Part { name: "build programs", planned: 10, run: build },
 ];
 
-/// The longest first. The simulator is built by its own slice, while others wait for their mounts.
+/// Longest first. The simulator slice builds its binary while the others wait for I/O.
 const SLICES: &[Slice] = &[
     Slice { scenario: "simulator", rounds: None, planned: 500 },
     Slice { scenario: "tools", rounds: None, planned: 250 },
@@ -81,47 +80,47 @@ const SLICES: &[Slice] = &[
 const PLANNED: u64 = 15 * 60;
 const PLANNED_DEEP: u64 = 25 * 60;
 
-/// The last table.
+/// The summary printed at the end.
 #[derive(Default)]
-struct Table {
+struct Summary {
     rows: Vec<String>,
     failed: u32,
 }
 
-/// Runs the parts in order and prints what each took. No failure ends the run: a change is told all
-/// that is wrong with it at once.
+/// Runs the parts in order and prints their times. Continues after a failure, so that one run
+/// reports all problems.
 pub fn run(options: &Options) -> Result<Ending> {
-    let (parts, slices) = chosen(options)?;
-    let mut table = Table::default();
+    let (parts, slices) = select(options)?;
+    let mut summary = Summary::default();
     let began = Instant::now();
     for part in parts {
         println!("\n== {}", part.name);
         let started = Instant::now();
         let outcome = (part.run)().map_err(|error| format!("{error:#}"));
-        table.add(part.name, &outcome, started.elapsed(), part.planned);
+        summary.add(part.name, &outcome, started.elapsed(), part.planned);
     }
     let jobs: Vec<Job> = slices.iter().map(|slice| slice.job()).collect();
     if !jobs.is_empty() {
-        println!("\n== {} slices, side by side", jobs.len());
+        println!("\n== {} slices in parallel", jobs.len());
     }
     jobs::run(&jobs, |done| {
         let slice = slices.iter().find(|slice| slice.name() == done.name);
-        table.add(&done.name, &outcome(done), done.took, slice.map_or(0, |slice| slice.planned));
+        summary.add(&done.name, &outcome(done), done.took, slice.map_or(0, |slice| slice.planned));
     });
     println!("\n{:24}{:>8}{:>8}", "part", "seconds", "planned");
-    table.rows.iter().for_each(|row| println!("{row}"));
+    summary.rows.iter().for_each(|row| println!("{row}"));
     let planned = if options.deep { PLANNED_DEEP } else { PLANNED };
     println!("{:24}{:8.1}{planned:8}  for all parts", "sum", began.elapsed().as_secs_f64());
-    let (verdict, ending) = match table.failed {
+    let (verdict, result) = match summary.failed {
         0 => ("PASS".into(), Ending::Passed),
         failed => (format!("FAIL: {failed} parts"), Ending::Failed),
     };
     println!("xtask test: {verdict}");
-    Ok(ending)
+    Ok(result)
 }
 
-/// The parts that were asked for; a word that is in no name would pass without a test.
-fn chosen(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)> {
+/// Selects the parts to run. A filter that matches nothing is an error, not an empty pass.
+fn select(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)> {
     let Some(only) = options.only.as_deref() else {
         return Ok(if options.deep {
             (DEEP_PARTS.iter().collect(), SLICES.iter().collect())
@@ -150,14 +149,14 @@ impl Slice {
         if let Some(rounds) = self.rounds {
             arguments.extend(["--rounds".into(), rounds.to_string()]);
         }
-        // Not by its path: a build may have replaced the file since we were started.
+        // Not by path: a build may have replaced this binary since it started.
         let program = format!("/proc/{}/exe", std::process::id()).into();
         Job { name: self.name(), program, arguments, dir: root().join("xtask") }
     }
 }
 
-/// How a slice ended. Of one that passed its last line is printed, else all.
-fn outcome(done: &Done) -> Result<String, String> {
+/// Evaluates a finished slice. Prints its last line if it passed, otherwise all output.
+fn outcome(done: &Finished) -> Result<String, String> {
     let last = done.output.lines().last().unwrap_or_default();
     match done.code {
         Some(0) => {
@@ -166,26 +165,26 @@ fn outcome(done: &Done) -> Result<String, String> {
         }
         _ => {
             println!("{}", done.output);
-            // It could not run, and said why.
+            // Exit code 2: a prerequisite is missing.
             if done.code == Some(2) && !in_ci() {
                 return Ok("skipped: see above".into());
             }
-            Err(format!("see above; again: cargo xtask {} --slice", done.name))
+            Err(format!("see above; reproduce: cargo xtask {} --slice", done.name))
         }
     }
 }
 
-impl Table {
+impl Summary {
     fn add(&mut self, name: &str, outcome: &Result<String, String>, took: Duration, planned: u64) {
-        let verdict = judge(outcome, took, planned);
+        let verdict = format_verdict(outcome, took, planned);
         println!("== {name}: {verdict}");
         self.failed += u32::from(outcome.is_err());
         self.rows.push(format!("{name:24}{:8.1}{planned:8}  {verdict}", took.as_secs_f64()));
     }
 }
 
-/// A busy machine makes sound code slow: the time is reported, and fails nothing.
-fn judge(outcome: &Result<String, String>, took: Duration, planned: u64) -> String {
+/// Overruns are reported but never fail a part, because the machine may just be busy.
+fn format_verdict(outcome: &Result<String, String>, took: Duration, planned: u64) -> String {
     let late = if took > Duration::from_secs(planned) { "longer than planned; " } else { "" };
     match outcome {
         Ok(what) => format!("ok {late}{what}").trim_end_matches([' ', ';']).to_owned(),
@@ -221,7 +220,7 @@ fn doc() -> Result<String> {
         .map(|()| String::new())
 }
 
-/// Builds what slices of real mounts run, or the first of them would be charged with it.
+/// Builds the binaries up front, so that the build time is not charged to the first slice.
 fn build() -> Result<String> {
     ["lunfs", "lunfs-fuzz"].iter().try_for_each(|program| world::build(program, true).map(drop))?;
     Ok(String::new())
@@ -233,12 +232,12 @@ mod tests {
 
     fn parts_of(only: &str) -> Result<(usize, usize)> {
         let options = Options { only: Some(only.into()), deep: false };
-        chosen(&options).map(|(parts, slices)| (parts.len(), slices.len()))
+        select(&options).map(|(parts, slices)| (parts.len(), slices.len()))
     }
 
-    /// It ran nothing, and passed.
+    /// Regression: a mistyped filter ran nothing and passed.
     #[test]
-    fn a_word_that_is_in_no_part_is_refused() {
+    fn a_filter_that_matches_no_part_is_refused() {
         let refused = parts_of("tdiy").expect_err("nothing would have run");
         assert!(refused.to_string().contains("fmt, tidy, typos"), "{refused}");
         assert_eq!(parts_of("tests").ok(), Some((2, 0)));
@@ -248,10 +247,13 @@ mod tests {
     #[test]
     fn a_part_that_takes_longer_than_planned_is_reported_and_passes() {
         let passed = Ok("7 tests".to_owned());
-        assert_eq!(judge(&passed, Duration::from_secs(9), 10), "ok 7 tests");
-        assert_eq!(judge(&passed, Duration::from_secs(11), 10), "ok longer than planned; 7 tests");
+        assert_eq!(format_verdict(&passed, Duration::from_secs(9), 10), "ok 7 tests");
         assert_eq!(
-            judge(&Ok(String::new()), Duration::from_secs(11), 10),
+            format_verdict(&passed, Duration::from_secs(11), 10),
+            "ok longer than planned; 7 tests"
+        );
+        assert_eq!(
+            format_verdict(&Ok(String::new()), Duration::from_secs(11), 10),
             "ok longer than planned"
         );
     }

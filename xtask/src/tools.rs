@@ -1,4 +1,4 @@
-//! Programs the tests need that cargo does not build, and how they come here.
+//! Installs the external tools that tests need.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -28,7 +28,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("pkill", "procps"),
 ];
 
-/// What scenarios with QEMU need, and nothing else does.
+/// Needed only by scenarios with QEMU.
 const QEMU: &[(&str, &str)] = &[
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("qemu-storage-daemon", "qemu-system-x86"),
@@ -39,7 +39,7 @@ const QEMU: &[(&str, &str)] = &[
     ("xz", "xz-utils"),
 ];
 
-/// What the scenario with clients of network block devices needs.
+/// Needed by the NBD scenario.
 const NBD: &[(&str, &str)] = &[
     ("nbdinfo", "libnbd-bin"),
     ("nbdcopy", "libnbd-bin"),
@@ -47,7 +47,7 @@ const NBD: &[(&str, &str)] = &[
     ("qemu-img", "qemu-utils"),
 ];
 
-/// What it takes to measure exports beside those of QEMU.
+/// Needed to benchmark exports against QEMU's.
 const FIO: &[(&str, &str)] =
     &[("fio", "fio"), ("qemu-img", "qemu-utils"), ("qemu-storage-daemon", "qemu-utils")];
 
@@ -57,43 +57,43 @@ const WHEELS: &[(&str, &str)] = &[("typos", "1.52.0"), ("cargo-deny", "0.14.2")]
 /// Test suites for file systems that come from crates.io, pinned.
 const CRATES: &[(&str, &str)] = &[("pjdfstest", "0.2.2"), ("fsx", "0.3.2")];
 
-/// A header that one of them is built with, and the Debian package that has it.
+/// A header needed to build the suites, and its Debian package.
 const SUITES: (&str, &str) = ("/usr/include/sys/acl.h", "libacl1-dev");
 
-/// Installs what is missing, where this is possible; says what is missing where it is not.
+/// Installs missing packages, or fails with a list of them if that is not possible.
 pub fn install() -> Result<String> {
-    let mut packages = lacking(DEBIAN);
+    let mut packages = missing_packages(DEBIAN);
     if !has_venv() {
         packages.push("python3-venv");
     }
     install_packages(&packages)
 }
 
-/// The same for what QEMU needs.
+/// Installs the tools for QEMU scenarios.
 pub fn install_qemu() -> Result<String> {
-    install_packages(&lacking(QEMU))
+    install_packages(&missing_packages(QEMU))
 }
 
-/// The same for the clients of network block devices.
+/// Installs the NBD clients.
 pub fn install_nbd() -> Result<String> {
-    install_packages(&lacking(NBD))
+    install_packages(&missing_packages(NBD))
 }
 
-/// The same for measuring exports beside those of QEMU.
+/// Installs the benchmark tools.
 pub fn install_fio() -> Result<String> {
-    install_packages(&lacking(FIO))
+    install_packages(&missing_packages(FIO))
 }
 
-/// The same for test suites, which are built here.
+/// Builds and installs the file system test suites.
 pub fn install_suites() -> Result<String> {
     let (header, package) = SUITES;
     let missing = if PathBuf::from(header).exists() { vec![] } else { vec![package] };
-    let said = install_packages(&missing)?;
-    CRATES.iter().try_for_each(|(name, _)| of_crate(name).map(drop))?;
-    Ok(said)
+    let summary = install_packages(&missing)?;
+    CRATES.iter().try_for_each(|(name, _)| crate_binary(name).map(drop))?;
+    Ok(summary)
 }
 
-fn lacking(programs: &[(&str, &'static str)]) -> Vec<&'static str> {
+fn missing_packages(programs: &[(&str, &'static str)]) -> Vec<&'static str> {
     let mut packages: Vec<_> =
         programs.iter().filter(|(program, _)| !shell::exists(program)).map(|(_, p)| *p).collect();
     packages.dedup();
@@ -116,7 +116,7 @@ fn install_packages(packages: &[&str]) -> Result<String> {
         )
     };
     apt(&["update", "-qq"])?;
-    // What is here is somebody's: where two versions do not go together, ours is left out.
+    // On a conflict, fail rather than remove an installed package.
     let install = ["install", "-y", "-qq", "--no-install-recommends", "--no-remove"];
     apt(&[&install, packages].concat()).with_context(|| format!("missing: {missing}"))?;
     Ok(format!("installed {missing}"))
@@ -139,14 +139,14 @@ pub fn wheel(name: &str) -> Result<PathBuf> {
 }
 
 /// Path of a program of crates.io, installed under `target/tools` when needed.
-pub fn of_crate(name: &str) -> Result<PathBuf> {
+pub fn crate_binary(name: &str) -> Result<PathBuf> {
     let (_, version) =
         CRATES.iter().find(|(known, _)| *known == name).context("not a known crate")?;
     let dir = root().join("target/tools").join(format!("{name}-{version}"));
     let program = dir.join("bin").join(name);
     if !program.is_file() {
         let mut install = shell::cargo(["install", "--quiet", "--debug", "--locked", "--root"]);
-        // What one has built, the next one needs, too.
+        // A shared target directory reuses compiled dependencies.
         install.arg(&dir).arg("--target-dir").arg(root().join("target/tools/build"));
         shell::run(install.args([name, "--version", version]))?;
     }

@@ -1,8 +1,8 @@
-//! `callers`: whoever may connect to a mount may say what he likes to it.
+//! `callers`: malformed input on a mount's sockets must not harm it.
 //!
-//! Real requests on the control socket and real NBD clients, with bytes changed, cut, repeated and
-//! numbers at the ends of all numbers, many at once. The daemon must go on: answer within a bound,
-//! keep its memory within another, write files, unmount cleanly, and leave a volume without damage.
+//! Concurrent clients send control and NBD requests with changed, truncated or repeated bytes and
+//! boundary values. The daemon must keep replying within a time bound, stay within a memory bound,
+//! write files, unmount cleanly and leave an undamaged volume.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -14,24 +14,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use super::world::{Host, World};
-use super::writer::Chance;
-use super::{Extent, Figure, PATIENCE, beside_plan};
+use super::writer::Rng;
+use super::{Measurement, Params, TIMEOUT, format_duration};
 use crate::shell;
 
-/// Connections at once on each socket.
+/// Concurrent connections per socket.
 const CALLERS: u64 = 4;
-/// A round; ten minutes if nobody says otherwise.
+/// Length of a round. The default run takes ten minutes.
 const ROUND: Duration = Duration::from_secs(10);
 const ROUNDS: u32 = 60;
-/// The time for a whole request beside all that.
-const ANSWER_PLANNED: Duration = Duration::from_secs(10);
-/// What a caller waits for an answer that may never come.
-const LISTENS_FOR: Duration = Duration::from_millis(200);
-/// The most memory that the daemon may take, in KiB.
+/// Planned latency of a valid request under this load.
+const REPLY_PLANNED: Duration = Duration::from_secs(10);
+/// How long a client waits for a reply, which may never come.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Limit of the daemon's resident memory, in KiB.
 const MEMORY_MAX: u64 = 1 << 20;
 
-/// Requests to begin with. None unmounts, ends the export or makes one, whose socket may be
-/// anywhere: that would be obeyed.
+/// Seed requests. None unmounts, removes the export or creates one at an arbitrary socket path,
+/// because the daemon would carry that out.
 const REQUESTS: &[&str] = &[
     r#"{"op":"info"}"#,
     r#"{"op":"hosts"}"#,
@@ -57,62 +57,62 @@ const REQUESTS: &[&str] = &[
     r#"{"op":"map","path":"disk","snapshot":"s1","from":1048576}"#,
 ];
 
-/// The words of a client of network block devices, up to its first request.
-const GREETING: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x06\0\0\0\0\0\0";
-const REQUEST: [u8; 4] = [0x25, 0x60, 0x95, 0x13];
+/// The client side of an NBD handshake.
+const HANDSHAKE: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x06\0\0\0\0\0\0";
+const REQUEST_MAGIC: [u8; 4] = [0x25, 0x60, 0x95, 0x13];
 
-/// Talks nonsense to one mount and looks how it does.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let rounds = extent.rounds.unwrap_or(if extent.is_slice { 1 } else { ROUNDS });
-    let mut world = World::new("callers", extent.is_slice)?;
+/// Sends malformed requests to one mount and monitors its health.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let rounds = params.rounds.unwrap_or(if params.is_slice { 1 } else { ROUNDS });
+    let mut world = World::new("callers", params.is_slice)?;
     world.format_image("1G")?;
     let host = world.mount("a")?;
     let exported = prepare(&world, &host)?;
     let control = control_socket(&host)?;
 
-    let (is_over, said) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
     let mut slowest = Duration::ZERO;
-    let looked = std::thread::scope(|scope| {
+    let health = std::thread::scope(|scope| {
         for number in 0..CALLERS {
-            let seed = extent.seed.wrapping_mul(31) + 2 * number + 1;
-            let (is_over, said, control, exported) = (&is_over, &said, &control, &exported);
-            let talk =
-                move |socket: &Path, mut chance: Chance, words: fn(&mut Chance) -> Vec<u8>| {
-                    while !is_over.load(Ordering::Relaxed) {
-                        say(socket, &words(&mut chance));
-                        said.fetch_add(1, Ordering::Relaxed);
+            let seed = params.seed.wrapping_mul(31) + 2 * number + 1;
+            let (stop, sent, control, exported) = (&stop, &sent, &control, &exported);
+            let run_client =
+                move |socket: &Path, mut rng: Rng, generate: fn(&mut Rng) -> Vec<u8>| {
+                    while !stop.load(Ordering::Relaxed) {
+                        send(socket, &generate(&mut rng));
+                        sent.fetch_add(1, Ordering::Relaxed);
                     }
                 };
-            scope.spawn(move || talk(control, Chance(seed), request));
-            scope.spawn(move || talk(exported, Chance(seed + 1), client));
+            scope.spawn(move || run_client(control, Rng(seed), request));
+            scope.spawn(move || run_client(exported, Rng(seed + 1), client));
         }
-        let looked = (0..rounds).try_for_each(|_| {
+        let health = (0..rounds).try_for_each(|_| {
             std::thread::sleep(ROUND);
-            slowest = slowest.max(goes_on(&world, &host)?);
+            slowest = slowest.max(check_health(&world, &host)?);
             anyhow::Ok(())
         });
-        is_over.store(true, Ordering::Relaxed);
-        looked
+        stop.store(true, Ordering::Relaxed);
+        health
     });
-    looked?;
+    health?;
     shell::run(world.lunfs(["unexport", "--force"]).arg(&exported))?;
     world.unmount(host)?;
     for log in fs::read_dir(world.path("logs"))? {
-        let said = fs::read_to_string(log?.path())?;
-        let damage = said.lines().find(|line| line.contains("run `lunfs check`"));
-        ensure!(damage.is_none(), "the log tells of damage: {damage:?}");
+        let text = fs::read_to_string(log?.path())?;
+        let damage = text.lines().find(|line| line.contains("run `lunfs check`"));
+        ensure!(damage.is_none(), "the log reports damage: {damage:?}");
     }
     world.check()?;
     world.done();
-    let (said, slowest) = (said.into_inner(), beside_plan(slowest, ANSWER_PLANNED));
-    Ok(Figure {
-        measured: format!("{said} callers, slowest answer to another {slowest}"),
-        bound: "it goes on, answers, and is clean".into(),
-        is_kept: said > 0,
+    let (sent, slowest) = (sent.into_inner(), format_duration(slowest, REPLY_PLANNED));
+    Ok(Measurement {
+        measured: format!("{sent} callers, slowest valid request {slowest}"),
+        bound: "the daemon stays responsive, the volume is clean".into(),
+        passed: sent > 0,
     })
 }
 
-/// A file, a disk with a snapshot, and a socket behind which the file is a disk.
+/// Creates a file and a disk with a snapshot, exports the file and returns the socket.
 fn prepare(world: &World, host: &Host) -> Result<PathBuf> {
     fs::create_dir(host.dir.join("dir"))?;
     let file = host.dir.join("dir/file");
@@ -132,25 +132,25 @@ fn control_socket(host: &Host) -> Result<PathBuf> {
     Ok(format!("/run/lunfs/{major}-{minor}.sock").into())
 }
 
-/// Connects, says it, and listens for a moment. It may be refused or cut off at any time.
-fn say(socket: &Path, words: &[u8]) {
+/// Connects, sends `bytes` and drains the reply. The daemon may disconnect at any time.
+fn send(socket: &Path, bytes: &[u8]) {
     let Ok(mut stream) = UnixStream::connect(socket) else { return };
-    let is_set = stream.set_read_timeout(Some(LISTENS_FOR)).is_ok()
-        && stream.set_write_timeout(Some(LISTENS_FOR)).is_ok();
-    if !is_set || stream.write_all(words).is_err() {
+    let is_set = stream.set_read_timeout(Some(CLIENT_TIMEOUT)).is_ok()
+        && stream.set_write_timeout(Some(CLIENT_TIMEOUT)).is_ok();
+    if !is_set || stream.write_all(bytes).is_err() {
         return;
     }
-    let mut answer = [0; 4096];
-    while stream.read(&mut answer).is_ok_and(|count| count > 0) {}
+    let mut reply = [0; 4096];
+    while stream.read(&mut reply).is_ok_and(|count| count > 0) {}
 }
 
-/// The mount answers a sane caller, its files work, and it has not grown without end.
-fn goes_on(world: &World, host: &Host) -> Result<Duration> {
+/// Checks that the mount serves a valid request and a write within its memory limit.
+fn check_health(world: &World, host: &Host) -> Result<Duration> {
     let started = Instant::now();
     let info = world.json(["info"], &host.dir)?;
     let took = started.elapsed();
-    if !info["stopped"].is_null() || took > PATIENCE {
-        bail!("after {} ms it says: {info}", took.as_millis());
+    if !info["stopped"].is_null() || took > TIMEOUT {
+        bail!("info after {} ms: {info}", took.as_millis());
     }
     fs::write(host.dir.join("alive"), b"yes")?;
     let daemon = host.daemon().context("the daemon is gone")?.as_raw_nonzero();
@@ -164,85 +164,85 @@ fn goes_on(world: &World, host: &Host) -> Result<Duration> {
 }
 
 /// A line for the control socket.
-fn request(chance: &mut Chance) -> Vec<u8> {
-    let mut line = pick(REQUESTS, chance).as_bytes().to_vec();
-    spoil(&mut line, chance);
+fn request(rng: &mut Rng) -> Vec<u8> {
+    let mut line = pick(REQUESTS, rng).as_bytes().to_vec();
+    mutate(&mut line, rng);
     line.push(b'\n');
     line
 }
 
-/// What a client of network block devices says: the right beginning more often than not.
-fn client(chance: &mut Chance) -> Vec<u8> {
-    let mut words = GREETING.to_vec();
-    if chance.below(4) == 0 {
-        spoil(&mut words, chance);
+/// The byte stream of an NBD client, usually with a valid handshake.
+fn client(rng: &mut Rng) -> Vec<u8> {
+    let mut bytes = HANDSHAKE.to_vec();
+    if rng.below(4) == 0 {
+        mutate(&mut bytes, rng);
     }
-    for _ in 0..chance.below(24) {
-        let mut request = REQUEST.to_vec();
-        let flags = if chance.below(4) == 0 { chance.below(1 << 16) } else { 0 };
-        let kind = chance.below(9);
+    for _ in 0..rng.below(24) {
+        let mut request = REQUEST_MAGIC.to_vec();
+        let flags = if rng.below(4) == 0 { rng.below(1 << 16) } else { 0 };
+        let kind = rng.below(9);
         request.extend((flags as u16).to_be_bytes());
         request.extend((kind as u16).to_be_bytes());
-        request.extend(chance.below(u64::MAX).to_be_bytes());
-        let (at, len) = (number(chance, 64 << 20), number(chance, 1 << 16));
+        request.extend(rng.below(u64::MAX).to_be_bytes());
+        let (at, len) = (number(rng, 64 << 20), number(rng, 1 << 16));
         request.extend(at.to_be_bytes());
         request.extend((len as u32).to_be_bytes());
         if kind == 1 {
-            // What is written; too little of it is a client that went away.
-            request.extend(chance.bytes(len.min(1 << 16)));
+            // The write payload. A short one simulates a client that disconnects.
+            request.extend(rng.bytes(len.min(1 << 16)));
         }
-        words.extend(request);
+        bytes.extend(request);
     }
-    if chance.below(8) == 0 {
-        spoil(&mut words, chance);
+    if rng.below(8) == 0 {
+        mutate(&mut bytes, rng);
     }
-    words
+    bytes
 }
 
-/// Mostly a sane one, else one near the ends of all numbers.
-fn number(chance: &mut Chance, limit: u64) -> u64 {
-    match chance.below(16) {
-        0 => u64::MAX - chance.below(8),
-        1 => limit.wrapping_sub(chance.below(8)),
-        2 => u64::from(u32::MAX) - chance.below(8),
-        _ => chance.below(limit),
+/// Usually a value below `limit`, sometimes a boundary value.
+fn number(rng: &mut Rng, limit: u64) -> u64 {
+    match rng.below(16) {
+        0 => u64::MAX - rng.below(8),
+        1 => limit.wrapping_sub(rng.below(8)),
+        2 => u64::from(u32::MAX) - rng.below(8),
+        _ => rng.below(limit),
     }
 }
 
-/// Changes, cuts or repeats a part, a few times.
-fn spoil(words: &mut Vec<u8>, chance: &mut Chance) {
-    for _ in 0..chance.below(5) {
-        let len = words.len() as u64;
+/// Applies a few random changes, deletions or repetitions.
+fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
+    for _ in 0..rng.below(5) {
+        let len = bytes.len() as u64;
         if len < 2 {
             return;
         }
-        let [one, other] = [chance.below(len), chance.below(len)].map(|at| at as usize);
+        let [one, other] = [rng.below(len), rng.below(len)].map(|at| at as usize);
         let (from, to) = (one.min(other), one.max(other));
-        match chance.below(5) {
-            0 | 1 => words[one] = chance.below(256) as u8,
-            2 => words.truncate(to),
-            3 => drop(words.drain(from..to)),
+        match rng.below(5) {
+            0 | 1 => bytes[one] = rng.below(256) as u8,
+            2 => bytes.truncate(to),
+            3 => drop(bytes.drain(from..to)),
             _ => {
-                let part = words[from..to].to_vec();
-                let times = 1 + chance.below(64) as usize;
-                words.splice(from..from, part.repeat(times));
+                let part = bytes[from..to].to_vec();
+                let times = 1 + rng.below(64) as usize;
+                bytes.splice(from..from, part.repeat(times));
             }
         }
     }
 }
 
-fn pick<'a>(list: &[&'a str], chance: &mut Chance) -> &'a str {
-    list[chance.below(list.len() as u64) as usize]
+fn pick<'a>(list: &[&'a str], rng: &mut Rng) -> &'a str {
+    list[rng.below(list.len() as u64) as usize]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A run in which every client is sent away at once shows nothing.
+    /// The scenario would test nothing if every handshake were rejected.
     #[test]
-    fn the_greeting_is_one_that_is_understood() {
-        let (flags, rest) = GREETING.split_at(4);
+    fn the_handshake_is_valid() {
+        let (flags, rest) = HANDSHAKE.split_at(4);
         assert_eq!(flags, [0, 0, 0, 3]);
         let (magic, rest) = rest.split_at(8);
         assert_eq!(magic, b"IHAVEOPT");

@@ -9,24 +9,24 @@ use anyhow::{Context, Result};
 
 use super::ledger::Content;
 
-/// At most so many differences are told one by one.
-const TOLD_MAX: usize = 20;
+/// Maximum number of differences printed.
+const PRINTED_MAX: usize = 20;
 
-/// What a comparison found.
+/// The result of a comparison.
 #[derive(Default)]
 pub struct Comparison {
     /// Files, directories, links and nodes in the first tree.
     pub entries: u64,
     /// Bytes whose hashes were compared.
     pub bytes: u64,
-    /// What differs.
+    /// One description per difference.
     pub differences: Vec<String>,
 }
 
 impl Comparison {
     /// Prints the first differences and a summary.
-    pub fn tell(&self) {
-        for difference in self.differences.iter().take(TOLD_MAX) {
+    pub fn print(&self) {
+        for difference in self.differences.iter().take(PRINTED_MAX) {
             println!("  differs: {difference}");
         }
         let megabytes = self.bytes >> 20;
@@ -35,7 +35,7 @@ impl Comparison {
     }
 }
 
-/// Compares everything below two directories, and the directories.
+/// Compares two directory trees, including their roots.
 pub fn compare(left: &Path, right: &Path) -> Result<Comparison> {
     let left = read_tree(left)?;
     let right = read_tree(right)?;
@@ -55,7 +55,7 @@ pub fn compare(left: &Path, right: &Path) -> Result<Comparison> {
     Ok(comparison)
 }
 
-/// Everything of an entry that a faithful copy keeps.
+/// The properties of an entry that a faithful copy preserves.
 struct Entry {
     metadata: Vec<(&'static str, String)>,
     attributes: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -83,59 +83,64 @@ type Tree = BTreeMap<PathBuf, Entry>;
 
 fn read_tree(top: &Path) -> Result<Tree> {
     let mut tree = Tree::new();
-    // First path of each file with several links: two trees agree if their groups do.
+    // Maps each inode to its first path, which makes hard links comparable between trees.
     let mut links: BTreeMap<u64, PathBuf> = BTreeMap::new();
     let mut waiting = vec![PathBuf::new()];
     while let Some(path) = waiting.pop() {
-        let place = top.join(&path);
-        let metadata = fs::symlink_metadata(&place).with_context(|| place.display().to_string())?;
+        let full_path = top.join(&path);
+        let metadata =
+            fs::symlink_metadata(&full_path).with_context(|| full_path.display().to_string())?;
         if metadata.is_dir() {
             let mut names = Vec::new();
-            for entry in fs::read_dir(&place).with_context(|| place.display().to_string())? {
+            for entry in
+                fs::read_dir(&full_path).with_context(|| full_path.display().to_string())?
+            {
                 names.push(path.join(entry?.file_name()));
             }
             names.sort();
             waiting.extend(names.into_iter().rev());
         }
         let first = links.entry(metadata.ino()).or_insert_with(|| path.clone()).clone();
-        tree.insert(path, entry(&place, &metadata, &first)?);
+        tree.insert(path, entry(&full_path, &metadata, &first)?);
     }
     Ok(tree)
 }
 
-fn entry(place: &Path, metadata: &Metadata, first_link: &Path) -> Result<Entry> {
+fn entry(full_path: &Path, metadata: &Metadata, first_link: &Path) -> Result<Entry> {
     let kind = metadata.file_type();
-    let mut facts = vec![
+    let mut fields = vec![
         ("mode", format!("{:o}", metadata.mode())),
         ("owner", format!("{}:{}", metadata.uid(), metadata.gid())),
         ("mtime", format!("{}.{:09}", metadata.mtime(), metadata.mtime_nsec())),
     ];
     if kind.is_dir() {
-        return Ok(Entry { metadata: facts, attributes: attributes(place)?, content: None });
+        return Ok(Entry { metadata: fields, attributes: attributes(full_path)?, content: None });
     }
-    facts.push(("links", metadata.nlink().to_string()));
-    facts.push(("first link", first_link.display().to_string()));
-    facts.push(("size", metadata.size().to_string()));
-    facts.push(("device", metadata.rdev().to_string()));
+    fields.push(("links", metadata.nlink().to_string()));
+    fields.push(("first link", first_link.display().to_string()));
+    fields.push(("size", metadata.size().to_string()));
+    fields.push(("device", metadata.rdev().to_string()));
     if kind.is_symlink() {
-        facts.push(("target", fs::read_link(place)?.display().to_string()));
+        fields.push(("target", fs::read_link(full_path)?.display().to_string()));
     }
     let content = match kind.is_file() {
-        true => Some(Content::of_file(place, None).with_context(|| place.display().to_string())?),
+        true => Some(
+            Content::of_file(full_path, None).with_context(|| full_path.display().to_string())?,
+        ),
         false => None,
     };
-    Ok(Entry { metadata: facts, attributes: attributes(place)?, content })
+    Ok(Entry { metadata: fields, attributes: attributes(full_path)?, content })
 }
 
-fn attributes(place: &Path) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+fn attributes(full_path: &Path) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let mut names = vec![0; 64 << 10];
-    let len = rustix::fs::llistxattr(place, &mut names[..])
-        .with_context(|| format!("attributes of {}", place.display()))?;
+    let len = rustix::fs::llistxattr(full_path, &mut names[..])
+        .with_context(|| format!("attributes of {}", full_path.display()))?;
     let mut all = BTreeMap::new();
     for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let mut value = vec![0; 64 << 10];
-        let len = rustix::fs::lgetxattr(place, name, &mut value[..])
-            .with_context(|| format!("an attribute of {}", place.display()))?;
+        let len = rustix::fs::lgetxattr(full_path, name, &mut value[..])
+            .with_context(|| format!("an attribute of {}", full_path.display()))?;
         value.truncate(len);
         all.insert(name.to_vec(), value);
     }

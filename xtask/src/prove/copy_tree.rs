@@ -9,49 +9,49 @@ use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 
 use super::compare::compare;
 use super::world::{Host, World};
-use super::{Extent, Figure};
+use super::{Measurement, Params};
 use crate::shell;
 
-/// Fewer entries than this would not be the tree that the claim speaks of.
+/// Minimum size of the tree for a meaningful run.
 const ENTRIES_MIN: u64 = 20_000;
 
 /// Copies A to B and B to A, comparing each time.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("copy-tree", extent.is_slice)?;
+pub fn run(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("copy-tree", params.is_slice)?;
     let source = world.path("source");
-    make_source(&source, &if extent.is_slice { small_trees() } else { real_trees()? })?;
-    world.format_image(if extent.is_slice { "2G" } else { "8G" })?;
+    make_source(&source, &if params.is_slice { small_trees() } else { real_trees()? })?;
+    world.format_image(if params.is_slice { "2G" } else { "8G" })?;
     let a = world.mount("a")?;
     copy(&source, &a.dir.join("from-a"))?;
-    // B mounts now, while A is alive and keeps the locks of all it wrote.
+    // B mounts while A still caches the locks of everything it wrote.
     let b = world.mount("b")?;
-    tell_locks(&world, &a)?;
-    let forth = same(&source, &b.dir.join("from-a"), "b reads what a wrote")?;
+    ensure_cached_locks(&world, &a)?;
+    let forth = compare_copy(&source, &b.dir.join("from-a"), "b reads what a wrote")?;
     copy(&source, &b.dir.join("from-b"))?;
-    let back = same(&source, &a.dir.join("from-b"), "a reads what b wrote")?;
+    let back = compare_copy(&source, &a.dir.join("from-b"), "a reads what b wrote")?;
     world.unmount(a)?;
     world.unmount(b)?;
     world.check()?;
     world.done();
-    let minimum = if extent.is_slice { 1 } else { ENTRIES_MIN };
+    let minimum = if params.is_slice { 1 } else { ENTRIES_MIN };
     let differences = forth.1 + back.1;
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!("{} entries each way, {differences} differences", forth.0),
         bound: format!("at least {minimum} entries, 0 differences"),
-        is_kept: differences == 0 && forth.0 >= minimum,
+        passed: differences == 0 && forth.0 >= minimum,
     })
 }
 
-fn same(source: &Path, copy: &Path, what: &str) -> Result<(u64, usize)> {
+fn compare_copy(source: &Path, copy: &Path, what: &str) -> Result<(u64, usize)> {
     println!("{what}:");
     let started = Instant::now();
     let comparison = compare(source, copy)?;
-    comparison.tell();
+    comparison.print();
     println!("  compared in {:.1} s", started.elapsed().as_secs_f64());
     Ok((comparison.entries, comparison.differences.len()))
 }
 
-/// `cp -a`, with its time.
+/// Runs `cp -a` and prints its duration.
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
     let started = Instant::now();
     shell::run(shell::command("cp", ["-a"]).args([from, to]))?;
@@ -59,17 +59,17 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn tell_locks(world: &World, host: &Host) -> Result<()> {
+fn ensure_cached_locks(world: &World, host: &Host) -> Result<()> {
     let locks = world.json(["locks"], &host.dir)?;
     let count = locks["locks"].as_array().map_or(0, Vec::len);
     if count == 0 {
-        bail!("{} keeps no locks: the claim is about cached ones", host.name);
+        bail!("{} holds no locks, but the scenario needs cached locks", host.name);
     }
     println!("{} is alive and keeps {count} locks", host.name);
     Ok(())
 }
 
-/// A copy of what every Debian has, with what it lacks: attributes, hard links, holes, a fifo.
+/// Copies `trees` and adds extended attributes, hard links, holes and a fifo.
 pub fn make_source(source: &Path, trees: &[PathBuf]) -> Result<()> {
     fs::create_dir_all(source)?;
     for from in trees {
@@ -102,7 +102,7 @@ pub fn make_source(source: &Path, trees: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// The trees that the claim speaks of.
+/// The source trees of a full run.
 fn real_trees() -> Result<Vec<PathBuf>> {
     let mut trees = vec![PathBuf::from("/usr/share")];
     for entry in fs::read_dir("/usr/lib")? {
@@ -114,7 +114,7 @@ fn real_trees() -> Result<Vec<PathBuf>> {
     Ok(trees)
 }
 
-/// About a thousand files with links among them, where a run must be short.
+/// About a thousand files, including links, for short runs.
 pub fn small_trees() -> Vec<PathBuf> {
     ["/usr/share/zoneinfo", "/usr/share/perl5"]
         .map(PathBuf::from)

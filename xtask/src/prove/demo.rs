@@ -1,23 +1,23 @@
-//! `demo`: the demonstration that README offers ends well.
+//! `demo`: the demonstration from the README succeeds.
 
 use anyhow::{Result, bail};
 
-use super::{Extent, Figure, world};
+use super::{Measurement, Params, world};
 use crate::shell;
 
-/// Runs `lunfs demo` and looks at what it said.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let binary = world::build("lunfs", extent.is_slice)?;
-    let said = shell::output(&mut shell::command(binary, ["demo"]))?;
-    println!("{said}");
+/// Runs `lunfs demo` and checks its output.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let binary = world::build("lunfs", params.is_slice)?;
+    let text = shell::output(&mut shell::command(binary, ["demo"]))?;
+    println!("{text}");
     for needed in ["sha256", "kill", "replay", "check", "next"] {
-        if !said.contains(needed) {
-            bail!("the demo does not speak of {needed:?}");
+        if !text.contains(needed) {
+            bail!("the demo does not mention {needed:?}");
         }
     }
-    Ok(Figure {
-        measured: "the demo ended well".into(),
+    Ok(Measurement {
+        measured: "the demo succeeded".into(),
         bound: "exit code 0".into(),
-        is_kept: true,
+        passed: true,
     })
 }

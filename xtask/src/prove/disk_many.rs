@@ -1,6 +1,5 @@
-//! `disk-many`: a thousand clones, a thousand snapshots. What deletions in any order leave is
-//! exactly what the rest needs, also when hosts are killed meanwhile; and how reading gets slower
-//! with what is below a disk.
+//! `disk-many`: deleting a thousand clones and snapshots in any order frees exactly their space,
+//! even if hosts are killed meanwhile. Also measures read latency by backing chain depth.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -11,8 +10,8 @@ use anyhow::{Context, Result, bail};
 
 use super::disk_sizes::median;
 use super::world::{Host, World};
-use super::writer::Chance;
-use super::{Extent, Figure, wait_within};
+use super::writer::Rng;
+use super::{Measurement, Params, wait_within};
 use crate::shell;
 
 const MANY: u64 = 1000;
@@ -21,19 +20,19 @@ const SIZE: u64 = 16 << 20;
 const BLOCK: usize = 4096;
 /// Random reads at each depth.
 const READS: u64 = 2000;
-/// After so many snapshots reading is measured.
+/// Snapshot counts at which read latency is measured.
 const DEPTHS: [u64; 4] = [0, 10, 100, MANY];
 /// How long the merging of hundreds of layers may take.
 const MERGED_WITHIN: Duration = Duration::from_secs(600);
 
 /// Makes many clones and snapshots, deletes some, then all.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let many = extent.rounds.map_or(MANY, u64::from);
-    let mut chance = Chance(extent.seed | 1);
-    let mut world = World::new("disk-many", extent.is_slice)?;
+pub fn run(params: &Params) -> Result<Measurement> {
+    let many = params.rounds.map_or(MANY, u64::from);
+    let mut rng = Rng(params.seed | 1);
+    let mut world = World::new("disk-many", params.is_slice)?;
     world.format_image("8G")?;
     let mut host = world.mount("a")?;
-    // The journal of a second host stays where it is.
+    // Allocate the second host's journal before measuring: it is never freed.
     let other = world.mount("b")?;
     world.unmount(other)?;
     let base = host.dir.join("base");
@@ -41,19 +40,19 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     let empty = free(&host)?;
 
     clones(&world, &host, many)?;
-    settles("clones", &host, empty)?;
-    println!("{many} clones: the one that was deleted left what it took, and so did the others");
+    wait_for_free("clones", &host, empty)?;
+    println!("{many} clones: deleting them freed all their space");
 
     let disk = host.dir.join("disk");
     create(&world, &disk)?;
     let mut contents = vec![vec![0; usize::try_from(SIZE)?]];
-    let mut told = Vec::new();
+    let mut summary = Vec::new();
     for number in 0..=many {
         if DEPTHS.contains(&number) || number == many {
-            told.push(read_speed(&world, &disk, number, &mut chance)?);
+            summary.push(read_latency(&world, &disk, number, &mut rng)?);
         }
-        let mut next = contents.last().context("it has a first one")?.clone();
-        write_some(&disk, &mut next, &mut chance)?;
+        let mut next = contents.last().context("the model is empty")?.clone();
+        write_some(&disk, &mut next, &mut rng)?;
         contents.push(next);
         if number < many {
             shell::output(world.lunfs(["snapshot", "create"]).arg(at(&disk, number + 1)))?;
@@ -68,34 +67,35 @@ pub fn run(extent: &Extent) -> Result<Figure> {
             host = world.mount("a")?;
             println!("killed after {deleted} deletions, mounted again");
         }
-        let index = usize::try_from(chance.below(left.len() as u64))?;
+        let index = usize::try_from(rng.below(left.len() as u64))?;
         shell::output(world.lunfs(["snapshot", "delete"]).arg(at(&disk, left.swap_remove(index))))?;
     }
     for _ in 0..20 {
-        let number = left[usize::try_from(chance.below(left.len() as u64))?];
+        let number = left[usize::try_from(rng.below(left.len() as u64))?];
         let clone = host.dir.join("clone");
         shell::output(world.lunfs(["clone"]).arg(at(&disk, number)).arg(&clone))?;
         if std::fs::read(&clone)? != contents[usize::try_from(number)?] {
-            bail!("snapshot {number} is not what it was");
+            bail!("snapshot {number} has changed");
         }
         shell::output(world.lunfs(["disk", "delete"]).arg(&clone))?;
     }
-    if std::fs::read(&disk)?.as_slice() != contents.last().context("the disk's own")?.as_slice() {
-        bail!("the disk is not what it was");
+    if std::fs::read(&disk)?.as_slice() != contents.last().context("the model is empty")?.as_slice()
+    {
+        bail!("the disk has changed");
     }
-    println!("{} of {many} snapshots are deleted; 20 of the others are what they were", many / 2);
+    println!("{} of {many} snapshots are deleted; 20 of the others are unchanged", many / 2);
     shell::output(world.lunfs(["disk", "delete"]).arg(&disk))?;
-    settles("snapshots", &host, empty)?;
+    wait_for_free("snapshots", &host, empty)?;
     world.unmount(host)?;
     world.check()?;
     world.done();
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!(
             "free space exact after {many} clones and snapshots; {}",
-            told.join("; ")
+            summary.join("; ")
         ),
-        bound: "exact to the block, every content as it was".into(),
-        is_kept: true,
+        bound: "exact to the block, contents unchanged".into(),
+        passed: true,
     })
 }
 
@@ -109,21 +109,21 @@ fn at(disk: &Path, number: u64) -> String {
     format!("{}@{number}", disk.display())
 }
 
-/// Makes many clones that each write something, deletes one, which gives back what it took, and
-/// then the others.
+/// Creates and writes `many` clones, checks that deleting one frees its space, then deletes the
+/// rest.
 fn clones(world: &World, host: &Host, many: u64) -> Result<()> {
     let name = |number: u64| host.dir.join(format!("clone-{number}"));
     let mut before = 0;
     for number in 0..many {
         if number + 1 == many {
-            before = settled(host)?;
+            before = stable_free(host)?;
         }
         shell::output(world.lunfs(["clone"]).args([&host.dir.join("base"), &name(number)]))?;
         let clone = File::options().write(true).open(name(number))?;
         clone.write_all_at(&[9; BLOCK], number % 1000 * BLOCK as u64)?;
     }
     shell::output(world.lunfs(["disk", "delete"]).arg(name(many - 1)))?;
-    settles("one clone", host, before)?;
+    wait_for_free("one clone", host, before)?;
     for number in 0..many - 1 {
         shell::output(world.lunfs(["disk", "delete"]).arg(name(number)))?;
     }
@@ -131,38 +131,38 @@ fn clones(world: &World, host: &Host, many: u64) -> Result<()> {
 }
 
 /// Writes a few blocks to a disk and to its model.
-fn write_some(disk: &Path, model: &mut [u8], chance: &mut Chance) -> Result<()> {
+fn write_some(disk: &Path, model: &mut [u8], rng: &mut Rng) -> Result<()> {
     let file = File::options().write(true).open(disk)?;
     for _ in 0..3 {
-        let at = usize::try_from(chance.below(SIZE / BLOCK as u64))? * BLOCK;
-        let block = chance.below(u64::MAX).to_le_bytes().repeat(BLOCK / 8);
+        let at = usize::try_from(rng.below(SIZE / BLOCK as u64))? * BLOCK;
+        let block = rng.below(u64::MAX).to_le_bytes().repeat(BLOCK / 8);
         file.write_all_at(&block, at as u64)?;
         model[at..at + BLOCK].copy_from_slice(&block);
     }
     Ok(())
 }
 
-/// How long the first read takes on a host that just comes, and how long one of many others.
-fn read_speed(world: &World, disk: &Path, depth: u64, chance: &mut Chance) -> Result<String> {
+/// Measures the first read on a freshly mounted host and the median of later reads.
+fn read_latency(world: &World, disk: &Path, depth: u64, rng: &mut Rng) -> Result<String> {
     let other = world.mount("b")?;
     let started = Instant::now();
-    let file = File::open(other.dir.join(disk.file_name().context("it has a name")?))?;
+    let file = File::open(other.dir.join(disk.file_name().context("no file name")?))?;
     let mut block = [0; BLOCK];
     file.read_exact_at(&mut block, 0)?;
     let first = started.elapsed().as_secs_f64() * 1e3;
     let mut times = Vec::new();
     for _ in 0..READS {
-        let at = chance.below(SIZE / BLOCK as u64) * BLOCK as u64;
+        let at = rng.below(SIZE / BLOCK as u64) * BLOCK as u64;
         let started = Instant::now();
         file.read_exact_at(&mut block, at)?;
         times.push(started.elapsed().as_secs_f64() * 1e6);
     }
     drop(file);
     world.unmount(other)?;
-    let told =
-        format!("{depth} below: first read {first:.0} ms, others {:.0} us", median(&mut times));
-    println!("{told}");
-    Ok(told)
+    let summary =
+        format!("depth {depth}: first read {first:.0} ms, others {:.0} us", median(&mut times));
+    println!("{summary}");
+    Ok(summary)
 }
 
 /// Free blocks of the volume as this host sees them now.
@@ -171,10 +171,10 @@ fn free(host: &Host) -> Result<u64> {
     Ok(rustix::fs::statvfs(&host.dir)?.f_bfree)
 }
 
-/// The same when it has not changed for some seconds.
-fn settled(host: &Host) -> Result<u64> {
+/// The free block count once it has been stable for five seconds.
+fn stable_free(host: &Host) -> Result<u64> {
     let (mut last, mut since) = (free(host)?, Instant::now());
-    wait_within("the free space rests", MERGED_WITHIN, || {
+    wait_within("stable free space", MERGED_WITHIN, || {
         let now = free(host)?;
         if now != last {
             (last, since) = (now, Instant::now());
@@ -185,10 +185,10 @@ fn settled(host: &Host) -> Result<u64> {
     Ok(last)
 }
 
-/// Waits until exactly so many blocks are free.
-fn settles(what: &str, host: &Host, expected: u64) -> Result<()> {
+/// Waits until exactly `expected` blocks are free.
+fn wait_for_free(what: &str, host: &Host, expected: u64) -> Result<()> {
     let mut last = 0;
-    wait_within("the free space is what it was", MERGED_WITHIN, || {
+    wait_within("the expected free space", MERGED_WITHIN, || {
         last = free(host)?;
         std::thread::sleep(Duration::from_millis(200));
         Ok(last == expected)

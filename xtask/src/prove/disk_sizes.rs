@@ -9,24 +9,24 @@ use std::time::Instant;
 use anyhow::Result;
 
 use super::world::World;
-use super::{Extent, Figure};
+use super::{Measurement, Params};
 use crate::shell;
 
 const SIZES: [(&str, u64); 3] = [("1G", 1 << 30), ("1T", 1 << 40), ("16T", 16 << 40)];
-/// Blocks that are written all over each disk at first, so that its map is a tree.
+/// Blocks initially written across each disk, so that its map has several levels.
 const WRITTEN: u64 = 4000;
-/// The same between two snapshots.
+/// Blocks written between two snapshots.
 const BETWEEN: u64 = 20;
 const BLOCK: u64 = 4096;
 const ROUNDS: u32 = 21;
-/// How many times the least median the most may be: sizes differ by 16384. Milliseconds are noisy;
-/// a quiet machine shows less than 2.
+/// Limit for the ratio of slowest to fastest median, while sizes differ by a factor of 16384. It
+/// allows for noise: an idle machine stays below 2.
 const RATIO_MAX: f64 = 20.0;
 
 /// Takes snapshots and clones of disks of all sizes in turn, while they are written.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let rounds = extent.rounds.unwrap_or(ROUNDS);
-    let mut world = World::new("disk-sizes", extent.is_slice)?;
+pub fn run(params: &Params) -> Result<Measurement> {
+    let rounds = params.rounds.unwrap_or(ROUNDS);
+    let mut world = World::new("disk-sizes", params.is_slice)?;
     world.format_image("64G")?;
     let host = world.mount("a")?;
     let mut disks = Vec::new();
@@ -53,12 +53,12 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     world.unmount(host)?;
     world.check()?;
     world.done();
-    let (least, most) =
+    let (fastest, slowest) =
         medians.iter().fold((f64::MAX, 0.0_f64), |(a, b), m| (a.min(*m), b.max(*m)));
-    Ok(Figure {
-        measured: format!("medians of {rounds} between {least:.1} and {most:.1} ms"),
-        bound: format!("{RATIO_MAX} times the least"),
-        is_kept: most <= RATIO_MAX * least,
+    Ok(Measurement {
+        measured: format!("medians of {rounds} between {fastest:.1} and {slowest:.1} ms"),
+        bound: format!("{RATIO_MAX} times the fastest"),
+        passed: slowest <= RATIO_MAX * fastest,
     })
 }
 
@@ -69,7 +69,7 @@ struct Disk {
     clones: Vec<f64>,
 }
 
-/// Writes blocks that lie all over a disk, each time others.
+/// Writes elements `first..first + count` of a sequence of blocks spread across the disk.
 fn write_spread(path: &Path, size: u64, first: u64, count: u64) -> Result<()> {
     let file = File::options().write(true).open(path)?;
     for number in first..first + count {
@@ -88,7 +88,7 @@ fn timed(command: &mut Command) -> Result<f64> {
     Ok(started.elapsed().as_secs_f64() * 1000.0)
 }
 
-/// The middle of what was measured.
+/// The median of `values`.
 pub fn median(values: &mut [f64]) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)

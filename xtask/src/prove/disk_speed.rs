@@ -1,5 +1,5 @@
-//! `disk-speed`: first random writes to a fresh disk and to a fresh clone, beside qcow2 with
-//! extended L2 entries. Both are exported over NBD to the same client, one after the other.
+//! `disk-speed`: first random writes to a fresh disk and a fresh clone, compared with qcow2 with
+//! extended L2 entries. Both are exported over NBD to the same client in turn.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,50 +10,50 @@ use rustix::process::{Pid, Signal};
 
 use super::disk_sizes::median;
 use super::world::{Host, World};
-use super::{Extent, Figure, fio, wait_until};
+use super::{Measurement, Params, fio, wait_until};
 use crate::shell;
 
 const ROUNDS: u32 = 7;
-/// Bytes of each disk, all written in what clones begin with.
+/// Size of each disk. The base of the clones is fully written.
 const SIZE: &str = "1G";
 /// Bytes that are written in blocks of 4 KiB, none twice.
 const WRITTEN: &str = "160M";
 
-/// What is written to.
+/// The initial state of the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Begins {
+enum Initial {
     Empty,
     AsClone,
 }
 
-/// One run: writes a second, and bytes that reached the disk below.
+/// The result of one run: IOPS, and bytes written to the underlying storage.
 struct Run {
     iops: f64,
     written: f64,
 }
 
 /// Writes to lunfs and to qcow2 in turn; the medians of lunfs must be at least as good.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let rounds = extent.rounds.unwrap_or(ROUNDS);
-    let mut world = World::new("disk-speed", extent.is_slice)?;
+pub fn run(params: &Params) -> Result<Measurement> {
+    let rounds = params.rounds.unwrap_or(ROUNDS);
+    let mut world = World::new("disk-speed", params.is_slice)?;
     world.format_image("24G")?;
-    let _notes = Notes::in_memory()?;
+    let _unflushed = UnflushedDir::in_memory()?;
     let host = world.mount("a")?;
     make_bases(&world, &host)?;
-    let (mut told, mut is_kept) = (Vec::new(), true);
-    for begins in [Begins::Empty, Begins::AsClone] {
+    let (mut summary, mut passed) = (Vec::new(), true);
+    for initial in [Initial::Empty, Initial::AsClone] {
         let (mut iops, mut written) = (Vec::new(), Vec::new());
         for round in 0..rounds {
-            // Who is first changes: the machine may get slower or faster meanwhile.
+            // Alternate the order to cancel drift in the machine's speed.
             let (ours, theirs) = if round % 2 == 0 {
-                let ours = on_lunfs(&world, &host, begins, round)?;
-                (ours, on_qcow2(&world, begins, round)?)
+                let ours = on_lunfs(&world, &host, initial, round)?;
+                (ours, on_qcow2(&world, initial, round)?)
             } else {
-                let theirs = on_qcow2(&world, begins, round)?;
-                (on_lunfs(&world, &host, begins, round)?, theirs)
+                let theirs = on_qcow2(&world, initial, round)?;
+                (on_lunfs(&world, &host, initial, round)?, theirs)
             };
             println!(
-                "{begins:?} {round}: lunfs {:.0} IOPS, {:.0} MB; qcow2 {:.0} IOPS, {:.0} MB",
+                "{initial:?} {round}: lunfs {:.0} IOPS, {:.0} MB; qcow2 {:.0} IOPS, {:.0} MB",
                 ours.iops,
                 ours.written / 1e6,
                 theirs.iops,
@@ -63,44 +63,45 @@ pub fn run(extent: &Extent) -> Result<Figure> {
             written.push(ours.written / theirs.written);
         }
         let (iops, written) = (median(&mut iops), median(&mut written));
-        told.push(format!("{begins:?}: {iops:.2} times the IOPS, {written:.2} times the bytes"));
-        is_kept &= iops >= 1.0 && written <= 1.0;
+        summary
+            .push(format!("{initial:?}: {iops:.2} times the IOPS, {written:.2} times the bytes"));
+        passed &= iops >= 1.0 && written <= 1.0;
     }
     world.unmount(host)?;
     world.check()?;
     world.done();
-    Ok(Figure { measured: told.join("; "), bound: "at least 1, at most 1".into(), is_kept })
+    Ok(Measurement { measured: summary.join("; "), bound: "at least 1, at most 1".into(), passed })
 }
 
-/// Where the host notes what it answered. That is memory on every machine that booted, and no bytes
-/// of a disk; in a container it may not be.
-struct Notes {
+/// Keeps the daemon's log of unflushed writes on tmpfs, so that it does not count as written bytes.
+/// In a container, /run may be on real storage.
+struct UnflushedDir {
     is_mounted: bool,
 }
 
-impl Notes {
-    const PLACE: &str = "/run/lunfs/unflushed";
+impl UnflushedDir {
+    const PATH: &str = "/run/lunfs/unflushed";
     const TMPFS: i64 = 0x0102_1994;
 
-    fn in_memory() -> Result<Notes> {
-        let is_mounted = rustix::fs::statfs("/run")?.f_type != Notes::TMPFS;
+    fn in_memory() -> Result<UnflushedDir> {
+        let is_mounted = rustix::fs::statfs("/run")?.f_type != UnflushedDir::TMPFS;
         if is_mounted {
-            fs::create_dir_all(Notes::PLACE)?;
-            shell::run(&mut shell::command("mount", ["-t", "tmpfs", "tmpfs", Notes::PLACE]))?;
+            fs::create_dir_all(UnflushedDir::PATH)?;
+            shell::run(&mut shell::command("mount", ["-t", "tmpfs", "tmpfs", UnflushedDir::PATH]))?;
         }
-        Ok(Notes { is_mounted })
+        Ok(UnflushedDir { is_mounted })
     }
 }
 
-impl Drop for Notes {
+impl Drop for UnflushedDir {
     fn drop(&mut self) {
         if self.is_mounted {
-            let _ = shell::run(&mut shell::command("umount", ["--lazy", Notes::PLACE]));
+            let _ = shell::run(&mut shell::command("umount", ["--lazy", UnflushedDir::PATH]));
         }
     }
 }
 
-/// A disk and a qcow2 image with data everywhere.
+/// Creates a fully written disk and qcow2 image.
 fn make_bases(world: &World, host: &Host) -> Result<()> {
     let base = host.dir.join("base");
     shell::run(world.lunfs(["disk", "create", "--size", SIZE]).arg(&base))?;
@@ -114,20 +115,20 @@ fn make_bases(world: &World, host: &Host) -> Result<()> {
     theirs.end(world)
 }
 
-fn on_lunfs(world: &World, host: &Host, begins: Begins, round: u32) -> Result<Run> {
+fn on_lunfs(world: &World, host: &Host, initial: Initial, round: u32) -> Result<Run> {
     let disk = host.dir.join("disk");
-    match begins {
-        Begins::Empty => {
+    match initial {
+        Initial::Empty => {
             shell::output(world.lunfs(["disk", "create", "--size", SIZE]).arg(&disk))?;
         }
-        Begins::AsClone => {
+        Initial::AsClone => {
             shell::output(world.lunfs(["clone"]).args([&host.dir.join("base"), &disk]))?;
         }
     }
     let export = Export::of_lunfs(world, &disk)?;
     let daemon = host.daemon().context("the host has no daemon")?;
     let run = measured(&export, daemon, round, || {
-        // Maps and bitmaps that are not in place yet count as well.
+        // Include the maps and bitmaps that are not checkpointed yet.
         shell::run_quietly(shell::command("sync", ["--file-system"]).arg(&host.dir))
     })?;
     export.end(world)?;
@@ -135,12 +136,12 @@ fn on_lunfs(world: &World, host: &Host, begins: Begins, round: u32) -> Result<Ru
     Ok(run)
 }
 
-fn on_qcow2(world: &World, begins: Begins, round: u32) -> Result<Run> {
+fn on_qcow2(world: &World, initial: Initial, round: u32) -> Result<Run> {
     let image = world.path("disk.qcow2");
     let base = world.path("base.qcow2");
-    create_qcow2(&image, (begins == Begins::AsClone).then_some(&base))?;
+    create_qcow2(&image, (initial == Initial::AsClone).then_some(&base))?;
     let export = Export::of_qcow2(world, &image)?;
-    let daemon = export.daemon.as_ref().map(Pid::from_child).context("it has a daemon")?;
+    let daemon = export.daemon.as_ref().map(Pid::from_child).context("no daemon")?;
     let run = measured(&export, daemon, round, || Ok(()))?;
     export.end(world)?;
     fs::remove_file(&image)?;
@@ -156,7 +157,7 @@ fn create_qcow2(image: &Path, base: Option<&PathBuf>) -> Result<()> {
     shell::run_quietly(create.arg(image).arg(SIZE))
 }
 
-/// Random writes of 4 KiB, each block once; what the daemon wrote for them, when all is durable.
+/// Writes random 4 KiB blocks, each once, and measures the daemon's output until all is durable.
 fn measured(
     export: &Export,
     daemon: Pid,
@@ -170,28 +171,28 @@ fn measured(
     Ok(Run { iops, written: written_by(daemon)? - before })
 }
 
-/// Bytes that a process had written to disks so far.
+/// Bytes that a process has written to storage.
 fn written_by(process: Pid) -> Result<f64> {
     let counts = fs::read_to_string(format!("/proc/{process}/io"))?;
     let line = counts.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     Ok(line.context("the kernel counts no bytes")?.trim().parse()?)
 }
 
-/// Has fio write to an export, flushes at the end; writes a second.
-fn write(export: &Export, how: &[&str]) -> Result<f64> {
+/// Writes to an export with fio, flushes, and returns the IOPS.
+fn write(export: &Export, options: &[&str]) -> Result<f64> {
     let mut fio = fio::command();
     fio.args(["--name=w", "--ioengine=nbd", "--end_fsync=1"]);
     fio.arg(format!("--uri={}", export.uri)).arg(format!("--size={SIZE}"));
-    let jobs = fio::run(fio.args(how))?;
+    let jobs = fio::run(fio.args(options))?;
     let iops = jobs.first().and_then(|job| job["write"]["iops"].as_f64());
     iops.filter(|iops| *iops > 0.0).context("fio wrote nothing")
 }
 
-/// A disk that somebody exports.
+/// An NBD export.
 struct Export {
     uri: String,
     socket: PathBuf,
-    /// Of qcow2: who exports it. The host exports its own.
+    /// The qemu-storage-daemon of a qcow2 export.
     daemon: Option<Child>,
 }
 

@@ -1,50 +1,50 @@
-//! `fuzz`: every target under libFuzzer, and nothing found. A slice of it is seeds and chance, by a
-//! program that the tests have built already.
+//! `fuzz`: runs every target under libFuzzer. A slice instead feeds seeds and random inputs to the
+//! binary that the tests have already built.
 
 use anyhow::Result;
 
-use super::{Extent, Figure, world};
+use super::{Measurement, Params, world};
 use crate::fuzz::{Run, fuzz};
 use crate::shell;
 
-/// Seconds for each target: the whole claim.
+/// Seconds per target in a full run.
 const SECONDS: u64 = 600;
-/// Of a slice: inputs by chance for each target, and seconds after which no other one is begun.
+/// Limits per target in a slice: random inputs and seconds.
 const SLICE: (u64, u64) = (5000, 15);
-/// A target that ran less has shown nothing.
+/// Fewer executions are not meaningful.
 const EXECUTIONS_MIN: u64 = 1000;
 
 /// Runs all targets, or one.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    if extent.is_slice {
-        return by_chance(extent.seed);
+pub fn run(params: &Params) -> Result<Measurement> {
+    if params.is_slice {
+        return run_random(params.seed);
     }
-    let runs = fuzz(extent.only.as_deref(), |_| SECONDS)?;
+    let runs = fuzz(params.only.as_deref(), SECONDS)?;
     let executions: u64 = runs.iter().map(|run| run.executions).sum();
     let findings: u64 = runs.iter().map(|run| run.findings).sum();
     let is_idle = |run: &&Run| run.executions < EXECUTIONS_MIN;
     let idle = runs.iter().filter(is_idle).count();
     let targets = runs.len();
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!(
             "{executions} executions of {targets} targets, {findings} findings, {idle} hardly run"
         ),
         bound: format!("0 findings, {EXECUTIONS_MIN} executions of each"),
-        is_kept: findings == 0 && idle == 0,
+        passed: findings == 0 && idle == 0,
     })
 }
 
-/// Ends with an error at a finding, which it prints with a way to see it again.
-fn by_chance(seed: u64) -> Result<Figure> {
+/// Fails at the first finding, which is printed with a command to reproduce it.
+fn run_random(seed: u64) -> Result<Measurement> {
     let (inputs, seconds) = SLICE;
     let mut fuzz =
         shell::command(world::build("lunfs-fuzz", true)?, [format!("--inputs={inputs}")]);
     fuzz.arg(format!("--seconds={seconds}"));
-    // Inputs have numbers, and the program counts up from the first.
+    // Inputs are numbered consecutively from this value.
     shell::run(fuzz.arg(format!("--from={}", seed >> 1)))?;
-    Ok(Figure {
-        measured: format!("seeds and up to {inputs} inputs by chance of each target, 0 findings"),
+    Ok(Measurement {
+        measured: format!("seeds and up to {inputs} random inputs per target, 0 findings"),
         bound: "0 findings".into(),
-        is_kept: true,
+        passed: true,
     })
 }

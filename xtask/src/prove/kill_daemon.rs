@@ -1,4 +1,5 @@
-//! `kill-daemon`: only the daemon dies. Its parent says so on the volume, and nobody waits long.
+//! `kill-daemon`: when only the daemon dies, its parent writes an exit record and the takeover is
+//! fast.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,47 +10,47 @@ use serde_json::Value;
 
 use super::kill_group::touch_everywhere;
 use super::world::{Host, World};
-use super::writer::Chance;
-use super::{Extent, Figure, PATIENCE, beside_plan, ledger, wait_until};
+use super::writer::Rng;
+use super::{Measurement, Params, TIMEOUT, format_duration, ledger, wait_until};
 
 const ROUNDS: u32 = 20;
 const WAIT_PLANNED: Duration = Duration::from_secs(2);
 
-/// Kills the daemon of one host again and again, with its parent left alive.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("kill-daemon", extent.is_slice)?;
+/// Repeatedly kills the daemon of one host, leaving its parent alive.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("kill-daemon", params.is_slice)?;
     world.format_image("1G")?;
     let b = world.mount("b")?;
-    let mut chance = Chance(extent.seed | 1);
+    let mut rng = Rng(params.seed | 1);
     let mut slowest = Duration::ZERO;
-    let count = extent.rounds.unwrap_or(ROUNDS);
+    let count = params.rounds.unwrap_or(ROUNDS);
     for round in 1..=count {
         let waited =
-            round_of(&world, &b, round, &mut chance).with_context(|| format!("round {round}"))?;
-        println!("round {round:2}: last word written, b waited {} ms", waited.as_millis());
+            run_round(&world, &b, round, &mut rng).with_context(|| format!("round {round}"))?;
+        println!("round {round:2}: exit record written, b waited {} ms", waited.as_millis());
         slowest = slowest.max(waited);
     }
     world.unmount(b)?;
     world.check()?;
     world.done();
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!(
-            "{count} daemons killed, {count} last words, longest wait {}",
-            beside_plan(slowest, WAIT_PLANNED)
+            "{count} daemons killed, {count} exit records, longest wait {}",
+            format_duration(slowest, WAIT_PLANNED)
         ),
-        bound: "each parent writes the last word".into(),
-        is_kept: slowest < PATIENCE,
+        bound: "each parent writes the exit record".into(),
+        passed: slowest < TIMEOUT,
     })
 }
 
-fn round_of(world: &World, b: &Host, round: u32, chance: &mut Chance) -> Result<Duration> {
+fn run_round(world: &World, b: &Host, round: u32, rng: &mut Rng) -> Result<Duration> {
     let a = world.mount("a")?;
-    let place = format!("round{round}");
-    fs::create_dir(a.dir.join(&place))?;
-    let log = world.path(&format!("logs/{place}.ledger"));
-    let mut writer = world.writer(&a.dir.join(&place), &log, chance.below(u64::MAX), "")?;
+    let name = format!("round{round}");
+    fs::create_dir(a.dir.join(&name))?;
+    let log = world.path(&format!("logs/{name}.ledger"));
+    let mut writer = world.writer(&a.dir.join(&name), &log, rng.below(u64::MAX), "")?;
     wait_until("the first durable files", || Ok(log.exists() && ledger::count_done(&log)? >= 5))?;
-    std::thread::sleep(Duration::from_millis(chance.below(400)));
+    std::thread::sleep(Duration::from_millis(rng.below(400)));
 
     let daemon = daemon_of(world, &a)?;
     let killed = Instant::now();
@@ -58,11 +59,11 @@ fn round_of(world: &World, b: &Host, round: u32, chance: &mut Chance) -> Result<
 
     let _ = writer.kill();
     writer.wait()?;
-    ledger::verify(&b.dir.join(&place), &log).context("seen by b")?;
-    wait_until("the parent's last word", || Ok(has_exit_record(&a.log_lines()?)))?;
+    ledger::verify(&b.dir.join(&name), &log).context("seen by b")?;
+    wait_until("the parent's exit record", || Ok(has_exit_record(&a.log_lines()?)))?;
     world.clear_mount(&a)?;
-    end_parent(a)?;
-    fs::remove_dir_all(b.dir.join(&place))?;
+    wait_for_parent(a)?;
+    fs::remove_dir_all(b.dir.join(&name))?;
     Ok(waited)
 }
 
@@ -77,8 +78,8 @@ fn has_exit_record(lines: &[Value]) -> bool {
     lines.iter().any(|line| line["fields"]["event"] == "last_word")
 }
 
-/// The parent has nothing left to do and must end by itself.
-fn end_parent(mut host: Host) -> Result<()> {
+/// Waits for the parent, which must exit by itself.
+fn wait_for_parent(mut host: Host) -> Result<()> {
     let ended = wait_until("the parent's end", || {
         host.reap();
         Ok(host.running().is_empty())

@@ -1,10 +1,9 @@
-//! `kill-group` and `kill-group-loop`: a machine dies in the middle of writing, again and again.
+//! `kill-group` and `kill-group-loop`: hosts repeatedly die while writing.
 //!
-//! Three hosts of one volume work, each with a writer. A round kills all processes of one with
-//! SIGKILL. Another lists the whole tree and writes into every directory; the time from the kill
-//! until it has is the figure. Then everything the dead host's writer was told is durable must be
-//! there, and the victim mounts again. All writers and all mounts end every few rounds, and
-//! at the end: the volume must be clean, and whole.
+//! Three hosts run one writer each. A round sends SIGKILL to all processes of one host and measures
+//! the time until a survivor has listed the whole tree and written to every directory. All durable
+//! files of the victim are then verified, and it mounts again. Every few rounds and at the end, all
+//! hosts unmount and the volume is checked.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,10 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use super::ledger::Verified;
-use super::life::Life;
+use super::workload::Workload;
 use super::world::{Host, World};
-use super::writer::Chance;
-use super::{Extent, Figure, PATIENCE, beside_plan, wait_until};
+use super::writer::Rng;
+use super::{Measurement, Params, TIMEOUT, format_duration, wait_until};
 
 const HOSTS: usize = 3;
 const ROUNDS: u32 = 50;
@@ -27,69 +26,69 @@ const CHECK_EVERY: u32 = 10;
 const LOOP_BYTES: u64 = 2 << 30;
 
 /// On an image file.
-pub fn on_image(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("kill-group", extent.is_slice)?;
+pub fn on_image(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("kill-group", params.is_slice)?;
     world.format_image("2G")?;
-    rounds(world, extent)
+    rounds(world, params)
 }
 
 /// On a loop device.
-pub fn on_loop(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("kill-group-loop", extent.is_slice)?;
+pub fn on_loop(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("kill-group-loop", params.is_slice)?;
     world.format_loop(LOOP_BYTES)?;
-    rounds(world, extent)
+    rounds(world, params)
 }
 
 /// A host with the writer that works on it.
 struct Worker {
     host: Host,
-    life: Life,
+    workload: Workload,
 }
 
-struct Scene {
+struct Fixture {
     world: World,
     workers: Vec<Worker>,
-    chance: Chance,
-    lives: u32,
+    rng: Rng,
+    workloads_started: u32,
     verified: Verified,
 }
 
-/// What one kill cost.
+/// Measurements of one kill.
 struct Kill {
-    takeover: Touched,
+    takeover: Traversal,
     images: u64,
 }
 
-fn rounds(world: World, extent: &Extent) -> Result<Figure> {
-    let count = extent.rounds.unwrap_or(ROUNDS);
-    let mut scene = Scene {
+fn rounds(world: World, params: &Params) -> Result<Measurement> {
+    let count = params.rounds.unwrap_or(ROUNDS);
+    let mut fixture = Fixture {
         world,
         workers: Vec::new(),
-        chance: Chance(extent.seed | 1),
-        lives: 0,
+        rng: Rng(params.seed | 1),
+        workloads_started: 0,
         verified: Verified::default(),
     };
-    scene.start()?;
+    fixture.start()?;
     let mut kills = Vec::new();
     for round in 1..=count {
-        let kill = scene.kill_one(round).with_context(|| format!("round {round}"))?;
+        let kill = fixture.kill_one(round).with_context(|| format!("round {round}"))?;
         println!("round {round:2}: {} images replayed, takeover {}", kill.images, kill.takeover);
         kills.push(kill);
         if round % CHECK_EVERY == 0 || round == count {
-            scene.end().with_context(|| format!("after round {round}"))?;
-            scene.world.check()?;
+            fixture.end().with_context(|| format!("after round {round}"))?;
+            fixture.world.check()?;
             if round < count {
-                scene.start()?;
+                fixture.start()?;
             }
         }
     }
-    let Verified { files, bytes } = scene.verified;
-    println!("{files} durable files with {} MiB were there and whole", bytes >> 20);
-    scene.world.done();
-    Ok(figure(&kills))
+    let Verified { files, bytes } = fixture.verified;
+    println!("{files} durable files with {} MiB verified", bytes >> 20);
+    fixture.world.done();
+    Ok(measurement(&kills))
 }
 
-impl Scene {
+impl Fixture {
     /// Mounts all hosts and starts their writers.
     fn start(&mut self) -> Result<()> {
         for index in 0..HOSTS {
@@ -100,52 +99,52 @@ impl Scene {
     }
 
     fn worker(&mut self, index: usize) -> Result<Worker> {
-        self.lives += 1;
+        self.workloads_started += 1;
         let host = self.world.mount(&format!("host{index}"))?;
-        let seed = self.chance.below(u64::MAX);
-        let life = Life::alone(&self.world, &host, self.lives, seed)?;
-        Ok(Worker { host, life })
+        let seed = self.rng.below(u64::MAX);
+        let workload = Workload::private(&self.world, &host, self.workloads_started, seed)?;
+        Ok(Worker { host, workload })
     }
 
     fn kill_one(&mut self, round: u32) -> Result<Kill> {
         let index = round as usize % HOSTS;
-        self.let_work(index)?;
+        self.wait_for_progress(index)?;
         let mut victim = self.workers.remove(index);
         let before = self.images_replayed()?;
         let killed = victim.host.kill_group();
         let survivor = &self.workers[index % (HOSTS - 1)].host;
         let takeover = touch_everywhere(&survivor.dir, round, killed)?;
         let images = self.images_replayed()? - before;
-        self.bury(victim)?;
+        self.verify_and_clean_up(victim)?;
         let worker = self.worker(index)?;
         self.workers.insert(index, worker);
-        self.look_after_writers()?;
+        self.ensure_writers_running()?;
         Ok(Kill { takeover, images })
     }
 
-    /// Waits until the victim's writer has done something, then a random moment more.
-    fn let_work(&mut self, index: usize) -> Result<()> {
-        let life = &self.workers[index].life;
-        wait_until("the first durable files", || Ok(life.count_done()? >= 10))?;
-        std::thread::sleep(Duration::from_millis(self.chance.below(700)));
+    /// Waits for progress of the victim's writer, plus a random delay.
+    fn wait_for_progress(&mut self, index: usize) -> Result<()> {
+        let workload = &self.workers[index].workload;
+        wait_until("the first durable files", || Ok(workload.count_done()? >= 10))?;
+        std::thread::sleep(Duration::from_millis(self.rng.below(700)));
         Ok(())
     }
 
-    /// Verifies what a dead host's writer was told, then removes its files through a survivor.
-    fn bury(&mut self, mut victim: Worker) -> Result<()> {
-        victim.life.end()?;
+    /// Verifies the durable files of a dead host on each survivor, then removes them.
+    fn verify_and_clean_up(&mut self, mut victim: Worker) -> Result<()> {
+        victim.workload.end()?;
         for survivor in &self.workers {
-            self.verified.add(victim.life.verify(&survivor.host)?);
+            self.verified.add(victim.workload.verify(&survivor.host)?);
         }
         self.world.clear_mount(&victim.host)?;
-        victim.life.remove(&self.workers[0].host)
+        victim.workload.remove(&self.workers[0].host)
     }
 
-    /// A writer on a surviving host must not have noticed anything.
-    fn look_after_writers(&mut self) -> Result<()> {
+    /// Checks that the writers of all surviving hosts are still running.
+    fn ensure_writers_running(&mut self) -> Result<()> {
         for worker in &mut self.workers {
-            if let Some(said) = worker.life.exit_records()? {
-                bail!("the writer of {} ended: {said}", worker.host.name);
+            if let Some(text) = worker.workload.exit_message()? {
+                bail!("the writer of {} ended: {text}", worker.host.name);
             }
         }
         Ok(())
@@ -154,14 +153,14 @@ impl Scene {
     /// Ends all writers and unmounts all hosts; every ledger is verified through another host.
     fn end(&mut self) -> Result<()> {
         for worker in &mut self.workers {
-            worker.life.end()?;
+            worker.workload.end()?;
         }
         for (index, worker) in self.workers.iter().enumerate() {
             let other = &self.workers[(index + 1) % self.workers.len()].host;
-            self.verified.add(worker.life.verify(other)?);
+            self.verified.add(worker.workload.verify(other)?);
         }
         for worker in &self.workers {
-            worker.life.remove(&self.workers[0].host)?;
+            worker.workload.remove(&self.workers[0].host)?;
         }
         for worker in self.workers.drain(..) {
             self.world.unmount(worker.host)?;
@@ -181,23 +180,23 @@ impl Scene {
     }
 }
 
-/// What it took to list a tree and write everywhere in it.
+/// Timings of listing a tree and writing to each directory.
 #[derive(Default)]
-pub struct Touched {
-    /// All of it.
+pub struct Traversal {
+    /// Total time.
     pub took: Duration,
     entries: u32,
     steps: Vec<Step>,
 }
 
-/// One directory of it.
+/// Timings for one directory.
 struct Step {
-    place: PathBuf,
+    dir_path: PathBuf,
     listed: Duration,
     wrote: Duration,
 }
 
-impl std::fmt::Display for Touched {
+impl std::fmt::Display for Traversal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let longest = self.steps.iter().max_by_key(|step| step.listed + step.wrote);
         let longest = longest.map_or(String::new(), Step::to_string);
@@ -209,31 +208,35 @@ impl std::fmt::Display for Touched {
 
 impl std::fmt::Display for Step {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Step { place, listed, wrote } = self;
-        let (place, listed, wrote) = (place.display(), listed.as_millis(), wrote.as_millis());
-        write!(f, "/{place} listed in {listed} ms, written in {wrote} ms")
+        let Step { dir_path, listed, wrote } = self;
+        let (dir_path, listed, wrote) = (dir_path.display(), listed.as_millis(), wrote.as_millis());
+        write!(f, "/{dir_path} listed in {listed} ms, written in {wrote} ms")
     }
 }
 
 /// Lists the whole tree and makes a file durable in each of its directories; the time counts
 /// from `since`.
-pub fn touch_everywhere(top: &Path, round: u32, since: Instant) -> Result<Touched> {
-    let mut touched = Touched::default();
+pub fn touch_everywhere(top: &Path, round: u32, since: Instant) -> Result<Traversal> {
+    let mut traversal = Traversal::default();
     let mut last = since;
     let mut waiting = vec![top.to_path_buf()];
     while let Some(dir) = waiting.pop() {
-        touched.entries += list(&dir, &mut waiting)?;
+        traversal.entries += list(&dir, &mut waiting)?;
         let listed = last.elapsed();
         write_into(&dir, round)?;
         let wrote = last.elapsed() - listed;
-        touched.steps.push(Step { place: dir.strip_prefix(top)?.to_path_buf(), listed, wrote });
+        traversal.steps.push(Step {
+            dir_path: dir.strip_prefix(top)?.to_path_buf(),
+            listed,
+            wrote,
+        });
         last = Instant::now();
     }
-    touched.took = since.elapsed();
-    Ok(touched)
+    traversal.took = since.elapsed();
+    Ok(traversal)
 }
 
-/// Looks at every entry of a directory; its directories are to be listed, too.
+/// Stats every entry of a directory and queues its subdirectories.
 fn list(dir: &Path, waiting: &mut Vec<PathBuf>) -> Result<u32> {
     let mut entries = 0;
     for entry in fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))? {
@@ -241,7 +244,7 @@ fn list(dir: &Path, waiting: &mut Vec<PathBuf>) -> Result<u32> {
         entries += 1;
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => waiting.push(entry.path()),
-            // The writers go on: what was listed may be gone.
+            // Concurrent writers may have removed a listed entry.
             Ok(_) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).context(entry.path().display().to_string()),
@@ -257,7 +260,7 @@ fn write_into(dir: &Path, round: u32) -> Result<()> {
     file.sync_all().with_context(|| path.display().to_string())
 }
 
-fn figure(kills: &[Kill]) -> Figure {
+fn measurement(kills: &[Kill]) -> Measurement {
     histogram(kills);
     let slowest = kills.iter().map(|kill| &kill.takeover).max_by_key(|takeover| takeover.took);
     println!("the slowest takeover, step by step:");
@@ -267,14 +270,14 @@ fn figure(kills: &[Kill]) -> Figure {
     let slowest = slowest.map_or(Duration::ZERO, |takeover| takeover.took);
     let replaying = kills.iter().filter(|kill| kill.images > 0).count();
     let percent = replaying * 100 / kills.len().max(1);
-    Figure {
+    Measurement {
         measured: format!(
             "{} kills, slowest takeover {}, {percent} % replayed images",
             kills.len(),
-            beside_plan(slowest, TAKEOVER_PLANNED)
+            format_duration(slowest, TAKEOVER_PLANNED)
         ),
         bound: "each host is taken over, some with images to replay".into(),
-        is_kept: slowest < PATIENCE && replaying > 0,
+        passed: slowest < TIMEOUT && replaying > 0,
     }
 }
 

@@ -1,15 +1,15 @@
-//! What a writer was told is durable, and whether a volume still has it.
+//! A log of the files that a writer made durable, and their verification.
 //!
-//! The writer appends one line per event to a file outside of the volume:
+//! The writer appends one line per event to a file outside the volume:
 //!
 //! ```text
-//! will PATH LENGTH SHA256    about to make this the content of PATH, by rename
-//! done PATH LENGTH SHA256    an fsync said that PATH starts with these bytes
+//! will PATH LENGTH SHA256    about to replace PATH with this content, by rename
+//! done PATH LENGTH SHA256    fsync completed: PATH starts with these bytes
 //! drop PATH                  about to unlink PATH
 //! ```
 //!
-//! A file must start with the bytes of its last `done`, or be exactly what a later `will` says; a
-//! later append that was under way may stand behind them. After a `drop` it may be gone.
+//! A file must start with the bytes of its last `done`, possibly followed by an append that was in
+//! flight, or exactly match a later `will`. After a `drop` it may be missing.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,7 +29,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// The content that these bytes are.
+    /// Hashes `bytes`.
     pub fn of(bytes: &[u8]) -> Content {
         let hash = hexadecimal(&Sha256::digest(bytes));
         Content { length: bytes.len() as u64, hash }
@@ -83,17 +83,17 @@ impl Ledger {
     }
 }
 
-/// What was verified.
+/// Totals of a verification.
 #[derive(Default)]
 pub struct Verified {
-    /// Files that had to be there and were.
+    /// Durable files verified.
     pub files: u64,
-    /// Bytes that had to be in them and were.
+    /// Durable bytes verified.
     pub bytes: u64,
 }
 
 impl Verified {
-    /// Adds what was verified elsewhere.
+    /// Adds the totals of `other`.
     pub fn add(&mut self, other: Verified) {
         self.files += other.files;
         self.bytes += other.bytes;
@@ -106,8 +106,8 @@ pub fn count_done(log: &Path) -> Result<usize> {
     Ok(text.lines().filter(|line| line.starts_with("done ")).count())
 }
 
-/// Compares the files below `dir` with what the log says of them. A writer that was killed before
-/// it opened its log has written nothing.
+/// Verifies the files below `dir` against the log. A missing log means that the writer was killed
+/// before it wrote anything.
 pub fn verify(dir: &Path, log: &Path) -> Result<Verified> {
     let text = match std::fs::read_to_string(log) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
@@ -123,7 +123,7 @@ pub fn verify(dir: &Path, log: &Path) -> Result<Verified> {
     Ok(verified)
 }
 
-/// What must hold of one path.
+/// The allowed states of one path.
 #[derive(Default)]
 struct Expected {
     done: Option<Content>,
@@ -152,7 +152,7 @@ fn expectations(log: &str) -> Result<BTreeMap<String, Expected>> {
 }
 
 impl Expected {
-    /// The number of bytes that had to be there, or `None` where nothing had to.
+    /// Returns the number of bytes verified, or `None` if the file need not exist.
     fn verify(&self, path: &Path) -> Result<Option<u64>> {
         let whole = match Content::of_file(path, None) {
             Ok(whole) => whole,
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_file_must_be_there_and_whole() {
+    fn a_durable_file_must_be_intact() {
         let log = line("done", "a", b"durable");
         assert_eq!(verified(&log, &[("a", b"durable")]).expect("whole"), 1);
         assert!(verified(&log, &[("a", b"durab\0e")]).is_err());
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_under_way_may_stand_behind_it() {
+    fn an_append_in_flight_may_follow_the_durable_bytes() {
         let log = line("done", "a", b"durable");
         assert_eq!(verified(&log, &[("a", b"durable and more")]).expect("a longer file"), 1);
     }

@@ -1,7 +1,7 @@
-//! Named scenarios: what the project claims, shown on real processes, mounts and files.
+//! Named scenarios that test the project's guarantees with real processes, mounts and files.
 //!
-//! A scenario prints what it does. Its last line is a figure, the bound it must keep, and the
-//! verdict. One file per scenario; `world` has what they share.
+//! A scenario logs its steps and ends with a line of measurement, bound and verdict. Each has its
+//! own module; `world` is the shared setup.
 
 mod callers;
 mod compare;
@@ -20,7 +20,6 @@ mod holes;
 mod kill_daemon;
 mod kill_group;
 mod ledger;
-mod life;
 mod locks;
 mod model;
 mod nbd;
@@ -32,6 +31,7 @@ mod stop;
 mod suites;
 mod tools;
 pub mod torture;
+mod workload;
 pub mod world;
 pub mod writer;
 
@@ -51,47 +51,46 @@ pub struct Options {
     /// List the scenarios
     #[arg(long)]
     list: bool,
-    /// Rounds of a scenario that repeats itself
+    /// Number of rounds, for scenarios that repeat
     #[arg(long)]
     rounds: Option<u32>,
-    /// Start of the random choices; printed at the start of every run
+    /// Random seed; printed at the start of every run
     #[arg(long)]
     seed: Option<u64>,
-    /// Of `enumerate`, `reports` and guests, only what contains this in its name; of
-    /// the first also several words with commas
+    /// Filter by name for `enumerate` (comma-separated), `reports` and the guest scenarios
     #[arg(long)]
     only: Option<String>,
-    /// Only the part that `cargo xtask test --deep` runs, with the programs that tests have built
+    /// Run the short slice of `cargo xtask test --deep`, with the debug binaries
     #[arg(long)]
     slice: bool,
 }
 
-/// How much of a scenario to run.
-pub struct Extent {
-    /// Rounds, where the caller wants another number than the scenario's own.
+/// The parameters of a scenario run.
+pub struct Params {
+    /// Overrides the scenario's default number of rounds.
     pub rounds: Option<u32>,
-    /// A part that fits into every test run, instead of the whole claim.
+    /// Whether to run only a short slice.
     pub is_slice: bool,
-    /// Where random choices start.
+    /// Random seed.
     pub seed: u64,
-    /// Of a scenario with parts, only those whose names contain this.
+    /// Runs only the parts whose names contain this.
     pub only: Option<String>,
 }
 
-/// What a scenario measured, and what it had to keep.
-pub struct Figure {
-    /// What was measured, with its unit.
+/// The result of a scenario.
+pub struct Measurement {
+    /// The measured values, with units.
     pub measured: String,
-    /// What it must keep.
+    /// The condition for passing.
     pub bound: String,
-    /// Whether it did.
-    pub is_kept: bool,
+    /// Whether the condition was met.
+    pub passed: bool,
 }
 
-/// Something a scenario cannot run without.
+/// A prerequisite of a scenario.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Need {
-    /// Mounting, killing, reading what others own.
+pub enum Prerequisite {
+    /// Root, to mount and to access other users' processes and files.
     Root,
     /// The kernel's FUSE device.
     Fuse,
@@ -101,9 +100,9 @@ pub enum Need {
     Qemu,
     /// A kernel for a guest.
     Guest,
-    /// The clients of network block devices.
+    /// NBD clients.
     Nbd,
-    /// fio, and QEMU's exports to measure beside.
+    /// fio, and QEMU's exports for comparison.
     Fio,
     /// Test suites for file systems.
     Suites,
@@ -113,237 +112,244 @@ pub enum Need {
 
 struct Scenario {
     name: &'static str,
-    shows: &'static str,
-    needs: &'static [Need],
-    run: fn(&Extent) -> Result<Figure>,
+    about: &'static str,
+    needs: &'static [Prerequisite],
+    run: fn(&Params) -> Result<Measurement>,
 }
 
-const MOUNTS: &[Need] = &[Need::Root, Need::Fuse];
-const GUESTS: &[Need] = &[Need::Root, Need::Fuse, Need::Qemu, Need::Guest];
+const MOUNTS: &[Prerequisite] = &[Prerequisite::Root, Prerequisite::Fuse];
+const GUESTS: &[Prerequisite] =
+    &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu, Prerequisite::Guest];
 
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "readme-commands",
-        shows: "a clean clone builds; the demo and every command of README and operating.md run",
+        about: "a clean clone builds; the demo and every command of README and operating.md run",
         needs: MOUNTS,
         run: readme::run,
     },
     Scenario {
         name: "demo",
-        shows: "two hosts, one killed while it writes, the other goes on",
+        about: "two hosts, one killed while it writes, the other takes over",
         needs: MOUNTS,
         run: demo::run,
     },
     Scenario {
         name: "copy-tree",
-        shows: "a real tree copied through one host is the same on another, both ways",
+        about: "a real tree copied through one host is the same on another, both ways",
         needs: MOUNTS,
         run: copy_tree::run,
     },
     Scenario {
         name: "tools",
-        shows: "rsync, tar and git keep what they were given",
+        about: "rsync, tar and git preserve data and metadata across hosts",
         needs: MOUNTS,
         run: tools::run,
     },
     Scenario {
         name: "posix",
-        shows: "pjdfstest finds no call that does something else than POSIX says",
-        needs: &[Need::Root, Need::Fuse, Need::Suites],
+        about: "pjdfstest finds no deviation from POSIX",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Suites],
         run: suites::posix,
     },
     Scenario {
         name: "fsx",
-        shows: "fsx finds what it wrote, through reads, maps and direct I/O",
-        needs: &[Need::Root, Need::Fuse, Need::Loop, Need::Suites],
+        about: "fsx verifies its data through reads, mappings and direct I/O",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop, Prerequisite::Suites],
         run: suites::fsx,
     },
     Scenario {
         name: "holetest",
-        shows: "processes that fill a sparse file at once, also through mappings, lose nothing",
+        about: "processes that fill a sparse file at once, also through mappings, lose nothing",
         needs: MOUNTS,
         run: suites::holetest,
     },
     Scenario {
         name: "nbd",
-        shows: "nbdcopy, qemu-img and libnbd find in an exported file what they put there",
-        needs: &[Need::Root, Need::Fuse, Need::Nbd],
+        about: "nbdcopy, qemu-img and libnbd read back their data from an exported file",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Nbd],
         run: nbd::run,
     },
     Scenario {
         name: "disks",
-        shows: "snapshots under writes are moments; clones on another host outlive the first one",
+        about: "snapshots during writes are consistent; their clones survive the writing host",
         needs: MOUNTS,
         run: disks::run,
     },
     Scenario {
         name: "disk-sizes",
-        shows: "a snapshot and a clone of 16 TiB take as long as those of 1 GiB",
+        about: "a snapshot and a clone of 16 TiB take as long as those of 1 GiB",
         needs: MOUNTS,
         run: disk_sizes::run,
     },
     Scenario {
         name: "disk-many",
-        shows: "of a thousand clones and snapshots, those that are deleted leave exactly nothing",
+        about: "deleting a thousand clones and snapshots frees exactly their space",
         needs: MOUNTS,
         run: disk_many::run,
     },
     Scenario {
         name: "disk-speed",
-        shows: "first random writes to disks and clones cost no more than those to qcow2",
-        needs: &[Need::Root, Need::Fuse, Need::Fio],
+        about: "first random writes to disks and clones cost no more than those to qcow2",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Fio],
         run: disk_speed::run,
     },
     Scenario {
         name: "disk-verify",
-        shows: "fio finds all it wrote to a disk whose snapshots and clones come, go and merge",
-        needs: &[Need::Root, Need::Fuse, Need::Fio, Need::Qemu, Need::Guest],
+        about: "fio verifies a disk while snapshots and clones are created, deleted and merged",
+        needs: &[
+            Prerequisite::Root,
+            Prerequisite::Fuse,
+            Prerequisite::Fio,
+            Prerequisite::Qemu,
+            Prerequisite::Guest,
+        ],
         run: disk_verify::run,
     },
     Scenario {
         name: "kill-group",
-        shows: "kill -9 of one of three hosts costs the others two seconds and no data",
+        about: "kill -9 of one of three hosts costs the others two seconds and no data",
         needs: MOUNTS,
         run: kill_group::on_image,
     },
     Scenario {
         name: "kill-group-loop",
-        shows: "the same on a loop device",
-        needs: &[Need::Root, Need::Fuse, Need::Loop],
+        about: "the same on a loop device",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop],
         run: kill_group::on_loop,
     },
     Scenario {
         name: "kill-daemon",
-        shows: "kill -9 of the daemon alone: its parent writes the last word",
+        about: "kill -9 of the daemon alone: its parent writes the exit record",
         needs: MOUNTS,
         run: kill_daemon::run,
     },
     Scenario {
         name: "locks",
-        shows: "programs on two hosts lock files as on a local disk; a dead host's locks are free",
+        about: "file locks across hosts behave like local ones; a dead host's are released",
         needs: MOUNTS,
         run: locks::run,
     },
     Scenario {
         name: "stop",
-        shows: "a host stopped for 20 s is replaced after 15 s and writes nothing afterwards",
+        about: "a host stopped for 20 s is replaced after 15 s and writes nothing afterwards",
         needs: MOUNTS,
         run: stop::run,
     },
     Scenario {
         name: "torture",
-        shows: "kills, stops, unmounts and kills of recoverers, at random, lose nothing",
+        about: "kills, stops, unmounts and kills of recoverers, at random, lose nothing",
         needs: MOUNTS,
         run: torture::on_image,
     },
     Scenario {
         name: "torture-loop",
-        shows: "the same on a loop device",
-        needs: &[Need::Root, Need::Fuse, Need::Loop],
+        about: "the same on a loop device",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop],
         run: torture::on_loop,
     },
     Scenario {
         name: "guest",
-        shows: "a guest whose host is killed starts on another one, with all it made durable",
+        about: "a guest whose host is killed starts on another one, with all it made durable",
         needs: GUESTS,
         run: guest::run,
     },
     Scenario {
         name: "guest-clone",
-        shows: "the disk of a running guest is cloned, and the clone boots on another host",
+        about: "the disk of a running guest is cloned, and the clone boots on another host",
         needs: GUESTS,
         run: guest::clones::run,
     },
     Scenario {
         name: "qemu",
-        shows: "QEMU's tools do with images on a mount what they do on a local file system",
-        needs: &[Need::Root, Need::Fuse, Need::Qemu],
+        about: "QEMU's tools behave the same on a mount as on a local file system",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu],
         run: qemu::run,
     },
     Scenario {
         name: "simulator",
-        shows: "400 seeds without a finding, each twice with the same trace",
+        about: "400 seeds without a finding, each twice with the same trace",
         needs: &[],
         run: simulator::run,
     },
     Scenario {
         name: "enumerate",
-        shows: "every operation and pair, crashed at every write, is before or after",
+        about: "every operation and pair, crashed at every write, is atomic",
         needs: &[],
         run: enumerate::run,
     },
     Scenario {
         name: "model",
-        shows: "every order of events of small volumes keeps the rules",
+        about: "every order of events on small volumes preserves the invariants",
         needs: &[],
         run: model::run,
     },
     Scenario {
         name: "model-whole",
-        shows: "the same with what takes many minutes",
+        about: "the same including the cases that take many minutes",
         needs: &[],
         run: model::whole,
     },
     Scenario {
         name: "fuzz",
-        shows: "no bytes on a disk make a host panic, turn in circles or show another file",
+        about: "no corruption makes a host panic, loop or expose another file's data",
         needs: &[],
         run: fuzz::run,
     },
     Scenario {
         name: "callers",
-        shows: "nothing that is said to the sockets of a mount ends it or damages the volume",
+        about: "malformed input on a mount's sockets neither stops it nor damages the volume",
         needs: MOUNTS,
         run: callers::run,
     },
     Scenario {
         name: "reports",
-        shows: "what users lost or were refused once is kept and works",
-        needs: &[Need::Root, Need::Fuse, Need::Loop, Need::Tools],
+        about: "bugs that users reported do not recur",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop, Prerequisite::Tools],
         run: reports::run,
     },
 ];
 
-/// Runs the scenario that was asked for.
+/// Runs the selected scenario, or lists all.
 pub fn run(options: &Options) -> Result<Ending> {
     if options.list {
         for scenario in SCENARIOS {
-            println!("{:16} {}", scenario.name, scenario.shows);
+            println!("{:16} {}", scenario.name, scenario.about);
         }
         return Ok(Ending::Passed);
     }
-    let extent = Extent {
+    let params = Params {
         rounds: options.rounds,
         is_slice: options.slice,
-        seed: options.seed.unwrap_or_else(writer::seed_of_now),
+        seed: options.seed.unwrap_or_else(writer::seed_from_clock),
         only: options.only.clone(),
     };
-    scenario(options.name.as_deref().unwrap_or_default(), &extent)
+    scenario(options.name.as_deref().unwrap_or_default(), &params)
 }
 
 /// Runs one scenario by name and prints its last line.
-pub fn scenario(name: &str, extent: &Extent) -> Result<Ending> {
+fn scenario(name: &str, params: &Params) -> Result<Ending> {
     let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == name) else {
         bail!("no scenario {name}; `cargo xtask prove --list` names them");
     };
-    println!("prove {name}: {} (seed {})", scenario.shows, extent.seed);
+    println!("prove {name}: {} (seed {})", scenario.about, params.seed);
     if let Some(why) = missing(scenario.needs) {
         println!("prove {name}: SKIPPED: {why}");
         return Ok(Ending::CouldNotRun);
     }
     let started = Instant::now();
-    let figure = (scenario.run)(extent);
-    Ok(judged(&format!("prove {name}"), started, figure))
+    let measurement = (scenario.run)(params);
+    Ok(print_verdict(&format!("prove {name}"), started, measurement))
 }
 
 /// Prints the last line of a scenario.
-fn judged(what: &str, started: Instant, figure: Result<Figure>) -> Ending {
+fn print_verdict(what: &str, started: Instant, measurement: Result<Measurement>) -> Ending {
     let took = started.elapsed().as_secs();
-    match figure {
-        Ok(Figure { measured, bound, is_kept }) => {
-            let verdict = if is_kept { "PASS" } else { "FAIL" };
+    match measurement {
+        Ok(Measurement { measured, bound, passed }) => {
+            let verdict = if passed { "PASS" } else { "FAIL" };
             println!("{what}: figure {measured}; bound {bound}; {took} s; {verdict}");
-            if is_kept { Ending::Passed } else { Ending::Failed }
+            if passed { Ending::Passed } else { Ending::Failed }
         }
         Err(error) => {
             println!("{what}: figure none; {took} s; FAIL: {error:#}");
@@ -352,38 +358,48 @@ fn judged(what: &str, started: Instant, figure: Result<Figure>) -> Ending {
     }
 }
 
-fn missing(needs: &[Need]) -> Option<String> {
-    needs.iter().find_map(|need| lack(*need))
+fn missing(needs: &[Prerequisite]) -> Option<String> {
+    needs.iter().find_map(|need| provide(*need))
 }
 
-/// Why a need is not met; what can be installed is.
-fn lack(need: Need) -> Option<String> {
-    let (is_there, why) = match need {
-        Need::Root => (rustix::process::geteuid().is_root(), "root is needed to mount"),
-        Need::Fuse => (
+/// Installs a prerequisite if possible; otherwise returns why it is unmet.
+fn provide(need: Prerequisite) -> Option<String> {
+    let (condition, why) = match need {
+        Prerequisite::Root => (rustix::process::geteuid().is_root(), "root is needed to mount"),
+        Prerequisite::Fuse => (
             std::fs::File::options().read(true).write(true).open("/dev/fuse").is_ok(),
-            "/dev/fuse is missing or closed: `modprobe fuse`",
+            "/dev/fuse is missing or inaccessible: `modprobe fuse`",
         ),
-        Need::Loop => (
+        Prerequisite::Loop => (
             std::path::Path::new("/dev/loop-control").exists(),
             "/dev/loop-control is missing: `modprobe loop`",
         ),
-        Need::Qemu => return crate::tools::install_qemu().err().map(|why| format!("{why:#}")),
-        Need::Nbd => return crate::tools::install_nbd().err().map(|why| format!("{why:#}")),
-        Need::Suites => return crate::tools::install_suites().err().map(|why| format!("{why:#}")),
-        Need::Tools => return crate::tools::install().err().map(|why| format!("{why:#}")),
-        Need::Fio => return crate::tools::install_fio().err().map(|why| format!("{why:#}")),
-        Need::Guest => return guest::kernel().err().map(|why| format!("no kernel: {why:#}")),
+        Prerequisite::Qemu => {
+            return crate::tools::install_qemu().err().map(|why| format!("{why:#}"));
+        }
+        Prerequisite::Nbd => {
+            return crate::tools::install_nbd().err().map(|why| format!("{why:#}"));
+        }
+        Prerequisite::Suites => {
+            return crate::tools::install_suites().err().map(|why| format!("{why:#}"));
+        }
+        Prerequisite::Tools => return crate::tools::install().err().map(|why| format!("{why:#}")),
+        Prerequisite::Fio => {
+            return crate::tools::install_fio().err().map(|why| format!("{why:#}"));
+        }
+        Prerequisite::Guest => {
+            return guest::kernel().err().map(|why| format!("no kernel: {why:#}"));
+        }
     };
-    (!is_there).then(|| why.to_owned())
+    (!condition).then(|| why.to_owned())
 }
 
-/// What takes this long is taken for something that never ends. Nothing shorter fails a scenario,
-/// however much longer than planned it took: a busy machine makes sound code slow.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+/// An operation that takes longer is considered hung. Shorter overruns never fail a scenario,
+/// because the machine may just be busy.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A measured time, with the planned one if it took longer.
-pub fn beside_plan(took: Duration, planned: Duration) -> String {
+/// Formats a duration and notes if it exceeded the plan.
+pub fn format_duration(took: Duration, planned: Duration) -> String {
     let late = if took > planned {
         format!(" (longer than the planned {} s)", planned.as_secs())
     } else {
@@ -392,20 +408,20 @@ pub fn beside_plan(took: Duration, planned: Duration) -> String {
     format!("{:.2} s{late}", took.as_secs_f64())
 }
 
-/// Asks `is_there` every 5 ms until it holds; the error says what never came.
-pub fn wait_until(what: &str, is_there: impl FnMut() -> Result<bool>) -> Result<Duration> {
-    wait_within(what, PATIENCE, is_there)
+/// Polls `condition` every 5 ms until it holds. `what` names it in the timeout error.
+pub fn wait_until(what: &str, condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
+    wait_within(what, TIMEOUT, condition)
 }
 
-/// The same for what may take longer.
+/// Like [`wait_until`], with an explicit timeout.
 pub fn wait_within(
     what: &str,
     limit: Duration,
-    mut is_there: impl FnMut() -> Result<bool>,
+    mut condition: impl FnMut() -> Result<bool>,
 ) -> Result<Duration> {
     let started = Instant::now();
     loop {
-        if is_there()? {
+        if condition()? {
             return Ok(started.elapsed());
         }
         if started.elapsed() > limit {

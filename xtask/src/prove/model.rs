@@ -1,31 +1,32 @@
-//! `model` and `model-whole`: every order of events of small volumes, with the shipped decisions.
+//! `model` and `model-whole`: explores every order of events on small volumes, using the production
+//! decision functions.
 
 use anyhow::{Context, Result};
 
-use super::{Extent, Figure, world};
+use super::{Measurement, Params, world};
 use crate::shell;
 
-/// What fits into every test run.
-pub fn run(_: &Extent) -> Result<Figure> {
+/// Explores the quick cases.
+pub fn run(_: &Params) -> Result<Measurement> {
     explore(&[])
 }
 
-/// Also what takes minutes.
-pub fn whole(_: &Extent) -> Result<Figure> {
+/// Also explores the cases that take minutes.
+pub fn whole(_: &Params) -> Result<Measurement> {
     explore(&["--whole"])
 }
 
-/// Runs `lunfs-model`; it ends with an error if something breaks that must hold, or holds that must
-/// break. A search of millions of states needs an optimised program.
-fn explore(arguments: &[&str]) -> Result<Figure> {
+/// Runs `lunfs-model`, which fails if a property is violated or an expected violation is not found.
+/// Millions of states need an optimised build.
+fn explore(arguments: &[&str]) -> Result<Measurement> {
     let model = world::build("lunfs-model", false)?;
-    let told =
+    let output =
         shell::output(shell::command(model, arguments.iter().copied()).env("RUST_BACKTRACE", "0"))?;
-    println!("{told}");
-    let last = told.lines().last().context("lunfs-model counts what it explored")?;
-    Ok(Figure {
+    println!("{output}");
+    let last = output.lines().last().context("lunfs-model printed no summary")?;
+    Ok(Measurement {
         measured: last.to_owned(),
-        bound: "0 wrong; what lacks a rule breaks".into(),
-        is_kept: last.ends_with(", 0 wrong"),
+        bound: "0 wrong; removing a rule causes a violation".into(),
+        passed: last.ends_with(", 0 wrong"),
     })
 }

@@ -1,5 +1,5 @@
-//! `nbd`: what the clients of others put into an exported file is what they, the mount and another
-//! host find there, and holes stay holes.
+//! `nbd`: data written by third-party NBD clients reads back the same through the export, the mount
+//! and another host, and holes are preserved.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -12,24 +12,24 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use super::world::{Host, World};
-use super::{Extent, Figure};
+use super::{Measurement, Params};
 use crate::shell;
 
-/// The one for which Debian has the module of libnbd.
+/// The interpreter for which Debian ships the libnbd module.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// Blocks of 512 bytes that a copy may have more than its source, for each of its islands: both
-/// ends of an island share blocks with holes.
+/// Extra 512-byte blocks that a copy may allocate per data island, whose two ends share extents
+/// with holes.
 const MORE_BLOCKS: u64 = 2 * (256 << 10) / 512;
 const ISLANDS: u64 = 16;
 
-/// Writes, trims and zeroes at random over four connections, beside a model of what must be there;
-/// ends by writing the model down.
+/// Writes, trims and zeroes at random over four connections, checks against a model, and finally
+/// saves the model.
 const MODEL: &str = r#"
 import nbd, os, random
 uri, out = os.environ["MODEL_URI"], os.environ["MODEL_OUT"]
 seed, rounds = int(os.environ["MODEL_SEED"]), int(os.environ["MODEL_ROUNDS"])
-chance = random.Random(seed)
+rng = random.Random(seed)
 hosts = [nbd.NBD() for _ in range(4)]
 for h in hosts:
     h.add_meta_context("base:allocation")
@@ -40,36 +40,36 @@ model = bytearray(hosts[0].pread(1 << 20, 0) + bytes(size - (1 << 20)))
 hosts[0].zero(size - (1 << 20), 1 << 20)
 counts = {}
 for _ in range(rounds):
-    h = chance.choice(hosts)
-    count = chance.choice([1, 511, 4096, 65536, 300000, 3 << 20])
-    at = chance.randrange(size - count)
-    if chance.random() < 0.5:
+    h = rng.choice(hosts)
+    count = rng.choice([1, 511, 4096, 65536, 300000, 3 << 20])
+    at = rng.randrange(size - count)
+    if rng.random() < 0.5:
         at -= at % 4096
-    fua = nbd.CMD_FLAG_FUA if chance.random() < 0.2 else 0
-    what = chance.choice(["write", "write", "read", "trim", "zero", "place", "fast", "many"])
+    fua = nbd.CMD_FLAG_FUA if rng.random() < 0.2 else 0
+    what = rng.choice(["write", "write", "read", "trim", "zero", "allocate", "fast", "many"])
     counts[what] = counts.get(what, 0) + 1
     if what == "write":
-        data = chance.randbytes(count)
+        data = rng.randbytes(count)
         h.pwrite(data, at, fua)
         model[at:at + count] = data
     elif what == "read":
         assert h.pread(count, at) == model[at:at + count], (at, count)
         pieces = []
-        take = lambda data, place, status, error: pieces.append(place)
+        take = lambda data, offset, status, error: pieces.append(offset)
         whole = h.pread_structured(count, at, take, nbd.CMD_FLAG_DF)
         assert whole == model[at:at + count] and pieces == [at], (at, count, pieces)
     elif what == "many":
-        # All under way at once, on all connections; none touches another.
+        # All in flight at once, on all connections; none touches another.
         waiting = []
         for index in range(48):
-            data = chance.randbytes(20000)
-            place = (at + index * 20000) % (size - 20000)
-            if any(abs(place - other) < 20000 for _, _, other in waiting):
+            data = rng.randbytes(20000)
+            offset = (at + index * 20000) % (size - 20000)
+            if any(abs(offset - other) < 20000 for _, _, other in waiting):
                 continue
             other = hosts[index % 4]
             buffer = nbd.Buffer.from_bytearray(bytearray(data))
-            waiting.append((other, other.aio_pwrite(buffer, place, flags=fua), place))
-            model[place:place + 20000] = data
+            waiting.append((other, other.aio_pwrite(buffer, offset, flags=fua), offset))
+            model[offset:offset + 20000] = data
         for other, cookie, _ in waiting:
             while not other.aio_command_completed(cookie):
                 other.poll(-1)
@@ -79,7 +79,7 @@ for _ in range(rounds):
         elif what == "fast" and at % 4096 == 0 and count >= 4096:
             h.zero(count, at, fua | nbd.CMD_FLAG_FAST_ZERO)
         else:
-            h.zero(count, at, fua | (nbd.CMD_FLAG_NO_HOLE if what == "place" else 0))
+            h.zero(count, at, fua | (nbd.CMD_FLAG_NO_HOLE if what == "allocate" else 0))
         model[at:at + count] = bytes(count)
 hosts[1].flush()
 runs, at = [], 0
@@ -97,7 +97,7 @@ for h in hosts:
     h.set_strict_mode(0)
     try:
         h.pread(2, size - 1)
-        assert False, "behind the end"
+        assert False, "read beyond the end"
     except nbd.Error as error:
         assert error.errno == "EINVAL", error
     h.shutdown()
@@ -105,10 +105,10 @@ open(out, "wb").write(model)
 print(f"  {rounds} operations {counts}, {len(runs)} runs of data and holes")
 "#;
 
-/// Copies a disk with holes in and out by the tools of others, and changes one at random.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let size: u64 = if extent.is_slice { 256 << 20 } else { 2 << 30 };
-    let mut world = World::new("nbd", extent.is_slice)?;
+/// Copies a sparse disk in and out with third-party tools, then modifies one at random.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let size: u64 = if params.is_slice { 256 << 20 } else { 2 << 30 };
+    let mut world = World::new("nbd", params.is_slice)?;
     let source = world.path("source.raw");
     make_source(&source, size)?;
     world.format_image("6G")?;
@@ -118,12 +118,12 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     let mut sparse = true;
 
     let disk = Disk::export(&world, &a, "nbdcopy", size)?;
-    must_offer(&disk, size)?;
+    ensure_capabilities(&disk, size)?;
     timed("nbdcopy in", shell::command("nbdcopy", ["--flush"]).arg(&source).arg(&disk.uri))?;
     let back = world.path("back.raw");
     timed("nbdcopy out", shell::command("nbdcopy", ["--"]).arg(&disk.uri).arg(&back))?;
     for copy in [&back, &disk.file, &b.dir.join("nbdcopy")] {
-        same(&source, copy)?;
+        ensure_equal(&source, copy)?;
         compared += 1;
         sparse &= is_sparse(&source, copy)?;
     }
@@ -138,22 +138,22 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     let out = ["convert", "-f", "raw", "-O", "qcow2"];
     timed("qemu-img out", shell::command("qemu-img", out).arg(&disk.uri).arg(&qcow2))?;
     shell::run(shell::command("qemu-img", ["compare"]).args([&source, &qcow2]))?;
-    same(&source, &b.dir.join("qemu"))?;
+    ensure_equal(&source, &b.dir.join("qemu"))?;
     compared += 3;
     sparse &= is_sparse(&source, &disk.file)?;
     disk.end(&world)?;
 
     let disk = Disk::export(&world, &a, "model", 64 << 20)?;
-    let rounds = extent.rounds.unwrap_or(if extent.is_slice { 200 } else { 2000 });
+    let rounds = params.rounds.unwrap_or(if params.is_slice { 200 } else { 2000 });
     let model = world.path("model.raw");
     let script = world.path("model.py");
     fs::write(&script, MODEL)?;
     let mut python = shell::command(PYTHON, [&script]);
     python.env("MODEL_URI", &disk.uri).env("MODEL_OUT", &model);
-    python.env("MODEL_SEED", extent.seed.to_string()).env("MODEL_ROUNDS", rounds.to_string());
+    python.env("MODEL_SEED", params.seed.to_string()).env("MODEL_ROUNDS", rounds.to_string());
     timed("libnbd", &mut python)?;
     for copy in [&disk.file, &b.dir.join("model")] {
-        same(&model, copy)?;
+        ensure_equal(&model, copy)?;
         compared += 1;
     }
     disk.end(&world)?;
@@ -161,15 +161,15 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     world.unmount(b)?;
     world.check()?;
     world.done();
-    Ok(Figure {
-        measured: format!("{compared} copies are the same, holes are {}", kept(sparse)),
+    Ok(Measurement {
+        measured: format!("{compared} copies are the same, holes are {}", describe_holes(sparse)),
         bound: "every copy, and holes are kept".into(),
-        is_kept: sparse,
+        passed: sparse,
     })
 }
 
-fn kept(are: bool) -> &'static str {
-    if are { "kept" } else { "filled" }
+fn describe_holes(is_sparse: bool) -> &'static str {
+    if is_sparse { "kept" } else { "filled" }
 }
 
 /// An exported file.
@@ -195,16 +195,16 @@ impl Disk {
     }
 }
 
-fn must_offer(disk: &Disk, size: u64) -> Result<()> {
-    let told = shell::output(&mut shell::command("nbdinfo", ["--json", &disk.uri]))?;
-    let told: Value = serde_json::from_str(&told).context("nbdinfo")?;
-    let export = &told["exports"][0];
+fn ensure_capabilities(disk: &Disk, size: u64) -> Result<()> {
+    let info = shell::output(&mut shell::command("nbdinfo", ["--json", &disk.uri]))?;
+    let info: Value = serde_json::from_str(&info).context("nbdinfo")?;
+    let export = &info["exports"][0];
     let can = ["can_multi_conn", "can_df", "can_fua", "can_flush", "can_trim", "can_zero"];
     let is_whole = can.iter().all(|what| export[what] == true)
         && export["export-size"] == size
         && export["contexts"][0] == "base:allocation";
     if !is_whole {
-        bail!("nbdinfo misses something: {export}");
+        bail!("the export lacks a capability: {export}");
     }
     println!("nbdinfo: {size} bytes, {}", can.join(", "));
     Ok(())
@@ -217,21 +217,21 @@ fn timed(what: &str, command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// A disk of holes with islands of random bytes: an eighth of it.
+/// Creates a sparse file of which one eighth is islands of random data.
 fn make_source(path: &Path, size: u64) -> Result<()> {
     let file = File::create(path)?;
     file.set_len(size)?;
     let mut island = vec![0; usize::try_from(size / ISLANDS / 8)?];
     File::open("/dev/urandom")?.read_exact(&mut island)?;
     for index in 0..ISLANDS {
-        // Not at the same place in a block each time.
+        // Vary the alignment within an extent.
         file.write_all_at(&island, index * (size / ISLANDS) + index * 4096)?;
     }
     Ok(())
 }
 
-/// By large reads: `cmp` asks for as little as the file system says, a million times.
-fn same(one: &Path, other: &Path) -> Result<()> {
+/// Compares with large reads; `cmp` would issue a million reads of the file system's block size.
+fn ensure_equal(one: &Path, other: &Path) -> Result<()> {
     let shown = format!("{} and {}", one.display(), other.display());
     let (one, other) = (File::open(one)?, File::open(other)?);
     let len = one.metadata()?.len();
@@ -254,7 +254,7 @@ fn same(one: &Path, other: &Path) -> Result<()> {
 
 fn is_sparse(source: &Path, copy: &Path) -> Result<bool> {
     let (of_source, of_copy) = (fs::metadata(source)?.blocks(), fs::metadata(copy)?.blocks());
-    let is_kept = of_copy <= of_source + ISLANDS * MORE_BLOCKS;
+    let passed = of_copy <= of_source + ISLANDS * MORE_BLOCKS;
     println!("  blocks: {of_source} of the source, {of_copy} of {}", copy.display());
-    Ok(is_kept)
+    Ok(passed)
 }

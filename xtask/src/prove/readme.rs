@@ -1,25 +1,24 @@
-//! `readme-commands`: what README and docs/operating.md tell a newcomer to type works from a clean
-//! clone.
+//! `readme-commands`: the commands in the README and docs/operating.md work in a clean clone.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 
-use super::{Extent, Figure};
+use super::{Measurement, Params};
 use crate::{root, shell};
 
 /// Clones the workspace and runs the `sh` blocks of README there, in order, then the examples of
 /// docs/operating.md.
 ///
-/// `cargo xtask test` is left out: it takes what is left of an hour, and is run by itself.
-pub fn run(_: &Extent) -> Result<Figure> {
-    let place = root().join("target/prove/readme-commands");
-    if place.exists() {
-        fs::remove_dir_all(&place)?;
+/// `cargo xtask test` is skipped: it takes long and runs separately.
+pub fn run(_: &Params) -> Result<Measurement> {
+    let scratch = root().join("target/prove/readme-commands");
+    if scratch.exists() {
+        fs::remove_dir_all(&scratch)?;
     }
-    let clone = place.join("lunfs");
-    fs::create_dir_all(&place)?;
+    let clone = scratch.join("lunfs");
+    fs::create_dir_all(&scratch)?;
     let arguments = ["clone", "--quiet", "--no-local", "."];
     shell::run(shell::command("git", arguments).arg(&clone)).context("is anything committed?")?;
     let readme = fs::read_to_string(clone.join("README.md"))?;
@@ -29,15 +28,15 @@ pub fn run(_: &Extent) -> Result<Figure> {
     }
     run_all(&clone, &commands)?;
     let examples = examples(&fs::read_to_string(clone.join("docs/operating.md"))?);
-    run_all(&clone, &on_stage(&examples, &place))?;
-    fs::remove_dir_all(&place)?;
+    run_all(&clone, &relocate(&examples, &scratch))?;
+    fs::remove_dir_all(&scratch)?;
     let (count, more) = (commands.lines().count(), examples.lines().count());
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!(
             "{count} lines of README and {more} of operating.md run in a clean clone"
         ),
-        bound: "every one ends with 0".into(),
-        is_kept: true,
+        bound: "all exit with 0".into(),
+        passed: true,
     })
 }
 
@@ -68,48 +67,48 @@ fn commands(readme: &str) -> String {
     commands
 }
 
-/// The examples of docs/operating.md: the first ones, with those of disks and exports and a look
-/// inside before the unmount.
+/// The examples of docs/operating.md: the introduction, with those for disks, exports and
+/// inspection inserted before its unmount.
 fn examples(operating: &str) -> String {
     let section = |title: &str| {
-        let (_, behind) = operating.split_once(title).unwrap_or_default();
-        let lines = behind.split("\n## ").next().unwrap_or_default().lines();
+        let (_, rest) = operating.split_once(title).unwrap_or_default();
+        let lines = rest.split("\n## ").next().unwrap_or_default().lines();
         let commands = lines.filter_map(|line| line.strip_prefix("    ").filter(|l| is_lunfs(l)));
         commands.map(|line| format!("{line}\n")).collect::<String>()
     };
-    let (day, inside) = (section("# Operating\n"), section("\n## Looking inside\n"));
+    let (intro, inspection) = (section("# Operating\n"), section("\n## Looking inside\n"));
     let (disks, exports) = (section("\n## Disks\n"), section("\n## Virtual machines\n"));
-    let disks = format!("{FOUND}{disks}{EXPORTED}{exports}");
-    match day.find("lunfs unmount") {
-        Some(at) => format!("{}{disks}{inside}{}", &day[..at], &day[at..]),
-        None => day + &disks + &inside,
+    let disks = format!("{DISK_SETUP}{disks}{EXPORT_SETUP}{exports}");
+    match intro.find("lunfs unmount") {
+        Some(at) => format!("{}{disks}{inspection}{}", &intro[..at], &intro[at..]),
+        None => intro + &disks + &inspection,
     }
 }
 
-/// Of those that need nothing from elsewhere.
+/// Whether `line` is a lunfs command without external dependencies.
 fn is_lunfs(line: &str) -> bool {
     line.starts_with("lunfs ")
         && !["https://", "nbd+unix://", "| jq"].iter().any(|it| line.contains(it))
 }
 
-/// What the examples of disks take for granted.
-const FOUND: &str = "lunfs disk create /mnt/ds1/log.raw --size 1G
+/// Setup that the disk examples assume.
+const DISK_SETUP: &str = "lunfs disk create /mnt/ds1/log.raw --size 1G
 mkdir /mnt/ds1/vms
 truncate --size 64M /mnt/ds1/old.raw /mnt/ds1/vm.raw
 qemu-img create -q -f qcow2 debian.qcow2 1G
 ";
-/// The same of exports: the disk was deleted by then.
-const EXPORTED: &str = "lunfs disk create /mnt/ds1/db.raw --size 1G
+/// Setup for the export examples; the disk examples have deleted their disk.
+const EXPORT_SETUP: &str = "lunfs disk create /mnt/ds1/db.raw --size 1G
 lunfs snapshot create /mnt/ds1/db.raw@monday
 ";
 
-/// The examples with places that may be used, and an end that leaves no mount behind.
-fn on_stage(examples: &str, place: &Path) -> String {
-    let (image, dir) = (place.join("ds1.img"), place.join("mnt"));
+/// Redirects the examples' paths to `scratch` and unmounts on exit.
+fn relocate(examples: &str, scratch: &Path) -> String {
+    let (image, dir) = (scratch.join("ds1.img"), scratch.join("mnt"));
     let (image, dir) = (image.display(), dir.display());
     let commands = examples
         .replace("/srv/ds1.img", "SOURCE")
-        .replace("/run/", &format!("{}/", place.display()))
+        .replace("/run/", &format!("{}/", scratch.display()))
         .replace("/mnt/ds1", "DIR")
         .replace("SOURCE", &image.to_string())
         .replace("DIR PATH", "DIR .")
@@ -124,7 +123,7 @@ fn on_stage(examples: &str, place: &Path) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_look_inside_comes_before_the_unmount() {
+    fn inspection_examples_precede_the_unmount() {
         let operating = "# Operating\n\n    lunfs mount A B   # c\n    lunfs unmount B\n\n\
                          Text.\n\n## Other\n\n    lunfs other\n\n## Looking inside\n\n    \
                          lunfs locks DIR\n\n## Disks\n\n    lunfs disk list\n\n\

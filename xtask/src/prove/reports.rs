@@ -1,7 +1,6 @@
-//! `reports`: what users lost or were refused, repeated with the programs that they used.
+//! `reports`: reproduces bugs that users reported, with the tools they used.
 //!
-//! Reports about one command or one call have their tests beside the code; here are those in which
-//! other programs make the input.
+//! Only reports whose input comes from other programs are here; the rest have ordinary tests.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -10,51 +9,51 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 
 use super::world::{Host, World};
-use super::writer::Chance;
-use super::{Extent, Figure};
+use super::writer::Rng;
+use super::{Measurement, Params};
 use crate::shell;
 
 /// Size of the disk that is imported, and how much of it has data.
 const DISK: u64 = 32 << 20;
 const DATA: u64 = 4 << 20;
 
-/// A mounted volume, and a directory with images beside it.
-struct Stage<'w> {
+/// A mounted volume and a local directory for images.
+struct Fixture<'w> {
     world: &'w World,
     host: &'w Host,
     images: PathBuf,
 }
 
-type Report = fn(&Stage<'_>) -> Result<()>;
+type Report = fn(&Fixture<'_>) -> Result<()>;
 
 const REPORTS: &[(&str, Report)] = &[
-    ("a write beside a store to the same page of a shared mapping is kept", write_beside_mapping),
+    ("a write racing with a store to the same mapped page is kept", write_to_mapped_page),
     ("a packed image is unpacked, whatever its name is", import_packed),
     ("a truncated image is refused", import_truncated),
     ("a text with the name of an image is refused", import_text),
-    ("a copy of a volume in use is mounted beside it", mount_copy),
+    ("a copy of a volume in use is mounted at the same time", mount_copy),
     ("an image with shared extents is mounted, and so is its copy", mount_reflinks),
 ];
 
-/// Repeats all reports, or those whose names contain what was asked for.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("reports", extent.is_slice)?;
+/// Runs all reports, or those selected by `--only`.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("reports", params.is_slice)?;
     world.format_image("1G")?;
     let host = world.mount("a")?;
     let images = world.path("images");
     fs::create_dir(&images)?;
-    let mut chance = Chance(extent.seed | 1);
+    let mut rng = Rng(params.seed | 1);
     let disk = File::create(images.join("disk.raw"))?;
-    disk.write_all_at(&chance.bytes(DATA), 1 << 20)?;
+    disk.write_all_at(&rng.bytes(DATA), 1 << 20)?;
     disk.set_len(DISK)?;
-    let stage = Stage { world: &world, host: &host, images };
+    let fixture = Fixture { world: &world, host: &host, images };
     let (mut run, mut failed) = (0, 0);
     for (name, report) in REPORTS {
-        if extent.only.as_ref().is_some_and(|only| !name.contains(only.as_str())) {
+        if params.only.as_ref().is_some_and(|only| !name.contains(only.as_str())) {
             continue;
         }
         run += 1;
-        match report(&stage) {
+        match report(&fixture) {
             Ok(()) => println!("{name}: yes"),
             Err(error) => {
                 failed += 1;
@@ -67,20 +66,20 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     if failed == 0 {
         world.done();
     }
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!("{failed} of {run} reports happen again"),
         bound: "0".into(),
-        is_kept: failed == 0 && run > 0,
+        passed: failed == 0 && run > 0,
     })
 }
 
-impl Stage<'_> {
-    /// Runs lines of a shell in the directory with the images.
+impl Fixture<'_> {
+    /// Runs a shell script in the image directory.
     fn shell(&self, lines: &str) -> Result<()> {
         shell::run(shell::command("sh", ["-ec", lines]).current_dir(&self.images))
     }
 
-    /// What an image becomes as a disk; `None`: it is refused.
+    /// Imports an image and returns the disk's contents, or `None` if it is refused.
     fn import(&self, image: &str) -> Result<Option<Vec<u8>>> {
         let disk = self.host.dir.join("imported");
         let mut create = self.world.lunfs(["disk", "create", "--from"]);
@@ -95,7 +94,7 @@ impl Stage<'_> {
         Ok(Some(bytes))
     }
 
-    fn is_refused(&self, image: &str) -> Result<()> {
+    fn ensure_refused(&self, image: &str) -> Result<()> {
         ensure!(self.import(image)?.is_none(), "{image} became a disk");
         Ok(())
     }
@@ -114,19 +113,19 @@ impl Stage<'_> {
 
 /// One process stores to a page through a shared mapping all the time, while another one writes
 /// elsewhere in that page.
-fn write_beside_mapping(stage: &Stage<'_>) -> Result<()> {
+fn write_to_mapped_page(fixture: &Fixture<'_>) -> Result<()> {
     const PROGRAM: &str = "
 import mmap, os, signal, sys
 file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
 os.ftruncate(file, 4096)
 parent, lost = os.getpid(), 0
 for value in range(1, 41):
-    is_storing, tell = os.pipe()
+    is_storing, notify = os.pipe()
     child = os.fork()
     if child == 0:
         page = mmap.mmap(file, 4096)
         page[2048] = value
-        os.write(tell, b'.')
+        os.write(notify, b'.')
         while os.getppid() == parent:
             for _ in range(1000):
                 page[2048] ^= 1
@@ -136,17 +135,17 @@ for value in range(1, 41):
     os.kill(child, signal.SIGKILL)
     os.waitpid(child, 0)
     os.close(is_storing)
-    os.close(tell)
+    os.close(notify)
     lost += os.pread(file, 1, 7) != bytes([value])
 sys.exit(lost and '%d of 40 writes are lost' % lost)
 ";
     let mut program = shell::command("python3", ["-c", PROGRAM]);
-    shell::output(program.arg(stage.host.dir.join("shared"))).map(drop)
+    shell::output(program.arg(fixture.host.dir.join("shared"))).map(drop)
 }
 
-/// Appliances have compressed disks inside of archives, and names that say little.
-fn import_packed(stage: &Stage<'_>) -> Result<()> {
-    stage.shell(
+/// Appliances ship compressed disks inside archives, with unreliable file names.
+fn import_packed(fixture: &Fixture<'_>) -> Result<()> {
+    fixture.shell(
         "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized disk.raw disk1.vmdk
          gzip -1c disk1.vmdk > packed.vmdk
          gzip -1c disk.raw > CLOUD.IMG.GZ
@@ -155,32 +154,32 @@ fn import_packed(stage: &Stage<'_>) -> Result<()> {
          tar -czf cloud.tgz disk.raw
          tar -czf vagrant.box disk.raw",
     )?;
-    let disk = fs::read(stage.images.join("disk.raw"))?;
+    let disk = fs::read(fixture.images.join("disk.raw"))?;
     let images =
         ["packed.vmdk", "CLOUD.IMG.GZ", "cloud.img", "Appliance.OVA", "cloud.tgz", "vagrant.box"];
     for image in images {
-        let imported = stage.import(image)?;
+        let imported = fixture.import(image)?;
         ensure!(imported.is_some(), "{image} is refused");
-        ensure!(imported.as_ref() == Some(&disk), "{image} became another disk");
+        ensure!(imported.as_ref() == Some(&disk), "{image} was imported with wrong contents");
     }
     Ok(())
 }
 
-/// A download that ended early: what is missing must not become zeroes.
-fn import_truncated(stage: &Stage<'_>) -> Result<()> {
+/// The missing part of a truncated download must not be imported as zeroes.
+fn import_truncated(fixture: &Fixture<'_>) -> Result<()> {
     for format in ["qcow2", "vmdk", "vdi"] {
         let image = format!("part.{format}");
-        stage.shell(&format!("qemu-img convert -f raw -O {format} disk.raw {image}"))?;
-        let file = File::options().write(true).open(stage.images.join(&image))?;
+        fixture.shell(&format!("qemu-img convert -f raw -O {format} disk.raw {image}"))?;
+        let file = File::options().write(true).open(fixture.images.join(&image))?;
         file.set_len(file.metadata()?.len() * 6 / 10)?;
-        stage.is_refused(&image)?;
+        fixture.ensure_refused(&image)?;
     }
     Ok(())
 }
 
 /// A web server's page instead of the download, a descriptor that an editor saved with a byte order
 /// mark, and the description of an appliance.
-fn import_text(stage: &Stage<'_>) -> Result<()> {
+fn import_text(fixture: &Fixture<'_>) -> Result<()> {
     let descriptor = "\u{feff}# Disk DescriptorFile\r\nversion=1\r\nCID=fffffffe\r\n\
                       parentCID=ffffffff\r\ncreateType=\"monolithicFlat\"\r\n\
                       RW 65536 FLAT \"disk.raw\" 0\r\n";
@@ -189,36 +188,35 @@ fn import_text(stage: &Stage<'_>) -> Result<()> {
         ("appliance.ovf", "<?xml version=\"1.0\"?>\n<Envelope/>\n"),
         ("edited.vmdk", descriptor),
     ] {
-        fs::write(stage.images.join(image), text)?;
-        stage.is_refused(image)?;
+        fs::write(fixture.images.join(image), text)?;
+        fixture.ensure_refused(image)?;
     }
     Ok(())
 }
 
-/// A file was deleted after the storage made a snapshot, from which it is fetched back.
-fn mount_copy(stage: &Stage<'_>) -> Result<()> {
-    let letter = stage.host.dir.join("letter");
+/// Restores a deleted file from a storage snapshot of the mounted volume.
+fn mount_copy(fixture: &Fixture<'_>) -> Result<()> {
+    let letter = fixture.host.dir.join("letter");
     fs::write(&letter, "precious")?;
     File::open(&letter)?.sync_all()?;
-    let copy = stage.world.path("copy.img");
+    let copy = fixture.world.path("copy.img");
     let mut copying = shell::command("cp", ["--sparse=always"]);
-    shell::run(copying.arg(stage.world.path("volume.img")).arg(&copy))?;
+    shell::run(copying.arg(fixture.world.path("volume.img")).arg(&copy))?;
     fs::remove_file(&letter)?;
-    let found = stage.mounted(&copy, |dir| Ok(fs::read(dir.join("letter"))?))?;
-    ensure!(found == b"precious", "the copy lacks what was durable when it was made");
+    let found = fixture.mounted(&copy, |dir| Ok(fs::read(dir.join("letter"))?))?;
+    ensure!(found == b"precious", "the copy lacks durable data");
     Ok(fs::remove_file(copy)?)
 }
 
-/// `cp` on XFS shares the extents of both files, as it does by default. What is mounted there is
-/// unmounted with the place.
-fn mount_reflinks(stage: &Stage<'_>) -> Result<()> {
-    stage.shell("truncate -s 1G xfs.img; mkfs.xfs -q xfs.img; mkdir xfs; mount xfs.img xfs")?;
-    let image = stage.images.join("xfs/volume.img");
-    shell::run(stage.world.lunfs(["format", "--size", "256M"]).arg(&image))?;
-    stage.mounted(&image, |dir| Ok(fs::write(dir.join("letter"), "kept")?))?;
-    stage.shell("cp --reflink=always xfs/volume.img xfs/copy.img")?;
-    for image in [image, stage.images.join("xfs/copy.img")] {
-        let found = stage.mounted(&image, |dir| Ok(fs::read(dir.join("letter"))?))?;
+/// `cp` on XFS shares extents by default. The XFS mount is removed when the world is dropped.
+fn mount_reflinks(fixture: &Fixture<'_>) -> Result<()> {
+    fixture.shell("truncate -s 1G xfs.img; mkfs.xfs -q xfs.img; mkdir xfs; mount xfs.img xfs")?;
+    let image = fixture.images.join("xfs/volume.img");
+    shell::run(fixture.world.lunfs(["format", "--size", "256M"]).arg(&image))?;
+    fixture.mounted(&image, |dir| Ok(fs::write(dir.join("letter"), "kept")?))?;
+    fixture.shell("cp --reflink=always xfs/volume.img xfs/copy.img")?;
+    for image in [image, fixture.images.join("xfs/copy.img")] {
+        let found = fixture.mounted(&image, |dir| Ok(fs::read(dir.join("letter"))?))?;
         ensure!(found == b"kept", "{} has lost a file", image.display());
     }
     Ok(())

@@ -2,25 +2,25 @@
 
 use anyhow::Result;
 
-use super::{Extent, Figure, world};
+use super::{Measurement, Params, world};
 use crate::shell;
 
 const SEEDS: u32 = 400;
 const SEEDS_OF_A_SLICE: u32 = 40;
-/// Seeds at a time.
+/// Seeds run in parallel.
 const JOBS: &str = "2";
 
-/// Runs `lunfs-sim`; it ends with an error at the first finding or differing trace, and where a
-/// counter that must not stay zero did.
-pub fn run(extent: &Extent) -> Result<Figure> {
+/// Runs `lunfs-sim`, which fails at the first finding or differing trace, or if a coverage counter
+/// stays zero.
+pub fn run(params: &Params) -> Result<Measurement> {
     let simulator = world::build("lunfs-sim", false)?;
-    let whole = if extent.is_slice { SEEDS_OF_A_SLICE } else { SEEDS };
-    let seeds = extent.rounds.unwrap_or(whole);
+    let whole = if params.is_slice { SEEDS_OF_A_SLICE } else { SEEDS };
+    let seeds = params.rounds.unwrap_or(whole);
     let mut swarm = shell::command(simulator, ["--twice", "--jobs", JOBS, "--seeds"]);
     shell::run(swarm.arg(seeds.to_string()))?;
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!("{seeds} seeds, each twice the same, 0 findings"),
         bound: "0 findings, 0 differing traces".into(),
-        is_kept: true,
+        passed: true,
     })
 }

@@ -1,8 +1,8 @@
-//! `stop`: a host that does not run but is not dead either (SIGSTOP, a hung machine).
+//! `stop`: a host that is frozen but not dead (SIGSTOP, a hung machine).
 //!
-//! On an image the survivor kills the stopped program through its pid, so that nothing it had
-//! in hand can land later. After SIGCONT it must be dead, its mount must say so, and the files it
-//! was writing must stay as they were at the takeover.
+//! On an image file the survivor kills the stopped process, so none of its pending writes can land
+//! later. After SIGCONT the host must be dead, its mount must return ENOTCONN, and its files must
+//! be unchanged since the takeover.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,23 +15,23 @@ use rustix::process::Signal;
 use super::kill_group::touch_everywhere;
 use super::ledger::{self, Content};
 use super::world::{Host, World};
-use super::{Extent, Figure, PATIENCE, beside_plan, wait_until};
+use super::{Measurement, Params, TIMEOUT, format_duration, wait_until};
 
 /// From the stop until the survivor has written everywhere.
 const TAKEOVER_PLANNED: Duration = Duration::from_secs(15);
 const STOPPED_FOR: Duration = Duration::from_secs(20);
-/// From then on.
+/// How long the files are watched after SIGCONT.
 const WATCHED_FOR: Duration = Duration::from_secs(5);
 
 /// Stops a host for 20 s while it writes.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("stop", extent.is_slice)?;
+pub fn run(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("stop", params.is_slice)?;
     world.format_image("1G")?;
     let mut a = world.mount("a")?;
     let b = world.mount("b")?;
     fs::create_dir(a.dir.join("writing"))?;
     let log = world.path("logs/writing.ledger");
-    let mut writer = world.writer(&a.dir.join("writing"), &log, extent.seed, "")?;
+    let mut writer = world.writer(&a.dir.join("writing"), &log, params.seed, "")?;
     wait_until("the first durable files", || Ok(log.exists() && ledger::count_done(&log)? >= 20))?;
 
     println!("stopping a in the middle of writing");
@@ -44,8 +44,8 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     std::thread::sleep(STOPPED_FOR.saturating_sub(stopped.elapsed()));
     a.signal_group(Signal::CONT);
     println!("a may run again");
-    must_be_dead(&mut a)?;
-    must_say_so(&a.dir)?;
+    wait_for_exit(&mut a)?;
+    ensure_disconnected(&a.dir)?;
     std::thread::sleep(WATCHED_FOR);
     let _ = writer.kill();
     writer.wait()?;
@@ -60,18 +60,18 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     world.unmount(b)?;
     world.check()?;
     world.done();
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!(
             "takeover after {}, {} files watched, {differences} changed afterwards",
-            beside_plan(takeover, TAKEOVER_PLANNED),
+            format_duration(takeover, TAKEOVER_PLANNED),
             then.len()
         ),
         bound: "taken over, 0 changed".into(),
-        is_kept: takeover < PATIENCE && differences == 0,
+        passed: takeover < TIMEOUT && differences == 0,
     })
 }
 
-fn must_be_dead(a: &mut Host) -> Result<()> {
+fn wait_for_exit(a: &mut Host) -> Result<()> {
     wait_until("the death of every process of a", || {
         a.reap();
         Ok(a.running().is_empty())
@@ -79,22 +79,22 @@ fn must_be_dead(a: &mut Host) -> Result<()> {
     .map(drop)
 }
 
-fn must_say_so(dir: &Path) -> Result<()> {
+fn ensure_disconnected(dir: &Path) -> Result<()> {
     match fs::read_dir(dir) {
-        Ok(_) => bail!("the mount of the dead host still answers"),
+        Ok(_) => bail!("the mount of the dead host still responds"),
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOTCONN.raw_os_error()) => {
-            println!("a's mount says ENOTCONN");
+            println!("a's mount returns ENOTCONN");
             Ok(())
         }
-        Err(error) => Err(error).context("the mount of the dead host must say ENOTCONN"),
+        Err(error) => Err(error).context("the mount of the dead host must return ENOTCONN"),
     }
 }
 
 fn contents(dir: &Path) -> Result<BTreeMap<PathBuf, Content>> {
     let mut all = BTreeMap::new();
     let mut waiting = vec![dir.to_path_buf()];
-    while let Some(place) = waiting.pop() {
-        for entry in fs::read_dir(&place)? {
+    while let Some(current) = waiting.pop() {
+        for entry in fs::read_dir(&current)? {
             let path = entry?.path();
             if path.is_dir() {
                 waiting.push(path);

@@ -1,4 +1,4 @@
-//! `posix`, `fsx` and `holetest`: the tests that other file systems are held against, on a mount.
+//! `posix`, `fsx` and `holetest`: standard file system test suites, run on a mount.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -6,11 +6,10 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::world::World;
-use super::{Extent, Figure};
+use super::{Measurement, Params};
 use crate::{shell, tools};
 
-/// Of the optional features of pjdfstest those that Linux has. Its users are any two that every
-/// system has.
+/// pjdfstest settings: the optional features that Linux has, and two users that exist everywhere.
 const POSIX: &str = r#"
 [features]
 posix_fallocate = {}
@@ -24,7 +23,7 @@ allow_remount = false
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
-/// What fsx does in each round, and on what: every kind of I/O must see what the others did.
+/// Name and operation weights of each fsx run. All kinds of I/O must be coherent.
 const FSX: &[(&str, &str)] = &[
     ("read and written", "mapread = 0.0\nmapwrite = 0.0"),
     ("mapped", "mapread = 5.0\nmapwrite = 5.0\ninvalidate = 1.0"),
@@ -36,9 +35,9 @@ const OPERATIONS: u64 = 100_000;
 const OPERATIONS_OF_SLICE: u64 = 2000;
 
 /// Runs pjdfstest.
-pub fn posix(extent: &Extent) -> Result<Figure> {
-    let program = tools::of_crate("pjdfstest")?;
-    let mut world = World::new("posix", extent.is_slice)?;
+pub fn posix(params: &Params) -> Result<Measurement> {
+    let program = tools::crate_binary("pjdfstest")?;
+    let mut world = World::new("posix", params.is_slice)?;
     world.format_image("1G")?;
     let host = world.mount("a")?;
     let settings = world.path("settings.toml");
@@ -47,24 +46,24 @@ pub fn posix(extent: &Extent) -> Result<Figure> {
     suite.arg(&settings).arg("--path").arg(&host.dir).env("NO_COLOR", "1");
     println!("$ {}", shell::line(&suite));
     let output = suite.output().context("cannot start pjdfstest")?;
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let failed = said.lines().skip_while(|line| !line.ends_with("FAILED"));
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let failed = text.lines().skip_while(|line| !line.ends_with("FAILED"));
     failed.for_each(|line| println!("{line}"));
-    let summary = said.lines().rev().find(|line| line.starts_with("Summary"));
-    let measured = summary.context("it says no summary")?.trim_start_matches("Summary: ").into();
+    let summary = text.lines().rev().find(|line| line.starts_with("Summary"));
+    let measured = summary.context("no summary")?.trim_start_matches("Summary: ").into();
     world.unmount(host)?;
     world.check()?;
     world.done();
-    Ok(Figure { measured, bound: "0 failed".into(), is_kept: output.status.success() })
+    Ok(Measurement { measured, bound: "0 failed".into(), passed: output.status.success() })
 }
 
-/// Runs fsx on a file that is read and written, on one that is mapped, too, and on one whose blocks
-/// a loop device reads and writes past the page cache.
-pub fn fsx(extent: &Extent) -> Result<Figure> {
-    let program = tools::of_crate("fsx")?;
-    let operations = if extent.is_slice { OPERATIONS_OF_SLICE } else { OPERATIONS };
-    let rounds = extent.rounds.unwrap_or(1);
-    let mut world = World::new("fsx", extent.is_slice)?;
+/// Runs fsx with reads and writes, with mappings as well, and with direct I/O through a loop
+/// device.
+pub fn fsx(params: &Params) -> Result<Measurement> {
+    let program = tools::crate_binary("fsx")?;
+    let operations = if params.is_slice { OPERATIONS_OF_SLICE } else { OPERATIONS };
+    let rounds = params.rounds.unwrap_or(1);
+    let mut world = World::new("fsx", params.is_slice)?;
     world.format_image("1G")?;
     let host = world.mount("a")?;
     let run = |what: &str, settings: &str, file: &Path, seed: u64| -> Result<()> {
@@ -76,7 +75,7 @@ pub fn fsx(extent: &Extent) -> Result<Figure> {
         shell::run(fsx.arg(file))
     };
     for round in 0..rounds {
-        let seed = extent.seed.wrapping_add(round.into()) & u64::from(u32::MAX);
+        let seed = params.seed.wrapping_add(round.into()) & u64::from(u32::MAX);
         for (what, weights) in FSX {
             let settings = format!("flen = 1048576\n[weights]\n{weights}\n{FSX_ALSO}");
             run(what, &settings, &host.dir.join(what.replace(' ', "-")), seed)?;
@@ -91,16 +90,16 @@ pub fn fsx(extent: &Extent) -> Result<Figure> {
     world.check()?;
     world.done();
     let files = u64::from(rounds) * (FSX.len() as u64 + 1);
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!("{} operations on {files} files", files * operations),
-        bound: "each read finds what was written last".into(),
-        is_kept: files > 0,
+        bound: "each read returns the latest data".into(),
+        passed: files > 0,
     })
 }
 
-/// Several processes fill the pages of a sparse file at once, each its own bytes of each page: some
-/// through shared mappings, some with `pwrite`. Another one writes every fourth page past the page
-/// cache. Prints how many pages lack anything.
+/// Several processes concurrently fill disjoint bytes of each page of a sparse file, through shared
+/// mappings or `pwrite`. Another writes every fourth page with direct I/O. Prints the number of
+/// wrong pages.
 const HOLETEST: &str = "
 import mmap, os, struct, sys
 PAGE, PAGES, WRITERS = 4096, 256, 6
@@ -151,30 +150,30 @@ with open(path, 'rb') as file:
 ";
 
 /// Runs holetest in a few files, one after the other.
-pub fn holetest(extent: &Extent) -> Result<Figure> {
-    let rounds = extent.rounds.unwrap_or(if extent.is_slice { 3 } else { 20 });
-    let mut world = World::new("holetest", extent.is_slice)?;
+pub fn holetest(params: &Params) -> Result<Measurement> {
+    let rounds = params.rounds.unwrap_or(if params.is_slice { 3 } else { 20 });
+    let mut world = World::new("holetest", params.is_slice)?;
     world.format_image("1G")?;
     let host = world.mount("a")?;
-    let mut lacking = 0;
+    let mut bad_pages = 0;
     for round in 0..rounds {
         let mut test = shell::command("python3", ["-c", HOLETEST]);
-        let said = shell::output(test.arg(host.dir.join(format!("sparse-{round}"))))?;
-        lacking += said.trim().parse::<u64>().context("holetest says no number")?;
+        let text = shell::output(test.arg(host.dir.join(format!("sparse-{round}"))))?;
+        bad_pages += text.trim().parse::<u64>().context("holetest printed no number")?;
     }
     world.unmount(host)?;
     world.check()?;
-    if lacking == 0 {
+    if bad_pages == 0 {
         world.done();
     }
-    Ok(Figure {
-        measured: format!("{lacking} pages of {rounds} files lack bytes"),
+    Ok(Measurement {
+        measured: format!("{bad_pages} pages of {rounds} files lack bytes"),
         bound: "0".into(),
-        is_kept: lacking == 0 && rounds > 0,
+        passed: bad_pages == 0 && rounds > 0,
     })
 }
 
-/// Gone with its last user.
+/// A loop device, detached on drop.
 struct LoopDevice(String);
 
 impl LoopDevice {

@@ -1,4 +1,4 @@
-//! `tools`: what rsync, tar and git put on a volume is what they find there on another host.
+//! `tools`: files written by rsync, tar and git read back the same on another host.
 
 use std::path::Path;
 
@@ -7,13 +7,13 @@ use anyhow::Result;
 use super::compare::compare;
 use super::copy_tree::{make_source, small_trees};
 use super::world::World;
-use super::{Extent, Figure};
+use super::{Measurement, Params};
 use crate::{shell, tools};
 
-/// Copies a tree by rsync and by tar through A, makes a repository there, looks through B.
-pub fn run(extent: &Extent) -> Result<Figure> {
+/// Copies a tree with rsync and tar and creates a repository on A, then verifies them on B.
+pub fn run(params: &Params) -> Result<Measurement> {
     println!("{}", tools::install()?);
-    let mut world = World::new("tools", extent.is_slice)?;
+    let mut world = World::new("tools", params.is_slice)?;
     let source = world.path("source");
     make_source(&source, &small_trees())?;
     world.format_image("2G")?;
@@ -21,7 +21,7 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     let b = world.mount("b")?;
 
     let with_slash = format!("{}/", source.display());
-    // Without the window rsync takes times of one second for the same.
+    // Without `--modify-window=-1`, rsync ignores sub-second differences.
     let rsync = ["-aHAX", "--sparse", "--numeric-ids", "--modify-window=-1"];
     shell::run(shell::command("rsync", rsync).arg(&with_slash).arg(a.dir.join("rsync")))?;
     let archive = b.dir.join("source.tar");
@@ -34,7 +34,7 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     for copy in ["rsync", "tar"] {
         println!("{copy}, seen by b:");
         let comparison = compare(&source, &b.dir.join(copy))?;
-        comparison.tell();
+        comparison.print();
         differences += comparison.differences.len();
     }
     git(&a.dir, &b.dir)?;
@@ -42,10 +42,10 @@ pub fn run(extent: &Extent) -> Result<Figure> {
     world.unmount(b)?;
     world.check()?;
     world.done();
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!("{differences} differences after rsync and tar; git fsck is clean"),
         bound: "0 differences".into(),
-        is_kept: differences == 0,
+        passed: differences == 0,
     })
 }
 

@@ -1,8 +1,8 @@
-//! A place for one scenario: built binaries, an image or loop device, hosts, and a clean end.
+//! The environment of one scenario: binaries, an image or loop device, hosts, and their cleanup.
 //!
-//! Everything lies under `target/prove/<scenario>`. A scenario that failed leaves its logs and
-//! image there; the next run of the same scenario clears them, with processes and mounts that an
-//! interrupted run left behind.
+//! All files are under `target/prove/<scenario>`. A failed scenario leaves its logs and image
+//! there. The next run removes them, along with any processes and mounts left by an interrupted
+//! run.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
@@ -16,10 +16,10 @@ use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::{root, shell};
 
-/// The place and everything started in it.
+/// A scenario's directory and everything started in it.
 pub struct World {
     dir: PathBuf,
     binary: PathBuf,
@@ -28,7 +28,7 @@ pub struct World {
     is_done: bool,
 }
 
-/// One host: a mount whose processes are one group.
+/// One host: a mount whose processes form a process group.
 pub struct Host {
     /// Its name on the volume.
     pub name: String,
@@ -40,7 +40,7 @@ pub struct Host {
 }
 
 impl World {
-    /// Builds `lunfs` and makes an empty place for `scenario`.
+    /// Builds `lunfs` and creates an empty directory for `scenario`.
     pub fn new(scenario: &str, is_slice: bool) -> Result<World> {
         let binary = build("lunfs", is_slice)?;
         let dir = root().join("target/prove").join(scenario);
@@ -50,7 +50,7 @@ impl World {
         Ok(World { dir, binary, source, loop_device: None, is_done: false })
     }
 
-    /// A path in this place.
+    /// A path in the scenario's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
@@ -74,12 +74,12 @@ impl World {
         shell::run(self.lunfs(["format", "--label", "prove"]).arg(source))
     }
 
-    /// The binary with some arguments.
+    /// A `lunfs` command.
     pub fn lunfs<const N: usize>(&self, arguments: [&str; N]) -> Command {
         shell::command(&self.binary, arguments)
     }
 
-    /// What `lunfs` prints as JSON.
+    /// Runs `lunfs` with `--json` and parses its output.
     pub fn json<const N: usize>(&self, arguments: [&str; N], of: &Path) -> Result<Value> {
         let text = shell::output(self.lunfs(arguments).arg(of).arg("--json"))?;
         serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
@@ -90,10 +90,10 @@ impl World {
         let started = Instant::now();
         let mut host = self.begin_mount(name)?;
         let line = first_line(&mut host.leader)?;
-        if !line.starts_with("mounted") || started.elapsed() > PATIENCE {
-            let said = fs::read_to_string(host.log.with_extension("stderr")).unwrap_or_default();
+        if !line.starts_with("mounted") || started.elapsed() > TIMEOUT {
+            let text = fs::read_to_string(host.log.with_extension("stderr")).unwrap_or_default();
             host.kill_group();
-            bail!("{name} did not mount: {line} {said}");
+            bail!("{name} did not mount: {line} {text}");
         }
         Ok(host)
     }
@@ -103,7 +103,7 @@ impl World {
         let dir = self.path(&format!("mnt-{name}"));
         fs::create_dir_all(&dir)?;
         let log = self.path(&format!("logs/{name}-{}.jsonl", unique()));
-        let said = fs::File::create(log.with_extension("stderr"))?;
+        let text = fs::File::create(log.with_extension("stderr"))?;
         let leader = self
             .lunfs(["mount", "--foreground", "--host", name, "--log"])
             .arg(&log)
@@ -111,10 +111,10 @@ impl World {
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(said)
+            .stderr(text)
             .spawn()
             .context("cannot start lunfs mount")?;
-        self.note_group(leader.id())?;
+        self.register_group(leader.id())?;
         Ok(Host { name: name.into(), dir, log, leader })
     }
 
@@ -135,16 +135,16 @@ impl World {
 
     /// Checks the volume; it must be clean.
     pub fn check(&self) -> Result<()> {
-        let said =
+        let text =
             shell::output(self.lunfs(["check", "--offline"]).arg(&self.source)).context("check")?;
-        println!("check: {}", said.trim().lines().last().unwrap_or("clean"));
+        println!("check: {}", text.trim().lines().last().unwrap_or("clean"));
         Ok(())
     }
 
-    /// Starts the writer on a directory; it logs to a file outside of the volume. The names of
-    /// its files begin with `prefix`, by which several can share the directory.
+    /// Starts a writer in `dir`, with its ledger outside the volume. Writers with different file
+    /// name prefixes can share a directory.
     pub fn writer(&self, dir: &Path, log: &Path, seed: u64, prefix: &str) -> Result<Child> {
-        // Not by its path: a build may have replaced the file since we were started.
+        // Not by path: a build may have replaced this binary since it started.
         let writer = shell::command("/proc/self/exe", ["prove-writer", "--seed"])
             .arg(seed.to_string())
             .args(["--prefix", prefix])
@@ -155,12 +155,12 @@ impl World {
         Ok(writer)
     }
 
-    /// Ends the scenario well: nothing is kept.
+    /// Ends a successful scenario and removes its files.
     pub fn done(mut self) {
         self.is_done = true;
     }
 
-    fn note_group(&self, pid: u32) -> Result<()> {
+    fn register_group(&self, pid: u32) -> Result<()> {
         let mut list = fs::File::options().create(true).append(true).open(self.path("groups"))?;
         writeln!(list, "{pid}")?;
         Ok(())
@@ -169,7 +169,7 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        end_groups(&self.dir);
+        kill_groups(&self.dir);
         unmount_below(&self.dir);
         if let Some(device) = &self.loop_device {
             let _ = shell::output(shell::command("losetup", ["--detach"]).arg(device));
@@ -177,13 +177,13 @@ impl Drop for World {
         if self.is_done {
             let _ = fs::remove_dir_all(&self.dir);
         } else {
-            println!("kept for reading: {}", self.dir.display());
+            println!("kept for inspection: {}", self.dir.display());
         }
     }
 }
 
 impl Host {
-    /// Kills the machine: every process of this host at once. Returns the moment before.
+    /// Kills all processes of this host at once. Returns the time just before the kill.
     pub fn kill_group(&mut self) -> Instant {
         let at = Instant::now();
         self.signal_group(Signal::KILL);
@@ -191,8 +191,8 @@ impl Host {
         at
     }
 
-    /// Makes a program that is about to start one of this host's: it dies with it.
-    pub fn takes_in(&self, command: &mut Command) {
+    /// Makes `command` start in this host's process group, so that it dies with the host.
+    pub fn add_to_group(&self, command: &mut Command) {
         command.process_group(self.group().as_raw_nonzero().get());
     }
 
@@ -212,7 +212,7 @@ impl Host {
         Pid::from_raw(i32::try_from(pid).ok()?)
     }
 
-    /// Its parent: what was typed.
+    /// The daemon's parent: the `lunfs mount` process.
     pub fn parent(&self) -> Pid {
         Pid::from_child(&self.leader)
     }
@@ -228,7 +228,7 @@ impl Host {
         let _ = self.leader.try_wait();
     }
 
-    /// The objects of this host's log so far.
+    /// The parsed lines of this host's log.
     pub fn log_lines(&self) -> Result<Vec<Value>> {
         let text = fs::read_to_string(&self.log)?;
         Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
@@ -239,12 +239,12 @@ impl Host {
     }
 }
 
-/// Builds a program and returns its path. A slice of a scenario with real mounts runs what tests
-/// have built already, all else what ships.
+/// Builds a program and returns its path. Slices reuse the debug build of the tests; full runs use
+/// the release build.
 pub fn build(program: &str, is_slice: bool) -> Result<PathBuf> {
     let (profile, folder) = if is_slice { ("dev", "debug") } else { ("release", "release") };
-    // As one of the workspace: alone, it has other features of the same dependencies than the
-    // tests, and cargo compiles the core again for it.
+    // Without `--workspace`, dependency features would differ from those of the test build and
+    // cargo would recompile the core.
     let build = ["build", "--quiet", "--workspace", "--profile", profile, "--bin", program];
     shell::run(&mut shell::cargo(build))?;
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or(root().join("target"), Into::into);
@@ -275,12 +275,12 @@ fn first_line(child: &mut Child) -> Result<String> {
     let mut reader = BufReader::new(stdout);
     let mut line = String::new();
     reader.read_line(&mut line)?;
-    // The rest is read and dropped, or a full pipe would stop the host.
+    // Drain the rest, or a full pipe would block the host.
     std::thread::spawn(move || std::io::copy(&mut reader, &mut std::io::sink()));
     Ok(line.trim().to_owned())
 }
 
-/// A number that no other log of this run has.
+/// A unique suffix for log names.
 fn unique() -> u128 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -289,7 +289,7 @@ fn unique() -> u128 {
 
 fn clear(dir: &Path) -> Result<()> {
     if dir.exists() {
-        end_groups(dir);
+        kill_groups(dir);
         unmount_below(dir);
         detach_loops(dir);
         fs::remove_dir_all(dir).with_context(|| format!("cannot clear {}", dir.display()))?;
@@ -297,18 +297,18 @@ fn clear(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Kills the groups noted in `dir`, but only where a process of the group still names `dir`:
-/// numbers are used again.
-fn end_groups(dir: &Path) {
-    let place = dir.to_string_lossy();
-    let names_us = |pid: &u32| {
+/// Kills the process groups recorded in `dir`. Pids are reused, so a group is killed only if one of
+/// its command lines still mentions `dir`.
+fn kill_groups(dir: &Path) {
+    let dir_name = dir.to_string_lossy();
+    let mentions_dir = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&command).contains(&*place)
+        String::from_utf8_lossy(&command).contains(&*dir_name)
     };
     let noted = fs::read_to_string(dir.join("groups")).unwrap_or_default();
     for group in noted.lines().filter_map(|line| line.parse::<u32>().ok()) {
         let pid = i32::try_from(group).ok().and_then(Pid::from_raw);
-        if let (true, Some(pid)) = (members(group).iter().any(names_us), pid) {
+        if let (true, Some(pid)) = (members(group).iter().any(mentions_dir), pid) {
             let _ = rustix::process::kill_process_group(pid, Signal::KILL);
         }
     }

@@ -1,7 +1,7 @@
-//! A program that writes until it is stopped, and logs what it was told is durable.
+//! A process that writes until it is killed and logs every durable operation.
 //!
-//! It creates, appends, replaces by rename and unlinks files in a few directories, so that a kill
-//! at any moment meets data, names, allocation and freed blocks.
+//! It creates, appends to, replaces and unlinks files in a few directories, so that a kill can
+//! interrupt data writes, directory updates, allocation and freeing.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -14,35 +14,35 @@ use clap::Args;
 use super::ledger::{Content, Ledger};
 use crate::Ending;
 
-/// Files kept; the oldest goes when there are more.
+/// At this many files the oldest is unlinked.
 const FILES_MAX: usize = 80;
 const DIRECTORIES: u64 = 4;
 
-/// Where to write and where to log.
+/// Options of the writer.
 #[derive(Args)]
 pub struct Options {
     /// Directory to write below
     dir: PathBuf,
     /// Log, outside of the volume
     log: PathBuf,
-    /// Start of the random choices
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How the names of its files begin
+    /// Prefix of the file names
     #[arg(long, default_value = "")]
     prefix: String,
 }
 
-/// What a writer says of a file that is not what it wrote.
+/// Part of the writer's error message for a data mismatch.
 pub const DIFFERS: &str = "differs from what was written";
 
-/// Writes until an operation fails or somebody kills it.
+/// Writes until an operation fails or the process is killed.
 pub fn run(options: &Options) -> Result<Ending> {
     let mut writer = Writer {
         dir: options.dir.clone(),
         prefix: options.prefix.clone(),
         ledger: Ledger::append(&options.log)?,
-        chance: Chance(options.seed | 1),
+        rng: Rng(options.seed | 1),
         files: VecDeque::new(),
         count: 0,
     };
@@ -54,17 +54,17 @@ pub fn run(options: &Options) -> Result<Ending> {
     }
 }
 
-/// A random start that differs from run to run.
-pub fn seed_of_now() -> u64 {
+/// A seed that differs between runs.
+pub fn seed_from_clock() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(1, |since| since.as_secs() % 1_000_000)
 }
 
-/// Random numbers that a seed repeats (xorshift).
-pub struct Chance(pub u64);
+/// A deterministic RNG (xorshift).
+pub struct Rng(pub u64);
 
-impl Chance {
+impl Rng {
     /// The next number below `limit`.
     pub fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
@@ -73,7 +73,7 @@ impl Chance {
         (self.0 >> 11) % limit
     }
 
-    /// Bytes that no other call gave.
+    /// `len` random bytes.
     pub fn bytes(&mut self, len: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < len {
@@ -88,7 +88,7 @@ struct Writer {
     dir: PathBuf,
     prefix: String,
     ledger: Ledger,
-    chance: Chance,
+    rng: Rng,
     /// Files that are durable, oldest first, with their content.
     files: VecDeque<(String, Vec<u8>)>,
     count: u64,
@@ -99,7 +99,7 @@ impl Writer {
         if self.files.len() >= FILES_MAX {
             return self.unlink();
         }
-        match self.chance.below(11) {
+        match self.rng.below(11) {
             10 if !self.files.is_empty() => self.read(),
             5..=6 if !self.files.is_empty() => self.append(),
             7..=8 if !self.files.is_empty() => self.replace(),
@@ -110,7 +110,7 @@ impl Writer {
 
     fn create(&mut self) -> Result<()> {
         self.count += 1;
-        let (prefix, directory) = (&self.prefix, self.chance.below(DIRECTORIES));
+        let (prefix, directory) = (&self.prefix, self.rng.below(DIRECTORIES));
         let name = format!("d{directory}/{prefix}f{}", self.count);
         let bytes = self.some_bytes();
         let path = self.dir.join(&name);
@@ -151,7 +151,7 @@ impl Writer {
         fs::remove_file(self.dir.join(&name)).with_context(|| format!("unlink {name}"))
     }
 
-    /// Reads a file back: nobody else changes it.
+    /// Reads a file back and verifies it. No other process modifies it.
     fn read(&mut self) -> Result<()> {
         let (name, bytes) = self.pick();
         let path = self.dir.join(&name);
@@ -164,27 +164,27 @@ impl Writer {
         Ok(())
     }
 
-    /// Takes a random file out of the list; it comes back as the youngest.
+    /// Removes a random file from the list; the caller appends it again.
     fn pick(&mut self) -> (String, Vec<u8>) {
-        let index = self.chance.below(self.files.len() as u64);
+        let index = self.rng.below(self.files.len() as u64);
         let index = usize::try_from(index).unwrap_or_default();
         self.files.remove(index).expect("the index is below the length")
     }
 
     fn some_bytes(&mut self) -> Vec<u8> {
-        let limit = match self.chance.below(10) {
+        let limit = match self.rng.below(10) {
             0..=3 => 3_000,
             4..=7 => 40_000,
             8 => 300_000,
             _ => 1_000_000,
         };
-        let len = 1 + self.chance.below(limit);
-        self.chance.bytes(len)
+        let len = 1 + self.rng.below(limit);
+        self.rng.bytes(len)
     }
 }
 
-fn write_durably(path: &Path, bytes: &[u8], how: &fs::OpenOptions) -> Result<()> {
-    let mut file = how.open(path).with_context(|| format!("open {}", path.display()))?;
+fn write_durably(path: &Path, bytes: &[u8], options: &fs::OpenOptions) -> Result<()> {
+    let mut file = options.open(path).with_context(|| format!("open {}", path.display()))?;
     file.write_all(bytes).with_context(|| format!("write {}", path.display()))?;
     file.sync_all().with_context(|| format!("fsync {}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! The test programs of the workspace: cargo builds them, and several run at a time.
+//! Builds the workspace's test binaries and runs them in parallel.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::jobs::{self, Job};
 use crate::shell;
 
-/// These begin first: at the end of a run there would be nothing left to do beside them.
+/// Started first, so that they do not end up running alone.
 const LONGEST: &[&str] = &["lunfs-core all", "lunfs images", "lunfs-core lunfs_core"];
 
 /// Tests counted over all programs.
@@ -34,7 +34,7 @@ pub fn build() -> Result<Vec<Job>> {
     Ok(programs)
 }
 
-/// The test program that a message of cargo is about.
+/// The test binary that a cargo JSON message announces, if any.
 fn program(message: &str) -> Option<Job> {
     let artifact: Value = serde_json::from_str(message).ok()?;
     if artifact["profile"]["test"] != true {
@@ -47,7 +47,7 @@ fn program(message: &str) -> Option<Job> {
     Some(Job { name, program, arguments: Vec::new(), dir })
 }
 
-/// Runs all tests and prints what failed.
+/// Runs all tests and prints the failures.
 pub fn run() -> Result<String> {
     let mut count = Count::default();
     let done = jobs::run(&build()?, |done| {
@@ -70,7 +70,7 @@ pub fn run() -> Result<String> {
 }
 
 impl Count {
-    /// Adds what a line says that is like one of
+    /// Parses lines such as
     /// `test result: ok. 3 passed; 0 failed; 1 ignored; ...` and
     /// `test a::b has been running for over 60 seconds`.
     fn add(&mut self, line: &str) {

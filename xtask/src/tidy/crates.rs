@@ -1,11 +1,10 @@
-//! Rules between crates: who may depend on whom, and that all share the workspace's lints.
+//! Rules for manifests: allowed dependencies between crates, and shared workspace lints.
 
 use super::{File, Finding};
 
-/// Which crates of the workspace each crate may name: `format <- core <- {host <- lunfs, model,
-/// doors <- {sim, fuzz}}`. The tests of the core use the doors; that nothing else of it does is
-/// seen by cargo, which refuses circles.
-const DIRECTION: &[(&str, &[&str])] = &[
+/// The workspace crates that each crate may depend on. The core may use the testkit only in tests;
+/// cargo enforces that by rejecting cycles.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-format", &[]),
     ("lunfs-core", &["lunfs-format", "lunfs-testkit"]),
     ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
@@ -16,7 +15,7 @@ const DIRECTION: &[(&str, &[&str])] = &[
     ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-host"]),
 ];
 
-/// A workspace of its own: what it builds are a dozen programs of one line each.
+/// A separate workspace that contains only one-line fuzz binaries.
 const OWN_WORKSPACE: &str = "fuzz/Cargo.toml";
 
 /// Finds manifests that break a rule.
@@ -28,7 +27,8 @@ pub fn check(files: &[File]) -> Vec<Finding> {
             findings.push(file.finding(1, "does not use the lints of the workspace"));
         }
         let Some(name) = package(file) else { continue };
-        let Some((_, allowed)) = DIRECTION.iter().find(|(package, _)| *package == name) else {
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(package, _)| *package == name)
+        else {
             continue;
         };
         for (number, line) in file.lines() {
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_core_must_not_know_the_host() {
+    fn the_core_must_not_depend_on_the_host() {
         let text = "[package]\nname = \"lunfs-core\"\n[dependencies]\nlunfs-format.workspace = \
                     true\nlunfs-host.workspace = true\n[lints]\nworkspace = true\n";
         let file = File { path: "crates/lunfs-core/Cargo.toml".into(), text: text.into() };

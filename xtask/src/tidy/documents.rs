@@ -1,5 +1,5 @@
-//! Rules for documents: links lead somewhere, README's map names every document, and the tests and
-//! functions that the protocol names exist.
+//! Rules for documents: links resolve, the README lists every document, and the tests and functions
+//! named in the protocol exist.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -8,9 +8,9 @@ use super::{File, Finding, events};
 use crate::root;
 
 /// Documents whose names of tests and functions are checked.
-const NAMING: &[&str] = &["docs/protocol.md"];
+const NAME_CHECKED: &[&str] = &["docs/protocol.md"];
 
-/// Finds broken links, documents that nobody is led to, and names of code that is gone.
+/// Finds broken links, unlisted documents and references to removed code.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in files.iter().filter(|file| file.is_document()) {
@@ -53,35 +53,35 @@ fn without_code(line: &str) -> String {
 
 fn broken(file: &File, target: &str, files: &[File]) -> Option<String> {
     let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
-    let place = resolved(&file.path, path);
-    if !path.is_empty() && !root().join(&place).exists() {
+    let destination = resolved(&file.path, path);
+    if !path.is_empty() && !root().join(&destination).exists() {
         return Some(format!("link to {target}: no such file"));
     }
-    let place = place.to_string_lossy();
-    let document = files.iter().find(|other| other.path == place)?;
+    let destination = destination.to_string_lossy();
+    let document = files.iter().find(|other| other.path == destination)?;
     if anchor.is_empty() || !document.is_document() || has_heading(document, anchor) {
         return None;
     }
     Some(format!("link to {target}: no such heading"))
 }
 
-/// Where a link in `from` leads, relative to the root.
+/// Resolves a link in the document `from` to a path relative to the root.
 fn resolved(from: &str, link: &str) -> PathBuf {
     if link.is_empty() {
         return from.into();
     }
     let start = Path::new(from).parent().unwrap_or(Path::new(""));
-    let mut place = PathBuf::new();
+    let mut destination = PathBuf::new();
     for part in start.join(link).components() {
         match part {
             Component::ParentDir => {
-                place.pop();
+                destination.pop();
             }
             Component::CurDir => {}
-            other => place.push(other),
+            other => destination.push(other),
         }
     }
-    place
+    destination
 }
 
 fn has_heading(document: &File, anchor: &str) -> bool {
@@ -101,33 +101,34 @@ fn slug(heading: &str) -> String {
         .collect()
 }
 
-/// Documents in docs/ that README's map does not name.
+/// Documents in docs/ that the README does not link to.
 fn unlisted(files: &[File]) -> Vec<Finding> {
     let Some(readme) = files.iter().find(|file| file.path == "README.md") else {
         return vec![Finding { path: "README.md".into(), line: 1, what: "is missing".into() }];
     };
     let map: Vec<PathBuf> =
         links(readme).iter().map(|(_, target)| resolved(&readme.path, target)).collect();
-    let is_listed = |path: &str| map.iter().any(|place| Path::new(path).starts_with(place));
+    let is_listed =
+        |path: &str| map.iter().any(|destination| Path::new(path).starts_with(destination));
     files
         .iter()
         .filter(|file| file.is_document() && file.path.starts_with("docs/"))
         .filter(|file| !is_listed(&file.path))
-        .map(|file| file.finding(1, "is not in README's map of documents"))
+        .map(|file| file.finding(1, "is not linked from the README"))
         .collect()
 }
 
-/// Names in code style that no source in `crates` defines: a test that was renamed would leave a
-/// rule that only seems to be tested.
+/// Identifiers in code spans that no source in `crates` defines. A renamed test would otherwise
+/// leave a rule that only appears to be tested.
 fn unknown_names(files: &[File]) -> Vec<Finding> {
     let mut defined: BTreeSet<&str> = files
         .iter()
         .filter(|file| file.is_rust() && file.path.starts_with("crates/"))
         .flat_map(|file| file.lines().filter_map(|(_, line)| defined_in(line)))
         .collect();
-    defined.extend(events::told(files).keys());
+    defined.extend(events::emitted(files).keys());
     let mut findings = Vec::new();
-    for file in files.iter().filter(|file| NAMING.contains(&file.path.as_str())) {
+    for file in files.iter().filter(|file| NAME_CHECKED.contains(&file.path.as_str())) {
         for (number, name) in names(file) {
             if !defined.contains(name) {
                 let what =
@@ -139,12 +140,12 @@ fn unknown_names(files: &[File]) -> Vec<Finding> {
     findings
 }
 
-/// Words with an underscore in code style, with their lines.
+/// The `snake_case` code spans of a document, with line numbers.
 fn names(file: &File) -> Vec<(usize, &str)> {
     let spans = |line| str::split(line, '`').skip(1).step_by(2);
     file.lines()
         .flat_map(|(number, line)| spans(line).map(move |span| (number, span)))
-        .filter(|(_, span)| span.contains('_') && span.chars().all(is_of_name))
+        .filter(|(_, span)| span.contains('_') && span.chars().all(is_snake_case))
         .collect()
 }
 
@@ -152,15 +153,15 @@ fn names(file: &File) -> Vec<(usize, &str)> {
 fn defined_in(line: &str) -> Option<&str> {
     let line = line.trim_start();
     if let Some((_, rest)) = line.split_once("fn ") {
-        return rest.split(|c| !is_of_name(c)).next();
+        return rest.split(|c| !is_snake_case(c)).next();
     }
     let line = line.strip_prefix("pub ").unwrap_or(line);
     let line = line.strip_prefix("mod ").unwrap_or(line);
-    let name = line.split(|c| !is_of_name(c)).next()?;
+    let name = line.split(|c| !is_snake_case(c)).next()?;
     line[name.len()..].starts_with([':', ',', ';']).then_some(name)
 }
 
-fn is_of_name(c: char) -> bool {
+fn is_snake_case(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'
 }
 

@@ -1,6 +1,6 @@
-//! Rules for the events of the log: names in one spelling, and docs/operating.md lists them all.
+//! Rules for log events: names are in snake case and listed in docs/operating.md.
 //!
-//! An operator greps for these names. One that was renamed, or that no document names, is lost.
+//! Operators grep for these names, so none may be renamed silently or left undocumented.
 
 use std::collections::BTreeMap;
 
@@ -9,46 +9,46 @@ use super::{File, Finding};
 /// The document that lists the events, and the heading above its table.
 const LIST: &str = "docs/operating.md";
 const HEADING: &str = "## Events of the log";
-/// How an event begins in the source.
-const MARK: &str = "event = \"";
+/// The text that precedes an event name in the source.
+const EVENT_PREFIX: &str = "event = \"";
 
-/// Finds events in another spelling, and differences between the sources and the list.
+/// Finds misspelt events and differences between the sources and the list.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let Some(list) = files.iter().find(|file| file.path == LIST) else {
         return vec![Finding { path: LIST.into(), line: 1, what: "is missing".into() }];
     };
-    let (told, listed) = (told(files), listed(list));
+    let (emitted, listed) = (emitted(files), listed(list));
     let mut findings = Vec::new();
-    for (name, (file, line)) in &told {
-        if !name.chars().all(is_of_name) {
+    for (name, (file, line)) in &emitted {
+        if !name.chars().all(is_snake_case) {
             findings.push(file.finding(*line, format!("event `{name}` is not in snake_case")));
         } else if !listed.contains_key(name) {
             let what = format!("event `{name}` is not listed under {HEADING:?} in {LIST}");
             findings.push(file.finding(*line, what));
         }
     }
-    let gone = listed.iter().filter(|(name, _)| !told.contains_key(*name));
+    let gone = listed.iter().filter(|(name, _)| !emitted.contains_key(*name));
     findings.extend(gone.map(|(name, line)| {
-        list.finding(*line, format!("event `{name}` is told by no source in crates/"))
+        list.finding(*line, format!("event `{name}` is never emitted in crates/"))
     }));
     findings
 }
 
-/// The events that the sources tell, each with the place where it is told first.
-pub fn told(files: &[File]) -> BTreeMap<&str, (&File, usize)> {
-    let mut told = BTreeMap::new();
+/// The events that the sources emit, each with its first location.
+pub fn emitted(files: &[File]) -> BTreeMap<&str, (&File, usize)> {
+    let mut emitted = BTreeMap::new();
     for file in files.iter().filter(|file| file.is_rust() && file.path.starts_with("crates/")) {
         for (number, line) in file.lines() {
-            for part in line.split(MARK).skip(1) {
+            for part in line.split(EVENT_PREFIX).skip(1) {
                 let name = part.split('"').next().unwrap_or(part);
-                told.entry(name).or_insert((file, number));
+                emitted.entry(name).or_insert((file, number));
             }
         }
     }
-    told
+    emitted
 }
 
-/// The names in code style in the first cells of the list, with their lines.
+/// The code spans in the first column of the list, with line numbers.
 fn listed(list: &File) -> BTreeMap<&str, usize> {
     list.lines()
         .skip_while(|(_, line)| *line != HEADING)
@@ -59,7 +59,7 @@ fn listed(list: &File) -> BTreeMap<&str, usize> {
         .collect()
 }
 
-fn is_of_name(c: char) -> bool {
+fn is_snake_case(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'
 }
 
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_complete_is_well() {
+    fn a_complete_list_passes() {
         let source = "warn!(event = \"claim\", 1);\ninfo!(\n    event = \"last_word\",\n)\n";
         let list = "| event | means |\n|---|---|\n| `claim`, `last_word` | `not_here` |\n";
         assert_eq!(findings(list, source), [""; 0]);
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn an_event_that_is_gone_is_found() {
         let found = findings("| `claim` | means |\n", "");
-        assert_eq!(found, ["docs/operating.md:7: event `claim` is told by no source in crates/"]);
+        assert_eq!(found, ["docs/operating.md:7: event `claim` is never emitted in crates/"]);
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! The rules of CONTRIBUTING.md that no other tool checks.
 //!
-//! Each rule is a function from the files of the workspace to findings. A finding names file and
-//! line; an exception is written beside the rule, with its reason, and goes when it is not needed.
+//! Each rule maps the files of the workspace to findings. Exceptions are listed next to their rule,
+//! with a reason, and removed when no longer needed.
 
 mod crates;
 mod documents;
 mod events;
 mod layers;
 mod sources;
+mod terms;
 
 use std::fmt;
 
@@ -41,7 +42,7 @@ impl File {
     }
 }
 
-/// A place that breaks a rule.
+/// A rule violation.
 struct Finding {
     path: String,
     line: usize,
@@ -54,13 +55,14 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Checks the whole workspace and prints what it found.
+/// Checks the whole workspace and prints the findings.
 pub fn run() -> Result<Ending> {
     let files = files()?;
     let mut findings = sources::check(&files);
     findings.extend(sources::stale_exceptions(&files));
     findings.extend(documents::check(&files));
     findings.extend(events::check(&files));
+    findings.extend(terms::check(&files));
     findings.extend(crates::check(&files));
     findings.extend(layers::check(&files));
     for finding in &findings {
@@ -89,7 +91,7 @@ pub fn tracked() -> Result<Vec<String>> {
         list.split('\0').filter(|path| !path.is_empty()).map(str::to_owned).collect();
     paths.sort();
     paths.dedup();
-    // What git still lists but somebody has just deleted is no file of ours.
+    // git still lists files that were deleted from the work tree.
     paths.retain(|path| root().join(path).is_file());
     Ok(paths)
 }

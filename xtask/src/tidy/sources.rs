@@ -7,15 +7,15 @@ const COLUMNS_MAX: usize = 100;
 
 /// Files that may be longer than `LINES_MAX`: path, lines, reason.
 const LONG_FILES: &[(&str, usize, &str)] =
-    &[("crates/lunfs-core/src/tree/tests.rs", 950, "tests with their own walker")];
+    &[("crates/lunfs-core/src/tree/tests.rs", 950, "tests with their own checker")];
 
-/// Words that say nothing in the name of a type or module.
-const EMPTY_NAMES: &[&str] = &["Manager", "Helper", "Util", "Utils", "Handler", "Info", "Data"];
+/// Meaningless suffixes of type names.
+const VAGUE_SUFFIXES: &[&str] = &["Manager", "Helper", "Util", "Utils", "Handler", "Info", "Data"];
 
-/// Modules that collect what has no place.
-const EMPTY_MODULES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc"];
+/// Names of catch-all modules.
+const VAGUE_MODULES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc"];
 
-/// Finds what breaks a rule in any source file.
+/// Checks all source files.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in files.iter().filter(|file| file.is_rust()) {
@@ -27,15 +27,15 @@ pub fn check(files: &[File]) -> Vec<Finding> {
                 drawing = !drawing && line.trim_end().ends_with("text");
             }
             let ascii_only = !drawing || !is_comment(line);
-            let complaints = [
+            let violations = [
                 wide(line),
                 characters(line, ascii_only),
                 open_work(line),
-                empty_name(line),
-                empty_verb(line),
+                vague_name(line),
+                vague_verb(line),
             ];
-            let complaints = complaints.into_iter().flatten();
-            findings.extend(complaints.map(|what| file.finding(number, what)));
+            let violations = violations.into_iter().flatten();
+            findings.extend(violations.map(|what| file.finding(number, what)));
         }
     }
     findings
@@ -50,7 +50,7 @@ fn long_file(file: &File, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Finds exceptions that no file needs; `files` are all there are.
+/// Finds exceptions that are no longer needed. `files` must be the whole workspace.
 pub fn stale_exceptions(files: &[File]) -> Vec<Finding> {
     stale(LONG_FILES, files)
 }
@@ -62,7 +62,7 @@ fn stale(exceptions: &[(&str, usize, &str)], files: &[File]) -> Vec<Finding> {
             let what = match files.iter().find(|file| file.path == *path) {
                 None => "has an exception in LONG_FILES and does not exist",
                 Some(file) if file.text.lines().count() <= LINES_MAX => {
-                    "needs its exception in LONG_FILES no more"
+                    "no longer needs its exception in LONG_FILES"
                 }
                 Some(_) => return None,
             };
@@ -71,7 +71,7 @@ fn stale(exceptions: &[(&str, usize, &str)], files: &[File]) -> Vec<Finding> {
         .collect()
 }
 
-/// A file that no `mod` names is never compiled, and nothing says so.
+/// A file without a `mod` declaration is silently left out of the build.
 fn unbuilt_file(file: &File, files: &[File], findings: &mut Vec<Finding>) {
     let Some((package, inside)) = file.path.split_once("/src/") else { return };
     let stem = inside.trim_end_matches(".rs");
@@ -115,23 +115,24 @@ fn open_work(line: &str) -> Option<String> {
     None
 }
 
-fn empty_name(line: &str) -> Option<String> {
+fn vague_name(line: &str) -> Option<String> {
     let (kind, name) = declared(line)?;
     match kind {
-        "mod" => EMPTY_MODULES
+        "mod" => VAGUE_MODULES
             .contains(&name)
-            .then(|| format!("module {name}: say what belongs into it")),
-        _ => EMPTY_NAMES
+            .then(|| format!("module {name}: name it after its contents")),
+        _ => VAGUE_SUFFIXES
             .iter()
             .find(|word| name.ends_with(*word))
-            .map(|word| format!("{name}: {word} says nothing about it")),
+            .map(|word| format!("{name}: the suffix {word} is too vague")),
     }
 }
 
-fn empty_verb(line: &str) -> Option<String> {
+fn vague_verb(line: &str) -> Option<String> {
     let code = without_comment(line);
     let name = code.split("fn ").nth(1)?.split(['(', '<']).next()?;
-    (name == "process" || name.starts_with("do_")).then(|| format!("fn {name}: say what it does"))
+    (name == "process" || name.starts_with("do_"))
+        .then(|| format!("fn {name}: use a specific verb"))
 }
 
 /// Kind and name of the type or module that a line declares.
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_names_are_refused_in_declarations_only() {
+    fn vague_names_are_refused_in_declarations_only() {
         assert_eq!(findings("a.rs", "pub struct LockManager;\n").len(), 1);
         assert_eq!(findings("a.rs", "pub(crate) mod utils;\n").len(), 1);
         assert_eq!(findings("a.rs", &format!("fn {}(x: u8) {{}}\n", "process")).len(), 1);
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_no_one_names_is_found() {
+    fn an_undeclared_module_is_found() {
         let file = |path: &str, text: &str| File { path: path.into(), text: text.into() };
         let lib = file("crates/a/src/lib.rs", "mod used;\n");
         let used = file("crates/a/src/used.rs", "");
@@ -210,13 +211,13 @@ mod tests {
     }
 
     #[test]
-    fn an_exception_goes_with_its_reason() {
+    fn a_stale_exception_is_found() {
         let file = |path: &str, lines: usize| File { path: path.into(), text: "\n".repeat(lines) };
         let files = [file("long.rs", LINES_MAX + 1), file("short.rs", LINES_MAX)];
         let exceptions = [("long.rs", 700, ""), ("short.rs", 700, ""), ("lost.rs", 700, "")];
         let found: Vec<_> = stale(&exceptions, &files).iter().map(ToString::to_string).collect();
         assert_eq!(found.len(), 2);
-        assert_eq!(found[0], "short.rs:1: needs its exception in LONG_FILES no more");
+        assert_eq!(found[0], "short.rs:1: no longer needs its exception in LONG_FILES");
         assert_eq!(found[1], "lost.rs:1: has an exception in LONG_FILES and does not exist");
     }
 }

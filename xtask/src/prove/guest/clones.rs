@@ -1,70 +1,70 @@
 //! `guest-clone`: the disk of a running guest is cloned, and the clone boots on another host.
 //!
 //! ```text
-//! host A   a guest writes ----+------------------ killed with its host; looked at on B
+//! host A   a guest writes ----+------------------ killed with its host; verified on B
 //!                             | snapshot
-//! host B                      +-- clone: a guest finds all that was durable, writes ---- killed
-//!                             +-- the snapshot itself: the same again, at the end
+//! host B                      +-- clone: a guest verifies the durable records, writes ---- killed
+//!                             +-- the snapshot itself: verified at the end
 //! ```
 //!
-//! A snapshot under writes is what a loss of power would leave: an ext4 is clean when its journal
-//! has been replayed, and not before. The guest of a clone does that on its disk. A snapshot cannot
-//! be written, so its guest writes to a scratch file above it.
+//! A snapshot taken during writes is crash-consistent: ext4 is clean only after journal replay. The
+//! guest of a clone replays on its disk. A snapshot is read-only, so its guest writes to an
+//! overlay.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
 use super::init::Layout;
-use super::machine::{Attachment, BOOT_LIMIT, Disk, Machine};
-use super::{DURABLE_MIN, Scene, ways};
+use super::vm::{Attachment, BOOT_LIMIT, Disk, Vm};
+use super::{DURABLE_MIN, Fixture, attachments};
 use crate::prove::world::Host;
-use crate::prove::{Extent, Figure};
+use crate::prove::{Measurement, Params};
 use crate::shell;
 
 const ROUNDS: u32 = 10;
 const SIZE: &str = "256M";
 
-/// Highest records.
+/// The highest record numbers found.
 struct Found {
-    /// Of the disk, in its clone.
+    /// Inherited by the clone.
     begun: u64,
-    /// Of the clone alone.
+    /// Written by the clone.
     own: u64,
-    /// Of the disk, when its host was dead.
+    /// On the original disk after its host died.
     disk: u64,
 }
 
 /// Clones the disks of guests that write.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let scene = Scene::new("guest-clone", extent)?;
-    let ways = ways(extent)?;
+pub fn run(params: &Params) -> Result<Measurement> {
+    let fixture = Fixture::new("guest-clone", params)?;
+    let attachments = attachments(params)?;
     let (mut begun, mut written) = (0, 0);
-    let rounds = extent.rounds.unwrap_or(if extent.is_slice { 1 } else { ROUNDS });
+    let rounds = params.rounds.unwrap_or(if params.is_slice { 1 } else { ROUNDS });
     for round in 0..rounds {
-        let way = ways[round as usize % ways.len()];
+        let attachment = attachments[round as usize % attachments.len()];
         let number = round + 1;
-        let found = scene.clone_round(round, way);
-        let found = found.with_context(|| format!("round {number} ({way})"))?;
+        let found = fixture.clone_round(round, attachment);
+        let found = found.with_context(|| format!("round {number} ({attachment})"))?;
         println!(
-            "round {number:2}: {way}: the clone began with {} records, wrote {}; its disk has {}",
+            "round {number:2}: {attachment}: clone inherited {} records, wrote {}; disk has {}",
             found.begun, found.own, found.disk
         );
         begun += found.begun;
         written += found.own + found.disk - found.begun;
     }
-    scene.end()?;
-    Ok(Figure {
+    fixture.end()?;
+    Ok(Measurement {
         measured: format!(
             "{rounds} clones booted with {begun} records, all that were durable; {written} later \
              ones on disks and clones, none lost, none in the other; every ext4 clean"
         ),
-        bound: "all of it".into(),
-        is_kept: rounds > 0,
+        bound: "no record lost or leaked".into(),
+        passed: rounds > 0,
     })
 }
 
-impl Scene {
+impl Fixture {
     fn clone_round(&self, round: u32, attachment: Attachment) -> Result<Found> {
         let mut a = self.world.mount("a")?;
         let name = format!("{attachment}-{}", round + 1);
@@ -76,68 +76,70 @@ impl Scene {
         };
         let original = disk(&a, &name, "a");
         shell::output(self.world.lunfs(["disk", "create", "--size", SIZE]).arg(&original.file))?;
-        let mut machine = self.start(&original, &a, Layout::Ext4, "make write")?;
-        // It need not be asked for where the disk is used.
-        let asked = if round.is_multiple_of(2) { &a } else { &self.survivor };
-        let durable = self.keep(&asked.dir.join(&name), &mut machine)?;
+        let mut vm = self.start(&original, &a, Layout::Ext4, "make write")?;
+        // Any host can take the snapshot.
+        let requester = if round.is_multiple_of(2) { &a } else { &self.survivor };
+        let durable = self.take_snapshot(&requester.dir.join(&name), &mut vm)?;
 
         let clone = disk(&self.survivor, &clone_name, "clone");
-        let kept = self.survivor.dir.join(format!("{name}@kept"));
-        shell::output(self.world.lunfs(["clone"]).args([&kept, &clone.file]))?;
+        let snapshot = self.survivor.dir.join(format!("{name}@kept"));
+        shell::output(self.world.lunfs(["clone"]).args([&snapshot, &clone.file]))?;
         let mut other = self.start(&clone, &self.survivor, Layout::Ext4, "verify clone-write")?;
-        let begun = other.says_number("highest", BOOT_LIMIT)?;
+        let begun = other.wait_for_number("highest", BOOT_LIMIT)?;
         ensure!(begun >= durable, "{durable} records were durable, the clone has {begun}");
-        // Now both write, each something else to what was one place.
-        wait_for(&mut machine, begun + DURABLE_MIN)?;
+        // Both guests now write different data to formerly shared blocks.
+        wait_for(&mut vm, begun + DURABLE_MIN)?;
         wait_for(&mut other, DURABLE_MIN)?;
 
         a.kill_group();
-        let durable = machine.last_durable()?;
-        let [found] = self.look(&disk(&self.survivor, &name, "b"), Layout::Ext4, ["verify"])?;
+        let durable = vm.last_durable()?;
+        let [found] =
+            self.verify_in_guest(&disk(&self.survivor, &name, "b"), Layout::Ext4, ["verify"])?;
         ensure!(found >= durable, "{durable} records were durable, the disk has {found}");
         self.world.clear_mount(&a)?;
-        let heard = other.durable();
-        wait_for(&mut other, heard + 1).context("the clone's guest, after the death of A")?;
+        let reported = other.durable();
+        wait_for(&mut other, reported + 1).context("the clone's guest, after the death of A")?;
         let durable = other.kill()?;
         clone.unexport(&self.world)?;
         let clone = disk(&self.survivor, &clone_name, "clone-again");
-        let [same, own] = self.look(&clone, Layout::Ext4, ["verify", "clone-verify"])?;
+        let [same, own] = self.verify_in_guest(&clone, Layout::Ext4, ["verify", "clone-verify"])?;
         ensure!(same == begun, "the clone had {begun} records of its disk, and now {same}");
         ensure!(own >= durable, "{durable} records were durable, the clone has {own}");
-        self.look_at_snapshot(round, kept, begun)?;
+        self.verify_snapshot(round, snapshot, begun)?;
         for disk in [&clone.file, &self.survivor.dir.join(&name)] {
             shell::output(self.world.lunfs(["disk", "delete"]).arg(disk))?;
         }
         Ok(Found { begun, own, disk: found })
     }
 
-    /// Takes a snapshot of a disk while its guest writes; what was durable when it was asked for.
-    fn keep(&self, disk: &Path, machine: &mut Machine) -> Result<u64> {
+    /// Snapshots a disk while its guest writes. Returns the last record durable beforehand.
+    fn take_snapshot(&self, disk: &Path, vm: &mut Vm) -> Result<u64> {
         let named = |name: &str| format!("{}@{name}", disk.display());
-        wait_for(machine, DURABLE_MIN)?;
+        wait_for(vm, DURABLE_MIN)?;
         shell::output(self.world.lunfs(["snapshot", "create"]).arg(named("early")))?;
-        wait_for(machine, 2 * DURABLE_MIN)?;
-        // What it leaves is merged below the guest while the next one is taken.
+        wait_for(vm, 2 * DURABLE_MIN)?;
+        // This starts a merge that runs while the next snapshot is taken.
         shell::output(self.world.lunfs(["snapshot", "delete"]).arg(named("early")))?;
-        wait_for(machine, 3 * DURABLE_MIN)?;
-        let durable = machine.durable();
+        wait_for(vm, 3 * DURABLE_MIN)?;
+        let durable = vm.durable();
         shell::output(self.world.lunfs(["snapshot", "create"]).arg(named("kept")))?;
         Ok(durable)
     }
 
-    /// Has a guest look at a snapshot, which must be what its clone began with.
-    fn look_at_snapshot(&self, round: u32, file: PathBuf, begun: u64) -> Result<()> {
+    /// Verifies in a guest that the snapshot has the records that its clone inherited.
+    fn verify_snapshot(&self, round: u32, file: PathBuf, begun: u64) -> Result<()> {
         let log = self.log(round, "snapshot");
         let snapshot = Disk { file, attachment: Attachment::Snapshot, log };
         let create = &mut shell::command("qemu-img", ["create", "-q", "-f", "qcow2"]);
         shell::output(create.arg(snapshot.scratch()).arg(SIZE))?;
-        let [found] = self.look(&snapshot, Layout::Ext4, ["verify"]).context("the snapshot")?;
+        let [found] =
+            self.verify_in_guest(&snapshot, Layout::Ext4, ["verify"]).context("the snapshot")?;
         ensure!(found == begun, "the snapshot has {found} records, its clone began with {begun}");
         Ok(())
     }
 }
 
-fn wait_for(machine: &mut Machine, durable: u64) -> Result<()> {
-    while machine.says_number("durable", BOOT_LIMIT)? < durable {}
+fn wait_for(vm: &mut Vm, durable: u64) -> Result<()> {
+    while vm.wait_for_number("durable", BOOT_LIMIT)? < durable {}
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! What runs in the guest: this program, as process 1.
+//! The guest's init process.
 //!
-//! The kernel hands over what stands behind `--` on its command line. What init has to say are
-//! lines on the serial console that begin with `guest: `. It ends by switching the machine off.
+//! Its arguments follow `--` on the kernel command line. It reports on the serial console in lines
+//! that start with `guest: `, and finally powers off.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -19,47 +19,47 @@ use crate::Ending;
 use crate::prove::{fio, wait_until};
 
 const DISK: &str = "/dev/vda";
-const PLACE: &str = "/mnt";
-/// After this many records a large file comes and goes, so that blocks are discarded.
+const MOUNT_POINT: &str = "/mnt";
+/// Interval, in records, at which a large file is created and deleted to cause discards.
 const DISCARD_EVERY: u64 = 16;
 const DISCARDED_BYTES: usize = 1 << 20;
 
-/// What to do, one after the other.
+/// Options of the guest's init.
 #[derive(Args)]
 pub struct Options {
-    /// Deeds, in their order
+    /// Actions to run in order
     #[arg(required = true)]
-    deeds: Vec<Deed>,
-    /// How records lie on the disk
+    actions: Vec<Action>,
+    /// Layout of the records on the disk
     #[arg(long)]
     layout: Layout,
-    /// What the records are made of
+    /// Seed of the record contents
     #[arg(long)]
     seed: u64,
 }
 
-/// What a guest does.
+/// An action of the guest.
 #[derive(Clone, Copy, ValueEnum)]
-pub enum Deed {
-    /// Make the disk ready for records
+pub enum Action {
+    /// Prepare the disk for records
     Make,
-    /// Go on writing records behind the highest one until somebody kills the machine
+    /// Append records until the VM is killed
     Write,
-    /// See that every record is whole, and say the highest
+    /// Verify all records and report the highest
     Verify,
-    /// Write records of a clone, beside those that it began with
+    /// Write a clone's own records, separate from the inherited ones
     CloneWrite,
-    /// Verify those
+    /// Verify a clone's own records
     CloneVerify,
     /// Check the file system, without changing anything
     Fsck,
-    /// Have fio discard, write and verify the start of the disk
-    Anew,
-    /// Have fio write and verify what is behind that
+    /// Discard, write and verify the start of the disk with fio
+    Trim,
+    /// Write and verify the following region with fio
     Small,
 }
 
-/// How records lie on the disk.
+/// The layout of records on the disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
 pub enum Layout {
     /// In files of an ext4
@@ -68,38 +68,40 @@ pub enum Layout {
     Raw,
 }
 
-/// Does what was asked, says how it went, and switches the machine off.
+/// Runs the actions, reports the result and powers off.
 pub fn run(options: &Options) -> Result<Ending> {
     if std::process::id() != 1 {
-        bail!("this is what the guest of `prove guest` runs, and nothing else");
+        bail!("this command runs only as init of a `prove guest` VM");
     }
-    match set_up().and_then(|()| options.deeds.iter().try_for_each(|deed| act(*deed, options))) {
-        Ok(()) => say("done"),
-        Err(error) => say(&format!("failed: {error:#}")),
+    match set_up()
+        .and_then(|()| options.actions.iter().try_for_each(|action| act(*action, options)))
+    {
+        Ok(()) => report("done"),
+        Err(error) => report(&format!("failed: {error:#}")),
     }
-    // The console is slow, and what it has not printed goes with the machine.
+    // Let the serial console drain.
     std::thread::sleep(Duration::from_millis(200));
     rustix::system::reboot(RebootCommand::PowerOff)?;
     Ok(Ending::Passed)
 }
 
-fn say(what: &str) {
+fn report(what: &str) {
     println!("guest: {what}");
 }
 
 fn set_up() -> Result<()> {
-    for (kind, place) in [("devtmpfs", "/dev"), ("proc", "/proc"), ("sysfs", "/sys")] {
-        rustix::mount::mount(kind, place, kind, MountFlags::empty(), None)
-            .with_context(|| format!("mount {place}"))?;
+    for (kind, dir) in [("devtmpfs", "/dev"), ("proc", "/proc"), ("sysfs", "/sys")] {
+        rustix::mount::mount(kind, dir, kind, MountFlags::empty(), None)
+            .with_context(|| format!("mount {dir}"))?;
     }
     load_modules()?;
     wait_until(DISK, || Ok(Path::new(DISK).exists()))?;
     let cache = fs::read_to_string("/sys/block/vda/queue/write_cache")?;
-    say(&format!("disk of {} bytes, {}", bytes_of_disk()?, cache.trim()));
+    report(&format!("disk of {} bytes, {}", disk_size()?, cache.trim()));
     Ok(())
 }
 
-/// Which module needs which is not asked: one that misses another is tried again after it.
+/// Loads all modules, retrying those whose dependencies were not loaded yet.
 fn load_modules() -> Result<()> {
     let entries = fs::read_dir("/modules")?.map(|entry| Ok(entry?.path()));
     let mut waiting = entries.collect::<Result<Vec<_>>>()?;
@@ -120,34 +122,34 @@ fn load(module: &Path) -> Result<()> {
     rustix::system::finit_module(file, c"", 0).with_context(|| module.display().to_string())
 }
 
-fn bytes_of_disk() -> Result<u64> {
+fn disk_size() -> Result<u64> {
     let sectors = fs::read_to_string("/sys/block/vda/size")?;
     Ok(512 * sectors.trim().parse::<u64>()?)
 }
 
-fn act(deed: Deed, options: &Options) -> Result<()> {
-    match deed {
-        Deed::Make => make(options.layout),
-        Deed::Write => write(options, Whose::Disk),
-        Deed::Verify => verify(options, Whose::Disk),
-        Deed::CloneWrite => write(options, Whose::Clone),
-        Deed::CloneVerify => verify(options, Whose::Clone),
-        Deed::Fsck => {
+fn act(action: Action, options: &Options) -> Result<()> {
+    match action {
+        Action::Make => make(options.layout),
+        Action::Write => write(options, RecordSet::Disk),
+        Action::Verify => verify(options, RecordSet::Disk),
+        Action::CloneWrite => write(options, RecordSet::Clone),
+        Action::CloneVerify => verify(options, RecordSet::Clone),
+        Action::Fsck => {
             let status = Command::new("/sbin/e2fsck").args(["-fn", DISK]).status()?;
-            say(&format!("fsck {}", status.code().unwrap_or(-1)));
+            report(&format!("fsck {}", status.code().unwrap_or(-1)));
             Ok(())
         }
-        Deed::Anew => have_fio(fio::ANEW, options.seed),
-        Deed::Small => have_fio(fio::SMALL, options.seed),
+        Action::Trim => run_fio(fio::TRIM, options.seed),
+        Action::Small => run_fio(fio::SMALL, options.seed),
     }
 }
 
-fn have_fio(job: &str, seed: u64) -> Result<()> {
+fn run_fio(job: &str, seed: u64) -> Result<()> {
     let mut fio = fio::verifying(seed);
     fio.args(job.split_whitespace()).args(["--ioengine=libaio", "--direct=1", "--filename", DISK]);
-    // There is no workspace to start it in.
-    let found = fio::found(&fio::run(fio.current_dir("/"))?)?;
-    say(&format!("found {found}"));
+    // The default working directory, the workspace, does not exist in the guest.
+    let found = fio::verified_writes(&fio::run(fio.current_dir("/"))?)?;
+    report(&format!("found {found}"));
     Ok(())
 }
 
@@ -157,23 +159,23 @@ fn make(layout: Layout) -> Result<()> {
             Command::new("/sbin/mke2fs").args(["-q", "-F", "-t", "ext4", DISK]).status()?;
         ensure!(status.success(), "mke2fs: {status}");
     }
-    say("made");
+    report("made");
     Ok(())
 }
 
-fn verify(options: &Options, whose: Whose) -> Result<()> {
-    let highest = with_records(options, whose, |records| records.highest())?;
-    say(&format!("highest {highest}"));
+fn verify(options: &Options, set: RecordSet) -> Result<()> {
+    let highest = with_records(options, set, |records| records.highest())?;
+    report(&format!("highest {highest}"));
     Ok(())
 }
 
-fn write(options: &Options, whose: Whose) -> Result<()> {
-    with_records(options, whose, |records| {
+fn write(options: &Options, set: RecordSet) -> Result<()> {
+    with_records(options, set, |records| {
         let highest = records.highest()?;
-        say(&format!("writes after {highest}"));
+        report(&format!("writes after {highest}"));
         for number in highest + 1.. {
             records.write(number).with_context(|| format!("record {number}"))?;
-            say(&format!("durable {number}"));
+            report(&format!("durable {number}"));
             if number.is_multiple_of(DISCARD_EVERY) {
                 records.discard()?;
             }
@@ -182,24 +184,24 @@ fn write(options: &Options, whose: Whose) -> Result<()> {
     })
 }
 
-/// Whose records are meant. A clone has those of its disk as well.
+/// Selects a set of records. A clone has its own and those inherited from its disk.
 #[derive(Clone, Copy)]
-enum Whose {
+enum RecordSet {
     Disk,
     Clone,
 }
 
-impl Whose {
-    /// The records of an ext4. Those of a clone are made of something else: what one writes and the
-    /// other finds would not be noticed otherwise.
+impl RecordSet {
+    /// Opens the records on ext4. A clone uses a different seed, so that writes leaking between
+    /// disk and clone are detected.
     fn appended(self, seed: u64) -> Result<Appended> {
-        let place = Path::new(PLACE);
+        let dir = Path::new(MOUNT_POINT);
         match self {
-            Whose::Disk => Ok(Appended::new(place, seed)),
-            Whose::Clone => {
-                let own = place.join("clone");
+            RecordSet::Disk => Ok(Appended::new(dir, seed)),
+            RecordSet::Clone => {
+                let own = dir.join("clone");
                 fs::create_dir_all(&own)?;
-                File::open(place)?.sync_all().context("fsync of the root")?;
+                File::open(dir)?.sync_all().context("fsync of the root")?;
                 Ok(Appended::new(&own, !seed))
             }
         }
@@ -214,23 +216,23 @@ enum Records {
 
 fn with_records<T>(
     options: &Options,
-    whose: Whose,
+    set: RecordSet,
     act: impl FnOnce(&mut Records) -> Result<T>,
 ) -> Result<T> {
     match options.layout {
         Layout::Ext4 => {
             let data = CString::new("discard")?;
-            rustix::mount::mount(DISK, PLACE, "ext4", MountFlags::NOATIME, Some(&*data))
+            rustix::mount::mount(DISK, MOUNT_POINT, "ext4", MountFlags::NOATIME, Some(&*data))
                 .context("mount of the disk")?;
-            let records = whose.appended(options.seed);
+            let records = set.appended(options.seed);
             let result = records.and_then(|records| act(&mut Records::Ext4(records)));
-            rustix::mount::unmount(PLACE, UnmountFlags::empty()).context("unmount")?;
+            rustix::mount::unmount(MOUNT_POINT, UnmountFlags::empty()).context("unmount")?;
             result
         }
         Layout::Raw => {
-            ensure!(matches!(whose, Whose::Disk), "clones have their records in an ext4");
+            ensure!(matches!(set, RecordSet::Disk), "clones have their records in an ext4");
             let disk = File::options().read(true).write(true).open(DISK)?;
-            act(&mut Records::Raw(Slots::new(disk, bytes_of_disk()?, options.seed)?))
+            act(&mut Records::Raw(Slots::new(disk, disk_size()?, options.seed)?))
         }
     }
 }
@@ -250,10 +252,10 @@ impl Records {
         }
     }
 
-    /// A file comes and goes: the next commit of ext4 discards its blocks.
+    /// Creates and deletes a file; the next ext4 commit discards its blocks.
     fn discard(&self) -> Result<()> {
         if let Records::Ext4(_) = self {
-            let path = Path::new(PLACE).join("discarded");
+            let path = Path::new(MOUNT_POINT).join("discarded");
             fs::write(&path, vec![0xd5; DISCARDED_BYTES])?;
             File::open(&path)?.sync_all()?;
             fs::remove_file(&path)?;

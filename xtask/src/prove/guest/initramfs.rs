@@ -1,7 +1,7 @@
-//! The guest's root: this program as `/init`, the tools of ext4, what they load, kernel modules.
+//! Builds the guest's initramfs: xtask as `/init`, ext4 tools, their libraries and kernel modules.
 //!
-//! A *newc* archive, as the kernel's early-userspace/buffer-format document has it. Nothing in it
-//! has to be built for the guest: programs of this machine run there with their libraries.
+//! The format is cpio *newc* (see early-userspace/buffer-format in the kernel documentation).
+//! Nothing is built for the guest: it runs this machine's binaries.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,14 +11,14 @@ use anyhow::{Context, Result};
 
 use crate::shell;
 
-/// Read by mke2fs for what a usual ext4 is.
+/// The defaults of mke2fs.
 const SETTINGS: &str = "/etc/mke2fs.conf";
 
 const DIRECTORY: u32 = 0o040_755;
 const PROGRAM: u32 = 0o100_755;
 const CHARACTER_DEVICE: u32 = 0o020_600;
 
-/// Files by path, without the first slash. Sorted: a directory comes before what is in it.
+/// Entries by relative path. The sort order puts each directory before its contents.
 #[derive(Default)]
 pub struct Archive(BTreeMap<String, Entry>);
 
@@ -28,7 +28,7 @@ struct Entry {
     bytes: Vec<u8>,
 }
 
-/// Writes the guest's root to `path`, with `programs` besides ours.
+/// Writes the initramfs to `path`, including the extra `programs`.
 pub fn make(path: &Path, modules: &[PathBuf], programs: &[&str]) -> Result<()> {
     let mut archive = Archive::default();
     for dir in ["dev", "proc", "sys", "mnt", "tmp"] {
@@ -37,7 +37,7 @@ pub fn make(path: &Path, modules: &[PathBuf], programs: &[&str]) -> Result<()> {
     // Before /dev is mounted the kernel opens this one for init.
     let console = Entry { mode: CHARACTER_DEVICE, device: (5, 1), bytes: Vec::new() };
     archive.put("dev/console", console);
-    // Not by its path: a build may have replaced the file since we were started.
+    // Not by path: a build may have replaced this binary since it started.
     archive.program("init", &format!("/proc/{}/exe", std::process::id()))?;
     for program in programs {
         archive.program(&program[1..], program)?;
@@ -48,13 +48,13 @@ pub fn make(path: &Path, modules: &[PathBuf], programs: &[&str]) -> Result<()> {
     for module in modules {
         let name = module.file_name().unwrap_or_default().to_string_lossy();
         let name = name.trim_end_matches(".xz");
-        archive.file(&format!("modules/{name}"), plain(module)?);
+        archive.file(&format!("modules/{name}"), read_module(module)?);
     }
     fs::write(path, archive.bytes()).with_context(|| path.display().to_string())
 }
 
-/// A module as the kernel takes it.
-fn plain(module: &Path) -> Result<Vec<u8>> {
+/// Reads a module, decompressing it if necessary.
+fn read_module(module: &Path) -> Result<Vec<u8>> {
     if module.extension().is_some_and(|extension| extension == "xz") {
         let unpacked = shell::command("xz", ["-dc"]).arg(module).output().context("xz")?;
         anyhow::ensure!(unpacked.status.success(), "xz cannot read {}", module.display());
@@ -64,7 +64,7 @@ fn plain(module: &Path) -> Result<Vec<u8>> {
 }
 
 impl Archive {
-    /// A program with the libraries that the loader would take for it here.
+    /// Adds a program and its shared libraries.
     fn program(&mut self, name: &str, path: &str) -> Result<()> {
         self.file(name, fs::read(path).with_context(|| path.to_owned())?);
         let loads = shell::output(&mut shell::command("ldd", [path]))?;
@@ -112,7 +112,7 @@ fn append(archive: &mut Vec<u8>, inode: usize, name: &str, entry: &Entry) {
         1, // links
         0, // time
         u32::try_from(entry.bytes.len()).unwrap_or_default(),
-        0, // device it lies on
+        0, // containing device
         0,
         major,
         minor,
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_come_before_what_is_in_them() {
+    fn directories_precede_their_contents() {
         let mut archive = Archive::default();
         archive.file("lib/a/b.so", vec![1, 2, 3]);
         archive.file("init", vec![4]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ldd_prints_becomes_paths() {
+    fn ldd_output_is_parsed() {
         assert_eq!(library("\tlibc.so.6 => /lib/x/libc.so.6 (0x7f)"), Some("/lib/x/libc.so.6"));
         assert_eq!(
             library("\t/lib64/ld-linux-x86-64.so.2 (0x7f)"),

@@ -1,4 +1,4 @@
-//! The guest's kernel: Debian's for clouds, taken from its package and not installed.
+//! The guest kernel: Debian's cloud kernel, unpacked from its package without installing it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::{root, shell};
 /// Depends on the newest kernel of its kind.
 const META_PACKAGE: &str = "linux-image-cloud-amd64";
 
-/// What the guest needs beyond a kernel. One that the package does not have is built in.
+/// Modules that the guest needs. Those missing from the package are built in.
 const MODULES: &[&str] = &[
     "virtio",
     "virtio_ring",
@@ -27,9 +27,9 @@ const MODULES: &[&str] = &[
 
 /// A kernel and the modules for it.
 pub struct Kernel {
-    /// What QEMU boots.
+    /// The kernel image.
     pub image: PathBuf,
-    /// In any order.
+    /// Module files, in no particular order.
     pub modules: Vec<PathBuf>,
 }
 
@@ -45,7 +45,7 @@ pub fn get() -> Result<Kernel> {
     Ok(Kernel { image, modules })
 }
 
-/// Unpacks the package into `dir`, which is there when all of it is.
+/// Unpacks the package into `dir`, which appears atomically.
 fn download(dir: &Path) -> Result<()> {
     if std::env::consts::ARCH != "x86_64" {
         bail!("the guest runs on x86_64 only");
@@ -58,7 +58,7 @@ fn download(dir: &Path) -> Result<()> {
         fs::remove_dir_all(&new)?;
     }
     fs::create_dir_all(&new)?;
-    // As root apt gives the download to another user, who may not write here.
+    // By default apt downloads as an unprivileged user, which cannot write here.
     let options = ["download", "-q", "-o", "APT::Sandbox::User=root", package];
     shell::output(shell::command("apt-get", options).current_dir(&new))?;
     let package = starting_with(&new, "linux-image-")?;
@@ -75,7 +75,7 @@ fn starting_with(dir: &Path, start: &str) -> Result<PathBuf> {
             return Ok(entry.path());
         }
     }
-    bail!("{}: nothing there is called {start}...", dir.display())
+    bail!("{}: no file name starts with {start}", dir.display())
 }
 
 fn module(all: &str, name: &str) -> Option<PathBuf> {

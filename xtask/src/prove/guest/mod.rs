@@ -1,20 +1,20 @@
-//! `guest`: a virtual machine on a mount dies with its host, and starts on another one.
+//! `guest`: a VM dies with its host and restarts on another one.
 //!
-//! Host A runs a guest whose disk is a file on the mount, without any cache of A's kernel. The
-//! guest writes records, makes each durable and then says so on its serial console. All processes
-//! of A are killed, QEMU among them. Host B, mounted all the time, starts the guest from the same
-//! file: each record that the console said is durable must be there, and after the replay of its
-//! journal the guest's ext4 must be clean. The next round goes on with the same disks.
+//! Host A runs a guest whose disk is a file on the mount, bypassing A's page cache. The guest
+//! writes records and reports each on its serial console once it is durable. All processes of A,
+//! including QEMU, are killed. Host B, mounted throughout, boots the same disk: every reported
+//! record must be present, and ext4 must be clean after journal replay. Later rounds reuse the
+//! disks.
 //!
-//! Where A exports the disk, its daemon alone is killed first. A mounts again and exports the disk
-//! at the same socket, and the guest, which has run all the time, goes on.
+//! If the disk is exported, only A's daemon is killed first. A mounts again and exports the disk on
+//! the same socket, and the still running guest must resume.
 
 pub mod clones;
 mod init;
 mod initramfs;
 mod kernel;
-pub mod machine;
 mod records;
+pub mod vm;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,22 +28,22 @@ use clap::ValueEnum as _;
 use init::Layout;
 pub use init::{Options, run as run_init};
 pub use kernel::get as kernel;
-use machine::{Attachment, BOOT_LIMIT, Boot, Disk, Machine};
+use vm::{Attachment, BOOT_LIMIT, Boot, Disk, Vm};
 
 use super::world::{Host, World};
-use super::writer::Chance;
-use super::{Extent, Figure, PATIENCE, beside_plan, kill_daemon, wait_until};
+use super::writer::Rng;
+use super::{Measurement, Params, TIMEOUT, format_duration, kill_daemon, wait_until};
 
 const ROUNDS: u32 = 20;
 const ROUNDS_SLICE: u32 = 3;
-/// Before the kill, so that there is something to lose.
+/// Records made durable before each kill.
 const DURABLE_MIN: u64 = 40;
 /// From the kill until another host has read the disk and made a write to it durable.
 const TAKEOVER_PLANNED: Duration = Duration::from_secs(2);
-/// A power of two, as the records want it.
+/// The raw layout needs a power of two.
 const DISK_BYTES: u64 = 256 << 20;
 
-/// One after the other, each with both layouts in turn.
+/// Used in rotation, each with both layouts.
 const ATTACHMENTS: &[Attachment] = &[
     Attachment::File("native"),
     Attachment::File("io_uring"),
@@ -53,73 +53,73 @@ const ATTACHMENTS: &[Attachment] = &[
 ];
 const LAYOUTS: &[Layout] = &[Layout::Ext4, Layout::Raw];
 
-struct Scene {
+struct Fixture {
     world: World,
     boot: Boot,
     survivor: Host,
-    chance: Chance,
+    rng: Rng,
     seed: u64,
     made: BTreeSet<String>,
 }
 
-/// What a round was.
+/// The parameters of a round.
 struct Round {
     number: u32,
     attachment: Attachment,
     layout: Layout,
 }
 
-/// What one kill cost.
+/// Measurements of one kill.
 struct Kill {
     durable: u64,
     found: u64,
     takeover: Duration,
-    /// From the death of its daemon alone until the guest went on.
+    /// From killing only the daemon until the guest resumed.
     pause: Option<Duration>,
 }
 
 /// Kills hosts with a guest on them.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let mut scene = Scene::new("guest", extent)?;
-    let kills = scene.rounds(extent)?;
-    scene.end()?;
-    Ok(figure(&kills))
+pub fn run(params: &Params) -> Result<Measurement> {
+    let mut fixture = Fixture::new("guest", params)?;
+    let kills = fixture.rounds(params)?;
+    fixture.end()?;
+    Ok(measurement(&kills))
 }
 
-fn figure(kills: &[Kill]) -> Figure {
+fn measurement(kills: &[Kill]) -> Measurement {
     let durable: u64 = kills.iter().map(|kill| kill.durable).sum();
     let slowest = kills.iter().map(|kill| kill.takeover).max().unwrap_or_default();
     let pauses: Vec<_> = kills.iter().filter_map(|kill| kill.pause).collect();
     let pause = pauses.iter().max().copied().unwrap_or_default().as_secs_f64();
     let (kills, restarts) = (kills.len(), pauses.len());
-    Figure {
+    Measurement {
         measured: format!(
             "{kills} kills, {durable} durable records, all there; every ext4 clean; slowest \
-             takeover {}; {restarts} daemons came back under their guests, slowest {pause:.1} s",
-            beside_plan(slowest, TAKEOVER_PLANNED)
+             takeover {}; {restarts} daemons restarted under their guests, slowest {pause:.1} s",
+            format_duration(slowest, TAKEOVER_PLANNED)
         ),
         bound: "all durable records, clean, taken over".into(),
-        is_kept: kills > 0 && slowest < PATIENCE,
+        passed: kills > 0 && slowest < TIMEOUT,
     }
 }
 
-/// The ways of attaching a disk that were asked for.
-fn ways(extent: &Extent) -> Result<Vec<Attachment>> {
-    let only = extent.only.as_deref().unwrap_or_default();
-    let ways = ATTACHMENTS.iter().filter(|way| way.to_string().contains(only));
-    let ways: Vec<_> = ways.copied().collect();
-    ensure!(!ways.is_empty(), "no attachment is called {only}");
-    Ok(ways)
+/// The attachments selected by `--only`.
+fn attachments(params: &Params) -> Result<Vec<Attachment>> {
+    let only = params.only.as_deref().unwrap_or_default();
+    let attachments = ATTACHMENTS.iter().filter(|attachment| attachment.to_string().contains(only));
+    let attachments: Vec<_> = attachments.copied().collect();
+    ensure!(!attachments.is_empty(), "no attachment is called {only}");
+    Ok(attachments)
 }
 
-impl Scene {
-    fn new(scenario: &str, extent: &Extent) -> Result<Scene> {
-        let mut world = World::new(scenario, extent.is_slice)?;
+impl Fixture {
+    fn new(scenario: &str, params: &Params) -> Result<Fixture> {
+        let mut world = World::new(scenario, params.is_slice)?;
         let boot = Boot::new(&world, &["/sbin/mke2fs", "/sbin/e2fsck"])?;
         world.format_image("4G")?;
         let survivor = world.mount("b")?;
-        let chance = Chance(extent.seed | 1);
-        Ok(Scene { world, boot, survivor, chance, seed: extent.seed, made: BTreeSet::new() })
+        let rng = Rng(params.seed | 1);
+        Ok(Fixture { world, boot, survivor, rng, seed: params.seed, made: BTreeSet::new() })
     }
 
     fn end(self) -> Result<()> {
@@ -129,13 +129,14 @@ impl Scene {
         Ok(())
     }
 
-    fn rounds(&mut self, extent: &Extent) -> Result<Vec<Kill>> {
-        let ways = ways(extent)?;
-        let count = if extent.is_slice { ROUNDS_SLICE } else { ROUNDS };
+    fn rounds(&mut self, params: &Params) -> Result<Vec<Kill>> {
+        let attachments = attachments(params)?;
+        let count = if params.is_slice { ROUNDS_SLICE } else { ROUNDS };
         let mut kills = Vec::new();
-        for number in 0..extent.rounds.unwrap_or(count) {
-            let (turn, way) = (number as usize / ways.len(), number as usize % ways.len());
-            let (attachment, layout) = (ways[way], LAYOUTS[(turn + way) % LAYOUTS.len()]);
+        for number in 0..params.rounds.unwrap_or(count) {
+            let (lap, index) =
+                (number as usize / attachments.len(), number as usize % attachments.len());
+            let (attachment, layout) = (attachments[index], LAYOUTS[(lap + index) % LAYOUTS.len()]);
             let kill = self
                 .round(&Round { number, attachment, layout })
                 .with_context(|| format!("round {} ({attachment}, {layout:?})", number + 1))?;
@@ -155,45 +156,44 @@ impl Scene {
         let mut victim = self.world.mount("a")?;
         let name = format!("{}-{:?}.raw", round.attachment, round.layout);
         let file = victim.dir.join(&name);
-        let mut deeds = "write";
+        let mut actions = "write";
         if self.made.insert(name.clone()) {
             File::create(&file)?.set_len(DISK_BYTES)?;
-            deeds = "make write";
+            actions = "make write";
         }
         let log = self.log(round.number, "a");
         let disk = Disk { file, attachment: round.attachment, log };
-        let mut machine = self.start(&disk, &victim, round.layout, deeds)?;
-        let cache = machine.says("disk of", BOOT_LIMIT)?;
-        // Without a cache to flush the guest sends no flush, and what it calls durable may not be.
-        ensure!(cache.ends_with("write back"), "the guest takes its disk for {cache}");
-        let before = machine.says_number("writes after", BOOT_LIMIT)?;
-        while machine.says_number("durable", BOOT_LIMIT)? < before + DURABLE_MIN / 2 {}
-        let (mut back, mut pause) = (None, None);
+        let mut vm = self.start(&disk, &victim, round.layout, actions)?;
+        let cache = vm.wait_for_line("disk of", BOOT_LIMIT)?;
+        // A guest that sees no write cache sends no flushes, so its records might not be durable.
+        ensure!(cache.ends_with("write back"), "the guest sees no write-back cache: {cache}");
+        let before = vm.wait_for_number("writes after", BOOT_LIMIT)?;
+        while vm.wait_for_number("durable", BOOT_LIMIT)? < before + DURABLE_MIN / 2 {}
+        let (mut restarted, mut pause) = (None, None);
         if let Attachment::Export(_) = round.attachment {
             let died = Instant::now();
-            back = Some(self.come_back(&disk, &mut victim)?);
-            machine.says_number("durable", BOOT_LIMIT)?;
+            restarted = Some(self.restart_daemon(&disk, &mut victim)?);
+            vm.wait_for_number("durable", BOOT_LIMIT)?;
             pause = Some(died.elapsed());
         }
-        while machine.says_number("durable", BOOT_LIMIT)? < before + DURABLE_MIN {}
-        std::thread::sleep(Duration::from_millis(self.chance.below(2_000)));
-        // The machine is of the group of its host's first life.
-        let killed = back.as_mut().map(Host::kill_group);
+        while vm.wait_for_number("durable", BOOT_LIMIT)? < before + DURABLE_MIN {}
+        std::thread::sleep(Duration::from_millis(self.rng.below(2_000)));
+        // The VM is still in the process group of the host's first mount.
+        let killed = restarted.as_mut().map(Host::kill_group);
         let killed = killed.unwrap_or_else(Instant::now).min(victim.kill_group());
         let file = self.survivor.dir.join(&name);
         let takeover = take_over(&file, killed).context("seen by b")?;
-        let durable = machine.last_durable()?;
+        let durable = vm.last_durable()?;
         let log = self.log(round.number, "b");
         let disk = Disk { file, attachment: round.attachment, log };
-        let [found] = self.look(&disk, round.layout, ["verify"])?;
+        let [found] = self.verify_in_guest(&disk, round.layout, ["verify"])?;
         ensure!(found >= durable, "{durable} records were durable, {found} were found");
         self.world.clear_mount(&victim)?;
         Ok(Kill { durable: durable - before, found, takeover, pause })
     }
 
-    /// Kills the daemon of a host and nothing else. The host mounts again and exports the disk as
-    /// before; its machine runs on.
-    fn come_back(&self, disk: &Disk, host: &mut Host) -> Result<Host> {
+    /// Kills only the daemon, then mounts and exports again while the VM keeps running.
+    fn restart_daemon(&self, disk: &Disk, host: &mut Host) -> Result<Host> {
         let daemon = kill_daemon::daemon_of(&self.world, host)?;
         rustix::process::kill_process(daemon, rustix::process::Signal::KILL)?;
         let parent = host.parent().as_raw_nonzero().get().unsigned_abs();
@@ -202,47 +202,47 @@ impl Scene {
             Ok(!host.running().contains(&parent))
         })?;
         self.world.clear_mount(host)?;
-        let back = self.world.mount(&host.name)?;
+        let restarted = self.world.mount(&host.name)?;
         disk.export(&self.world)?;
-        Ok(back)
+        Ok(restarted)
     }
 
-    /// What the machine that is called `name` says in a round.
+    /// The console log of VM `name` in a round.
     fn log(&self, round: u32, name: &str) -> PathBuf {
         self.world.path(&format!("logs/{}-{name}.console", round + 1))
     }
 
-    /// Has a guest of the surviving host verify records: the highest for each deed, all before it
-    /// being whole. An ext4 must be clean.
-    fn look<const N: usize>(
+    /// Runs verifying actions in a guest on the surviving host and returns the highest intact
+    /// record of each. Also checks that an ext4 is clean.
+    fn verify_in_guest<const N: usize>(
         &self,
         disk: &Disk,
         layout: Layout,
-        deeds: [&str; N],
+        actions: [&str; N],
     ) -> Result<[u64; N]> {
         let is_ext4 = layout == Layout::Ext4;
         let fsck = if is_ext4 { " fsck" } else { "" };
-        let deeds = format!("{}{fsck}", deeds.join(" "));
-        let mut machine = self.start(disk, &self.survivor, layout, &deeds)?;
+        let actions = format!("{}{fsck}", actions.join(" "));
+        let mut vm = self.start(disk, &self.survivor, layout, &actions)?;
         let mut found = [0; N];
         for highest in &mut found {
-            *highest = machine.says_number("highest", BOOT_LIMIT)?;
+            *highest = vm.wait_for_number("highest", BOOT_LIMIT)?;
         }
         if is_ext4 {
-            let code = machine.says_number("fsck", BOOT_LIMIT)?;
+            let code = vm.wait_for_number("fsck", BOOT_LIMIT)?;
             ensure!(code == 0, "e2fsck -fn ended with {code}");
         }
-        machine.ends()?;
+        vm.wait_for_power_off()?;
         disk.unexport(&self.world)?;
         Ok(found)
     }
 
-    /// Starts a machine of `host`.
-    fn start(&self, disk: &Disk, host: &Host, layout: Layout, deeds: &str) -> Result<Machine> {
+    /// Starts a VM on `host`.
+    fn start(&self, disk: &Disk, host: &Host, layout: Layout, actions: &str) -> Result<Vm> {
         disk.export(&self.world)?;
         let layout = layout.to_possible_value().context("a layout without a name")?;
-        let init = format!("--layout {} --seed {} {deeds}", layout.get_name(), self.seed);
-        Machine::start(&self.boot, disk, host, &init)
+        let init = format!("--layout {} --seed {} {actions}", layout.get_name(), self.seed);
+        Vm::start(&self.boot, disk, host, &init)
     }
 }
 

@@ -1,12 +1,12 @@
-//! What a guest writes to its disk, and how another boot knows that it is all there.
+//! The test records that a guest writes and a later boot verifies.
 //!
-//! Records have numbers from 1 on. Length and bytes of a record follow from its number and a seed,
-//! so that nothing has to be remembered: whoever knows the seed knows what must be there. A record
-//! is made durable before the next one is begun, so at most one is not whole, the last.
+//! Records are numbered from 1. Length and contents derive from the number and a seed, so
+//! verification needs no other state. Each record is durable before the next is started, so only
+//! the last can be incomplete.
 //!
 //! ```text
-//! Appended   files of an ext4, 64 records each, one behind the other      names, sizes, journal
-//! Slots      the disk itself: record n in slot n % 256, slots scattered   old bytes under new ones
+//! Appended   ext4 files of 64 consecutive records             tests names, sizes, journal
+//! Slots      raw disk, record n in scattered slot n % 256     tests overwrites
 //! ```
 
 use std::fs::{self, File};
@@ -16,28 +16,28 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::prove::writer::Chance;
+use crate::prove::writer::Rng;
 
-/// A record is as long as this or shorter.
+/// Maximum length of a record.
 pub const RECORD_MAX: u64 = 16 << 10;
 const SECTOR: u64 = 512;
 const RECORDS_PER_FILE: u64 = 64;
-/// Few, so that each is written again and again.
+/// Small, so that each slot is overwritten often.
 const SLOTS: u64 = 256;
-/// Odd: it scatters the slots over any power of two of places.
+/// An odd multiplier permutes any power-of-two number of positions.
 const SCATTER: u64 = 40_503;
 
 /// Record `number`, of one to 32 sectors.
 pub fn record(seed: u64, number: u64) -> Vec<u8> {
-    let mut chance = Chance(seed.wrapping_add(number).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-    // The first draws of like seeds are alike.
-    chance.bytes(64);
-    let length = SECTOR * (1 + chance.below(RECORD_MAX / SECTOR));
+    let mut rng = Rng(seed.wrapping_add(number).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    // Skip the first values, which are correlated between similar seeds.
+    rng.bytes(64);
+    let length = SECTOR * (1 + rng.below(RECORD_MAX / SECTOR));
     let start = [&b"lunfsrec"[..], &number.to_le_bytes()].concat();
-    [&start[..], &chance.bytes(length - start.len() as u64)].concat()
+    [&start[..], &rng.bytes(length - start.len() as u64)].concat()
 }
 
-/// Records one behind the other, in files of one directory.
+/// Records appended to the files of one directory.
 pub struct Appended {
     dir: PathBuf,
     seed: u64,
@@ -50,14 +50,14 @@ impl Appended {
         Appended { dir: dir.into(), seed, open: None }
     }
 
-    /// Makes record `number` durable; all before it are.
+    /// Writes record `number` durably. All earlier records must be durable.
     pub fn write(&mut self, number: u64) -> Result<()> {
         let is_first = number.is_multiple_of(RECORDS_PER_FILE) || self.open.is_none();
         if is_first {
             let path = self.path(number);
             let file = File::options().create(true).append(true).open(&path);
             let file = file.with_context(|| path.display().to_string())?;
-            // What the last life began and did not end is no record.
+            // Drop a partial record left by the previous boot.
             file.set_len(self.length_before(number))?;
             File::open(&self.dir)?.sync_all().context("fsync of the directory")?;
             self.open = Some(file);
@@ -67,7 +67,8 @@ impl Appended {
         file.sync_all().context("fsync")
     }
 
-    /// The last whole record. All before it are whole, and behind it is at most a part of the next.
+    /// Returns the last intact record. Checks that all earlier ones are intact and at most a
+    /// partial record follows.
     pub fn highest(&self) -> Result<u64> {
         let mut number = 1;
         loop {
@@ -82,30 +83,30 @@ impl Appended {
                 break;
             }
         }
-        self.nothing_behind(number)?;
+        self.ensure_no_later_file(number)?;
         Ok(number - 1)
     }
 
-    /// The record after the whole ones in `bytes`, and whether it is the one that was begun.
+    /// Returns the number after the intact records in `bytes`, and whether the sequence ends there.
     fn walk(&self, mut bytes: &[u8], mut number: u64) -> Result<(u64, bool)> {
         loop {
             let expected = record(self.seed, number);
             if !bytes.starts_with(&expected) {
                 let (found, most) = (bytes.len(), expected.len());
-                ensure!(found <= most, "behind record {}: {found} bytes, not its", number - 1);
+                ensure!(found <= most, "after record {}: {found} unexpected bytes", number - 1);
                 return Ok((number, true));
             }
             bytes = &bytes[expected.len()..];
             number += 1;
             if number.is_multiple_of(RECORDS_PER_FILE) {
-                ensure!(bytes.is_empty(), "{} bytes behind record {}", bytes.len(), number - 1);
+                ensure!(bytes.is_empty(), "{} bytes after record {}", bytes.len(), number - 1);
                 return Ok((number, false));
             }
         }
     }
 
-    /// No file of records that come after `number` may be there.
-    fn nothing_behind(&self, number: u64) -> Result<()> {
+    /// Checks that no file exists beyond that of record `number`.
+    fn ensure_no_later_file(&self, number: u64) -> Result<()> {
         let last = number / RECORDS_PER_FILE;
         for entry in fs::read_dir(&self.dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
@@ -128,34 +129,37 @@ impl Appended {
 /// Records in slots of a disk without a file system.
 pub struct Slots {
     disk: File,
-    places: u64,
+    positions: u64,
     seed: u64,
 }
 
 impl Slots {
-    /// The records on `disk`, whose size in places for records is a power of two.
+    /// The records on `disk`, whose size must be a power of two times [`RECORD_MAX`].
     pub fn new(disk: File, bytes: u64, seed: u64) -> Result<Slots> {
-        let places = bytes / RECORD_MAX;
-        ensure!(places.is_power_of_two() && places >= SLOTS, "{places} places on the disk");
-        Ok(Slots { disk, places, seed })
+        let positions = bytes / RECORD_MAX;
+        ensure!(
+            positions.is_power_of_two() && positions >= SLOTS,
+            "{positions} positions on the disk"
+        );
+        Ok(Slots { disk, positions, seed })
     }
 
-    /// Makes record `number` durable; all before it are.
+    /// Writes record `number` durably. All earlier records must be durable.
     pub fn write(&mut self, number: u64) -> Result<()> {
         let at = self.at(number % SLOTS);
         self.disk.write_all_at(&record(self.seed, number), at).context("write")?;
         self.disk.sync_data().context("fdatasync")
     }
 
-    /// The last whole record. Each slot has the newest one that belongs there, whole, but for the
-    /// slot of the record after it.
+    /// Returns the last intact record. Checks that each slot holds its latest record intact, except
+    /// the slot of the next record.
     pub fn highest(&self) -> Result<u64> {
         let slots = (0..SLOTS).map(|slot| self.read(slot)).collect::<Result<Vec<_>>>()?;
         let whole = |number: u64| slots[slot_of(number)].starts_with(&record(self.seed, number));
-        let claimed = slots.iter().filter_map(|bytes| number_in(bytes));
-        let highest = claimed.filter(|number| whole(*number)).max().unwrap_or(0);
+        let numbers = slots.iter().filter_map(|bytes| number_in(bytes));
+        let highest = numbers.filter(|number| whole(*number)).max().unwrap_or(0);
         for number in highest.saturating_sub(SLOTS - 2).max(1)..highest {
-            ensure!(whole(number), "record {number} is not whole, {highest} is");
+            ensure!(whole(number), "record {number} is not intact, {highest} is");
         }
         for slot in (highest + 2..=SLOTS).map(slot_of) {
             let is_new = slots[slot].iter().all(|byte| *byte == 0);
@@ -173,7 +177,7 @@ impl Slots {
     }
 
     fn at(&self, slot: u64) -> u64 {
-        slot * SCATTER % self.places * RECORD_MAX
+        slot * SCATTER % self.positions * RECORD_MAX
     }
 }
 
@@ -181,7 +185,7 @@ fn slot_of(number: u64) -> usize {
     usize::try_from(number % SLOTS).unwrap_or_default()
 }
 
-/// The number that the start of a slot speaks of.
+/// The record number at the start of a slot.
 fn number_in(bytes: &[u8]) -> Option<u64> {
     let number = bytes.strip_prefix(b"lunfsrec")?.get(..8)?;
     number.try_into().map(u64::from_le_bytes).ok().filter(|number| *number > 0)
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_records_are_found_up_to_the_one_that_was_begun() {
+    fn appended_records_are_found_up_to_a_partial_one() {
         let dir = dir("appended");
         let mut records = Appended::new(&dir, SEED);
         (1..=130).try_for_each(|number| records.write(number)).expect("written");

@@ -1,14 +1,14 @@
-//! How fast: `qemu-img bench` on both sides. Told, and not judged: the disk below is the same, what
-//! else runs on the machine is not.
+//! Runs `qemu-img bench` on the mount and locally. The results are only reported, because they
+//! depend on the machine's load.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::twins::Twins;
+use super::dir_pair::DirPair;
 use crate::shell;
 
-/// What is measured: its name, number of requests, and how they are made.
+/// Name, request count and options of each benchmark.
 const RUNS: &[(&str, u32, &str)] = &[
     ("read 4 KiB, 1 in flight", 2_048, "-d 1 -s 4k"),
     ("read 4 KiB, 16 in flight", 8_192, "-d 16 -s 4k"),
@@ -20,10 +20,10 @@ const RUNS: &[(&str, u32, &str)] = &[
 ];
 const AIO: &[&str] = &["threads", "native", "io_uring"];
 
-/// Measures a raw image that has all its blocks, without the page cache.
-pub fn tell(twins: &Twins) -> Result<()> {
+/// Benchmarks a fully allocated raw image without the page cache.
+pub fn report(dir_pair: &DirPair) -> Result<()> {
     println!("requests a second, on the mount / locally, for each aio:");
-    for dir in [&twins.on_mount, &twins.local] {
+    for dir in [&dir_pair.on_mount, &dir_pair.local] {
         let full = ["create", "-q", "-f", "raw", "-o", "preallocation=full", "bench.raw", "256M"];
         shell::output(shell::command("qemu-img", full).current_dir(dir))?;
     }
@@ -31,7 +31,7 @@ pub fn tell(twins: &Twins) -> Result<()> {
         let mut row = format!("  {name:32}");
         for aio in AIO {
             let run = |dir: &Path| rate(dir, *count, options, aio);
-            let (there, here) = (run(&twins.on_mount)?, run(&twins.local)?);
+            let (there, here) = (run(&dir_pair.on_mount)?, run(&dir_pair.local)?);
             row += &format!(" {aio} {there:.0} / {here:.0}");
         }
         println!("{row}");
@@ -39,12 +39,12 @@ pub fn tell(twins: &Twins) -> Result<()> {
     Ok(())
 }
 
-/// Requests a second.
+/// Requests per second.
 fn rate(dir: &Path, count: u32, options: &str, aio: &str) -> Result<f64> {
     let mut command = shell::command("qemu-img", ["bench", "-t", "none", "-f", "raw", "-i", aio]);
     command.args(["-c", &count.to_string()]).args(options.split(' ')).arg("bench.raw");
-    let said = shell::output(command.current_dir(dir))?;
-    let seconds = said.split("completed in ").nth(1).and_then(|rest| rest.split(' ').next());
-    let seconds: f64 = seconds.and_then(|seconds| seconds.parse().ok()).context(said.clone())?;
+    let text = shell::output(command.current_dir(dir))?;
+    let seconds = text.split("completed in ").nth(1).and_then(|rest| rest.split(' ').next());
+    let seconds: f64 = seconds.and_then(|seconds| seconds.parse().ok()).context(text.clone())?;
     Ok(f64::from(count) / seconds)
 }

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::twins::Twins;
+use super::dir_pair::DirPair;
 use crate::prove::ledger::Content;
 use crate::shell;
 
-/// One after the other, in a directory that is empty at first.
+/// Run in order, starting in an empty directory.
 const COMMANDS: &[&str] = &[
     "qemu-img create -q -f raw source.raw 512M",
     "qemu-io -f raw -t none source.raw -c 'write -P 1 0 1M' -c 'write -P 2 100M 4k' \
@@ -63,7 +63,7 @@ const COMMANDS: &[&str] = &[
     "qemu-img dd -f raw -O raw bs=1M count=300 if=source.raw of=dd.raw",
 ];
 
-/// For each way of asking the kernel: no page cache, sectors and odd pieces, holes and zeroes.
+/// Each `aio` mode is tested with direct I/O of aligned and odd sizes, holes and zeroes.
 const AIO: &[&str] = &["threads", "native", "io_uring"];
 const DIRECT: &str = "-c 'write -P 0x11 64k 64k' -c 'write -P 0x12 512 512' \
      -c 'write -P 0x13 4k 1536' -c 'aio_write -q -P 0x14 1M 1M' -c 'aio_write -q -P 0x15 3M 300k' \
@@ -73,7 +73,7 @@ const DIRECT: &str = "-c 'write -P 0x11 64k 64k' -c 'write -P 0x12 512 512' \
      -c 'read -P 0 1M 64k' -c 'read -P 0x14 1088k 192k' -c 'read -P 0 1280k 64k' \
      -c 'read -P 0x14 1344k 192k' -c 'read -P 0 1536k 256k' -c 'read -P 0x14 1792k 256k'";
 
-/// Format, mode of preallocation, and whether the image must have all its blocks then.
+/// Format, preallocation mode, and whether the image must be fully allocated.
 const PREALLOCATION: &[(&str, &str, bool)] = &[
     ("raw", "off", false),
     ("raw", "falloc", true),
@@ -86,43 +86,43 @@ const PREALLOCATION: &[(&str, &str, bool)] = &[
 const PREALLOCATED_BYTES: u64 = 128 << 20;
 
 /// Runs the list of commands, then direct I/O of every kind.
-pub fn commands(twins: &mut Twins) -> Result<()> {
+pub fn commands(dir_pair: &mut DirPair) -> Result<()> {
     for line in COMMANDS {
-        twins.run(line)?;
+        dir_pair.run(line)?;
     }
     for (format, aio) in ["raw", "qcow2"].iter().flat_map(|f| AIO.iter().map(move |aio| (f, aio))) {
         let image = format!("{aio}.{format}");
-        twins.run(&format!("qemu-img create -q -f {format} {image} 16M"))?;
-        twins.run(&format!("qemu-io -t none -i {aio} -d unmap -f {format} {image} {DIRECT}"))?;
-        twins.run(&format!("qemu-img map --output=json -f {format} {image}"))?;
+        dir_pair.run(&format!("qemu-img create -q -f {format} {image} 16M"))?;
+        dir_pair.run(&format!("qemu-io -t none -i {aio} -d unmap -f {format} {image} {DIRECT}"))?;
+        dir_pair.run(&format!("qemu-img map --output=json -f {format} {image}"))?;
     }
     Ok(())
 }
 
-/// Makes images with their blocks, and looks whether they have them.
-pub fn preallocation(twins: &mut Twins) -> Result<()> {
+/// Creates preallocated images and checks their allocation.
+pub fn preallocation(dir_pair: &mut DirPair) -> Result<()> {
     for (format, mode, has_blocks) in PREALLOCATION {
         let image = format!("preallocated-{mode}.{format}");
         let option = format!("-o preallocation={mode}");
-        twins.run(&format!("qemu-img create -q -f {format} {option} {image} 128M"))?;
-        for path in [twins.local.join(&image), twins.on_mount.join(&image)] {
+        dir_pair.run(&format!("qemu-img create -q -f {format} {option} {image} 128M"))?;
+        for path in [dir_pair.local.join(&image), dir_pair.on_mount.join(&image)] {
             let blocks = 512 * fs::metadata(&path)?.blocks();
             if (blocks >= PREALLOCATED_BYTES) != *has_blocks {
-                twins.differs(format!("{} has {blocks} bytes of blocks", path.display()));
+                dir_pair.mismatch(format!("{} has {blocks} bytes of blocks", path.display()));
             }
         }
         let io = format!("qemu-io -t none -f {format} {image} -c 'write -P 6 9M 1M' -c flush");
-        twins.run(&format!(
+        dir_pair.run(&format!(
             "{io} -c 'read -P 6 9M 1M' -c 'read -P 0 0 9M' -c 'read -P 0 10M 118M'"
         ))?;
     }
     Ok(())
 }
 
-/// Told and not judged: zeroing a range of a file that has all its blocks gives them up on a mount,
-/// where it keeps them elsewhere.
-pub fn zeroing(twins: &Twins) -> Result<()> {
-    for dir in [&twins.local, &twins.on_mount] {
+/// Reported only: zeroing a range of a preallocated file deallocates it on lunfs, unlike on local
+/// file systems.
+pub fn zeroing(dir_pair: &DirPair) -> Result<()> {
+    for dir in [&dir_pair.local, &dir_pair.on_mount] {
         let image = dir.join("preallocated-falloc.raw");
         let before = fs::metadata(&image)?.blocks();
         let zero = ["-f", "raw", "-t", "none", "-c", "write -q -z 64M 64M"];
@@ -137,9 +137,9 @@ pub fn zeroing(twins: &Twins) -> Result<()> {
     Ok(())
 }
 
-/// From a local file system to the mount and back, in every format.
-pub fn across(twins: &mut Twins) -> Result<()> {
-    let (local, on_mount) = (twins.local.clone(), twins.on_mount.clone());
+/// Converts images between the local file system and the mount, in every format.
+pub fn across(dir_pair: &mut DirPair) -> Result<()> {
+    let (local, on_mount) = (dir_pair.local.clone(), dir_pair.on_mount.clone());
     for (from, to) in [(&local, &on_mount), (&on_mount, &local), (&on_mount, &on_mount)] {
         for (source, target) in
             [("raw", "raw"), ("raw", "qcow2"), ("qcow2", "raw"), ("qcow2", "qcow2")]
@@ -153,7 +153,7 @@ pub fn across(twins: &mut Twins) -> Result<()> {
             shell::output(shell::command("qemu-img", direct).args([&source_path, &path]))?;
             let compare = ["compare", "-q", "-f", source, "-F", target];
             shell::output(shell::command("qemu-img", compare).args([&source_path, &path]))?;
-            twins.commands += 2;
+            dir_pair.commands += 2;
             fs::remove_file(path)?;
         }
     }
@@ -161,20 +161,20 @@ pub fn across(twins: &mut Twins) -> Result<()> {
 }
 
 /// Every image must be the same on both sides and through the other host.
-pub fn same_contents(twins: &mut Twins) -> Result<()> {
+pub fn same_contents(dir_pair: &mut DirPair) -> Result<()> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(&twins.local)? {
+    for entry in fs::read_dir(&dir_pair.local)? {
         names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     names.sort();
     for name in &names {
-        let (here, there) = (twins.local.join(name), twins.on_mount.join(name));
+        let (here, there) = (dir_pair.local.join(name), dir_pair.on_mount.join(name));
         let compare = shell::command("qemu-img", ["compare", "-q"]).args([&here, &there]).status();
         if !compare.context("qemu-img compare")?.success() {
-            twins.differs(format!("{name}: not the same contents on the mount"));
+            dir_pair.mismatch(format!("{name}: not the same contents on the mount"));
         }
-        if content(&there)? != content(&twins.on_other.join(name))? {
-            twins.differs(format!("{name}: other bytes through the other host"));
+        if content(&there)? != content(&dir_pair.on_other.join(name))? {
+            dir_pair.mismatch(format!("{name}: other bytes through the other host"));
         }
     }
     println!("{} images compared, also through the other host", names.len());

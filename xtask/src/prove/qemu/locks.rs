@@ -1,7 +1,7 @@
-//! The locks by which QEMU keeps others away from an image that it works on.
+//! QEMU's image locks.
 //!
-//! They are OFD locks of `fcntl` on single bytes of the image. They must hold on every host, and be
-//! free on the others soon after theirs was killed with the machine.
+//! They are OFD locks on single bytes of the image. They must be enforced on every host, and
+//! released soon after the VM's host is killed.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -13,23 +13,23 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::prove::world::{Host, World};
-use crate::prove::{PATIENCE, wait_until};
+use crate::prove::{TIMEOUT, wait_until};
 use crate::shell;
 
-/// What must be refused while a machine has the image.
+/// Commands that must be refused while a VM uses the image.
 const REFUSED: &[&str] = &[
     "qemu-img resize -q -f FORMAT IMAGE +1M",
     "qemu-io -f FORMAT -c quit IMAGE",
     "qemu-img convert -f FORMAT -O raw IMAGE /dev/null",
 ];
-/// What may be done nevertheless.
+/// A command that must work nevertheless.
 const ALLOWED: &str = "qemu-img info -U -f FORMAT IMAGE";
-/// What changes the image, for others to try when the machine has gone.
+/// A modifying command that must work once the VM is gone.
 const CHANGES: &str = "qemu-img resize -q -f FORMAT IMAGE +1M";
 
-/// Runs a machine on one host and tries its image on both. Then kills the host of another one;
-/// returns how long its images were locked after that, at most.
-pub fn look(world: &World, a: &Host, b: &Host) -> Result<Duration> {
+/// Runs a VM on one host and accesses its image from both, then kills the host of another VM.
+/// Returns the longest time that an image stayed locked after such a kill.
+pub fn check(world: &World, a: &Host, b: &Host) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     for format in ["raw", "qcow2"] {
         let name = format!("locked.{format}");
@@ -37,44 +37,43 @@ pub fn look(world: &World, a: &Host, b: &Host) -> Result<Duration> {
         shell::output(
             shell::command("qemu-img", ["create", "-q", "-f", format]).arg(&image).arg("64M"),
         )?;
-        let mut machine = start(world, a, &image, format)?;
-        let looked = ["the same", "another"].iter().zip([&image, &from_b]);
-        let looked = looked.map(|(host, image)| is_kept_away(image, format, host));
-        let looked: Result<()> = looked.collect();
-        machine.kill().and_then(|()| machine.wait())?;
-        looked?;
+        let mut vm = start(world, a, &image, format)?;
+        let checked = ["the same", "another"].iter().zip([&image, &from_b]);
+        let checked = checked.map(|(host, image)| ensure_locked(image, format, host));
+        let checked: Result<()> = checked.collect();
+        vm.kill().and_then(|()| vm.wait())?;
+        checked?;
         for image in [&from_b, &image] {
-            // The kernel tells its file system of a closed file when the program is gone already.
-            let waited = wait_until("the image of a dead machine", || {
-                Ok(run(CHANGES, image, format)?.is_ok())
-            });
-            println!("{format}: free {} ms after its machine died", waited?.as_millis());
+            // FUSE may deliver the release after the process has exited.
+            let waited =
+                wait_until("the image of a dead VM", || Ok(run(CHANGES, image, format)?.is_ok()));
+            println!("{format}: free {} ms after its VM died", waited?.as_millis());
         }
         longest = longest.max(after_a_kill(world, &from_b, format)?);
     }
     Ok(longest)
 }
 
-/// The host of a machine is killed with it; returns how long others did not get the image.
+/// Kills a VM with its host; returns how long the image stayed locked.
 fn after_a_kill(world: &World, image: &Path, format: &str) -> Result<Duration> {
     let mut c = world.mount("c")?;
     let name = image.file_name().context("an image has a name")?;
-    let mut machine = start(world, &c, &c.dir.join(name), format)?;
-    is_kept_away(image, format, "another")?;
+    let mut vm = start(world, &c, &c.dir.join(name), format)?;
+    ensure_locked(image, format, "another")?;
     let killed = c.kill_group();
-    machine.wait()?;
+    vm.wait()?;
     let free = wait_until("the image of a dead host", || Ok(run(CHANGES, image, format)?.is_ok()));
     let waited = killed.elapsed();
-    println!("{format}: {} ms after its host was killed another one had it", waited.as_millis());
+    println!("{format}: free {} ms after its host was killed", waited.as_millis());
     world.clear_mount(&c)?;
     free.map(|_| waited)
 }
 
-fn is_kept_away(image: &Path, format: &str, host: &str) -> Result<()> {
+fn ensure_locked(image: &Path, format: &str, host: &str) -> Result<()> {
     for line in REFUSED {
         match run(line, image, format)? {
-            Ok(()) => bail!("{format}, {host} host: not refused while a machine runs: {line}"),
-            Err(said) => ensure!(said.contains("lock"), "{format}: {line}: {said}"),
+            Ok(()) => bail!("{format}, {host} host: not refused while a VM runs: {line}"),
+            Err(text) => ensure!(text.contains("lock"), "{format}: {line}: {text}"),
         }
     }
     let allowed = run(ALLOWED, image, format)?;
@@ -83,7 +82,7 @@ fn is_kept_away(image: &Path, format: &str, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// The machine has the image and does nothing with it.
+/// Starts a paused VM that has the image open.
 fn start(world: &World, host: &Host, image: &Path, format: &str) -> Result<Child> {
     let path = image.display();
     let cache = "cache.direct=on,file.cache.direct=on";
@@ -96,32 +95,32 @@ fn start(world: &World, host: &Host, image: &Path, format: &str) -> Result<Child
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(fs::File::create(world.path(&format!("logs/locks-{format}.stderr")))?);
-    host.takes_in(&mut command);
-    let mut machine = command.spawn().context("cannot start qemu-system-x86_64")?;
-    let is_up = answers(&mut machine);
+    host.add_to_group(&mut command);
+    let mut vm = command.spawn().context("cannot start qemu-system-x86_64")?;
+    let is_up = wait_for_monitor(&mut vm);
     if is_up.is_err() {
-        machine.kill().and_then(|()| machine.wait())?;
+        vm.kill().and_then(|()| vm.wait())?;
     }
-    is_up.map(|()| machine)
+    is_up.map(|()| vm)
 }
 
-/// Waits for an answer of the monitor: it gives none before all disks are open. To try the image
-/// instead would take the lock from the machine that starts.
-fn answers(machine: &mut Child) -> Result<()> {
-    let question = machine.stdin.as_mut().context("stdin is piped")?;
-    question.write_all(b"info status\n")?;
-    let answers = machine.stdout.take().context("stdout is piped")?;
+/// Waits for the monitor, which replies only once all disks are open. Probing the image instead
+/// could take the lock before the VM does.
+fn wait_for_monitor(vm: &mut Child) -> Result<()> {
+    let stdin = vm.stdin.as_mut().context("stdin is piped")?;
+    stdin.write_all(b"info status\n")?;
+    let stdout = vm.stdout.take().context("stdout is piped")?;
     let (sender, receiver) = channel();
     std::thread::spawn(move || {
-        let lines = BufReader::new(answers).lines().map_while(Result::ok);
+        let lines = BufReader::new(stdout).lines().map_while(Result::ok);
         for _ in lines.filter(|line| line.contains("VM status")) {
             let _ = sender.send(());
         }
     });
-    receiver.recv_timeout(PATIENCE).context("the machine did not start")
+    receiver.recv_timeout(TIMEOUT).context("the VM did not start")
 }
 
-/// What a command said when it was refused.
+/// Runs a command; the inner error holds its stderr if it failed.
 fn run(line: &str, image: &Path, format: &str) -> Result<Result<(), String>> {
     let words = line.split(' ').map(|word| match word {
         "FORMAT" => format.into(),
@@ -134,6 +133,6 @@ fn run(line: &str, image: &Path, format: &str) -> Result<Result<(), String>> {
         .stdin(Stdio::null())
         .output()
         .with_context(|| line.to_owned())?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    Ok(if output.status.success() { Ok(()) } else { Err(said) })
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    Ok(if output.status.success() { Ok(()) } else { Err(text) })
 }

@@ -1,14 +1,13 @@
-//! `qemu`: what QEMU's tools do with images on a mount is what they do on a local file system.
+//! `qemu`: QEMU's tools behave the same on a mount as on a local file system.
 //!
-//! That is the storage of Proxmox VE's kind *directory*: raw and qcow2 files, opened with O_DIRECT.
-//! Every command of a list runs in a directory on the mount and in a local one, and must say the
-//! same; then the images must be the same, also through another host. A machine's image must be
-//! refused to others on every host.
+//! This matches Proxmox VE's *directory* storage: raw and qcow2 files opened with O_DIRECT. Each
+//! command runs on the mount and locally and must give the same output. The images must then be
+//! equal, also through another host. The image of a running VM must be locked on every host.
 
 mod bench;
+mod dir_pair;
 mod images;
 mod locks;
-mod twins;
 
 use std::fs;
 use std::time::Duration;
@@ -16,46 +15,46 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::world::World;
-use super::{Extent, Figure, beside_plan};
-use twins::Twins;
+use super::{Measurement, Params, format_duration};
+use dir_pair::DirPair;
 
-/// From the death of a host until the images of its machines are free.
+/// From the death of a host until the images of its VMs are unlocked.
 const FREE_PLANNED: Duration = Duration::from_secs(2);
 
-/// Runs all commands on both sides, then looks at speed and locks.
-pub fn run(extent: &Extent) -> Result<Figure> {
-    let mut world = World::new("qemu", extent.is_slice)?;
+/// Runs all commands on both sides, then the lock checks and benchmarks.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let mut world = World::new("qemu", params.is_slice)?;
     world.format_image("8G")?;
     let a = world.mount("a")?;
     let b = world.mount("b")?;
     let (local, on_mount) = (world.path("local"), a.dir.join("images"));
     fs::create_dir(&local)?;
     fs::create_dir(&on_mount).context("a directory on the mount")?;
-    let mut twins = Twins::new(local, on_mount, b.dir.join("images"));
+    let mut dir_pair = DirPair::new(local, on_mount, b.dir.join("images"));
 
-    images::commands(&mut twins)?;
-    images::preallocation(&mut twins)?;
-    images::across(&mut twins)?;
-    images::same_contents(&mut twins)?;
-    images::zeroing(&twins)?;
-    let locks = locks::look(&world, &a, &b)?;
-    bench::tell(&twins)?;
+    images::commands(&mut dir_pair)?;
+    images::preallocation(&mut dir_pair)?;
+    images::across(&mut dir_pair)?;
+    images::same_contents(&mut dir_pair)?;
+    images::zeroing(&dir_pair)?;
+    let locks = locks::check(&world, &a, &b)?;
+    bench::report(&dir_pair)?;
 
-    let Twins { commands, differences, times, .. } = twins;
+    let DirPair { commands, differences, times, .. } = dir_pair;
     let longest = times.iter().map(|(_, mount, _)| *mount).max().unwrap_or_default();
     world.unmount(a)?;
     world.unmount(b)?;
     world.check()?;
     world.done();
-    Ok(Figure {
+    Ok(Measurement {
         measured: format!(
-            "{commands} commands, {} differences, longest {:.1} s; images of machines are refused \
-             on both hosts, and free {} after the death of theirs",
+            "{commands} commands, {} differences, longest {:.1} s; images of VMs are refused \
+             on both hosts, and free {} after their host died",
             differences.len(),
             longest.as_secs_f64(),
-            beside_plan(locks, FREE_PLANNED)
+            format_duration(locks, FREE_PLANNED)
         ),
-        bound: "0 differences; images are refused, and free when their machine is dead".into(),
-        is_kept: differences.is_empty(),
+        bound: "0 differences; images are refused, and free when their VM is dead".into(),
+        passed: differences.is_empty(),
     })
 }

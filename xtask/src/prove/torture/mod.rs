@@ -1,18 +1,17 @@
-//! `torture`: real processes on a real disk, and everything that can happen to them.
+//! `torture`: random faults against real daemons on real storage.
 //!
-//! Two to four hosts of one volume, each with two writers: one in a directory of its own, one in
-//! directories that all share. A round does something to them again and again (deed.rs): kills,
-//! stops, kills of a host that recovers another one, unmounts and new mounts, one or several at
-//! a time. After each deed the writers of hosts that were left alone must go on. At its end every
-//! file that any writer was told is durable, in this round or an earlier one, must be whole on two
-//! hosts; all unmount, `lunfs check` is clean, and no host has logged damage.
+//! Two to four hosts run two writers each, one in a private directory and one in shared
+//! directories. A round injects a series of faults (fault.rs); after each, the writers of
+//! unaffected hosts must make progress. At the end of a round, every durable file of this and
+//! earlier rounds must be intact on two hosts. Then all hosts unmount, `lunfs check` must be clean,
+//! and no log may report damage.
 //!
-//! What is believed to be durable is logged outside of the volume (ledger.rs). The seed repeats
-//! the choices, not the moments.
+//! Durable files are logged outside the volume (ledger.rs). The seed reproduces the choices but not
+//! the timing.
 
-mod deed;
-mod scene;
-mod tally;
+mod fault;
+mod fixture;
+mod stats;
 mod watch;
 
 use std::time::{Duration, Instant};
@@ -21,26 +20,26 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use super::world::World;
-use super::writer::{Chance, seed_of_now};
-use super::{Extent, Figure, MOUNTS, Need, judged, missing};
+use super::writer::{Rng, seed_from_clock};
+use super::{MOUNTS, Measurement, Params, Prerequisite, missing, print_verdict};
 use crate::Ending;
-use scene::Scene;
-use tally::Tally;
+use fixture::Fixture;
+use stats::Stats;
 
 const MINUTES: u32 = 5;
 const SLICE: Duration = Duration::from_secs(60);
 const LOOP_BYTES: u64 = 2 << 30;
 
-/// How long, with how many hosts, on what.
+/// Options of `cargo xtask torture`.
 #[derive(Args)]
 pub struct Options {
-    /// Go on for so many minutes; the round in progress ends
+    /// Duration in minutes; the last round is completed
     #[arg(long, default_value_t = MINUTES)]
     minutes: u32,
     /// Hosts of the volume [default: 2 to 4, drawn for each round]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4))]
     hosts: Option<u32>,
-    /// Start of the random choices [default: drawn from the clock]
+    /// Random seed [default: derived from the clock]
     #[arg(long)]
     seed: Option<u64>,
     /// On a loop device instead of an image file
@@ -51,7 +50,7 @@ pub struct Options {
     json: bool,
 }
 
-/// What one torture is.
+/// The parameters of a run.
 struct Plan {
     name: &'static str,
     length: Duration,
@@ -64,8 +63,11 @@ struct Plan {
 /// `cargo xtask torture`.
 pub fn task(options: &Options) -> Result<Ending> {
     let name = if options.on_loop { "torture-loop" } else { "torture" };
-    let needs: &[Need] =
-        if options.on_loop { &[Need::Root, Need::Fuse, Need::Loop] } else { MOUNTS };
+    let needs: &[Prerequisite] = if options.on_loop {
+        &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop]
+    } else {
+        MOUNTS
+    };
     if let Some(why) = missing(needs) {
         println!("{name}: SKIPPED: {why}");
         return Ok(Ending::CouldNotRun);
@@ -74,83 +76,84 @@ pub fn task(options: &Options) -> Result<Ending> {
         name,
         length: Duration::from_secs(60) * options.minutes,
         hosts: options.hosts,
-        seed: options.seed.unwrap_or_else(seed_of_now),
+        seed: options.seed.unwrap_or_else(seed_from_clock),
         on_loop: options.on_loop,
         is_slice: false,
     };
     println!("{name}: seed {}", plan.seed);
     let started = Instant::now();
-    let mut tally = Tally::default();
-    let figure = plan.run(&mut tally);
-    let findings = u64::from(figure.is_err());
-    let ending = judged(name, started, figure);
+    let mut stats = Stats::default();
+    let measurement = plan.run(&mut stats);
+    let findings = u64::from(measurement.is_err());
+    let result = print_verdict(name, started, measurement);
     if options.json {
-        println!("{}", tally.json(findings));
+        println!("{}", stats.json(findings));
     }
-    Ok(ending)
+    Ok(result)
 }
 
 /// Scenario `torture`.
-pub fn on_image(extent: &Extent) -> Result<Figure> {
-    Plan::of(extent, "torture", false).run(&mut Tally::default())
+pub fn on_image(params: &Params) -> Result<Measurement> {
+    Plan::of(params, "torture", false).run(&mut Stats::default())
 }
 
 /// Scenario `torture-loop`.
-pub fn on_loop(extent: &Extent) -> Result<Figure> {
-    Plan::of(extent, "torture-loop", true).run(&mut Tally::default())
+pub fn on_loop(params: &Params) -> Result<Measurement> {
+    Plan::of(params, "torture-loop", true).run(&mut Stats::default())
 }
 
 impl Plan {
-    fn of(extent: &Extent, name: &'static str, on_loop: bool) -> Plan {
-        let minutes = extent.rounds.unwrap_or(MINUTES);
-        let Extent { is_slice, seed, .. } = *extent;
+    fn of(params: &Params, name: &'static str, on_loop: bool) -> Plan {
+        let minutes = params.rounds.unwrap_or(MINUTES);
+        let Params { is_slice, seed, .. } = *params;
         let length = if is_slice { SLICE } else { Duration::from_secs(60) * minutes };
         Plan { name, length, hosts: None, seed, on_loop, is_slice }
     }
 
-    /// Runs it; `tally` has what was met also when it fails.
-    fn run(&self, tally: &mut Tally) -> Result<Figure> {
+    /// Runs all rounds. `stats` is filled in even on failure.
+    fn run(&self, stats: &mut Stats) -> Result<Measurement> {
         let mut world = World::new(self.name, self.is_slice)?;
         if self.on_loop {
             world.format_loop(LOOP_BYTES)?;
         } else {
             world.format_image("2G")?;
         }
-        let mut chance = Chance(self.seed | 1);
-        let mut scene = Scene::new(world, chance.below(u64::MAX));
+        let mut rng = Rng(self.seed | 1);
+        let mut fixture = Fixture::new(world, rng.below(u64::MAX));
         let until = Instant::now() + self.length;
         let mut round = 0;
         let mut outcome = Ok(());
         while outcome.is_ok() && (round == 0 || Instant::now() < until) {
             round += 1;
-            let drawn = 2 + u32::try_from(chance.below(3)).unwrap_or_default();
+            let drawn = 2 + u32::try_from(rng.below(3)).unwrap_or_default();
             let hosts = self.hosts.unwrap_or(drawn);
             println!("round {round}: {hosts} hosts");
-            outcome = scene.round(hosts as usize, until).with_context(|| format!("round {round}"));
+            outcome =
+                fixture.round(hosts as usize, until).with_context(|| format!("round {round}"));
         }
-        scene.tally.print();
+        fixture.stats.print();
         match outcome {
-            Ok(()) => *tally = scene.done(),
+            Ok(()) => *stats = fixture.done(),
             Err(error) => {
-                *tally = std::mem::take(&mut scene.tally);
+                *stats = std::mem::take(&mut fixture.stats);
                 return Err(error);
             }
         }
-        Ok(figure(tally))
+        Ok(measurement(stats))
     }
 }
 
-fn figure(tally: &Tally) -> Figure {
-    let (rounds, kills, takeovers) = (tally.rounds, tally.kills, tally.takeovers());
-    Figure {
+fn measurement(stats: &Stats) -> Measurement {
+    let (rounds, kills, takeovers) = (stats.rounds, stats.kills, stats.takeovers());
+    Measurement {
         measured: format!(
             "{rounds} rounds, {kills} kills ({} of a recoverer), {takeovers} takeovers, {} images \
-             replayed, {} files found whole, 0 findings",
-            tally.killed_recovering,
-            tally.images(),
-            tally.verified.files
+             replayed, {} files verified, 0 findings",
+            stats.killed_recovering,
+            stats.images(),
+            stats.verified.files
         ),
         bound: "0 findings; something was taken over, replayed and verified".into(),
-        is_kept: takeovers > 0 && tally.images() > 0 && tally.verified.files > 0,
+        passed: takeovers > 0 && stats.images() > 0 && stats.verified.files > 0,
     }
 }

@@ -1,4 +1,4 @@
-//! Waiting for a host to begin a recovery, by its log.
+//! Detects the start of a recovery in the hosts' logs.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -10,25 +10,25 @@ use anyhow::{Context, Result};
 
 use super::super::world::Host;
 
-/// A host without an exit record is silent for 12 s before anybody claims it.
+/// A host without an exit record is claimed after 12 s without heartbeats.
 const CLAIM_MAX: Duration = Duration::from_secs(20);
 
-/// The logs of some hosts from now on, and programs that want what a dead host had locked.
-pub struct Watch {
+/// Positions in the hosts' logs, and processes that request a dead host's locks.
+pub struct LogWatch {
     logs: Vec<(PathBuf, u64)>,
-    wanting: Vec<Child>,
+    listings: Vec<Child>,
 }
 
-impl Watch {
-    /// Looks at what the hosts log from now on.
-    pub fn new(hosts: &[&Host]) -> Result<Watch> {
+impl LogWatch {
+    /// Starts watching at the current end of each log.
+    pub fn new(hosts: &[&Host]) -> Result<LogWatch> {
         let end = |host: &&Host| Ok((host.log.clone(), std::fs::metadata(&host.log)?.len()));
         let logs = hosts.iter().map(end).collect::<Result<_>>()?;
-        Ok(Watch { logs, wanting: Vec::new() })
+        Ok(LogWatch { logs, listings: Vec::new() })
     }
 
-    /// Lists everything on each host, for which the dead one's locks are needed.
-    pub fn want(&mut self, hosts: &[&Host]) -> Result<()> {
+    /// Lists the whole tree on each host, which needs the dead host's locks.
+    pub fn request_locks(&mut self, hosts: &[&Host]) -> Result<()> {
         for host in hosts {
             let list = Command::new("ls")
                 .arg("-lR")
@@ -37,12 +37,12 @@ impl Watch {
                 .stderr(Stdio::null())
                 .spawn()
                 .context("cannot start ls")?;
-            self.wanting.push(list);
+            self.listings.push(list);
         }
         Ok(())
     }
 
-    /// Which of the hosts claims first.
+    /// Waits for the first claim and returns the index of the claiming host.
     pub fn first_claim(&mut self) -> Result<Option<usize>> {
         let began = Instant::now();
         while began.elapsed() < CLAIM_MAX {
@@ -56,16 +56,16 @@ impl Watch {
         Ok(None)
     }
 
-    /// Whether a host has ended a recovery since.
+    /// Whether the host has completed a recovery since the watch started.
     pub fn has_recovered(&self, host: &Host) -> Result<bool> {
         let from = self.logs.iter().find(|(log, _)| *log == host.log).map_or(0, |(_, from)| *from);
         Ok(read_from(&host.log, from)?.contains("\"event\":\"recovered\""))
     }
 }
 
-impl Drop for Watch {
+impl Drop for LogWatch {
     fn drop(&mut self) {
-        for child in &mut self.wanting {
+        for child in &mut self.listings {
             let _ = child.kill();
             let _ = child.wait();
         }

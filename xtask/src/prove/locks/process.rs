@@ -1,4 +1,4 @@
-//! A program that locks what it is told, by the system calls themselves.
+//! A child process that issues locking system calls on request.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::shell;
 
-/// Reads a request from each line and answers with `ok`, or with the name of the error; `get` also
-/// with `free`. Files that are not open are opened by the first request for them.
+/// Reads one request per line and replies `ok` or an errno name; `get` may also reply `free`. Files
+/// are opened on first use.
 const SCRIPT: &str = r#"
 import errno, fcntl, os, struct, sys
 path, files = sys.argv[1], {}
@@ -39,52 +39,52 @@ def act(what, number, mode="u", first=0, length=0):
 
 for line in sys.stdin:
     try:
-        said = act(*line.split())
+        reply = act(*line.split())
     except OSError as e:
-        said = errno.errorcode[e.errno]
-    print(said, flush=True)
+        reply = errno.errorcode[e.errno]
+    print(reply, flush=True)
 "#;
 
-/// The running program; it ends when it is dropped.
-pub struct Program {
+/// The running process; killed on drop.
+pub struct LockProcess {
     child: Child,
     requests: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    replies: BufReader<ChildStdout>,
 }
 
-impl Program {
-    /// Starts one for a file.
-    pub fn start(path: &Path) -> Result<Program> {
+impl LockProcess {
+    /// Starts a process that operates on `path`.
+    pub fn start(path: &Path) -> Result<LockProcess> {
         let mut command = shell::command("python3", ["-c", SCRIPT]);
         let command = command.arg(path).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().context("cannot start python3")?;
         let requests = child.stdin.take().context("stdin is piped")?;
-        let answers = BufReader::new(child.stdout.take().context("stdout is piped")?);
-        Ok(Program { child, requests, answers })
+        let replies = BufReader::new(child.stdout.take().context("stdout is piped")?);
+        Ok(LockProcess { child, requests, replies })
     }
 
-    /// Has it do something; the answer may take long.
-    pub fn tell(&mut self, request: &str) -> Result<()> {
-        writeln!(self.requests, "{request}").context("it has ended")
+    /// Sends a request without waiting for the reply.
+    pub fn send(&mut self, request: &str) -> Result<()> {
+        writeln!(self.requests, "{request}").context("the locking process has exited")
     }
 
-    /// What came of it.
-    pub fn answer(&mut self) -> Result<String> {
+    /// Waits for the next reply.
+    pub fn receive(&mut self) -> Result<String> {
         let mut line = String::new();
-        if self.answers.read_line(&mut line)? == 0 {
-            bail!("it has ended");
+        if self.replies.read_line(&mut line)? == 0 {
+            bail!("the locking process has exited");
         }
         Ok(line.trim().to_owned())
     }
 
-    /// Both.
-    pub fn ask(&mut self, request: &str) -> Result<String> {
-        self.tell(request)?;
-        self.answer()
+    /// Sends a request and waits for its reply.
+    pub fn call(&mut self, request: &str) -> Result<String> {
+        self.send(request)?;
+        self.receive()
     }
 }
 
-impl Drop for Program {
+impl Drop for LockProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

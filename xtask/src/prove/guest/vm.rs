@@ -1,7 +1,7 @@
-//! A machine of QEMU with one disk, and what its guest says on the serial console.
+//! A QEMU VM with one disk, and its serial console.
 //!
-//! Never with KVM: it is not everywhere, and a machine that is killed in the middle of a write is
-//! the same under emulation. Its processes belong to the group of a host and die with it.
+//! KVM is not used: it is not always available, and killing a VM during a write has the same effect
+//! under emulation. QEMU joins the process group of a host and dies with it.
 
 use std::fs::File;
 use std::io::{BufReader, Write as _};
@@ -19,21 +19,21 @@ use crate::shell;
 
 /// Under emulation on a loaded machine a boot takes a while.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(600);
-/// Twice the largest root, which is packed and unpacked for a moment.
+/// Twice the largest initramfs, which briefly exists both packed and unpacked.
 const MEMORY: &str = "512M";
-/// How the lines begin that init prints.
-const OURS: &str = "guest: ";
+/// Prefix of the lines that init prints.
+const GUEST_PREFIX: &str = "guest: ";
 
-/// What boots.
+/// The boot images of a VM.
 pub struct Boot {
     /// The kernel.
     pub kernel: PathBuf,
-    /// The guest's root.
+    /// The initramfs.
     pub initramfs: PathBuf,
 }
 
 impl Boot {
-    /// Makes a root in `world`, with programs of this machine besides ours.
+    /// Builds an initramfs in `world` that includes the extra `programs`.
     pub fn new(world: &World, programs: &[&str]) -> Result<Boot> {
         let kernel = kernel::get()?;
         println!("guest kernel {}", kernel.image.display());
@@ -43,14 +43,14 @@ impl Boot {
     }
 }
 
-/// How a file on a mount becomes the disk of a machine.
+/// How a file on a mount is attached to a VM.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Attachment {
-    /// QEMU opens it with O_DIRECT (`cache=none`); the word is its `aio`.
+    /// QEMU opens it with O_DIRECT (`cache=none`) and this `aio` mode.
     File(&'static str),
     /// Its host exports it, by this protocol of `lunfs export`.
     Export(&'static str),
-    /// It is a snapshot, exported over NBD. What the guest writes goes to a file of its own.
+    /// A snapshot exported over NBD. Guest writes go to an overlay.
     Snapshot,
 }
 
@@ -75,43 +75,43 @@ impl std::fmt::Display for Attachment {
     }
 }
 
-/// A machine that runs, or has run.
-pub struct Machine {
+/// A running or terminated VM.
+pub struct Vm {
     qemu: Child,
     console: Receiver<String>,
     durable: u64,
     last: Vec<String>,
 }
 
-/// A disk and where what belongs to it may lie.
+/// The disk of a VM.
 pub struct Disk {
     /// The file with its contents.
     pub file: PathBuf,
-    /// How it gets into the machine.
+    /// How it is attached.
     pub attachment: Attachment,
-    /// The socket and the logs are named after this.
+    /// The console log. Socket, overlay and stderr paths are derived from it.
     pub log: PathBuf,
 }
 
 impl Disk {
-    /// Where it is exported, if it is.
+    /// The socket of the export.
     pub fn socket(&self) -> PathBuf {
         self.log.with_extension("sock")
     }
 
-    /// What a guest writes above a snapshot.
+    /// The overlay for writes to a snapshot.
     pub fn scratch(&self) -> PathBuf {
         self.log.with_extension("qcow2")
     }
 
-    /// Has the host of the file export it, where that is how machines get it.
+    /// Exports the file if the attachment needs it.
     pub fn export(&self, world: &World) -> Result<()> {
         let Some(protocol) = self.attachment.protocol() else { return Ok(()) };
         let exporting = &mut world.lunfs(["export", protocol]);
         shell::output(exporting.arg(&self.file).arg("--socket").arg(self.socket())).map(drop)
     }
 
-    /// Ends that.
+    /// Removes the export, if any.
     pub fn unexport(&self, world: &World) -> Result<()> {
         if self.attachment.protocol().is_none() {
             return Ok(());
@@ -120,9 +120,9 @@ impl Disk {
     }
 }
 
-impl Machine {
-    /// Starts a machine in the group of `host`; `init` is for the program in it.
-    pub fn start(boot: &Boot, disk: &Disk, host: &Host, init: &str) -> Result<Machine> {
+impl Vm {
+    /// Starts a VM in the process group of `host`. `init` holds the arguments of the guest's init.
+    pub fn start(boot: &Boot, disk: &Disk, host: &Host, init: &str) -> Result<Vm> {
         let append = format!("console=ttyS0 quiet panic=-1 -- prove-guest {init}");
         let mut command = shell::command("qemu-system-x86_64", ["-accel", "tcg", "-cpu", "max"]);
         command
@@ -135,17 +135,17 @@ impl Machine {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(File::create(disk.log.with_extension("stderr"))?);
-        host.takes_in(&mut command);
+        host.add_to_group(&mut command);
         let mut qemu = command.spawn().context("cannot start qemu-system-x86_64")?;
         let output = qemu.stdout.take().context("stdout is piped")?;
         let (sender, console) = channel();
         let copy = File::create(&disk.log).with_context(|| disk.log.display().to_string())?;
-        std::thread::spawn(move || pass_on(BufReader::new(output), copy, &sender));
-        Ok(Machine { qemu, console, durable: 0, last: Vec::new() })
+        std::thread::spawn(move || forward_lines(BufReader::new(output), copy, &sender));
+        Ok(Vm { qemu, console, durable: 0, last: Vec::new() })
     }
 
-    /// What follows `word` in the next line of the guest that begins with it.
-    pub fn says(&mut self, word: &str, limit: Duration) -> Result<String> {
+    /// Waits for a guest line that starts with `word` and returns the rest of it.
+    pub fn wait_for_line(&mut self, word: &str, limit: Duration) -> Result<String> {
         let started = Instant::now();
         loop {
             let line = match self.console.recv_timeout(limit.saturating_sub(started.elapsed())) {
@@ -157,58 +157,58 @@ impl Machine {
                     bail!("the guest ended before {word:?}; {}", self.last_lines())
                 }
             };
-            self.note(&line);
-            let Some(said) = line.strip_prefix(OURS) else { continue };
-            if said.starts_with("failed") {
-                bail!("the guest {said}; {}", self.last_lines());
+            self.track(&line);
+            let Some(text) = line.strip_prefix(GUEST_PREFIX) else { continue };
+            if text.starts_with("failed") {
+                bail!("the guest {text}; {}", self.last_lines());
             }
-            if let Some(rest) = said.strip_prefix(word) {
+            if let Some(rest) = text.strip_prefix(word) {
                 return Ok(rest.trim().to_owned());
             }
         }
     }
 
-    /// The number that follows `word`.
-    pub fn says_number(&mut self, word: &str, limit: Duration) -> Result<u64> {
-        let said = self.says(word, limit)?;
-        said.parse().with_context(|| format!("{word} {said}"))
+    /// Waits for a guest line that starts with `word` and parses the number after it.
+    pub fn wait_for_number(&mut self, word: &str, limit: Duration) -> Result<u64> {
+        let text = self.wait_for_line(word, limit)?;
+        text.parse().with_context(|| format!("{word} {text}"))
     }
 
-    /// The highest record that the console has said is durable by now.
+    /// The highest record reported durable so far.
     pub fn durable(&mut self) -> u64 {
         while let Ok(line) = self.console.try_recv() {
-            self.note(&line);
+            self.track(&line);
         }
         self.durable
     }
 
-    /// Whether nobody has switched it off, its guest neither.
-    pub fn is_on(&mut self) -> Result<bool> {
+    /// Whether QEMU is still running.
+    pub fn is_running(&mut self) -> Result<bool> {
         Ok(self.qemu.try_wait()?.is_none())
     }
 
-    /// Switches it off in the middle of whatever it does.
+    /// Kills the VM and returns the highest record reported durable.
     pub fn kill(&mut self) -> Result<u64> {
         self.qemu.kill()?;
         self.last_durable()
     }
 
-    /// The highest record that the console said is durable, to its last line: the machine is dead.
+    /// Waits for QEMU to exit, drains the console and returns the highest record reported durable.
     pub fn last_durable(&mut self) -> Result<u64> {
         self.qemu.wait()?;
         while let Ok(line) = self.console.recv() {
-            self.note(&line);
+            self.track(&line);
         }
         Ok(self.durable)
     }
 
-    /// Waits until the guest has switched its machine off.
-    pub fn ends(mut self) -> Result<()> {
-        self.says("done", BOOT_LIMIT)?;
-        wait_within("the end of QEMU", BOOT_LIMIT, || Ok(!self.is_on()?)).map(drop)
+    /// Waits until the guest has powered off.
+    pub fn wait_for_power_off(mut self) -> Result<()> {
+        self.wait_for_line("done", BOOT_LIMIT)?;
+        wait_within("the end of QEMU", BOOT_LIMIT, || Ok(!self.is_running()?)).map(drop)
     }
 
-    fn note(&mut self, line: &str) {
+    fn track(&mut self, line: &str) {
         if let Some(number) = line.strip_prefix("guest: durable ") {
             self.durable = number.parse().unwrap_or(self.durable);
         } else {
@@ -222,15 +222,15 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for Vm {
     fn drop(&mut self) {
         let _ = self.qemu.kill();
         let _ = self.qemu.wait();
     }
 }
 
-/// Passes on whole lines. What a killed machine leaves of a line may be half a number.
-fn pass_on(mut output: impl std::io::BufRead, mut copy: File, lines: &Sender<String>) {
+/// Forwards complete lines only: the last line of a killed VM may end in a truncated number.
+fn forward_lines(mut output: impl std::io::BufRead, mut copy: File, lines: &Sender<String>) {
     let mut line = Vec::new();
     while output.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
         let _ = copy.write_all(&line);
@@ -259,7 +259,7 @@ fn arguments(disk: &Disk) -> Vec<String> {
              reconnect-delay={}",
             BOOT_LIMIT.as_secs()
         ),
-        Attachment::Export(_) => return sharing_memory(&socket),
+        Attachment::Export(_) => return vhost_user_arguments(&socket),
         Attachment::Snapshot => format!(
             "driver=qcow2,node-name=disk,file.driver=file,file.filename={},backing.driver=nbd,\
              backing.server.type=unix,backing.server.path={socket}",
@@ -269,14 +269,14 @@ fn arguments(disk: &Disk) -> Vec<String> {
     ["-blockdev", &blockdev, "-device", "virtio-blk-pci,drive=disk"].map(Into::into).into()
 }
 
-/// The disk of a machine that shares its memory, and comes back to its server.
-fn sharing_memory(socket: &str) -> Vec<String> {
+/// Arguments for a vhost-user-blk disk with shared memory and reconnection.
+fn vhost_user_arguments(socket: &str) -> Vec<String> {
     let memory = format!("memory-backend-memfd,id=memory,size={MEMORY},share=on");
     let channel = format!("socket,id=disk,path={socket},reconnect=1");
     let device = "vhost-user-blk-pci,chardev=disk";
     // A queue for each processor.
-    let machine = ["-smp", "2", "-object", &memory, "-machine", "memory-backend=memory"];
-    [&machine[..], &["-chardev", &channel, "-device", device]]
+    let vm = ["-smp", "2", "-object", &memory, "-machine", "memory-backend=memory"];
+    [&vm[..], &["-chardev", &channel, "-device", device]]
         .concat()
         .iter()
         .map(|word| (*word).into())
@@ -287,13 +287,13 @@ fn sharing_memory(socket: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// "durable 12" was what a kill had left of "durable 123", or of a number not said at all.
+    /// Regression: a kill truncated "durable 123" to "durable 12".
     #[test]
-    fn half_a_line_is_not_passed_on() {
+    fn a_partial_line_is_not_forwarded() {
         let path = std::env::temp_dir().join(format!("lunfs-console-{}", std::process::id()));
         let (sender, lines) = channel();
         let copy = File::create(&path).expect("a file");
-        pass_on(&b"guest: durable 7\r\nguest: dura"[..], copy, &sender);
+        forward_lines(&b"guest: durable 7\r\nguest: dura"[..], copy, &sender);
         drop(sender);
         assert_eq!(lines.iter().collect::<Vec<_>>(), ["guest: durable 7"]);
         assert_eq!(std::fs::read(&path).expect("all of it").len(), 29);

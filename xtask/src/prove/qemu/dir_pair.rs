@@ -1,4 +1,4 @@
-//! A directory on a mount and a local one, in which the same is done.
+//! Runs the same commands in a directory on a mount and in a local one.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -7,13 +7,12 @@ use anyhow::{Context, Result};
 
 use crate::shell;
 
-/// A command that takes longer than this on the mount, and `SLOWER` times as long as on the local
-/// side, is told.
+/// A command is reported as slow if it exceeds both this and `SLOWER` times its local duration.
 const SLOW: Duration = Duration::from_millis(500);
 const SLOWER: u32 = 4;
 
-/// Both directories, and what was seen.
-pub struct Twins {
+/// The two directories and the results so far.
+pub struct DirPair {
     /// On the file system of this machine.
     pub local: PathBuf,
     /// On the mount.
@@ -22,36 +21,36 @@ pub struct Twins {
     pub on_other: PathBuf,
     /// Commands that ran on both sides.
     pub commands: u32,
-    /// What was not the same, in words.
+    /// One description per difference.
     pub differences: Vec<String>,
     /// Time of each command, on the mount and locally.
     pub times: Vec<(String, Duration, Duration)>,
 }
 
-/// What a command did.
+/// The result of a command.
 struct Outcome {
     code: Option<i32>,
-    said: String,
+    text: String,
     took: Duration,
 }
 
-impl Twins {
-    /// Nothing has been done yet.
-    pub fn new(local: PathBuf, on_mount: PathBuf, on_other: PathBuf) -> Twins {
+impl DirPair {
+    /// Starts without results.
+    pub fn new(local: PathBuf, on_mount: PathBuf, on_other: PathBuf) -> DirPair {
         let (differences, times) = (Vec::new(), Vec::new());
-        Twins { local, on_mount, on_other, commands: 0, differences, times }
+        DirPair { local, on_mount, on_other, commands: 0, differences, times }
     }
 
-    /// Runs a command line in both directories: words, or what stands between quotes.
+    /// Runs a command line in both directories. Single quotes group words.
     pub fn run(&mut self, line: &str) -> Result<()> {
         let (here, there) = (outcome(line, &self.local)?, outcome(line, &self.on_mount)?);
         self.commands += 1;
-        if (here.code, &here.said) != (there.code, &there.said) {
-            let Outcome { code, said, .. } = &there;
-            self.differs(format!("`{line}` ended with {code:?} and said {said:?}"));
-            println!("  locally with {:?}: {:?}", here.code, here.said);
+        if (here.code, &here.text) != (there.code, &there.text) {
+            let Outcome { code, text, .. } = &there;
+            self.mismatch(format!("`{line}` ended with {code:?} and printed {text:?}"));
+            println!("  locally with {:?}: {:?}", here.code, here.text);
         } else if here.code != Some(0) {
-            self.differs(format!("`{line}` fails on both sides: {}", here.said));
+            self.mismatch(format!("`{line}` fails on both sides: {}", here.text));
         }
         if there.took > SLOW && there.took > here.took * SLOWER {
             let (there, here) = (there.took.as_millis(), here.took.as_millis());
@@ -61,8 +60,8 @@ impl Twins {
         Ok(())
     }
 
-    /// Keeps and prints something that is not as it must be.
-    pub fn differs(&mut self, what: String) {
+    /// Records and prints a difference.
+    pub fn mismatch(&mut self, what: String) {
         println!("DIFFERENT: {what}");
         self.differences.push(what);
     }
@@ -75,14 +74,14 @@ fn outcome(line: &str, dir: &Path) -> Result<Outcome> {
     let output = shell::command(program, arguments).current_dir(dir).output();
     let output = output.with_context(|| format!("cannot start {program}"))?;
     let took = started.elapsed();
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    let said = said.lines().filter(|line| !is_about_the_run(line));
-    Ok(Outcome { code: output.status.code(), said: said.collect::<Vec<_>>().join("\n"), took })
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    let text = text.lines().filter(|line| !is_variable(line));
+    Ok(Outcome { code: output.status.code(), text: text.collect::<Vec<_>>().join("\n"), took })
 }
 
-/// Times and speeds differ from run to run, blocks on the disk between file systems.
-fn is_about_the_run(line: &str) -> bool {
+/// Timings vary between runs, and allocated sizes between file systems.
+fn is_variable(line: &str) -> bool {
     ["ops/sec", "disk size: ", "completed in"].iter().any(|what| line.contains(what))
 }
 

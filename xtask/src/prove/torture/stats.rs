@@ -1,4 +1,4 @@
-//! What a torture met: deeds by name, and what the logs of the hosts tell.
+//! Statistics of a torture run: injected faults and events from the hosts' logs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use super::super::ledger::Verified;
-use super::deed::Deed;
+use super::fault::Fault;
 
 /// Events of the hosts' logs that are counted.
 const EVENTS: &[&str] = &[
@@ -25,30 +25,30 @@ const EVENTS: &[&str] = &[
 /// Events that no kill may cause.
 const DAMAGE: &[&str] = &["panic", "slot_damaged"];
 
-/// Numbers of what happened.
+/// Counters of a run.
 #[derive(Default)]
-pub struct Tally {
-    /// Rounds that ended well.
+pub struct Stats {
+    /// Successful rounds.
     pub rounds: u64,
-    /// Hosts that were killed, with or without their parent, by us.
+    /// Hosts killed by the test, with or without their parent.
     pub kills: u64,
-    /// Hosts killed between their claim of another one and its end.
+    /// Hosts killed while recovering another host.
     pub killed_recovering: u64,
-    /// Stopped hosts that were replaced, and that went on.
+    /// Stopped hosts that were taken over.
     pub replaced: u64,
-    /// Stopped hosts that went on.
-    pub went_on: u64,
-    /// What writers were told is durable, and was there.
+    /// Stopped hosts that resumed.
+    pub resumed: u64,
+    /// Durable data verified.
     pub verified: Verified,
-    deeds: BTreeMap<Deed, u64>,
+    faults: BTreeMap<Fault, u64>,
     events: BTreeMap<&'static str, u64>,
     images: u64,
 }
 
-impl Tally {
-    /// Counts a deed.
-    pub fn did(&mut self, deed: Deed) {
-        *self.deeds.entry(deed).or_default() += 1;
+impl Stats {
+    /// Counts an injected fault.
+    pub fn count_fault(&mut self, fault: Fault) {
+        *self.faults.entry(fault).or_default() += 1;
     }
 
     /// Slots that were recovered.
@@ -61,8 +61,7 @@ impl Tally {
         self.images
     }
 
-    /// Counts what the hosts of a round logged, and removes it; what must not be there is an
-    /// error.
+    /// Counts the events in a round's logs and removes the logs. Fails on damage or a panic.
     pub fn read_logs(&mut self, logs: &Path) -> Result<()> {
         for entry in fs::read_dir(logs)? {
             let path = entry?.path();
@@ -79,7 +78,7 @@ impl Tally {
                     if text.contains("panicked") {
                         bail!("{shown}: a panic");
                     }
-                    // A writer's own words stay with its ledger.
+                    // Keep a writer's stderr with its ledger.
                     if path.with_extension("ledger").exists() {
                         continue;
                     }
@@ -107,13 +106,13 @@ impl Tally {
         Ok(())
     }
 
-    /// Prints all numbers.
+    /// Prints all counters.
     pub fn print(&self) {
-        println!("what was done:");
-        for (deed, count) in &self.deeds {
-            println!("{count:>8}  {deed:?}");
+        println!("faults:");
+        for (fault, count) in &self.faults {
+            println!("{count:>8}  {fault:?}");
         }
-        println!("what came of it:");
+        println!("results:");
         for (event, count) in &self.events {
             println!("{count:>8}  {event}");
         }
@@ -122,15 +121,15 @@ impl Tally {
             ("hosts killed", self.kills),
             ("hosts killed while they recovered another one", self.killed_recovering),
             ("stopped hosts replaced", self.replaced),
-            ("stopped hosts that went on", self.went_on),
-            ("files found whole", self.verified.files),
-            ("MiB found whole", self.verified.bytes >> 20),
+            ("stopped hosts that resumed", self.resumed),
+            ("files verified", self.verified.files),
+            ("MiB verified", self.verified.bytes >> 20),
         ] {
             println!("{count:>8}  {what}");
         }
     }
 
-    /// The same for programs.
+    /// The main counters as JSON.
     pub fn json(&self, findings: u64) -> Value {
         json!({
             "rounds": self.rounds,
@@ -150,19 +149,19 @@ mod tests {
 
     #[test]
     fn a_takeover_is_counted_with_its_images() {
-        let mut tally = Tally::default();
+        let mut stats = Stats::default();
         let line = r#"{"fields":{"event":"recovered","applied":12}}"#;
-        tally.read_line(line).expect("good");
-        tally.read_line("{\"fields\":{\"ev").expect("cut off by a kill");
-        assert_eq!((tally.takeovers(), tally.images()), (1, 12));
+        stats.read_line(line).expect("good");
+        stats.read_line("{\"fields\":{\"ev").expect("cut off by a kill");
+        assert_eq!((stats.takeovers(), stats.images()), (1, 12));
     }
 
     #[test]
     fn damage_and_panics_are_findings() {
-        let mut tally = Tally::default();
+        let mut stats = Stats::default();
         let corrupt = r#"{"fields":{"event":"operation_failed","kind":"Corrupt"}}"#;
-        assert!(tally.read_line(corrupt).is_err());
-        assert!(tally.read_line(r#"{"fields":{"event":"panic"}}"#).is_err());
-        assert!(tally.read_line(r#"{"fields":{"event":"slot_damaged","slot":0}}"#).is_err());
+        assert!(stats.read_line(corrupt).is_err());
+        assert!(stats.read_line(r#"{"fields":{"event":"panic"}}"#).is_err());
+        assert!(stats.read_line(r#"{"fields":{"event":"slot_damaged","slot":0}}"#).is_err());
     }
 }
