@@ -1,48 +1,45 @@
-//! A file of the volume as a disk: what every protocol of exports needs, and no protocol.
+//! A file or snapshot as a block device: the operations that all export protocols share.
 //!
-//! What is exported is the file as it is, or a snapshot of a disk, which never changes.
+//! A write takes one of two paths. `map_direct` lets the caller overwrite mapped blocks on the LUN.
+//! Every other write goes through `write`, which appends it to the redo log and passes it to the
+//! volume. `sync` is the flush for both.
 //!
 //! Invariants:
-//! - The volume is never asked to copy more at once than the kernel asks for (`PIECE`): a longer
-//!   read or write is made of pieces, one after the other, and is not one step for others.
-//! - What lies behind the end of a file that was cut is an error, not zeroes.
-//! - A snapshot is known by its origin: another one that gets its name later is not read.
+//! - No call of the volume copies more than a FUSE request does (`PIECE`). A longer read or write
+//!   is split into sequential pieces and is not atomic.
+//! - Reading beyond the end of a truncated file is an error, not zeroes.
+//! - A snapshot is identified by its origin, so a later snapshot of the same name is never read.
 
-use std::cell::{Cell, RefCell};
-use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lunfs_core::{
     Access, Error, Fallocate, FileId, Kind, Moment, Result, Seek, SnapshotStatus, Transfer, Volume,
 };
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::sync::Notify;
 
-use super::unflushed::{Change, Unflushed};
+use super::connections::Connections;
+use super::redo_log::{Change, RedoLog};
 use crate::disk::Source;
 
-mod noted;
+mod admission;
 
-pub use noted::is_restored;
+use admission::change_time;
+pub use admission::is_restored;
 
-/// Bytes of one read or write of the volume, as FUSE has them.
+/// Bytes per read or write of the volume, as with FUSE.
 const PIECE: u64 = 1 << 20;
-/// Bytes of one transfer: what the largest requests of guests have, and a little more.
-pub const TRANSFER_MAX: u32 = 2 << 20;
-/// What the volume reads and writes as a whole: a grain of a file.
-pub const GRAIN: u64 = 4096;
-/// How often who waits for lost connections looks again.
-const PAST_PAUSE: Duration = Duration::from_millis(10);
+/// Bytes per direct I/O, slightly more than guests usually request at most.
+pub const DIRECT_MAX: u32 = 2 << 20;
+/// The volume's block size. Smaller writes need a read-modify-write.
+pub const BLOCK: u64 = 4096;
 
-/// A run of bytes of which the same is true.
+/// A range of bytes with the same block status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extent {
+pub struct StatusRun {
     pub len: u64,
-    /// What was asked for: it has data, or it may have changed.
-    pub holds: bool,
+    /// The queried property: the range has data, or may have changed.
+    pub is_set: bool,
 }
 
 /// An open file of the volume; closed when dropped.
@@ -50,102 +47,43 @@ pub struct ExportedFile {
     pub(super) volume: Rc<Volume>,
     pub(super) id: FileId,
     snapshot: Option<SnapshotStatus>,
-    /// The snapshot since which changes are told.
+    /// The base snapshot for changed-block queries.
     since: Option<SnapshotStatus>,
-    /// The last part of its name when it was exported.
+    /// The last component of its path when it was exported.
     pub name: String,
     pub read_only: bool,
-    pub past: Past,
-    pub ways: Rc<Ways>,
-    /// Where transfers go; `None`: there are none.
-    pub disk: Option<Arc<Source>>,
-    /// If clients may write.
-    pub unflushed: Option<Rc<Unflushed>>,
-    /// By what a machine tells it from its other disks.
+    pub connections: Connections,
+    pub counts: Rc<IoCounts>,
+    /// The LUN for direct I/O; `None` disables it.
+    pub lun: Option<Arc<Source>>,
+    /// Present if the export is writable.
+    pub redo_log: Option<Rc<RedoLog>>,
+    /// Identifies the disk to the guest.
     pub serial: String,
-    /// Clients' writes to its first and last sector are looked at (`raw`).
+    /// Writes to the first and last sector are checked for image headers (see `raw`).
     pub is_probed: Cell<bool>,
-    /// Its size, as clients were last told.
+    /// The size last reported to clients.
     pub(super) end: Cell<u64>,
-    /// The number under which it has image locks.
+    /// The export number that owns its image locks.
     pub locked: Cell<Option<u64>>,
 }
 
-/// How many reads and writes of clients went which way.
+/// Counts client reads and writes by the path that they took.
 #[derive(Debug, Default)]
-pub struct Ways {
-    /// Straight between the disk and a guest's memory.
-    pub moved: Cell<u64>,
-    /// Through copies of their bytes.
+pub struct IoCounts {
+    /// Direct I/O between guest memory and the LUN.
+    pub direct: Cell<u64>,
+    /// Copied through the core.
     pub copied: Cell<u64>,
 }
 
-impl Ways {
-    pub fn note_moved(&self) {
-        self.moved.set(self.moved.get() + 1);
+impl IoCounts {
+    pub fn count_direct(&self) {
+        self.direct.set(self.direct.get() + 1);
     }
 
-    fn note_copied(&self) {
+    fn count_copied(&self) {
         self.copied.set(self.copied.get() + 1);
-    }
-}
-
-/// Connections of an export. Who lost one asks again on the next, and must not be overtaken by what
-/// it asked before: neither by what is under way, nor by what nobody has read yet.
-#[derive(Default)]
-pub struct Past {
-    /// Sockets of those that are served.
-    open: RefCell<Vec<Rc<OwnedFd>>>,
-    /// Lost ones of which something is under way.
-    lost: Cell<usize>,
-    ended: Notify,
-}
-
-impl Past {
-    /// A connection begins.
-    pub fn enter(&self, socket: impl AsFd) -> io::Result<Rc<OwnedFd>> {
-        let socket = Rc::new(socket.as_fd().try_clone_to_owned()?);
-        self.open.borrow_mut().push(Rc::clone(&socket));
-        Ok(socket)
-    }
-
-    /// It has ended; `drained` ends when nothing of it is under way.
-    pub async fn take_in(&self, socket: Rc<OwnedFd>, drained: impl Future<Output = ()>) {
-        self.lost.set(self.lost.get() + 1);
-        self.open.borrow_mut().retain(|other| !Rc::ptr_eq(other, &socket));
-        drop(socket);
-        drained.await;
-        self.lost.set(self.lost.get() - 1);
-        self.ended.notify_waiters();
-    }
-
-    /// Ends when a request of this connection may begin. `false`: its client has hung up, and asks
-    /// for the same elsewhere, perhaps: nothing more of it begins.
-    pub async fn may_begin(&self, socket: &Rc<OwnedFd>) -> bool {
-        loop {
-            let ended = self.ended.notified();
-            let gone = self.hung_up();
-            if gone.iter().any(|it| Rc::ptr_eq(it, socket)) {
-                return false;
-            }
-            if self.lost.get() == 0 && gone.is_empty() {
-                return true;
-            }
-            // Our own client may hang up meanwhile, and somebody else wait for us.
-            drop(tokio::time::timeout(PAST_PAUSE, ended).await);
-        }
-    }
-
-    /// Those that will hear no answer.
-    fn hung_up(&self) -> Vec<Rc<OwnedFd>> {
-        let open = self.open.borrow();
-        let mut polled: Vec<_> =
-            open.iter().map(|it| PollFd::new(it, PollFlags::empty())).collect();
-        if !matches!(poll(&mut polled, Some(&Timespec::default())), Ok(1..)) {
-            return Vec::new();
-        }
-        let gone = polled.iter().map(|it| !it.revents().is_empty());
-        open.iter().zip(gone).filter(|(_, is)| *is).map(|(it, _)| Rc::clone(it)).collect()
     }
 }
 
@@ -163,8 +101,8 @@ impl ExportedFile {
         Ok(ExportedFile::new(volume, id, name, read_only))
     }
 
-    /// A snapshot of a disk. The disk is not open because of it: other hosts may use it, and delete
-    /// it, which ends the snapshot.
+    /// Opens a snapshot without opening its disk. Other hosts may use the disk, or delete it
+    /// together with the snapshot.
     pub async fn open_snapshot(volume: &Rc<Volume>, disk: FileId, name: &str) -> Result<Self> {
         let snapshot = Some(snapshot_named(volume, disk, name).await?);
         let mut file = ExportedFile::new(volume, disk, name.to_owned(), true);
@@ -180,10 +118,10 @@ impl ExportedFile {
             since: None,
             name,
             read_only,
-            past: Past::default(),
-            ways: Rc::default(),
-            disk: None,
-            unflushed: None,
+            connections: Connections::default(),
+            counts: Rc::default(),
+            lun: None,
+            redo_log: None,
             serial: String::new(),
             is_probed: Cell::new(false),
             end: Cell::new(0),
@@ -191,18 +129,17 @@ impl ExportedFile {
         }
     }
 
-    /// The snapshot that it is, if it is one.
     pub fn snapshot(&self) -> Option<&SnapshotStatus> {
         self.snapshot.as_ref()
     }
 
-    /// Has it tell what may have changed since a snapshot of the same disk.
+    /// Sets the base snapshot for `changes`.
     pub async fn compare_with(&mut self, name: &str) -> Result<()> {
         self.since = Some(snapshot_named(&self.volume, self.id, name).await?);
         Ok(())
     }
 
-    /// The name of that snapshot.
+    /// The name of the base snapshot.
     pub fn since(&self) -> Option<&str> {
         self.since.as_ref().and_then(|found| std::str::from_utf8(&found.name).ok())
     }
@@ -216,37 +153,135 @@ impl ExportedFile {
         Ok(size)
     }
 
-    /// Leave to move the bytes of a range between the disk and somebody's memory. `None`: it takes
-    /// `read` or `write`.
-    pub async fn transfer(&self, at: u64, len: u32, is_write: bool) -> Result<Option<Transfer>> {
-        let notes = self.unflushed.as_ref().filter(|_| is_write);
-        let is_noted = || notes.is_some_and(|notes| notes.covers(at, len.into()));
-        if is_noted() || (is_write && self.may_become_image(at, len.into())) {
+    /// Maps a range for direct I/O. `None`: the caller must use `read` or `write`.
+    pub async fn map_direct(&self, at: u64, len: u32, is_write: bool) -> Result<Option<Transfer>> {
+        let log = self.redo_log.as_ref().filter(|_| is_write);
+        let needs_log = || log.is_some_and(|log| log.divert_direct_write(at, len.into()));
+        if needs_log() || (is_write && self.may_become_image(at, len.into())) {
             return Ok(None);
         }
-        let Some(disk) = self.disk.as_ref().filter(|_| self.snapshot.is_none()) else {
+        let Some(lun) = self.lun.as_ref().filter(|_| self.snapshot.is_none()) else {
             return Ok(None);
         };
-        self.see_mappings(at, len.into()).await;
-        let transfer = match is_write {
+        self.write_back_mappings(at, len.into()).await;
+        let direct = match is_write {
             true => self.volume.transfer_to(self.id, at, len.into()).await?,
             false => self.volume.transfer_from(self.id, at, len.into()).await?,
         };
-        // Until a flush nobody but this program knows of a new place: such a write has to be noted.
-        // So has one where a note was made meanwhile, which would later be put over it.
-        let transfer = transfer.filter(|_| !is_noted());
-        // Of a corrupt address the volume will say what is wrong; an image would grow there.
-        let size = disk.capabilities().size;
+        // The range may have been logged during the lookup. Replaying that entry would overwrite an
+        // unlogged direct write.
+        let direct = direct.filter(|_| !needs_log());
+        // A corrupt address would grow an image file. The copying path reports it instead.
+        let size = lun.capabilities().size;
         let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
-        Ok(transfer.filter(|transfer| {
-            transfer.pieces.iter().all(|piece| piece.at.is_none_or(|at| is_inside(at, piece.len)))
+        Ok(direct.filter(|direct| {
+            direct.pieces.iter().all(|piece| piece.at.is_none_or(|at| is_inside(at, piece.len)))
         }))
     }
 
-    /// All of a range, in pieces.
+    /// The copying path: logs and writes consecutive pieces, starting at `at`.
+    pub async fn write(&self, mut at: u64, pieces: Vec<Vec<u8>>) -> Result<()> {
+        self.counts.count_copied();
+        for piece in pieces {
+            self.keep_raw(at, &piece).await?;
+            let (from, len) = (at, piece.len() as u64);
+            let entry = self.log_change(Change::Write { at, bytes: &piece }).await;
+            self.apply_logged(entry, (at, len), self.volume.write_inside(self.id, from, piece))
+                .await?;
+            at += len;
+        }
+        Ok(())
+    }
+
+    /// Logs a change before it starts. `None`: logging is unavailable, and the change must be
+    /// flushed before it is acknowledged.
+    async fn log_change(&self, change: Change<'_>) -> Result<Option<u64>> {
+        let Some(log) = &self.redo_log else { return Ok(None) };
+        if !log.owns_file() {
+            // The replay of a dead daemon's log may be running, and must come first.
+            drop(log.admission.lock().await);
+        }
+        loop {
+            let ended = log.ended.notified();
+            match log.begin(change) {
+                Ok(Some(sequence)) => return Ok(Some(sequence)),
+                Ok(None) if log.has_unflushed() => self.flush().await?,
+                // The log is full of changes in flight.
+                Ok(None) => ended.await,
+                Err(error) => {
+                    log.warn(&error);
+                    return Ok(None);
+                }
+            }
+        }
+    }
+
+    /// Applies a change. Either it was logged before it starts, or it is durable when this returns.
+    async fn apply_logged(
+        &self,
+        entry: Result<Option<u64>>,
+        (at, len): (u64, u64),
+        change: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let sequence = entry?;
+        let changed = change.await;
+        let Some(log) = &self.redo_log else { return changed };
+        if let Some(sequence) = sequence {
+            log.end(sequence, changed.is_ok());
+        }
+        changed?;
+        if sequence.is_some() {
+            return if log.is_flush_due() { self.flush().await } else { Ok(()) };
+        }
+        // Older entries for the range must be durable too, or their replay would overwrite this
+        // change.
+        let last = log.last_of(at, len);
+        loop {
+            let ended = log.ended.notified();
+            self.flush().await?;
+            if log.is_durable(last) {
+                return Ok(());
+            }
+            ended.await;
+        }
+    }
+
+    /// A client's flush: makes all writes durable that any connection or mount of this host has
+    /// acknowledged.
+    pub async fn sync(&self) -> Result<()> {
+        let flushed = self.flush().await;
+        if let Some(log) = &self.redo_log {
+            if self.volume.has_lost_writes() {
+                // Without an error the guest would resubmit to the next daemon, whose flush may
+                // succeed although writes were lost.
+                log.set_lost_writes();
+            }
+            // Reported once, after which the guest knows that it cannot trust the disk.
+            if log.take_lost_writes() {
+                let why = "the storage failed to flush: earlier writes may be lost";
+                return Err(Error::new(Kind::Io, why));
+            }
+        }
+        flushed
+    }
+
+    async fn flush(&self) -> Result<()> {
+        let Some(log) = &self.redo_log else { return self.volume.fsync(self.id).await };
+        let flush = log.start_flush();
+        // Read before the flush, so that no crash can leave the file with an older change time.
+        let change = match flush.is_changed {
+            true => self.volume.getattr(self.id).await.ok().as_ref().map(change_time),
+            false => None,
+        };
+        self.volume.fsync(self.id).await?;
+        log.flushed(flush, change);
+        Ok(())
+    }
+
+    /// Reads a whole range, in pieces.
     pub async fn read(&self, at: u64, len: u32) -> Result<Vec<Vec<u8>>> {
-        self.ways.note_copied();
-        self.see_mappings(at, len.into()).await;
+        self.counts.count_copied();
+        self.write_back_mappings(at, len.into()).await;
         let mut read = Vec::new();
         for (at, len) in pieces(at, len) {
             let piece = match &self.snapshot {
@@ -254,24 +289,25 @@ impl ExportedFile {
                 None => self.volume.read(self.id, at, len).await?,
             };
             if piece.len() < len {
-                return Err(self.cut());
+                return Err(self.truncated());
             }
             read.push(piece);
         }
-        self.must_be_the_same().await?;
+        self.ensure_same_snapshot().await?;
         Ok(read)
     }
 
-    /// Brings what programs of this host stored through mappings to the file. While clients may
-    /// write, no program can (`begin_uncached_writes`).
-    async fn see_mappings(&self, at: u64, len: u64) {
+    /// Writes back pages that local processes dirtied through `mmap`. A writable export excludes
+    /// such mappings (`begin_uncached_writes`).
+    async fn write_back_mappings(&self, at: u64, len: u64) {
         if self.read_only && self.snapshot.is_none() {
             self.volume.flush_pages(self.id, at, len).await;
         }
     }
 
-    /// A layer gets a name once: if the name is still that of our snapshot, it was while we read.
-    async fn must_be_the_same(&self) -> Result<()> {
+    /// A layer is named only once, so if the name still refers to our snapshot, it did during the
+    /// read.
+    async fn ensure_same_snapshot(&self) -> Result<()> {
         let Some(ours) = &self.snapshot else { return Ok(()) };
         match find_snapshot(&self.volume, self.id, &ours.name).await? {
             Some(found) if found.origin == ours.origin => Ok(()),
@@ -279,101 +315,88 @@ impl ExportedFile {
         }
     }
 
-    /// Writes pieces that lie one behind the other from `at`.
-    pub async fn write(&self, mut at: u64, pieces: Vec<Vec<u8>>) -> Result<()> {
-        self.ways.note_copied();
-        for piece in pieces {
-            self.stay_raw(at, &piece).await?;
-            let (from, len) = (at, piece.len() as u64);
-            let note = self.note(Change::Write { at, bytes: &piece }).await;
-            self.noted(note, (at, len), self.volume.write_inside(self.id, from, piece)).await?;
-            at += len;
-        }
-        Ok(())
-    }
-
-    /// The range reads zero, and its space is given back where that is possible.
+    /// Zeroes a range and frees its space where possible.
     pub async fn punch(&self, at: u64, len: u64) -> Result<()> {
-        let note = self.note(Change::Zero { at, len, in_place: false }).await;
-        self.noted(note, (at, len), self.zero(at, len, false)).await
+        let entry = self.log_change(Change::Zero { at, len, allocate: false }).await;
+        self.apply_logged(entry, (at, len), self.zero(at, len, false)).await
     }
 
-    /// The range reads zero and has its place: a later write there does not lack space.
-    pub async fn zero_in_place(&self, at: u64, len: u64) -> Result<()> {
-        let note = self.note(Change::Zero { at, len, in_place: true }).await;
-        self.noted(note, (at, len), self.zero(at, len, true)).await
+    /// Zeroes a range and allocates it, so that a later write there cannot run out of space.
+    pub async fn zero_allocated(&self, at: u64, len: u64) -> Result<()> {
+        let entry = self.log_change(Change::Zero { at, len, allocate: true }).await;
+        self.apply_logged(entry, (at, len), self.zero(at, len, true)).await
     }
 
-    async fn zero(&self, at: u64, len: u64, in_place: bool) -> Result<()> {
-        if !in_place {
+    async fn zero(&self, at: u64, len: u64, allocate: bool) -> Result<()> {
+        if !allocate {
             return self.volume.fallocate(self.id, at, len, Fallocate::PunchHole).await;
         }
         self.volume.fallocate(self.id, at, len, Fallocate::ZeroRange { keep_size: true }).await?;
         self.volume.fallocate(self.id, at, len, Fallocate::Allocate { keep_size: true }).await
     }
 
-    /// What lies from `at`, in at most about `count_max` runs; at least one, at most `len` bytes.
-    pub async fn extents(&self, at: u64, len: u64, count_max: usize) -> Result<Vec<Extent>> {
+    /// The allocation status of at most `len` bytes from `at`, in one to about `count_max` runs.
+    pub async fn extents(&self, at: u64, len: u64, count_max: usize) -> Result<Vec<StatusRun>> {
         let end = at + len;
-        let mut extents = Extents { at, list: Vec::new() };
+        let mut extents = StatusRuns { at, list: Vec::new() };
         if let Some(found) = &self.snapshot {
             let moment = Moment { disk: self.id, snapshot: Some(&found.name) };
             let (mut next, wanted) = (at, [found.origin]);
             while extents.at < end && extents.list.len() < count_max {
                 let page = self.volume.map(moment, next).await?;
-                must_be(&page.origins, &wanted, &self.name)?;
+                ensure_origins(&page.origins, &wanted, &self.name)?;
                 for run in page.runs {
                     let has_data = run.said.is_some_and(|said| said.place.is_some());
-                    extents.reach((run.at + run.len).min(end), has_data);
+                    extents.extend_to((run.at + run.len).min(end), has_data);
                 }
                 next = page.next.unwrap_or(end);
             }
             return Ok(extents.list);
         }
-        self.see_mappings(at, len).await;
+        self.write_back_mappings(at, len).await;
         while extents.at < end && extents.list.len() < count_max {
             let from = extents.at;
             let Some(data) = self.seek((from, end), Seek::Data).await? else {
                 let size = self.size().await?;
                 if size <= from && extents.list.is_empty() {
-                    return Err(self.cut());
+                    return Err(self.truncated());
                 }
-                extents.reach(end.min(size), false);
+                extents.extend_to(end.min(size), false);
                 break;
             };
-            extents.reach(data.min(end), false);
+            extents.extend_to(data.min(end), false);
             if data < end {
-                // Somebody may have punched it since: the hole may begin right there.
+                // After a concurrent punch the hole may start at `data`.
                 let hole = self.seek((data, end), Seek::Hole).await?.unwrap_or(end);
-                extents.reach(hole.min(end).max(data + 1), true);
+                extents.extend_to(hole.min(end).max(data + 1), true);
             }
         }
         Ok(extents.list)
     }
 
-    /// What may have changed since the snapshot with which it is compared, as `extents`.
-    pub async fn changes(&self, at: u64, len: u64, count_max: usize) -> Result<Vec<Extent>> {
+    /// Like `extents`, for the ranges that may have changed since the base snapshot.
+    pub async fn changes(&self, at: u64, len: u64, count_max: usize) -> Result<Vec<StatusRun>> {
         let since = self.since.as_ref().ok_or(Kind::Invalid)?;
         let name = self.snapshot.as_ref().map(|found| found.name.as_slice());
         let moment = Moment { disk: self.id, snapshot: name };
         let wanted: Vec<_> =
             self.snapshot.iter().chain(&self.since).map(|found| found.origin).collect();
         let (end, mut next) = (at + len, at);
-        let mut extents = Extents { at, list: Vec::new() };
+        let mut extents = StatusRuns { at, list: Vec::new() };
         while extents.at < end && extents.list.len() < count_max {
             let page = self.volume.changes((self.id, &since.name), moment, next).await?;
-            must_be(&page.origins, &wanted, &String::from_utf8_lossy(&since.name))?;
+            ensure_origins(&page.origins, &wanted, &String::from_utf8_lossy(&since.name))?;
             for run in page.runs {
-                extents.reach(run.at.min(end), false);
-                extents.reach((run.at + run.len).min(end), true);
+                extents.extend_to(run.at.min(end), false);
+                extents.extend_to((run.at + run.len).min(end), true);
             }
             next = page.next.unwrap_or(end);
-            extents.reach(next.min(end), false);
+            extents.extend_to(next.min(end), false);
         }
         Ok(extents.list)
     }
 
-    /// `None`: the file has none of it from there on.
+    /// `None` if the rest of the file has no match.
     async fn seek(&self, range: (u64, u64), what: Seek) -> Result<Option<u64>> {
         match self.volume.seek_before(self.id, range, what).await {
             Err(e) if e.kind == Kind::NotFound => Ok(None),
@@ -381,16 +404,16 @@ impl ExportedFile {
         }
     }
 
-    fn cut(&self) -> Error {
-        Error::new(Kind::Io, format!("{} was cut while it is exported", self.name))
+    fn truncated(&self) -> Error {
+        Error::new(Kind::Io, format!("{} was truncated while exported", self.name))
     }
 }
 
 impl Drop for ExportedFile {
     fn drop(&mut self) {
-        self.rest();
+        self.close_redo_log();
         if let Some(export) = self.locked.get() {
-            // It has ended while requests were under way, or could not begin.
+            // The export failed to start, or ended with requests in flight.
             self.volume.unlock_image_soon(self.id, export);
         }
         if self.snapshot.is_none() {
@@ -406,8 +429,8 @@ fn access(read_only: bool) -> Access {
     if read_only { Access::Read } else { Access::Write }
 }
 
-/// Another snapshot may have got the name of ours.
-fn must_be(found: &[FileId], wanted: &[FileId], name: &str) -> Result<()> {
+/// Fails if a snapshot's name now refers to another snapshot.
+fn ensure_origins(found: &[FileId], wanted: &[FileId], name: &str) -> Result<()> {
     match found == wanted {
         true => Ok(()),
         false => Err(Error::new(Kind::Stale, format!("the snapshot \"{name}\" is gone"))),
@@ -429,27 +452,27 @@ async fn find_snapshot(
     Ok(all.into_iter().find(|found| found.name == name))
 }
 
-/// Runs that follow each other.
-struct Extents {
+/// Builds a list of consecutive runs.
+struct StatusRuns {
     at: u64,
-    list: Vec<Extent>,
+    list: Vec<StatusRun>,
 }
 
-impl Extents {
-    fn reach(&mut self, to: u64, holds: bool) {
+impl StatusRuns {
+    fn extend_to(&mut self, to: u64, is_set: bool) {
         if to <= self.at {
             return;
         }
         let len = to - self.at;
         self.at = to;
         match self.list.last_mut() {
-            Some(last) if last.holds == holds => last.len += len,
-            _ => self.list.push(Extent { len, holds }),
+            Some(last) if last.is_set == is_set => last.len += len,
+            _ => self.list.push(StatusRun { len, is_set }),
         }
     }
 }
 
-/// The parts of a range that the volume is asked for: they end at multiples of `PIECE`.
+/// Splits a range at multiples of `PIECE`.
 pub fn pieces(at: u64, len: u32) -> impl Iterator<Item = (u64, usize)> {
     let end = at.saturating_add(len.into());
     let mut next = at;
@@ -463,17 +486,13 @@ pub fn pieces(at: u64, len: u32) -> impl Iterator<Item = (u64, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::net::UnixStream;
-
-    use futures_util::FutureExt as _;
-
     use super::*;
 
     #[test]
     fn pieces_cover_a_range_and_end_at_their_multiples() {
         let all = |at, len| pieces(at, len).collect::<Vec<_>>();
         assert_eq!(all(5, 0), []);
-        // Clients may ask for any place.
+        // Clients may send any offset.
         assert_eq!(all(u64::MAX - 9, 0), []);
         assert_eq!(all(u64::MAX - 9, 20), [(u64::MAX - 9, 9)]);
         assert_eq!(all(5, 7), [(5, 7)]);
@@ -484,39 +503,19 @@ mod tests {
         assert_eq!(all(far, 10), [(far, 10)]);
     }
 
-    /// A machine lost its connection with a write in the socket that nobody had read, and wrote
-    /// there again on the next one: then the old write came.
-    #[tokio::test]
-    async fn a_request_of_a_lost_connection_never_comes_after_those_of_the_next_one() {
-        let past = Past::default();
-        let ((old, client), (new, _next)) =
-            (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let (old, new) = (past.enter(&old).unwrap(), past.enter(&new).unwrap());
-        assert!(past.may_begin(&old).await && past.may_begin(&new).await, "side by side");
-        drop(client);
-        let mut next = Box::pin(past.may_begin(&new));
-        assert!(
-            next.as_mut().now_or_never().is_none(),
-            "something of the old one may be under way"
-        );
-        assert!(!past.may_begin(&old).await, "nobody hears the answer");
-        let drained = Notify::new();
-        let mut lost = Box::pin(past.take_in(old, drained.notified()));
-        assert!(lost.as_mut().now_or_never().is_none() && next.as_mut().now_or_never().is_none());
-        drained.notify_one();
-        lost.await;
-        assert!(next.await);
-    }
-
     #[test]
-    fn runs_follow_each_other_and_none_is_empty() {
-        let mut extents = Extents { at: 10, list: Vec::new() };
-        extents.reach(10, false);
-        extents.reach(14, true);
-        extents.reach(12, false);
-        extents.reach(18, false);
-        extents.reach(20, false);
-        let hole = Extent { len: 6, holds: false };
-        assert_eq!(extents.list, [Extent { len: 4, holds: true }, hole], "those that say the same");
+    fn status_runs_are_consecutive_and_never_empty() {
+        let mut extents = StatusRuns { at: 10, list: Vec::new() };
+        extents.extend_to(10, false);
+        extents.extend_to(14, true);
+        extents.extend_to(12, false);
+        extents.extend_to(18, false);
+        extents.extend_to(20, false);
+        let hole = StatusRun { len: 6, is_set: false };
+        assert_eq!(
+            extents.list,
+            [StatusRun { len: 4, is_set: true }, hole],
+            "equal runs are merged"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Image locks of exports: taking them, and naming who is in the way.
+//! Acquires the image locks of exports, and names conflicting holders.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use lunfs_core::range_lock::ImageUse;
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use lunfs_format::RangeLock;
 
-/// How long a program that has ended may seem to have its locks, and a pause between two looks.
+/// How long the locks of an exited process may linger, and the retry interval.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 const CLOSE_PAUSE: Duration = Duration::from_millis(20);
-/// Programs that one message names.
+/// Processes named in one message.
 const NAMED_MAX: usize = 4;
 
 /// Locks an image for an export, until `unlock_image`.
@@ -23,8 +23,8 @@ pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()>
         }
         if began.elapsed() > CLOSE_MAX {
             let why = format!(
-                "the file is locked by {}; nothing was done. Two programs that write to one disk \
-                 destroy it: end the other one, or give --shared if both are made for that",
+                "the file is locked by {}; nothing was done. Two processes that write to one disk \
+                 destroy it: stop the other one, or use --shared if both support sharing",
                 holders(volume, &others).await
             );
             return Err(Error::new(Kind::Locked, why));
@@ -33,14 +33,14 @@ pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()>
     }
 }
 
-/// Names the programs that have these locks: by process, and by host where it is another one.
+/// Names the holders of these locks by process and, if remote, by host.
 pub async fn holders(volume: &Volume, locks: &[RangeLock]) -> String {
-    // Without the names of the hosts their slots are told.
+    // Falls back to slot numbers if the host names cannot be read.
     let hosts = volume.hosts().await.unwrap_or_default();
     let mut names: Vec<String> = Vec::new();
     for lock in locks {
         let process = match lock.pid {
-            0 => "a program".to_owned(),
+            0 => "a process".to_owned(),
             pid => format!("process {pid}"),
         };
         let host = lock.lock_owner.host;

@@ -1,40 +1,37 @@
-//! Exports: files of a mounted volume as disks, by the program that serves the mount.
+//! Exports: the daemon of a mount serves files of the volume as block devices.
 //!
 //! ```text
-//!  lunfs export -> control socket -> registry   what is exported, where, and to whom
+//!  lunfs export -> control socket -> registry         sockets, clients, start and end
 //!                                       |
-//!                                    one task that accepts, one for each connection
+//!                                    nbd              a task per request
+//!                                    vhost_user_blk   a thread per guest
 //!                                       |
-//!                                    nbd    translates; each request is a task of its own
-//!                                    vhost_user_blk    the same, with a thread for each guest
-//!                                       |
-//!                                    file   an open file of the volume: read, write, zero, sync
+//!                                    file             read, write, zero, sync -> redo_log
 //! ```
 //!
-//! - What asks the volume runs on the core's thread, beside FUSE, and calls only what FUSE calls.
-//! - A file is open on the volume as long as it is exported, and as long as a request of an export
-//!   that has ended is under way.
-//! - What was begun on the volume is never broken off: a connection that is lost loses only its
-//!   answers.
-//! - What a client was answered outlives this program until a flush covers it (`unflushed`).
-//! - An export has the image locks that QEMU has, from before its socket is there until nothing
-//!   that its clients asked for is under way (`locks`).
-//! - A protocol is a module here and a line in `Protocol`.
+//! - All calls of the volume run on the core thread, concurrently with FUSE requests.
+//! - A file stays open while it is exported, and until the export's last request has completed.
+//! - An operation on the volume is never cancelled. A lost connection loses only the replies.
+//! - Acknowledged writes survive a crash of the daemon even before a flush (`redo_log`).
+//! - An export holds the same image locks as QEMU, from before its socket exists until its last
+//!   request has completed (`locks`).
+//! - A new protocol needs a module here and a variant of `Protocol`.
 //!
-//! What callers may rely on: docs/guarantees.md#exports.
+//! Guarantees to clients: docs/guarantees.md#exports.
 
+mod connections;
 mod file;
-mod kept;
+mod held;
 mod locks;
-mod names;
 mod nbd;
 mod raw;
+mod redo_log;
 mod registry;
 mod serials;
-mod unflushed;
+mod sockets;
 mod vhost_user_blk;
 
 pub(crate) use locks::holders;
-pub(crate) use raw::{IS_RAW, must_be_disk, must_be_raw};
+pub(crate) use raw::{IS_RAW, ensure_raw, must_be_disk};
 pub use registry::Protocol;
 pub(crate) use registry::{Exports, Order, Wanted};

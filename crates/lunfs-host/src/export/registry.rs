@@ -1,20 +1,20 @@
-//! What is exported: each export with its socket, its clients, and its end.
+//! The exports of a mount, with their sockets and clients.
 //!
 //! ```text
-//!  start             first client               unexport, unmount, stop
-//!  -----> unused -----------------> in use ------------------------------> name gone, closing
+//!  start             first client               unexport, unmount, self-fence
+//!  -----> unused -----------------> in use ------------------------------> unlinked, draining
 //!           ^   last client leaves    |                                          |
-//!           +-------------------------+                        last request ends v
+//!           +-------------------------+                   last request completes v
 //!                                                                              gone
 //! ```
 //!
 //! Invariants:
-//! - A socket has one export. It is made for one user, with mode 0600 (socket.rs).
-//! - An export whose socket is gone has no new clients.
-//! - The locks of an export are there before its socket is, and go when its last request has ended.
-//! - Nothing is exported once `end_all` was called.
-//! - Who lost a connection asks the next one again, and must not be overtaken by its own past: a
-//!   file is exported again only when nothing of its last export is under way.
+//! - A socket has one export. It belongs to one user and has mode 0600 (socket.rs).
+//! - An export whose socket is unlinked gets no new clients.
+//! - Image locks are acquired before the socket exists and released after the last request.
+//! - Nothing is exported after `end_all`.
+//! - A file is exported again only once its previous export has drained, so that no old request
+//!   lands after the client has resubmitted it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -34,40 +34,39 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 use tokio::task;
 
-use super::file::{ExportedFile, Ways};
-use super::kept::Kept;
-use super::names::{REMOVE_MAX, begins, bind, remove, remove_now};
-use super::serials::{Serials, released_serial};
-use super::unflushed::{Client as Peer, Names, Unflushed, had_another, sweep};
-use super::{locks, must_be_raw, nbd, vhost_user_blk};
+use super::file::{ExportedFile, IoCounts};
+use super::held::HeldFiles;
+use super::redo_log::{Client, LogPaths, RedoLog, had_another_file, sweep};
+use super::serials::{Serials, legacy_serial};
+use super::sockets::{REMOVE_MAX, bind, remove, remove_now, wait_for_first_byte};
+use super::{ensure_raw, locks, nbd, vhost_user_blk};
 use crate::disk::Source;
 use crate::error::{HostError, Result};
 use crate::socket::{Owner, Socket};
 use crate::text::encode;
 
-/// Exports of one mount: with all their clients they have descriptors enough.
+/// Exports per mount, so that they and their clients cannot exhaust file descriptors.
 const EXPORTS_MAX: usize = 32;
-/// What clients were answered and no flush covers yet: in memory, for daemons of one boot.
-const UNFLUSHED: &str = "/run/lunfs/unflushed";
-/// Clients of one export over NBD; one more is sent away.
+/// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
+const REDO_LOGS: &str = "/run/lunfs/unflushed";
+/// Clients per NBD export. Further ones are refused.
 const CLIENTS_MAX: usize = 16;
-/// How long the requests of clients that are sent away may take to end.
+/// How long to wait for the requests of forcibly disconnected clients.
 const END_MAX: Duration = Duration::from_secs(5);
-/// A client that was killed, or has just left, counts until we have heard of it: how long it may
-/// take.
+/// How long to wait for the disconnect of a client that has just exited.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
-/// How long who comes next waits for its place, which also takes a flush.
+/// How long a new client waits for the previous one to drain and flush.
 const ROOM_MAX: Duration = Duration::from_secs(5);
-/// Pause where no client can be accepted.
+/// Pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How clients speak to an export.
+/// The protocol of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
-    /// Network block device, over a socket of this machine.
+    /// Network block device on a Unix socket.
     Nbd,
-    /// A block device in a virtual machine, whose memory is shared.
+    /// A virtio block device served through shared guest memory.
     VhostUserBlk,
 }
 
@@ -79,7 +78,7 @@ impl Protocol {
         }
     }
 
-    /// How many may be there at once. A guest's disk has one server, which has one guest.
+    /// Concurrent clients. A vhost-user device belongs to a single guest.
     fn clients_max(self) -> usize {
         match self {
             Protocol::Nbd => CLIENTS_MAX,
@@ -88,55 +87,55 @@ impl Protocol {
     }
 }
 
-/// An export that is asked for.
+/// The parameters of a new export.
 pub(crate) struct Order {
     pub protocol: Protocol,
-    /// Of the file, below the mount point.
+    /// The file's path relative to the mount point.
     pub path: String,
-    /// Of a disk, as it was then.
+    /// Export this snapshot of the disk.
     pub snapshot: Option<String>,
-    /// The snapshot since which changes are told.
+    /// The base snapshot for changed-block queries.
     pub since: Option<String>,
-    /// What a guest may use at most.
+    /// Maximum number of virtqueues.
     pub queues: Option<u16>,
     pub socket: PathBuf,
     pub read_only: bool,
-    /// Others may use the file at the same time.
+    /// Other processes may use the file concurrently.
     pub shared: bool,
-    /// The bytes of the file are the disk, whatever they look like.
+    /// Skip format probing.
     pub raw: bool,
     pub owner: Owner,
 }
 
-/// Exports that are meant.
+/// Selects exports.
 pub(crate) enum Wanted {
-    /// The one at this socket.
+    /// The export at this socket.
     Socket(PathBuf),
-    /// All of this file: by its path when it was exported, or as it is found now.
+    /// All exports of a file, by its path at export time or by its current ID.
     File(String, Option<FileId>),
 }
 
 /// All exports of one mount.
 pub(crate) struct Exports {
     volume: Rc<Volume>,
-    disk: Arc<Source>,
+    lun: Arc<Source>,
     read_only: bool,
     list: RefCell<Vec<Rc<Export>>>,
-    notes: Names,
-    unflushed: RefCell<BTreeMap<FileId, Rc<Unflushed>>>,
+    log_paths: LogPaths,
+    redo_log: RefCell<BTreeMap<FileId, Rc<RedoLog>>>,
     pub serials: Serials,
-    pub kept: Rc<Kept>,
-    /// Exports that were asked for: each has its number.
-    asked: Cell<u64>,
-    /// Those that have ended, while requests of their clients are under way.
+    pub kept: Rc<HeldFiles>,
+    /// The most recently allocated export number.
+    last_number: Cell<u64>,
+    /// Ended exports that may still have requests in flight.
     ended: RefCell<Vec<Rc<Export>>>,
-    is_over: Cell<bool>,
+    is_closed: Cell<bool>,
 }
 
 struct Export {
     protocol: Protocol,
     id: FileId,
-    /// The number under which it has image locks.
+    /// Identifies the owner of its image locks.
     number: u64,
     serial: String,
     shared: bool,
@@ -147,63 +146,63 @@ struct Export {
     clients: Cell<usize>,
     client_left: Notify,
     ending: watch::Sender<bool>,
-    ways: Rc<Ways>,
+    counts: Rc<IoCounts>,
 }
 
 impl Exports {
-    /// No exports yet, of a mount that may itself be read-only, and of a volume on this disk.
-    pub fn new(volume: &Rc<Volume>, disk: Arc<Source>, read_only: bool) -> Rc<Exports> {
-        sweep(Path::new(UNFLUSHED));
+    /// `read_only` applies to the whole mount.
+    pub fn new(volume: &Rc<Volume>, lun: Arc<Source>, read_only: bool) -> Rc<Exports> {
+        sweep(Path::new(REDO_LOGS));
         let identity = volume.superblock().identity;
         Rc::new(Exports {
             volume: Rc::clone(volume),
-            notes: Names::new(Path::new(UNFLUSHED), identity, &disk),
-            disk,
+            log_paths: LogPaths::new(Path::new(REDO_LOGS), identity, &lun),
+            lun,
             read_only,
             list: RefCell::default(),
-            unflushed: RefCell::default(),
+            redo_log: RefCell::default(),
             serials: Serials::new(volume),
-            kept: Kept::new(volume),
-            asked: Cell::new(0),
+            kept: HeldFiles::new(volume),
+            last_number: Cell::new(0),
             ended: RefCell::default(),
-            is_over: Cell::new(false),
+            is_closed: Cell::new(false),
         })
     }
 
-    /// Exports a file; returns what `list` says of it.
-    pub async fn start(&self, id: FileId, order: Order) -> Result<Value> {
-        let queues = vhost_user_blk::queues(&order)?;
-        self.must_have_settled(id)?;
+    /// Exports a file and returns its entry in `list`.
+    pub async fn start(&self, id: FileId, options: Order) -> Result<Value> {
+        let queues = vhost_user_blk::queues(&options)?;
+        self.ensure_drained(id)?;
         let cannot = |e| HostError::new(format!("cannot export it: {e}"));
-        let file = Rc::new(self.open(id, &order).await.map_err(cannot)?);
+        let file = Rc::new(self.open(id, &options).await.map_err(cannot)?);
         file.size().await.map_err(cannot)?;
         if self.list.borrow().len() >= EXPORTS_MAX {
             return Err(HostError::new(format!(
                 "{EXPORTS_MAX} files of this mount are exported already: end one of them"
             )));
         }
-        self.must_be_free(&order.socket)?;
-        let number = self.lock(&file, order.shared).await.map_err(cannot)?;
-        let socket = match bind(order.socket, order.owner).await {
+        self.ensure_socket_free(&options.socket)?;
+        let number = self.lock(&file, options.shared).await.map_err(cannot)?;
+        let socket = match bind(options.socket, options.owner).await {
             Ok(socket) => socket,
             Err(e) => {
                 self.volume.unlock_image(id, number).await;
                 return Err(e);
             }
         };
-        if self.is_over.get() {
+        if self.is_closed.get() {
             remove(vec![socket.name]).await;
-            return Err(HostError::new("this mount is ending"));
+            return Err(HostError::new("the volume is being unmounted"));
         }
         let export = Rc::new(Export {
-            protocol: order.protocol,
+            protocol: options.protocol,
             id,
             number,
             serial: file.serial.clone(),
-            shared: order.shared,
-            path: match order.snapshot {
-                Some(name) => format!("{}@{name}", order.path),
-                None => order.path,
+            shared: options.shared,
+            path: match options.snapshot {
+                Some(name) => format!("{}@{name}", options.path),
+                None => options.path,
             },
             read_only: file.read_only,
             queues,
@@ -211,22 +210,22 @@ impl Exports {
             clients: Cell::new(0),
             client_left: Notify::new(),
             ending: watch::Sender::new(false),
-            ways: Rc::clone(&file.ways),
+            counts: Rc::clone(&file.counts),
         });
-        tracing::info!(event = "export", "{} is exported", export.shown());
+        tracing::info!(event = "export", "{} is exported", export.label());
         self.list.borrow_mut().push(Rc::clone(&export));
-        let mut told = self.told(&export);
+        let mut entry = self.describe(&export);
         if let Err(e) = self.volume.is_used_elsewhere(id).await {
-            told["not_yet"] = e.what.into();
+            entry["not_yet"] = e.what.into();
         }
         task::spawn_local(accept(export, file));
-        Ok(told)
+        Ok(entry)
     }
 
-    /// Keeps others from the file, unless they are exports, and returns the number of the locks. A
-    /// snapshot needs none: nobody changes it.
+    /// Acquires image locks, which exclude all users but other exports, and returns the export
+    /// number. A snapshot is immutable and needs none.
     async fn lock(&self, file: &ExportedFile, shared: bool) -> lunfs_core::Result<u64> {
-        let (export, pid) = (self.number(), std::process::id());
+        let (export, pid) = (self.next_number(), std::process::id());
         if file.snapshot().is_none() {
             file.locked.set(Some(export));
             let using = ImageUse { export, pid, writes: !file.read_only, shared };
@@ -235,36 +234,36 @@ impl Exports {
         Ok(export)
     }
 
-    /// Before others can ask for files: those of machines whose daemon died are theirs.
+    /// Locks the files of VMs whose daemon died. Runs before the mount serves requests.
     pub async fn keep_for_machines(&self) {
-        // A copy that is only read is no disk of a machine.
-        if fcntl_getfl(&self.disk).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
+        // A LUN that is opened read-only is a copy, for which no VM waits.
+        if fcntl_getfl(&self.lun).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
             return;
         }
-        self.notes.adopt_served_by(|life| self.volume.has_had_incarnation(life));
-        self.kept.lock_all(&self.notes, || self.number()).await;
+        self.log_paths.rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
+        self.kept.lock_all(&self.log_paths, || self.next_number()).await;
     }
 
-    /// A number that no other export has.
-    fn number(&self) -> u64 {
-        self.asked.set(self.asked.get() + 1);
-        self.asked.get()
+    /// Allocates an export number.
+    fn next_number(&self) -> u64 {
+        self.last_number.set(self.last_number.get() + 1);
+        self.last_number.get()
     }
 
-    fn must_have_settled(&self, id: FileId) -> Result<()> {
+    fn ensure_drained(&self, id: FileId) -> Result<()> {
         let mut ended = self.ended.borrow_mut();
         ended.retain(|export| export.clients.get() > 0);
         if ended.iter().all(|export| export.id != id) {
             return Ok(());
         }
         Err(HostError::new(
-            "requests of clients that lost it wait for the storage still; nothing was done: export \
-             it again when the storage answers",
+            "requests of clients that lost it wait for the storage; nothing was done: export \
+             it again when the storage responds",
         ))
     }
 
-    /// A socket of ours has somebody behind it for certain.
-    fn must_be_free(&self, socket: &Path) -> Result<()> {
+    /// Refuses a socket path that an export of this mount listens on.
+    fn ensure_socket_free(&self, socket: &Path) -> Result<()> {
         let list = self.list.borrow();
         let Some(export) = list.iter().find(|export| export.socket.name.path() == socket) else {
             return Ok(());
@@ -272,103 +271,104 @@ impl Exports {
         Err(HostError::new(format!(
             "{} is exported there already; nothing was done: give another name, or end that export \
              (lunfs unexport)",
-            export.shown()
+            export.label()
         )))
     }
 
-    async fn open(&self, id: FileId, order: &Order) -> lunfs_core::Result<ExportedFile> {
-        let mut file = match &order.snapshot {
+    async fn open(&self, id: FileId, options: &Order) -> lunfs_core::Result<ExportedFile> {
+        let mut file = match &options.snapshot {
             Some(snapshot) => ExportedFile::open_snapshot(&self.volume, id, snapshot).await?,
             None => {
-                let read_only = order.read_only || self.read_only;
-                let name = order.path.rsplit('/').next().unwrap_or_default().to_owned();
-                // Before anything waits: from here on it is not given to anybody else.
+                let read_only = options.read_only || self.read_only;
+                let name = options.path.rsplit('/').next().unwrap_or_default().to_owned();
+                // First, before any other await, so that no other user can get the file.
                 ExportedFile::open(&self.volume, id, name, read_only).await?
             }
         };
         if !file.read_only {
-            // Nobody knows who its clients are.
+            // The clients' credentials are unknown, so assume no privileges.
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
             self.volume.clear_privileges(id, client).await?;
         }
-        if order.snapshot.is_none() && !order.raw {
-            must_be_raw(&self.volume, id).await?;
+        if options.snapshot.is_none() && !options.raw {
+            ensure_raw(&self.volume, id).await?;
             let is_disk = self.volume.getattr(id).await?.is_disk;
             file.is_probed.set(!file.read_only && !is_disk);
         }
         file.serial = self.serials.of_export(&file).await?;
-        file.disk = Some(Arc::clone(&self.disk));
+        file.lun = Some(Arc::clone(&self.lun));
         if !file.read_only {
             // Another mount, of an older version, may have served the file and died since.
-            self.notes.adopt_served_by(|life| self.volume.has_had_incarnation(life));
-            file.unflushed = Some(self.unflushed(id));
+            self.log_paths
+                .rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
+            file.redo_log = Some(self.redo_log(id));
         }
-        if let Some(since) = &order.since {
+        if let Some(since) = &options.since {
             file.compare_with(since).await?;
         }
         Ok(file)
     }
 
-    /// One for all exports of a file: together they change it.
-    fn unflushed(&self, id: FileId) -> Rc<Unflushed> {
-        let mut all = self.unflushed.borrow_mut();
+    /// All exports of a file share one redo log, which orders their changes.
+    fn redo_log(&self, id: FileId) -> Rc<RedoLog> {
+        let mut all = self.redo_log.borrow_mut();
         // Another mount may have served the file meanwhile, and died.
-        all.retain(|_, notes| Rc::strong_count(notes) > 1 || notes.is_begun());
-        let new = || Rc::new(Unflushed::new(self.notes.path(id)));
+        all.retain(|_, log| Rc::strong_count(log) > 1 || log.owns_file());
+        let new = || Rc::new(RedoLog::new(self.log_paths.path(id)));
         Rc::clone(all.entry(id).or_insert_with(new))
     }
 
-    /// The volume was unmounted, and everything is durable.
+    /// Discards the redo logs after a clean unmount, when everything is durable.
     pub fn forget(&self) {
-        self.unflushed.take().into_values().for_each(|notes| notes.forget());
+        self.redo_log.take().into_values().for_each(|log| log.forget());
     }
 
-    /// Each export.
+    /// Describes all exports as JSON.
     pub fn list(&self) -> Value {
-        self.list.borrow().iter().map(|export| self.told(export)).collect()
+        self.list.borrow().iter().map(|export| self.describe(export)).collect()
     }
 
-    fn told(&self, export: &Export) -> Value {
-        let mut told = export.told();
-        // With the file they tell which exports are of the same one, also by another mount. A copy
-        // of a volume has its identity, on another disk.
-        told["volume"] = self.volume.superblock().identity.to_string().into();
-        told["storage"] = self.notes.storage().into();
-        told
+    fn describe(&self, export: &Export) -> Value {
+        let mut entry = export.describe();
+        // With "file", these identify the exported file across mounts. A copy of a volume has the
+        // same identity but another LUN.
+        entry["volume"] = self.volume.superblock().identity.to_string().into();
+        entry["storage"] = self.log_paths.storage().into();
+        entry
     }
 
-    /// Names those that have clients.
+    /// Describes the exports that have clients.
     pub fn in_use(&self) -> Vec<String> {
         let list = self.list.borrow();
         let used = list.iter().filter(|export| export.clients.get() > 0);
-        used.map(|export| export.use_shown()).collect()
+        used.map(|export| export.busy_label()).collect()
     }
 
     /// Ends exports, and with `force` also those that have clients; returns how many.
-    pub async fn end(&self, wanted: &Wanted, force: bool) -> Result<usize> {
+    pub async fn end(&self, selector: &Wanted, force: bool) -> Result<usize> {
         if !force {
             let leaving = async {
-                for export in self.meant(wanted) {
+                for export in self.matching(selector) {
                     export.until_unused().await;
                 }
             };
             drop(tokio::time::timeout(LEAVE_MAX, leaving).await);
         }
-        let meant = self.meant(wanted);
-        if let Some(used) = meant.iter().find(|export| export.clients.get() > 0 && !force) {
-            let what = used.use_shown();
+        let matching = self.matching(selector);
+        if let Some(used) = matching.iter().find(|export| export.clients.get() > 0 && !force) {
+            let what = used.busy_label();
             return Err(HostError::new(format!(
                 "{what}; nothing was done: end them, or use --force"
             )));
         }
-        self.list.borrow_mut().retain(|export| !meant.iter().any(|it| Rc::ptr_eq(it, export)));
-        // The name goes before the listener: one that is still there has somebody behind it.
-        remove(meant.iter().map(|export| export.socket.name.clone()).collect()).await;
-        for export in &meant {
+        self.list.borrow_mut().retain(|export| !matching.iter().any(|it| Rc::ptr_eq(it, export)));
+        // Unlink before the listener closes, so that an existing socket always has one.
+        remove(matching.iter().map(|export| export.socket.name.clone()).collect()).await;
+        for export in &matching {
             export.end();
         }
-        self.ended.borrow_mut().extend(meant.iter().cloned());
-        for export in &meant {
+        self.ended.borrow_mut().extend(matching.iter().cloned());
+        for export in &matching {
             if tokio::time::timeout(END_MAX, export.until_unused()).await.is_err() {
                 return Err(HostError::new(format!(
                     "{} is not exported any more, but requests of its clients wait for the \
@@ -376,19 +376,19 @@ impl Exports {
                     export.path
                 )));
             }
-            // Who opens the file next finds it free.
+            // Unlock before returning, so that the next open succeeds.
             self.volume.unlock_image(export.id, export.number).await;
         }
-        Ok(meant.len())
+        Ok(matching.len())
     }
 
-    fn meant(&self, wanted: &Wanted) -> Vec<Rc<Export>> {
-        self.list.borrow().iter().filter(|export| export.is(wanted)).cloned().collect()
+    fn matching(&self, selector: &Wanted) -> Vec<Rc<Export>> {
+        self.list.borrow().iter().filter(|export| export.matches(selector)).cloned().collect()
     }
 
-    /// No client can come any more. Ends when the last has left.
+    /// Stops accepting clients and waits until the last one has disconnected.
     pub async fn until_unused(&self) {
-        self.is_over.set(true);
+        self.is_closed.set(true);
         let all = self.list.borrow().clone();
         remove(all.iter().map(|export| export.socket.name.clone()).collect()).await;
         for export in all {
@@ -396,21 +396,21 @@ impl Exports {
         }
     }
 
-    /// Ends all of them, with their clients; what they asked for may still be under way.
+    /// Ends all exports and disconnects their clients. Requests may still be in flight.
     pub fn end_all(&self) {
-        self.is_over.set(true);
+        self.is_closed.set(true);
         let all = self.list.take();
         if all.is_empty() {
             return;
         }
         let names = all.iter().map(|export| export.socket.name.clone()).collect();
-        let (say, said) = std::sync::mpsc::channel();
+        let (done, finished) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             remove_now(names);
-            say.send(())
+            done.send(())
         });
-        if said.recv_timeout(REMOVE_MAX).is_err() {
-            tracing::warn!(event = "export", "sockets stay behind: their place does not answer");
+        if finished.recv_timeout(REMOVE_MAX).is_err() {
+            tracing::warn!(event = "export", "cannot remove sockets: their file system hangs");
         }
         for export in all {
             export.end();
@@ -425,14 +425,14 @@ impl Drop for Exports {
 }
 
 impl Export {
-    fn is(&self, wanted: &Wanted) -> bool {
-        match wanted {
+    fn matches(&self, selector: &Wanted) -> bool {
+        match selector {
             Wanted::Socket(path) => self.socket.name.path() == path,
             Wanted::File(path, id) => self.path == *path || *id == Some(self.id),
         }
     }
 
-    fn told(&self) -> Value {
+    fn describe(&self) -> Value {
         json!({
             "protocol": self.protocol.name().to_lowercase(),
             "path": self.path,
@@ -440,24 +440,24 @@ impl Export {
             "read_only": self.read_only,
             "shared": self.shared,
             "serial": self.serial,
-            "file": released_serial(self.id),
+            "file": legacy_serial(self.id),
             "clients": self.clients.get(),
-            "moved": self.ways.moved.get(),
-            "copied": self.ways.copied.get(),
+            "moved": self.counts.direct.get(),
+            "copied": self.counts.copied.get(),
         })
     }
 
-    fn shown(&self) -> String {
+    fn label(&self) -> String {
         let (path, protocol) = (&self.path, self.protocol.name());
         format!("{path} over {protocol} at {}", self.socket.name.path().display())
     }
 
-    fn use_shown(&self) -> String {
-        let (clients, shown) = (self.clients_shown(), self.shown());
-        format!("{clients} of the export of {shown} (lunfs unexport --force ends it)")
+    fn busy_label(&self) -> String {
+        let (clients, label) = (self.clients_label(), self.label());
+        format!("{clients} of the export of {label} (lunfs unexport --force ends it)")
     }
 
-    fn clients_shown(&self) -> String {
+    fn clients_label(&self) -> String {
         match self.clients.get() {
             1 => "a client".to_owned(),
             count => format!("{count} clients"),
@@ -466,12 +466,12 @@ impl Export {
 
     fn end(&self) {
         self.ending.send_replace(true);
-        tracing::info!(event = "export", "{} is not exported any more", self.shown());
+        tracing::info!(event = "export", "{} is not exported any more", self.label());
     }
 
-    /// A machine that is started anew comes while the last requests of the old one are made
-    /// durable, and does not come again.
-    async fn has_room_soon(&self) -> bool {
+    /// A restarted VM connects while its predecessor's writes are being flushed, and does not
+    /// retry.
+    async fn wait_for_room(&self) -> bool {
         let room = self.until_fewer_than(self.protocol.clients_max());
         tokio::time::timeout(ROOM_MAX, room).await.is_ok()
     }
@@ -491,7 +491,7 @@ impl Export {
     }
 }
 
-/// Takes clients until the export ends.
+/// Accepts clients until the export ends.
 async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
     let mut ending = export.ending.subscribe();
     let listener = Rc::clone(&export.socket.listener);
@@ -502,17 +502,17 @@ async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, _)) if export.has_room_soon().await => {
+            Ok((stream, _)) if export.wait_for_room().await => {
                 serve(Rc::clone(&export), Rc::clone(&file), stream);
             }
             Ok(_) => tracing::warn!(
                 event = "export",
-                "{} has {} already: one more was sent away",
-                export.shown(),
-                export.clients_shown()
+                "{} has {} already: another was refused",
+                export.label(),
+                export.clients_label()
             ),
             Err(e) => {
-                // Out of descriptors, for example: others may end soon.
+                // For example out of descriptors, which other clients may free soon.
                 tracing::warn!(event = "export", "cannot accept a client: {e}");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -521,28 +521,28 @@ async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
 }
 
 fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
-    let client = Client::new(export);
+    let client = Connected::new(export);
     task::spawn_local(async move {
         let mut ending = client.0.ending.subscribe();
         let mut ended = pin!(async move { drop(ending.wait_for(|it| *it).await) });
         let is_client = tokio::select! {
             biased;
             () = &mut ended => false,
-            begins = begins(&mut stream, client.0.protocol) => begins.unwrap_or(false),
+            sent = wait_for_first_byte(&mut stream, client.0.protocol) => sent.unwrap_or(false),
         };
         if !is_client {
             return;
         }
-        let peer = Peer::of(&stream);
+        let peer = Client::of(&stream);
         match admit(&file, peer).await {
             Ok(()) => {}
-            // It comes again and again, and was told of in the log.
+            // The client reconnects repeatedly, and its refusal was logged already.
             Err(e) if e.kind == Kind::Stale => return,
             Err(e) => {
                 tracing::error!(
                     event = "export",
-                    "{}: a client was sent away: {e}",
-                    client.0.shown()
+                    "{}: a client was refused: {e}",
+                    client.0.label()
                 );
                 return;
             }
@@ -554,41 +554,41 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
             }
         };
         file.leave(peer).await;
-        let shown = client.0.shown();
+        let label = client.0.label();
         match served {
-            Ok(()) => tracing::debug!(event = "export", "{shown}: a client left"),
+            Ok(()) => tracing::debug!(event = "export", "{label}: a client left"),
             Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(event = "export", "{shown}: a client was sent away: {e}");
+                tracing::warn!(event = "export", "{label}: a client was disconnected: {e}");
             }
-            Err(e) => tracing::debug!(event = "export", "{shown}: a client was lost: {e}"),
+            Err(e) => tracing::debug!(event = "export", "{label}: a client was lost: {e}"),
         }
     });
 }
 
-/// Before a client asks for anything. A machine whose daemon died comes back to its socket, and
-/// another file may be there: its own was restored meanwhile, or made a disk. What it had been
-/// answered would be gone, and its next flush succeed.
-async fn admit(file: &ExportedFile, peer: Option<Peer>) -> lunfs_core::Result<()> {
-    let notes = file.unflushed.as_ref().map(|notes| notes.path());
-    if peer.is_some_and(|peer| had_another(Path::new(UNFLUSHED), notes, peer)) {
-        let why = "it had another file here when its daemon died, or could write to this one: \
-                   export that one here as it was, or end the machine and start it again";
+/// Runs before a client's first request. A VM whose daemon died may find another file at its
+/// socket, because its own was restored or converted to a disk. Its acknowledged writes would be
+/// missing, yet its next flush would succeed.
+async fn admit(file: &ExportedFile, peer: Option<Client>) -> lunfs_core::Result<()> {
+    let log = file.redo_log.as_ref().map(|log| log.path());
+    if peer.is_some_and(|peer| had_another_file(Path::new(REDO_LOGS), log, peer)) {
+        let why = "when its daemon died, it had another file or write access at this socket: \
+                   restore that export, or stop the VM and start it again";
         return Err(Error::new(Kind::Invalid, why));
     }
     file.admit(peer).await
 }
 
-/// A client, counted while it is here.
-struct Client(Rc<Export>);
+/// Counts a client while it is connected.
+struct Connected(Rc<Export>);
 
-impl Client {
-    fn new(export: Rc<Export>) -> Client {
+impl Connected {
+    fn new(export: Rc<Export>) -> Connected {
         export.clients.set(export.clients.get() + 1);
-        Client(export)
+        Connected(export)
     }
 }
 
-impl Drop for Client {
+impl Drop for Connected {
     fn drop(&mut self) {
         self.0.clients.set(self.0.clients.get() - 1);
         self.0.client_left.notify_waiters();

@@ -1,19 +1,19 @@
-//! One connection: its bytes in, its requests, its answers out, and their bounds.
+//! One NBD connection: handshake, request execution and replies, with bounded memory.
 //!
 //! ```text
-//!  hello -> options -> requests ---------> one task each -----> answers -> socket
+//!  hello -> options -> requests ---------> one task each -----> replies -> socket
 //!                         |  waits while                |          |
-//!                         |  the window is full         |          |  one writer
-//!                         +------ a turn in the window -+----------+  gives the turn back
+//!                         |  the window is full         |          |  a single writer
+//!                         +------ a window permit ------+----------+  releases the permit
 //! ```
 //!
 //! Invariants:
-//! - A request has a turn and room for its bytes before they are read, and until its answer is
-//!   sent: a client that asks and does not listen keeps no more here than the window.
-//! - A request that began ends, whatever becomes of the connection; `serve` ends after the last.
-//! - None begins once its client has hung up, nor while one of a lost connection is under way.
-//! - What was read is sent as it is, however late: it was on the volume at a moment between the
-//!   question and the answer, which is all that a reader may rely on.
+//! - A request holds a permit from before its payload is read until its reply is sent, so a client
+//!   that never reads replies pins no more memory than the window.
+//! - A started request completes even if the connection is lost; `serve` returns after the last.
+//! - No request starts after its client has hung up, or while a lost connection has one in flight.
+//! - Read data is sent however late. It was current at some moment between request and reply, which
+//!   is all that a reader may rely on.
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind, IoSlice};
@@ -22,207 +22,196 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_core::{Error, Kind};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task;
 
-use super::options::{self, Agreed, OPTION_HEADER, Offer, PAYLOAD_MAX, Step};
-use super::reply::encode;
-use super::request::{REQUEST, Refusal, Request};
-use super::run::run;
+use super::contexts::Context;
+use super::options::{self, Negotiated, OPTION_HEADER, Offer, PAYLOAD_MAX, Step};
+use super::reply::{Outcome, encode};
+use super::request::{Action, Code, REQUEST, Refusal, Request};
 use crate::export::file::{ExportedFile, pieces};
 
-/// Requests under way.
+/// Requests in flight.
 const REQUESTS_MAX: u32 = 64;
-/// Bytes that they may keep: two of the longest, and a program that reads ahead in any other way.
+/// Bytes in flight: two requests of the maximum size, which suffices for any read-ahead.
 const BYTES_MAX: u32 = 2 * PAYLOAD_MAX;
-/// How long a client may take until it sends requests.
+/// Timeout for the whole handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(60);
-/// Options of one handshake.
+/// Options per handshake.
 const OPTIONS_MAX: usize = 256;
-/// Answers sent at once.
-const ANSWERS_MAX: usize = 16;
-/// Read at once: some hundred requests, or one with a small payload.
+/// Replies per socket write.
+const REPLIES_MAX: usize = 16;
+/// Runs per `BLOCK_STATUS` reply. The client continues from where the reply ends.
+const EXTENTS_MAX: usize = 1024;
+/// The receive buffer: a few hundred requests, or one with a small payload.
 const BUFFER: usize = 16 << 10;
 
-/// Serves a client that was greeted until it leaves or `ended`; returns once nothing that it asked
-/// for is under way.
+/// Serves a greeted client until it disconnects or `ended` resolves. Returns once none of its
+/// requests is in flight.
 pub async fn serve(
     stream: UnixStream,
     file: Rc<ExportedFile>,
     ended: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (window, socket) = (Window::new(), file.past.enter(&stream)?);
+    let (window, socket) = (Window::new(), file.connections.register(&stream)?);
     let outcome = tokio::select! {
         biased;
         () = ended => Ok(()),
-        outcome = talk((stream, &socket), Rc::clone(&file), &window) => outcome,
+        outcome = run_connection((stream, &socket), Rc::clone(&file), &window) => outcome,
     };
-    file.past.take_in(socket, window.drained()).await;
+    file.connections.drain(socket, window.drained()).await;
     outcome
 }
 
-/// What the requests of a connection may use.
+/// Limits the requests and bytes that a connection has in flight.
 struct Window {
-    turns: Arc<Semaphore>,
+    requests: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
 }
 
-/// A place in the window; given back when dropped.
-struct Turn {
-    _turn: OwnedSemaphorePermit,
-    _room: OwnedSemaphorePermit,
+/// A request's share of the window, released on drop.
+struct Permit {
+    _permit: OwnedSemaphorePermit,
+    _bytes: OwnedSemaphorePermit,
 }
 
 impl Window {
     fn new() -> Window {
         let of = |count| Arc::new(Semaphore::new(count as usize));
-        Window { turns: of(REQUESTS_MAX), bytes: of(BYTES_MAX) }
+        Window { requests: of(REQUESTS_MAX), bytes: of(BYTES_MAX) }
     }
 
-    async fn turn(&self, room: u32) -> Turn {
-        let closed = "nobody closes the window";
-        let turn = Arc::clone(&self.turns).acquire_owned().await.expect(closed);
-        let room = Arc::clone(&self.bytes).acquire_many_owned(room).await.expect(closed);
-        Turn { _turn: turn, _room: room }
+    async fn permit(&self, memory: u32) -> Permit {
+        let closed = "the semaphores are never closed";
+        let permit = Arc::clone(&self.requests).acquire_owned().await.expect(closed);
+        let memory = Arc::clone(&self.bytes).acquire_many_owned(memory).await.expect(closed);
+        Permit { _permit: permit, _bytes: memory }
     }
 
     async fn drained(&self) {
-        drop(self.turns.acquire_many(REQUESTS_MAX).await);
+        drop(self.requests.acquire_many(REQUESTS_MAX).await);
     }
 }
 
-/// An answer with the place that it keeps until it is sent.
-struct Answer {
+/// An encoded reply, which holds its permit until it is sent.
+struct Reply {
     buffers: Vec<Vec<u8>>,
-    _turn: Turn,
+    _permit: Permit,
 }
 
-/// What a connection is about, once both sides agreed.
-struct Talk {
+/// The state of a connection in the transmission phase.
+struct Transmission {
     file: Rc<ExportedFile>,
-    /// As far as a request may reach. Nobody can tell the client of more, but it may know.
+    /// The limit for requests. NBD cannot announce growth, but a client may learn of it otherwise.
     size: Cell<u64>,
-    agreed: Agreed,
+    negotiated: Negotiated,
 }
 
-async fn talk(
+async fn run_connection(
     (stream, socket): (UnixStream, &Rc<OwnedFd>),
     file: Rc<ExportedFile>,
     window: &Window,
 ) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::with_capacity(BUFFER, reader);
-    let begin = agree(&mut reader, &mut writer, file);
-    let Some(talk) = tokio::time::timeout(HANDSHAKE_MAX, begin).await?? else { return Ok(()) };
-    let (answers, queue) = mpsc::unbounded_channel();
-    // The first error ends both: who cannot be answered, or cannot be understood, is left.
-    let beginning = begin_requests((reader, socket), Rc::new(talk), window, answers);
-    tokio::try_join!(beginning, send(writer, queue))?;
+    let handshake = negotiate(&mut reader, &mut writer, file);
+    let Some(transmission) = tokio::time::timeout(HANDSHAKE_MAX, handshake).await?? else {
+        return Ok(());
+    };
+    let (replies, queue) = mpsc::unbounded_channel();
+    // An error in either direction ends the connection.
+    let receiving = start_requests((reader, socket), Rc::new(transmission), window, replies);
+    tokio::try_join!(receiving, send(writer, queue))?;
     Ok(())
 }
 
-/// Says first that an export is here, as this protocol wants it.
+/// Sends the greeting, since in NBD the server speaks first.
 pub async fn greet(stream: &mut UnixStream) -> io::Result<()> {
     stream.write_all(&options::hello()).await
 }
 
-/// The rest of the handshake. `None`: the client left, or asked for what is not here.
-async fn agree(
+/// The rest of the handshake. `None`: the client aborted or named an unknown export.
+async fn negotiate(
     reader: &mut BufReader<OwnedReadHalf>,
     writer: &mut OwnedWriteHalf,
     file: Rc<ExportedFile>,
-) -> io::Result<Option<Talk>> {
+) -> io::Result<Option<Transmission>> {
     let mut flags = [0; 4];
     reader.read_exact(&mut flags).await?;
-    let mut agreed = options::client_flags(flags).ok_or_else(|| senseless("client flags"))?;
+    let mut negotiated = options::client_flags(flags).ok_or_else(|| malformed("client flags"))?;
     for _ in 0..OPTIONS_MAX {
         let mut header = [0; OPTION_HEADER];
         reader.read_exact(&mut header).await?;
-        let header = options::option_header(header).ok_or_else(|| senseless("an option"))?;
+        let header = options::option_header(header).ok_or_else(|| malformed("option"))?;
         let (option, len) = header;
         let mut data = Vec::new();
         (&mut *reader).take(len.into()).read_to_end(&mut data).await?;
-        // Of this moment: a file that has grown is larger for whoever comes next.
+        // Reread, so that a new client sees a file that has grown.
         let size = size(&file).await?;
         let offer =
             Offer { name: &file.name, size, read_only: file.read_only, since: file.since() };
-        match options::answer(option, &data, &offer, &mut agreed) {
-            Step::Say(bytes) => writer.write_all(&bytes).await?,
-            Step::Begin(bytes) => {
+        match options::respond(option, &data, &offer, &mut negotiated) {
+            Step::Continue(bytes) => writer.write_all(&bytes).await?,
+            Step::Transmit(bytes) => {
                 writer.write_all(&bytes).await?;
-                return Ok(Some(Talk { file, size: Cell::new(size), agreed }));
+                return Ok(Some(Transmission { file, size: Cell::new(size), negotiated }));
             }
-            Step::End(bytes) => {
+            Step::Close(bytes) => {
                 writer.write_all(&bytes).await?;
                 return Ok(None);
             }
         }
     }
-    Err(senseless("a handshake without an end"))
+    Err(malformed("handshake: too many options"))
 }
 
-/// On a task of its own: who asks may leave halfway, and the volume may have begun to take a dead
-/// host over for the answer.
+/// Runs as a separate task so that a disconnect cannot cancel it: the volume may have started the
+/// takeover of a dead host to get the size.
 async fn size(file: &Rc<ExportedFile>) -> io::Result<u64> {
     let file = Rc::clone(file);
-    let asked = task::spawn_local(async move { file.size().await });
-    asked.await?.map_err(io::Error::other)
+    let query = task::spawn_local(async move { file.size().await });
+    query.await?.map_err(io::Error::other)
 }
 
-fn senseless(what: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("{what} that makes no sense"))
+fn malformed(what: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("malformed {what}"))
 }
 
-/// Begins requests until the client leaves.
-async fn begin_requests(
+/// Starts requests until the client disconnects.
+async fn start_requests(
     (mut reader, socket): (BufReader<OwnedReadHalf>, &Rc<OwnedFd>),
-    talk: Rc<Talk>,
+    transmission: Rc<Transmission>,
     window: &Window,
-    answers: mpsc::UnboundedSender<Answer>,
+    replies: mpsc::UnboundedSender<Reply>,
 ) -> io::Result<()> {
     loop {
         let mut bytes = [0; REQUEST];
         reader.read_exact(&mut bytes).await?;
-        let request = Request::decode(bytes).ok_or_else(|| senseless("a request"))?;
+        let request = Request::decode(bytes).ok_or_else(|| malformed("request"))?;
         if request.is_disconnect() {
             return Ok(());
         }
-        let len = request.payload().ok_or_else(|| senseless("a payload"))?;
-        let turn = window.turn(request.room()).await;
+        let len = request.payload().ok_or_else(|| malformed("payload"))?;
+        let permit = window.permit(request.memory()).await;
         let payload = payload(&mut reader, request.at, len).await?;
-        if !talk.file.past.may_begin(socket).await {
+        if !transmission.file.connections.wait_to_start(socket).await {
             return Err(ErrorKind::ConnectionReset.into());
         }
-        let (talk, answers) = (Rc::clone(&talk), answers.clone());
+        let (transmission, replies) = (Rc::clone(&transmission), replies.clone());
         task::spawn_local(async move {
-            let outcome = talk.outcome(&request, payload).await;
-            let buffers = encode(request.cookie, talk.agreed.structured, outcome);
-            // Nobody may be there any more to hear it.
-            drop(answers.send(Answer { buffers, _turn: turn }));
+            let outcome = transmission.outcome(&request, payload).await;
+            let buffers = encode(request.cookie, transmission.negotiated.structured, outcome);
+            // The connection may be gone.
+            drop(replies.send(Reply { buffers, _permit: permit }));
         });
     }
 }
 
-impl Talk {
-    async fn outcome(
-        &self,
-        request: &Request,
-        payload: Vec<Vec<u8>>,
-    ) -> Result<super::reply::Outcome, Refusal> {
-        if request.at.saturating_add(request.len.into()) > self.size.get()
-            && let Ok(now) = self.file.size().await
-        {
-            self.size.set(now.max(self.size.get()));
-        }
-        let action = request.judge(&self.agreed, self.size.get(), self.file.read_only)?;
-        run(&self.file, action, payload).await
-    }
-}
-
-/// The payload in the pieces in which it is written, so that it is copied no more.
+/// Reads the payload in the pieces that the volume will write, which avoids another copy.
 async fn payload(
     reader: &mut BufReader<OwnedReadHalf>,
     at: u64,
@@ -242,15 +231,102 @@ async fn payload(
     Ok(payload)
 }
 
-/// Sends answers one behind the other, as they come, those that wait together; ends with the last
-/// request.
+impl Transmission {
+    async fn outcome(&self, request: &Request, payload: Vec<Vec<u8>>) -> Result<Outcome, Refusal> {
+        if request.at.saturating_add(request.len.into()) > self.size.get()
+            && let Ok(now) = self.file.size().await
+        {
+            self.size.set(now.max(self.size.get()));
+        }
+        let action = request.validate(&self.negotiated, self.size.get(), self.file.read_only)?;
+        execute(&self.file, action, payload).await.map_err(refusal)
+    }
+}
+
+async fn execute(
+    file: &ExportedFile,
+    action: Action,
+    payload: Vec<Vec<u8>>,
+) -> lunfs_core::Result<Outcome> {
+    let is_durable = match action {
+        Action::Read { at, len, unfragmented } => {
+            let pieces = file.read(at, len).await?;
+            return Ok(Outcome::Read { at, pieces, unfragmented });
+        }
+        Action::Status { at, len, contexts, only_first } => {
+            let count_max = if only_first { 1 } else { EXTENTS_MAX };
+            let mut statuses = Vec::new();
+            for context in contexts.list() {
+                let mut extents = match context {
+                    Context::Allocation => file.extents(at, len.into(), count_max).await?,
+                    Context::Changes => file.changes(at, len.into(), count_max).await?,
+                };
+                extents.truncate(count_max);
+                statuses.push((context, extents));
+            }
+            return Ok(Outcome::Status(statuses));
+        }
+        Action::Write { at, is_durable } => {
+            file.write(at, payload).await?;
+            is_durable
+        }
+        Action::Trim { at, len, is_durable } => {
+            file.punch(at, len.into()).await?;
+            is_durable
+        }
+        Action::Zero { at, len, allocate, is_durable } => {
+            match allocate {
+                true => file.zero_allocated(at, len.into()).await?,
+                false => file.punch(at, len.into()).await?,
+            }
+            is_durable
+        }
+        Action::Flush => true,
+    };
+    if is_durable {
+        file.sync().await?;
+    }
+    Ok(Outcome::Done)
+}
+
+/// Maps errors of the core to NBD codes, and logs those that concern the operator.
+fn refusal(error: Error) -> Refusal {
+    if matches!(error.kind, Kind::Corrupt | Kind::Io | Kind::Stale) {
+        tracing::error!(event = "operation_failed", kind = ?error.kind, "{error}");
+    }
+    let code = match error.kind {
+        Kind::NoSpace => Code::NoSpace,
+        Kind::ReadOnly => Code::NotPermitted,
+        Kind::Invalid | Kind::TooLong | Kind::TooLarge => Code::Invalid,
+        Kind::Unsupported => Code::Unsupported,
+        Kind::Stopped => Code::Shutdown,
+        Kind::NotFound
+        | Kind::Exists
+        | Kind::IsDirectory
+        | Kind::NotDirectory
+        | Kind::NotEmpty
+        | Kind::Busy
+        | Kind::Stale
+        | Kind::TooManyLinks
+        | Kind::NoAttribute
+        | Kind::Locked
+        | Kind::NoLocks
+        | Kind::Deadlock
+        | Kind::Interrupted
+        | Kind::Corrupt
+        | Kind::Io => Code::Io,
+    };
+    Refusal { code, why: error.what }
+}
+
+/// Sends replies in completion order, batching those that are ready, until the last request ends.
 async fn send(
     mut writer: OwnedWriteHalf,
-    mut queue: mpsc::UnboundedReceiver<Answer>,
+    mut queue: mpsc::UnboundedReceiver<Reply>,
 ) -> io::Result<()> {
     let mut ready = Vec::new();
-    while queue.recv_many(&mut ready, ANSWERS_MAX).await > 0 {
-        write_all(&mut writer, ready.iter().flat_map(|answer| &answer.buffers)).await?;
+    while queue.recv_many(&mut ready, REPLIES_MAX).await > 0 {
+        write_all(&mut writer, ready.iter().flat_map(|reply| &reply.buffers)).await?;
         ready.clear();
     }
     writer.shutdown().await

@@ -1,12 +1,12 @@
-//! Metadata contexts: what a client can ask about the ranges of an export. Pure.
+//! Metadata contexts for `BLOCK_STATUS`. Pure.
 //!
-//! What may have changed since a snapshot is told as QEMU tells of its dirty bitmaps (its
-//! docs/interop/nbd.rst), so that programs for backups know it.
+//! Changes since a snapshot are presented as a QEMU dirty bitmap (QEMU's docs/interop/nbd.rst),
+//! which backup software understands.
 
 const ALLOCATION: &str = "base:allocation";
 const BITMAP: &str = "qemu:dirty-bitmap:";
 
-/// A question that has an answer for each byte.
+/// A per-byte property that a client can query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Context {
     /// Which parts have data.
@@ -15,7 +15,7 @@ pub enum Context {
     Changes,
 }
 
-/// Some of them.
+/// A set of contexts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Contexts {
     pub allocation: bool,
@@ -23,7 +23,7 @@ pub struct Contexts {
 }
 
 impl Context {
-    /// Its number in replies.
+    /// The context ID in replies.
     pub fn id(self) -> u32 {
         match self {
             Context::Allocation => 1,
@@ -31,7 +31,7 @@ impl Context {
         }
     }
 
-    /// What clients call it. `since`: the snapshot that changes are counted from.
+    /// The context's name. `since` names the base snapshot.
     pub fn name(self, since: &str) -> String {
         match self {
             Context::Allocation => ALLOCATION.into(),
@@ -39,12 +39,12 @@ impl Context {
         }
     }
 
-    /// The flags of a range of which the answer is yes, or no.
-    pub fn flags(self, holds: bool) -> u32 {
+    /// The status flags of a range that has, or lacks, the property.
+    pub fn flags(self, is_set: bool) -> u32 {
         const HOLE: u32 = 1 << 0;
         const ZERO: u32 = 1 << 1;
         const DIRTY: u32 = 1 << 0;
-        match (self, holds) {
+        match (self, is_set) {
             (Context::Allocation, false) => HOLE | ZERO,
             (Context::Changes, true) => DIRTY,
             (Context::Allocation, true) | (Context::Changes, false) => 0,
@@ -53,20 +53,20 @@ impl Context {
 }
 
 impl Contexts {
-    /// Those that a client means: it chooses by whole names, and may look around by their
-    /// beginnings, or without any. `since`: the snapshot of the export, if it has one.
-    pub fn meant(queries: &[&[u8]], chooses: bool, since: Option<&str>) -> Contexts {
-        let is_meant = |context: Context, since: &str| {
+    /// The contexts that match the queries. Selecting needs full names; listing also accepts
+    /// prefixes or no query. `since` names the export's base snapshot, if any.
+    pub fn matching(queries: &[&[u8]], selects: bool, since: Option<&str>) -> Contexts {
+        let is_match = |context: Context, since: &str| {
             let name = context.name(since);
             let part = |query: &&[u8]| {
-                !chooses && query.ends_with(b":") && name.as_bytes().starts_with(query)
+                !selects && query.ends_with(b":") && name.as_bytes().starts_with(query)
             };
-            let all = !chooses && queries.is_empty();
+            let all = !selects && queries.is_empty();
             all || queries.iter().any(|query| *query == name.as_bytes() || part(query))
         };
         Contexts {
-            allocation: is_meant(Context::Allocation, ""),
-            changes: since.is_some_and(|since| is_meant(Context::Changes, since)),
+            allocation: is_match(Context::Allocation, ""),
+            changes: since.is_some_and(|since| is_match(Context::Changes, since)),
         }
     }
 
@@ -74,7 +74,7 @@ impl Contexts {
         self == Contexts::default()
     }
 
-    /// Each of them, in the order of their numbers.
+    /// The contexts in order of ID.
     pub fn list(self) -> impl Iterator<Item = Context> {
         let allocation = self.allocation.then_some(Context::Allocation);
         allocation.into_iter().chain(self.changes.then_some(Context::Changes))
@@ -86,9 +86,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_is_chosen_by_its_name_and_found_by_a_part_of_it() {
-        let meant = |query: &str, chooses| {
-            let found = Contexts::meant(&[query.as_bytes()], chooses, Some("monday"));
+    fn contexts_are_selected_by_name_and_listed_by_prefix() {
+        let matching = |query: &str, selects| {
+            let found = Contexts::matching(&[query.as_bytes()], selects, Some("monday"));
             (found.allocation, found.changes)
         };
         let both = [
@@ -100,17 +100,17 @@ mod tests {
             ("", (false, false)),
         ];
         for (query, found) in both {
-            assert_eq!((meant(query, true), meant(query, false)), (found, found), "{query}");
+            assert_eq!((matching(query, true), matching(query, false)), (found, found), "{query}");
         }
         for (query, found) in [
             ("base:", (true, false)),
             ("qemu:", (false, true)),
             ("qemu:dirty-bitmap:", (false, true)),
         ] {
-            assert_eq!((meant(query, true), meant(query, false)), ((false, false), found));
+            assert_eq!((matching(query, true), matching(query, false)), ((false, false), found));
         }
-        let all = Contexts::meant(&[], false, None);
+        let all = Contexts::matching(&[], false, None);
         assert_eq!(all, Contexts { allocation: true, changes: false }, "there is no snapshot");
-        assert!(Contexts::meant(&[], true, Some("monday")).is_empty());
+        assert!(Contexts::matching(&[], true, Some("monday")).is_empty());
     }
 }

@@ -1,134 +1,134 @@
-//! The handshake: what is offered, what a client asks, what it is told. Pure.
+//! The handshake: option decoding and replies. Pure.
 
 use super::contexts::Contexts;
-use super::words::Words;
+use super::decoder::Decoder;
 
-/// What the server says first: two magic words and its flags.
+/// The two magic numbers of the greeting.
 const HELLO: [u64; 2] = [0x4e42_444d_4147_4943, OPTION];
 const OPTION: u64 = 0x4948_4156_454f_5054;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 
-/// Flags of both sides.
+/// Handshake flags of server and client.
 const FIXED_NEWSTYLE: u16 = 1 << 0;
 const NO_ZEROES: u16 = 1 << 1;
 
-/// Longest data of an option: a name of 4 KiB with queries.
+/// Maximum option data: a name of 4 KiB plus queries.
 pub const OPTION_DATA_MAX: u32 = 16 << 10;
-/// Bytes before them.
+/// Size of an option header.
 pub const OPTION_HEADER: usize = 16;
 
 /// The smallest request: the volume reads and writes any byte range.
 const BLOCK_MIN: u32 = 1;
-/// The smallest that is written without reading first: a grain.
+/// The smallest write that needs no read-modify-write.
 const BLOCK_PREFERRED: u32 = 4096;
-/// The largest read or write; what clients assume where nobody tells them.
+/// The largest read or write, which is also the default that clients assume.
 pub const PAYLOAD_MAX: u32 = 32 << 20;
 
-/// What the export is and can, while a connection lasts.
+/// The properties of the export, fixed for a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Offer<'a> {
     pub name: &'a str,
     pub size: u64,
     pub read_only: bool,
-    /// The snapshot since which changes are told.
+    /// The base snapshot for changed-block queries.
     pub since: Option<&'a str>,
 }
 
-/// What both sides agreed on.
+/// The result of the negotiation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Agreed {
-    /// The client wants no padding behind the old way to begin.
+pub struct Negotiated {
+    /// The client wants no padding after the reply to `EXPORT_NAME`.
     pub no_zeroes: bool,
     pub structured: bool,
-    /// What it may ask about ranges.
+    /// The selected metadata contexts.
     pub contexts: Contexts,
 }
 
-/// The bytes to send, and what comes then.
+/// The bytes to send, and the next phase.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The next option.
-    Say(Vec<u8>),
-    /// Requests.
-    Begin(Vec<u8>),
-    /// Nothing.
-    End(Vec<u8>),
+    /// Read the next option.
+    Continue(Vec<u8>),
+    /// Enter the transmission phase.
+    Transmit(Vec<u8>),
+    /// Close the connection.
+    Close(Vec<u8>),
 }
 
-/// What a server says to who connects.
+/// The server's greeting.
 pub fn hello() -> Vec<u8> {
     let mut bytes: Vec<u8> = HELLO.iter().flat_map(|word| word.to_be_bytes()).collect();
     bytes.extend((FIXED_NEWSTYLE | NO_ZEROES).to_be_bytes());
     bytes
 }
 
-/// What the client answers. `None`: it speaks another protocol.
-pub fn client_flags(bytes: [u8; 4]) -> Option<Agreed> {
+/// Decodes the client's flags. `None` if they are unsupported.
+pub fn client_flags(bytes: [u8; 4]) -> Option<Negotiated> {
     let flags = u32::from_be_bytes(bytes);
     let no_zeroes = flags & u32::from(NO_ZEROES) != 0;
     let known = u32::from(FIXED_NEWSTYLE | NO_ZEROES);
     let is_known = flags & u32::from(FIXED_NEWSTYLE) != 0 && flags & !known == 0;
-    is_known.then_some(Agreed { no_zeroes, ..Agreed::default() })
+    is_known.then_some(Negotiated { no_zeroes, ..Negotiated::default() })
 }
 
-/// Number of an option, and the length of its data. `None`: this is none, or a senseless one.
+/// Decodes option number and data length. `None` for a wrong magic or excessive length.
 pub fn option_header(bytes: [u8; OPTION_HEADER]) -> Option<(u32, u32)> {
-    let mut words = Words(&bytes);
-    let is_option = words.u64()? == OPTION;
-    let (option, len) = (words.u32()?, words.u32()?);
+    let mut decoder = Decoder(&bytes);
+    let is_option = decoder.u64()? == OPTION;
+    let (option, len) = (decoder.u32()?, decoder.u32()?);
     (is_option && len <= OPTION_DATA_MAX).then_some((option, len))
 }
 
-/// What an option asks for.
+/// A decoded option.
 #[derive(Debug, PartialEq, Eq)]
-enum Ask<'a> {
+enum ClientOption<'a> {
     ExportName(&'a [u8]),
     Abort,
     List,
     Structured,
-    Tell { name: &'a [u8], wants_name: bool, begins: bool },
+    Describe { name: &'a [u8], wants_name: bool, is_go: bool },
     Contexts { name: &'a [u8], queries: Vec<&'a [u8]>, sets: bool },
     Unknown,
 }
 
-/// `None`: its data make no sense.
-fn ask(option: u32, data: &[u8]) -> Option<Ask<'_>> {
+/// `None` if the data is malformed.
+fn decode_option(option: u32, data: &[u8]) -> Option<ClientOption<'_>> {
     const INFO_NAME: u16 = 1;
-    let mut words = Words(data);
-    let ask = match option {
-        1 => return Some(Ask::ExportName(data)),
-        // Also with data: the client is leaving.
-        2 => return Some(Ask::Abort),
-        3 => Ask::List,
+    let mut decoder = Decoder(data);
+    let decoded = match option {
+        1 => return Some(ClientOption::ExportName(data)),
+        // Accepted even with data, since the client is disconnecting.
+        2 => return Some(ClientOption::Abort),
+        3 => ClientOption::List,
         6 | 7 => {
-            let name = words.string()?;
-            let count = words.u16()?;
+            let name = decoder.string()?;
+            let count = decoder.u16()?;
             let mut wants_name = false;
             for _ in 0..count {
-                wants_name |= words.u16()? == INFO_NAME;
+                wants_name |= decoder.u16()? == INFO_NAME;
             }
-            Ask::Tell { name, wants_name, begins: option == 7 }
+            ClientOption::Describe { name, wants_name, is_go: option == 7 }
         }
-        8 => Ask::Structured,
+        8 => ClientOption::Structured,
         9 | 10 => {
-            let name = words.string()?;
-            let count = words.u32()?;
-            // The bytes are the bound: a query has four at least.
+            let name = decoder.string()?;
+            let count = decoder.u32()?;
+            // Bounded by the data length, because each query takes at least four bytes.
             let mut queries = Vec::new();
             for _ in 0..count {
-                queries.push(words.string()?);
+                queries.push(decoder.string()?);
             }
-            Ask::Contexts { name, queries, sets: option == 10 }
+            ClientOption::Contexts { name, queries, sets: option == 10 }
         }
-        // TLS, extended headers, and what is to come.
-        _ => return Some(Ask::Unknown),
+        // TLS, extended headers, and future options.
+        _ => return Some(ClientOption::Unknown),
     };
-    words.end()?;
-    Some(ask)
+    decoder.end()?;
+    Some(decoded)
 }
 
-/// Answers to options.
-mod say {
+/// Option reply types.
+mod reply_type {
     pub const ACK: u32 = 1;
     pub const SERVER: u32 = 2;
     pub const INFO: u32 = 3;
@@ -138,63 +138,70 @@ mod say {
     pub const UNKNOWN: u32 = 1 << 31 | 6;
 }
 
-/// Answers an option.
-pub fn answer(option: u32, data: &[u8], offer: &Offer<'_>, agreed: &mut Agreed) -> Step {
-    let mut told = Told { option, bytes: Vec::new() };
-    let Some(ask) = ask(option, data) else {
-        return told.last(say::INVALID, b"this option is not understood");
+/// Handles one option.
+pub fn respond(option: u32, data: &[u8], offer: &Offer<'_>, negotiated: &mut Negotiated) -> Step {
+    let mut replies = Replies { option, bytes: Vec::new() };
+    let Some(decoded) = decode_option(option, data) else {
+        return replies.last(reply_type::INVALID, b"malformed option");
     };
-    match ask {
-        Ask::ExportName(name) if offer.has(name) => Step::Begin(offer.old_answer(agreed)),
-        // It can only be told by the end.
-        Ask::ExportName(_) => Step::End(Vec::new()),
-        Ask::Abort => match told.last(say::ACK, b"") {
-            Step::Say(bytes) | Step::Begin(bytes) | Step::End(bytes) => Step::End(bytes),
+    match decoded {
+        ClientOption::ExportName(name) if offer.has_name(name) => {
+            Step::Transmit(offer.export_name_reply(negotiated))
+        }
+        // This option has no error reply.
+        ClientOption::ExportName(_) => Step::Close(Vec::new()),
+        ClientOption::Abort => match replies.last(reply_type::ACK, b"") {
+            Step::Continue(bytes) | Step::Transmit(bytes) | Step::Close(bytes) => {
+                Step::Close(bytes)
+            }
         },
-        Ask::List => {
+        ClientOption::List => {
             let name = offer.name.as_bytes();
-            told.add(say::SERVER, &[&len_of(name).to_be_bytes(), name]);
-            told.last(say::ACK, b"")
+            replies.add(reply_type::SERVER, &[&len_of(name).to_be_bytes(), name]);
+            replies.last(reply_type::ACK, b"")
         }
-        Ask::Structured => {
-            agreed.structured = true;
-            told.last(say::ACK, b"")
+        ClientOption::Structured => {
+            negotiated.structured = true;
+            replies.last(reply_type::ACK, b"")
         }
-        Ask::Tell { name, .. } | Ask::Contexts { name, .. } if !offer.has(name) => {
-            told.last(say::UNKNOWN, b"another file is exported here")
+        ClientOption::Describe { name, .. } | ClientOption::Contexts { name, .. }
+            if !offer.has_name(name) =>
+        {
+            replies.last(reply_type::UNKNOWN, b"another file is exported here")
         }
-        Ask::Tell { name, wants_name, begins } => {
-            told.export(offer, agreed, wants_name.then_some(name));
-            match told.last(say::ACK, b"") {
-                Step::Say(bytes) if begins => Step::Begin(bytes),
+        ClientOption::Describe { name, wants_name, is_go } => {
+            replies.export(offer, negotiated, wants_name.then_some(name));
+            match replies.last(reply_type::ACK, b"") {
+                Step::Continue(bytes) if is_go => Step::Transmit(bytes),
                 step => step,
             }
         }
-        Ask::Contexts { .. } if !agreed.structured => {
-            told.last(say::INVALID, b"structured replies come first")
+        ClientOption::Contexts { .. } if !negotiated.structured => {
+            replies.last(reply_type::INVALID, b"negotiate structured replies first")
         }
-        Ask::Contexts { queries, sets, .. } => {
-            let meant = Contexts::meant(&queries, sets, offer.since);
+        ClientOption::Contexts { queries, sets, .. } => {
+            let matching = Contexts::matching(&queries, sets, offer.since);
             if sets {
-                agreed.contexts = meant;
+                negotiated.contexts = matching;
             }
-            for context in meant.list() {
+            for context in matching.list() {
                 let name = context.name(offer.since.unwrap_or_default());
-                told.add(say::META_CONTEXT, &[&context.id().to_be_bytes(), name.as_bytes()]);
+                replies
+                    .add(reply_type::META_CONTEXT, &[&context.id().to_be_bytes(), name.as_bytes()]);
             }
-            told.last(say::ACK, b"")
+            replies.last(reply_type::ACK, b"")
         }
-        Ask::Unknown => told.last(say::UNSUPPORTED, b"this option is not known here"),
+        ClientOption::Unknown => replies.last(reply_type::UNSUPPORTED, b"unsupported option"),
     }
 }
 
-/// The answers to one option.
-struct Told {
+/// The replies to one option.
+struct Replies {
     option: u32,
     bytes: Vec<u8>,
 }
 
-impl Told {
+impl Replies {
     fn add(&mut self, kind: u32, data: &[&[u8]]) {
         let data = data.concat();
         self.bytes.extend(OPTION_REPLY.to_be_bytes());
@@ -206,34 +213,34 @@ impl Told {
 
     fn last(mut self, kind: u32, data: &[u8]) -> Step {
         self.add(kind, &[data]);
-        Step::Say(self.bytes)
+        Step::Continue(self.bytes)
     }
 
-    fn export(&mut self, offer: &Offer<'_>, agreed: &Agreed, name: Option<&[u8]>) {
+    fn export(&mut self, offer: &Offer<'_>, negotiated: &Negotiated, name: Option<&[u8]>) {
         const EXPORT: u16 = 0;
         const NAME: u16 = 1;
         const BLOCK_SIZE: u16 = 3;
-        let (size, flags) = (offer.size.to_be_bytes(), offer.flags(agreed).to_be_bytes());
-        self.add(say::INFO, &[&EXPORT.to_be_bytes(), &size, &flags]);
+        let (size, flags) = (offer.size.to_be_bytes(), offer.flags(negotiated).to_be_bytes());
+        self.add(reply_type::INFO, &[&EXPORT.to_be_bytes(), &size, &flags]);
         let sizes = [BLOCK_MIN, BLOCK_PREFERRED, PAYLOAD_MAX].map(u32::to_be_bytes).concat();
-        self.add(say::INFO, &[&BLOCK_SIZE.to_be_bytes(), &sizes]);
+        self.add(reply_type::INFO, &[&BLOCK_SIZE.to_be_bytes(), &sizes]);
         if let Some(name) = name {
-            self.add(say::INFO, &[&NAME.to_be_bytes(), name]);
+            self.add(reply_type::INFO, &[&NAME.to_be_bytes(), name]);
         }
     }
 }
 
 fn len_of(data: &[u8]) -> u32 {
-    u32::try_from(data.len()).expect("an answer is short")
+    u32::try_from(data.len()).expect("replies are short")
 }
 
 impl Offer<'_> {
-    /// No name is the only export; its own is known, too.
-    fn has(&self, name: &[u8]) -> bool {
+    /// The empty name selects the only export, as does its file name.
+    fn has_name(&self, name: &[u8]) -> bool {
         name.is_empty() || name == self.name.as_bytes()
     }
 
-    fn flags(&self, agreed: &Agreed) -> u16 {
+    fn flags(&self, negotiated: &Negotiated) -> u16 {
         const HAS_FLAGS: u16 = 1 << 0;
         const READ_ONLY: u16 = 1 << 1;
         const FLUSH: u16 = 1 << 2;
@@ -245,15 +252,15 @@ impl Offer<'_> {
         const FAST_ZERO: u16 = 1 << 11;
         let writes = FUA | TRIM | WRITE_ZEROES | FAST_ZERO;
         let kind = if self.read_only { READ_ONLY } else { writes };
-        let whole = if agreed.structured { DF } else { 0 };
+        let whole = if negotiated.structured { DF } else { 0 };
         HAS_FLAGS | FLUSH | CAN_MULTI_CONN | kind | whole
     }
 
-    /// The answer to the option that begins without any other.
-    fn old_answer(&self, agreed: &Agreed) -> Vec<u8> {
+    /// The reply to `EXPORT_NAME`.
+    fn export_name_reply(&self, negotiated: &Negotiated) -> Vec<u8> {
         let mut bytes = self.size.to_be_bytes().to_vec();
-        bytes.extend(self.flags(agreed).to_be_bytes());
-        if !agreed.no_zeroes {
+        bytes.extend(self.flags(negotiated).to_be_bytes());
+        if !negotiated.no_zeroes {
             bytes.extend([0; 124]);
         }
         bytes

@@ -1,4 +1,4 @@
-//! What clients ask in the handshake, and what they are told.
+//! Handshake options and their replies.
 
 use super::*;
 
@@ -6,29 +6,29 @@ const OFFER: Offer<'_> = Offer { name: "vm.raw", size: 1 << 30, read_only: false
 const GO: u32 = 7;
 const SET_CONTEXT: u32 = 10;
 
-fn said(step: Step) -> Vec<u8> {
+fn bytes_of(step: Step) -> Vec<u8> {
     match step {
-        Step::Say(bytes) | Step::Begin(bytes) | Step::End(bytes) => bytes,
+        Step::Continue(bytes) | Step::Transmit(bytes) | Step::Close(bytes) => bytes,
     }
 }
 
-/// Kinds and data of the answers in some bytes.
-fn answers(mut bytes: &[u8]) -> Vec<(u32, Vec<u8>)> {
+/// Decodes option replies into type and data.
+fn replies(mut bytes: &[u8]) -> Vec<(u32, Vec<u8>)> {
     let mut found = Vec::new();
     while !bytes.is_empty() {
-        let mut words = Words(bytes);
-        assert_eq!(words.u64(), Some(OPTION_REPLY));
-        words.u32().unwrap();
-        let kind = words.u32().unwrap();
-        let len = words.u32().unwrap();
-        found.push((kind, words.bytes(len as usize).unwrap().to_vec()));
-        bytes = words.0;
+        let mut decoder = Decoder(bytes);
+        assert_eq!(decoder.u64(), Some(OPTION_REPLY));
+        decoder.u32().unwrap();
+        let kind = decoder.u32().unwrap();
+        let len = decoder.u32().unwrap();
+        found.push((kind, decoder.bytes(len as usize).unwrap().to_vec()));
+        bytes = decoder.0;
     }
     found
 }
 
 fn kinds(step: Step) -> Vec<u32> {
-    answers(&said(step)).into_iter().map(|(kind, _)| kind).collect()
+    replies(&bytes_of(step)).into_iter().map(|(kind, _)| kind).collect()
 }
 
 fn named(name: &[u8], rest: &[u8]) -> Vec<u8> {
@@ -36,7 +36,7 @@ fn named(name: &[u8], rest: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_first_words_are_those_of_the_protocol() {
+fn greeting_and_client_flags_follow_the_protocol() {
     assert_eq!(hello(), b"NBDMAGICIHAVEOPT\0\x03");
     let with_zeroes = client_flags([0, 0, 0, 1]).unwrap();
     assert!(!with_zeroes.no_zeroes && client_flags([0, 0, 0, 3]).unwrap().no_zeroes);
@@ -46,7 +46,7 @@ fn the_first_words_are_those_of_the_protocol() {
 }
 
 #[test]
-fn an_option_is_short_and_begins_with_its_magic() {
+fn option_header_needs_its_magic_and_a_bounded_length() {
     let header = |magic: &[u8; 8], len: u32| {
         let bytes = [&magic[..], &3_u32.to_be_bytes(), &len.to_be_bytes()].concat();
         option_header(bytes.try_into().unwrap())
@@ -57,121 +57,137 @@ fn an_option_is_short_and_begins_with_its_magic() {
 }
 
 #[test]
-fn go_tells_size_flags_and_block_sizes_and_begins() {
-    let mut agreed = Agreed { structured: true, ..Agreed::default() };
+fn go_describes_the_export_and_starts_transmission() {
+    let mut negotiated = Negotiated { structured: true, ..Negotiated::default() };
     for name in [&b""[..], b"vm.raw"] {
-        let step = answer(GO, &named(name, &[0, 1, 0, 1]), &OFFER, &mut agreed);
-        assert!(matches!(step, Step::Begin(_)));
-        let answers = answers(&said(step));
+        let step = respond(GO, &named(name, &[0, 1, 0, 1]), &OFFER, &mut negotiated);
+        assert!(matches!(step, Step::Transmit(_)));
+        let replies = replies(&bytes_of(step));
         let export = [&[0, 0][..], &(1_u64 << 30).to_be_bytes(), &[0x09, 0xed]].concat();
-        assert_eq!(answers[0], (say::INFO, export));
+        assert_eq!(replies[0], (reply_type::INFO, export));
         let sizes = [&[0, 3][..], &[0, 0, 0, 1], &[0, 0, 0x10, 0], &[2, 0, 0, 0]].concat();
-        assert_eq!(answers[1], (say::INFO, sizes));
-        assert_eq!(answers[2], (say::INFO, [&[0, 1], name].concat()));
-        assert_eq!(answers[3], (say::ACK, vec![]));
+        assert_eq!(replies[1], (reply_type::INFO, sizes));
+        assert_eq!(replies[2], (reply_type::INFO, [&[0, 1], name].concat()));
+        assert_eq!(replies[3], (reply_type::ACK, vec![]));
     }
-    let step = answer(6, &named(b"", &[0, 0]), &OFFER, &mut agreed);
-    assert!(matches!(step, Step::Say(_)), "INFO asks and goes on");
-    let step = answer(GO, &named(b"other", &[0, 0]), &OFFER, &mut agreed);
-    assert_eq!(kinds(step), [say::UNKNOWN]);
+    let step = respond(6, &named(b"", &[0, 0]), &OFFER, &mut negotiated);
+    assert!(matches!(step, Step::Continue(_)), "INFO continues the handshake");
+    let step = respond(GO, &named(b"other", &[0, 0]), &OFFER, &mut negotiated);
+    assert_eq!(kinds(step), [reply_type::UNKNOWN]);
 }
 
 #[test]
-fn who_may_only_read_is_offered_nothing_else() {
+fn read_only_export_offers_no_write_commands() {
     let offer = Offer { read_only: true, ..OFFER };
-    assert_eq!(offer.flags(&Agreed::default()), 0b1_0000_0111);
+    assert_eq!(offer.flags(&Negotiated::default()), 0b1_0000_0111);
 }
 
 #[test]
-fn the_old_way_to_begin_has_its_padding_unless_it_is_declined() {
-    let mut agreed = Agreed::default();
-    assert_eq!(said(answer(1, b"vm.raw", &OFFER, &mut agreed)).len(), 134);
-    agreed.no_zeroes = true;
-    let step = answer(1, b"", &OFFER, &mut agreed);
-    assert_eq!(step, Step::Begin([&(1_u64 << 30).to_be_bytes()[..], &[0x09, 0x6d]].concat()));
-    assert_eq!(answer(1, b"other", &OFFER, &mut agreed), Step::End(vec![]));
+fn export_name_reply_is_padded_unless_declined() {
+    let mut negotiated = Negotiated::default();
+    assert_eq!(bytes_of(respond(1, b"vm.raw", &OFFER, &mut negotiated)).len(), 134);
+    negotiated.no_zeroes = true;
+    let step = respond(1, b"", &OFFER, &mut negotiated);
+    assert_eq!(step, Step::Transmit([&(1_u64 << 30).to_be_bytes()[..], &[0x09, 0x6d]].concat()));
+    assert_eq!(respond(1, b"other", &OFFER, &mut negotiated), Step::Close(vec![]));
 }
 
 #[test]
-fn contexts_come_behind_structured_replies_and_the_last_choice_counts() {
-    let mut agreed = Agreed::default();
+fn contexts_need_structured_replies_and_the_last_selection_wins() {
+    let mut negotiated = Negotiated::default();
     let one = |query: &[u8]| named(b"", &[&[0, 0, 0, 1], &named(query, b"")[..]].concat());
     let wanted = one(b"base:allocation");
-    assert_eq!(kinds(answer(SET_CONTEXT, &wanted, &OFFER, &mut agreed)), [say::INVALID]);
-    assert_eq!(kinds(answer(8, b"", &OFFER, &mut agreed)), [say::ACK]);
-    let step = answer(SET_CONTEXT, &wanted, &OFFER, &mut agreed);
-    let answers = answers(&said(step));
-    assert_eq!(answers[0], (say::META_CONTEXT, b"\0\0\0\x01base:allocation".to_vec()));
-    assert!(agreed.contexts.allocation);
-    assert_eq!(kinds(answer(SET_CONTEXT, &one(b"base:"), &OFFER, &mut agreed)), [say::ACK]);
-    assert!(agreed.contexts.is_empty());
+    assert_eq!(
+        kinds(respond(SET_CONTEXT, &wanted, &OFFER, &mut negotiated)),
+        [reply_type::INVALID]
+    );
+    assert_eq!(kinds(respond(8, b"", &OFFER, &mut negotiated)), [reply_type::ACK]);
+    let step = respond(SET_CONTEXT, &wanted, &OFFER, &mut negotiated);
+    let replies = replies(&bytes_of(step));
+    assert_eq!(replies[0], (reply_type::META_CONTEXT, b"\0\0\0\x01base:allocation".to_vec()));
+    assert!(negotiated.contexts.allocation);
+    assert_eq!(
+        kinds(respond(SET_CONTEXT, &one(b"base:"), &OFFER, &mut negotiated)),
+        [reply_type::ACK]
+    );
+    assert!(negotiated.contexts.is_empty());
     for query in [one(b"base:"), named(b"vm.raw", &[0; 4])] {
-        let listed = kinds(answer(9, &query, &OFFER, &mut agreed));
-        assert_eq!(listed, [say::META_CONTEXT, say::ACK]);
+        let listed = kinds(respond(9, &query, &OFFER, &mut negotiated));
+        assert_eq!(listed, [reply_type::META_CONTEXT, reply_type::ACK]);
     }
-    assert!(agreed.contexts.is_empty(), "a list chooses nothing");
+    assert!(negotiated.contexts.is_empty(), "listing selects nothing");
 }
 
 #[test]
-fn what_changed_since_a_snapshot_is_a_context_of_its_own() {
+fn changes_since_a_snapshot_are_a_dirty_bitmap_context() {
     let offer = Offer { since: Some("monday"), ..OFFER };
-    let mut agreed = Agreed { structured: true, ..Agreed::default() };
+    let mut negotiated = Negotiated { structured: true, ..Negotiated::default() };
     let query = named(b"qemu:dirty-bitmap:monday", b"");
     let wanted = named(b"", &[&[0, 0, 0, 1], &query[..]].concat());
-    let answers = answers(&said(answer(SET_CONTEXT, &wanted, &offer, &mut agreed)));
-    assert_eq!(answers[0], (say::META_CONTEXT, b"\0\0\0\x02qemu:dirty-bitmap:monday".to_vec()));
-    assert!(agreed.contexts.changes && !agreed.contexts.allocation);
+    let replies = replies(&bytes_of(respond(SET_CONTEXT, &wanted, &offer, &mut negotiated)));
+    assert_eq!(
+        replies[0],
+        (reply_type::META_CONTEXT, b"\0\0\0\x02qemu:dirty-bitmap:monday".to_vec())
+    );
+    assert!(negotiated.contexts.changes && !negotiated.contexts.allocation);
 }
 
 #[test]
-fn the_others_are_listed_ended_or_not_known() {
-    let mut agreed = Agreed::default();
-    let listed = answers(&said(answer(3, b"", &OFFER, &mut agreed)));
-    assert_eq!(listed[0], (say::SERVER, b"\0\0\0\x06vm.raw".to_vec()));
-    assert_eq!(kinds(answer(3, b"x", &OFFER, &mut agreed)), [say::INVALID]);
-    assert!(matches!(answer(2, b"x", &OFFER, &mut agreed), Step::End(_)));
+fn list_abort_and_unknown_options_get_their_replies() {
+    let mut negotiated = Negotiated::default();
+    let listed = replies(&bytes_of(respond(3, b"", &OFFER, &mut negotiated)));
+    assert_eq!(listed[0], (reply_type::SERVER, b"\0\0\0\x06vm.raw".to_vec()));
+    assert_eq!(kinds(respond(3, b"x", &OFFER, &mut negotiated)), [reply_type::INVALID]);
+    assert!(matches!(respond(2, b"x", &OFFER, &mut negotiated), Step::Close(_)));
     for option in [0, 4, 5, 11, u32::MAX] {
-        assert_eq!(kinds(answer(option, b"x", &OFFER, &mut agreed)), [say::UNSUPPORTED]);
+        assert_eq!(
+            kinds(respond(option, b"x", &OFFER, &mut negotiated)),
+            [reply_type::UNSUPPORTED]
+        );
     }
 }
 
-/// Counts that promise what does not follow, and rests that nobody announced.
+/// Counts that exceed the data, and trailing bytes.
 #[test]
-fn no_bytes_are_taken_for_an_option_that_they_are_not() {
-    let mut agreed = Agreed { structured: true, ..Agreed::default() };
+fn malformed_options_are_invalid() {
+    let mut negotiated = Negotiated { structured: true, ..Negotiated::default() };
     let full = named(b"vm.raw", &[0, 2, 0, 3, 0, 1]);
     for len in 0..full.len() {
-        assert_eq!(kinds(answer(GO, &full[..len], &OFFER, &mut agreed)), [say::INVALID], "{len}");
+        assert_eq!(
+            kinds(respond(GO, &full[..len], &OFFER, &mut negotiated)),
+            [reply_type::INVALID],
+            "{len}"
+        );
     }
     let many = named(b"", &[0xff; 4]);
-    assert_eq!(kinds(answer(SET_CONTEXT, &many, &OFFER, &mut agreed)), [say::INVALID]);
+    assert_eq!(kinds(respond(SET_CONTEXT, &many, &OFFER, &mut negotiated)), [reply_type::INVALID]);
     let more = [&full[..], &[0]].concat();
-    assert_eq!(kinds(answer(GO, &more, &OFFER, &mut agreed)), [say::INVALID]);
+    assert_eq!(kinds(respond(GO, &more, &OFFER, &mut negotiated)), [reply_type::INVALID]);
 }
 
-/// Whatever comes, it is answered in whole answers, and nothing begins that was not asked for.
+/// Any input gets complete replies, and transmission starts only on request.
 #[test]
-fn any_bytes_are_answered() {
-    let mut chance = 0x9e37_79b9_7f4a_7c15_u64;
+fn random_options_get_well_formed_replies() {
+    let mut rng = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = move || {
-        chance ^= chance << 13;
-        chance ^= chance >> 7;
-        chance ^= chance << 17;
-        chance
+        rng ^= rng << 13;
+        rng ^= rng >> 7;
+        rng ^= rng << 17;
+        rng
     };
     for _ in 0..100_000 {
         let option = u32::try_from(next() % 13).unwrap();
         let len = usize::try_from(next() % 40).unwrap();
         // Small numbers, so that counts and lengths are often nearly right.
         let data: Vec<u8> = (0..len).map(|_| (next() % 97 % 9) as u8).collect();
-        let mut agreed = Agreed { structured: next() % 2 == 0, ..Agreed::default() };
-        let step = answer(option, &data, &OFFER, &mut agreed);
-        let begins = matches!(step, Step::Begin(_));
-        // The old way has no answers to look at.
+        let mut negotiated = Negotiated { structured: next() % 2 == 0, ..Negotiated::default() };
+        let step = respond(option, &data, &OFFER, &mut negotiated);
+        let begins = matches!(step, Step::Transmit(_));
+        // `EXPORT_NAME` has no option replies.
         if option != 1 {
-            let last = answers(&said(step)).pop().map(|(kind, _)| kind);
-            assert_eq!(begins, option == 7 && last == Some(say::ACK), "{data:?}");
+            let last = replies(&bytes_of(step)).pop().map(|(kind, _)| kind);
+            assert_eq!(begins, option == 7 && last == Some(reply_type::ACK), "{data:?}");
         }
-        assert!(agreed.structured || agreed.contexts.is_empty());
+        assert!(negotiated.structured || negotiated.contexts.is_empty());
     }
 }

@@ -1,15 +1,15 @@
-//! A request: what it asks for, and whether that makes sense. Pure.
+//! Request decoding and validation. Pure.
 
 use super::contexts::Contexts;
-use super::options::{Agreed, PAYLOAD_MAX};
-use super::words::Words;
-use crate::export::file::GRAIN;
+use super::decoder::Decoder;
+use super::options::{Negotiated, PAYLOAD_MAX};
+use crate::export::file::BLOCK;
 
 /// Bytes of a request without its payload.
 pub const REQUEST: usize = 28;
 const MAGIC: u32 = 0x2560_9513;
 
-/// Kinds of requests.
+/// Command types.
 mod kind {
     pub const READ: u16 = 0;
     pub const WRITE: u16 = 1;
@@ -20,7 +20,7 @@ mod kind {
     pub const BLOCK_STATUS: u16 = 7;
 }
 
-/// Flags of requests.
+/// Command flags.
 mod flag {
     pub const FUA: u16 = 1 << 0;
     pub const NO_HOLE: u16 = 1 << 1;
@@ -29,35 +29,35 @@ mod flag {
     pub const FAST_ZERO: u16 = 1 << 4;
 }
 
-/// A request as it came.
+/// A request as received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     flags: u16,
     kind: u16,
-    /// The client's name for it.
+    /// The client's tag for the request.
     pub cookie: u64,
     pub at: u64,
     pub len: u32,
 }
 
-/// What is to be done.
+/// A validated request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// `in_one`: the answer is one piece.
-    Read { at: u64, len: u32, in_one: bool },
-    /// The payload, from there on.
+    /// With `unfragmented`, the reply is a single chunk.
+    Read { at: u64, len: u32, unfragmented: bool },
+    /// Writes the payload at `at`.
     Write { at: u64, is_durable: bool },
-    /// All that was answered is durable.
+    /// Makes all acknowledged writes durable.
     Flush,
-    /// The range may lose what it holds; here it reads zero.
+    /// Discards a range, which then reads as zeroes.
     Trim { at: u64, len: u32, is_durable: bool },
-    /// The range reads zero; `in_place`: and keeps, or gets, its place.
-    Zero { at: u64, len: u32, in_place: bool, is_durable: bool },
-    /// What is asked about parts of the range; `only_first`: of one run of it.
+    /// Zeroes a range. With `allocate`, it has space allocated afterwards.
+    Zero { at: u64, len: u32, allocate: bool, is_durable: bool },
+    /// Block status. With `only_first`, of the first run only.
     Status { at: u64, len: u32, contexts: Contexts, only_first: bool },
 }
 
-/// The numbers that clients know.
+/// NBD error codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Code {
@@ -69,7 +69,7 @@ pub enum Code {
     Shutdown = 108,
 }
 
-/// Why a request is not done, for programs and for people.
+/// An error reply: code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: Code,
@@ -77,12 +77,12 @@ pub struct Refusal {
 }
 
 impl Request {
-    /// `None`: this is none.
+    /// `None` if the magic is wrong.
     pub fn decode(bytes: [u8; REQUEST]) -> Option<Request> {
-        let mut words = Words(&bytes);
-        let is_request = words.u32()? == MAGIC;
-        let (flags, kind) = (words.u16()?, words.u16()?);
-        let (cookie, at, len) = (words.u64()?, words.u64()?, words.u32()?);
+        let mut decoder = Decoder(&bytes);
+        let is_request = decoder.u32()? == MAGIC;
+        let (flags, kind) = (decoder.u16()?, decoder.u16()?);
+        let (cookie, at, len) = (decoder.u64()?, decoder.u64()?, decoder.u32()?);
         is_request.then_some(Request { flags, kind, cookie, at, len })
     }
 
@@ -90,7 +90,7 @@ impl Request {
         self.kind == kind::DISCONNECT
     }
 
-    /// Bytes that follow. `None`: more than anybody may send.
+    /// The length of the payload; `None` if it exceeds the maximum.
     pub fn payload(&self) -> Option<u32> {
         match self.kind {
             kind::WRITE => Some(self.len).filter(|len| *len <= PAYLOAD_MAX),
@@ -98,71 +98,75 @@ impl Request {
         }
     }
 
-    /// Bytes that it keeps in memory until it is answered.
-    pub fn room(&self) -> u32 {
+    /// The memory that the request pins until its reply is sent.
+    pub fn memory(&self) -> u32 {
         match self.kind {
             kind::READ | kind::WRITE => self.len.min(PAYLOAD_MAX),
             _ => 0,
         }
     }
 
-    /// Decides what is to be done with an export of `size` bytes.
-    pub fn judge(&self, agreed: &Agreed, size: u64, read_only: bool) -> Result<Action, Refusal> {
+    /// Checks the request against an export of `size` bytes.
+    pub fn validate(
+        &self,
+        negotiated: &Negotiated,
+        size: u64,
+        read_only: bool,
+    ) -> Result<Action, Refusal> {
         let &Request { flags, at, len, .. } = self;
-        self.must_be_known(agreed)?;
+        self.ensure_supported(negotiated)?;
         if self.kind == kind::FLUSH {
             return Ok(Action::Flush);
         }
         let changes = [kind::WRITE, kind::TRIM, kind::WRITE_ZEROES].contains(&self.kind);
         if changes && read_only {
-            return refuse(Code::NotPermitted, "it is exported to be read only");
+            return refuse(Code::NotPermitted, "the export is read-only");
         }
-        // Behind the end there is no space that could run out, and a guest that is told so would be
-        // stopped to wait for some.
+        // Not ENOSPC, on which QEMU would pause the guest to wait for space that never comes.
         if len == 0 || at.checked_add(len.into()).is_none_or(|end| end > size) {
-            return refuse(Code::Invalid, "not a range of this export");
+            return refuse(Code::Invalid, "range is empty or outside the export");
         }
         let is_durable = flags & flag::FUA != 0;
         Ok(match self.kind {
             kind::READ if len > PAYLOAD_MAX => {
-                return refuse(Code::Invalid, "more than may be read at once");
+                return refuse(Code::Invalid, "read exceeds the maximum size");
             }
-            kind::READ => Action::Read { at, len, in_one: flags & flag::DF != 0 },
+            kind::READ => Action::Read { at, len, unfragmented: flags & flag::DF != 0 },
             kind::WRITE => Action::Write { at, is_durable },
             kind::TRIM => Action::Trim { at, len, is_durable },
-            kind::WRITE_ZEROES if flags & flag::FAST_ZERO != 0 && !has_grain(at, len) => {
-                return refuse(Code::Unsupported, "a part of 4 KiB is written as any other");
+            kind::WRITE_ZEROES if flags & flag::FAST_ZERO != 0 && !has_whole_block(at, len) => {
+                return refuse(Code::Unsupported, "fast zeroing needs a whole 4 KiB block");
             }
             kind::WRITE_ZEROES => {
-                Action::Zero { at, len, in_place: flags & flag::NO_HOLE != 0, is_durable }
+                Action::Zero { at, len, allocate: flags & flag::NO_HOLE != 0, is_durable }
             }
             _ => {
-                let (contexts, only_first) = (agreed.contexts, flags & flag::REQ_ONE != 0);
+                let (contexts, only_first) = (negotiated.contexts, flags & flag::REQ_ONE != 0);
                 Action::Status { at, len, contexts, only_first }
             }
         })
     }
 
-    fn must_be_known(&self, agreed: &Agreed) -> Result<(), Refusal> {
+    fn ensure_supported(&self, negotiated: &Negotiated) -> Result<(), Refusal> {
         let flags = match self.kind {
-            kind::READ if agreed.structured => flag::DF,
+            kind::READ if negotiated.structured => flag::DF,
             kind::READ | kind::WRITE | kind::FLUSH | kind::TRIM => 0,
             kind::WRITE_ZEROES => flag::NO_HOLE | flag::FAST_ZERO,
-            kind::BLOCK_STATUS if !agreed.contexts.is_empty() => flag::REQ_ONE,
-            _ => return refuse(Code::Invalid, "this request was not offered"),
+            kind::BLOCK_STATUS if !negotiated.contexts.is_empty() => flag::REQ_ONE,
+            _ => return refuse(Code::Invalid, "unsupported command"),
         };
-        // Of reads, too, it must be taken.
+        // The protocol requires FUA to be accepted on every command.
         if self.flags & !(flags | flag::FUA) != 0 {
-            return refuse(Code::Invalid, "a flag that was not offered");
+            return refuse(Code::Invalid, "unsupported flag");
         }
         Ok(())
     }
 }
 
-/// Zeroes of a whole grain are a change of the map; those of a part are written.
-fn has_grain(at: u64, len: u32) -> bool {
+/// Zeroing a whole block only changes the map, whereas a partial block must be written.
+fn has_whole_block(at: u64, len: u32) -> bool {
     let end = at + u64::from(len);
-    at.next_multiple_of(GRAIN) + GRAIN <= end
+    at.next_multiple_of(BLOCK) + BLOCK <= end
 }
 
 fn refuse<T>(code: Code, why: &str) -> Result<T, Refusal> {
@@ -175,8 +179,8 @@ mod tests {
 
     const SIZE: u64 = 1 << 20;
     const NONE: Contexts = Contexts { allocation: false, changes: false };
-    const PLAIN: Agreed = Agreed { no_zeroes: true, structured: false, contexts: NONE };
-    const ALL: Agreed = Agreed {
+    const PLAIN: Negotiated = Negotiated { no_zeroes: true, structured: false, contexts: NONE };
+    const ALL: Negotiated = Negotiated {
         structured: true,
         contexts: Contexts { allocation: true, changes: false },
         ..PLAIN
@@ -186,18 +190,18 @@ mod tests {
         Request { flags, kind, cookie: 7, at, len }
     }
 
-    fn refused(request: Request, agreed: &Agreed) -> Option<Code> {
-        request.judge(agreed, SIZE, false).err().map(|refusal| refusal.code)
+    fn refused(request: Request, negotiated: &Negotiated) -> Option<Code> {
+        request.validate(negotiated, SIZE, false).err().map(|refusal| refusal.code)
     }
 
     #[test]
-    fn a_request_is_28_bytes_behind_its_magic() {
+    fn request_has_28_bytes_and_starts_with_its_magic() {
         let mut bytes = [0; REQUEST];
         bytes[..8].copy_from_slice(&[0x25, 0x60, 0x95, 0x13, 0, 1, 0, 1]);
         (bytes[15], bytes[22], bytes[26]) = (7, 0x10, 0x20);
         let request = Request::decode(bytes).unwrap();
         assert_eq!(request, self::request(kind::WRITE, flag::FUA, 0x1000, 0x2000));
-        let done = request.judge(&PLAIN, SIZE, false);
+        let done = request.validate(&PLAIN, SIZE, false);
         assert_eq!(done, Ok(Action::Write { at: 0x1000, is_durable: true }));
         for bit in 0..32 {
             let mut bytes = bytes;
@@ -207,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_takes_its_flags_and_no_others() {
+    fn each_command_accepts_only_its_own_flags() {
         let known = [
             (kind::READ, flag::DF),
             (kind::WRITE, 0),
@@ -231,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_lies_in_the_export() {
+    fn range_must_lie_within_the_export() {
         for kind in [kind::READ, kind::WRITE, kind::TRIM, kind::WRITE_ZEROES, kind::BLOCK_STATUS] {
             assert_eq!(refused(request(kind, 0, SIZE - 1, 1), &ALL), None);
             for (at, len) in [(SIZE, 1), (SIZE - 1, 2), (0, 0), (u64::MAX, 1), (u64::MAX, 0)] {
@@ -240,25 +244,25 @@ mod tests {
             }
         }
         let flush = request(kind::FLUSH, 0, u64::MAX, u32::MAX);
-        assert_eq!(flush.judge(&ALL, SIZE, true), Ok(Action::Flush));
+        assert_eq!(flush.validate(&ALL, SIZE, true), Ok(Action::Flush));
     }
 
     #[test]
-    fn what_is_read_only_is_not_changed() {
+    fn read_only_export_refuses_changes() {
         for kind in [kind::WRITE, kind::TRIM, kind::WRITE_ZEROES] {
-            let refusal = request(kind, 0, SIZE, 1).judge(&ALL, SIZE, true).unwrap_err();
+            let refusal = request(kind, 0, SIZE, 1).validate(&ALL, SIZE, true).unwrap_err();
             assert_eq!(refusal.code, Code::NotPermitted, "{kind}");
         }
-        assert!(request(kind::READ, 0, 0, 1).judge(&ALL, SIZE, true).is_ok());
+        assert!(request(kind::READ, 0, 0, 1).validate(&ALL, SIZE, true).is_ok());
     }
 
     #[test]
-    fn nobody_keeps_more_than_the_most_of_one_request() {
+    fn request_size_is_bounded() {
         let read = |len| request(kind::READ, 0, 0, len);
         let size = 1 << 40;
-        assert!(read(PAYLOAD_MAX).judge(&ALL, size, false).is_ok());
-        assert!(read(PAYLOAD_MAX + 1).judge(&ALL, size, false).is_err());
-        assert_eq!(read(u32::MAX).room(), PAYLOAD_MAX);
+        assert!(read(PAYLOAD_MAX).validate(&ALL, size, false).is_ok());
+        assert!(read(PAYLOAD_MAX + 1).validate(&ALL, size, false).is_err());
+        assert_eq!(read(u32::MAX).memory(), PAYLOAD_MAX);
         let write = |len| request(kind::WRITE, 0, 0, len);
         assert_eq!(write(PAYLOAD_MAX).payload(), Some(PAYLOAD_MAX));
         assert_eq!(write(PAYLOAD_MAX + 1).payload(), None);
@@ -266,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_are_fast_where_a_whole_grain_is_among_them() {
+    fn fast_zero_needs_a_whole_block() {
         let cases = [(0, 4096, true), (0, 4095, false), (1, 4096, false), (1, 8191, true)];
         for (at, len, is_fast) in cases {
             let fast = request(kind::WRITE_ZEROES, flag::FAST_ZERO, at, len);

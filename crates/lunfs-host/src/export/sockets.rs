@@ -1,4 +1,4 @@
-//! The sockets of exports: how they get their names and lose them, and when a client begins.
+//! The sockets of exports: binding, unlinking, and waiting for a client's first byte.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,79 +16,78 @@ use crate::fuse::FILE_SYSTEM;
 use crate::mount_table::mount_of;
 use crate::socket::{Bound, Name, Owner, Socket};
 
-/// How long the place of a socket may take to take it, and to let it go.
+/// Timeouts for creating and unlinking a socket.
 const BIND_MAX: Duration = Duration::from_secs(5);
 pub const REMOVE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a client may say nothing at first.
+/// Timeout for a client's first byte.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Takes names away, on a thread of its own, as `bind` gives them.
+/// Unlinks sockets on a separate thread, for the same reason as `bind`.
 pub async fn remove(names: Vec<Name>) {
     let removing = task::spawn_blocking(move || remove_now(names));
     if tokio::time::timeout(REMOVE_MAX, removing).await.is_err() {
-        tracing::warn!(event = "export", "a socket stays behind: its place does not answer");
+        tracing::warn!(event = "export", "cannot remove a socket: its file system hangs");
     }
 }
 
-/// The same at once.
+/// Unlinks sockets on the calling thread.
 pub fn remove_now(names: Vec<Name>) {
     for name in names {
         if let Err(e) = name.remove() {
-            tracing::warn!(event = "export", "{} stays behind: {e}", name.path().display());
+            tracing::warn!(event = "export", "cannot remove {}: {e}", name.path().display());
         }
     }
 }
 
-/// Listens at a name, on a thread of its own: the directory may be on a file system that does not
-/// answer.
+/// Binds on a separate thread, because the directory's file system may hang.
 pub async fn bind(path: PathBuf, owner: Owner) -> Result<Socket> {
-    let shown = path.display().to_string();
-    let failed = |e| refused(&shown, e);
-    must_lie_elsewhere(&path)?;
+    let label = path.display().to_string();
+    let failed = |e| bind_error(&label, e);
+    ensure_not_on_lunfs(&path)?;
     let binding = task::spawn_blocking(move || Bound::chosen(&path, owner));
     let bound = tokio::time::timeout(BIND_MAX, binding).await.map_err(io::Error::from);
     let bound = bound.and_then(|bound| bound.map_err(io::Error::other)?);
     bound.and_then(Bound::listen).map_err(failed)
 }
 
-fn refused(shown: &str, error: io::Error) -> HostError {
+fn bind_error(label: &str, error: io::Error) -> HostError {
     let what = match error.kind() {
         io::ErrorKind::AlreadyExists => {
             return HostError::new(format!(
-                "{shown} is there already, and is no socket that was left behind; nothing was \
-                 done: give another name, or remove it"
+                "{label} is there already and is not a stale socket; nothing was \
+                 done: choose another path, or remove it"
             ));
         }
-        _ => format!("cannot listen on {shown}"),
+        _ => format!("cannot listen on {label}"),
     };
     HostError::io(what, error)
 }
 
-/// A socket on a mount that we serve would have us wait for ourselves.
-fn must_lie_elsewhere(path: &Path) -> Result<()> {
-    let shown = path.display();
+/// A socket on a mount that this daemon serves would deadlock it.
+fn ensure_not_on_lunfs(path: &Path) -> Result<()> {
+    let label = path.display();
     if !path.is_absolute() {
-        return Err(HostError::new(format!("{shown} is no absolute path")));
+        return Err(HostError::new(format!("{label} is not an absolute path")));
     }
     match mount_of(path)? {
         Some(mount) if mount.kind == FILE_SYSTEM => Err(HostError::new(format!(
-            "{shown} lies on a lunfs mount, where no daemon listens: give a name elsewhere, as in \
+            "{label} lies on a lunfs mount, which cannot hold export sockets: use a path such as \
              /run"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Ends when a client speaks. `false`: it has left. Who only looks whether somebody listens must
-/// not take the disk from other hosts.
-pub async fn begins(stream: &mut UnixStream, protocol: Protocol) -> io::Result<bool> {
+/// Waits for the client's first byte; `false` if it disconnects first. Merely probing the socket
+/// must not acquire the disk from another host.
+pub async fn wait_for_first_byte(stream: &mut UnixStream, protocol: Protocol) -> io::Result<bool> {
     if protocol == Protocol::Nbd {
         nbd::greet(stream).await?;
     }
-    let has_spoken = || {
+    let peek = || {
         let (_, len) = recv(&*stream, &mut [0; 1], RecvFlags::PEEK)?;
         Ok(len > 0)
     };
-    tokio::time::timeout(SILENCE_MAX, stream.async_io(Interest::READABLE, has_spoken)).await?
+    tokio::time::timeout(SILENCE_MAX, stream.async_io(Interest::READABLE, peek)).await?
 }

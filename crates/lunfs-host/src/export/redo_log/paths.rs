@@ -1,4 +1,4 @@
-//! Names of the files that hold notes.
+//! The paths of redo logs.
 //!
 //! ```text
 //!  /run/lunfs/unflushed/IDENTITY-ADDRESS-BIRTH-DEVICE-INODE
@@ -6,16 +6,15 @@
 //!
 //! | part | identifies |
 //! |---|---|
-//! | identity | the volume; a copy of it has the same one until `lunfs resignature` |
+//! | identity | the volume; a copy has the same one until `lunfs resignature` |
 //! | address, birth | the exported file on that volume |
-//! | device, inode | the bytes below the volume: the image file, or the block device and 0 |
+//! | device, inode | the LUN: the image file, or the block device and 0 |
 //!
-//! All mounts of one disk find the same notes, and those of a copy find none of the original's.
-//! Notes of another boot are void.
+//! All mounts of one LUN find the same logs, and mounts of a copy find none of them. Logs of
+//! another boot are invalid.
 //!
-//! Notes of a dead daemon may have another name although their clients still wait for this disk
-//! (`adopt`): up to version 3d66919 it was `IDENTITY-ADDRESS-BIRTH`; and a disk that was away has
-//! another device number when it is back.
+//! A dead daemon's log may have an outdated name while its clients still wait. Version
+//! 3d66919 uses `IDENTITY-ADDRESS-BIRTH`, and a reattached LUN may have a new device number.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,42 +23,41 @@ use lunfs_core::FileId;
 use lunfs_format::{BlockNo, Holder, VolumeId};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
 
-use super::left::{abandoned, was_served_by};
+use super::recovery::{lock_abandoned, was_served_by};
 use crate::disk::Source;
 use crate::elsewhere::identity_at;
 use crate::mount_table::{Mount, mounts};
 
-/// Names the notes of one mounted volume.
+/// The log paths of one mounted volume.
 #[derive(Clone, Debug)]
-pub struct Names {
+pub struct LogPaths {
     directory: PathBuf,
     volume: String,
     storage: String,
 }
 
-impl Names {
-    /// Those of the volume with this identity on `disk`.
-    pub fn new(directory: &Path, identity: VolumeId, disk: &Source) -> Names {
-        let about = fstat(disk).expect("an open disk has a status");
-        let (device, inode) = match FileType::from_raw_mode(about.st_mode) {
-            FileType::BlockDevice => (about.st_rdev, 0),
-            _ => (about.st_dev, about.st_ino),
+impl LogPaths {
+    pub fn new(directory: &Path, identity: VolumeId, lun: &Source) -> LogPaths {
+        let stat = fstat(lun).expect("fstat succeeds on an open file");
+        let (device, inode) = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::BlockDevice => (stat.st_rdev, 0),
+            _ => (stat.st_dev, stat.st_ino),
         };
         let (volume, storage) = (identity.to_string(), format!("{device:x}-{inode:x}"));
-        Names { directory: directory.to_owned(), volume, storage }
+        LogPaths { directory: directory.to_owned(), volume, storage }
     }
 
-    /// The notes of a file.
+    /// The path of a file's log.
     pub fn path(&self, FileId { addr, birth }: FileId) -> PathBuf {
         self.directory.join(format!("{}-{:x}-{birth:x}-{}", self.volume, addr.0, self.storage))
     }
 
-    /// What tells the disk from copies of it, as long as this machine runs.
+    /// Distinguishes the LUN from its copies until the next reboot.
     pub fn storage(&self) -> &str {
         &self.storage
     }
 
-    /// All notes of files of this volume.
+    /// All logs of this volume.
     pub fn all(&self) -> impl Iterator<Item = (FileId, PathBuf)> {
         self.entries().filter_map(|(name, path)| {
             let file = self.of_volume(&name)?.strip_suffix(&self.storage)?.strip_suffix('-')?;
@@ -67,46 +65,48 @@ impl Names {
         })
     }
 
-    /// Gives notes of dead daemons that served this disk the name that they have now. `is_ours`
-    /// tells whether a life was one of a host of this disk.
-    pub fn adopt_served_by(&self, is_ours: impl Fn(Holder) -> bool) {
-        self.adopt(|notes| was_served_by(notes, &is_ours));
+    /// Renames the logs of dead daemons that served this LUN to their current names. `is_ours`
+    /// decides whether an incarnation has mounted this LUN.
+    pub fn rename_served_by(&self, is_ours: impl Fn(Holder) -> bool) {
+        self.rename_outdated(|log| was_served_by(log, &is_ours));
     }
 
-    /// `is_ours` tells by its notes whether a daemon served this disk or a copy of it.
-    fn adopt(&self, is_ours: impl Fn(&fs::File) -> bool) {
+    /// `is_ours` decides from a log whether its daemon served this LUN rather than a copy.
+    fn rename_outdated(&self, is_ours: impl Fn(&fs::File) -> bool) {
         for (name, path) in self.entries() {
             let Some((file, storage)) = self.of_volume(&name).and_then(parts) else { continue };
-            if storage.is_some_and(|storage| storage == self.storage || self.is_there(storage)) {
+            if storage
+                .is_some_and(|storage| storage == self.storage || self.may_be_attached(storage))
+            {
                 continue;
             }
-            // A daemon that lives goes on under the old name.
-            let Ok(Some(notes)) = abandoned(&path) else { continue };
-            if !is_ours(&notes) {
+            // A live daemon keeps using the old name.
+            let Ok(Some(log)) = lock_abandoned(&path) else { continue };
+            if !is_ours(&log) {
                 continue;
             }
             let new = self.path(file);
-            // If there are notes of that name, the clients of the old ones are refused.
+            // If the new name exists, the old log stays and its clients are refused.
             if let Err(e) = renameat_with(CWD, &path, CWD, &new, RenameFlags::NOREPLACE) {
-                tracing::warn!(event = "export", "{} keeps its old name: {e}", path.display());
+                tracing::warn!(event = "export", "cannot rename {}: {e}", path.display());
             }
         }
     }
 
-    /// May the disk with these numbers still be there? Then this one is its copy. An image cannot
-    /// be looked up by number, but its file system can.
-    fn is_there(&self, storage: &str) -> bool {
+    /// Whether the LUN with these numbers may still be attached, which makes ours a copy. An image
+    /// cannot be looked up by number, but its file system can.
+    fn may_be_attached(&self, storage: &str) -> bool {
         let numbers =
-            storage.split_once('-').map(|(device, inode)| (number(device), number(inode)));
+            storage.split_once('-').map(|(device, inode)| (parse_hex(device), parse_hex(inode)));
         let Some((Some(device), Some(inode))) = numbers else { return true };
         let (major, minor) = (major(device), minor(device));
         if inode == 0 {
-            let disk = PathBuf::from(format!("/dev/block/{major}:{minor}"));
-            return identity_at(&disk).is_some_and(|found| found.to_string() == self.volume);
+            let lun = PathBuf::from(format!("/dev/block/{major}:{minor}"));
+            return identity_at(&lun).is_some_and(|found| found.to_string() == self.volume);
         }
-        // btrfs and overlays give files other numbers than their mounts, without a major one.
-        let is_it = |mount: &Mount| mount.device == (major, minor);
-        major == 0 || mounts().map_or(true, |all| all.iter().any(is_it))
+        // On btrfs and overlayfs, files have anonymous device numbers that differ from the mount's.
+        let is_match = |mount: &Mount| mount.device == (major, minor);
+        major == 0 || mounts().map_or(true, |all| all.iter().any(is_match))
     }
 
     fn entries(&self) -> impl Iterator<Item = (String, PathBuf)> + use<> {
@@ -119,7 +119,7 @@ impl Names {
     }
 }
 
-/// A file, and the device and inode where they are named.
+/// Splits a name into the file ID and, if present, the device and inode.
 fn parts(text: &str) -> Option<(FileId, Option<&str>)> {
     match text.match_indices('-').nth(1) {
         Some((at, _)) => Some((file_id(&text[..at])?, Some(&text[at + 1..]))),
@@ -127,13 +127,13 @@ fn parts(text: &str) -> Option<(FileId, Option<&str>)> {
     }
 }
 
-fn number(text: &str) -> Option<u64> {
+fn parse_hex(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok()
 }
 
 fn file_id(text: &str) -> Option<FileId> {
     let (addr, birth) = text.split_once('-')?;
-    Some(FileId { addr: BlockNo(number(addr)?), birth: number(birth)? })
+    Some(FileId { addr: BlockNo(parse_hex(addr)?), birth: parse_hex(birth)? })
 }
 
 #[cfg(test)]
@@ -146,38 +146,38 @@ mod tests {
 
     const FILE: FileId = FileId { addr: BlockNo(0x1f04), birth: 10 };
 
-    /// A copy of a volume has the identity of the original, and its clients found the notes of
-    /// those that waited for the original.
+    /// A copy of a volume has the original's identity, and its clients found the logs of clients
+    /// that were waiting for the original.
     #[test]
-    fn notes_belong_to_one_disk_and_not_to_its_copies() {
+    fn logs_belong_to_one_lun_and_not_to_its_copies() {
         let [one, copy] = ["one", "copy"].map(|name| Scratch::image(name, 1 << 20));
-        let directory = one.path().with_extension("notes");
+        let directory = one.path().with_extension("logs");
         fs::create_dir_all(&directory).unwrap();
         let names = |image: &Scratch| {
-            let disk = Source::open(image.path(), Access::ReadOnly).unwrap();
-            Names::new(&directory, VolumeId([7; 16]), &disk)
+            let lun = Source::open(image.path(), Access::ReadOnly).unwrap();
+            LogPaths::new(&directory, VolumeId([7; 16]), &lun)
         };
         let [one, copy] = [&one, &copy].map(names);
         assert_ne!(one.path(FILE), copy.path(FILE));
         File::create_new(one.path(FILE)).unwrap();
         let released = directory.join(format!("{}-1f05-b", VolumeId([7; 16])));
         File::create_new(&released).unwrap();
-        let all = |names: &Names| names.all().map(|(file, _)| file).collect::<Vec<_>>();
+        let all = |names: &LogPaths| names.all().map(|(file, _)| file).collect::<Vec<_>>();
         assert_eq!((all(&one), all(&copy)), (vec![FILE], Vec::new()));
 
-        copy.adopt(|_| false);
+        copy.rename_outdated(|_| false);
         assert!(released.exists(), "no daemon served the copy");
-        one.adopt(|_| true);
+        one.rename_outdated(|_| true);
         assert!(!released.exists());
         assert_eq!(all(&one).len(), 2);
 
-        // The disk was away, and another device since: its clients were sent away, and what they
-        // had been answered was gone.
+        // The LUN was reattached under another device number. Its clients were refused, and their
+        // acknowledged writes were lost.
         let before = |storage| directory.join(format!("{}-1f06-c-{storage}", VolumeId([7; 16])));
         let [away, there] = ["fffff00-0", copy.storage()].map(before);
         File::create_new(&away).unwrap();
         File::create_new(&there).unwrap();
-        one.adopt(|_| true);
+        one.rename_outdated(|_| true);
         assert!(!away.exists() && there.exists());
         assert_eq!(all(&one).len(), 3);
         fs::remove_dir_all(&directory).unwrap();

@@ -1,10 +1,10 @@
-//! Numbers out of bytes, as the protocol writes them: big end first.
+//! Decodes the big-endian fields of NBD messages.
 
-/// What is left of some bytes.
+/// The undecoded rest of a message.
 #[derive(Clone, Copy)]
-pub struct Words<'a>(pub &'a [u8]);
+pub struct Decoder<'a>(pub &'a [u8]);
 
-impl<'a> Words<'a> {
+impl<'a> Decoder<'a> {
     pub fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
@@ -27,13 +27,13 @@ impl<'a> Words<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// Bytes behind their count.
+    /// A length-prefixed string.
     pub fn string(&mut self) -> Option<&'a [u8]> {
         let len = self.u32()?;
         self.bytes(usize::try_from(len).ok()?)
     }
 
-    /// `None`: more follows, and nothing should.
+    /// `None` if there are trailing bytes.
     pub fn end(&self) -> Option<()> {
         self.0.is_empty().then_some(())
     }
@@ -44,12 +44,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_taken_that_is_not_there() {
-        let mut words = Words(&[0, 1, 0, 0, 0, 2, 7, 8, 9]);
-        assert_eq!(words.u16(), Some(1));
-        assert_eq!(words.string(), Some(&[7, 8][..]));
-        assert_eq!((words.end(), words.u64(), words.u32()), (None, None, None));
-        assert_eq!((words.bytes(1), words.end()), (Some(&[9][..]), Some(())));
-        assert_eq!(Words(&[0xff, 0xff, 0xff, 0xff, 1]).string(), None);
+    fn decoding_stops_at_the_end_of_the_input() {
+        let mut decoder = Decoder(&[0, 1, 0, 0, 0, 2, 7, 8, 9]);
+        assert_eq!(decoder.u16(), Some(1));
+        assert_eq!(decoder.string(), Some(&[7, 8][..]));
+        assert_eq!((decoder.end(), decoder.u64(), decoder.u32()), (None, None, None));
+        assert_eq!((decoder.bytes(1), decoder.end()), (Some(&[9][..]), Some(())));
+        assert_eq!(Decoder(&[0xff, 0xff, 0xff, 0xff, 1]).string(), None);
     }
 }

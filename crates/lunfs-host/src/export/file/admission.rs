@@ -1,0 +1,175 @@
+//! Admission of clients: acquiring the disk, and replaying the redo log of a dead daemon for a
+//! client that reconnects.
+
+use lunfs_core::env::Clock as _;
+use lunfs_core::{Attr, Error, Kind, Result};
+use lunfs_format::Timestamp;
+
+use super::ExportedFile;
+use crate::clock::HostClock;
+use crate::export::redo_log::{Change, Client, DeadLog, RedoLog};
+
+/// How many daemons of other mounts may die during one admission.
+const DEATHS_MAX: u32 = 8;
+
+impl ExportedFile {
+    /// Runs before a client's first request. On success the disk has every write that a dead daemon
+    /// acknowledged to this client, and no other writer has changed it since.
+    pub async fn admit(&self, client: Option<Client>) -> Result<()> {
+        let Some(log) = &self.redo_log else { return Ok(()) };
+        let _admission = log.admission.lock().await;
+        for _ in 0..DEATHS_MAX {
+            if log.is_refused(client) {
+                return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
+            }
+            let dead = self.acquire_and_replay(log, log.lock_dead_log(client)).await?;
+            // Another mount on this machine may have held the log during `lock_dead_log` and died
+            // since.
+            if dead.is_none() && log.dead_log_lists(client) {
+                continue;
+            }
+            log.join(client, dead, self.volume.me());
+            return Ok(());
+        }
+        let why = "the redo log of its dead daemon cannot be read: stop this VM and check its \
+                   file systems";
+        Err(Error::new(Kind::Io, why))
+    }
+
+    /// Acquires the disk and replays the log of a reconnecting client. If the replay fails, the log
+    /// stays for the next attempt.
+    ///
+    /// It ends with a flush, for two reasons: direct writes are not logged, so the map entries of
+    /// earlier writes through the mount must be durable; and other clients' log entries must not be
+    /// replayed over them. The client is registered only afterwards, because a refused client never
+    /// calls `leave`.
+    async fn acquire_and_replay(
+        &self,
+        log: &RedoLog,
+        dead: Option<DeadLog>,
+    ) -> Result<Option<DeadLog>> {
+        let Some(mut dead) = dead else {
+            self.volume.take_disk(self.id, None).await?;
+            self.flush().await?;
+            return Ok(None);
+        };
+        // Log this incarnation before it becomes the disk's user, in case it dies during the
+        // replay.
+        let incarnations = dead.header.incarnations.clone();
+        dead.add_incarnation(self.volume.me());
+        log.save_dead_header(&dead);
+        let acquiring = async {
+            let matches_log = self.matches_log(&dead).await?;
+            Ok::<_, Error>(
+                matches_log && self.volume.take_disk(self.id, Some(&incarnations)).await?,
+            )
+        };
+        match acquiring.await {
+            Ok(true) => {}
+            Ok(false) => {
+                log.refuse_dead_clients(dead);
+                let why = "the disk was written or replaced by an older one since its daemon \
+                           died, so the guest's caches no longer match it: stop this VM and \
+                           start it again";
+                return Err(Error::new(Kind::Invalid, why));
+            }
+            Err(error) => {
+                if error.kind == Kind::Busy {
+                    dead.header.incarnations = incarnations;
+                    log.save_dead_header(&dead);
+                }
+                return Err(error);
+            }
+        }
+        // This incarnation is now the disk's user. If it dies during the replay, no other writer
+        // has changed the disk, and the next daemon starts over.
+        dead.header.partial_replay_mtime = 0;
+        log.save_dead_header(&dead);
+        if let Err(error) = self.replay(&dead).await {
+            // The disk's user field would not reveal a local write before the VM reconnects, so
+            // store the modification time. A stopped volume accepts no such write.
+            dead.header.partial_replay_mtime = match self.synced_mtime().await {
+                Err(e) if e.kind == Kind::Stopped => 0,
+                changed => changed.unwrap_or(u64::MAX),
+            };
+            log.save_dead_header(&dead);
+            return Err(error);
+        }
+        if !dead.entries.is_empty() {
+            tracing::info!(
+                event = "export",
+                "{}: replayed {} unflushed changes of a dead daemon",
+                self.name,
+                dead.entries.len()
+            );
+        }
+        Ok(Some(dead))
+    }
+
+    /// Whether the file's timestamps match the dead daemon's log. A disk's user field is checked
+    /// too, when the disk is acquired.
+    async fn matches_log(&self, dead: &DeadLog) -> Result<bool> {
+        let (since, durable) = (dead.header.partial_replay_mtime, dead.header.durable_ctime);
+        let is_older = is_restored(&self.volume.getattr(self.id).await?, durable);
+        Ok(!is_older && (since == 0 || since == self.synced_mtime().await?))
+    }
+
+    /// Syncs the file and returns its modification time in nanoseconds since the epoch.
+    async fn synced_mtime(&self) -> Result<u64> {
+        self.volume.fsync(self.id).await?;
+        Ok(nanoseconds(self.volume.getattr(self.id).await?.mtime))
+    }
+
+    async fn replay(&self, dead: &DeadLog) -> Result<()> {
+        let size = self.size().await?;
+        for entry in &dead.entries {
+            // The file may have been truncated since.
+            match entry.change() {
+                Change::Write { at, bytes } if at + bytes.len() as u64 <= size => {
+                    self.volume.write(self.id, at, bytes.to_vec()).await?;
+                }
+                Change::Zero { at, len, allocate } if at + len <= size => {
+                    self.zero(at, len, allocate).await?;
+                }
+                _ => {}
+            }
+        }
+        self.flush().await
+    }
+
+    /// Flushes and unregisters a client, so that its entries are never replayed over the data of
+    /// the next writer on any host.
+    pub async fn leave(&self, client: Option<Client>) {
+        let Some(log) = &self.redo_log else { return };
+        match self.flush().await {
+            Ok(()) => log.leave(client),
+            Err(error) => {
+                tracing::debug!(event = "export", "cannot flush {}: {error}", self.name);
+            }
+        }
+    }
+
+    /// Leaves in the redo log only the state that must outlive this daemon.
+    pub(super) fn close_redo_log(&self) {
+        let Some(log) = &self.redo_log else { return };
+        if self.volume.has_lost_writes() {
+            log.set_lost_writes();
+        }
+        log.close();
+    }
+}
+
+/// A file's change time in nanoseconds since the epoch. Unlike `mtime`, no process can set it.
+pub(super) fn change_time(attr: &Attr) -> u64 {
+    nanoseconds(attr.ctime)
+}
+
+/// Whether the file is older than a change time that a flush made durable. If the clock was set
+/// back since, change times prove nothing.
+pub fn is_restored(attr: &Attr, durable_ctime: u64) -> bool {
+    change_time(attr) < durable_ctime && durable_ctime <= nanoseconds(HostClock.wall())
+}
+
+fn nanoseconds(at: Timestamp) -> u64 {
+    at.seconds.cast_unsigned().wrapping_mul(1_000_000_000).wrapping_add(at.nanos.into())
+}

@@ -1,0 +1,126 @@
+//! Holds the files of VMs that outlived their daemon. Each stays locked until its VM reconnects or
+//! exits, because another writer would either lose its data or break the VM.
+//!
+//! A VM is refused for good if its file is older than its last flush, which means that the LUN was
+//! restored. That is checked at mount, before anything can change the file.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use lunfs_core::range_lock::ImageUse;
+use lunfs_core::{FileId, Kind, Volume};
+use tokio::task;
+
+use super::file::is_restored;
+use super::locks::holders;
+use super::redo_log::{LogPaths, WaitingVm};
+
+/// How often to check whether a VM has reconnected or exited.
+const POLL: Duration = Duration::from_secs(1);
+/// Timeout for all locks together, since the mount waits for them.
+const LOCK_MAX: Duration = Duration::from_secs(5);
+
+/// The held files of one volume.
+pub struct HeldFiles {
+    volume: Rc<Volume>,
+    files: RefCell<BTreeMap<FileId, Locked>>,
+}
+
+struct Locked {
+    /// The export number that owns the image locks.
+    export: u64,
+    vm: Rc<WaitingVm>,
+}
+
+impl HeldFiles {
+    pub fn new(volume: &Rc<Volume>) -> Rc<HeldFiles> {
+        Rc::new(HeldFiles { volume: Rc::clone(volume), files: RefCell::default() })
+    }
+
+    /// Locks the files in the redo logs of dead daemons, before the mount serves requests. `number`
+    /// allocates export numbers.
+    pub async fn lock_all(self: &Rc<Self>, names: &LogPaths, number: impl Fn() -> u64) {
+        let locking = async {
+            for vm in WaitingVm::all(names) {
+                if !self.refuse_if_restored(&vm).await {
+                    self.lock(Rc::new(vm), number()).await;
+                }
+            }
+        };
+        if tokio::time::timeout(LOCK_MAX, locking).await.is_err() {
+            tracing::warn!(event = "export", "timed out locking the disks of waiting VMs");
+        }
+    }
+
+    /// Refuses a VM whose file was restored. The refusal persists when the file changes again.
+    async fn refuse_if_restored(&self, vm: &WaitingVm) -> bool {
+        let is_older = match self.volume.getattr(vm.file).await {
+            Ok(attr) => is_restored(&attr, vm.durable_ctime),
+            // The file was created after the restored state, or deleted by another host. A new file
+            // may get the same ID.
+            Err(e) => matches!(e.kind, Kind::NotFound | Kind::Stale),
+        };
+        if is_older {
+            tracing::error!(
+                event = "export",
+                "the disk of {} is missing or older than its last flush: the volume was \
+                 restored; the disk is refused to it: stop this VM and start it again",
+                vm.label()
+            );
+            if let Err(e) = vm.refuse() {
+                tracing::error!(event = "export", "cannot store the refusal: {e}");
+            }
+        }
+        is_older
+    }
+
+    async fn lock(self: &Rc<Self>, vm: Rc<WaitingVm>, export: u64) {
+        let file = vm.file;
+        let using = ImageUse { export, pid: std::process::id(), writes: true, shared: false };
+        let locked = Locked { export, vm: Rc::clone(&vm) };
+        self.files.borrow_mut().insert(file, locked);
+        match self.volume.lock_image(file, &using).await {
+            Ok(others) if others.is_empty() => {
+                tracing::info!(
+                    event = "export",
+                    "the file at {} is locked for {}, whose daemon died: export the file to it \
+                     again, or stop the VM",
+                    file.addr,
+                    vm.label()
+                );
+                let held = Rc::clone(self);
+                task::spawn_local(async move {
+                    while vm.clients().next().is_some() {
+                        tokio::time::sleep(POLL).await;
+                    }
+                    held.release(file).await;
+                });
+            }
+            Ok(others) => tracing::warn!(
+                event = "export",
+                "a VM waits for its disk, the file at {}, which {} has locked since: stop one \
+                 of them",
+                file.addr,
+                holders(&self.volume, &others).await
+            ),
+            // For example because it was deleted.
+            Err(e) => tracing::debug!(event = "export", "cannot lock {}: {e}", file.addr),
+        }
+    }
+
+    /// Names the processes for which a file is held, if any.
+    pub fn waiting_for(&self, file: FileId) -> Option<String> {
+        let files = self.files.borrow();
+        files.get(&file).map(|locked| locked.vm.label()).filter(|label| !label.is_empty())
+    }
+
+    /// Unlocks a file that its VM no longer needs or must not get back.
+    pub async fn release(&self, file: FileId) {
+        let locked = self.files.borrow_mut().remove(&file);
+        if let Some(Locked { export, .. }) = locked {
+            self.volume.unlock_image(file, export).await;
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The header of a redo log: its clients, and the incarnations that served them.
+//!
+//! ```text
+//!  magic, durable sequence number, flush failure, mtime after a partial replay
+//!  incarnations: slot, number       those that attempted a replay, then the disk's user
+//!  change time of the file at the last flush, 0
+//!  counts, clients, refused         each a PID, a start time and a socket
+//! ```
+
+use std::os::unix::ffi::OsStrExt as _;
+
+use lunfs_format::{Holder, Incarnation, SlotNo};
+use tokio::net::UnixStream;
+
+use crate::identity::process_start;
+
+pub const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
+/// Size of the header.
+pub const HEADER_LEN: u64 = 4096;
+/// One further pair holds the change time. Version 3d66919 shares the directory, and ignores that
+/// pair because its incarnation is 0.
+const INCARNATIONS_MAX: usize = 63;
+/// Fields before the clients.
+const FIXED_FIELDS: usize = 4 + 2 * (INCARNATIONS_MAX + 1) + 2;
+/// Capacity for served and refused clients together.
+const ALL_MAX: usize = (HEADER_LEN as usize / 8 - FIXED_FIELDS) / 3;
+
+/// A process that connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Client {
+    pub pid: u64,
+    /// Start time in ticks since boot.
+    pub start: u64,
+    /// Hash of the path of the export's socket.
+    pub socket: u64,
+}
+
+impl Client {
+    /// `None` if the peer process cannot be identified.
+    pub fn of(stream: &UnixStream) -> Option<Client> {
+        let pid = u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)?;
+        let (start, address) = (process_start(pid).ok()??, stream.local_addr().ok()?);
+        let name = address.as_pathname().map_or(&[][..], |path| path.as_os_str().as_bytes());
+        Some(Client { pid: pid.into(), start, socket: hash_path(name) })
+    }
+
+    pub fn is_alive(&self) -> bool {
+        let pid = u32::try_from(self.pid).unwrap_or(0);
+        matches!(process_start(pid), Ok(Some(start)) if start == self.start)
+    }
+
+    /// Whether it is the same process, at any socket.
+    pub fn is(&self, other: Option<Client>) -> bool {
+        other.is_some_and(|other| (self.pid, self.start) == (other.pid, other.start))
+    }
+}
+
+/// FNV-1a, which must stay the same in all versions.
+fn hash_path(name: &[u8]) -> u64 {
+    let mixed = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    name.iter().fold(0xcbf2_9ce4_8422_2325, mixed)
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Header {
+    /// One for each connection.
+    pub clients: Vec<Client>,
+    /// Clients of dead daemons whose caches are stale because another writer has used the file.
+    pub refused: Vec<Client>,
+    /// The incarnations of this host that the disk may name as its user.
+    pub incarnations: Vec<Holder>,
+    /// A flush failed, and no client has received the error yet.
+    pub has_lost_writes: bool,
+    /// The file's mtime after a failed replay, in nanoseconds since the epoch; otherwise 0. Any
+    /// other mtime reveals another writer.
+    pub partial_replay_mtime: u64,
+    /// Change time of the file that the last flush made durable, in the same unit; 0: unknown. A
+    /// file with an older one was restored, or is a copy.
+    pub durable_ctime: u64,
+}
+
+impl Header {
+    /// Served clients, then refused ones.
+    pub fn all(&self) -> impl Iterator<Item = &Client> {
+        self.clients.iter().chain(&self.refused)
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.clients.len() + self.refused.len() < ALL_MAX
+    }
+
+    pub fn encode(&self, seal: u64, durable: u64) -> Vec<u8> {
+        let incarnations =
+            self.incarnations.iter().map(|it| [u64::from(it.slot.0), it.incarnation.0]);
+        let mut fields: Vec<u64> =
+            [MAGIC ^ seal, durable, self.has_lost_writes.into(), self.partial_replay_mtime].into();
+        fields.extend(incarnations.take(INCARNATIONS_MAX).flatten());
+        fields.resize(FIXED_FIELDS - 4, 0);
+        fields.extend([self.durable_ctime, 0]);
+        fields.extend([self.clients.len() as u64, self.refused.len() as u64]);
+        fields.extend(self.all().take(ALL_MAX).flat_map(|it| [it.pid, it.start, it.socket]));
+        fields.resize(HEADER_LEN as usize / 8, 0);
+        fields.into_iter().flat_map(u64::to_le_bytes).collect()
+    }
+
+    /// Also returns the durable sequence number. `None` if incomplete or from another boot.
+    pub fn decode(bytes: &[u8], seal: u64) -> Option<(Header, u64)> {
+        let (fields, _) = bytes.get(..HEADER_LEN as usize)?.as_chunks();
+        let fields: Vec<u64> = fields.iter().copied().map(u64::from_le_bytes).collect();
+        let [
+            magic,
+            durable,
+            lost,
+            partial_replay_mtime,
+            incarnations @ ..,
+            change,
+            none,
+            clients,
+            refused,
+        ] = &fields[..FIXED_FIELDS]
+        else {
+            return None;
+        };
+        let holder = |of: &[u64]| {
+            let slot = SlotNo(of[0].try_into().unwrap_or(0));
+            Holder { slot, incarnation: Incarnation(of[1]) }
+        };
+        let incarnations =
+            incarnations.chunks(2).map(holder).filter(|it| it.incarnation.0 > 0).collect();
+        let (all, _) = fields[FIXED_FIELDS..].as_chunks();
+        let mut all = all.iter().map(|[pid, start, socket]| Client {
+            pid: *pid,
+            start: *start,
+            socket: *socket,
+        });
+        let mut take = |count: u64| all.by_ref().take(count.try_into().unwrap_or(0)).collect();
+        let (clients, refused) = (take(*clients), take(*refused));
+        let (has_lost_writes, partial_replay_mtime) = (*lost > 0, *partial_replay_mtime);
+        let durable_ctime = if *none == 0 { *change } else { 0 };
+        let header = Header {
+            clients,
+            refused,
+            incarnations,
+            has_lost_writes,
+            partial_replay_mtime,
+            durable_ctime,
+        };
+        (*magic == MAGIC ^ seal).then_some((header, *durable))
+    }
+}

@@ -1,0 +1,321 @@
+//! Direct I/O between guest memory and the LUN, on an `io_uring` that the guest thread owns.
+//!
+//! Invariants:
+//! - R1: the deadline is checked immediately before each submission. The pages of a write are
+//!   faulted in before the check, and entries that the kernel did not accept are never resubmitted.
+//! - Guest memory and LUN ranges are in use until the kernel completes the I/O; `drop` waits.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::Arc;
+
+use io_uring::squeue::Entry;
+use io_uring::{IoUring, opcode, types};
+use lunfs_core::env::Instant;
+use rustix::event::{PollFd, PollFlags, poll};
+
+use super::memory::Span;
+use crate::clock::boottime;
+use crate::disk::Source;
+
+/// Submissions in flight.
+const SUBMISSIONS_MAX: usize = 256;
+/// Bytes and buffers per submission, which together span at most 256 pages. The kernel splits
+/// larger I/O, and a missing page in one of the parts then looks like an error of the LUN.
+pub const RUN_MAX: u64 = 512 << 10;
+const BUFFERS_MAX: usize = 128;
+
+/// A contiguous LUN range of at most `RUN_MAX` bytes, and guest memory of the same length.
+#[derive(Debug)]
+pub struct Run {
+    pub at: u64,
+    pub memory: Vec<Span>,
+}
+
+/// The result of a request's direct I/O.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IoStatus {
+    Complete,
+    /// Incomplete, with nothing left in flight. The copying path may still succeed.
+    Partial,
+    /// A write failed and may still land.
+    InDoubt(String),
+}
+
+struct Submission {
+    tag: usize,
+    is_write: bool,
+    run: Run,
+    /// Point into the memory of `run`.
+    vectors: Vec<libc::iovec>,
+}
+
+/// The direct I/O of one guest.
+pub struct GuestUring {
+    ring: IoUring,
+    source: Arc<Source>,
+    submissions: BTreeMap<u64, Submission>,
+    next: u64,
+    /// By tag: the number of outstanding submissions, and the worst result so far.
+    requests: BTreeMap<usize, (usize, IoStatus)>,
+}
+
+impl GuestUring {
+    pub fn new(source: Arc<Source>) -> io::Result<GuestUring> {
+        let ring = IoUring::new(u32::try_from(SUBMISSIONS_MAX).expect("a small number"))?;
+        let (submissions, requests) = (BTreeMap::new(), BTreeMap::new());
+        Ok(GuestUring { ring, source, submissions, next: 0, requests })
+    }
+
+    /// Whether the buffers meet the requirements of direct I/O.
+    pub fn supports(&self, memory: &[Span]) -> bool {
+        let unit = self.source.capabilities().logical_block as usize;
+        let is_whole = |span: &Span| span.is_aligned(unit) && span.len().is_multiple_of(unit);
+        memory.len() <= BUFFERS_MAX && memory.iter().all(|span| span.is_direct() && is_whole(span))
+    }
+
+    /// Submits a request. Returns `false`, with nothing submitted, if the deadline has passed or
+    /// the ring is full.
+    pub fn submit(
+        &mut self,
+        tag: usize,
+        is_write: bool,
+        runs: Vec<Run>,
+        until: Instant,
+    ) -> io::Result<bool> {
+        if runs.len() > SUBMISSIONS_MAX - self.submissions.len() {
+            return Ok(false);
+        }
+        let submission = |run: Run| {
+            let vectors = run.memory.iter().map(Span::iovec).collect();
+            Submission { tag, is_write, run, vectors }
+        };
+        let submissions: Vec<Submission> = runs.into_iter().map(submission).collect();
+        let entries: Vec<Entry> = (self.next..)
+            .zip(&submissions)
+            .map(|(id, submission)| self.entry(submission, id))
+            .collect();
+        if is_write {
+            submissions
+                .iter()
+                .flat_map(|submission| &submission.run.memory)
+                .try_for_each(Span::prefault)?;
+        }
+        if boottime() >= until {
+            return Ok(false);
+        }
+        for entry in &entries {
+            // SAFETY: the entry points into a submission that lives until its completion is reaped.
+            // Moving the submission does not move its vectors.
+            let pushed = unsafe { self.ring.submission().push(entry) };
+            pushed.expect("the submission queue is empty and has room for all entries");
+        }
+        let submitted = self.ring.submit();
+        // Entries that the kernel did not accept would go out with the next submission, possibly
+        // after the deadline. The error ends the connection and drops the ring, so there is no next
+        // one.
+        let accepted = submitted.as_ref().map_or(0, |count| *count);
+        let is_whole = accepted == submissions.len();
+        let best = if is_whole { IoStatus::Complete } else { IoStatus::Partial };
+        self.requests.insert(tag, (accepted, best));
+        self.submissions.extend((self.next..).zip(submissions.into_iter().take(accepted)));
+        self.next += accepted as u64;
+        submitted?;
+        if is_whole { Ok(true) } else { Err(io::ErrorKind::OutOfMemory.into()) }
+    }
+
+    fn entry(&self, submission: &Submission, id: u64) -> Entry {
+        let file = types::Fd(self.source.as_fd().as_raw_fd());
+        let (vectors, at) = (submission.vectors.as_ptr(), submission.run.at);
+        let count = u32::try_from(submission.vectors.len()).expect("few buffers");
+        let entry = match submission.is_write {
+            true => opcode::Writev::new(file, vectors, count).offset(at).build(),
+            false => opcode::Readv::new(file, vectors, count).offset(at).build(),
+        };
+        entry.user_data(id)
+    }
+
+    /// Reaps completions, and returns the requests that have no submission left in flight.
+    pub fn reap(&mut self) -> Vec<(usize, IoStatus)> {
+        let completed: Vec<_> =
+            self.ring.completion().map(|c| (c.user_data(), c.result())).collect();
+        let mut ended = Vec::new();
+        for (id, result) in completed {
+            let submission = self.submissions.remove(&id).expect("each submission completes once");
+            let request = self.requests.get_mut(&submission.tag);
+            let (outstanding, worst) = request.expect("a request outlives its submissions");
+            *outstanding -= 1;
+            match submission.outcome(result) {
+                IoStatus::Complete => {}
+                IoStatus::Partial if matches!(worst, IoStatus::InDoubt(_)) => {}
+                outcome => *worst = outcome,
+            }
+            if *outstanding == 0 {
+                ended.extend(
+                    self.requests
+                        .remove(&submission.tag)
+                        .map(|(_, status)| (submission.tag, status)),
+                );
+            }
+        }
+        ended
+    }
+
+    /// Waits for a completion. Returns `false` if nothing is in flight.
+    pub fn wait(&self) -> bool {
+        if self.submissions.is_empty() {
+            return false;
+        }
+        // The caller retries after any wake-up. Unlike entering the ring, polling submits nothing.
+        let _ = poll(&mut [PollFd::new(self, PollFlags::IN)], None);
+        true
+    }
+}
+
+impl Drop for GuestUring {
+    fn drop(&mut self) {
+        while self.wait() {
+            self.reap();
+        }
+    }
+}
+
+/// Readable when a completion is available.
+impl AsFd for GuestUring {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        // SAFETY: the ring keeps the descriptor open as long as `self` lives.
+        unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) }
+    }
+}
+
+impl Submission {
+    fn outcome(&self, result: i32) -> IoStatus {
+        let len = self.run.memory.iter().map(Span::len).sum();
+        if usize::try_from(result) == Ok(len) {
+            return IoStatus::Complete;
+        }
+        // Short I/O, lost memory and transient errors leave nothing in flight, and a read can
+        // always be repeated.
+        let retryable = [libc::EAGAIN, libc::EINTR, libc::EFAULT, libc::EINVAL];
+        if result >= 0 || !self.is_write || retryable.contains(&-result) {
+            return IoStatus::Partial;
+        }
+        let error = io::Error::from_raw_os_error(-result);
+        IoStatus::InDoubt(format!("a guest's write of {len} bytes at {}: {error}", self.run.at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt as _;
+
+    use rustix::fs::MemfdFlags;
+
+    use super::*;
+    use crate::disk::Access;
+    use crate::scratch::Scratch;
+
+    const LEN: usize = 1 << 20;
+    const FAR: Instant = Instant(u64::MAX);
+
+    fn memory() -> (Span, File) {
+        let file = File::from(rustix::fs::memfd_create("test", MemfdFlags::CLOEXEC).unwrap());
+        file.set_len(LEN as u64).unwrap();
+        (Span::map(&file, 0, LEN).unwrap(), file)
+    }
+
+    fn uring(image: &Scratch, access: Access) -> GuestUring {
+        GuestUring::new(Arc::new(Source::open(image.path(), access).unwrap())).unwrap()
+    }
+
+    fn run(at: u64, memory: &Span, parts: &[(usize, usize)]) -> Run {
+        let memory = parts.iter().map(|(from, len)| memory.part(*from, *len).unwrap()).collect();
+        Run { at, memory }
+    }
+
+    fn reap_all(uring: &mut GuestUring) -> Vec<(usize, IoStatus)> {
+        let mut ended = Vec::new();
+        while uring.wait() {
+            ended.extend(uring.reap());
+        }
+        ended
+    }
+
+    fn bytes_at(file: &File, at: u64) -> [u8; 4096] {
+        let mut bytes = [0; 4096];
+        file.read_exact_at(&mut bytes, at).unwrap();
+        bytes
+    }
+
+    #[test]
+    fn io_is_submitted_only_before_the_deadline() {
+        let image = Scratch::image("mover", 1 << 20);
+        let (span, file) = memory();
+        let mut uring = uring(&image, Access::ReadWrite);
+        file.write_all_at(&[1; 4096], 0).unwrap();
+        file.write_all_at(&[2; 4096], 40960).unwrap();
+        let runs = || {
+            let both = run(8192, &span, &[(40960, 4096), (0, 4096)]);
+            vec![both, run(65536, &span, &[(0, 4096)])]
+        };
+        assert!(uring.supports(&runs()[0].memory));
+        assert!(!uring.submit(7, true, runs(), boottime()).unwrap(), "the deadline has passed");
+        assert!(!uring.wait(), "nothing is in flight");
+        assert_eq!(bytes_at(&image.open(), 8192), [0; 4096], "nothing was written");
+        assert!(uring.submit(7, true, runs(), FAR).unwrap());
+        assert_eq!(reap_all(&mut uring), [(7, IoStatus::Complete)], "one result for both runs");
+        let found = [8192, 12288, 65536].map(|at| bytes_at(&image.open(), at)[9]);
+        assert_eq!(found, [2, 1, 1]);
+        assert!(uring.submit(8, false, vec![run(12288, &span, &[(8192, 4096)])], FAR).unwrap());
+        assert_eq!(reap_all(&mut uring), [(8, IoStatus::Complete)]);
+        assert_eq!(bytes_at(&file, 8192), [1; 4096]);
+    }
+
+    #[test]
+    fn lost_memory_is_never_written_as_zeroes() {
+        let image = Scratch::image("mover-gone", 1 << 20);
+        image.open().write_all_at(&[5; 8192], 0).unwrap();
+        let (span, file) = memory();
+        let mut uring = uring(&image, Access::ReadWrite);
+        file.set_len(4096).unwrap();
+        let gone = || run(0, &span, &[(8192, 4096)]);
+        assert!(uring.submit(1, false, vec![gone()], FAR).unwrap());
+        assert_eq!(reap_all(&mut uring), [(1, IoStatus::Partial)], "falls back to copying");
+        assert!(uring.submit(2, true, vec![gone()], FAR).is_err());
+        assert!(!uring.wait());
+        // The guarded mapping now holds zeroes, but the direct I/O mapping must not.
+        let iovec = gone().memory[0].iovec();
+        let entry = opcode::Writev::new(types::Fd(uring.source.as_fd().as_raw_fd()), &iovec, 1);
+        // SAFETY: the vector lives until the completion is reaped.
+        unsafe { uring.ring.submission().push(&entry.build()) }.unwrap();
+        uring.ring.submit_and_wait(1).unwrap();
+        assert_eq!(uring.ring.completion().next().unwrap().result(), -libc::EFAULT);
+        assert_eq!(bytes_at(&image.open(), 0), [5; 4096]);
+    }
+
+    #[test]
+    fn failed_write_is_in_doubt_but_failed_read_is_not() {
+        let image = Scratch::image("mover-doubt", 1 << 20);
+        let (span, _file) = memory();
+        let mut uring = uring(&image, Access::ReadOnly);
+        assert!(uring.submit(1, true, vec![run(0, &span, &[(0, 4096)])], FAR).unwrap());
+        assert!(matches!(&reap_all(&mut uring)[..], [(1, IoStatus::InDoubt(_))]));
+        assert!(uring.submit(2, false, vec![run(1 << 20, &span, &[(0, 4096)])], FAR).unwrap());
+        assert_eq!(reap_all(&mut uring), [(2, IoStatus::Partial)], "short read beyond the end");
+    }
+
+    #[test]
+    fn direct_io_needs_aligned_local_ram() {
+        let image = Scratch::image("mover-reach", 1 << 20);
+        let uring = uring(&image, Access::ReadWrite);
+        let (span, _file) = memory();
+        let supports = |from, len| uring.supports(&[span.part(from, len).unwrap()]);
+        assert!(supports(4096, 4096));
+        assert!(!supports(4097, 4096) && !supports(4096, 4095));
+        assert!(!uring.supports(&vec![span.part(0, 4096).unwrap(); BUFFERS_MAX + 1]));
+        let elsewhere = File::options().read(true).write(true).open("/dev/zero").unwrap();
+        assert!(!uring.supports(&[Span::map(&elsewhere, 0, 4096).unwrap()]));
+    }
+}
