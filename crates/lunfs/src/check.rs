@@ -1,4 +1,4 @@
-//! `lunfs check`: reads a whole volume and says what is wrong. It writes only with `--repair`.
+//! `lunfs check`: checks a whole volume. It writes only with `--repair`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,68 +14,68 @@ use serde_json::json;
 
 use crate::CouldNotRun;
 use crate::hosts;
-use crate::out::{self, say};
-use crate::place::{self, Place};
+use crate::location::{self, Location};
+use crate::out::{self, outln};
 use crate::reader::Reader;
 use crate::runtime::{self, env};
 use crate::size::Size;
 
-/// Findings printed one by one.
-const TOLD_MAX: usize = 100;
+/// Maximum number of findings in the text output.
+const PRINTED_MAX: usize = 100;
 
-/// Which volume.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Image file, block device, or mount point
-    place: PathBuf,
-    /// Nobody may have it mounted: a host that is not gone is a finding, too
+    path: PathBuf,
+    /// Expect an unmounted volume: report every host that still has a slot
     #[arg(long)]
     offline: bool,
-    /// Mend what can be mended without guessing, then check again; it must be mounted nowhere
+    /// Repair unambiguous damage, then check again. The volume must be unmounted everywhere
     #[arg(long)]
     repair: bool,
-    /// Repair also if hosts of other machines had it mounted and never left, and are silent: those
-    /// machines were switched off or started anew, and can write nothing more there
+    /// Repair despite silent hosts of other servers. Confirms that those servers were powered off
+    /// or rebooted and can no longer write
     #[arg(long, requires = "repair")]
     others_are_gone: bool,
-    /// If a dead host's journal cannot be replayed: put in place what is left of it, and give up
-    /// the rest. Keep an image of the volume first: what that host had synced last may be lost
+    /// Replay the readable part of a damaged journal and discard the rest. Save an image of the
+    /// volume first: the last data that the dead host synced may be lost
     #[arg(long, requires = "repair")]
     give_up_journals: bool,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// What `--repair` did.
+/// The changes made by `--repair`.
 #[derive(Default)]
-struct Done {
-    mended: Vec<Repair>,
+struct Changes {
+    repaired: Vec<Repair>,
     given_up: Vec<GivenUp>,
 }
 
-impl Done {
-    fn is_nothing(&self) -> bool {
-        self.mended.is_empty() && self.given_up.is_empty()
+impl Changes {
+    fn is_empty(&self) -> bool {
+        self.repaired.is_empty() && self.given_up.is_empty()
     }
 }
 
-/// Exit code 0: clean. 1: something is wrong. 2: could not run.
+/// Exit code 0: clean. 1: errors found. 2: could not run.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let (done, report) = match mended_and_checked(options) {
+    let (changes, report) = match repair_and_check(options) {
         Ok(both) => both,
         Err(error) => return could_not_run(options, &error),
     };
     if options.json {
-        out::json(as_json(&done, &report));
+        out::json(as_json(&changes, &report));
     } else {
-        print(&done, &report);
-        tell_hopeless(options, &done, &report);
+        print(&changes, &report);
+        print_unrepairable(options, &changes, &report);
     }
     Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A script that reads JSON gets JSON.
+/// With `--json` the error is printed as JSON too.
 fn could_not_run(options: &Options, error: &anyhow::Error) -> Result<ExitCode> {
     let why = format!("{error:#}; nothing is known about the volume");
     if options.json {
@@ -84,35 +84,35 @@ fn could_not_run(options: &Options, error: &anyhow::Error) -> Result<ExitCode> {
     Err(CouldNotRun(why).into())
 }
 
-/// What `--repair` leaves is not mended by doing it again.
-fn tell_hopeless(options: &Options, done: &Done, report: &Report) {
+/// Reports that repeating `--repair` will not help.
+fn print_unrepairable(options: &Options, changes: &Changes, report: &Report) {
     if !options.repair || report.is_clean() || !report.repairs.is_empty() {
         return;
     }
-    let what = if done.is_nothing() { "nothing of this" } else { "no more of this" };
-    say!(
-        "`--repair` can mend {what}: it would have to guess. Keep an image of the volume, and do \
-         what the lines above advise. Then mount it, copy what can be read to another one, and \
-         restore the rest from a backup"
+    let what = if changes.is_empty() { "these errors" } else { "the remaining errors" };
+    outln!(
+        "`--repair` cannot fix {what} without guessing. Save an image of the volume and follow the \
+         advice above. Then mount it, copy the readable files to another volume, and restore the \
+         rest from a backup"
     );
 }
 
-fn mended_and_checked(options: &Options) -> Result<(Done, Report)> {
-    let source = match Place::of(&options.place)? {
-        Place::Source(source) => source,
-        Place::Mount(mount) if options.repair => bail!(
+fn repair_and_check(options: &Options) -> Result<(Changes, Report)> {
+    let source = match Location::of(&options.path)? {
+        Location::Source(source) => source,
+        Location::Mount(mount) if options.repair => bail!(
             "{} is a mount; unmount it everywhere, then repair {}; nothing was changed",
             mount.point.display(),
             mount.source
         ),
-        Place::Mount(mount) => mount.source_path(),
+        Location::Mount(mount) => mount.source_path(),
     };
-    let done = match options.repair {
-        true => repair(&place::source_to_change(&options.place)?, options)?,
-        false => Done::default(),
+    let changes = match options.repair {
+        true => repair(&location::source_to_change(&options.path)?, options)?,
+        false => Changes::default(),
     };
     let mut report = read(&source, options.offline)?;
-    // Without it the report says what the slots say.
+    // If liveness cannot be probed, the report uses the state stored in the slots.
     let hosts = Reader::open(&source)
         .and_then(|reader| hosts::presence(&source, &reader.heartbeats()?))
         .unwrap_or_default();
@@ -123,10 +123,10 @@ fn mended_and_checked(options: &Options) -> Result<(Done, Report)> {
             report.live_slots.retain(|live| live != slot);
         }
     }
-    Ok((done, report))
+    Ok((changes, report))
 }
 
-fn repair(source: &Held, options: &Options) -> Result<Done> {
+fn repair(source: &Held, options: &Options) -> Result<Changes> {
     if let Some(user) = format_guard::in_use(source)? {
         bail!("{} is in use: {user}; nothing was changed", source.display());
     }
@@ -134,63 +134,65 @@ fn repair(source: &Held, options: &Options) -> Result<Done> {
     let env = env(UringLun::open(source, Access::ReadWrite)?, &identity, Vec::new());
     let others_are_gone = options.others_are_gone;
     runtime::block_on(async {
-        let mended = check::repair(&env, &identity, others_are_gone).await?;
+        let repaired = check::repair(&env, &identity, others_are_gone).await?;
         let given_up = match options.give_up_journals {
             true => check::give_up_journals(&env, &identity, others_are_gone).await?,
             false => Vec::new(),
         };
-        Ok(Done { mended, given_up })
+        Ok(Changes { repaired, given_up })
     })
 }
 
 fn read(source: &Path, offline: bool) -> Result<Report> {
-    let disk = UringLun::open(source, Access::ReadOnly)?;
+    let lun = UringLun::open(source, Access::ReadOnly)?;
     let options = check::Options { offline, progress: None };
-    runtime::block_on(async { Ok(check::check(&disk, &options).await?) })
+    runtime::block_on(async { Ok(check::check(&lun, &options).await?) })
 }
 
-fn print(done: &Done, report: &Report) {
-    for repair in &done.mended {
-        say!("mended: {repair}");
+fn print(changes: &Changes, report: &Report) {
+    for repair in &changes.repaired {
+        outln!("mended: {repair}");
     }
-    done.given_up.iter().for_each(tell_given_up);
-    for finding in report.findings.iter().take(TOLD_MAX) {
-        say!("{finding}");
+    changes.given_up.iter().for_each(print_given_up);
+    for finding in report.findings.iter().take(PRINTED_MAX) {
+        outln!("{finding}");
     }
-    let left_out = report.findings.len().saturating_sub(TOLD_MAX);
+    let left_out = report.findings.len().saturating_sub(PRINTED_MAX);
     if left_out > 0 {
-        say!("and {left_out} more; `--json` has them all");
+        outln!("and {left_out} more; `--json` lists all");
     }
     let Report { files, directories, symlinks, others, .. } = report;
-    say!("{files} files, {directories} directories, {symlinks} symlinks, {others} others");
+    outln!("{files} files, {directories} directories, {symlinks} symlinks, {others} others");
     let size = |blocks: u64| Size(blocks.saturating_mul(BLOCK as u64));
-    say!("{} used, {} free", size(report.blocks_used), size(report.blocks_free));
-    let changed = if done.is_nothing() { "nothing was changed" } else { "the rest is as it was" };
+    outln!("{} used, {} free", size(report.blocks_used), size(report.blocks_free));
+    let changed =
+        if changes.is_empty() { "nothing was changed" } else { "nothing else was changed" };
     match report.errors().count() {
-        0 => say!("clean"),
-        1 => say!("1 error; {changed}"),
-        errors => say!("{errors} errors; {changed}"),
+        0 => outln!("clean"),
+        1 => outln!("1 error; {changed}"),
+        errors => outln!("{errors} errors; {changed}"),
     }
-    for repair in report.repairs.iter().take(TOLD_MAX) {
-        say!("`--repair` can mend {repair}");
+    for repair in report.repairs.iter().take(PRINTED_MAX) {
+        outln!("`--repair` can fix {repair}");
     }
 }
 
-fn tell_given_up(journal: &GivenUp) {
-    say!("given up: {journal}");
-    say!(
-        "that host had locked these. Compare them with a backup; what it synced last may be lost:"
+fn print_given_up(journal: &GivenUp) {
+    outln!("given up: {journal}");
+    outln!(
+        "that host had locked these files; their last synced changes may be lost. Compare them \
+         with a backup:"
     );
-    for path in journal.in_doubt.iter().take(TOLD_MAX) {
-        say!("  {path}");
+    for path in journal.in_doubt.iter().take(PRINTED_MAX) {
+        outln!("  {path}");
     }
-    let left_out = journal.in_doubt.len().saturating_sub(TOLD_MAX);
+    let left_out = journal.in_doubt.len().saturating_sub(PRINTED_MAX);
     if left_out > 0 {
-        say!("  and {left_out} more; `--json` has them all");
+        outln!("  and {left_out} more; `--json` lists all");
     }
 }
 
-fn as_json(done: &Done, report: &Report) -> serde_json::Value {
+fn as_json(changes: &Changes, report: &Report) -> serde_json::Value {
     let texts = |repairs: &[Repair]| repairs.iter().map(Repair::to_string).collect::<Vec<_>>();
     let findings: Vec<_> = report
         .findings
@@ -203,7 +205,7 @@ fn as_json(done: &Done, report: &Report) -> serde_json::Value {
             })
         })
         .collect();
-    let given_up = done.given_up.iter().map(|journal| {
+    let given_up = changes.given_up.iter().map(|journal| {
         json!({
             "slot": journal.slot.0,
             "host": journal.host,
@@ -213,7 +215,7 @@ fn as_json(done: &Done, report: &Report) -> serde_json::Value {
     });
     json!({
         "clean": report.is_clean(),
-        "mended": texts(&done.mended),
+        "mended": texts(&changes.repaired),
         "given_up": given_up.collect::<Vec<_>>(),
         "can_mend": texts(&report.repairs),
         "findings": findings,

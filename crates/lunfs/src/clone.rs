@@ -1,4 +1,4 @@
-//! `lunfs clone`: a disk that begins as another one is now, or was at a snapshot.
+//! `lunfs clone`: creates a copy-on-write clone of a disk or snapshot.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,49 +8,48 @@ use clap::Args;
 use lunfs_host::control::Request;
 use lunfs_host::text::encode;
 
+use crate::location;
 use crate::name::DiskAt;
-use crate::out::{self, say};
-use crate::place;
+use crate::out::{self, outln};
 
-/// Of what, and where.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Disk on a mounted volume, as it is now, or one of its snapshots. A disk whose own name has
-    /// an @ is named with one behind it
+    /// Disk or snapshot to clone. If the disk's own name contains @, append another @
     #[arg(value_name = "DISK[@NAME]")]
     source: DiskAt,
     /// Name of the new disk, on the same mount
     path: PathBuf,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Both go their own ways afterwards; nothing is copied until one of them writes.
+/// Creates the clone. Source and clone share their blocks until either is written.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let DiskAt { disk, snapshot } = &options.source;
-    // Whoever owns the directory of the clone could read it.
-    let (from, source) = place::file_to_change(disk)?;
-    let (mount, path) = place::name_on_mount(&options.path)?;
+    // Restrict symlinks in the source too: the owner of the clone's directory could read it.
+    let (from, source) = location::file_to_change(disk)?;
+    let (mount, path) = location::name_on_mount(&options.path)?;
     if from.device != mount.device {
         bail!(
-            "{} and {} are on different mounts; nothing was done: a clone is made on the mount \
-             of its source, and every host of the volume sees it",
+            "{} and {} are on different mounts; nothing was done: create the clone on the mount of \
+             its source; all hosts will see it",
             disk.display(),
             options.path.display()
         );
     }
     let request = Request::CloneDisk { source, snapshot: snapshot.clone(), path };
-    let mut told = place::ask(&mount, &request)?;
+    let mut reply = location::call(&mount, &request)?;
     if options.json {
-        told["path"] = encode(std::path::absolute(&options.path)?).into();
-        out::json(told);
+        reply["path"] = encode(std::path::absolute(&options.path)?).into();
+        out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
     let (path, disk) = (options.path.display(), disk.display());
     match snapshot {
-        Some(name) => say!("{path} begins as {disk}@{name}"),
-        None => say!("{path} begins as {disk} is now"),
+        Some(name) => outln!("{path} is a clone of {disk}@{name}"),
+        None => outln!("{path} is a clone of {disk}"),
     }
     Ok(ExitCode::SUCCESS)
 }

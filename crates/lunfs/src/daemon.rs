@@ -1,5 +1,5 @@
-//! `lunfs daemon`: serves a mount. Its parent (mount.rs) starts it and reads two lines from it:
-//! which slot is ours, and that files can be used.
+//! `lunfs daemon`: serves a mount. The parent (mount.rs) starts it and reads two lines from its
+//! stdout: the slot, and that the mount is ready.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,10 +25,10 @@ use tokio::task::spawn_local;
 use crate::logging::Keep;
 use crate::{logging, mount, name, runtime};
 
-/// How long a program with a defect may take to say so.
-const EXIT_RECORDS_MAX: Duration = Duration::from_secs(2);
+/// Time allowed for reporting a panic before the process aborts.
+const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// As `lunfs mount`, with everything decided.
+/// The arguments of `lunfs mount`, with defaults resolved.
 #[derive(Args)]
 pub struct Options {
     source: PathBuf,
@@ -41,79 +41,79 @@ pub struct Options {
     read_only: bool,
     #[arg(short, long)]
     options: Vec<String>,
-    /// The file that SOURCE led to when it was looked at
+    /// Identity of the file that the parent opened as SOURCE
     #[arg(long, value_name = "DEVICE:INODE")]
     file: Option<FileKey>,
-    /// Change the source in memory only
+    /// Keep all changes in memory
     #[arg(long)]
     copy: bool,
-    #[arg(long, value_parser = name::life)]
+    #[arg(long, value_parser = name::holder)]
     gone: Vec<Holder>,
-    /// Leave the terminal once files can be used
+    /// Detach from the terminal once the mount is ready
     #[arg(long)]
     detached: bool,
 }
 
-/// Serves until the mount ends. Its exit code tells the parent: 0 is a clean end.
+/// Serves the mount until it ends. Exit code 0 reports a clean unmount to the parent.
 pub fn run(options: &Options) -> Result<ExitCode> {
     logging::start(&options.log, Keep::Open, !options.detached)?;
-    runtime::at_reload(logging::reopen)?;
-    end_at_a_panic();
+    runtime::on_reload(logging::reopen)?;
+    abort_on_panic();
     watch_parent();
     let ending = runtime::block_on(serve(options));
     match ending {
         Ok(Ending::Unmounted) => Ok(ExitCode::SUCCESS),
         Ok(Ending::Lossy(why)) => {
-            tracing::error!(event = "unwritten", why, "unmounted, but not all could be written");
+            tracing::error!(event = "unwritten", why, "unmounted, but some data was not written");
             Ok(ExitCode::FAILURE)
         }
         Ok(Ending::Stopped(why)) => {
             let advice = if is_storage_full(&why) { STORAGE_FULL } else { "other hosts take over" };
-            end_now(&why, advice)
+            exit_now(&why, advice)
         }
         Err(error) => {
-            tracing::error!(event = "failed", why = format!("{error:#}"), "the daemon ends");
+            tracing::error!(event = "failed", why = format!("{error:#}"), "the daemon exits");
             Err(error)
         }
     }
 }
 
-/// Ends at once: nothing may be written any more, not even by what destructors do.
-fn end_now(why: &str, advice: &str) -> ! {
+/// Exits without running destructors: no further write is allowed.
+fn exit_now(why: &str, advice: &str) -> ! {
     tracing::error!(event = "stopped", why, "this mount is dead; {advice}");
     logging::finish();
     std::process::exit(1)
 }
 
-/// Whatever a panic left half changed in memory must not go on: the host dies as by a kill, its
-/// parent says so on the volume, and others replay what was durable.
-fn end_at_a_panic() {
-    let tell = std::panic::take_hook();
+/// A panic may leave inconsistent state in memory, so it aborts the process. The parent writes the
+/// exit record, and another host replays the journal.
+fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        // Also where nobody reads what we say of it.
+        // Abort even if printing the message blocks.
         let end = || {
-            std::thread::sleep(EXIT_RECORDS_MAX);
+            std::thread::sleep(PANIC_REPORT_TIMEOUT);
             std::process::abort()
         };
         drop(std::thread::Builder::new().spawn(end));
-        tracing::error!(event = "panic", %info, "a defect of lunfs: this mount is dead");
+        tracing::error!(event = "panic", %info, "a bug in lunfs: this mount is dead");
         logging::finish();
-        tell(info);
+        default_hook(info);
         std::process::abort();
     }));
 }
 
-/// Tells when the parent is gone: stdin is a pipe that only it holds. The mount goes on without
-/// it, but nobody will speak the exit record of this host.
+/// Logs the death of the parent, which holds the only write end of stdin. The mount continues, but
+/// no exit record will be written for this host.
 fn watch_parent() {
     std::thread::spawn(|| {
-        // Nothing is ever written to it.
+        // The parent never writes to the pipe, so this returns at EOF.
         let ended = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         tracing::warn!(
             event = "parent_gone",
             ?ended,
-            "the parent has died; this mount goes on, but if its daemon dies, too, others wait \
-             until they are sure of it"
+            "the parent has died; the mount continues, but a takeover will be slower if the daemon \
+             dies too"
         );
     });
 }
@@ -124,19 +124,20 @@ async fn serve(options: &Options) -> Result<Ending> {
         let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
         (copy.env, copy.source, copy.carrier, Some(copy.heartbeats))
     } else {
-        let disk = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
-        let (opened, carrier) = (disk.source(), disk.carrier());
-        let fence = ImageFence::of_mount(disk.source(), identity.clone(), options.gone.clone());
-        (runtime::env_with(disk, fence), opened, carrier, None)
+        let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
+        let (opened, carrier) = (lun.source(), lun.carrier());
+        let fence = ImageFence::of_mount(lun.source(), identity.clone(), options.gone.clone());
+        (runtime::env_with(lun, fence), opened, carrier, None)
     };
     let read_only = options.read_only || options.copy;
     let fence = env.fence.method();
-    let how = MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
-    let disk = Rc::clone(&env.lun);
-    let volume = Volume::mount(env, how).await.map_err(with_advice)?;
+    let mount_options =
+        MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
+    let lun = Rc::clone(&env.lun);
+    let volume = Volume::mount(env, mount_options).await.map_err(with_advice)?;
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
     if !read_only {
-        drop(spawn_local(signature::keep(disk, volume.superblock().clone())));
+        drop(spawn_local(signature::keep(lun, volume.superblock().clone())));
     }
     let source = encode(&options.source);
     let kernel = mount::MountOptions::parse(&options.options)?;
@@ -148,10 +149,10 @@ async fn serve(options: &Options) -> Result<Ending> {
     };
     let name = options.host.clone();
     let about = About { name, source, disk: opened, carrier, fence, read_only };
-    let ready = |mount: &lunfs_host::Mount| tell_ready(options, &mount.point);
+    let ready = |mount: &lunfs_host::Mount| report_ready(options, &mount.point);
     if let Some(heartbeats) = copied {
         drop(spawn_local(async move {
-            end_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
+            exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
         }));
     }
     Ok(serve_mount(volume, &fuse, about, ready).await?)
@@ -170,22 +171,22 @@ fn open(options: &Options, access: Access) -> Result<Source> {
         let error = anyhow::Error::from(error);
         if is_refused {
             return error.context(
-                "the storage must be writable, with --read-only too: a host writes its pulse, its \
-                 locks and its journal; nothing was done. A copy or snapshot that is not in use \
-                 can be mounted with --copy; `lunfs check` and `lunfs inspect` only read",
+                "the storage must be writable, with --read-only too: a host writes its heartbeat, \
+                 its locks and its journal; nothing was done. A copy or snapshot that is not in \
+                 use can be mounted with --copy; `lunfs check` and `lunfs inspect` only read",
             );
         }
         error
     })
 }
 
-/// The storage says that it is full, which an image on a full file system does.
+/// Whether the LUN returned ENOSPC, as a sparse image on a full file system does.
 fn is_storage_full(why: &str) -> bool {
     why.contains(&Errno::NOSPC.to_string())
 }
 
-const STORAGE_FULL: &str = "the storage below the volume is full: nothing that was synced is lost. \
-                            Make room there, then mount again";
+const STORAGE_FULL: &str = "the storage below the volume is full: synced data is safe. Free some \
+     space there, then mount again";
 
 fn with_advice(error: lunfs_core::Error) -> anyhow::Error {
     let is_full = is_storage_full(&error.to_string());
@@ -203,19 +204,19 @@ fn announcement(volume: &Rc<Volume>, run: [u8; 16]) -> Announcement {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "a parent that is gone is a panic, which the log tells")]
-fn tell_ready(options: &Options, point: &Path) {
+#[expect(clippy::print_stdout, reason = "a missing parent causes a panic, which is logged")]
+fn report_ready(options: &Options, point: &Path) {
     tracing::info!(
         event = "mounted",
         source = %options.source.display(),
         dir = %point.display(),
         host = options.host,
-        "files can be used"
+        "the mount is ready"
     );
     println!("{}", mount::READY);
     if options.detached
-        && let Err(error) = mount::leave_terminal()
+        && let Err(error) = mount::detach_output()
     {
-        tracing::warn!(event = "terminal", %error, "the terminal stays open");
+        tracing::warn!(event = "terminal", %error, "cannot detach from the terminal");
     }
 }

@@ -1,9 +1,9 @@
-//! `lunfs demo`: the main job in half a minute, on an image file, for anyone with root.
+//! `lunfs demo`: a half-minute failover demonstration on an image file. Needs root.
 //!
-//! Two hosts (two groups of processes, two FUSE mounts) share one volume. One is killed while
-//! it writes; the other goes on. `sha256sum` compares contents, times come from the logs.
+//! Two hosts (two process groups, two FUSE mounts) share one volume. One is killed while it writes,
+//! and the other recovers it. `sha256sum` verifies the contents; times come from the logs.
 
-mod stage;
+mod sandbox;
 mod timeline;
 
 use std::io::ErrorKind;
@@ -15,60 +15,60 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use crate::CouldNotRun;
-use crate::out::say;
-use stage::{Host, Stage};
+use crate::out::outln;
+use sandbox::{Host, Sandbox};
 
 const SIZE: &str = "1G";
 const FILES: u32 = 200;
 /// How long the first host writes before it is killed.
 const WRITING: Duration = Duration::from_millis(1500);
 
-/// How to run the demonstration.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Leave the surviving mount and the image for a look around
+    /// Keep the surviving mount and the image for inspection
     #[arg(long)]
     keep: bool,
 }
 
-/// Runs the demonstration; names what is missing where it cannot.
+/// Runs the demonstration.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    needs()?;
+    check_requirements()?;
     let started = Instant::now();
-    let mut stage = Stage::new()?;
-    say!("lunfs demo: two hosts share one volume; one of them dies while it writes.");
-    say!("");
+    let mut sandbox = Sandbox::new()?;
+    outln!("lunfs demo: two hosts share one volume; one of them dies while it writes.");
+    outln!("");
 
-    say!("1. A volume: a sparse image of {SIZE}iB");
-    stage.lunfs_told(&["format", "--label", "demo", "--size", SIZE], &[&stage.image()])?;
+    outln!("1. A volume: a sparse image of {SIZE}iB");
+    sandbox.run_echoed(&["format", "--label", "demo", "--size", SIZE], &[&sandbox.image()])?;
 
-    say!("");
-    say!("2. Two hosts mount it: two groups of processes, two FUSE mounts");
-    let alpha = stage.mount("alpha")?;
-    let beta = stage.mount("beta")?;
-    stage.lunfs_told(&["hosts"], &[&beta.dir])?;
+    outln!("");
+    outln!("2. Two hosts mount it: two process groups, two FUSE mounts");
+    let alpha = sandbox.mount("alpha")?;
+    let beta = sandbox.mount("beta")?;
+    sandbox.run_echoed(&["hosts"], &[&beta.dir])?;
 
-    say!("");
-    say!("3. alpha writes {FILES} files, beta reads them");
-    compare_through_both(&stage, &alpha, &beta)?;
+    outln!("");
+    outln!("3. alpha writes {FILES} files, beta reads them");
+    compare_through_both(&sandbox, &alpha, &beta)?;
 
-    say!("");
-    say!("4. alpha writes on, one fsync after the other, and is killed with -9");
-    let survivor = kill_and_go_on(&mut stage, alpha, beta)?;
+    outln!("");
+    outln!("4. alpha keeps writing and syncing, and is killed with -9");
+    let survivor = kill_and_recover(&mut sandbox, alpha, beta)?;
 
-    say!("");
-    say!("5. Is everything sound?");
-    let image = stage.image();
+    outln!("");
+    outln!("5. Check the volume");
+    let image = sandbox.image();
     if options.keep {
-        stage.lunfs_told(&["check"], &[&survivor.dir])?;
-        stage.keep(&survivor);
+        sandbox.run_echoed(&["check"], &[&survivor.dir])?;
+        sandbox.keep(&survivor);
     } else {
-        stage.unmount(survivor)?;
-        stage.lunfs_told(&["check"], &[&image])?;
+        sandbox.unmount(survivor)?;
+        sandbox.run_echoed(&["check"], &[&image])?;
     }
-    say!("");
+    outln!("");
     let done = format!("Done in {:.0} s.{NEXT}", started.elapsed().as_secs_f64());
-    done.lines().for_each(|line| say!("{line}"));
+    done.lines().for_each(|line| outln!("{line}"));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -83,10 +83,10 @@ const NEXT: &str = " What to type next (as root):
     $lunfs hosts /mnt/b
     $lunfs unmount /mnt/a && $lunfs unmount /mnt/b && $lunfs check /var/tmp/mine.img
 
-  `cargo xtask prove --list` names what else can be shown; README.md leads on.";
+  `cargo xtask prove --list` lists more scenarios; see also README.md.";
 
-/// All that the demonstration needs and this machine lacks, in one sentence.
-fn needs() -> Result<()> {
+/// Reports all missing requirements in one error.
+fn check_requirements() -> Result<()> {
     let lacks: Vec<String> =
         [lacks_root(), lacks_fuse(), lacks_sha256sum()].into_iter().flatten().collect();
     if lacks.is_empty() {
@@ -105,7 +105,7 @@ fn lacks_fuse() -> Option<String> {
     let fuse = std::fs::File::options().read(true).write(true).open("/dev/fuse");
     let error = fuse.err()?;
     if error.kind() == ErrorKind::PermissionDenied && lacks_root().is_some() {
-        // That is the same lack.
+        // Already reported as missing root.
         return None;
     }
     Some(format!("/dev/fuse: {error}; load the module with `modprobe fuse`"))
@@ -116,66 +116,66 @@ fn lacks_sha256sum() -> Option<String> {
     Some(format!("sha256sum, which compares the files, cannot be started: {}", started.err()?))
 }
 
-fn compare_through_both(stage: &Stage, alpha: &Host, beta: &Host) -> Result<()> {
+fn compare_through_both(sandbox: &Sandbox, alpha: &Host, beta: &Host) -> Result<()> {
     let dir = alpha.dir.join("files");
     std::fs::create_dir(&dir)?;
     let mut bytes = 0;
     for number in 0..FILES {
-        let content = stage::content(u64::from(number), u64::from(number) * 997);
+        let content = sandbox::content(u64::from(number), u64::from(number) * 997);
         bytes += content.len();
         std::fs::write(dir.join(format!("file-{number:03}")), content)?;
     }
-    let sums = stage.path("files.sha256");
-    stage::sha256sum(&dir, &sums)?;
-    say!("   $ cd {} && sha256sum * > files.sha256", dir.display());
+    let sums = sandbox.path("files.sha256");
+    sandbox::sha256sum(&dir, &sums)?;
+    outln!("   $ cd {} && sha256sum * > files.sha256", dir.display());
     let seen = beta.dir.join("files");
-    say!("   $ cd {} && sha256sum -c files.sha256", seen.display());
-    let good = stage::sha256sum_check(&seen, &sums)?;
-    say!("   {good} of {FILES} files are the same ({} KiB)", bytes >> 10);
+    outln!("   $ cd {} && sha256sum -c files.sha256", seen.display());
+    let good = sandbox::sha256sum_check(&seen, &sums)?;
+    outln!("   {good} of {FILES} files are the same ({} KiB)", bytes >> 10);
     if good != FILES as usize {
         bail!("beta does not see what alpha wrote");
     }
     Ok(())
 }
 
-/// Kills alpha while it writes; returns beta, which has gone on.
-fn kill_and_go_on(stage: &mut Stage, alpha: Host, beta: Host) -> Result<Host> {
+/// Kills alpha while it writes, verifies the recovery, and returns beta.
+fn kill_and_recover(sandbox: &mut Sandbox, alpha: Host, beta: Host) -> Result<Host> {
     let writing = alpha.dir.join("durable");
     std::fs::create_dir(&writing)?;
-    let expected = stage.path("expected");
-    let writer = stage::Writer::start(&writing, &expected)?;
+    let expected = sandbox.path("expected");
+    let writer = sandbox::Writer::start(&writing, &expected)?;
     std::thread::sleep(WRITING);
 
     let killed_at = SystemTime::now();
     let killed = Instant::now();
-    let dead = stage.kill(alpha)?;
+    let dead = sandbox.kill(alpha)?;
     let listed = std::fs::read_dir(beta.dir.join("durable"))?.count();
-    std::fs::write(beta.dir.join("durable/written-by-beta"), "beta goes on\n")
+    std::fs::write(beta.dir.join("durable/written-by-beta"), "beta survived\n")
         .context("beta cannot write where alpha wrote")?;
     let waited = killed.elapsed();
     let durable = writer.stop();
 
-    say!("   timeline, from the hosts' logs:");
+    outln!("   timeline, from the hosts' logs:");
     let mut events = timeline::read(&beta.log, killed_at)?;
     events.push(timeline::Event::new(0.0, "demo", format!("kill -9 of process group {dead}")));
     events.push(timeline::Event::new(
         waited.as_secs_f64(),
         "demo",
-        format!("beta has listed {listed} files and written beside them"),
+        format!("beta has listed {listed} files and added one"),
     ));
     timeline::print(events);
 
     let good = check_durable(&expected, &beta.dir.join("durable"))?;
-    say!("   alpha's fsync had answered for {durable} files; {good} of them are whole on beta");
+    outln!("   alpha's fsync had completed for {durable} files; {good} of them are intact on beta");
     if good < durable {
         bail!("{} durable files were lost", durable - good);
     }
     Ok(beta)
 }
 
-/// How many of the files that were durable are the same on the survivor.
+/// Counts the synced files that are intact on the survivor.
 fn check_durable(expected: &Path, seen: &Path) -> Result<usize> {
     let sums = expected.with_extension("sha256");
-    stage::sha256sum(expected, &sums)?;
-    stage::sha256sum_check(seen, &sums)
+    sandbox::sha256sum(expected, &sums)?;
+    sandbox::sha256sum_check(seen, &sums)
 }

@@ -1,4 +1,4 @@
-//! `lunfs disk`: files that can have snapshots and clones, one subcommand for each thing to do.
+//! `lunfs disk`: manages virtual disks, the files that can have snapshots and clones.
 
 mod create;
 mod fill;
@@ -20,17 +20,17 @@ use lunfs_host::text::{decode, encode};
 use serde_json::{Value, json};
 
 use crate::export::ImageFormat;
-use crate::out::{self, say, say_err};
-use crate::place::shown;
+use crate::location::shown;
+use crate::out::{self, errln, outln};
 use crate::size::{Change, Size};
-use crate::{place, snapshot};
+use crate::{location, snapshot};
 
-/// Directories below each other that `list` goes down; links are not followed.
+/// Maximum directory depth of `list`. Symlinks are not followed.
 const DEPTH_MAX: usize = 256;
-/// What guests read and write as a whole.
+/// Sector size seen by guests.
 const SECTOR: u64 = 512;
 
-/// What to do.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     #[command(subcommand)]
@@ -39,19 +39,20 @@ pub struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make a disk: empty, or with the contents of an image
+    /// Create a disk, empty or from an image
     Create(create::Create),
-    /// Make a plain file a disk, at once and without a copy
-    Adopt(Adopt),
+    /// Convert a plain file to a disk without copying it
+    #[command(visible_alias = "adopt")]
+    Convert(Convert),
     /// List the disks in a directory and below it
     List(List),
-    /// Say what a disk is
-    Info(Which),
-    /// Say where the bytes of a disk lie: in which layer, and where on the volume
+    /// Show the size, space usage and snapshots of a disk
+    Info(Describe),
+    /// Show the layer and volume offset of each range of a disk
     Map(map::Options),
-    /// Make a disk longer, or cut it
+    /// Grow or shrink a disk
     Resize(Resize),
-    /// Show or change by what a machine tells a disk from its others
+    /// Show or change the serial number that a guest sees
     Serial(Serial),
     /// Delete a disk with its snapshots
     Delete(Delete),
@@ -59,18 +60,18 @@ enum Command {
 
 #[derive(Args)]
 struct List {
-    /// Directory or mount point; all mounts of this machine if there is none
+    /// Directory or mount point [default: all mounts of this server]
     dir: Option<PathBuf>,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Args)]
-struct Which {
+struct Describe {
     /// Disk on a mounted volume
     disk: PathBuf,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -79,23 +80,23 @@ struct Which {
 struct Resize {
     /// Disk on a mounted volume
     disk: PathBuf,
-    /// The new size, or how much more or less, as in 20G, +10G or -512M
+    /// New size, absolute or relative: 20G, +10G or -512M
     #[arg(allow_hyphen_values = true)]
     size: Change,
-    /// It may become smaller: what lies behind its new end is lost
+    /// Allow shrinking: data beyond the new end is lost
     #[arg(long)]
     shrink: bool,
 }
 
 #[derive(Args)]
-struct Adopt {
-    /// File on a mounted volume that no program of this host has open, and none has locked. Its
-    /// bytes stay as they are, and so do its name, owner and permissions
+struct Convert {
+    /// File on a mounted volume, not open on this host and not locked on any. Its contents, name,
+    /// owner and permissions are preserved
     file: PathBuf,
-    /// Adopt an image of another format, such as qcow2, byte by byte
+    /// Treat the file as raw even if it has another format, such as qcow2
     #[arg(long, value_enum)]
     format: Option<ImageFormat>,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -107,10 +108,10 @@ struct Serial {
     /// The new serial: up to 20 letters, digits, "-", "_" and "."
     #[arg(conflicts_with = "new")]
     serial: Option<String>,
-    /// Give it a serial that no other disk has
+    /// Generate a new unique serial
     #[arg(long)]
     new: bool,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -122,16 +123,16 @@ struct Delete {
     /// Refuse to delete a disk that has snapshots
     #[arg(long)]
     if_no_snapshots: bool,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Asks the program that serves the mount.
+/// Runs a subcommand against the mount's daemon.
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::Create(options) => create::run(options),
-        Command::Adopt(options) => adopt(options),
+        Command::Convert(options) => convert(options),
         Command::List(options) => list(options),
         Command::Info(options) => describe(options),
         Command::Map(options) => map::run(options),
@@ -141,33 +142,31 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
 }
 
-/// A size that a guest can have as a disk.
-fn checked(size: u64) -> Result<u64> {
+/// Ensures that `size` is a positive number of whole sectors.
+fn checked_size(size: u64) -> Result<u64> {
     if size == 0 || !size.is_multiple_of(SECTOR) {
-        bail!(
-            "a disk has whole sectors of {SECTOR} bytes; {size} bytes are none; nothing was done"
-        );
+        bail!("invalid size {size}: a disk has whole sectors of {SECTOR} bytes; nothing was done");
     }
     Ok(size)
 }
 
-fn describe(Which { disk, json }: &Which) -> Result<ExitCode> {
-    let mut told = snapshot::of_disk(disk)?;
+fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
+    let mut reply = snapshot::of_disk(disk)?;
     if *json {
-        told["path"] = absolute(disk)?;
-        out::json(told);
+        reply["path"] = absolute(disk)?;
+        out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
-    say!("{:14}{}", "disk", shown(disk));
-    say!("{:14}{}", "size", bytes(&told["size"]));
-    say!("{:14}{}", "allocated", bytes(&told["allocated"]));
-    say!("{:14}{}", "for snapshots", bytes(&told["kept"]));
-    say!("{:14}at most {}", "shared", bytes(&told["shared_max"]));
-    let snapshots = &told["snapshots"];
-    if let Some(serial) = told["serial"].as_str() {
-        say!("{:14}{serial}", "serial");
+    outln!("{:14}{}", "disk", shown(disk));
+    outln!("{:14}{}", "size", bytes(&reply["size"]));
+    outln!("{:14}{}", "allocated", bytes(&reply["allocated"]));
+    outln!("{:14}{}", "for snapshots", bytes(&reply["kept"]));
+    outln!("{:14}at most {}", "shared", bytes(&reply["shared_max"]));
+    let snapshots = &reply["snapshots"];
+    if let Some(serial) = reply["serial"].as_str() {
+        outln!("{:14}{serial}", "serial");
     }
-    say!("{:14}{}", "snapshots", snapshots.as_array().map_or(0, Vec::len));
+    outln!("{:14}{}", "snapshots", snapshots.as_array().map_or(0, Vec::len));
     if snapshots.as_array().is_some_and(|all| !all.is_empty()) {
         snapshot::print(snapshots);
     }
@@ -175,67 +174,71 @@ fn describe(Which { disk, json }: &Which) -> Result<ExitCode> {
 }
 
 fn resize(Resize { disk, size, shrink }: &Resize) -> Result<ExitCode> {
-    let (mount, path) = place::file_to_change(disk)?;
-    let told = place::ask(&mount, &Request::Disk { path: path.clone() })?;
-    let now = told["size"].as_u64().context("no size in the answer")?;
+    let (mount, path) = location::file_to_change(disk)?;
+    let reply = location::call(&mount, &Request::Disk { path: path.clone() })?;
+    let now = reply["size"].as_u64().context("the daemon's reply has no size")?;
     let shown = shown(disk);
     let size = size.of(now).with_context(|| {
-        format!("{shown} has {}: so much less or more is no size; nothing was done", Size(now))
+        format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
     })?;
-    let size = checked(size)?;
+    let size = checked_size(size)?;
     if size < now && !shrink {
         bail!(
-            "{shown} has {}: all that lies behind {} would be lost; nothing was done. Make its \
-             file systems and partitions smaller first, then give --shrink",
+            "{shown} has {}: data beyond {} would be lost; nothing was done. Shrink its file \
+             systems and partitions first, then add --shrink",
             Size(now),
             Size(size)
         );
     }
-    place::ask(&mount, &Request::ResizeDisk { path, size })?;
-    say!("{shown} has {} now, it had {}", Size(size), Size(now));
+    location::call(&mount, &Request::ResizeDisk { path, size })?;
+    outln!("{shown} has {} now, it had {}", Size(size), Size(now));
     Ok(ExitCode::SUCCESS)
 }
 
 fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
     let change = if *new { Some(String::new()) } else { serial.clone() };
-    ensure!(*new || serial.as_deref() != Some(""), "a serial is not empty; nothing was done");
+    ensure!(
+        *new || serial.as_deref() != Some(""),
+        "the serial must not be empty; nothing was done"
+    );
     let is_change = change.is_some();
-    let (mount, path) = if is_change { place::file_to_change(disk)? } else { place::file(disk)? };
-    let mut told = place::ask(&mount, &Request::Serial { path, change })?;
+    let (mount, path) =
+        if is_change { location::file_to_change(disk)? } else { location::file(disk)? };
+    let mut reply = location::call(&mount, &Request::Serial { path, change })?;
     if *json {
-        told["path"] = absolute(disk)?;
-        out::json(told);
+        reply["path"] = absolute(disk)?;
+        out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
-    let serial = told["serial"].as_str().unwrap_or_default();
+    let serial = reply["serial"].as_str().unwrap_or_default();
     match is_change {
-        true => say!("{} has the serial {serial} from its next export on", shown(disk)),
-        false => say!("{serial}"),
+        true => outln!("{} has the serial {serial} from its next export on", shown(disk)),
+        false => outln!("{serial}"),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn adopt(Adopt { file, format, json }: &Adopt) -> Result<ExitCode> {
-    // The name gets another object, so a link is not followed.
-    let (mount, path) = place::name_on_mount(file)?;
+fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
+    // The directory entry gets a new inode, so a symlink is not followed.
+    let (mount, path) = location::name_on_mount(file)?;
     let shown = shown(file);
-    let about = std::fs::symlink_metadata(file);
-    let about = about.with_context(|| format!("cannot look at {shown}"))?;
-    ensure!(about.is_file(), "{shown} is no file; nothing was done");
-    checked(about.len())?;
-    let mut told = place::ask(&mount, &Request::AdoptDisk { path, raw: format.is_some() })?;
+    let metadata = std::fs::symlink_metadata(file);
+    let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;
+    ensure!(metadata.is_file(), "{shown} is not a regular file; nothing was done");
+    checked_size(metadata.len())?;
+    let mut reply = location::call(&mount, &Request::AdoptDisk { path, raw: format.is_some() })?;
     if *json {
-        told["path"] = absolute(file)?;
-        out::json(told);
+        reply["path"] = absolute(file)?;
+        out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
-    say!("{shown} is a disk now");
+    outln!("{shown} is a disk now");
     Ok(ExitCode::SUCCESS)
 }
 
 fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCode> {
-    // A link would be left to nothing, so it is not followed.
-    let (mount, path) = place::name_on_mount(disk)?;
+    // A symlink is not followed: it would be left dangling.
+    let (mount, path) = location::name_on_mount(disk)?;
     let shown = shown(disk);
     if let Err(e) = std::fs::symlink_metadata(disk) {
         let hint = match disk.to_str().and_then(|text| text.rsplit_once('@')) {
@@ -244,53 +247,53 @@ fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCode> {
             }
             _ => "",
         };
-        bail!("cannot look at {shown}: {e}; nothing was done{hint}");
+        bail!("cannot access {shown}: {e}; nothing was done{hint}");
     }
     let request = match if_no_snapshots {
         true => Request::DeleteDiskIfNoSnapshots { path },
         false => Request::DeleteDisk { path },
     };
-    let mut told = place::ask(&mount, &request)?;
+    let mut reply = location::call(&mount, &request)?;
     if *json {
-        told["path"] = absolute(disk)?;
-        out::json(told);
+        reply["path"] = absolute(disk)?;
+        out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
-    if told["names_left"].as_u64().is_some_and(|left| left > 0) {
-        say!("{shown} is deleted; the disk has another name and stays");
+    if reply["names_left"].as_u64().is_some_and(|left| left > 0) {
+        outln!("{shown} is deleted; the disk has another name and stays");
         return Ok(ExitCode::SUCCESS);
     }
-    let names: Vec<&str> = entries(&told["deleted_snapshots"]).filter_map(Value::as_str).collect();
+    let names: Vec<&str> = entries(&reply["deleted_snapshots"]).filter_map(Value::as_str).collect();
     match names.len() {
-        0 => say!("{shown} is deleted"),
-        1 => say!("{shown} is deleted, with its snapshot {}", names[0]),
-        all => say!("{shown} is deleted, with its {all} snapshots: {}", names.join(", ")),
+        0 => outln!("{shown} is deleted"),
+        1 => outln!("{shown} is deleted, with its snapshot {}", names[0]),
+        all => outln!("{shown} is deleted, with its {all} snapshots: {}", names.join(", ")),
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn list(List { dir, json }: &List) -> Result<ExitCode> {
-    let places = match dir {
-        Some(dir) => vec![(std::path::absolute(dir)?, place::file(dir)?)],
+    let roots = match dir {
+        Some(dir) => vec![(std::path::absolute(dir)?, location::file(dir)?)],
         None => mounts()?,
     };
-    let (mut disks, mut is_whole) = (Vec::new(), true);
-    for (shown, (mount, path)) in places {
-        match below(&mount, path, &shown) {
+    let (mut disks, mut is_complete) = (Vec::new(), true);
+    for (shown, (mount, path)) in roots {
+        match disks_below(&mount, path, &shown) {
             Ok(found) => disks.extend(found),
             Err(e) if dir.is_some() => return Err(e),
-            // One that is dead or hangs does not hide the others.
+            // A dead or hung mount must not hide the others.
             Err(e) => {
-                say_err!("{e:#}");
-                is_whole = false;
+                errln!("{e:#}");
+                is_complete = false;
             }
         }
     }
-    is_whole &= disks.iter().all(|disk| disk["error"].is_null());
+    is_complete &= disks.iter().all(|disk| disk["error"].is_null());
     if *json {
         out::json(json!({ "disks": disks }));
     } else {
-        say!(
+        outln!(
             "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  disk",
             "size",
             "allocated",
@@ -300,31 +303,31 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
         );
         disks.iter().for_each(print);
     }
-    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
     let mounts = control::mounts_here()?;
-    let places = mounts.into_iter().map(|mount| {
-        let root = place::path_on(&mount, &mount.point)?;
+    let roots = mounts.into_iter().map(|mount| {
+        let root = location::path_on(&mount, &mount.point)?;
         Ok((mount.point.clone(), (mount, root)))
     });
-    places.collect()
+    roots.collect()
 }
 
 /// All disks below a directory, each with its path.
-fn below(mount: &Mount, path: String, shown: &Path) -> Result<Vec<Value>> {
+fn disks_below(mount: &Mount, path: String, shown: &Path) -> Result<Vec<Value>> {
     let mut disks = Vec::new();
     let mut open = vec![Directory { path, shown: shown.to_owned(), depth: 0 }];
     while let Some(dir) = open.pop() {
         let mut next = Some(0);
         while let Some(after) = next {
             let request = Request::Disks { path: dir.path.clone(), after };
-            let told = place::ask(mount, &request)?;
-            disks.extend(entries(&told["disks"]).map(|disk| dir.beside(disk)));
-            let names = entries(&told["directories"]).filter_map(Value::as_str);
-            open.extend(names.filter_map(|name| dir.inside(name)));
-            next = told["next"].as_u64();
+            let reply = location::call(mount, &request)?;
+            disks.extend(entries(&reply["disks"]).map(|disk| dir.with_full_path(disk)));
+            let names = entries(&reply["directories"]).filter_map(Value::as_str);
+            open.extend(names.filter_map(|name| dir.child(name)));
+            next = reply["next"].as_u64();
         }
     }
     disks.sort_by(|one, other| one["path"].as_str().cmp(&other["path"].as_str()));
@@ -335,43 +338,42 @@ fn entries(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// A directory to be looked into.
+/// A directory waiting to be listed.
 struct Directory {
-    /// Below the root of the volume.
+    /// Relative to the volume root.
     path: String,
-    /// As it is called here.
+    /// Path as displayed.
     shown: PathBuf,
     depth: usize,
 }
 
 impl Directory {
-    /// What is said of a disk in it, with the disk's whole path.
-    fn beside(&self, disk: &Value) -> Value {
+    /// Replaces the name in a disk's entry with its full path.
+    fn with_full_path(&self, disk: &Value) -> Value {
         let mut disk = disk.clone();
         let name = disk["path"].as_str().unwrap_or_default();
         disk["path"] = encode(self.shown.join(decode(name))).into();
         disk
     }
 
-    /// A directory in it, unless that is too deep.
-    fn inside(&self, name: &str) -> Option<Directory> {
+    /// A subdirectory, unless it exceeds `DEPTH_MAX`.
+    fn child(&self, name: &str) -> Option<Directory> {
         let path = format!("{}/{name}", self.path);
-        let inside =
-            Directory { path, shown: self.shown.join(decode(name)), depth: self.depth + 1 };
-        (inside.depth <= DEPTH_MAX).then_some(inside)
+        let child = Directory { path, shown: self.shown.join(decode(name)), depth: self.depth + 1 };
+        (child.depth <= DEPTH_MAX).then_some(child)
     }
 }
 
 fn print(disk: &Value) {
     let path = disk["path"].as_str().unwrap_or_default();
     if let Some(why) = disk["error"].as_str() {
-        say_err!("{path}: {why}");
+        errln!("{path}: {why}");
         return;
     }
     let [size, allocated, kept, shared] =
         ["size", "allocated", "kept", "shared_max"].map(|key| bytes(&disk[key]));
     let snapshots = disk["snapshots"].to_string();
-    say!("{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {path}");
+    outln!("{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {path}");
 }
 
 fn bytes(value: &Value) -> String {

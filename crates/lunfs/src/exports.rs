@@ -1,4 +1,4 @@
-//! `lunfs exports`: what this machine's mounts export.
+//! `lunfs exports`: lists the exports of this server.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,15 +10,15 @@ use lunfs_host::control::{self, Request};
 use lunfs_host::text::{decode, encode};
 use serde_json::{Value, json};
 
-use crate::out::{self, say, say_err};
-use crate::place;
+use crate::location;
+use crate::out::{self, errln, outln};
 
-/// Of which mount.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point; all of this machine if there is none
+    /// Mount point [default: all mounts of this server]
     dir: Option<PathBuf>,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -26,7 +26,7 @@ pub struct Options {
 /// Prints a line for each export.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mounts = match &options.dir {
-        Some(dir) => vec![place::mount_around(dir)?],
+        Some(dir) => vec![location::mount_around(dir)?],
         None => control::mounts_here()?,
     };
     let (mut exports, mut status) = (Vec::new(), ExitCode::SUCCESS);
@@ -34,9 +34,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         match of_mount(mount) {
             Ok(found) => exports.extend(found),
             Err(e) if options.dir.is_some() => return Err(e),
-            // One that is dead or hangs does not hide the others.
+            // A dead or hung mount must not hide the others.
             Err(e) => {
-                say_err!("{e:#}");
+                errln!("{e:#}");
                 status = ExitCode::FAILURE;
             }
         }
@@ -45,7 +45,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         out::json(json!({ "exports": exports }));
         return Ok(status);
     }
-    say!("{:14} {:10} {:>7}  {:40} file", "protocol", "access", "clients", "socket");
+    outln!("{:14} {:10} {:>7}  {:40} file", "protocol", "access", "clients", "socket");
     for export in &exports {
         print(export);
     }
@@ -54,8 +54,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// The exports of a mount, each with the mount point.
 pub fn of_mount(mount: &Mount) -> Result<Vec<Value>> {
-    let told = place::ask(mount, &Request::Exports)?;
-    let mut exports = told.as_array().cloned().unwrap_or_default();
+    let reply = location::call(mount, &Request::Exports)?;
+    let mut exports = reply.as_array().cloned().unwrap_or_default();
     for export in &mut exports {
         export["mountpoint"] = encode(&mount.point).into();
     }
@@ -65,7 +65,7 @@ pub fn of_mount(mount: &Mount) -> Result<Vec<Value>> {
 fn print(export: &Value) {
     let text = |key: &str| export[key].as_str().unwrap_or("-").to_owned();
     let access = if export["read_only"] == true { "read-only" } else { "read-write" };
-    say!(
+    outln!(
         "{:14} {access:10} {:>7}  {:40} {}",
         text("protocol"),
         export["clients"].to_string(),
@@ -74,7 +74,7 @@ fn print(export: &Value) {
     );
 }
 
-/// Where an exported file is, with its mount point.
+/// The absolute path of an exported file.
 pub fn file(export: &Value) -> PathBuf {
     let text = |key: &str| export[key].as_str().unwrap_or("-");
     Path::new(&decode(text("mountpoint"))).join(decode(text("path").trim_start_matches('/')))

@@ -1,4 +1,4 @@
-//! `lunfs hosts`: who has the volume mounted, as the heartbeat region says.
+//! `lunfs hosts`: lists the hosts in the heartbeat region.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,34 +11,34 @@ use lunfs_host::control::Request;
 use lunfs_host::{Presence, presences};
 use serde_json::{Value, json};
 
-use crate::out::{self, say};
-use crate::place::{self, Place};
+use crate::location::{self, Location};
+use crate::out::{self, outln};
 use crate::reader::Reader;
 
 /// A slot as it was read.
 type Slot = (SlotNo, Result<Heartbeat, DecodeError>);
 
-/// Which volume or mount.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Image file, block device, or mount point
-    place: PathBuf,
-    /// For scripts
+    path: PathBuf,
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Prints a line for each slot that is in use.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let hosts = match Place::of(&options.place)? {
-        Place::Source(source) => of_source(&source)?,
-        Place::Mount(mount) => place::ask(&mount, &Request::Hosts)?,
+    let hosts = match Location::of(&options.path)? {
+        Location::Source(source) => of_source(&source)?,
+        Location::Mount(mount) => location::call(&mount, &Request::Hosts)?,
     };
     if options.json {
         out::json(json!({ "hosts": hosts }));
         return Ok(ExitCode::SUCCESS);
     }
-    say!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");
+    outln!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");
     for host in hosts.as_array().into_iter().flatten() {
         print(host);
     }
@@ -51,7 +51,7 @@ fn of_source(source: &Path) -> Result<Value> {
     Ok(heartbeats.iter().map(|(slot, heartbeat)| row(*slot, heartbeat, known.get(slot))).collect())
 }
 
-/// What can be seen of hosts whose slots say that they live.
+/// Probes the liveness of the hosts whose slots are marked live.
 pub fn presence(source: &Path, heartbeats: &[Slot]) -> Result<BTreeMap<SlotNo, Presence>> {
     let heartbeats =
         heartbeats.iter().filter_map(|(_, heartbeat)| heartbeat.as_ref().ok().cloned());
@@ -61,7 +61,7 @@ pub fn presence(source: &Path, heartbeats: &[Slot]) -> Result<BTreeMap<SlotNo, P
     Ok(known.filter_map(|(heartbeat, known)| Some((heartbeat.slot, known?))).collect())
 }
 
-/// As the control socket says it; what only a mounted host can know is left out.
+/// A row in the control socket's format, without the fields that only a mounted host knows.
 fn row(
     slot: SlotNo,
     heartbeat: &Result<Heartbeat, DecodeError>,
@@ -99,7 +99,7 @@ fn print(host: &Value) {
         (_, Value::Null) => text("known_by"),
         (_, silence) => format!("{silence} ms"),
     };
-    say!(
+    outln!(
         "{:>5}  {:20} {:9} {:>5}  {:>8}  {silent}",
         text("slot"),
         text("name"),

@@ -1,4 +1,4 @@
-//! `lunfs info`: what a volume is, and how a mount is doing.
+//! `lunfs info`: shows the properties of a volume and the state of a mount.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,26 +12,26 @@ use lunfs_host::disk::Carrier;
 use lunfs_host::text::encode;
 use serde_json::{Value, json};
 
-use crate::out::{self, say};
-use crate::place::{self, Place};
+use crate::location::{self, Location};
+use crate::out::{self, outln};
 use crate::reader::Reader;
 use crate::size::Size;
 
-/// Which volume or mount.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Image file, block device, or mount point
-    place: PathBuf,
-    /// For scripts
+    path: PathBuf,
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Prints what is known.
+/// Prints the properties.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let info = match Place::of(&options.place)? {
-        Place::Source(source) => of_source(&source)?,
-        Place::Mount(mount) => of_mount(&mount)?,
+    let info = match Location::of(&options.path)? {
+        Location::Source(source) => of_source(&source)?,
+        Location::Mount(mount) => of_mount(&mount)?,
     };
     if options.json {
         out::json(info);
@@ -42,12 +42,12 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn of_mount(mount: &Mount) -> Result<Value> {
-    let mut info = place::ask(mount, &Request::Info)?;
-    info["counters"] = place::ask(mount, &Request::Counters)?;
+    let mut info = location::call(mount, &Request::Info)?;
+    info["counters"] = location::call(mount, &Request::Counters)?;
     Ok(info)
 }
 
-/// What can be read without taking part.
+/// The properties that can be read without mounting.
 fn of_source(source: &Path) -> Result<Value> {
     let reader = Reader::open(source)?;
     let superblock = reader.superblock();
@@ -87,16 +87,16 @@ fn print(info: &Value) {
         ("to root", "blocks_available_to_root"),
     ] {
         if let Some(blocks) = info[key].as_u64() {
-            say!("{title:14}{}", Size(blocks.saturating_mul(BLOCK as u64)));
+            outln!("{title:14}{}", Size(blocks.saturating_mul(BLOCK as u64)));
         }
     }
     if info["io"] == Carrier::Threads.name() {
-        say!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
+        outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }
     if let Some(fullness @ ("low" | "critical")) = info["fullness"].as_str() {
-        say!("{:14}{fullness}: delete disks or snapshots that nobody needs", "space");
+        outln!("{:14}{fullness}: delete disks or snapshots to free space", "space");
     }
-    say!(
+    outln!(
         "{:14}pulse {} ms, lease {} ms, claim {} ms",
         "timing",
         info["pulse_ms"],
@@ -104,16 +104,16 @@ fn print(info: &Value) {
         info["claim_ms"]
     );
     let Some(counters) = info["counters"].as_object() else { return };
-    say!("since the mount:");
+    outln!("since the mount:");
     for (name, count) in counters.iter().filter(|(_, count)| **count != json!(0)) {
-        say!("{:>12}  {}", count.to_string(), name.replace('_', " "));
+        outln!("{:>12}  {}", count.to_string(), name.replace('_', " "));
     }
 }
 
 fn line(title: &str, value: &Value) {
     match value {
         Value::Null => {}
-        Value::String(text) => say!("{title:14}{text}"),
-        other => say!("{title:14}{other}"),
+        Value::String(text) => outln!("{title:14}{text}"),
+        other => outln!("{title:14}{other}"),
     }
 }

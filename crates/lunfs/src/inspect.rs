@@ -1,4 +1,4 @@
-//! `lunfs inspect`: the structures of a volume, decoded by the code that ships, as they lie there.
+//! `lunfs inspect`: dumps on-disk structures, using the production decoders.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -11,20 +11,37 @@ use lunfs_format::{
     RECORD, RecordHead, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
 
-use crate::out::{fields, say};
+use crate::out::{fields, outln};
 use crate::reader::Reader;
 
-/// What to show.
+/// Identifiers of `lunfs-format` and their names in the output, which scripts may parse.
+const RELEASED_NAMES: &[(&str, &str)] = &[
+    ("Deleted", "Void"),
+    ("Group", "Cluster"),
+    ("Heartbeat", "Pulse"),
+    ("Inode", "Descriptor"),
+    ("LockOwner", "Locker"),
+    ("Lvb", "Stamp"),
+    ("Transfer", "HandOver"),
+    ("group_blocks", "cluster_blocks"),
+    ("group_count", "cluster_count"),
+    ("groups_start", "clusters_start"),
+    ("heartbeat_ms", "pulse_ms"),
+    ("lock_owner", "locker"),
+    ("lvb", "stamp"),
+];
+
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Image file or block device
     source: PathBuf,
     #[command(subcommand)]
-    what: Option<What>,
+    structure: Option<Structure>,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Structure {
     /// Both copies of the superblock
     Superblock,
     /// A slot of the heartbeat region: heartbeat and doorbells
@@ -32,12 +49,12 @@ enum What {
         /// Number of the slot
         number: u32,
     },
-    /// A block, whatever it is
+    /// A block of any kind
     Block {
         /// Number of the block
         number: u64,
     },
-    /// A lock and the body it covers
+    /// A lock and its protected block
     Lock {
         /// Block number of the lock
         number: u64,
@@ -49,15 +66,15 @@ enum What {
     },
 }
 
-/// Prints what was asked for; without a wish the superblock.
+/// Prints the requested structure, by default the superblock.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let reader = Reader::open(&options.source)?;
-    match options.what.as_ref().unwrap_or(&What::Superblock) {
-        What::Superblock => superblocks(&reader)?,
-        What::Slot { number } => slot(&reader, SlotNo(*number))?,
-        What::Block { number } => block(&reader, BlockNo(*number))?,
-        What::Lock { number } => lock(&reader, BlockNo(*number))?,
-        What::Journal { slot } => journal(&reader, SlotNo(*slot))?,
+    match options.structure.as_ref().unwrap_or(&Structure::Superblock) {
+        Structure::Superblock => superblocks(&reader)?,
+        Structure::Slot { number } => slot(&reader, SlotNo(*number))?,
+        Structure::Block { number } => block(&reader, BlockNo(*number))?,
+        Structure::Lock { number } => lock(&reader, BlockNo(*number))?,
+        Structure::Journal { slot } => journal(&reader, SlotNo(*slot))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -66,7 +83,7 @@ fn superblocks(reader: &Reader) -> Result<()> {
     for copy in SUPERBLOCK_COPIES {
         match reader.block(copy) {
             Ok(bytes) => show(&format!("block {copy}"), Superblock::decode(&bytes, copy)),
-            Err(e) => say!("block {copy}: {e:#}"),
+            Err(e) => outln!("block {copy}: {e:#}"),
         }
     }
     Ok(())
@@ -90,22 +107,22 @@ fn slot(reader: &Reader, slot: SlotNo) -> Result<()> {
 fn block(reader: &Reader, at: BlockNo) -> Result<()> {
     let bytes = reader.block(at)?;
     let volume = reader.superblock().volume;
-    let record = bytes.get(..RECORD).context("a block is longer than a record")?;
+    let sector = bytes.get(..RECORD).context("a block is longer than a sector")?;
     let title = format!("block {at}");
     if is_blank(&bytes) {
-        say!("{title}: zeroes");
+        outln!("{title}: zeroes");
         return Ok(());
     }
     match kind_of(&bytes) {
         Some(kind::SUPERBLOCK) => show(&title, Superblock::decode(&bytes, at)),
-        Some(kind::LOCK) => show(&title, Lock::decode(record, volume, at)),
+        Some(kind::LOCK) => show(&title, Lock::decode(sector, volume, at)),
         Some(kind::GROUP) => show(&title, Group::decode(&bytes, volume, at)),
         Some(kind::INODE) => show(&title, Inode::decode(&bytes, volume, at)),
         Some(kind::NODE) => show(&title, NodeBlock::decode(&bytes, volume, at)),
         Some(kind::JOURNAL_HEADER) => show(&title, JournalHeader::decode(&bytes, volume, at)),
         Some(kind::JOURNAL_RECORD) => show(&title, RecordHead::decode(&bytes, volume, at)),
-        Some(other) => say!("{title}: kind {other}; is it in the heartbeat region?"),
-        None => say!("{title}: not metadata of lunfs (data of a file, or never written)"),
+        Some(other) => outln!("{title}: kind {other}; is it in the heartbeat region?"),
+        None => outln!("{title}: not metadata of lunfs (data of a file, or never written)"),
     }
     Ok(())
 }
@@ -116,20 +133,21 @@ fn lock(reader: &Reader, at: BlockNo) -> Result<()> {
 }
 
 fn journal(reader: &Reader, slot: SlotNo) -> Result<()> {
-    let heartbeat = reader.heartbeat(slot)?.with_context(|| format!("the pulse of slot {slot}"))?;
+    let heartbeat =
+        reader.heartbeat(slot)?.with_context(|| format!("the heartbeat of slot {slot}"))?;
     let Some(group) = heartbeat.journal else {
-        say!("slot {slot} has no journal");
+        outln!("slot {slot} has no journal");
         return Ok(());
     };
     let volume = reader.superblock().volume;
-    for place in JOURNAL_HEADERS {
-        let at = group.plus(place);
+    for index in JOURNAL_HEADERS {
+        let at = group.plus(index);
         show(&format!("block {at}"), JournalHeader::decode(&reader.block(at)?, volume, at));
     }
-    for place in 0..reader.geometry().ring_blocks() {
-        let at = group.plus(JOURNAL_RING + place);
+    for index in 0..reader.geometry().ring_blocks() {
+        let at = group.plus(JOURNAL_RING + index);
         if let Ok(head) = RecordHead::decode(&reader.block(at)?, volume, at) {
-            show(&format!("block {at}, ring block {place}"), Ok::<_, &str>(head));
+            show(&format!("block {at}, ring block {index}"), Ok::<_, &str>(head));
         }
     }
     Ok(())
@@ -138,9 +156,50 @@ fn journal(reader: &Reader, slot: SlotNo) -> Result<()> {
 fn show<T: Debug, E: std::fmt::Display>(title: &str, decoded: Result<T, E>) {
     match decoded {
         Ok(value) => {
-            let text = format!("{title}: {}", fields(&format!("{value:?}")));
-            text.lines().for_each(|line| say!("{line}"));
+            let text = format!("{title}: {}", fields(&with_released_names(&format!("{value:?}"))));
+            text.lines().for_each(|line| outln!("{line}"));
         }
-        Err(why) => say!("{title}: refused: {why}"),
+        Err(why) => outln!("{title}: refused: {why}"),
+    }
+}
+
+/// Applies [`RELEASED_NAMES`] to the identifiers in `Debug` output, but not within strings.
+fn with_released_names(debug: &str) -> String {
+    let is_delimiter = |c: char| !c.is_alphanumeric() && c != '_';
+    let (mut text, mut in_string, mut after_backslash) = (String::new(), false, false);
+    for token in debug.split_inclusive(is_delimiter) {
+        let (word, delimiter) = token.split_at(token.trim_end_matches(is_delimiter).len());
+        let released = RELEASED_NAMES.iter().find(|(name, _)| !in_string && *name == word);
+        text.push_str(released.map_or(word, |(_, released)| released));
+        text.push_str(delimiter);
+        let is_escaped = after_backslash && word.is_empty();
+        in_string ^= delimiter == "\"" && !is_escaped;
+        after_backslash = delimiter == "\\" && !is_escaped;
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_format::{Heartbeat, Incarnation, Lvb};
+
+    use super::*;
+
+    #[test]
+    fn structures_keep_their_released_names() {
+        let heartbeat = Heartbeat::free(SlotNo(1), Incarnation(1), 1);
+        let text = with_released_names(&format!("{heartbeat:?} {:?}", Lvb::default()));
+        assert!(text.starts_with("Pulse {") && text.contains(" Stamp {"), "{text}");
+        assert!(text.contains("pulse_ms: ") && !text.contains("heartbeat"), "{text}");
+    }
+
+    #[test]
+    fn strings_and_longer_identifiers_are_unchanged() {
+        for label in ["Group", "a \" lvb", "Inode\\", "Lvb\n"] {
+            assert_eq!(
+                with_released_names(&format!("Group({label:?}, Groups, Deleted)")),
+                format!("Cluster({label:?}, Groups, Void)")
+            );
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! `lunfs locks`: what a mounted host has locked, and what programs have.
+//! `lunfs locks`: lists a host's on-disk locks and the byte-range locks of processes.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,46 +10,45 @@ use lunfs_host::control::Request;
 use lunfs_host::text::encode;
 use serde_json::{Value, json};
 
-use crate::out::{self, say};
-use crate::place;
+use crate::location;
+use crate::out::{self, outln};
 
-/// Which mount, and of which file.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Mount point
     dir: PathBuf,
-    /// Only the lock of this file, and what programs of all hosts have locked of it: a path below
-    /// the mount point
+    /// Show only this file, with its byte-range locks on all hosts: a path below the mount point
     path: Option<PathBuf>,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Prints a line for each lock of the host, then for each of a program.
+/// Prints the host's locks, then the byte-range locks.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mount = place::mount_around(&options.dir)?;
-    let path = options.path.as_deref().map(|path| below(path, &mount)).transpose()?;
-    let locks = place::ask(&mount, &Request::Locks { path: path.clone() })?;
-    let range_locks = place::ask(&mount, &Request::RangeLocks { path })?;
+    let mount = location::mount_around(&options.dir)?;
+    let path = options.path.as_deref().map(|path| volume_path(path, &mount)).transpose()?;
+    let locks = location::call(&mount, &Request::Locks { path: path.clone() })?;
+    let range_locks = location::call(&mount, &Request::RangeLocks { path })?;
     if options.json {
         out::json(json!({ "locks": locks, "range_locks": range_locks }));
         return Ok(ExitCode::SUCCESS);
     }
-    say!("{:>12}  {:14} {:>10}  generation", "block", "mode", "holder");
+    outln!("{:>12}  {:14} {:>10}  generation", "block", "mode", "holder");
     let rows = locks.as_array().into_iter().flatten();
     for lock in rows.clone() {
         let [block, mode, holder, generation] =
             ["address", "mode", "holder", "generation"].map(|key| text(&lock[key]));
-        say!("{block:>12}  {mode:14} {holder:>10}  {generation}");
+        outln!("{block:>12}  {mode:14} {holder:>10}  {generation}");
     }
     if rows.count() == 0 {
-        say!("this host holds no lock there");
+        outln!("this host holds no lock there");
     }
     let rows = range_locks.as_array().into_iter().flatten();
     if rows.clone().count() > 0 {
-        say!("");
-        say!(
+        outln!("");
+        outln!(
             "{:>12}  {:20} {:>8}  {:5}  {:5}  {:7}  bytes",
             "file",
             "host",
@@ -64,7 +63,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             ["file", "host", "pid", "call", "mode", "state", "first", "last"]
                 .map(|key| text(&lock[key]));
         let last = if last == "-" { "end".to_owned() } else { last };
-        say!("{file:>12}  {host:20} {pid:>8}  {call:5}  {mode:5}  {state:7}  {first} to {last}");
+        outln!("{file:>12}  {host:20} {pid:>8}  {call:5}  {mode:5}  {state:7}  {first} to {last}");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -77,7 +76,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// A path as every command takes it, or below the mount point.
-fn below(path: &Path, mount: &Mount) -> Result<String> {
-    place::path_on(mount, path).or_else(|_| Ok(encode(path)))
+/// Accepts an ordinary path or one relative to the mount point.
+fn volume_path(path: &Path, mount: &Mount) -> Result<String> {
+    location::path_on(mount, path).or_else(|_| Ok(encode(path)))
 }

@@ -1,12 +1,12 @@
-//! Logs: one JSON object a line for programs, text on stderr for people who watch.
+//! Logging: JSON lines in a file, and optionally text on stderr.
 //!
 //! `LUNFS_LOG` filters both, as in `LUNFS_LOG=debug` or `LUNFS_LOG=lunfs_core=trace,info`.
 //!
-//! Who logs never waits for who reads: a terminal that stands still, or a hung journal, would stop
-//! the heartbeats of the host. Each place has a thread that writes there (`outlet`).
+//! Logging never blocks: a stalled terminal or journald would stop the host's heartbeats. Each
+//! destination has its own writer thread (`sink`).
 
 mod file;
-mod outlet;
+mod sink;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -21,20 +21,19 @@ use tracing_subscriber::{EnvFilter, Layer as _, fmt};
 
 pub use file::Keep;
 use file::LogFile;
-use outlet::Outlet;
+use sink::Sink;
 
 const LOG_DIR: &str = "/run/lunfs/log";
-/// How long the last lines may take to be written.
-const END_MAX: Duration = Duration::from_secs(1);
+/// Timeout for flushing the log at exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where lines go.
-static OUTLETS: OnceLock<Vec<Arc<Outlet>>> = OnceLock::new();
+static SINKS: OnceLock<Vec<Arc<Sink>>> = OnceLock::new();
 
-/// Where a host logs unless told otherwise; the directory is made.
+/// Returns the default log path and creates its directory.
 pub fn default_path(host: &str) -> Result<PathBuf> {
     make_log_dir()
-        .with_context(|| format!("cannot make {LOG_DIR}; give another place with --log"))?;
-    // Slashes would lead elsewhere; names on the volume may have them.
+        .with_context(|| format!("cannot create {LOG_DIR}; give another path with --log"))?;
+    // Host names may contain slashes.
     let name = host.replace('/', "_");
     Ok(Path::new(LOG_DIR).join(format!("{name}-{}.jsonl", std::process::id())))
 }
@@ -43,36 +42,35 @@ fn make_log_dir() -> std::io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(LOG_DIR)
 }
 
-/// Starts logging to a file, and to stderr if asked for. The file is made, its directory is not:
-/// a mistyped place would take the log where nobody looks.
+/// Starts logging. The file is created but its directory is not, so a mistyped path is an error.
 pub fn start(path: &Path, keep: Keep, to_stderr: bool) -> Result<()> {
-    let what = || format!("cannot log to {}; give another place with --log", path.display());
+    let what = || format!("cannot log to {}; give another path with --log", path.display());
     if let Some(dir) = path.parent().filter(|dir| !dir.is_dir()) {
         bail!("{}: there is no directory {}", what(), dir.display());
     }
     let file = LogFile::open(path, keep).with_context(what)?;
-    let file = Outlet::start("the log", file)?;
-    let stderr = to_stderr.then(|| Outlet::start("stderr", std::io::stderr())).transpose()?;
-    let outlets = [Some(&file), stderr.as_ref()].into_iter().flatten().map(Arc::clone).collect();
+    let file = Sink::start("the log", file)?;
+    let stderr = to_stderr.then(|| Sink::start("stderr", std::io::stderr())).transpose()?;
+    let sinks = [Some(&file), stderr.as_ref()].into_iter().flatten().map(Arc::clone).collect();
     let json = fmt::layer().json().with_writer(file).with_filter(filter());
     let text = stderr.map(|stderr| {
         fmt::layer().compact().with_target(false).with_writer(stderr).with_filter(filter())
     });
     tracing_subscriber::registry().with(json).with(text).init();
     // Logging starts once.
-    let _ = OUTLETS.set(outlets);
+    let _ = SINKS.set(sinks);
     Ok(())
 }
 
-/// After the log was renamed: has lines go to a new file of its name.
+/// Reopens the log file after rotation.
 pub fn reopen() {
-    OUTLETS.get().into_iter().flatten().for_each(|outlet| outlet.reopen());
+    SINKS.get().into_iter().flatten().for_each(|sink| sink.reopen());
 }
 
-/// Before this program ends: what was logged is written, unless nobody takes it.
+/// Flushes the log before exit, with a timeout.
 pub fn finish() {
-    let end = Instant::now() + END_MAX;
-    OUTLETS.get().into_iter().flatten().for_each(|outlet| outlet.finish(end));
+    let end = Instant::now() + FLUSH_TIMEOUT;
+    SINKS.get().into_iter().flatten().for_each(|sink| sink.finish(end));
 }
 
 fn filter() -> EnvFilter {

@@ -1,10 +1,9 @@
-//! The `lunfs` command: one file per subcommand, each translates and none decides.
+//! The `lunfs` command: one file per subcommand. File system rules live in the other crates.
 //!
-//! Exit codes: 0 done; 1 failed, refused, or found something; 2 could not even begin: the command
-//! line makes no sense, `check` cannot read the volume, `demo` lacks a part of the machine, or
-//! nobody reads what is said.
+//! Exit codes: 0 success; 1 failed, refused, or errors found; 2 could not run: invalid arguments,
+//! `check` cannot read the volume, `demo` lacks a requirement, or stdout is closed.
 
-// They panic when nobody reads, and show what names of users have in them; `out` does neither.
+// The print macros panic on a closed pipe and do not escape names. Use `out` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod check;
@@ -19,12 +18,12 @@ mod format;
 mod hosts;
 mod info;
 mod inspect;
+mod location;
 mod locks;
 mod logging;
 mod mount;
 mod name;
 mod out;
-mod place;
 mod progress;
 mod reader;
 mod resignature;
@@ -51,46 +50,46 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make an empty volume on an image file or a block device
+    /// Create an empty volume on an image file or a block device
     Format(format::Options),
-    /// Mount a volume; returns when the mount works
+    /// Mount a volume; returns when the mount is ready
     Mount(mount::Options),
-    /// Unmount cleanly, or remove what a dead host left mounted
+    /// Unmount cleanly, or remove a dead mount
     Unmount(unmount::Options),
-    /// Say what a volume or a mount is
+    /// Show the properties of a volume or mount
     Info(info::Options),
     /// List the hosts of a volume
     Hosts(hosts::Options),
     /// List the locks a mounted host holds
     Locks(locks::Options),
-    /// Make, list, resize and delete disks on a mounted volume
+    /// Create, list, resize and delete disks on a mounted volume
     Disk(disk::Options),
-    /// Keep a disk as it is now
+    /// Create, list, roll back and delete snapshots
     Snapshot(snapshot::Options),
-    /// Make a disk that begins as another one
+    /// Clone a disk or snapshot
     Clone(clone::Options),
-    /// Say which parts of a disk may differ from one of its snapshots
+    /// List the ranges of a disk that may have changed since a snapshot
     Diff(diff::Options),
-    /// Offer a file of a mounted volume as a disk
+    /// Export a file over NBD or vhost-user-blk
     Export(export::Options),
-    /// List what is exported
+    /// List the exports
     Exports(exports::Options),
-    /// End an export
+    /// Stop an export
     Unexport(unexport::Options),
-    /// Check a volume: exit code 0 clean, 1 found something, 2 could not run
+    /// Check a volume: exit code 0 clean, 1 errors found, 2 could not run
     Check(check::Options),
-    /// Make a copy of a volume a volume of its own, to be used beside the original
+    /// Give a copy of a volume a new identity, so that both can be mounted
     Resignature(resignature::Options),
-    /// Show the structures of a volume as they lie on it
+    /// Dump on-disk structures
     Inspect(inspect::Options),
-    /// Show two hosts on one volume, one of which is killed while it writes
+    /// Demonstrate failover: two hosts share a volume, and one is killed
     Demo(demo::Options),
     /// Serve a mount; started and watched by `lunfs mount`
     #[command(hide = true)]
     Daemon(daemon::Options),
 }
 
-/// The command could not even begin, and says so: nothing was done and nothing is known.
+/// An error with exit code 2: the command could not run and has no result.
 #[derive(Debug)]
 struct CouldNotRun(String);
 
@@ -102,31 +101,31 @@ impl std::fmt::Display for CouldNotRun {
 
 impl std::error::Error for CouldNotRun {}
 
-/// What was typed, with the command that mount(8) leaves out: the helper of libfuse calls
-/// `lunfs SOURCE DIR -o LIST` for the type `fuse.lunfs`.
-fn typed() -> Vec<OsString> {
-    let mut typed: Vec<OsString> = std::env::args_os().collect();
+/// The command line, with `mount` inserted if needed: for the type `fuse.lunfs`, libfuse's mount
+/// helper calls `lunfs SOURCE DIR -o LIST`.
+fn argv() -> Vec<OsString> {
+    let mut argv: Vec<OsString> = std::env::args_os().collect();
     let is_command = |name: &OsString| {
         Arguments::command().get_subcommands().any(|known| known.get_name() == name)
     };
-    if typed.get(3).is_some_and(|option| option == "-o") && !is_command(&typed[1]) {
-        typed.insert(1, "mount".into());
+    if argv.get(3).is_some_and(|option| option == "-o") && !is_command(&argv[1]) {
+        argv.insert(1, "mount".into());
     }
-    typed
+    argv
 }
 
-/// Arguments that make no sense are told with what was typed, which may be names of users.
+/// Parses the command line. Errors quote arguments, which may be untrusted names.
 fn arguments() -> Arguments {
-    Arguments::try_parse_from(typed()).unwrap_or_else(|error| {
+    Arguments::try_parse_from(argv()).unwrap_or_else(|error| {
         if !error.use_stderr() {
             error.exit();
         }
-        // The same once more, since what was typed stands somewhere in the text.
-        let typed = typed().into_iter().map(|argument| printable(&encode(argument)));
-        match Arguments::try_parse_from(typed) {
+        // Parse the escaped arguments to get an error message that is safe to print.
+        let argv = argv().into_iter().map(|argument| printable(&encode(argument)));
+        match Arguments::try_parse_from(argv) {
             Err(error) => out::lines_to_stderr(&error.render().to_string()),
-            // What was wrong is what is escaped now.
-            Ok(_) => out::say_err!("{}", error.render().to_string().trim_end()),
+            // Escaping removed the error, so escape the original message instead.
+            Ok(_) => out::errln!("{}", error.render().to_string().trim_end()),
         }
         std::process::exit(error.exit_code())
     })
@@ -155,7 +154,7 @@ fn main() -> ExitCode {
     };
     logging::finish();
     result.unwrap_or_else(|error| {
-        out::say_err!("{error:#}");
+        out::errln!("{error:#}");
         ExitCode::from(if error.is::<CouldNotRun>() { 2 } else { 1 })
     })
 }

@@ -1,16 +1,16 @@
-//! `lunfs mount`: starts what a host consists of, and returns when files can be used.
+//! `lunfs mount`: starts the processes of a host and returns when the mount is ready.
 //!
 //! ```text
 //!  lunfs mount             lunfs mount --detached         lunfs daemon
-//!  (what you typed) ----->  the parent ----------------->  the daemon: serves files
+//!  (the command) -------->  the parent ----------------->  the daemon: serves files
 //!      |            starts      |              starts         |
 //!      |                        | <-- slot, then "ready" -----+
 //!      | <---- "mounted" -------+
-//!    exit 0                     | waits; when the daemon has died: its exit record
+//!    exit 0                     | waits; writes the exit record if the daemon dies
 //! ```
 //!
-//! With `--foreground` what you typed is the parent. Parent and daemon are then one process group,
-//! led by the parent: killing the group is the death of a machine.
+//! With `--foreground` the command itself is the parent and leads a process group that includes the
+//! daemon. Killing that group is equivalent to a server crash.
 
 mod options;
 mod point;
@@ -39,82 +39,82 @@ use rustix::process::{
 
 use crate::CouldNotRun;
 use crate::logging::Keep;
-use crate::out::{say, say_err};
-use crate::{logging, name, place, runtime};
+use crate::out::{errln, outln};
+use crate::{location, logging, name, runtime};
 
-/// What the daemon says once files can be used.
+/// The line that the daemon prints when the mount is ready.
 pub const READY: &str = "ready";
-/// Of -1000 (never) to 1000 (first): how soon the kernel ends the daemon for want of memory.
+/// `oom_score_adj` of the daemon, from -1000 (never killed) to 1000 (killed first).
 const OOM_SCORE: &str = "-900";
 
-/// Which copies of a volume in use have each file as it was.
-pub const ONE_MOMENT: &str = "If it was copied while the volume was mounted, and neither by a \
-    snapshot of the storage nor by `cp --reflink=always`, its files may be damaged or hold data of \
-    other files: use none of them";
+/// Warning about copies of a mounted volume that are not point-in-time.
+pub const COPY_WARNING: &str = "If it was copied while the volume was mounted, other than by a \
+     storage snapshot or `cp --reflink=always`, its files may be damaged or hold data of other \
+     files: do not use them";
 
-/// What to mount, where, and as whom.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Image file or block device with a volume; may be left out to remount
     source: PathBuf,
     /// Empty directory (see --nonempty), outside of other mounts of this volume
     dir: Option<PathBuf>,
-    /// Options as of mount(8): nosuid, nodev, noexec, ro, ...; `remount` changes those of a mount
+    /// Options as in mount(8): nosuid, nodev, noexec, ro, ...; `remount` changes an existing mount
     #[arg(short, long, value_name = "LIST")]
     options: Vec<String>,
-    /// Name of this host on the volume, one line [default: the machine's]
+    /// Name of this host on the volume [default: the hostname]
     #[arg(long, value_parser = name::host)]
     host: Option<String>,
-    /// Stay here; parent and daemon are one process group
+    /// Stay in the foreground; parent and daemon form one process group
     #[arg(long)]
     foreground: bool,
-    /// Refuse what would change files. The storage must be writable all the same: a host writes its
-    /// heartbeat, its locks and its journal
+    /// Refuse changes to files. The storage must still be writable for heartbeats, locks and the
+    /// journal
     #[arg(long)]
     read_only: bool,
-    /// SOURCE is a copy of a volume, such as a snapshot of the storage: mount it read-only, as it
-    /// was then, and write nothing to it. A volume that a host uses is refused
+    /// SOURCE is a copy of a volume, such as an array snapshot: mount it read-only without writing
+    /// to it. A volume in use is refused
     #[arg(long)]
     copy: bool,
-    /// On a block device: this host of another machine can write nothing more, since that was
-    /// switched off or started anew. The refusal of a mount names it
-    #[arg(long, value_name = "SLOT/LIFE", value_parser = name::life)]
+    /// On a block device: confirm that this host's server was powered off or rebooted and can no
+    /// longer write. The refused mount prints the value
+    #[arg(long, value_name = "SLOT/INCARNATION", value_parser = name::holder)]
     gone: Vec<Holder>,
-    /// Mount also where the directory holds something, which is hidden until the unmount
+    /// Allow a non-empty directory; its contents are hidden until the unmount
     #[arg(long)]
     nonempty: bool,
     /// Log to this file, in a directory that exists [default: /run/lunfs/log/HOST-PID.jsonl]
     #[arg(long)]
     log: Option<PathBuf>,
-    /// We are the parent in the background
+    /// Run as the parent in the background
     #[arg(long, hide = true, conflicts_with = "foreground")]
     detached: bool,
 }
 
-/// Mounts, and waits for the end of the mount where it stays in the foreground.
+/// Mounts the volume. In the foreground, also waits until the mount ends.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let wanted = MountOptions::parse(&options.options)?;
     if wanted.is_remount {
         return remount(options, &wanted);
     }
     if options.dir.is_none() {
-        let why = "where is it to be mounted? Give a directory behind the source";
+        let why = "missing mount point: give a directory after the source";
         return Err(CouldNotRun(why.into()).into());
     }
-    needs()?;
-    point::must_be_free(options.dir(), &place::source(&options.source)?, options.nonempty)?;
+    check_requirements()?;
+    point::ensure_free(options.dir(), &location::source(&options.source)?, options.nonempty)?;
     if options.foreground {
         lead_group()?;
-        return be_parent(options);
+        return run_parent(options);
     }
     if options.detached {
-        rustix::process::setsid().context("cannot leave the terminal")?;
-        return be_parent(options);
+        rustix::process::setsid().context("cannot start a new session")?;
+        return run_parent(options);
     }
     start_detached(options)
 }
 
-/// Changes the options of a mount, named by its directory alone or behind its source.
+/// Changes the options of a mount, given as `DIR` or `SOURCE DIR`.
 fn remount(options: &Options, wanted: &MountOptions) -> Result<ExitCode> {
     let dir = options.dir.as_ref().unwrap_or(&options.source);
     let mount = control::mount_at(dir)?
@@ -123,15 +123,15 @@ fn remount(options: &Options, wanted: &MountOptions) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn needs() -> Result<()> {
+fn check_requirements() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("mounting needs root; nothing was done");
     }
-    // Without it nobody can tell a silent host from another process that got its number. All else
-    // that lunfs needs is older, or can be done without.
+    // Without pidfds, fencing could kill an unrelated process that reuses the PID. All other kernel
+    // features are older or optional.
     pidfd_open(getpid(), PidfdFlags::empty()).context(
-        "this kernel, or the filter of this container, gives no handle of a process (pidfd_open, \
-         since Linux 5.3), without which no silent host is stopped safely; nothing was done",
+        "pidfd_open (since Linux 5.3) is needed to fence hosts safely, but this kernel or \
+         container does not provide it; nothing was done",
     )?;
     let fuse = std::fs::File::options().read(true).write(true).open("/dev/fuse");
     fuse.map(drop).context("/dev/fuse cannot be used; load the module with `modprobe fuse`")
@@ -142,98 +142,99 @@ fn lead_group() -> Result<()> {
     if rustix::process::getpgrp() == rustix::process::getpid() {
         return Ok(());
     }
-    rustix::process::setpgid(None, None).context("cannot make a process group")
+    rustix::process::setpgid(None, None).context("cannot create a process group")
 }
 
-/// Starts the parent in the background and passes on what it says.
+/// Starts the parent in the background and forwards its status line.
 fn start_detached(options: &Options) -> Result<ExitCode> {
-    let mut parent = Command::new(std::env::current_exe().context("where is lunfs?")?);
+    let mut parent =
+        Command::new(std::env::current_exe().context("cannot find the lunfs executable")?);
     parent.arg("mount").arg("--detached").args(options.arguments());
     parent.stdin(Stdio::null()).stdout(Stdio::piped());
     let mut parent = survives_hang_up(&mut parent).spawn().context("cannot start the parent")?;
     let mut line = String::new();
     BufReader::new(parent.stdout.take().context("stdout is piped")?).read_line(&mut line)?;
     if line.is_empty() {
-        // It has said why on our stderr.
+        // The parent has printed the error to the shared stderr.
         let status = parent.wait()?;
         return Ok(ExitCode::from(status.code().and_then(|c| u8::try_from(c).ok()).unwrap_or(1)));
     }
-    say!("{}", line.trim_end());
+    outln!("{}", line.trim_end());
     Ok(ExitCode::SUCCESS)
 }
 
-/// Starts the daemon, says when files can be used, and outlives it.
-fn be_parent(options: &Options) -> Result<ExitCode> {
-    let source = place::source(&options.source)?;
+/// Starts the daemon, reports when the mount is ready, and waits for the daemon to exit.
+fn run_parent(options: &Options) -> Result<ExitCode> {
+    let source = location::source(&options.source)?;
     let opened = Arc::new(Source::open(&source, Access::ReadOnly)?);
     let copied = original_in_use(&opened, options.copy)?;
     let is_copy = options.copy || !copied.is_empty();
     let file = opened.file_key()?;
     let host = match &options.host {
         Some(name) => name.clone(),
-        None => machine_name()?,
+        None => hostname()?,
     };
     let log = match &options.log {
-        Some(log) => std::path::absolute(log).context("cannot tell where the log is")?,
+        Some(log) => std::path::absolute(log).context("cannot resolve the log path")?,
         None => logging::default_path(&host)?,
     };
-    point::must_not_hide(options.dir(), &log)?;
+    point::ensure_log_visible(options.dir(), &log)?;
     logging::start(&log, Keep::Closed, options.foreground)?;
-    claim_resources();
+    raise_limits();
     let mut daemon = start_daemon(options, (&source, file), (&host, &log), is_copy)?;
-    // Its number may be another one's when it has ended, and we still speak for it.
+    // The parent outlives the daemon, whose PID may then be reused.
     let process = pidfd_open(Pid::from_child(&daemon), PidfdFlags::empty())?;
-    // A signal to end is for the daemon, which unmounts; we end when it has.
-    let told = process.try_clone()?;
-    runtime::at_signals(Signals::listen_for_mount, move || {
-        // It may have ended; then there is nothing to unmount.
-        let _ = pidfd_send_signal(&told, Signal::TERM);
+    // Forward termination signals: the daemon unmounts, and then the parent exits.
+    let pidfd = process.try_clone()?;
+    runtime::on_signals(Signals::listen_for_mount, move || {
+        // The daemon may already have exited.
+        let _ = pidfd_send_signal(&pidfd, Signal::TERM);
     })?;
-    let told = process.try_clone()?;
-    runtime::at_reload(move || {
-        let _ = pidfd_send_signal(&told, Signal::HUP);
+    let pidfd = process.try_clone()?;
+    runtime::on_reload(move || {
+        let _ = pidfd_send_signal(&pidfd, Signal::HUP);
     })?;
-    // It closes when we die, whatever we die of: then the daemon knows (daemon.rs).
+    // The daemon detects the parent's death by EOF on this pipe (daemon.rs).
     let alive = daemon.stdin.take().context("stdin is piped")?;
 
-    let mut said = BufReader::new(daemon.stdout.take().context("stdout is piped")?);
+    let mut output = BufReader::new(daemon.stdout.take().context("stdout is piped")?);
     let (mut slot, mut ready) = (String::new(), String::new());
-    said.read_line(&mut slot)?;
-    // The daemon has the same file open, whatever the name leads to by now.
+    output.read_line(&mut slot)?;
+    // The daemon now has the same file open, even if the name has been reused.
     drop(opened);
-    said.read_line(&mut ready)?;
+    output.read_line(&mut ready)?;
     let was_mounted = ready.trim() == READY;
     if was_mounted {
         let pipe = alive.as_fd().try_clone_to_owned()?;
         if let Err(error) = parent::abort_after(pipe, &std::fs::canonicalize(options.dir())?) {
-            tracing::warn!(event = "fuse", %error, "a dead daemon may leave programs waiting");
+            tracing::warn!(event = "fuse", %error, "a dead daemon may leave processes blocked");
         }
         let (source, dir) = (source.display(), options.dir().display());
-        let told = format!("mounted {source} on {dir} as {host}, log {}", log.display());
-        let told = printable(&told) + "\n";
-        if let Err(error) = std::io::stdout().write_all(told.as_bytes()) {
-            tracing::warn!(event = "unmount", %error, "who typed the mount has given it up");
+        let status_line = format!("mounted {source} on {dir} as {host}, log {}", log.display());
+        let status_line = printable(&status_line) + "\n";
+        if let Err(error) = std::io::stdout().write_all(status_line.as_bytes()) {
+            tracing::warn!(event = "unmount", %error, "the mount command is gone; unmounting");
             pidfd_send_signal(&process, Signal::TERM)?;
         }
         if is_copy {
-            tell_copy(&options.source, copied.first());
+            warn_of_copy(&options.source, copied.first());
         }
         if options.detached {
-            leave_terminal()?;
+            detach_output()?;
         }
     }
     if is_copy {
-        // Its slot is in memory only: nobody else waits for an exit record.
+        // The slot exists only in memory, so no host waits for an exit record.
         let status = daemon.wait()?;
         return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
     let ended = parent::watch(&mut daemon, (&source, file), slot.as_bytes())?;
     drop(alive);
-    tell(&ended, was_mounted, &host)
+    report_exit(&ended, was_mounted, &host)
 }
 
-/// Refuses a source that other mounts of this machine use in a way that liveness locks do not show.
-/// Returns their hosts if it is a copy of what they use.
+/// Refuses a source that other local mounts use in a way that liveness locks do not reveal. If the
+/// source is a copy of their volume, returns their heartbeats.
 fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
     let shown = source.path().display();
     if let Some(user) = format_guard::foreign_user_of(source)? {
@@ -255,38 +256,39 @@ fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
     }
 }
 
-fn tell_copy(source: &Path, host: Option<&Heartbeat>) {
+fn warn_of_copy(source: &Path, host: Option<&Heartbeat>) {
     let source = source.display();
     let of = host.map(|host| format!(" of the volume that {:?} has mounted here", host.name));
-    say_err!(
-        "{source} is a copy{}: it is mounted read-only, and nothing is written to it. For \
-         one that can be written, unmount it and run `lunfs resignature {source}`, which makes it \
-         a volume of its own. {ONE_MOMENT}",
+    errln!(
+        "{source} is a copy{}: it is mounted read-only, and nothing is written to it. To make it \
+         writable, unmount it and run `lunfs resignature {source}`, which gives it a new identity. \
+         {COPY_WARNING}",
         of.unwrap_or_default()
     );
 }
 
-/// What the daemon inherits. All machines of this host live from it, so it is not to be ended first
-/// when memory runs out, though all their memory counts as its own; and each of their connections
-/// takes some descriptors. Without the right to do so it goes without.
-fn claim_resources() {
+/// Sets limits for the daemon to inherit, if permitted. All VMs of the host depend on it, so the
+/// OOM killer should spare it although their shared memory counts as its own. Each connection also
+/// needs several file descriptors.
+fn raise_limits() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(event = "limits", %error, "the number of open files stays as it was");
+        tracing::warn!(event = "limits", %error, "cannot raise the open file limit");
     }
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
-        tracing::warn!(event = "limits", %error, "want of memory may end the daemon first");
+        tracing::warn!(event = "limits", %error, "cannot lower the daemon's OOM score");
     }
 }
 
-/// The daemon is another start of this program: no memory and no descriptor is shared with it.
+/// Executes this binary again, so that the daemon shares no memory or file descriptors.
 fn start_daemon(
     options: &Options,
     (source, file): (&Path, FileKey),
     (host, log): (&str, &Path),
     is_copy: bool,
 ) -> Result<Child> {
-    let mut daemon = Command::new(std::env::current_exe().context("where is lunfs?")?);
+    let mut daemon =
+        Command::new(std::env::current_exe().context("cannot find the lunfs executable")?);
     daemon.arg("daemon").arg(source).arg(options.dir()).args(["--host", host]);
     daemon.arg("--log").arg(log).arg(format!("--file={file}"));
     if options.read_only {
@@ -309,50 +311,50 @@ fn start_daemon(
     daemon.spawn().context("cannot start the daemon")
 }
 
-fn tell(ended: &Ended, was_mounted: bool, host: &str) -> Result<ExitCode> {
+fn report_exit(ended: &Ended, was_mounted: bool, host: &str) -> Result<ExitCode> {
     match ended {
         Ended::Clean if was_mounted => Ok(ExitCode::SUCCESS),
-        // The daemon itself has said why.
+        // The daemon has already printed the error.
         Ended::Clean | Ended::NeverJoined(_) => Ok(ExitCode::FAILURE),
         Ended::NothingToSay(_) if !was_mounted => Ok(ExitCode::FAILURE),
         Ended::ExitRecord => bail!(
-            "the daemon of {host} died; other hosts know, and go on. All that was made durable is \
+            "the daemon of {host} died; its exit record lets other hosts take over. Synced data is \
              safe; unmount the dead mount and mount again"
         ),
         Ended::NothingToSay(why) => bail!(
-            "the daemon of {host} ended, and there is nothing to tell the other hosts: {why}. All \
-             that was made durable is safe; unmount the dead mount and mount again"
+            "the daemon of {host} exited, and no exit record was written: {why}. Synced data is \
+             safe; unmount the dead mount and mount again"
         ),
     }
 }
 
-/// Gives up the terminal that the first command may still be read from.
-pub fn leave_terminal() -> Result<()> {
-    let nowhere = std::fs::File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdout(&nowhere)?;
-    rustix::stdio::dup2_stderr(&nowhere)?;
+/// Redirects stdout and stderr to /dev/null, so that a reader of the command's output gets EOF.
+pub fn detach_output() -> Result<()> {
+    let null = std::fs::File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdout(&null)?;
+    rustix::stdio::dup2_stderr(&null)?;
     Ok(())
 }
 
-fn machine_name() -> Result<String> {
+fn hostname() -> Result<String> {
     let path = "/proc/sys/kernel/hostname";
     let name = std::fs::read_to_string(path)
         .with_context(|| format!("cannot read {path}; give a name with --host"))?;
     let name = name.trim();
-    name::host(name).with_context(|| format!("give a name with --host: this machine's, {name:?}"))
+    name::host(name).with_context(|| format!("give a name with --host: invalid hostname {name:?}"))
 }
 
 impl Options {
-    /// Where it is mounted.
+    /// The mount point.
     fn dir(&self) -> &Path {
         self.dir.as_deref().expect("`run` refuses a mount without one")
     }
 
     fn gone(&self) -> impl Iterator<Item = String> {
-        self.gone.iter().map(|life| format!("--gone={life}"))
+        self.gone.iter().map(|holder| format!("--gone={holder}"))
     }
 
-    /// The arguments that make another start of this program do the same.
+    /// The arguments that reproduce these options in a child process.
     fn arguments(&self) -> Vec<std::ffi::OsString> {
         let mut arguments = Vec::new();
         if let Some(host) = &self.host {

@@ -1,5 +1,5 @@
-//! Names that a volume keeps: of hosts, snapshots, and labels. They appear in logs, tables and JSON
-//! of every host, so they are one line of text.
+//! Parses host names, snapshot names and labels. They appear in the logs, tables and JSON of every
+//! host, so each must be a single line.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -10,13 +10,13 @@ use anyhow::{Context, Result, bail};
 use clap::builder::{OsStringValueParser, TypedValueParser as _, ValueParser, ValueParserFactory};
 use lunfs_format::{Holder, Incarnation, SlotNo};
 
-/// As much as a heartbeat and a superblock have room for.
+/// The size of the name fields in heartbeat and superblock.
 const BYTES_MAX: usize = 64;
 
 /// The name of a host.
 pub fn host(text: &str) -> Result<String> {
     if text.is_empty() {
-        bail!("a host has a name");
+        bail!("the host name must not be empty");
     }
     label(text)
 }
@@ -24,20 +24,20 @@ pub fn host(text: &str) -> Result<String> {
 /// The label of a volume; it may be empty.
 pub fn label(text: &str) -> Result<String> {
     if text.len() > BYTES_MAX {
-        bail!("it has {} bytes, and at most {BYTES_MAX} are kept", text.len());
+        bail!("it has {} bytes, the maximum is {BYTES_MAX}", text.len());
     }
     if text.chars().any(char::is_control) {
-        bail!("it holds a line break or another control character");
+        bail!("it contains a line break or another control character");
     }
     Ok(text.to_owned())
 }
 
-/// A life of a host, as messages and `lunfs hosts` name it: `SLOT/LIFE`.
-pub fn life(text: &str) -> Result<Holder> {
-    let number = |text: &str| text.parse().context("slot and life are numbers");
-    let (slot, life) = text.split_once('/').context("a life is named as SLOT/LIFE")?;
+/// Parses `SLOT/INCARNATION`, as shown in messages and by `lunfs hosts`.
+pub fn holder(text: &str) -> Result<Holder> {
+    let number = |text: &str| text.parse().context("slot and incarnation must be numbers");
+    let (slot, incarnation) = text.split_once('/').context("expected SLOT/INCARNATION")?;
     let slot = u32::try_from(number(slot)?).context("there is no such slot")?;
-    Ok(Holder { slot: SlotNo(slot), incarnation: Incarnation(number(life)?) })
+    Ok(Holder { slot: SlotNo(slot), incarnation: Incarnation(number(incarnation)?) })
 }
 
 /// A disk, or one of its snapshots: `DISK@NAME`, split at the last `@` of the file's name.
@@ -45,7 +45,7 @@ pub fn life(text: &str) -> Result<Holder> {
 pub struct DiskAt {
     /// The disk.
     pub disk: PathBuf,
-    /// The name behind the `@`.
+    /// The name after the `@`.
     pub snapshot: Option<String>,
 }
 
@@ -63,9 +63,9 @@ impl DiskAt {
         }
         let name = std::str::from_utf8(name).context("the snapshot's name is not UTF-8")?;
         if name.chars().any(char::is_control) {
-            bail!("the snapshot's name holds a line break or another control character");
+            bail!("the snapshot's name contains a line break or another control character");
         }
-        // So a disk whose own name has one can be meant: `disk@1@`.
+        // A trailing `@` selects a disk whose own name contains one: `disk@1@`.
         let snapshot = (!name.is_empty()).then(|| name.to_owned());
         Ok(DiskAt { disk: OsStr::from_bytes(disk).into(), snapshot })
     }
@@ -79,7 +79,7 @@ impl FromStr for DiskAt {
     }
 }
 
-/// As an argument, which need not be UTF-8.
+/// Arguments need not be UTF-8.
 impl ValueParserFactory for DiskAt {
     type Parser = ValueParser;
 
@@ -88,7 +88,7 @@ impl ValueParserFactory for DiskAt {
     }
 }
 
-/// What must be a snapshot: the disk and the name.
+/// A disk and a mandatory snapshot name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotAt(pub PathBuf, pub String);
 
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_behind_the_last_at_of_the_name() {
+    fn snapshot_name_follows_the_last_at_sign() {
         let split = |text: &str| {
             let DiskAt { disk, snapshot } = text.parse().expect("a disk");
             (disk.to_str().expect("text").to_owned(), snapshot.unwrap_or_default())
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(split("/mnt/a/vm.raw@one"), both("/mnt/a/vm.raw", "one"));
         assert_eq!(split("vm@1@two"), both("vm@1", "two"));
         assert_eq!(split("vm@1@"), both("vm@1", ""));
-        // Directories may have one, too.
+        // Directory names may contain `@` too.
         assert_eq!(split("a@b/vm.raw"), both("a@b/vm.raw", ""));
         assert_eq!(split("a@b/vm.raw@one"), both("a@b/vm.raw", "one"));
         for bad in ["@one", "/mnt/@one", "vm@a\nb"] {
@@ -137,11 +137,11 @@ mod tests {
     }
 
     #[test]
-    fn a_life_is_named_as_messages_name_it() {
+    fn holder_is_parsed_as_displayed() {
         let named = Holder { slot: SlotNo(3), incarnation: Incarnation(17) };
-        assert_eq!(life(&named.to_string()).ok(), Some(named));
+        assert_eq!(holder(&named.to_string()).ok(), Some(named));
         for bad in ["3", "3/", "/17", "3/17/1", "4294967296/1", "-1/2"] {
-            assert!(life(bad).is_err(), "{bad:?}");
+            assert!(holder(bad).is_err(), "{bad:?}");
         }
     }
 

@@ -1,8 +1,7 @@
-//! Printing for people and pipes: whoever reads may stop reading (`lunfs inspect ... | head`).
+//! Output to terminals and pipes, which may be closed early (`lunfs inspect ... | head`).
 //!
-//! Invariant: all output of commands goes through this file, a line at a time, and each line is
-//! made printable as a whole. Names come from users and from other machines; none of them reaches
-//! the terminal of root as a command.
+//! Invariant: all command output passes through this module and is escaped line by line. Names come
+//! from users and other servers, and must not send control sequences to root's terminal.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Arguments;
@@ -14,32 +13,32 @@ use lunfs_host::text::{decode, printable};
 use serde_json::{Map, Value};
 
 /// Prints a line to stdout.
-macro_rules! say {
-    ($($what:tt)*) => { $crate::out::line(format_args!($($what)*)) };
+macro_rules! outln {
+    ($($args:tt)*) => { $crate::out::line(format_args!($($args)*)) };
 }
-pub(crate) use say;
+pub(crate) use outln;
 
-/// Prints a line to stderr, behind the name of this program.
-macro_rules! say_err {
-    ($($what:tt)*) => { $crate::out::warning(format_args!($($what)*)) };
+/// Prints a line to stderr, prefixed with `lunfs: `.
+macro_rules! errln {
+    ($($args:tt)*) => { $crate::out::warning(format_args!($($args)*)) };
 }
-pub(crate) use say_err;
+pub(crate) use errln;
 
-/// What has to be done before the program ends because nobody reads it any more.
-pub static LAST: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
+/// Cleanup to run before exiting because stdout is closed.
+pub static ON_BROKEN_PIPE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
-/// Prints a line; ends the program when nobody reads it any more.
-pub fn line(what: Arguments<'_>) {
-    if writeln!(std::io::stdout().lock(), "{}", printable(&what.to_string())).is_err() {
-        LAST.get().inspect(|last| last());
+/// Prints a line, and exits if stdout is closed.
+pub fn line(args: Arguments<'_>) {
+    if writeln!(std::io::stdout().lock(), "{}", printable(&args.to_string())).is_err() {
+        ON_BROKEN_PIPE.get().inspect(|last| last());
         std::process::exit(2);
     }
 }
 
-/// Prints a line to stderr. In one piece: parent and daemon of a mount share the terminal.
-pub fn warning(what: Arguments<'_>) {
-    let line = format!("lunfs: {}\n", printable(&what.to_string()));
-    // Nobody can be told that nobody reads it.
+/// Prints a line to stderr in one write: parent and daemon share the terminal.
+pub fn warning(args: Arguments<'_>) {
+    let line = format!("lunfs: {}\n", printable(&args.to_string()));
+    // There is nowhere to report a failure.
     drop(std::io::stderr().write_all(line.as_bytes()));
 }
 
@@ -49,13 +48,13 @@ pub fn lines_to_stderr(text: &str) {
     drop(std::io::stderr().write_all(lines.as_bytes()));
 }
 
-/// Prints a value for scripts.
+/// Prints a JSON value.
 pub fn json(value: Value) {
     line(format_args!("{}", with_bytes(value)));
 }
 
-/// JSON has no bytes. A name that is not UTF-8 stands there as far as it is, and whole, in base64,
-/// under the same key with `_b64` behind it.
+/// JSON has no byte strings. A non-UTF-8 name is converted lossily, and its exact bytes are added
+/// in base64 under the same key with the suffix `_b64`.
 fn with_bytes(value: Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -97,7 +96,7 @@ fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// A value as `Debug` shows it, each field on its own line and no more lines than that.
+/// Reformats `Debug` output with one line per top-level field.
 pub fn fields(debug: &str) -> String {
     let mut text = String::new();
     let mut depth = 0;
@@ -138,7 +137,7 @@ mod tests {
 
     #[test]
     fn names_that_are_not_utf8_keep_their_bytes_for_scripts() {
-        let told = serde_json::json!({ "disks": [
+        let reply = serde_json::json!({ "disks": [
             { "path": "/a/caf\0e9", "size": 1 },
             { "path": "/a/caf\u{e9}", "size": 2 },
         ]});
@@ -146,7 +145,7 @@ mod tests {
             { "path": "/a/caf\u{fffd}", "path_b64": "L2EvY2Fm6Q==", "size": 1 },
             { "path": "/a/caf\u{e9}", "size": 2 },
         ]});
-        assert_eq!(with_bytes(told), shown);
+        assert_eq!(with_bytes(reply), shown);
         for (bytes, text) in [(&b""[..], ""), (b"a", "YQ=="), (b"ab", "YWI="), (b"abc", "YWJj")] {
             assert_eq!(base64(bytes), text);
         }

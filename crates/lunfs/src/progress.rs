@@ -1,34 +1,34 @@
-//! How far something is, for people who watch.
+//! Progress display.
 
 use std::io::{IsTerminal as _, Write as _};
 
-/// A line on stderr that is written again as things go on; nothing if that is no terminal.
+/// A percentage that is updated on stderr, if that is a terminal.
 pub struct Progress {
-    what: &'static str,
+    label: &'static str,
     total: u64,
-    told: Option<u64>,
+    displayed: Option<u64>,
 }
 
 impl Progress {
-    /// Of `total` bytes.
-    pub fn new(what: &'static str, total: u64) -> Progress {
-        Progress { what, total, told: None }
+    /// Starts a display for `total` units of work.
+    pub fn new(label: &'static str, total: u64) -> Progress {
+        Progress { label, total, displayed: None }
     }
 
-    /// So many are done.
+    /// Reports that `done` units are complete.
     pub fn reach(&mut self, done: u64) {
         let percent = percent(done, self.total);
-        if self.told != Some(percent) && std::io::stderr().is_terminal() {
-            self.told = Some(percent);
-            // Nobody is told worse than before if it cannot be shown.
-            drop(write!(std::io::stderr(), "\r{} {percent}%", self.what));
+        if self.displayed != Some(percent) && std::io::stderr().is_terminal() {
+            self.displayed = Some(percent);
+            // Progress output is best effort.
+            drop(write!(std::io::stderr(), "\r{} {percent}%", self.label));
         }
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.told.is_some() {
+        if self.displayed.is_some() {
             drop(writeln!(std::io::stderr()));
         }
     }
@@ -43,7 +43,7 @@ fn percent(done: u64, total: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn nothing_is_done_at_once() {
+    fn percentage_handles_zero_and_overflow() {
         assert_eq!(super::percent(0, 0), 100);
         assert_eq!(super::percent(1, 3), 33);
         assert_eq!(super::percent(u64::MAX, u64::MAX), 100);

@@ -1,6 +1,6 @@
-//! Reads a volume that is not mounted, or mounted elsewhere: no locks, no writes, no cache.
+//! Reads a volume without mounting it: no locks, no writes, no cache.
 //!
-//! What is read may change the moment after: good for looking, never for deciding.
+//! Mounted hosts may change the data at any time: use it for display, never for safety decisions.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ impl Reader {
         &self.superblock
     }
 
-    /// Where the regions are.
+    /// The layout of the volume.
     pub fn geometry(&self) -> Geometry {
         self.superblock.geometry()
     }
@@ -55,7 +55,7 @@ impl Reader {
         Ok(self.decode_heartbeat(&bytes, slot))
     }
 
-    /// The heartbeats of all slots that are not free, `Err` where one cannot be understood.
+    /// The heartbeats of all slots that are not free; `Err` for one that cannot be decoded.
     pub fn heartbeats(&self) -> Result<Vec<(SlotNo, Result<Heartbeat, DecodeError>)>> {
         let geometry = self.geometry();
         let slot_len = geometry.slot_len();
@@ -68,8 +68,8 @@ impl Reader {
     }
 
     fn decode_heartbeat(&self, bytes: &[u8], slot: SlotNo) -> Result<Heartbeat, DecodeError> {
-        let record = bytes.get(..lunfs_format::RECORD).ok_or(DecodeError::BadLength)?;
-        Heartbeat::decode(record, self.superblock.volume, slot)
+        let sector = bytes.get(..lunfs_format::RECORD).ok_or(DecodeError::BadLength)?;
+        Heartbeat::decode(sector, self.superblock.volume, slot)
     }
 }
 
@@ -95,7 +95,7 @@ fn superblock(source: &Source) -> Result<Superblock> {
     bail!("{} holds no lunfs volume ({})", source.path().display(), refusals.join("; "))
 }
 
-/// Reads whole blocks of 4 KiB, which every device accepts, and cuts out what was asked for.
+/// Reads aligned 4 KiB blocks, which every device accepts, and returns the requested range.
 fn read(source: &Source, at: u64, len: usize) -> Result<Vec<u8>> {
     let skipped = usize::try_from(at % BLOCK as u64)?;
     let whole = (skipped + len).next_multiple_of(BLOCK);

@@ -11,41 +11,41 @@ use lunfs_format::Superblock;
 use lunfs_host::disk::{Access, Source, UringLun};
 use lunfs_host::{Elsewhere, ImageFence, format_guard, hosts_elsewhere, identity, signature};
 
-use crate::mount::ONE_MOMENT;
-use crate::out::{say, say_err};
-use crate::place;
+use crate::location;
+use crate::mount::COPY_WARNING;
+use crate::out::{errln, outln};
 use crate::runtime;
 
-/// Which copy.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Image file or block device with the copy, not the original; it must be mounted nowhere
+    /// Image file or block device with the copy, not the original. It must be unmounted everywhere
     copy: PathBuf,
-    /// Hosts of other machines that the copy names use the original, and write nothing to this copy
+    /// Confirm that the hosts of other servers listed in the copy write only to the original
     #[arg(long)]
     others_are_gone: bool,
 }
 
-/// Gives the copy its identity. To run it again, also after it was interrupted, gives another one.
+/// Assigns a new identity. Each run, also after an interruption, assigns a different one.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let source = place::source_to_change(&options.copy)?;
+    let source = location::source_to_change(&options.copy)?;
     let shown = source.display();
     let opened = Arc::new(Source::open(&source, Access::ReadWrite)?);
     if let Some(user) = format_guard::user_of(&opened)? {
         bail!("{shown} is in use: {user}; nothing was changed");
     }
-    let (volume, was_in_use) = give_identity(opened, options.others_are_gone)
-        .with_context(|| format!("{shown} was not given an identity of its own"))?;
-    say!("{shown}: volume {}", volume.identity);
-    say!("next: lunfs mount {shown} DIR");
+    let (volume, was_in_use) = assign_identity(opened, options.others_are_gone)
+        .with_context(|| format!("cannot give {shown} a new identity"))?;
+    outln!("{shown}: volume {}", volume.identity);
+    outln!("next: lunfs mount {shown} DIR");
     if was_in_use {
-        say_err!("{shown} is a copy of a volume that is mounted here. {ONE_MOMENT}");
+        errln!("{shown} is a copy of a volume that is mounted here. {COPY_WARNING}");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Also returns whether hosts of this machine use the original.
-fn give_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superblock, bool)> {
+/// Also returns whether local hosts use the original.
+fn assign_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superblock, bool)> {
     let copied = match hosts_elsewhere(&source)? {
         Some(Elsewhere::SameDisk(user)) => {
             bail!("it is {user}: this is the volume itself, not a copy; nothing was changed")
@@ -55,9 +55,9 @@ fn give_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superblo
         Some(Elsewhere::Twin(_)) | None => Vec::new(),
     };
     let identity = identity(false)?;
-    let disk = UringLun::start(source)?;
-    let fence = ImageFence::of_copy(disk.source(), identity.clone(), &copied);
-    let env = runtime::env_with(disk, fence);
+    let lun = UringLun::start(source)?;
+    let fence = ImageFence::of_copy(lun.source(), identity.clone(), &copied);
+    let env = runtime::env_with(lun, fence);
     let volume = runtime::block_on(async {
         let superblock = lunfs_core::resignature(&env, &identity, others_are_gone).await?;
         // A crash before this leaves a signature that the next mount corrects.

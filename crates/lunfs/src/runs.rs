@@ -1,43 +1,42 @@
-//! Runs of a disk that a daemon tells some at a time: printed as they come, so that a disk of any
-//! size needs no memory.
+//! Streams the ranges of a disk from the daemon's paged replies, in constant memory.
 //!
-//! A list that breaks off is no JSON, and has no last line: nobody takes a part for the whole.
+//! Truncated JSON output lacks its last line and is invalid, so it cannot pass for a complete list.
 
 use std::path::Path;
 
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use crate::out::say;
+use crate::out::outln;
 
-/// How runs are shown.
-pub struct Shown {
-    /// Where a run says that it begins.
+/// The output format of a list of runs.
+pub struct RunPrinter {
+    /// Key of a run's offset in the disk.
     pub start: &'static str,
-    /// Where it says on which place of the volume it begins.
-    pub place: &'static str,
-    /// Prints what stands above the lines for people.
+    /// Key of a run's offset on the volume.
+    pub physical: &'static str,
+    /// Prints the table header.
     pub head: fn(),
-    /// The name of the list in JSON; `None`: for people.
+    /// Key of the list in JSON; `None` for text output.
     pub json: Option<&'static str>,
-    /// A line for people.
+    /// Prints a table row.
     pub line: fn(&Value),
 }
 
-impl Shown {
-    /// Asks for runs until there are no more, and prints them. `ask`: for those from a byte on.
-    pub fn print_all(&self, disk: &Path, ask: impl Fn(u64) -> Result<Value>) -> Result<()> {
-        let mut told = ask(0)?;
-        let snapshots = told["snapshots"].clone();
+impl RunPrinter {
+    /// Prints all runs. `fetch` fetches the page that starts at an offset.
+    pub fn print_all(&self, disk: &Path, fetch: impl Fn(u64) -> Result<Value>) -> Result<()> {
+        let mut reply = fetch(0)?;
+        let snapshots = reply["snapshots"].clone();
         match self.json {
             Some(list) => {
-                say!("{{\"size\":{},\"snapshots\":{snapshots},\"{list}\":[", told["size"]);
+                outln!("{{\"size\":{},\"snapshots\":{snapshots},\"{list}\":[", reply["size"]);
             }
             None => (self.head)(),
         }
         let (mut last, mut is_first): (Option<Value>, bool) = (None, true);
         loop {
-            for run in told["runs"].as_array().into_iter().flatten() {
+            for run in reply["runs"].as_array().into_iter().flatten() {
                 let Some(before) = last.take() else {
                     last = Some(run.clone());
                     continue;
@@ -47,12 +46,12 @@ impl Shown {
                     Some(run.clone())
                 });
             }
-            let Some(next) = told["next"].as_u64() else { break };
-            told = ask(next)?;
-            if told["snapshots"] != snapshots {
+            let Some(next) = reply["next"].as_u64() else { break };
+            reply = fetch(next)?;
+            if reply["snapshots"] != snapshots {
                 bail!(
-                    "{}: a snapshot was replaced by another one of its name meanwhile; what was \
-                     printed is of no use, ask again",
+                    "{}: a snapshot was replaced during the listing; discard the output and try \
+                     again",
                     disk.display()
                 );
             }
@@ -61,23 +60,23 @@ impl Shown {
             self.print(run, is_first);
         }
         if self.json.is_some() {
-            say!("]}}");
+            outln!("]}}");
         }
         Ok(())
     }
 
     fn print(&self, run: &Value, is_first: bool) {
         match self.json {
-            Some(_) => say!("{}{run}", if is_first { "" } else { "," }),
+            Some(_) => outln!("{}{run}", if is_first { "" } else { "," }),
             None => (self.line)(run),
         }
     }
 
-    /// Two runs as one, if the second says the same and goes on where the first ends.
+    /// Merges two runs if they are contiguous and have the same attributes.
     fn joined(&self, first: &Value, second: &Value) -> Option<Value> {
         let len = first["length"].as_u64()?;
         let mut whole = second.clone();
-        for key in [self.start, self.place] {
+        for key in [self.start, self.physical] {
             if let Some(at) = second[key].as_u64() {
                 whole[key] = at.checked_sub(len)?.into();
             }
@@ -96,9 +95,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_that_say_the_same_are_one() {
-        let shown =
-            Shown { start: "start", place: "offset", head: || {}, json: None, line: |_| {} };
+    fn contiguous_equal_runs_are_merged() {
+        let shown = RunPrinter {
+            start: "start",
+            physical: "offset",
+            head: || {},
+            json: None,
+            line: |_| {},
+        };
         let run = |start: u64, length: u64, offset: Option<u64>| {
             let mut run = json!({ "start": start, "length": length, "data": offset.is_some() });
             if let Some(offset) = offset {

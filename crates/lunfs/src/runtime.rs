@@ -1,4 +1,4 @@
-//! The one thread of a command on which the core runs, and the doors it is given.
+//! The single-threaded runtime of a command, and the core's environment traits.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -18,18 +18,17 @@ pub fn block_on<T>(task: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime =
         Builder::new_current_thread().enable_all().build().context("cannot start a runtime")?;
     let done = LocalSet::new().block_on(&runtime, task);
-    // A thread of it may be caught in the kernel for ever. Nothing waits for what it brings.
+    // A worker thread may be stuck in the kernel, and its result is no longer needed.
     runtime.shutdown_background();
     done
 }
 
-/// Has a thread of its own do something at each signal that asks for an end. From now on none of
-/// them ends the program by itself.
-pub fn at_signals(
+/// Calls `act` on a separate thread for each termination signal, replacing the default action.
+pub fn on_signals(
     listen: fn() -> lunfs_host::Result<Signals>,
     mut act: impl FnMut() + Send + 'static,
 ) -> Result<()> {
-    on_a_thread(move |is_ready| async move {
+    spawn_listener(move |is_ready| async move {
         let mut signals = listen()?;
         is_ready.send(())?;
         loop {
@@ -39,9 +38,9 @@ pub fn at_signals(
     })
 }
 
-/// The same at each SIGHUP, by which a mount is asked to reopen its log.
-pub fn at_reload(mut act: impl FnMut() + Send + 'static) -> Result<()> {
-    on_a_thread(move |is_ready| async move {
+/// The same for SIGHUP, which makes a mount reopen its log.
+pub fn on_reload(mut act: impl FnMut() + Send + 'static) -> Result<()> {
+    spawn_listener(move |is_ready| async move {
         let mut reload = Reload::listen()?;
         is_ready.send(())?;
         loop {
@@ -51,8 +50,8 @@ pub fn at_reload(mut act: impl FnMut() + Send + 'static) -> Result<()> {
     })
 }
 
-/// Returns when the task says that it is ready.
-fn on_a_thread<T: Future<Output = Result<()>>>(
+/// Returns when the task signals that it is ready.
+fn spawn_listener<T: Future<Output = Result<()>>>(
     task: impl FnOnce(Sender<()>) -> T + Send + 'static,
 ) -> Result<()> {
     let (ready, is_ready) = std::sync::mpsc::channel();
@@ -60,17 +59,17 @@ fn on_a_thread<T: Future<Output = Result<()>>>(
     is_ready.recv().context("cannot listen to signals")
 }
 
-/// The doors of the real world, for the program `identity`. An administrator says that the machines
-/// of the lives in `gone` are off.
-pub fn env(disk: UringLun, identity: &Identity, gone: Vec<Holder>) -> Env {
-    let fence = ImageFence::new(disk.source(), identity.clone(), gone);
-    env_with(disk, fence)
+/// The production environment of the process `identity`. `gone` lists incarnations whose servers
+/// the administrator has confirmed to be off.
+pub fn env(lun: UringLun, identity: &Identity, gone: Vec<Holder>) -> Env {
+    let fence = ImageFence::new(lun.source(), identity.clone(), gone);
+    env_with(lun, fence)
 }
 
-/// The same with this fence.
-pub fn env_with(disk: UringLun, fence: ImageFence) -> Env {
+/// The production environment with a given fence.
+pub fn env_with(lun: UringLun, fence: ImageFence) -> Env {
     Env {
-        lun: Rc::new(disk),
+        lun: Rc::new(lun),
         fence: Rc::new(fence),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),

@@ -1,4 +1,4 @@
-//! Sizes as people write them: `512M`, `1G`, `10T`, or bytes.
+//! Human-readable sizes: `512M`, `1G`, `10T`, or bytes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,20 +21,20 @@ impl FromStr for Size {
         let shift = match UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)) {
             Some((_, shift)) => *shift,
             None if unit.is_empty() => 0,
-            None => bail!("{unit} is no unit; a size is a number and K, M, G, T or P"),
+            None => bail!("{unit} is not a unit; a size is a number and K, M, G, T or P"),
         };
-        number.checked_mul(1 << shift).map(Size).context("more bytes than there are")
+        number.checked_mul(1 << shift).map(Size).context("the size is too large")
     }
 }
 
-/// A size, or by how much to change one: `20G`, `+10G`, `-512M`.
+/// An absolute or relative size: `20G`, `+10G`, `-512M`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// To this size.
+    /// Set to this size.
     To(Size),
-    /// By so much more.
+    /// Grow by this amount.
     Up(Size),
-    /// By so much less.
+    /// Shrink by this amount.
     Down(Size),
 }
 
@@ -50,7 +50,7 @@ impl FromStr for Change {
     }
 }
 
-/// Numbers may have a sign of their own, which would be a second one.
+/// Rejects a second sign, which integer parsing would accept.
 fn unsigned(text: &str) -> anyhow::Result<Size> {
     if text.starts_with('+') {
         bail!("a size has one sign at most");
@@ -59,7 +59,7 @@ fn unsigned(text: &str) -> anyhow::Result<Size> {
 }
 
 impl Change {
-    /// What becomes of a size, if there is such a size.
+    /// Applies the change; `None` on overflow or underflow.
     pub fn of(self, now: u64) -> Option<u64> {
         match self {
             Change::To(Size(size)) => Some(size),
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
+    fn sizes_are_parsed_with_units() {
         let read = |text: &str| text.parse::<Size>().map(|size| size.0).ok();
         assert_eq!(read("512"), Some(512));
         assert_eq!(read("512M"), Some(512 << 20));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_told_in_the_largest_unit_that_fits() {
+    fn sizes_are_shown_in_the_largest_unit_that_fits() {
         assert_eq!(Size(100).to_string(), "100 B");
         assert_eq!(Size(1 << 30).to_string(), "1 GiB");
         assert_eq!(Size(1536 << 20).to_string(), "1.5 GiB");

@@ -1,4 +1,4 @@
-//! `lunfs snapshot`: keeps a disk as it is now, lists what was kept, goes back to it, deletes it.
+//! `lunfs snapshot`: creates, lists, rolls back and deletes snapshots.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,12 +10,12 @@ use lunfs_host::control::{Request, SnapshotName};
 use lunfs_host::text::encode;
 use serde_json::{Value, json};
 
+use crate::location;
 use crate::name::SnapshotAt;
-use crate::out::{self, say};
-use crate::place;
+use crate::out::{self, outln};
 use crate::size::Size;
 
-/// What to do.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     #[command(subcommand)]
@@ -24,15 +24,15 @@ pub struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Keep a disk as it is now, with all that was written and answered before; or several disks,
-    /// all at one instant or none. Whichever hosts use them, their machines go on
+    /// Snapshot one or more disks atomically, including all acknowledged writes. Their VMs keep
+    /// running, on any host
     Create(Create),
     /// List the snapshots of a disk
     List(List),
-    /// Make a disk what it was at a snapshot. What was written since is lost; later snapshots stay,
-    /// and the disk can go back to them as well. Nobody may use the disk meanwhile
+    /// Roll an unused disk back to a snapshot. Changes since then are lost; later snapshots remain,
+    /// and the disk can be rolled to them too
     Rollback(Rollback),
-    /// Delete a snapshot; clones that were made of it stay
+    /// Delete a snapshot; its clones remain
     Delete(Named),
 }
 
@@ -48,7 +48,7 @@ struct Create {
     /// Each disk, and a name without / and @
     #[arg(value_name = "DISK@NAME", required = true)]
     snapshots: Vec<SnapshotAt>,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -57,7 +57,7 @@ struct Create {
 struct Rollback {
     #[command(flatten)]
     to: Named,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -66,12 +66,12 @@ struct Rollback {
 struct List {
     /// Disk on a mounted volume
     disk: PathBuf,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Asks the program that serves the mount.
+/// Runs a subcommand against the mount's daemon.
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::Create(options) => create(options),
@@ -83,18 +83,18 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 fn create(Create { snapshots, json }: &Create) -> Result<ExitCode> {
     let (mount, all) = on_one_mount(snapshots)?;
-    let mut told = place::ask(&mount, &Request::CreateSnapshots { all })?;
+    let mut reply = location::call(&mount, &Request::CreateSnapshots { all })?;
     if *json {
-        for (made, SnapshotAt(disk, _)) in told.as_array_mut().into_iter().flatten().zip(snapshots)
+        for (made, SnapshotAt(disk, _)) in reply.as_array_mut().into_iter().flatten().zip(snapshots)
         {
             made["path"] = encode(std::path::absolute(disk)?).into();
         }
-        out::json(json!({ "snapshots": told }));
+        out::json(json!({ "snapshots": reply }));
         return Ok(ExitCode::SUCCESS);
     }
     for SnapshotAt(disk, name) in snapshots {
         let disk = disk.display();
-        say!("{disk}@{name} keeps {disk} as it is now");
+        outln!("created snapshot {disk}@{name}");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -103,12 +103,12 @@ fn create(Create { snapshots, json }: &Create) -> Result<ExitCode> {
 fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> {
     let (mut mount, mut all): (Option<Mount>, _) = (None, Vec::new());
     for SnapshotAt(disk, name) in snapshots {
-        let (found, path) = place::file_to_change(disk)?;
+        let (found, path) = location::file_to_change(disk)?;
         let first = mount.get_or_insert(found.clone());
         if first.device != found.device {
             bail!(
-                "{} and {} are on different mounts; nothing was done: name all disks on one mount \
-                 of their volume, which has those of all hosts",
+                "{} and {} are on different mounts; nothing was done: give all disks through one \
+                 mount, even if other hosts use them",
                 snapshots[0].0.display(),
                 disk.display()
             );
@@ -121,22 +121,22 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
 fn roll_back(
     Rollback { to: Named { snapshot: SnapshotAt(disk, name) }, json }: &Rollback,
 ) -> Result<ExitCode> {
-    let (mount, path) = place::file_to_change(disk)?;
-    let mut told = place::ask(&mount, &Request::Rollback { path, name: name.clone() })?;
+    let (mount, path) = location::file_to_change(disk)?;
+    let mut reply = location::call(&mount, &Request::Rollback { path, name: name.clone() })?;
     if *json {
-        told["path"] = encode(std::path::absolute(disk)?).into();
-        out::json(told);
+        reply["path"] = encode(std::path::absolute(disk)?).into();
+        out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
     let disk = disk.display();
-    say!("{disk} is as it was at {disk}@{name}; what was written since is gone");
+    outln!("rolled {disk} back to {disk}@{name}; later changes are discarded");
     Ok(ExitCode::SUCCESS)
 }
 
 fn delete(Named { snapshot: SnapshotAt(disk, name) }: &Named) -> Result<ExitCode> {
-    let (mount, path) = place::file_to_change(disk)?;
-    place::ask(&mount, &Request::DeleteSnapshot { path, name: name.clone() })?;
-    say!("{}@{name} is deleted", disk.display());
+    let (mount, path) = location::file_to_change(disk)?;
+    location::call(&mount, &Request::DeleteSnapshot { path, name: name.clone() })?;
+    outln!("{}@{name} is deleted", disk.display());
     Ok(ExitCode::SUCCESS)
 }
 
@@ -151,24 +151,24 @@ fn print_all(list: &List) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A disk as the program that serves it describes it.
+/// Fetches the description of a disk from its daemon.
 pub fn of_disk(path: &Path) -> Result<Value> {
-    let (mount, inside) = place::file(path)?;
-    place::ask(&mount, &Request::Disk { path: inside })
+    let (mount, inside) = location::file(path)?;
+    location::call(&mount, &Request::Disk { path: inside })
 }
 
-/// A line for each snapshot.
+/// Prints a table of snapshots.
 pub fn print(snapshots: &Value) {
-    say!("{:24}  {:>10}  {:>10}  {:21}  snapshot", "created", "size", "allocated", "gives back");
+    outln!("{:24}  {:>10}  {:>10}  {:21}  snapshot", "created", "size", "allocated", "gives back");
     for snapshot in snapshots.as_array().into_iter().flatten() {
         let text = |key: &str| snapshot[key].as_str().unwrap_or("-");
         let bytes = |key: &str| Size(snapshot[key].as_u64().unwrap_or(0)).to_string();
         let (size, own, freed) = (bytes("size"), bytes("allocated"), freed(snapshot));
-        say!("{:24}  {size:>10}  {own:>10}  {freed:21}  {}", text("created"), text("name"));
+        outln!("{:24}  {size:>10}  {own:>10}  {freed:21}  {}", text("created"), text("name"));
     }
 }
 
-/// What its deletion gives back, as far as that is known without a look at all of it.
+/// Bounds on the space that deletion would free, as far as known without a full scan.
 fn freed(snapshot: &Value) -> String {
     let bytes = |key: &str| snapshot[key].as_u64().map(|bytes| Size(bytes).to_string());
     match (snapshot["freed_min"].as_u64(), bytes("freed_max")) {

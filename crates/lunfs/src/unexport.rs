@@ -9,56 +9,56 @@ use lunfs_host::Mount;
 use lunfs_host::control::{self, Request};
 use lunfs_host::text::encode;
 
-use crate::out::say;
-use crate::{exports, place};
+use crate::out::outln;
+use crate::{exports, location};
 
-/// Which export.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
     /// Socket of an export, or an exported file
-    what: PathBuf,
-    /// Even if it has clients: they lose the connection
+    target: PathBuf,
+    /// Disconnect any clients
     #[arg(long)]
     force: bool,
 }
 
-/// Returns when nothing that its clients asked for is under way.
+/// Stops the export and returns when no client request is in flight.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let force = options.force;
-    let of_file = match control::lies_in(&options.what)? {
-        // By the name alone: the file may be gone.
-        Some(mount) => place::path_on(&mount, &options.what).map(|path| (mount, path)),
-        None => place::file(&options.what),
+    let of_file = match control::lies_in(&options.target)? {
+        // Resolve lexically: the file may have been deleted.
+        Some(mount) => location::path_on(&mount, &options.target).map(|path| (mount, path)),
+        None => location::file(&options.target),
     };
     let (mount, request) = match of_file {
         Ok((mount, path)) => (mount, Request::Unexport { socket: None, path: Some(path), force }),
         Err(_) => {
-            let (mount, socket) = at_socket(&options.what)?;
+            let (mount, socket) = at_socket(&options.target)?;
             (mount, Request::Unexport { socket: Some(socket), path: None, force })
         }
     };
-    place::ask(&mount, &request)?;
-    say!("{} is not exported any more", options.what.display());
+    location::call(&mount, &request)?;
+    outln!("{} is not exported any more", options.target.display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// The mount that has an export there.
+/// Finds the mount that exports at a socket.
 fn at_socket(path: &Path) -> Result<(Mount, String)> {
-    let socket = place::free_name(path)?;
+    let socket = location::free_name(path)?;
     let socket = encode(socket);
-    let mut silent = Vec::new();
+    let mut errors = Vec::new();
     for mount in control::mounts_here()? {
         match exports::of_mount(&mount) {
             Ok(found) if found.iter().any(|export| export["socket"] == socket) => {
                 return Ok((mount, socket));
             }
             Ok(_) => {}
-            Err(e) => silent.push(format!("; not known of one mount: {e:#}")),
+            Err(e) => errors.push(format!("; one mount could not be queried: {e:#}")),
         }
     }
     bail!(
         "{} is neither an export nor on a mounted lunfs volume{}",
         path.display(),
-        silent.concat()
+        errors.concat()
     )
 }

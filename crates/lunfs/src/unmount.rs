@@ -1,4 +1,4 @@
-//! `lunfs unmount`: a clean end, or the removal of what a dead host left mounted.
+//! `lunfs unmount`: unmounts cleanly, or removes a dead mount.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,43 +11,43 @@ use lunfs_host::control::{self, Request};
 use lunfs_host::force::{self, Daemon, Forced};
 use rustix::mount::UnmountFlags;
 
-use crate::out::{say, say_err};
+use crate::out::{errln, outln};
 
-/// Which mount, and how patiently.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point, or the source of the only mount of it here
+    /// Mount point, or a source that is mounted only once on this server
     dir: PathBuf,
-    /// Unmount even if programs use it or the daemon hangs; ends within the deadline and 20 s
+    /// Unmount even if the mount is busy or the daemon hangs; takes at most the deadline plus 20 s
     #[arg(long)]
     force: bool,
-    /// With --force: how long its users may take, as in 10s or 500ms
+    /// With --force: how long to wait for users of the mount, as in 10s or 500ms
     #[arg(long, default_value = "10s", value_parser = duration, requires = "force")]
     deadline: Duration,
 }
 
 /// Unmounts; a mount whose daemon is dead is removed from the kernel.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mount = wanted(&options.dir)?;
+    let mount = select_mount(&options.dir)?;
     if force::is_dead(&mount) {
         return remove(&mount);
     }
     if options.force {
-        return by_force(&mount, options.deadline);
+        return force_unmount(&mount, options.deadline);
     }
     control::call(&mount, &Request::Unmount { force: false, deadline_ms: 0 })?;
-    say!("unmounted {}", mount.point.display());
+    outln!("unmounted {}", mount.point.display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// Not the mount around a path: who names a file does not mean the whole volume.
-fn wanted(path: &Path) -> Result<Mount> {
+/// Finds the mount. A path inside a mount is refused: a file does not stand for the whole volume.
+fn select_mount(path: &Path) -> Result<Mount> {
     if let Some(mount) = control::mount_at(path)? {
         return Ok(mount);
     }
     let shown = path.display();
     let mut mounts = match control::lies_in(path)? {
-        // Nobody can be asked there if its server hangs.
+        // Accessing the path would block if the daemon hangs.
         Some(_) => Vec::new(),
         None => control::mounts_from(path)?,
     };
@@ -69,57 +69,56 @@ fn wanted(path: &Path) -> Result<Mount> {
 fn remove(mount: &Mount) -> Result<ExitCode> {
     let point = mount.point.display();
     let below = lunfs_host::mounted_below(mount);
-    // That took a while: somebody may have mounted anew.
+    // The scan took time: a new mount may have replaced the dead one.
     if !force::is_dead(mount) {
-        bail!("the dead mount at {point} is gone; nothing was done to what is there now");
+        bail!("the dead mount at {point} is gone; nothing was done to the current mount");
     }
     rustix::mount::unmount(&mount.point, UnmountFlags::DETACH)
         .with_context(|| format!("cannot remove the dead mount at {point}"))?;
-    tell_removed(mount, &below)
+    report_removed(mount, &below)
 }
 
-fn tell_removed(mount: &Mount, below: &[String]) -> Result<ExitCode> {
+fn report_removed(mount: &Mount, below: &[String]) -> Result<ExitCode> {
     let point = mount.point.display();
-    say!("removed the dead mount at {point}; all that was made durable is on the volume");
-    tell_gone_with_it(below);
+    outln!("removed the dead mount at {point}; all synced data is on the volume");
+    report_detached(below);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Below a mount whose server does not answer nothing can be unmounted by itself.
-fn tell_gone_with_it(below: &[String]) {
+/// Submounts of an unresponsive mount cannot be unmounted separately.
+fn report_detached(below: &[String]) {
     for name in below {
-        say_err!("gone with it: {name}");
+        errln!("also detached: {name}");
     }
 }
 
-fn by_force(mount: &Mount, deadline: Duration) -> Result<ExitCode> {
+fn force_unmount(mount: &Mount, deadline: Duration) -> Result<ExitCode> {
     let point = mount.point.display();
     let below = lunfs_host::mounted_below(mount);
     let daemon = match force::unmount(mount, deadline)? {
         Forced::Clean(taken_from) => {
-            say!("unmounted {point}");
+            outln!("unmounted {point}");
             for name in taken_from {
-                say_err!("taken from {name}");
+                errln!("taken from {name}");
             }
             return Ok(ExitCode::SUCCESS);
         }
-        Forced::WasDead => return tell_removed(mount, &below),
+        Forced::WasDead => return report_removed(mount, &below),
         Forced::Unclean(why) => bail!(why),
         Forced::TakenAway(daemon) => daemon,
     };
-    tell_gone_with_it(&below);
+    report_detached(&below);
     let daemon = match daemon {
-        Daemon::Ended(pid) => format!("its daemon (process {pid}) did not answer, and has ended"),
-        Daemon::Killed(pid) => format!("its daemon (process {pid}) did not leave and was killed"),
+        Daemon::Ended(pid) => format!("its daemon (process {pid}) did not respond and has exited"),
+        Daemon::Killed(pid) => format!("its daemon (process {pid}) did not exit and was killed"),
         Daemon::Hangs(pid) => {
-            format!("its daemon (process {pid}) was killed, and ends when the storage answers it")
+            format!("its daemon (process {pid}) was killed, and exits when its I/O completes")
         }
         Daemon::Unknown => "its daemon could not be reached; if it runs, it will notice".into(),
     };
     bail!(
-        "the mount at {point} is gone, but not cleanly: {daemon}. All that was synced is safe; \
-         other hosts, or the next mount, take over what it had locked. Its log says what it \
-         waited for"
+        "the mount at {point} is gone, but not cleanly: {daemon}. Synced data is safe; another \
+         host or the next mount recovers it. Its log shows what it waited for"
     )
 }
 
@@ -130,7 +129,7 @@ fn duration(text: &str) -> Result<Duration> {
         "ms" => Ok(Duration::from_millis(number)),
         "" | "s" => Ok(Duration::from_secs(number)),
         "m" => Ok(Duration::from_secs(number.saturating_mul(60))),
-        unit => anyhow::bail!("{unit} is no unit; a time is a number and ms, s or m"),
+        unit => anyhow::bail!("{unit} is not a unit; a time is a number and ms, s or m"),
     }
 }
 
@@ -139,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn durations_are_parsed_with_units() {
         assert_eq!(duration("10s").ok(), Some(Duration::from_secs(10)));
         assert_eq!(duration("500ms").ok(), Some(Duration::from_millis(500)));
         assert_eq!(duration("2m").ok(), Some(Duration::from_secs(120)));

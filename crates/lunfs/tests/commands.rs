@@ -1,4 +1,4 @@
-//! What the commands say and how they end, where neither root nor FUSE is needed.
+//! Output and exit codes of commands that need neither root nor FUSE.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use lunfs_format::{BLOCK, BlockNo, Heartbeat, HeartbeatState, Incarnation, SlotNo, Superblock};
 
-/// A directory of one test; gone with it.
-struct Place(PathBuf);
+/// A test's directory, removed on drop.
+struct Fixture(PathBuf);
 
-impl Place {
-    fn new(test: &str) -> Place {
-        // Not in the temporary directory: that may be memory, without direct I/O.
+impl Fixture {
+    fn new(test: &str) -> Fixture {
+        // Not in /tmp, which may be tmpfs without direct I/O.
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(test);
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).expect("a directory for the test");
-        Place(dir)
+        Fixture(dir)
     }
 
     fn lunfs(&self, arguments: &[&str]) -> Output {
@@ -29,23 +29,23 @@ impl Place {
             .expect("lunfs starts")
     }
 
-    /// What a command that must work prints.
-    fn good(&self, arguments: &[&str]) -> String {
+    /// Runs a command that must succeed and returns its stdout.
+    fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.lunfs(arguments);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {said}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{arguments:?}: {message}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Exit code and message of a command that must not work.
-    fn bad(&self, arguments: &[&str]) -> (i32, String) {
+    /// Exit code and stderr of a command that is expected to fail.
+    fn run_err(&self, arguments: &[&str]) -> (i32, String) {
         let output = self.lunfs(arguments);
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        (output.status.code().expect("it ended by itself"), said)
+        let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        (output.status.code().expect("it ended by itself"), message)
     }
 }
 
-impl Drop for Place {
+impl Drop for Fixture {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -53,64 +53,64 @@ impl Drop for Place {
 
 #[test]
 fn a_formatted_image_is_an_empty_clean_volume() {
-    let place = Place::new("formatted");
-    let said = place.good(&["format", "--label", "ds1", "--size", "256M", "volume.img"]);
-    assert!(said.contains("\"ds1\", 256 MiB"), "{said}");
-    assert!(said.contains("next: lunfs mount"), "{said}");
+    let fixture = Fixture::new("formatted");
+    let message = fixture.run_ok(&["format", "--label", "ds1", "--size", "256M", "volume.img"]);
+    assert!(message.contains("\"ds1\", 256 MiB"), "{message}");
+    assert!(message.contains("next: lunfs mount"), "{message}");
 
-    let said = place.good(&["check", "--offline", "volume.img"]);
-    let lines: Vec<&str> = said.lines().collect();
+    let message = fixture.run_ok(&["check", "--offline", "volume.img"]);
+    let lines: Vec<&str> = message.lines().collect();
     assert_eq!(lines[0], "0 files, 1 directories, 0 symlinks, 0 others");
     assert_eq!(lines.last(), Some(&"clean"));
 
-    let said = place.good(&["info", "volume.img", "--json"]);
-    assert!(said.contains("\"label\":\"ds1\""), "{said}");
-    assert!(said.contains("\"slots_in_use\":0"), "{said}");
-    let said = place.good(&["hosts", "volume.img", "--json"]);
-    assert_eq!(said.trim(), "{\"hosts\":[]}");
-    let said = place.good(&["inspect", "volume.img"]);
-    assert!(said.starts_with("block 0: Superblock {"), "{said}");
-    assert!(said.contains("\nblock 256: Superblock {"), "{said}");
+    let message = fixture.run_ok(&["info", "volume.img", "--json"]);
+    assert!(message.contains("\"label\":\"ds1\""), "{message}");
+    assert!(message.contains("\"slots_in_use\":0"), "{message}");
+    let message = fixture.run_ok(&["hosts", "volume.img", "--json"]);
+    assert_eq!(message.trim(), "{\"hosts\":[]}");
+    let message = fixture.run_ok(&["inspect", "volume.img"]);
+    assert!(message.starts_with("block 0: Superblock {"), "{message}");
+    assert!(message.contains("\nblock 256: Superblock {"), "{message}");
 }
 
 #[test]
-fn format_refuses_what_holds_data() {
-    let place = Place::new("holds_data");
-    fs::write(place.0.join("letter.img"), vec![b'x'; 64 << 20]).expect("a file");
-    let (code, said) = place.bad(&["format", "letter.img"]);
+fn format_refuses_a_source_with_data() {
+    let fixture = Fixture::new("holds_data");
+    fs::write(fixture.0.join("letter.img"), vec![b'x'; 64 << 20]).expect("a file");
+    let (code, message) = fixture.run_err(&["format", "letter.img"]);
     assert_eq!(code, 1);
-    assert!(said.contains("letter.img holds data: unknown data"), "{said}");
-    assert!(said.contains("add --force"), "{said}");
-    place.good(&["format", "--force", "letter.img"]);
-    place.good(&["check", "--offline", "letter.img"]);
+    assert!(message.contains("letter.img holds data: unknown data"), "{message}");
+    assert!(message.contains("add --force"), "{message}");
+    fixture.run_ok(&["format", "--force", "letter.img"]);
+    fixture.run_ok(&["check", "--offline", "letter.img"]);
 
-    let (code, said) = place.bad(&["format", "letter.img"]);
+    let (code, message) = fixture.run_err(&["format", "letter.img"]);
     assert_eq!(code, 1);
-    assert!(said.contains("the lunfs volume"), "{said}");
+    assert!(message.contains("the lunfs volume"), "{message}");
 }
 
-/// It emptied the image first, and found afterwards that it could make no volume of it.
+/// Regression: `format` erased the image before it validated the geometry.
 #[test]
-fn format_by_force_empties_nothing_that_cannot_become_a_volume() {
-    let place = Place::new("by_force");
+fn forced_format_validates_before_erasing() {
+    let fixture = Fixture::new("by_force");
     let letter = vec![b'x'; 64 << 20];
-    fs::write(place.0.join("letter.img"), &letter).expect("a file");
+    fs::write(fixture.0.join("letter.img"), &letter).expect("a file");
     for impossible in [["--slots", "100"], ["--size", "1M"]] {
         let [option, value] = impossible;
-        let (code, said) = place.bad(&["format", "--force", option, value, "letter.img"]);
-        assert_eq!(code, 1, "{said}");
-        assert!(said.contains("nothing was written"), "{said}");
-        assert!(fs::read(place.0.join("letter.img")).expect("it is there") == letter);
+        let (code, message) = fixture.run_err(&["format", "--force", option, value, "letter.img"]);
+        assert_eq!(code, 1, "{message}");
+        assert!(message.contains("nothing was written"), "{message}");
+        assert!(fs::read(fixture.0.join("letter.img")).expect("exists") == letter);
     }
 }
 
-/// It cut the image first, and saw afterwards that a host of another machine had the volume: a
-/// guest of this one, say, whose disk that was.
+/// Regression: `format` truncated the image before it noticed a host of another server, such as a
+/// guest that uses the image as its LUN.
 #[test]
-fn format_by_force_cuts_nothing_that_somebody_has() {
-    let place = Place::new("by_force_cut");
-    place.good(&["format", "--size", "256M", "volume.img"]);
-    let image = fs::File::options().read(true).write(true).open(place.0.join("volume.img"));
+fn forced_format_does_not_truncate_a_mounted_volume() {
+    let fixture = Fixture::new("by_force_cut");
+    fixture.run_ok(&["format", "--size", "256M", "volume.img"]);
+    let image = fs::File::options().read(true).write(true).open(fixture.0.join("volume.img"));
     let image = image.expect("the image");
     let mut bytes = vec![0; BLOCK];
     image.read_exact_at(&mut bytes, 0).expect("a read");
@@ -123,165 +123,173 @@ fn format_by_force_cuts_nothing_that_somebody_has() {
         ..Heartbeat::free(SlotNo(1), Incarnation(1), 1)
     };
     let at = volume.geometry().slot_offset(SlotNo(1));
-    let is_over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 heartbeat.counter += 1;
                 image.write_all_at(&heartbeat.encode(volume.volume)[..], at).expect("a write");
                 std::thread::sleep(Duration::from_millis(200));
             }
         });
-        let (code, said) = place.bad(&["format", "--force", "--size", "128M", "volume.img"]);
-        is_over.store(true, Ordering::Relaxed);
-        assert!(code == 1 && said.contains("nothing was written"), "{said}");
+        let (code, message) =
+            fixture.run_err(&["format", "--force", "--size", "128M", "volume.img"]);
+        stop.store(true, Ordering::Relaxed);
+        assert!(code == 1 && message.contains("nothing was written"), "{message}");
     });
-    assert_eq!(image.metadata().expect("it is there").len(), 256 << 20);
+    assert_eq!(image.metadata().expect("exists").len(), 256 << 20);
 
     let left = Heartbeat::free(SlotNo(1), Incarnation(2), 1);
     image.write_all_at(&left.encode(volume.volume)[..], at).expect("a write");
-    place.good(&["format", "--force", "--size", "128M", "volume.img"]);
-    assert_eq!(image.metadata().expect("it is there").len(), 128 << 20);
-    place.good(&["check", "--offline", "volume.img"]);
+    fixture.run_ok(&["format", "--force", "--size", "128M", "volume.img"]);
+    assert_eq!(image.metadata().expect("exists").len(), 128 << 20);
+    fixture.run_ok(&["check", "--offline", "volume.img"]);
 }
 
 #[test]
 fn format_needs_a_size_to_create_an_image_and_leaves_nothing_when_it_fails() {
-    let place = Place::new("needs_size");
-    let (code, said) = place.bad(&["format", "new.img"]);
+    let fixture = Fixture::new("needs_size");
+    let (code, message) = fixture.run_err(&["format", "new.img"]);
     assert_eq!(code, 1);
-    assert_eq!(said, "lunfs: new.img does not exist; give --size to create an image");
-    let (code, said) = place.bad(&["format", "--size", "1M", "new.img"]);
+    assert_eq!(message, "lunfs: new.img does not exist; give --size to create an image");
+    let (code, message) = fixture.run_err(&["format", "--size", "1M", "new.img"]);
     assert_eq!(code, 1);
-    assert!(said.contains("1 MiB are too small") && said.contains("MiB ("), "{said}");
-    assert!(!place.0.join("new.img").exists());
-    // No file system here has files of that size.
-    let (code, said) = place.bad(&["format", "--size", "8000P", "new.img"]);
+    assert!(message.contains("1 MiB is too small") && message.contains("MiB ("), "{message}");
+    assert!(!fixture.0.join("new.img").exists());
+    // Larger than the file system's maximum file size.
+    let (code, message) = fixture.run_err(&["format", "--size", "8000P", "new.img"]);
     assert_eq!(code, 1);
-    assert!(said.contains("cannot be made there"), "{said}");
-    assert!(!place.0.join("new.img").exists());
+    assert!(message.contains("cannot hold a file of"), "{message}");
+    assert!(!fixture.0.join("new.img").exists());
 }
 
-/// It said that nothing was written, and the letter had 64 MiB.
+/// Regression: `format` reported that nothing was written, but had grown the file to 64 MiB.
 #[test]
-fn what_format_refuses_is_as_it_was() {
-    let place = Place::new("as_it_was");
-    fs::write(place.0.join("letter"), "hello\n").expect("a file");
-    let (code, said) = place.bad(&["format", "--size", "64M", "letter"]);
+fn refused_format_leaves_the_file_unchanged() {
+    let fixture = Fixture::new("as_it_was");
+    fs::write(fixture.0.join("letter"), "hello\n").expect("a file");
+    let (code, message) = fixture.run_err(&["format", "--size", "64M", "letter"]);
     assert_eq!(code, 1);
-    assert!(said.contains("holds data") && said.contains("nothing was written"), "{said}");
-    assert_eq!(fs::read_to_string(place.0.join("letter")).expect("there"), "hello\n");
+    assert!(message.contains("holds data") && message.contains("nothing was written"), "{message}");
+    assert_eq!(fs::read_to_string(fixture.0.join("letter")).expect("exists"), "hello\n");
 }
 
 #[test]
-fn check_ends_with_two_where_it_cannot_run() {
-    let place = Place::new("cannot_run");
-    let (code, said) = place.bad(&["check", "missing.img"]);
-    assert_eq!(code, 2, "{said}");
-    fs::write(place.0.join("zeroes.img"), vec![0; 8 << 20]).expect("a file");
-    let (code, said) = place.bad(&["check", "zeroes.img"]);
-    assert_eq!(code, 2, "{said}");
-    // Who reads JSON reads it also then.
-    let output = place.lunfs(&["check", "--json", "zeroes.img"]);
-    let said = String::from_utf8_lossy(&output.stdout);
+fn check_exits_with_2_if_it_cannot_run() {
+    let fixture = Fixture::new("cannot_run");
+    let (code, message) = fixture.run_err(&["check", "missing.img"]);
+    assert_eq!(code, 2, "{message}");
+    fs::write(fixture.0.join("zeroes.img"), vec![0; 8 << 20]).expect("a file");
+    let (code, message) = fixture.run_err(&["check", "zeroes.img"]);
+    assert_eq!(code, 2, "{message}");
+    // With `--json` the error is JSON too.
+    let output = fixture.lunfs(&["check", "--json", "zeroes.img"]);
+    let message = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(2));
-    assert!(said.starts_with("{\"error\":\"") && said.contains("nothing is known"), "{said}");
+    assert!(
+        message.starts_with("{\"error\":\"") && message.contains("nothing is known"),
+        "{message}"
+    );
 }
 
 #[test]
-fn check_ends_with_one_where_it_finds_something() {
+fn check_exits_with_1_if_it_finds_errors() {
     use std::os::unix::fs::FileExt as _;
 
-    let place = Place::new("finds");
-    place.good(&["format", "--size", "256M", "volume.img"]);
-    let info = place.good(&["inspect", "volume.img", "superblock"]);
+    let fixture = Fixture::new("finds");
+    fixture.run_ok(&["format", "--size", "256M", "volume.img"]);
+    let info = fixture.run_ok(&["inspect", "volume.img", "superblock"]);
     let root = info.lines().find_map(|line| line.trim().strip_prefix("root: BlockNo("));
     let root = root.and_then(|rest| rest.trim_end_matches("),").parse::<u64>().ok());
-    let image = fs::File::options().write(true).open(place.0.join("volume.img"));
+    let image = fs::File::options().write(true).open(fixture.0.join("volume.img"));
     let at = (root.expect("the superblock names the root") + 1) * 4096 + 300;
     image.expect("the image").write_all_at(b"not what was written", at).expect("a write");
-    let output = place.lunfs(&["check", "--offline", "volume.img"]);
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("error: block"), "{said}");
-    assert!(said.contains("nothing was changed"), "{said}");
+    let output = fixture.lunfs(&["check", "--offline", "volume.img"]);
+    let message = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.contains("error: block"), "{message}");
+    assert!(message.contains("nothing was changed"), "{message}");
 
-    // Somebody tried that again and again.
-    let output = place.lunfs(&["check", "--repair", "volume.img"]);
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("`--repair` can mend nothing of this"), "{said}");
-    assert!(said.contains("from a backup"), "{said}");
+    // The output must discourage repeating a repair that cannot help.
+    let output = fixture.lunfs(&["check", "--repair", "volume.img"]);
+    let message = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.contains("`--repair` cannot fix these errors"), "{message}");
+    assert!(message.contains("from a backup"), "{message}");
 }
 
 #[test]
-fn a_name_that_would_break_a_line_is_refused() {
-    let place = Place::new("names");
-    let (code, said) = place.bad(&["format", "--size", "64M", "--label", "a\nb", "volume.img"]);
+fn control_characters_in_names_are_refused() {
+    let fixture = Fixture::new("names");
+    let (code, message) =
+        fixture.run_err(&["format", "--size", "64M", "--label", "a\nb", "volume.img"]);
     assert_eq!(code, 2);
-    assert!(said.contains("a line break or another control character"), "{said}");
-    assert!(!place.0.join("volume.img").exists());
-    let (code, said) = place.bad(&["mount", "--host", "a\u{1b}b", "volume.img", "."]);
+    assert!(message.contains("a line break or another control character"), "{message}");
+    assert!(!fixture.0.join("volume.img").exists());
+    let (code, message) = fixture.run_err(&["mount", "--host", "a\u{1b}b", "volume.img", "."]);
     assert_eq!(code, 2);
-    assert!(said.contains("control character"), "{said}");
+    assert!(message.contains("control character"), "{message}");
 }
 
 #[test]
-fn a_place_that_is_not_mounted_is_named() {
-    let place = Place::new("not_mounted");
+fn path_outside_a_mount_is_reported() {
+    let fixture = Fixture::new("not_mounted");
     for command in ["unmount", "info", "hosts", "locks"] {
-        let (code, said) = place.bad(&[command, "."]);
+        let (code, message) = fixture.run_err(&[command, "."]);
         assert_eq!(code, 1);
-        assert!(said.contains("is not on a mounted lunfs volume"), "{command}: {said}");
+        assert!(message.contains("is not on a mounted lunfs volume"), "{command}: {message}");
     }
 }
 
 #[test]
-fn a_size_that_is_none_is_refused_before_anything_is_done() {
-    let place = Place::new("no_size");
-    let (code, said) = place.bad(&["format", "--size", "huge", "volume.img"]);
+fn invalid_size_is_refused_before_any_change() {
+    let fixture = Fixture::new("no_size");
+    let (code, message) = fixture.run_err(&["format", "--size", "huge", "volume.img"]);
     assert_eq!(code, 2);
-    assert!(said.contains("a size is a number and K, M, G, T or P"), "{said}");
-    assert!(!place.0.join("volume.img").exists());
+    assert!(message.contains("a size is a number and K, M, G, T or P"), "{message}");
+    assert!(!fixture.0.join("volume.img").exists());
 }
 
 #[test]
 fn a_deadline_without_force_is_refused() {
-    let place = Place::new("deadline");
-    let (code, said) = place.bad(&["unmount", "--deadline", "1s", "."]);
-    assert_eq!(code, 2, "{said}");
-    assert!(said.contains("--force"), "{said}");
+    let fixture = Fixture::new("deadline");
+    let (code, message) = fixture.run_err(&["unmount", "--deadline", "1s", "."]);
+    assert_eq!(code, 2, "{message}");
+    assert!(message.contains("--force"), "{message}");
 }
 
 #[test]
-fn the_demo_names_what_it_lacks_before_it_makes_anything() {
-    let place = Place::new("demo_lacks");
+fn demo_checks_its_requirements_first() {
+    let fixture = Fixture::new("demo_lacks");
     let output = Command::new(env!("CARGO_BIN_EXE_lunfs"))
         .arg("demo")
-        .current_dir(&place.0)
-        .env("PATH", &place.0)
+        .current_dir(&fixture.0)
+        .env("PATH", &fixture.0)
         .output()
         .expect("lunfs starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("sha256sum, which compares the files, cannot be started"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    assert!(
+        message.contains("sha256sum, which compares the files, cannot be started"),
+        "{message}"
+    );
     assert!(output.stdout.is_empty(), "nothing was begun");
 }
 
 #[test]
-fn help_says_what_a_size_and_a_mount_point_are() {
-    let place = Place::new("help");
-    let said = place.good(&["format", "--help"]);
-    assert!(said.contains("powers of 1024"), "{said}");
-    let said = place.good(&["mount", "--help"]);
-    assert!(said.contains("Empty directory") && said.contains("--nonempty"), "{said}");
+fn help_explains_sizes_and_mount_points() {
+    let fixture = Fixture::new("help");
+    let message = fixture.run_ok(&["format", "--help"]);
+    assert!(message.contains("powers of 1024"), "{message}");
+    let message = fixture.run_ok(&["mount", "--help"]);
+    assert!(message.contains("Empty directory") && message.contains("--nonempty"), "{message}");
 }
 
-/// The examples of the document, typed as they are printed there.
+/// Runs the examples of docs/operating.md verbatim.
 #[test]
-fn what_operating_tells_to_inspect_is_there_on_a_fresh_volume() {
-    let place = Place::new("operating");
-    place.good(&["format", "--size", "256M", "SOURCE"]);
+fn inspect_examples_of_the_manual_work() {
+    let fixture = Fixture::new("operating");
+    fixture.run_ok(&["format", "--size", "256M", "SOURCE"]);
     let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating.md");
     let document = fs::read_to_string(document).expect("the document");
     let commands = document.lines().filter_map(|line| line.strip_prefix("    lunfs inspect "));
@@ -289,16 +297,16 @@ fn what_operating_tells_to_inspect_is_there_on_a_fresh_volume() {
     for command in commands {
         let words = command.split('#').next().unwrap_or(command).split_whitespace();
         let words: Vec<&str> = ["inspect"].into_iter().chain(words).collect();
-        let said = place.good(&words);
+        let message = fixture.run_ok(&words);
         let is_shown = match words[2] {
-            "superblock" => said.contains("root: BlockNo(2050)"),
-            "slot" => said.contains("Pulse {") && said.contains("doorbell 6"),
-            "lock" => said.contains("Lock {") && said.contains("kind: Directory"),
-            "block" => said.contains("Cluster {"),
-            "journal" => said.contains("slot 0 has no journal"),
+            "superblock" => message.contains("root: BlockNo(2050)"),
+            "slot" => message.contains("Pulse {") && message.contains("doorbell 6"),
+            "lock" => message.contains("Lock {") && message.contains("kind: Directory"),
+            "block" => message.contains("Cluster {"),
+            "journal" => message.contains("slot 0 has no journal"),
             other => panic!("a new example: {other}; say here what it must show"),
         };
-        assert!(is_shown, "{words:?}: {said}");
+        assert!(is_shown, "{words:?}: {message}");
         ran += 1;
     }
     assert_eq!(ran, 5);

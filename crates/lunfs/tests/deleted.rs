@@ -1,14 +1,13 @@
-//! A file that is deleted through one mount while a program has it open through another one.
-//! Needs root and /dev/fuse, and says so where it has neither.
+//! Deleting a file that is open on another host. Skipped without root and /dev/fuse.
 
-mod stage;
+mod common;
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
+use common::{Fixture, Host, wait_until};
 use rustix::fs::statvfs;
 use rustix::io::Errno;
-use stage::{Host, Place, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -22,12 +21,11 @@ fn open(host: &Host, name: &str) -> File {
     options.open(host.point.join(name)).expect("opens")
 }
 
-/// A machine had its disk open and locked; an administrator deleted it on another host, and the
-/// machine got ESTALE.
+/// Regression: a VM got ESTALE when its open and locked image was deleted on another host.
 #[test]
 fn an_open_and_locked_file_outlives_its_deletion_on_another_host() {
-    let Some(place) = Place::new("deleted") else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let Some(fixture) = Fixture::new("deleted") else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(b.point.join("first"), "").expect("writes");
     let before = free(&b);
     let file = open(&a, "vm.raw");
@@ -37,7 +35,7 @@ fn an_open_and_locked_file_outlives_its_deletion_on_another_host() {
     wait_until("the file takes space", || free(&b) < before - 1000);
 
     fs::remove_file(b.point.join("vm.raw")).expect("deletes");
-    // As much as it takes to use all space again that was freed by mistake.
+    // Enough rounds to reuse any space that was freed by mistake.
     for round in 2..6 {
         fs::write(b.point.join("other"), vec![9; 8 * MIB]).expect("writes");
         let mut found = vec![0; 8 * MIB];

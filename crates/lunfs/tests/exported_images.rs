@@ -1,7 +1,7 @@
-//! Exported images: who else uses them, what their bytes are, and by what machines tell them apart.
-//! Each test needs root and /dev/fuse, some need qemu-io, and says so where that is missing.
+//! Image locks, format checks and serials of exports. Skipped without root and /dev/fuse; some
+//! tests also need qemu-io.
 
-mod stage;
+mod common;
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -9,16 +9,16 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use common::guest::{GET_ID, Guest, WRITE};
+use common::nbd::{Client, FUA};
+use common::{Fixture, Host, run_ok, stderr_of, wait_until};
 use rustix::fs::{FlockOperation, flock, listxattr, removexattr};
 use serde_json::{Value, json};
-use stage::guest::{Guest, NAME, WRITE};
-use stage::nbd::{Client, FUA};
-use stage::{Host, Place, good, told, wait_until};
 
 const MIB: u64 = 1 << 20;
 const HEADER: &[u8] = b"QFI\xfb\0\0\0\x03";
 
-/// The last sector of a fixed VHD, as far as programs recognise it.
+/// A minimal footer of a fixed VHD.
 fn vhd_footer() -> [u8; 512] {
     let mut footer = [0; 512];
     footer[..8].copy_from_slice(b"conectix");
@@ -35,23 +35,23 @@ fn image(host: &Host, name: &str) -> File {
     file
 }
 
-/// A program of QEMU that has an image open until it is dropped.
-struct Opened(Child);
+/// A qemu-io process that holds an image open until dropped.
+struct QemuIo(Child);
 
-impl Opened {
-    fn by_qemu_io(image: &Path) -> Opened {
+impl QemuIo {
+    fn open(image: &Path) -> QemuIo {
         let mut command = Command::new("qemu-io");
         command.args(["-f", "raw"]).arg(image);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("qemu-io starts");
-        // Its prompt comes when it has the image.
+        // The prompt appears once the image is open.
         let mut prompt = [0; 1];
         child.stdout.as_mut().expect("piped").read_exact(&mut prompt).expect("it has the image");
-        Opened(child)
+        QemuIo(child)
     }
 }
 
-impl Drop for Opened {
+impl Drop for QemuIo {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -66,22 +66,22 @@ fn lacks_qemu() -> bool {
     lacks
 }
 
-/// What qemu-io says when it writes to an image; nothing if it could.
+/// Writes to an image with qemu-io and returns the error; empty on success.
 fn qemu_writes(image: &Path) -> String {
     let output =
         Command::new("qemu-io").args(["-f", "raw", "-c", "write 0 512"]).arg(image).output();
     let output = output.expect("qemu-io starts");
-    if output.status.success() { String::new() } else { told(&output) }
+    if output.status.success() { String::new() } else { stderr_of(&output) }
 }
 
-/// The file of a running machine was exported and written by a client, from any host.
+/// Regression: any host could export the image of a running VM for writing.
 #[test]
-fn exports_and_qemu_keep_each_other_from_an_image_on_every_host() {
-    let Some(place) = Place::new("image-locks") else { return };
+fn exports_and_qemu_exclude_each_other_on_every_host() {
+    let Some(fixture) = Fixture::new("image-locks") else { return };
     if lacks_qemu() {
         return;
     }
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     drop(image(&a, "vm.raw"));
     let (on_a, on_b) = (a.point.join("vm.raw"), b.point.join("vm.raw"));
     let [from_a, from_b] =
@@ -89,144 +89,151 @@ fn exports_and_qemu_keep_each_other_from_an_image_on_every_host() {
     let export_a = ["export", "nbd", &from_a.0, "--socket", &from_a.1];
     let export_b = ["export", "nbd", &from_b.0, "--socket", &from_b.1];
 
-    let machine = Opened::by_qemu_io(&on_b);
-    let pid = machine.0.id();
-    let said = place.refused(&export_a);
-    assert!(said.contains(&format!("locked by process {pid} on host \"b\"")), "{said}");
-    assert!(said.contains("nothing was done") && !place.0.join("a.sock").exists(), "{said}");
-    let said = place.refused(&[&export_b[..], &["--read-only"]].concat());
-    assert!(said.contains(&format!("locked by process {pid} (\"qemu-io\")")), "{said}");
-    good(&place, &[&export_a[..], &["--shared"]].concat());
-    good(&place, &["unexport", "a.sock"]);
-    drop(machine);
+    let vm = QemuIo::open(&on_b);
+    let pid = vm.0.id();
+    let message = fixture.refused(&export_a);
+    assert!(message.contains(&format!("locked by process {pid} on host \"b\"")), "{message}");
+    assert!(
+        message.contains("nothing was done") && !fixture.0.join("a.sock").exists(),
+        "{message}"
+    );
+    let message = fixture.refused(&[&export_b[..], &["--read-only"]].concat());
+    assert!(message.contains(&format!("locked by process {pid} (\"qemu-io\")")), "{message}");
+    run_ok(&fixture, &[&export_a[..], &["--shared"]].concat());
+    run_ok(&fixture, &["unexport", "a.sock"]);
+    drop(vm);
 
-    good(&place, &export_a);
+    run_ok(&fixture, &export_a);
     for image in [&on_a, &on_b] {
-        let said = qemu_writes(image);
-        assert!(said.contains("Failed to get \"write\" lock"), "{said}");
+        let message = qemu_writes(image);
+        assert!(message.contains("Failed to get \"write\" lock"), "{message}");
     }
-    good(&place, &export_b);
-    let mut client = Client::connect(&place.0.join("b.sock"));
-    client.write(FUA, 0, b"two exports of one file").expect("they go together");
+    run_ok(&fixture, &export_b);
+    let mut client = Client::connect(&fixture.0.join("b.sock"));
+    client.write(FUA, 0, b"two exports of one file").expect("exports can coexist");
     drop(client);
-    good(&place, &["unexport", "a.sock"]);
+    run_ok(&fixture, &["unexport", "a.sock"]);
     assert!(!qemu_writes(&on_a).is_empty(), "the other export is still there");
-    good(&place, &["unexport", "b.sock"]);
-    assert_eq!(qemu_writes(&on_a), "", "nobody has it any more");
+    run_ok(&fixture, &["unexport", "b.sock"]);
+    assert_eq!(qemu_writes(&on_a), "", "no longer in use");
 
-    good(&place, &[&export_a[..], &["--read-only"]].concat());
+    run_ok(&fixture, &[&export_a[..], &["--read-only"]].concat());
     assert!(!qemu_writes(&on_b).is_empty(), "its clients would read what changes under them");
     let read = ["-r", "-f", "raw", "-c", "read 0 512"];
     let read = Command::new("qemu-io").args(read).arg(&on_b).output();
     assert!(read.expect("qemu-io starts").status.success());
 }
 
-/// The locks of a dead host go with it, and its machine finds its disk locked for itself again.
+/// A dead host's locks are released. After a remount, the image is locked for the waiting VM again.
 #[test]
-fn locks_of_an_export_end_with_its_host_and_come_back_with_it() {
-    let Some(place) = Place::new("image-host-dies") else { return };
+fn image_locks_end_with_the_host_and_are_restored_at_remount() {
+    let Some(fixture) = Fixture::new("image-host-dies") else { return };
     if lacks_qemu() {
         return;
     }
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     drop(image(&a, "vm.raw"));
-    let mut guest = Guest::connect(&stage::guest::export(&place, "a/vm.raw", &[]));
-    guest.ask(WRITE, 0, &[1; 512], 0).expect("a write");
+    let mut guest = Guest::connect(&common::guest::export(&fixture, "a/vm.raw", &[]));
+    guest.execute(WRITE, 0, &[1; 512], 0).expect("a write");
     assert!(!qemu_writes(&b.point.join("vm.raw")).is_empty());
-    let a = guest.outlives_its_daemon(&place, a);
-    let said = qemu_writes(&b.point.join("vm.raw"));
-    assert!(said.contains("Failed to get \"write\" lock"), "{said}");
+    let a = guest.restart_daemon(&fixture, a);
+    let message = qemu_writes(&b.point.join("vm.raw"));
+    assert!(message.contains("Failed to get \"write\" lock"), "{message}");
     drop((guest, a));
     wait_until("the end of the dead host", || qemu_writes(&b.point.join("vm.raw")).is_empty());
 }
 
 #[test]
-fn a_file_that_a_program_has_locked_is_not_exported() {
-    let Some(place) = Place::new("image-flock") else { return };
-    let a = place.mount("a");
+fn locked_file_is_not_exported() {
+    let Some(fixture) = Fixture::new("image-flock") else { return };
+    let a = fixture.mount("a");
     let file = image(&a, "vm.raw");
     flock(&file, FlockOperation::NonBlockingLockExclusive).expect("it is free");
     let export = ["export", "nbd", "a/vm.raw", "--socket", "vm.sock"];
-    let said = place.refused(&export);
-    assert!(said.contains(&format!("locked by process {}", std::process::id())), "{said}");
-    let said = place.refused(&["disk", "adopt", "a/vm.raw"]);
-    assert!(said.contains(&format!("process {}", std::process::id())), "{said}");
+    let message = fixture.refused(&export);
+    assert!(message.contains(&format!("locked by process {}", std::process::id())), "{message}");
+    let message = fixture.refused(&["disk", "adopt", "a/vm.raw"]);
+    assert!(message.contains(&format!("process {}", std::process::id())), "{message}");
     drop(file);
-    good(&place, &export);
+    run_ok(&fixture, &export);
 }
 
-/// A machine on such an export saw a damaged disk, or one with a sector too many.
+/// Regression: the guest saw a corrupt disk, or one with an extra sector.
 #[test]
-fn an_image_of_another_format_is_exported_only_if_that_is_meant() {
-    let Some(place) = Place::new("image-format") else { return };
-    let a = place.mount("a");
+fn non_raw_image_needs_an_explicit_format() {
+    let Some(fixture) = Fixture::new("image-format") else { return };
+    let a = fixture.mount("a");
     image(&a, "vm.qcow2").write_all_at(HEADER, 0).expect("a write");
     image(&a, "vm.vhd").write_all_at(&vhd_footer(), MIB - 512).expect("a write");
     for (path, format) in [("a/vm.qcow2", "a qcow2 image"), ("a/vm.vhd", "a VHD image")] {
         let export = ["export", "nbd", path, "--socket", "vm.sock"];
         for command in [&export[..], &["disk", "adopt", path]] {
-            let said = place.refused(command);
-            let is_explained = said.contains(&format!("it is {format}"));
-            assert!(is_explained && said.contains("nothing was done"), "{said}");
-            good(&place, &[command, &["--format", "raw"]].concat());
-            let _ = place.lunfs(&["unexport", "vm.sock"]);
+            let message = fixture.refused(command);
+            let is_explained = message.contains(&format!("it is {format}"));
+            assert!(is_explained && message.contains("nothing was done"), "{message}");
+            run_ok(&fixture, &[command, &["--format", "raw"]].concat());
+            let _ = fixture.lunfs(&["unexport", "vm.sock"]);
         }
     }
 }
 
-/// A guest may write to its disk what it likes, and finds it again after the next restart.
+/// A guest may write any header to its disk, which must remain exportable.
 #[test]
 fn a_raw_disk_stays_raw_whatever_its_guest_writes() {
-    let Some(place) = Place::new("image-raw") else { return };
-    let a = place.mount("a");
+    let Some(fixture) = Fixture::new("image-raw") else { return };
+    let a = fixture.mount("a");
     drop((image(&a, "head.raw"), image(&a, "end.raw")));
-    good(&place, &["disk", "create", "a/disk", "--size", "1M"]);
+    run_ok(&fixture, &["disk", "create", "a/disk", "--size", "1M"]);
     let header = [HEADER, &[0; 504]].concat();
     let footer = vhd_footer().to_vec();
     let writes = [("a/head.raw", 0, &header), ("a/end.raw", MIB - 512, &footer)];
     for (path, at, sector) in writes.into_iter().chain([("a/disk", 0, &header)]) {
-        let socket = stage::guest::export(&place, path, &[]);
+        let socket = common::guest::export(&fixture, path, &[]);
         let mut guest = Guest::connect(&socket);
-        // The first writes find new places, the later ones go straight there.
+        // The first write allocates; later ones use direct I/O.
         for _ in 0..2 {
-            guest.ask(WRITE, at / 4096 * 8, &[0; 4096], 0).expect("a write");
-            guest.ask(stage::guest::FLUSH, 0, b"", 0).expect("a flush");
+            guest.execute(WRITE, at / 4096 * 8, &[0; 4096], 0).expect("a write");
+            guest.execute(common::guest::FLUSH, 0, b"", 0).expect("a flush");
         }
-        guest.ask(WRITE, at / 512, sector, 0).expect("a write");
+        guest.execute(WRITE, at / 512, sector, 0).expect("a write");
         drop(guest);
-        good(&place, &["unexport", path]);
-        good(&place, &["export", "nbd", path, "--socket", "again.sock"]);
-        let mut client = Client::connect(&place.0.join("again.sock"));
+        run_ok(&fixture, &["unexport", path]);
+        run_ok(&fixture, &["export", "nbd", path, "--socket", "again.sock"]);
+        let mut client = Client::connect(&fixture.0.join("again.sock"));
         assert_eq!(client.read(at, 8).as_deref(), Ok(&sector[..8]));
         drop(client);
-        good(&place, &["unexport", path]);
+        run_ok(&fixture, &["unexport", path]);
     }
 }
 
-fn copy_volume(place: &Place) {
+fn copy_volume(fixture: &Fixture) {
     let mut copy = Command::new("cp");
-    copy.args(["--sparse=always", "volume.img", "copy.img"]).current_dir(&place.0);
+    copy.args(["--sparse=always", "volume.img", "copy.img"]).current_dir(&fixture.0);
     assert!(copy.status().expect("cp starts").success());
 }
 
-fn serial(place: &Place, path: &str) -> String {
-    stage::json(place, &["disk", "serial", path])["serial"].as_str().expect("a serial").to_owned()
+fn serial(fixture: &Fixture, path: &str) -> String {
+    common::json(fixture, &["disk", "serial", path])["serial"]
+        .as_str()
+        .expect("a serial")
+        .to_owned()
 }
 
-/// The first disks of two volumes had one serial, and a guest with both mounted the wrong one.
+/// Regression: the first disks of two volumes had one serial, and a guest mounted the wrong one.
 #[test]
 fn disks_of_different_volumes_have_different_serials() {
-    let (Some(one), Some(other)) = (Place::new("serial-one"), Place::new("serial-other")) else {
+    let (Some(one), Some(other)) = (Fixture::new("serial-one"), Fixture::new("serial-other"))
+    else {
         return;
     };
     let (a, _other) = (one.mount("a"), other.mount("a"));
     let mut seen = Vec::new();
-    for place in [&one, &other] {
-        good(place, &["disk", "create", "a/disk", "--size", "1M"]);
-        good(place, &["snapshot", "create", "a/disk@s"]);
-        good(place, &["clone", "a/disk@s", "a/clone"]);
-        fs::write(place.0.join("a/file"), [0; 512]).expect("a file");
-        seen.extend(["a/disk", "a/clone", "a/file"].map(|path| serial(place, path)));
+    for fixture in [&one, &other] {
+        run_ok(fixture, &["disk", "create", "a/disk", "--size", "1M"]);
+        run_ok(fixture, &["snapshot", "create", "a/disk@s"]);
+        run_ok(fixture, &["clone", "a/disk@s", "a/clone"]);
+        fs::write(fixture.0.join("a/file"), [0; 512]).expect("a file");
+        seen.extend(["a/disk", "a/clone", "a/file"].map(|path| serial(fixture, path)));
     }
     let mut different = seen.clone();
     different.sort();
@@ -234,155 +241,155 @@ fn disks_of_different_volumes_have_different_serials() {
     assert_eq!(different.len(), 6, "{seen:?}");
     assert!(seen.iter().all(|serial| (1..=20).contains(&serial.len())), "{seen:?}");
 
-    // It is what the machine sees, on every host, and stays with the disk.
-    let mut guest = Guest::connect(&stage::guest::export(&one, "a/disk", &[]));
-    let name = guest.ask(NAME, 0, b"", 20).expect("a name");
+    // The guest sees this serial. It is the same on every host and survives changes to the disk.
+    let mut guest = Guest::connect(&common::guest::export(&one, "a/disk", &[]));
+    let name = guest.execute(GET_ID, 0, b"", 20).expect("a name");
     assert_eq!(String::from_utf8_lossy(&name).trim_end_matches('\0'), seen[0]);
     drop(guest);
-    good(&one, &["unexport", "a/disk"]);
-    good(&one, &["snapshot", "rollback", "a/disk@s"]);
-    good(&one, &["disk", "adopt", "a/file"]);
+    run_ok(&one, &["unexport", "a/disk"]);
+    run_ok(&one, &["snapshot", "rollback", "a/disk@s"]);
+    run_ok(&one, &["disk", "adopt", "a/file"]);
     let _b = one.mount("b");
     assert_eq!([serial(&one, "b/disk"), serial(&one, "b/file")], [&*seen[0], &seen[2]]);
 
-    // A copy has the same until it is given another one, and whoever exports both is told.
-    good(&other, &["disk", "serial", "a/disk", &seen[0]]);
-    good(&one, &["export", "nbd", "a/disk", "--socket", "s"]);
+    // A copy has the same serial until it is changed; exporting both gives a warning.
+    run_ok(&other, &["disk", "serial", "a/disk", &seen[0]]);
+    run_ok(&one, &["export", "nbd", "a/disk", "--socket", "s"]);
     let twin = other.lunfs(&["export", "nbd", "a/disk", "--socket", "s", "--json"]);
-    let about: Value = serde_json::from_slice(&twin.stdout).expect("JSON");
-    assert_eq!(about["same_serial"], json!([a.point.join("disk")]));
-    assert!(told(&twin).contains("a machine with both may take one for the other"));
-    good(&other, &["disk", "serial", "a/disk", "--new"]);
+    let info: Value = serde_json::from_slice(&twin.stdout).expect("JSON");
+    assert_eq!(info["same_serial"], json!([a.point.join("disk")]));
+    assert!(stderr_of(&twin).contains("a guest with both may confuse them"));
+    run_ok(&other, &["disk", "serial", "a/disk", "--new"]);
     assert_ne!(serial(&other, "a/disk"), seen[0]);
-    let said = one.refused(&["disk", "serial", "a/disk", "more than 20 characters"]);
-    assert!(said.contains("1 to 20"), "{said}");
+    let message = one.refused(&["disk", "serial", "a/disk", "more than 20 characters"]);
+    assert!(message.contains("1 to 20"), "{message}");
 }
 
-/// The first snapshot of an adopted disk is the plain file that the disk was: both had its serial.
-/// A copy of a volume has all serials of the original, and nothing was said about that.
+/// Regression: a converted disk shared its serial with its first snapshot, which is the former
+/// plain file. Duplicate serials in a copy of the volume gave no warning.
 #[test]
-fn a_disk_differs_from_its_snapshots_and_export_tells_of_a_copy() {
-    let Some(place) = Place::new("serial-copy") else { return };
-    let a = place.mount("a");
+fn snapshot_has_its_own_serial_and_duplicates_are_reported() {
+    let Some(fixture) = Fixture::new("serial-copy") else { return };
+    let a = fixture.mount("a");
     drop(image(&a, "vm.raw"));
-    good(&place, &["disk", "adopt", "a/vm.raw"]);
-    good(&place, &["snapshot", "create", "a/vm.raw@s"]);
+    run_ok(&fixture, &["disk", "adopt", "a/vm.raw"]);
+    run_ok(&fixture, &["snapshot", "create", "a/vm.raw@s"]);
     let export = |path: &str, socket: &str| {
-        stage::json(&place, &["export", "nbd", path, "--read-only", "--socket", socket])
+        common::json(&fixture, &["export", "nbd", path, "--read-only", "--socket", socket])
     };
     let of_snapshot = export("a/vm.raw@s", "s.sock");
-    assert_ne!(of_snapshot["serial"], serial(&place, "a/vm.raw"));
-    good(&place, &["unexport", "s.sock"]);
+    assert_ne!(of_snapshot["serial"], serial(&fixture, "a/vm.raw"));
+    run_ok(&fixture, &["unexport", "s.sock"]);
 
-    copy_volume(&place);
-    fs::create_dir(place.0.join("c")).expect("a mount point");
-    let log = place.0.join("c.log");
-    good(&place, &["mount", "--copy", "--log", log.to_str().expect("UTF-8"), "copy.img", "c"]);
+    copy_volume(&fixture);
+    fs::create_dir(fixture.0.join("c")).expect("a mount point");
+    let log = fixture.0.join("c.log");
+    run_ok(&fixture, &["mount", "--copy", "--log", log.to_str().expect("UTF-8"), "copy.img", "c"]);
     assert_eq!(export("a/vm.raw", "a.sock")["same_serial"], json!([]));
     assert_eq!(export("a/vm.raw", "again.sock")["same_serial"], json!([]), "it is the same disk");
     assert_eq!(export("c/vm.raw", "c.sock")["same_serial"], json!([a.point.join("vm.raw")]));
-    good(&place, &["unmount", "c"]);
+    run_ok(&fixture, &["unmount", "c"]);
 }
 
-/// New disks of a volume and of its copy got the same addresses, and from these the same serials.
+/// Regression: new disks of a volume and its copy got the same addresses, and so the same serials.
 #[test]
 fn disks_made_after_resignature_differ_from_those_of_the_original() {
-    let Some(place) = Place::new("serial-resignature") else { return };
+    let Some(fixture) = Fixture::new("serial-resignature") else { return };
     {
-        let before = place.mount("a");
-        good(&place, &["disk", "create", "a/old", "--size", "1M"]);
+        let before = fixture.mount("a");
+        run_ok(&fixture, &["disk", "create", "a/old", "--size", "1M"]);
         for name in ["exported", "file"] {
             fs::write(before.point.join(name), [0; 512]).expect("a file");
         }
-        good(&place, &["export", "nbd", "a/exported", "--socket", "a.sock"]);
-        good(&place, &["unexport", "a.sock"]);
-        good(&place, &["unmount", "a"]);
+        run_ok(&fixture, &["export", "nbd", "a/exported", "--socket", "a.sock"]);
+        run_ok(&fixture, &["unexport", "a.sock"]);
+        run_ok(&fixture, &["unmount", "a"]);
     }
-    copy_volume(&place);
-    good(&place, &["resignature", "copy.img"]);
-    let _a = place.mount("a");
-    fs::create_dir(place.0.join("c")).expect("a mount point");
-    let log = place.0.join("c.log");
-    good(&place, &["mount", "--log", log.to_str().expect("UTF-8"), "copy.img", "c"]);
+    copy_volume(&fixture);
+    run_ok(&fixture, &["resignature", "copy.img"]);
+    let _a = fixture.mount("a");
+    fs::create_dir(fixture.0.join("c")).expect("a mount point");
+    let log = fixture.0.join("c.log");
+    run_ok(&fixture, &["mount", "--log", log.to_str().expect("UTF-8"), "copy.img", "c"]);
     let mut seen = Vec::new();
     for host in ["a", "c"] {
         let at = |name: &str| format!("{host}/{name}");
-        good(&place, &["disk", "create", &at("new"), "--size", "1M"]);
-        good(&place, &["clone", &at("old"), &at("clone")]);
-        good(&place, &["disk", "adopt", &at("file")]);
-        fs::write(place.0.join(at("plain")), [0; 512]).expect("a file");
-        seen.extend(["new", "clone", "file", "plain"].map(|name| serial(&place, &at(name))));
-        good(&place, &["snapshot", "create", &at("new@s")]);
+        run_ok(&fixture, &["disk", "create", &at("new"), "--size", "1M"]);
+        run_ok(&fixture, &["clone", &at("old"), &at("clone")]);
+        run_ok(&fixture, &["disk", "adopt", &at("file")]);
+        fs::write(fixture.0.join(at("plain")), [0; 512]).expect("a file");
+        seen.extend(["new", "clone", "file", "plain"].map(|name| serial(&fixture, &at(name))));
+        run_ok(&fixture, &["snapshot", "create", &at("new@s")]);
         let socket = format!("{host}.sock");
         let export = ["export", "nbd", &at("new@s"), "--socket", &socket];
-        seen.push(stage::json(&place, &export)["serial"].to_string());
+        seen.push(common::json(&fixture, &export)["serial"].to_string());
     }
     let mut different = seen.clone();
     different.sort();
     different.dedup();
     assert_eq!(different.len(), 10, "{seen:?}");
-    // A guest that is started from the copy finds what it has mounted.
+    // Existing serials are preserved, so a guest started from the copy finds its disks.
     for name in ["old", "exported"] {
-        assert_eq!(serial(&place, &format!("a/{name}")), serial(&place, &format!("c/{name}")));
+        assert_eq!(serial(&fixture, &format!("a/{name}")), serial(&fixture, &format!("c/{name}")));
     }
-    good(&place, &["unexport", "c.sock"]);
-    good(&place, &["unmount", "c"]);
+    run_ok(&fixture, &["unexport", "c.sock"]);
+    run_ok(&fixture, &["unmount", "c"]);
 }
 
-/// The time of the first mount after an upgrade told old disks from new ones. Where that clock was
-/// behind, or a host of version 3d66919 made a disk later, its guest did not find it any more.
+/// Regression: old disks were recognised by the time of the first mount after an upgrade. With a
+/// slow clock, or for a disk that 3d66919 created later, the serial changed under the guest.
 #[test]
 fn disks_made_by_version_3d66919_keep_their_serials() {
-    let Some(place) = Place::new("serial-old") else { return };
-    let a = place.mount("a");
-    good(&place, &["disk", "create", "a/disk", "--size", "1M"]);
-    good(&place, &["snapshot", "create", "a/disk@s"]);
-    // As that version makes it.
+    let Some(fixture) = Fixture::new("serial-old") else { return };
+    let a = fixture.mount("a");
+    run_ok(&fixture, &["disk", "create", "a/disk", "--size", "1M"]);
+    run_ok(&fixture, &["snapshot", "create", "a/disk@s"]);
+    // That version does not set the attribute.
     let disk = a.point.join("disk");
     removexattr(&disk, "trusted.lunfs-serial").expect("a new disk has it");
     for path in ["a/disk", "a/disk@s"] {
-        let told = stage::json(&place, &["export", "nbd", path, "--socket", "a.sock"]);
+        let reply = common::json(&fixture, &["export", "nbd", path, "--socket", "a.sock"]);
         let id = match path.ends_with("@s") {
-            true => &stage::json(&place, &["snapshot", "list", "a/disk"])["snapshots"][0]["id"],
-            false => &told["file"],
+            true => &common::json(&fixture, &["snapshot", "list", "a/disk"])["snapshots"][0]["id"],
+            false => &reply["file"],
         };
-        assert_eq!(&told["serial"], id, "{path}");
+        assert_eq!(&reply["serial"], id, "{path}");
         let (address, birth) = id.as_str().and_then(|id| id.split_once('-')).expect("two numbers");
         assert!(address.len() < 8 && birth.len() < 8, "{id}");
-        good(&place, &["unexport", "a.sock"]);
+        run_ok(&fixture, &["unexport", "a.sock"]);
     }
-    good(&place, &["disk", "serial", "a/disk", "--new"]);
-    assert_eq!(serial(&place, "a/disk").len(), 17);
-    // A copy with all attributes is another disk.
+    run_ok(&fixture, &["disk", "serial", "a/disk", "--new"]);
+    assert_eq!(serial(&fixture, "a/disk").len(), 17);
+    // The attribute is not listed, so a copy with all attributes gets its own serial.
     assert_eq!(listxattr(&disk, &mut [0; 100]), Ok(0));
 }
 
-/// QEMU locks a disk when it opens it, but a disk belongs to its host from the first I/O on only:
-/// until then another host deleted it under the machine, with its snapshots.
+/// Regression: QEMU locks a disk at open, but a host owns it only from the first I/O. In between,
+/// another host could delete it with its snapshots.
 #[test]
 fn a_disk_that_is_locked_on_another_host_is_neither_deleted_nor_rolled_back() {
-    let Some(place) = Place::new("image-locked-disk") else { return };
+    let Some(fixture) = Fixture::new("image-locked-disk") else { return };
     if lacks_qemu() {
         return;
     }
-    let (a, _b) = (place.mount("a"), place.mount("b"));
-    good(&place, &["disk", "create", "a/vm", "--size", "1M"]);
-    good(&place, &["snapshot", "create", "a/vm@s"]);
+    let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
+    run_ok(&fixture, &["disk", "create", "a/vm", "--size", "1M"]);
+    run_ok(&fixture, &["snapshot", "create", "a/vm@s"]);
     let commands = [["disk", "delete", "b/vm"], ["snapshot", "rollback", "b/vm@s"]];
-    let must_be_refused = |process: u32| {
+    let assert_refused = |process: u32| {
         for command in &commands {
-            let said = place.refused(command);
+            let message = fixture.refused(command);
             let why = format!("b/vm: the disk is locked by process {process} on host \"a\"");
-            assert!(said.contains(&why) && said.contains("nothing was done"), "{said}");
+            assert!(message.contains(&why) && message.contains("nothing was done"), "{message}");
         }
     };
-    let machine = Opened::by_qemu_io(&a.point.join("vm"));
-    must_be_refused(machine.0.id());
-    drop(machine);
-    good(&place, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
-    must_be_refused(stage::daemon_of(&place, &a).as_raw_nonzero().get().cast_unsigned());
-    good(&place, &["unexport", "vm.sock"]);
+    let vm = QemuIo::open(&a.point.join("vm"));
+    assert_refused(vm.0.id());
+    drop(vm);
+    run_ok(&fixture, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
+    assert_refused(common::daemon_of(&fixture, &a).as_raw_nonzero().get().cast_unsigned());
+    run_ok(&fixture, &["unexport", "vm.sock"]);
     for command in commands.iter().rev() {
-        good(&place, command);
+        run_ok(&fixture, command);
     }
 }

@@ -1,18 +1,17 @@
-//! Images that are valid and rare, and some that are neither and look like it: each becomes exactly
-//! its disk, or is refused. Each test needs root, /dev/fuse and qemu-img, and says so where one is
-//! missing.
+//! Unusual valid images and similar invalid ones: each is imported exactly or refused. Skipped
+//! without root, /dev/fuse and qemu-img.
 
-mod stage;
+mod common;
 
 use std::fs;
 
-use stage::images::{import, place, read, refused, shell};
-use stage::{good, json};
+use common::images::{import, read, refused, setup, shell};
+use common::{json, run_ok};
 
 #[test]
-fn valid_images_that_are_rare_become_disks() {
-    let Some((place, _a)) = place("formats-rare") else { return };
-    let raw = read(&place, "image.raw");
+fn unusual_valid_images_are_imported() {
+    let Some((fixture, _a)) = setup("formats-rare") else { return };
+    let raw = read(&fixture, "image.raw");
     for (what, script) in [
         (
             // The file ends within the last sector of the last cluster.
@@ -23,7 +22,7 @@ fn valid_images_that_are_rare_become_disks() {
              mv c i",
         ),
         (
-            // QEMU of before 2012 wrote no mark of the end in front of the name.
+            // QEMU before 2012 wrote no end-of-extensions marker before the name.
             "qcow2 of version 2 with the name of its backing file at byte 72",
             "qemu-img create -q -u -f qcow2 -o compat=0.10 -b image.raw -F raw i 8M
              python3 - <<'END'\nimport struct\n\
@@ -55,17 +54,19 @@ fn valid_images_that_are_rare_become_disks() {
         ),
         ("vhd by its usual name", "qemu-img convert -O vpc -o force_size=on image.raw i"),
     ] {
-        shell(&place, &format!("rm -f i; {script}"));
+        shell(&fixture, &format!("rm -f i; {script}"));
         let more: &[&str] = if what.starts_with("vhd") { &["--from-format", "vhd"] } else { &[] };
-        assert!(import(&place, "i", more).expect(what) == raw, "{what}");
+        assert!(import(&fixture, "i", more).expect(what) == raw, "{what}");
     }
-    assert!(refused(&place, "i", &["--from-format", "ova"]).contains("Known are raw, qcow2"));
+    assert!(
+        refused(&fixture, "i", &["--from-format", "ova"]).contains("Known formats: raw, qcow2")
+    );
 }
 
-/// Each became a disk, and lacked something or had something else.
+/// Regression: each was imported with missing or foreign data.
 #[test]
-fn parts_and_damaged_images_become_no_disks() {
-    let Some((place, _a)) = place("formats-parts") else { return };
+fn parts_and_damaged_images_are_refused() {
+    let Some((fixture, _a)) = setup("formats-parts") else { return };
     let partitioned = "python3 - <<'END'\nimport struct\n\
                        b = bytearray(8 << 20)\nb[446 + 4] = 0x83\n\
                        b[454:462] = struct.pack('<II', 2048, 14336)\nb[510:512] = b'\\x55\\xaa'\n\
@@ -115,20 +116,20 @@ fn parts_and_damaged_images_become_no_disks() {
              echo '<value/>' > ova.xml; tar cf i ova.xml Ref:10",
             "XenServer export",
         ),
-        ("i.raw.part", "cp image.raw i.raw.part", "still fetched or filled"),
+        ("i.raw.part", "cp image.raw i.raw.part", "an unfinished download"),
         (
             "i.qcow2",
             "qemu-img convert -O qcow2 image.raw i.qcow2
              dd if=/dev/zero of=i.qcow2 bs=4k count=1 conv=notrunc status=none
              truncate -s %4k i.qcow2",
-            "the header that its format has is missing",
+            "its header is missing",
         ),
         ("i", "truncate -s 8M s; mkswap s; head -c 5M s > i", "its swap space ends"),
         ("i", "xz -0 --format=lzma -c image.raw > i; truncate -s %512 i", "packed with lzma"),
         (
             "i",
             "qemu-img convert -O vpc -o subformat=fixed,force_size=on image.raw i; echo more >> i",
-            "other data behind its end",
+            "other data after its end",
         ),
         (
             "i",
@@ -143,15 +144,15 @@ fn parts_and_damaged_images_become_no_disks() {
             "one part of a split image",
         ),
         (
-            // The archive in it was not read to its end, where the checksum is compared.
+            // Regression: the inner archive was not read up to the checksum.
             "i",
             "tar cf in.ova image.raw; zip -q -0 z in.ova
              python3 - <<'END'\nb = bytearray(open('z.zip', 'rb').read())\n\
              b[3 << 20] ^= 1\nopen('i', 'wb').write(b)\nEND",
-            "cut off or damaged",
+            "truncated or damaged",
         ),
         (
-            // QEMU goes by the header, and moves all that is behind the extent.
+            // QEMU trusts the header, which would shift all later extents.
             "s.vmdk",
             "qemu-img create -q -f vmdk -o subformat=twoGbMaxExtentSparse one.vmdk 4M
              qemu-img create -q -f vmdk -o subformat=twoGbMaxExtentSparse two.vmdk 5M
@@ -160,23 +161,23 @@ fn parts_and_damaged_images_become_no_disks() {
             "longer than its descriptor says",
         ),
         ("in.zip", "echo a > notes; zip -q in notes", "--from-member"),
-        ("i", "(gzip -c image.raw; echo more) > i", "Unpack it by itself"),
+        ("i", "(gzip -c image.raw; echo more) > i", "Unpack it manually"),
     ] {
         let begin = "rm -rf in; mkdir in; cd in; ln ../image.raw";
-        shell(&place, &format!("{begin}; {partitioned}{script}"));
-        let said = refused(&place, &format!("in/{image}"), &[]);
-        assert!(said.contains(cause), "{script}: {said}");
+        shell(&fixture, &format!("{begin}; {partitioned}{script}"));
+        let message = refused(&fixture, &format!("in/{image}"), &[]);
+        assert!(message.contains(cause), "{script}: {message}");
     }
-    let taken = import(&place, "in/whole", &[]).expect("it is whole");
-    assert!(taken == read(&place, "in/whole"));
+    let taken = import(&fixture, "in/whole", &[]).expect("it is whole");
+    assert!(taken == read(&fixture, "in/whole"));
 }
 
-/// Disks are numbered, too, and a disk with the data of a program need not have partitions.
+/// Complete disks are numbered too, and a data disk need not have partitions.
 #[test]
-fn a_data_disk_beside_others_becomes_a_disk() {
-    let Some((place, _a)) = place("formats-data") else { return };
+fn numbered_data_disks_are_imported() {
+    let Some((fixture, _a)) = setup("formats-data") else { return };
     shell(
-        &place,
+        &fixture,
         "cp image.raw vm-100-disk-0.raw; cp image.raw vm-100-disk-1.raw
          truncate -s 8M new-00.img new-01.img
          truncate -s 8M vm-01.img; mke2fs -q vm-01.img; cp image.raw vm-02.img
@@ -191,57 +192,62 @@ fn a_data_disk_beside_others_becomes_a_disk() {
         "disk.02",
         "copy-2026-12-01.img",
     ] {
-        assert!(import(&place, disk, &[]).expect(disk) == read(&place, disk), "{disk}");
+        assert!(import(&fixture, disk, &[]).expect(disk) == read(&fixture, disk), "{disk}");
     }
 }
 
-/// QEMU takes the one beside the link.
+/// Matches QEMU, which resolves the name relative to the symlink.
 #[test]
-fn the_backing_file_of_a_linked_image_is_beside_the_link() {
-    let Some((place, _a)) = place("formats-linked") else { return };
+fn backing_file_is_resolved_relative_to_the_symlink() {
+    let Some((fixture, _a)) = setup("formats-linked") else { return };
     shell(
-        &place,
+        &fixture,
         "mkdir A B; cp image.raw A/base.raw; truncate -s 8M B/base.raw
          (cd B; qemu-img create -q -f qcow2 -b base.raw -F raw store.qcow2)
          ln -s ../B/store.qcow2 A/over.qcow2",
     );
-    assert!(import(&place, "A/over.qcow2", &[]).expect("a disk") == read(&place, "image.raw"));
-    assert!(import(&place, "B/store.qcow2", &[]).expect("a disk") == read(&place, "B/base.raw"));
-    // Earlier versions looked only there.
-    fs::remove_file(place.0.join("A/base.raw")).expect("it is there");
-    assert!(import(&place, "A/over.qcow2", &[]).expect("a disk") == read(&place, "B/base.raw"));
+    assert!(import(&fixture, "A/over.qcow2", &[]).expect("a disk") == read(&fixture, "image.raw"));
+    assert!(
+        import(&fixture, "B/store.qcow2", &[]).expect("a disk") == read(&fixture, "B/base.raw")
+    );
+    // Fall back to the target's directory, which earlier versions used.
+    fs::remove_file(fixture.0.join("A/base.raw")).expect("exists");
+    assert!(import(&fixture, "A/over.qcow2", &[]).expect("a disk") == read(&fixture, "B/base.raw"));
 }
 
 #[test]
-fn a_file_that_is_no_raw_disk_is_not_adopted() {
-    let Some((place, _a)) = place("formats-adopt") else { return };
+fn non_raw_file_is_not_converted() {
+    let Some((fixture, _a)) = setup("formats-adopt") else { return };
     shell(
-        &place,
+        &fixture,
         "qemu-img convert -O vpc -o subformat=fixed,force_size=on image.raw a/fixed.vhd
          tar cf a/disk.tar image.raw; cp image.raw a/disk.raw",
     );
     for (file, what) in [("a/fixed.vhd", "a VHD image"), ("a/disk.tar", "a tar archive")] {
-        let said = place.refused(&["disk", "adopt", file]);
-        assert!(said.contains(what) && said.contains("nothing was done"), "{said}");
+        let message = fixture.refused(&["disk", "convert", file]);
+        assert!(message.contains(what) && message.contains("nothing was done"), "{message}");
     }
-    good(&place, &["disk", "adopt", "a/disk.raw"]);
-    good(&place, &["disk", "adopt", "a/disk.tar", "--format", "raw"]);
+    run_ok(&fixture, &["disk", "convert", "a/disk.raw"]);
+    run_ok(&fixture, &["disk", "convert", "a/disk.tar", "--format", "raw"]);
 }
 
-/// They printed an escape that no program knows.
+/// Regression: the commands printed an internal escape sequence.
 #[test]
-fn names_that_are_not_utf8_are_whole_in_the_answers_of_all_disk_commands() {
-    let Some((place, _a)) = place("formats-names") else { return };
+fn disk_commands_preserve_non_utf8_names() {
+    let Some((fixture, _a)) = setup("formats-names") else { return };
     let script = "$lunfs disk create a/$(printf 'caf\\351') --size 1M > made
                   $lunfs disk serial a/$(printf 'caf\\351') --json > serial
                   $lunfs disk delete a/$(printf 'caf\\351') --json > deleted";
-    shell(&place, &format!("lunfs={}; {script}", env!("CARGO_BIN_EXE_lunfs")));
-    let read = |name: &str| fs::read_to_string(place.0.join(name)).expect("it was said");
+    shell(&fixture, &format!("lunfs={}; {script}", env!("CARGO_BIN_EXE_lunfs")));
+    let read = |name: &str| fs::read_to_string(fixture.0.join(name)).expect("the output");
     assert!(read("made").starts_with("a/caf\\xe9 is a disk"), "{}", read("made"));
     for name in ["serial", "deleted"] {
-        let told: serde_json::Value = serde_json::from_str(&read(name)).expect("JSON");
-        assert!(told["path_b64"].is_string(), "{told}");
-        assert!(told["path"].as_str().is_some_and(|path| path.ends_with("caf\u{fffd}")), "{told}");
+        let reply: serde_json::Value = serde_json::from_str(&read(name)).expect("JSON");
+        assert!(reply["path_b64"].is_string(), "{reply}");
+        assert!(
+            reply["path"].as_str().is_some_and(|path| path.ends_with("caf\u{fffd}")),
+            "{reply}"
+        );
     }
-    assert!(json(&place, &["disk", "list", "a"])["disks"].as_array().is_some_and(Vec::is_empty));
+    assert!(json(&fixture, &["disk", "list", "a"])["disks"].as_array().is_some_and(Vec::is_empty));
 }

@@ -1,20 +1,20 @@
-//! Whatever `disk create --from` is given, the disk is the image, or there is none. Each test needs
-//! root, /dev/fuse and qemu-img, and says so where one is missing.
+//! `disk create --from` yields an exact copy of the image or no disk. Skipped without root,
+//! /dev/fuse and qemu-img.
 
-mod stage;
+mod common;
 
 use std::fs;
 use std::process::Stdio;
 
+use common::images::{MIB, assert_volume_empty, import, read, refused, setup, shell};
+use common::{stderr_of, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
-use stage::images::{MIB, has_nothing, import, place, read, refused, shell};
-use stage::{told, wait_until};
 
 #[test]
-fn a_packed_image_is_unpacked_whatever_it_is_called() {
-    let Some((place, _a)) = place("images-packed") else { return };
+fn packed_image_is_unpacked_regardless_of_its_name() {
+    let Some((fixture, _a)) = setup("images-packed") else { return };
     shell(
-        &place,
+        &fixture,
         "qemu-img convert -O vmdk -o subformat=streamOptimized image.raw disk1.vmdk
          qemu-img convert -O qcow2 -c image.raw box.img
          qemu-img convert -O vpc -o subformat=fixed,force_size=on image.raw fixed.vhd
@@ -38,57 +38,63 @@ fn a_packed_image_is_unpacked_whatever_it_is_called() {
          qemu-img convert -O vhdx image.raw 'Hyper V.vhdx'
          zip -q in/hyperv.ZIP a.ovf 'Hyper V.vhdx'; zip -q -0 in/stored metadata.json image.raw",
     );
-    for entry in fs::read_dir(place.0.join("in")).expect("images") {
+    for entry in fs::read_dir(fixture.0.join("in")).expect("images") {
         let image = format!("in/{}", entry.expect("an image").file_name().display());
-        let disk = import(&place, &image, &[]).expect(&image);
-        assert!(disk == read(&place, "image.raw"), "{image}");
+        let disk = import(&fixture, &image, &[]).expect(&image);
+        assert!(disk == read(&fixture, "image.raw"), "{image}");
     }
-    let packed = import(&place, "in/a.zst", &["--from-format", "raw"]).expect("any bytes");
-    assert!(packed.starts_with(&read(&place, "in/a.zst")), "it was asked for as it is");
+    let packed = import(&fixture, "in/a.zst", &["--from-format", "raw"]).expect("any bytes");
+    assert!(packed.starts_with(&read(&fixture, "in/a.zst")), "it was asked for as it is");
 }
 
 #[test]
-fn the_disk_of_an_archive_with_several_is_chosen() {
-    let Some((place, _a)) = place("images-several") else { return };
+fn from_member_selects_among_several_disks() {
+    let Some((fixture, _a)) = setup("images-several") else { return };
     shell(
-        &place,
+        &fixture,
         "qemu-img convert -O qcow2 image.raw one.qcow2
          qemu-img create -f qcow2 two.qcow2 1M
          tar cf a.ova one.qcow2 two.qcow2
          mkdir out; ln -s ../image.raw out/link; echo text > out/notes; tar cf links.tar -C out .",
     );
-    let said = refused(&place, "a.ova", &[]);
-    assert!(said.contains("one.qcow2, two.qcow2") && said.contains("--from-member"), "{said}");
-    let one = import(&place, "a.ova", &["--from-member", "one.qcow2"]).expect("it is there");
-    assert!(one == read(&place, "image.raw"));
-    assert!(refused(&place, "a.ova", &["--from-member", "three"]).contains("has no three"));
-    assert!(refused(&place, "image.raw", &["--from-member", "a"]).contains("no archive"));
-    assert!(refused(&place, "links.tar", &[]).contains("no disk image"));
-    let said = refused(&place, "links.tar", &["--from-member", "link"]);
-    assert!(said.contains("a link or directory"), "{said}");
+    let message = refused(&fixture, "a.ova", &[]);
+    assert!(
+        message.contains("one.qcow2, two.qcow2") && message.contains("--from-member"),
+        "{message}"
+    );
+    let one = import(&fixture, "a.ova", &["--from-member", "one.qcow2"]).expect("exists");
+    assert!(one == read(&fixture, "image.raw"));
+    assert!(refused(&fixture, "a.ova", &["--from-member", "three"]).contains("has no three"));
+    assert!(refused(&fixture, "image.raw", &["--from-member", "a"]).contains("not an archive"));
+    assert!(refused(&fixture, "links.tar", &[]).contains("no disk image"));
+    let message = refused(&fixture, "links.tar", &["--from-member", "link"]);
+    assert!(message.contains("a link or directory"), "{message}");
 }
 
 #[test]
-fn a_bomb_fills_no_volume() {
-    let Some((place, _a)) = place("images-bomb") else { return };
+fn decompression_bomb_does_not_fill_the_volume() {
+    let Some((fixture, _a)) = setup("images-bomb") else { return };
     shell(
-        &place,
+        &fixture,
         "head -c 64M /dev/zero | gzip > zeroes.gz
          head -c 1M /dev/urandom > noise
          for i in $(seq 160); do cat noise; done | zstd -q --long > noise.zst",
     );
-    let said = refused(&place, "zeroes.gz", &["--size", "32M"]);
-    assert!(said.contains("unpacks to more than 32 MiB"), "{said}");
-    let said = refused(&place, "noise.zst", &["--size", "1G"]);
-    assert!(said.contains("half of what is free"), "{said}");
-    assert_eq!(import(&place, "zeroes.gz", &[]).expect("it fits").len() as u64, 64 * MIB);
+    let message = refused(&fixture, "zeroes.gz", &["--size", "32M"]);
+    assert!(message.contains("unpacks to more than 32 MiB"), "{message}");
+    let message = refused(&fixture, "noise.zst", &["--size", "1G"]);
+    assert!(message.contains("half of what is free"), "{message}");
+    assert_eq!(import(&fixture, "zeroes.gz", &[]).expect("it fits").len() as u64, 64 * MIB);
 }
 
 #[test]
 fn unpacking_that_is_interrupted_leaves_nothing() {
-    let Some((place, _a)) = place("images-signal") else { return };
-    shell(&place, "head -c 16M /dev/zero | gzip -1 > z; for i in $(seq 2000); do cat z; done > zz");
-    let child = place
+    let Some((fixture, _a)) = setup("images-signal") else { return };
+    shell(
+        &fixture,
+        "head -c 16M /dev/zero | gzip -1 > z; for i in $(seq 2000); do cat z; done > zz",
+    );
+    let child = fixture
         .command(&["disk", "create", "a/d", "--from", "zz", "--size", "1T"])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -105,12 +111,16 @@ fn unpacking_that_is_interrupted_leaves_nothing() {
     kill_process(Pid::from_child(&child), Signal::INT).expect("it runs");
     let output = child.wait_with_output().expect("it ends");
     assert_eq!(output.status.code(), Some(1));
-    assert!(told(&output).contains("a signal ended it; nothing was done"), "{}", told(&output));
-    has_nothing(&place);
+    assert!(
+        stderr_of(&output).contains("interrupted by a signal; nothing was done"),
+        "{}",
+        stderr_of(&output)
+    );
+    assert_volume_empty(&fixture);
 }
 
-/// Formats and how an image in each is made of `image.raw`, which gives its `whole` file.
-const WHOLE: &[(&str, &str)] = &[
+/// Formats, and a script for each that converts `image.raw` to the file `whole`.
+const FORMATS: &[(&str, &str)] = &[
     ("qcow2", "qemu-img convert -O qcow2 image.raw whole"),
     ("compressed qcow2", "qemu-img convert -c -O qcow2 image.raw whole"),
     ("qcow2 of large clusters", "qemu-img convert -O qcow2 -o cluster_size=2M image.raw whole"),
@@ -131,23 +141,23 @@ const WHOLE: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn an_image_that_is_cut_off_becomes_no_disk() {
-    let Some((place, _a)) = place("images-cut") else { return };
-    // Data up to the end, or what is cut off there would be nothing.
+fn truncated_image_is_refused() {
+    let Some((fixture, _a)) = setup("images-cut") else { return };
+    // Put data at the end, so that truncation loses something.
     shell(
-        &place,
+        &fixture,
         "head -c 1M /dev/urandom | dd of=image.raw bs=1M seek=7 conv=notrunc status=none",
     );
-    let raw = read(&place, "image.raw");
-    for (format, script) in WHOLE {
-        shell(&place, script);
-        assert!(import(&place, "whole", &[]).expect(format) == raw, "{format}");
-        let whole = read(&place, "whole");
+    let raw = read(&fixture, "image.raw");
+    for (format, script) in FORMATS {
+        shell(&fixture, script);
+        assert!(import(&fixture, "whole", &[]).expect(format) == raw, "{format}");
+        let whole = read(&fixture, "whole");
         let len = whole.len();
         for cut in [len - 1, len - 513, len - 70_000, len * 6 / 10, len / 5, 700] {
-            fs::write(place.0.join("part"), &whole[..cut]).expect("an image");
-            // What is behind the last data of some formats may go.
-            match import(&place, "part", &[]) {
+            fs::write(fixture.0.join("part"), &whole[..cut]).expect("an image");
+            // Some formats can lose their trailing padding harmlessly.
+            match import(&fixture, "part", &[]) {
                 Ok(disk) => assert!(disk == raw, "{format}: {cut} of {len}"),
                 Err(why) => assert!(!why.contains("panicked"), "{format}: {why}"),
             }
@@ -155,8 +165,8 @@ fn an_image_that_is_cut_off_becomes_no_disk() {
     }
 }
 
-/// Ways in which an image names another file, `$s`, and how an image `evil` is made that does.
-const NAMING: &[(&str, &str)] = &[
+/// Scripts that create an image `evil` with each kind of reference to the file `$s`.
+const REFERENCES: &[(&str, &str)] = &[
     ("backing file", "qemu-img create -f qcow2 -b $s -F raw evil"),
     ("relative backing file", "qemu-img create -u -f qcow2 -b ../secret -F raw evil 8M"),
     ("qed", "qemu-img create -f qed -b $s -F raw evil"),
@@ -189,50 +199,53 @@ const NAMING: &[(&str, &str)] = &[
     ),
 ];
 
-/// Whoever made it could name any file of this machine, whose contents a guest would read then.
+/// The image's author could name any file on this server, which a guest would then read.
 #[test]
-fn an_image_names_no_files_elsewhere() {
-    let Some((place, _a)) = place("images-stranger") else { return };
-    for (way, script) in NAMING {
-        let secret = place.0.join("secret");
-        fs::copy(place.0.join("image.raw"), &secret).expect("a file");
+fn references_outside_the_image_directory_are_refused() {
+    let Some((fixture, _a)) = setup("images-stranger") else { return };
+    for (way, script) in REFERENCES {
+        let secret = fixture.0.join("secret");
+        fs::copy(fixture.0.join("image.raw"), &secret).expect("a file");
         let secret = secret.display();
-        shell(&place, &format!("rm -rf in; mkdir in; cd in; s={secret}; {script}"));
-        let said = refused(&place, "in/evil", &[]);
-        assert!(said.contains("--from-trusted"), "{way}: {said}");
-        shell(&place, "tar cf evil.tar -C in evil");
-        let said = refused(&place, "evil.tar", &[]);
-        assert!(said.contains("has contents in other files"), "{way}: {said}");
+        shell(&fixture, &format!("rm -rf in; mkdir in; cd in; s={secret}; {script}"));
+        let message = refused(&fixture, "in/evil", &[]);
+        assert!(message.contains("--from-trusted"), "{way}: {message}");
+        shell(&fixture, "tar cf evil.tar -C in evil");
+        let message = refused(&fixture, "evil.tar", &[]);
+        assert!(message.contains("refers to other files"), "{way}: {message}");
         if *way != "directory" {
-            let disk = import(&place, "in/evil", &["--from-trusted"]).expect(way);
+            let disk = import(&fixture, "in/evil", &["--from-trusted"]).expect(way);
             assert_eq!(disk.len() as u64, 8 * MIB, "{way}");
         }
     }
 }
 
-/// It was harmless when it was looked at, and names a file of this machine when it is copied.
+/// The image is harmless when checked, and refers to a local file when copied.
 #[test]
-fn an_image_that_changes_while_it_is_copied_becomes_no_disk() {
-    let Some((place, _a)) = place("images-changed") else { return };
+fn image_modified_during_the_copy_is_refused() {
+    let Some((fixture, _a)) = setup("images-changed") else { return };
     shell(
-        &place,
+        &fixture,
         "mkdir in bin; qemu-img create -f qcow2 in/image 8M
          qemu-img create -f qcow2 -b $PWD/image.raw -F raw based
          printf '#!/bin/sh\\nPATH=%s\\n[ \"$1 $2\" = \"convert -p\" ] && cat based > in/image\\n\
          exec qemu-img \"$@\"\\n' \"$PATH\" > bin/qemu-img; chmod +x bin/qemu-img",
     );
     let path = std::env::var("PATH").expect("a path");
-    let path = format!("{}:{path}", place.0.join("bin").display());
-    let mut import = place.command(&["disk", "create", "a/d", "--from", "in/image"]);
-    let said = told(&import.env("PATH", path).output().expect("lunfs starts"));
-    assert!(said.contains("has changed while it was read; it was deleted again"), "{said}");
-    has_nothing(&place);
+    let path = format!("{}:{path}", fixture.0.join("bin").display());
+    let mut import = fixture.command(&["disk", "create", "a/d", "--from", "in/image"]);
+    let message = stderr_of(&import.env("PATH", path).output().expect("lunfs starts"));
+    assert!(
+        message.contains("has changed while it was read; the partial copy was deleted"),
+        "{message}"
+    );
+    assert_volume_empty(&fixture);
 }
 
 #[test]
-fn the_files_of_an_image_may_be_beside_and_below_it() {
-    let Some((place, _a)) = place("images-files") else { return };
-    let raw = read(&place, "image.raw");
+fn references_within_the_image_directory_are_followed() {
+    let Some((fixture, _a)) = setup("images-files") else { return };
+    let raw = read(&fixture, "image.raw");
     for (way, script) in [
         ("below", "mkdir s; cp ../image.raw s/b; qemu-img create -f qcow2 -b s/b -F raw i"),
         ("link", "cp ../image.raw b; ln -s b c; qemu-img create -f qcow2 -b $PWD/c -F raw i"),
@@ -259,19 +272,19 @@ fn the_files_of_an_image_may_be_beside_and_below_it() {
         ),
     ] {
         shell(
-            &place,
+            &fixture,
             &format!(
                 "printf '# Disk DescriptorFile\\nversion=1\\nparentCID=ffffffff\\n\
                  createType=\"monolithicFlat\"\\n' > zero.txt; rm -rf in; mkdir in; cd in; {script}"
             ),
         );
-        assert!(import(&place, "in/i", &[]).expect(way) == raw, "{way}");
+        assert!(import(&fixture, "in/i", &[]).expect(way) == raw, "{way}");
     }
 }
 
 #[test]
-fn what_is_no_whole_disk_is_refused_with_the_cause() {
-    let Some((place, _a)) = place("images-refused") else { return };
+fn unusable_image_is_refused_with_the_cause() {
+    let Some((fixture, _a)) = setup("images-refused") else { return };
     for (script, cause) in [
         ("printf '<!DOCTYPE html>\\n<html><body>Log in</body></html>' > i", "a web page"),
         ("printf '<?xml version=\"1.0\"?><Envelope/>' > i", "an OVF descriptor"),
@@ -315,19 +328,22 @@ fn what_is_no_whole_disk_is_refused_with_the_cause() {
             "a differencing disk",
         ),
         ("qemu-img create -u -f qcow2 -b gone.raw -F raw i 8M", "lacks its backing file"),
-        ("qemu-img convert -O vpc -o subformat=fixed image.raw v; head -c 5M v > i.vhd", "cut off"),
+        (
+            "qemu-img convert -O vpc -o subformat=fixed image.raw v; head -c 5M v > i.vhd",
+            "truncated",
+        ),
     ] {
-        shell(&place, &format!("rm -f i i.*; {script}"));
-        let image = ["i", "i.xz", "i.vhd"].into_iter().find(|name| place.0.join(name).exists());
-        let said = refused(&place, image.expect("an image"), &[]);
-        assert!(said.contains(cause), "{cause}: {said}");
+        shell(&fixture, &format!("rm -f i i.*; {script}"));
+        let image = ["i", "i.xz", "i.vhd"].into_iter().find(|name| fixture.0.join(name).exists());
+        let message = refused(&fixture, image.expect("an image"), &[]);
+        assert!(message.contains(cause), "{cause}: {message}");
     }
 }
 
-/// A disk may have any bytes, also those of a text.
+/// A disk may contain anything, including text.
 #[test]
-fn a_raw_disk_has_any_bytes() {
-    let Some((place, _a)) = place("images-raw") else { return };
+fn raw_disk_may_have_any_contents() {
+    let Some((fixture, _a)) = setup("images-raw") else { return };
     for script in [
         "yes 'a line that a test wrote to its disk' | head -c 1M > i",
         "head -c 64K /dev/zero | tr '\\0' a > i",
@@ -335,11 +351,11 @@ fn a_raw_disk_has_any_bytes() {
         "head -c 100K /dev/urandom > i",
         "mkdir -p f; truncate -s 8M i; mke2fs -q i",
     ] {
-        shell(&place, &format!("rm -f i; {script}"));
-        assert!(import(&place, "i", &[]).expect(script) == read(&place, "i"), "{script}");
+        shell(&fixture, &format!("rm -f i; {script}"));
+        assert!(import(&fixture, "i", &[]).expect(script) == read(&fixture, "i"), "{script}");
     }
-    shell(&place, "printf '<html>' > i; truncate -s 512 i; printf '<html>' > page");
+    shell(&fixture, "printf '<html>' > i; truncate -s 512 i; printf '<html>' > page");
     assert!(
-        import(&place, "page", &["--from-format", "raw"]).expect("a disk") == read(&place, "i")
+        import(&fixture, "page", &["--from-format", "raw"]).expect("a disk") == read(&fixture, "i")
     );
 }

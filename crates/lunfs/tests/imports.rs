@@ -1,134 +1,144 @@
-//! Images of other programs become disks. Each test needs root, /dev/fuse and qemu-img, and says so
-//! where one is missing.
+//! Importing local and remote images. Skipped without root, /dev/fuse and qemu-img.
 
-mod stage;
+mod common;
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::process::{Child, Command, Output, Stdio};
 
+use common::images::{MIB, assert_volume_empty, data, qemu_img, read, setup, shell};
+use common::{Fixture, Host, json, run_ok, stderr_of, wait_until, web};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use stage::images::{MIB, data, has_nothing, place, qemu_img, read, shell};
-use stage::{Host, Place, good, json, told, wait_until, web};
 
 #[test]
 fn an_image_becomes_a_disk() {
-    let Some((place, _a)) = place("import") else { return };
-    let raw = read(&place, "image.raw");
+    let Some((fixture, _a)) = setup("import") else { return };
+    let raw = read(&fixture, "image.raw");
     for format in ["raw", "qcow2", "vmdk", "vhdx", "vdi"] {
         let image = format!("image.{format}");
         if format != "raw" {
-            qemu_img(&place, &["convert", "-f", "raw", "-O", format, "image.raw", &image]);
+            qemu_img(&fixture, &["convert", "-f", "raw", "-O", format, "image.raw", &image]);
         }
         let disk = format!("a/{format}");
-        let made = json(&place, &["disk", "create", &disk, "--from", &image]);
-        assert_eq!(made, json(&place, &["disk", "info", &disk]));
+        let made = json(&fixture, &["disk", "create", &disk, "--from", &image]);
+        assert_eq!(made, json(&fixture, &["disk", "info", &disk]));
         assert_eq!((&made["size"], &made["allocated"]), (&(8 * MIB).into(), &MIB.into()));
-        assert!(read(&place, &disk) == raw, "{format}");
+        assert!(read(&fixture, &disk) == raw, "{format}");
     }
     let longer = ["--size", "16M", "--format", "lazy", "--from-format", "raw"];
     let arguments = [&["disk", "create", "a/longer", "--from", "image.raw"][..], &longer].concat();
-    let made = json(&place, &arguments);
+    let made = json(&fixture, &arguments);
     assert_eq!(made["size"], 16 * MIB);
     assert!(made["allocated"].as_u64() >= Some(16 * MIB), "{made}");
-    let longer = read(&place, "a/longer");
+    let longer = read(&fixture, "a/longer");
     assert!(longer[..8 << 20] == raw && longer[8 << 20..].iter().all(|byte| *byte == 0));
 }
 
-/// A disk of whole sectors need not have whole blocks. What has no whole sectors was cut off,
-/// unless somebody says that it is all.
+/// A disk need not end on a block boundary. A partial sector means truncation, unless the user
+/// declares the image raw.
 #[test]
 fn an_image_of_any_number_of_sectors_becomes_a_disk() {
-    let Some((place, _a)) = place("import-odd") else { return };
+    let Some((fixture, _a)) = setup("import-odd") else { return };
     let odd = &data()[..1_000_001];
-    fs::write(place.0.join("odd.raw"), odd).expect("an image");
-    let said = place.refused(&["disk", "create", "a/d", "--from", "odd.raw"]);
-    assert!(said.contains("whole sectors") && said.contains("--from-format raw"), "{said}");
+    fs::write(fixture.0.join("odd.raw"), odd).expect("an image");
+    let message = fixture.refused(&["disk", "create", "a/d", "--from", "odd.raw"]);
+    assert!(
+        message.contains("whole sectors") && message.contains("--from-format raw"),
+        "{message}"
+    );
     let raw = ["--from-format", "raw"];
-    let made = json(&place, &[&["disk", "create", "a/d", "--from", "odd.raw"], &raw[..]].concat());
+    let made =
+        json(&fixture, &[&["disk", "create", "a/d", "--from", "odd.raw"], &raw[..]].concat());
     assert_eq!(made["size"], 1_000_448);
-    let disk = read(&place, "a/d");
+    let disk = read(&fixture, "a/d");
     assert!(disk.len() == 1_000_448 && disk.starts_with(odd));
 }
 
 #[test]
-fn what_an_image_is_based_on_comes_with_it() {
-    let Some((place, _a)) = place("import-chain") else { return };
-    qemu_img(&place, &["create", "-f", "qcow2", "-b", "image.raw", "-F", "raw", "top.qcow2"]);
+fn backing_chain_is_flattened() {
+    let Some((fixture, _a)) = setup("import-chain") else { return };
+    qemu_img(&fixture, &["create", "-f", "qcow2", "-b", "image.raw", "-F", "raw", "top.qcow2"]);
     let mut write = Command::new("qemu-io");
-    write.args(["-c", "write -P 7 4M 64k", "top.qcow2"]).current_dir(&place.0);
+    write.args(["-c", "write -P 7 4M 64k", "top.qcow2"]).current_dir(&fixture.0);
     let wrote = write.output().expect("qemu-io starts");
-    assert!(wrote.status.success(), "{}", told(&wrote));
-    good(&place, &["disk", "create", "a/d", "--from", "top.qcow2"]);
-    let mut expected = read(&place, "image.raw");
+    assert!(wrote.status.success(), "{}", stderr_of(&wrote));
+    run_ok(&fixture, &["disk", "create", "a/d", "--from", "top.qcow2"]);
+    let mut expected = read(&fixture, "image.raw");
     expected[4 << 20..][..64 << 10].fill(7);
-    assert!(read(&place, "a/d") == expected);
+    assert!(read(&fixture, "a/d") == expected);
 
-    fs::remove_file(place.0.join("image.raw")).expect("its base is gone");
-    let said = place.refused(&["disk", "create", "a/e", "--from", "top.qcow2"]);
-    assert!(said.contains("image.raw") && said.contains("nothing was done"), "{said}");
+    fs::remove_file(fixture.0.join("image.raw")).expect("its base is gone");
+    let message = fixture.refused(&["disk", "create", "a/e", "--from", "top.qcow2"]);
+    assert!(message.contains("image.raw") && message.contains("nothing was done"), "{message}");
 }
 
 #[test]
-fn what_cannot_be_imported_is_refused() {
-    let Some((place, _a)) = place("import-refused") else { return };
-    qemu_img(&place, &["convert", "-f", "raw", "-O", "qcow2", "image.raw", "image.qcow2"]);
+fn invalid_imports_are_refused() {
+    let Some((fixture, _a)) = setup("import-refused") else { return };
+    qemu_img(&fixture, &["convert", "-f", "raw", "-O", "qcow2", "image.raw", "image.qcow2"]);
     let import =
-        |more: &[&str]| place.refused(&[&["disk", "create", "a/d", "--from"], more].concat());
-    let said = import(&["image.raw", "--size", "1M"]);
-    assert!(said.contains("the image has 8 MiB, more than 1 MiB; nothing was done"), "{said}");
+        |more: &[&str]| fixture.refused(&[&["disk", "create", "a/d", "--from"], more].concat());
+    let message = import(&["image.raw", "--size", "1M"]);
+    assert!(
+        message.contains("the image has 8 MiB, more than 1 MiB; nothing was done"),
+        "{message}"
+    );
     assert!(import(&["no.img"]).contains("cannot find no.img"));
-    let said = import(&["image.qcow2", "--from-format", "vmdk"]);
-    assert!(said.contains("cannot read ") && said.contains("nothing was done"), "{said}");
+    let message = import(&["image.qcow2", "--from-format", "vmdk"]);
+    assert!(message.contains("cannot read ") && message.contains("nothing was done"), "{message}");
     let output = Command::new(env!("CARGO_BIN_EXE_lunfs"))
         .args(["disk", "create", "a/d", "--from", "image.raw"])
-        .current_dir(&place.0)
-        .env("PATH", &place.0)
+        .current_dir(&fixture.0)
+        .env("PATH", &fixture.0)
         .output()
         .expect("lunfs starts");
-    assert!(told(&output).contains("qemu-img is not installed (Debian"), "{}", told(&output));
-    has_nothing(&place);
+    assert!(
+        stderr_of(&output).contains("qemu-img is not installed (Debian"),
+        "{}",
+        stderr_of(&output)
+    );
+    assert_volume_empty(&fixture);
 }
 
-/// It would be torn: some of it from before a write of the machine, some from after it.
+/// The copy would be inconsistent, since the VM writes during it.
 #[test]
-fn an_image_that_a_machine_uses_is_refused() {
-    let Some((place, _a)) = place("import-busy") else { return };
-    qemu_img(&place, &["convert", "-f", "raw", "-O", "qcow2", "image.raw", "image.qcow2"]);
+fn image_in_use_is_refused() {
+    let Some((fixture, _a)) = setup("import-busy") else { return };
+    qemu_img(&fixture, &["convert", "-f", "raw", "-O", "qcow2", "image.raw", "image.qcow2"]);
     for format in ["raw", "qcow2"] {
         let image = format!("image.{format}");
-        let socket = place.0.join(format!("{format}.sock"));
-        let mut machine = Command::new("qemu-nbd")
+        let socket = fixture.0.join(format!("{format}.sock"));
+        let mut vm = Command::new("qemu-nbd")
             .args(["--persistent", "-f", format, &image, "--socket"])
             .arg(&socket)
-            .current_dir(&place.0)
+            .current_dir(&fixture.0)
             .spawn()
             .expect("qemu-nbd starts");
         wait_until("its socket", || socket.exists());
-        let said = place.refused(&["disk", "create", "a/d", "--from", &image]);
-        machine.kill().and_then(|()| machine.wait()).expect("it ends");
-        assert!(said.contains("Is another process using the image"), "{said}");
-        assert!(said.ends_with("Stop the machine that uses the image, or import a copy of it"));
-        has_nothing(&place);
+        let message = fixture.refused(&["disk", "create", "a/d", "--from", &image]);
+        vm.kill().and_then(|()| vm.wait()).expect("it ends");
+        assert!(message.contains("Is another process using the image"), "{message}");
+        assert!(message.ends_with("Stop the VM that uses the image, or import a copy of it"));
+        assert_volume_empty(&fixture);
     }
 }
 
-/// The same, with a web server that has all that is beside the volume.
-fn place_with_server(test: &str) -> Option<(Place, Host, SocketAddr)> {
-    let (place, host) = place(test)?;
-    let server = has_nbdkit().then(|| web::serve(&place.0))?;
-    Some((place, host, server))
+/// A mounted volume and a web server for the test's directory.
+fn setup_with_server(test: &str) -> Option<(Fixture, Host, SocketAddr)> {
+    let (fixture, host) = setup(test)?;
+    let server = has_nbdkit().then(|| web::serve(&fixture.0))?;
+    Some((fixture, host, server))
 }
 
-/// Makes `based.qcow2`, whose contents are in another file of this machine, and returns which.
-fn make_based(place: &Place) -> String {
-    let secret = place.0.join("image.raw").to_str().expect("UTF-8").to_owned();
-    qemu_img(place, &["create", "-f", "qcow2", "-b", &secret, "-F", "raw", "based.qcow2"]);
+/// Creates `based.qcow2` and returns the absolute path of its backing file.
+fn create_overlay(fixture: &Fixture) -> String {
+    let secret = fixture.0.join("image.raw").to_str().expect("UTF-8").to_owned();
+    qemu_img(fixture, &["create", "-f", "qcow2", "-b", &secret, "-F", "raw", "based.qcow2"]);
     secret
 }
 
-/// Who can fetch images for a qemu-img that does not.
+/// Whether the HTTP fallback for qemu-img is installed.
 fn has_nbdkit() -> bool {
     let asked = Command::new("nbdkit").args(["curl", "--dump-plugin"]).output();
     let is_there = asked.is_ok_and(|answer| answer.status.success());
@@ -139,194 +149,210 @@ fn has_nbdkit() -> bool {
 }
 
 #[test]
-fn an_image_comes_from_a_web_server() {
-    let Some((place, _a, server)) = place_with_server("import-web") else { return };
+fn image_is_imported_over_http() {
+    let Some((fixture, _a, server)) = setup_with_server("import-web") else { return };
     for format in ["raw", "qcow2", "vmdk"] {
         let image = format!("image.{format}");
         if format != "raw" {
-            qemu_img(&place, &["convert", "-f", "raw", "-O", format, "image.raw", &image]);
+            qemu_img(&fixture, &["convert", "-f", "raw", "-O", format, "image.raw", &image]);
         }
         let (disk, url) = (format!("a/{format}"), format!("http://{server}/{image}"));
-        let made = json(&place, &["disk", "create", &disk, "--from", &url]);
+        let made = json(&fixture, &["disk", "create", &disk, "--from", &url]);
         assert_eq!((&made["size"], &made["allocated"]), (&(8 * MIB).into(), &MIB.into()));
-        assert!(read(&place, &disk) == read(&place, "image.raw"), "{format}");
+        assert!(read(&fixture, &disk) == read(&fixture, "image.raw"), "{format}");
     }
 }
 
 #[test]
-fn a_packed_image_comes_from_a_web_server() {
-    let Some((place, _a, server)) = place_with_server("import-web-packed") else { return };
-    let packed = Command::new("xz").args(["-0", "-k", "image.raw"]).current_dir(&place.0).status();
+fn packed_image_is_imported_over_http() {
+    let Some((fixture, _a, server)) = setup_with_server("import-web-packed") else { return };
+    let packed =
+        Command::new("xz").args(["-0", "-k", "image.raw"]).current_dir(&fixture.0).status();
     assert!(packed.expect("xz starts").success());
     let url = format!("http://{server}/image.raw.xz?token=a.b");
-    good(&place, &["disk", "create", "a/d", "--from", &url]);
-    assert!(read(&place, "a/d") == read(&place, "image.raw"));
-    good(&place, &["disk", "delete", "a/d"]);
-    fs::write(place.0.join("page.qcow2"), "<!DOCTYPE html><p>Log in</p>").expect("a file");
+    run_ok(&fixture, &["disk", "create", "a/d", "--from", &url]);
+    assert!(read(&fixture, "a/d") == read(&fixture, "image.raw"));
+    run_ok(&fixture, &["disk", "delete", "a/d"]);
+    fs::write(fixture.0.join("page.qcow2"), "<!DOCTYPE html><p>Log in</p>").expect("a file");
     let url = format!("http://{server}/page.qcow2");
-    let said = place.refused(&["disk", "create", "a/d", "--from", &url]);
-    assert!(said.contains("a web page") && said.contains("nothing was done"), "{said}");
-    has_nothing(&place);
+    let message = fixture.refused(&["disk", "create", "a/d", "--from", &url]);
+    assert!(message.contains("a web page") && message.contains("nothing was done"), "{message}");
+    assert_volume_empty(&fixture);
 }
 
-/// Whoever made it could name any file of this machine, whose contents a guest would read then.
+/// The image's author could name any file on this server, which a guest would then read.
 #[test]
-fn a_web_server_gives_no_files_of_this_machine() {
-    let Some((place, _a, server)) = place_with_server("import-foreign") else { return };
-    let secret = make_based(&place);
+fn remote_image_cannot_refer_to_local_files() {
+    let Some((fixture, _a, server)) = setup_with_server("import-foreign") else { return };
+    let secret = create_overlay(&fixture);
     let flat = ["convert", "-O", "vmdk", "-o", "subformat=monolithicFlat", "image.raw"];
-    qemu_img(&place, &[&flat[..], &["flat.vmdk"]].concat());
-    // Its contents are in a file beside it, as qemu-img makes it: name one that can be found.
-    let flat = fs::read_to_string(place.0.join("flat.vmdk")).expect("a text");
-    fs::write(place.0.join("flat.vmdk"), flat.replace("flat-flat.vmdk", &secret)).expect("a write");
+    qemu_img(&fixture, &[&flat[..], &["flat.vmdk"]].concat());
+    // qemu-img names the extent by a relative path: substitute one that resolves locally.
+    let flat = fs::read_to_string(fixture.0.join("flat.vmdk")).expect("a text");
+    fs::write(fixture.0.join("flat.vmdk"), flat.replace("flat-flat.vmdk", &secret))
+        .expect("a write");
     for image in ["based.qcow2", "flat.vmdk"] {
         let url = format!("http://{server}/{image}");
-        let said = place.refused(&["disk", "create", "a/d", "--from", &url]);
-        assert!(said.contains("has contents in other files"), "{said}");
-        assert!(said.contains("nothing was done"), "{said}");
+        let message = fixture.refused(&["disk", "create", "a/d", "--from", &url]);
+        assert!(message.contains("refers to other files"), "{message}");
+        assert!(message.contains("nothing was done"), "{message}");
     }
-    has_nothing(&place);
+    assert_volume_empty(&fixture);
 }
 
-/// It gave who looked a harmless image, and who copied one that names a file of this machine.
+/// Regression: the server sent a harmless image for the check, and one that names a local file for
+/// the copy.
 #[test]
-fn a_web_server_that_changes_its_mind_gives_none_either() {
-    let Some((place, _a, server)) = place_with_server("import-changed") else { return };
-    make_based(&place);
-    qemu_img(&place, &["create", "-f", "qcow2", "image.qcow2", "8M"]);
-    let (based, image) = (place.0.join("based.qcow2"), place.0.join("image.qcow2"));
+fn swapped_remote_image_cannot_refer_to_local_files() {
+    let Some((fixture, _a, server)) = setup_with_server("import-changed") else { return };
+    create_overlay(&fixture);
+    qemu_img(&fixture, &["create", "-f", "qcow2", "image.qcow2", "8M"]);
+    let (based, image) = (fixture.0.join("based.qcow2"), fixture.0.join("image.qcow2"));
     let change = format!("mv '{}' '{}' 2>&-", based.display(), image.display());
-    let path = with_qemu_img(&place, &format!("[ \"$1\" = convert ] && {change}"));
+    let path = with_qemu_img(&fixture, &format!("[ \"$1\" = convert ] && {change}"));
     let url = format!("http://{server}/image.qcow2");
-    let mut import = place.command(&["disk", "create", "a/d", "--from", &url]);
+    let mut import = fixture.command(&["disk", "create", "a/d", "--from", &url]);
     let output = import.env("PATH", path).output().expect("lunfs starts");
-    let said = told(&output);
-    assert!(!based.exists(), "it was asked again: {said}");
-    assert!(said.contains("has contents in other files"), "{said}");
-    assert!(said.contains("it was deleted again"), "{said}");
-    has_nothing(&place);
+    let message = stderr_of(&output);
+    assert!(!based.exists(), "it was asked again: {message}");
+    assert!(message.contains("refers to other files"), "{message}");
+    assert!(message.contains("the partial copy was deleted"), "{message}");
+    assert_volume_empty(&fixture);
 }
 
 #[test]
-fn what_a_web_server_does_not_give_leaves_nothing() {
-    let Some((place, _a, server)) = place_with_server("import-torn") else { return };
+fn failed_download_leaves_nothing() {
+    let Some((fixture, _a, server)) = setup_with_server("import-torn") else { return };
     let import = |image: &str| {
         let url = format!("http://{server}/{image}");
-        let said = place.refused(&["disk", "create", "a/d", "--from", &url]);
-        assert!(said.contains(&url) && !said.contains("json:"), "{said}");
-        said
+        let message = fixture.refused(&["disk", "create", "a/d", "--from", &url]);
+        assert!(message.contains(&url) && !message.contains("json:"), "{message}");
+        message
     };
-    let said = import("no.img");
-    assert!(said.contains("404") && said.contains("nothing was done"), "{said}");
-    fs::write(place.0.join("image.raw.xz"), b"packed").expect("a file");
+    let message = import("no.img");
+    assert!(message.contains("404") && message.contains("nothing was done"), "{message}");
+    fs::write(fixture.0.join("image.raw.xz"), b"packed").expect("a file");
     assert!(import("image.raw.xz").contains("is packed; nothing was done. Unpack it"));
-    fs::copy(place.0.join("image.raw"), place.0.join("torn.raw")).expect("a copy");
-    let said = import("torn.raw");
-    assert!(said.contains("503") && said.contains("it was deleted again"), "{said}");
-    has_nothing(&place);
+    fs::copy(fixture.0.join("image.raw"), fixture.0.join("torn.raw")).expect("a copy");
+    let message = import("torn.raw");
+    assert!(
+        message.contains("503") && message.contains("the partial copy was deleted"),
+        "{message}"
+    );
+    assert_volume_empty(&fixture);
 }
 
 #[test]
-fn who_cannot_fetch_an_image_is_told_what_to_install() {
-    let Some((place, _a)) = place("import-no-curl") else { return };
+fn missing_protocol_driver_names_its_package() {
+    let Some((fixture, _a)) = setup("import-no-curl") else { return };
     let asked = Command::new("qemu-img").args(["info", "http://127.0.0.1:1/"]).output();
-    if !told(&asked.expect("qemu-img starts")).contains("Unknown protocol") {
+    if !stderr_of(&asked.expect("qemu-img starts")).contains("Unknown protocol") {
         eprintln!("skipped: this qemu-img speaks HTTP itself");
         return;
     }
     let path = std::env::var_os("PATH").expect("a path");
     let tool = std::env::split_paths(&path).map(|dir| dir.join("qemu-img")).find(|it| it.exists());
-    let bin = place.0.join("bin");
+    let bin = fixture.0.join("bin");
     fs::create_dir(&bin).expect("a directory");
     std::os::unix::fs::symlink(tool.expect("it has run"), bin.join("qemu-img")).expect("a link");
     for (url, package) in [("http://h/i", "nbdkit with its curl plugin"), ("ssh://h/i", "-ssh")] {
         let mut import = Command::new(env!("CARGO_BIN_EXE_lunfs"));
-        import.args(["disk", "create", "a/d", "--from", url]).current_dir(&place.0);
-        let said = told(&import.env("PATH", &bin).output().expect("lunfs starts"));
+        import.args(["disk", "create", "a/d", "--from", url]).current_dir(&fixture.0);
+        let message = stderr_of(&import.env("PATH", &bin).output().expect("lunfs starts"));
         assert!(
-            said.contains("nothing was done. Install what") && said.contains(package),
-            "{said}"
+            message.contains("nothing was done. Install the qemu-img driver")
+                && message.contains(package),
+            "{message}"
         );
     }
-    has_nothing(&place);
+    assert_volume_empty(&fixture);
 }
 
 /// Serves the bytes of a file; returns the server and its URL.
-fn serve_nbd(place: &Place, image: &str) -> (Child, String) {
-    let socket = place.0.join(format!("{image}.sock"));
+fn serve_nbd(fixture: &Fixture, image: &str) -> (Child, String) {
+    let socket = fixture.0.join(format!("{image}.sock"));
     let server = Command::new("qemu-nbd")
         .args(["--persistent", "--read-only", "-f", "raw", image, "--socket"])
         .arg(&socket)
-        .current_dir(&place.0)
+        .current_dir(&fixture.0)
         .spawn()
         .expect("qemu-nbd starts");
     wait_until("its socket", || socket.exists());
     (server, format!("nbd+unix:///?socket={}", socket.display()))
 }
 
-/// Its last sector was never seen, and the disk had 512 bytes too many.
+/// Regression: the footer was never examined, and the disk was 512 bytes too large.
 #[test]
-fn the_end_of_an_image_that_others_serve_says_what_it_is() {
-    let Some((place, _a)) = place("import-nbd-end") else { return };
+fn tail_of_a_remote_image_is_examined() {
+    let Some((fixture, _a)) = setup("import-nbd-end") else { return };
     let fixed = "subformat=fixed,force_size=on";
-    qemu_img(&place, &["convert", "-O", "vpc", "-o", fixed, "image.raw", "fixed"]);
-    fs::write(place.0.join("page"), "<p>Not found</p>\n".repeat(20_000)).expect("a file");
-    let (mut server, url) = serve_nbd(&place, "fixed");
-    good(&place, &["disk", "create", "a/d", "--from", &url]);
+    qemu_img(&fixture, &["convert", "-O", "vpc", "-o", fixed, "image.raw", "fixed"]);
+    fs::write(fixture.0.join("page"), "<p>Not found</p>\n".repeat(20_000)).expect("a file");
+    let (mut server, url) = serve_nbd(&fixture, "fixed");
+    run_ok(&fixture, &["disk", "create", "a/d", "--from", &url]);
     server.kill().and_then(|()| server.wait()).expect("it ends");
-    assert!(read(&place, "a/d") == read(&place, "image.raw"));
-    let (mut server, url) = serve_nbd(&place, "page");
-    let said = place.refused(&["disk", "create", "a/e", "--from", &url]);
+    assert!(read(&fixture, "a/d") == read(&fixture, "image.raw"));
+    let (mut server, url) = serve_nbd(&fixture, "page");
+    let message = fixture.refused(&["disk", "create", "a/e", "--from", &url]);
     server.kill().and_then(|()| server.wait()).expect("it ends");
-    assert!(said.contains("a web page") && said.contains("nothing was done"), "{said}");
+    assert!(message.contains("a web page") && message.contains("nothing was done"), "{message}");
 }
 
-/// qemu-img fills the last sector, so that it looked whole.
+/// Regression: qemu-img pads the last sector, so a truncated image appeared complete.
 #[test]
-fn what_a_web_server_has_only_a_part_of_becomes_no_disk() {
-    let Some((place, _a, server)) = place_with_server("import-web-part") else { return };
-    fs::write(place.0.join("odd.raw"), &data()[..1_000_001]).expect("an image");
-    shell(&place, "split -b 3M image.raw d.raw.; cp image.raw disk-1.raw; cp image.raw disk-2.raw");
+fn incomplete_remote_image_is_refused() {
+    let Some((fixture, _a, server)) = setup_with_server("import-web-part") else { return };
+    fs::write(fixture.0.join("odd.raw"), &data()[..1_000_001]).expect("an image");
+    shell(
+        &fixture,
+        "split -b 3M image.raw d.raw.; cp image.raw disk-1.raw; cp image.raw disk-2.raw",
+    );
     let url = |image: &str| format!("http://{server}/{image}?token=a.b");
     for (image, cause) in [("odd.raw", "whole sectors"), ("d.raw.aa", "one part of a split image")]
     {
-        let said = place.refused(&["disk", "create", "a/d", "--from", &url(image)]);
-        assert!(said.contains(cause) && said.contains("nothing was done"), "{said}");
+        let message = fixture.refused(&["disk", "create", "a/d", "--from", &url(image)]);
+        assert!(message.contains(cause) && message.contains("nothing was done"), "{message}");
     }
-    has_nothing(&place);
-    good(&place, &["disk", "create", "a/d", "--from", &url("disk-1.raw")]);
+    assert_volume_empty(&fixture);
+    run_ok(&fixture, &["disk", "create", "a/d", "--from", &url("disk-1.raw")]);
     let raw = ["--from-format", "raw"];
-    good(&place, &[&["disk", "create", "a/e", "--from", &url("odd.raw")], &raw[..]].concat());
+    run_ok(&fixture, &[&["disk", "create", "a/e", "--from", &url("odd.raw")], &raw[..]].concat());
 }
 
 #[test]
-fn an_image_comes_over_nbd() {
-    let Some((place, _a)) = place("import-nbd") else { return };
-    let (mut server, url) = serve_nbd(&place, "image.raw");
-    good(&place, &["disk", "create", "a/d", "--from", &url]);
-    assert!(read(&place, "a/d") == read(&place, "image.raw"));
+fn image_is_imported_over_nbd() {
+    let Some((fixture, _a)) = setup("import-nbd") else { return };
+    let (mut server, url) = serve_nbd(&fixture, "image.raw");
+    run_ok(&fixture, &["disk", "create", "a/d", "--from", &url]);
+    assert!(read(&fixture, "a/d") == read(&fixture, "image.raw"));
     server.kill().and_then(|()| server.wait()).expect("it ends");
-    let said = place.refused(&["disk", "create", "a/e", "--from", &url]);
-    assert!(said.contains(&url) && said.contains("nothing was done"), "{said}");
+    let message = fixture.refused(&["disk", "create", "a/e", "--from", &url]);
+    assert!(message.contains(&url) && message.contains("nothing was done"), "{message}");
 }
 
 #[test]
 fn an_image_that_does_not_fit_leaves_nothing() {
-    let Some((place, _a)) = place("import-full") else { return };
-    let image = File::create(place.0.join("large.raw")).expect("an image");
+    let Some((fixture, _a)) = setup("import-full") else { return };
+    let image = File::create(fixture.0.join("large.raw")).expect("an image");
     (0..300).for_each(|at| image.write_all_at(&data(), at * MIB).expect("a write"));
-    let said = place.refused(&["disk", "create", "a/d", "--from", "large.raw"]);
-    assert!(said.starts_with("lunfs: the image has up to 300 MiB of data, and "), "{said}");
-    assert!(said.contains("No space left on device"), "{said}");
-    assert!(said.contains("it needs up to 300 MiB, ") && said.contains(" were free"), "{said}");
-    assert!(said.contains("it was deleted again, and all else is as it was"), "{said}");
-    has_nothing(&place);
-    good(&place, &["disk", "create", "a/d", "--from", "image.raw"]);
+    let message = fixture.refused(&["disk", "create", "a/d", "--from", "large.raw"]);
+    assert!(message.starts_with("lunfs: the image has up to 300 MiB of data, and "), "{message}");
+    assert!(message.contains("No space left on device"), "{message}");
+    assert!(
+        message.contains("it needs up to 300 MiB, ") && message.contains(" were free"),
+        "{message}"
+    );
+    assert!(
+        message.contains("the partial copy was deleted, and nothing else changed"),
+        "{message}"
+    );
+    assert_volume_empty(&fixture);
+    run_ok(&fixture, &["disk", "create", "a/d", "--from", "image.raw"]);
 }
 
-/// Where programs are found, and first of all a qemu-img that does this before it begins.
-fn with_qemu_img(place: &Place, before: &str) -> String {
-    let bin = place.0.join("bin");
+/// Returns a `PATH` with a qemu-img wrapper that runs `before` first.
+fn with_qemu_img(fixture: &Fixture, before: &str) -> String {
+    let bin = fixture.0.join("bin");
     fs::create_dir_all(&bin).expect("a directory");
     let tool = bin.join("qemu-img");
     let real = std::env::var("PATH").expect("a path");
@@ -336,11 +362,11 @@ fn with_qemu_img(place: &Place, before: &str) -> String {
     format!("{}:{real}", bin.display())
 }
 
-/// Begins to import with a qemu-img that never ends; returns that one, too.
-fn endless(place: &Place) -> (Child, Pid) {
-    let pid = place.0.join("pid");
+/// Starts an import with a qemu-img that hangs, and returns both processes.
+fn start_hung_import(fixture: &Fixture) -> (Child, Pid) {
+    let pid = fixture.0.join("pid");
     let path = with_qemu_img(
-        place,
+        fixture,
         &format!(
             "[ \"$1 $2\" = 'convert -p' ] || exec qemu-img \"$@\"\n\
              echo $$ > '{0}.new'; mv '{0}.new' '{0}'\nexec sleep 1000",
@@ -348,7 +374,7 @@ fn endless(place: &Place) -> (Child, Pid) {
         ),
     );
     drop(fs::remove_file(&pid));
-    let child = place
+    let child = fixture
         .command(&["disk", "create", "a/d", "--from", "image.raw"])
         .env("PATH", path)
         .stdout(Stdio::null())
@@ -360,35 +386,39 @@ fn endless(place: &Place) -> (Child, Pid) {
     (child, tool.and_then(Pid::from_raw).expect("a process"))
 }
 
-fn ended(mut child: Child, signal: Signal) -> Output {
+fn signal_and_wait(mut child: Child, signal: Signal) -> Output {
     kill_process(Pid::from_child(&child), signal).expect("it runs");
-    wait_until("the end of the command", || child.try_wait().expect("a child").is_some());
+    wait_until("the command exits", || child.try_wait().expect("a child").is_some());
     child.wait_with_output().expect("it has ended")
 }
 
 #[test]
 fn an_import_that_is_interrupted_leaves_nothing() {
-    let Some((place, _a)) = place("import-signal") else { return };
-    let (child, tool) = endless(&place);
-    let output = ended(child, Signal::INT);
+    let Some((fixture, _a)) = setup("import-signal") else { return };
+    let (child, tool) = start_hung_import(&fixture);
+    let output = signal_and_wait(child, Signal::INT);
     assert_eq!(output.status.code(), Some(1));
-    assert!(told(&output).contains("a signal ended it; it was deleted again"), "{}", told(&output));
+    assert!(
+        stderr_of(&output).contains("interrupted by a signal; the partial copy was deleted"),
+        "{}",
+        stderr_of(&output)
+    );
     assert!(test_kill_process(tool).is_err(), "qemu-img has ended, too");
-    has_nothing(&place);
+    assert_volume_empty(&fixture);
 }
 
-/// Nobody could delete the disk, but nobody takes it for a whole one, and nothing writes there.
+/// The disk cannot be cleaned up, but keeps its partial name and is no longer written.
 #[test]
 fn an_import_that_is_killed_leaves_a_partial_disk() {
-    let Some((place, _a)) = place("import-killed") else { return };
-    let (child, tool) = endless(&place);
-    ended(child, Signal::KILL);
+    let Some((fixture, _a)) = setup("import-killed") else { return };
+    let (child, tool) = start_hung_import(&fixture);
+    signal_and_wait(child, Signal::KILL);
     wait_until("the end of qemu-img", || test_kill_process(tool).is_err());
-    assert!(!place.0.join("a/d").exists());
+    assert!(!fixture.0.join("a/d").exists());
     let import = ["disk", "create", "a/d", "--from", "image.raw"];
-    let said = place.refused(&import);
-    assert!(said.contains("`lunfs disk delete "), "{said}");
-    good(&place, &["disk", "delete", "a/d.partial"]);
-    good(&place, &import);
-    assert!(read(&place, "a/d") == read(&place, "image.raw"));
+    let message = fixture.refused(&import);
+    assert!(message.contains("`lunfs disk delete "), "{message}");
+    run_ok(&fixture, &["disk", "delete", "a/d.partial"]);
+    run_ok(&fixture, &import);
+    assert!(read(&fixture, "a/d") == read(&fixture, "image.raw"));
 }

@@ -1,25 +1,25 @@
-//! Shared mappings and the page cache, on one host and on two. Each test needs root, /dev/fuse and
-//! Python, and says so where it lacks one of them.
+//! Shared mappings and the page cache, on one and two hosts. Skipped without root, /dev/fuse and
+//! Python.
 
-mod stage;
+mod common;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 
-use stage::nbd::Client;
-use stage::programs::{run, start};
-use stage::{Host, Place, good, wait_until};
+use common::nbd::Client;
+use common::python::{run, start};
+use common::{Fixture, Host, run_ok, wait_until};
 
-/// The kernel sent the last page when the file had become longer, cut where it had ended before.
-/// What a program had stored behind that in the meantime was taken for bytes that the page lacked.
+/// Regression: the kernel wrote back the last page, clipped at the old EOF, after the file had
+/// grown. A store beyond the old EOF in the meantime was treated as missing from the page.
 #[test]
-fn a_store_behind_the_old_end_stays_although_an_older_write_back_is_on_its_way() {
-    let Some(place) = Place::new("mappings-longer") else { return };
-    let _host = place.mount("a");
-    run(&place, STORE_BEHIND_OLD_END, &["a"]);
+fn store_beyond_old_eof_survives_a_write_back_in_flight() {
+    let Some(fixture) = Fixture::new("mappings-longer") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, STORE_BEYOND_OLD_END, &["a"]);
 }
 
-const STORE_BEHIND_OLD_END: &str = "
+const STORE_BEYOND_OLD_END: &str = "
 import ctypes, mmap, os, sys
 sync_file_range = ctypes.CDLL(None).sync_file_range
 sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
@@ -31,7 +31,7 @@ for n in range(1, 9):
     os.posix_fallocate(f, 0, last + 100)
     os.fsync(f)
     mapping = mmap.mmap(f, last + 100)
-    # Python lets nobody store behind the length that it knows.
+    # Python refuses stores beyond the length of the mapping.
     store = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
     for page in range(PAGES):
         mapping[page * 8192] = n
@@ -43,34 +43,34 @@ for n in range(1, 9):
     assert os.pread(f, 1, last + 150) == b'M', n
 ";
 
-fn two_hosts(test: &str) -> Option<(Place, [Host; 2])> {
-    let place = Place::new(test)?;
-    let hosts = [place.mount("a"), place.mount("b")];
-    Some((place, hosts))
+fn two_hosts(test: &str) -> Option<(Fixture, [Host; 2])> {
+    let fixture = Fixture::new(test)?;
+    let hosts = [fixture.mount("a"), fixture.mount("b")];
+    Some((fixture, hosts))
 }
 
-/// The page was written back whole, with what the file had before the write.
+/// Regression: the whole page was written back with its contents from before the write.
 #[test]
-fn a_write_beside_a_store_through_a_mapping_stays() {
-    let Some(place) = Place::new("mappings-one") else { return };
-    let _host = place.mount("a");
-    run(&place, WRITE_BESIDE_STORES, &["a"]);
+fn write_survives_concurrent_mapped_stores() {
+    let Some(fixture) = Fixture::new("mappings-one") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, WRITE_DURING_STORES, &["a"]);
 }
 
-const WRITE_BESIDE_STORES: &str = "
+const WRITE_DURING_STORES: &str = "
 import mmap, os, sys
 path = sys.argv[1]
 f = os.open(path, os.O_RDWR | os.O_CREAT)
 os.ftruncate(f, 4096)
 page = mmap.mmap(f, 4096)
-ready, says = os.pipe()
+ready, notify = os.pipe()
 child = os.fork()
 if not child:
     count = 0
     while True:
         count = count % 250 + 1
         page[1024] = count
-        if count == 7: os.write(says, b'.')
+        if count == 7: os.write(notify, b'.')
 append = os.open(path, os.O_WRONLY | os.O_APPEND)
 direct = os.open(path, os.O_WRONLY)
 for n in range(1, 61):
@@ -88,8 +88,8 @@ assert os.pread(f, 100, 4096) == bytes(range(1, 61))
 
 #[test]
 fn a_store_through_a_mapping_is_read_on_another_host_at_once() {
-    let Some((place, _hosts)) = two_hosts("mappings-two") else { return };
-    run(&place, STORE_HERE_READ_THERE, &["a", "b"]);
+    let Some((fixture, _hosts)) = two_hosts("mappings-two") else { return };
+    run(&fixture, STORE_HERE_READ_THERE, &["a", "b"]);
 }
 
 const STORE_HERE_READ_THERE: &str = "
@@ -120,8 +120,8 @@ page.flush()
 /// The kernel drops pages when size or modification time have changed; here neither has.
 #[test]
 fn a_reader_sees_a_change_whose_time_was_set_back() {
-    let Some((place, _hosts)) = two_hosts("mappings-time") else { return };
-    run(&place, CHANGE_AND_SET_BACK, &["a", "b"]);
+    let Some((fixture, _hosts)) = two_hosts("mappings-time") else { return };
+    run(&fixture, CHANGE_AND_SET_BACK, &["a", "b"]);
 }
 
 const CHANGE_AND_SET_BACK: &str = "
@@ -152,11 +152,11 @@ f.seek(0)
 assert f.read() == what[:100]
 ";
 
-/// Each writer has bytes of its own in pages that all of them write to.
+/// Each writer has its own bytes in pages that all writers share.
 #[test]
-fn nothing_is_lost_or_hangs_where_mappings_and_writes_of_two_hosts_meet() {
-    let Some((place, _hosts)) = two_hosts("mappings-load") else { return };
-    run(&place, ALL_AT_ONCE, &["a", "b"]);
+fn concurrent_mappings_and_writes_of_two_hosts_lose_nothing() {
+    let Some((fixture, _hosts)) = two_hosts("mappings-load") else { return };
+    run(&fixture, ALL_AT_ONCE, &["a", "b"]);
 }
 
 const ALL_AT_ONCE: &str = "
@@ -174,7 +174,7 @@ def write(number, path, flags):
     g = os.open(path, flags)
     for n in range(1, ROUNDS + 1):
         for at in range(number * 8, 4096 * PAGES, 4096): os.pwrite(g, struct.pack('<Q', n), at)
-def look(number):
+def probe(number):
     for n in range(ROUNDS):
         os.stat(there)
         open(there, 'rb').read()
@@ -182,7 +182,7 @@ def look(number):
             other.write(b'x' * 10000)
             other.truncate(5)
 jobs = [(store,), (store,), (write, here, os.O_RDWR), (write, here, os.O_WRONLY),
-        (write, there, os.O_RDWR), (write, there, os.O_WRONLY), (look,)]
+        (write, there, os.O_RDWR), (write, there, os.O_WRONLY), (probe,)]
 children = []
 for number, (job, *arguments) in enumerate(jobs):
     child = os.fork()
@@ -201,9 +201,9 @@ for path in here, there:
 ";
 
 #[test]
-fn sqlite_refuses_a_second_host_instead_of_losing_what_the_first_commits() {
-    let Some((place, _hosts)) = two_hosts("mappings-sqlite") else { return };
-    run(&place, SQLITE_ON_TWO_HOSTS, &["a", "b"]);
+fn sqlite_refuses_a_second_host_instead_of_losing_commits() {
+    let Some((fixture, _hosts)) = two_hosts("mappings-sqlite") else { return };
+    run(&fixture, SQLITE_ON_TWO_HOSTS, &["a", "b"]);
 }
 
 const SQLITE_ON_TWO_HOSTS: &str = "
@@ -226,19 +226,19 @@ assert c.execute('select count(*), sum(n) from t').fetchone() == (10, 45)
 assert c.execute('pragma integrity_check').fetchone() == ('ok',)
 ";
 
-/// An export writes past the page cache, so a page from before may be old.
+/// An export bypasses the page cache, so a previously cached page may be stale.
 #[test]
 fn a_late_store_through_a_mapping_is_an_error_and_logged() {
-    let Some(place) = Place::new("mappings-late") else { return };
-    let _host = place.mount("a");
-    if !run(&place, STORE_BESIDE_EXPORT, &["a"]) {
+    let Some(fixture) = Fixture::new("mappings-late") else { return };
+    let _host = fixture.mount("a");
+    if !run(&fixture, STORE_DURING_EXPORT, &["a"]) {
         return;
     }
-    let log = fs::read_to_string(place.0.join("a.log")).expect("its log");
+    let log = fs::read_to_string(fixture.0.join("a.log")).expect("its log");
     assert!(log.contains("late_write_back"), "{log}");
 }
 
-const STORE_BESIDE_EXPORT: &str = "
+const STORE_DURING_EXPORT: &str = "
 import errno, mmap, os, subprocess, sys
 path, lunfs = sys.argv[1], os.environ['LUNFS']
 f = os.open(path, os.O_RDWR | os.O_CREAT)
@@ -262,12 +262,12 @@ page.flush()
 assert os.pread(f, 1, 0) == b'\\x09'
 ";
 
-/// The kernel of the first host believed the old end, cleared its page behind it, and wrote the
-/// zeroes back once it had heard of the new one.
+/// Regression: the first host's kernel zeroed its page beyond the stale EOF, and wrote the zeroes
+/// back once it learned the new size.
 #[test]
-fn what_another_host_appended_beside_a_mapping_stays() {
-    let Some((place, _hosts)) = two_hosts("mappings-append") else { return };
-    run(&place, APPEND_THERE_STORE_HERE, &["a", "b"]);
+fn remote_append_survives_a_local_mapping() {
+    let Some((fixture, _hosts)) = two_hosts("mappings-append") else { return };
+    run(&fixture, APPEND_THERE_STORE_HERE, &["a", "b"]);
 }
 
 const APPEND_THERE_STORE_HERE: &str = "
@@ -281,8 +281,8 @@ page[0] = 1
 def append():
     with open(here, 'ab') as own: own.write(b'own')
     expected.extend(b'own')
-looks = [lambda: os.stat(here), lambda: os.pread(f, 200, 0), append, lambda: os.lseek(f, 0, 2)]
-for n, look in enumerate(looks * 3):
+probes = [lambda: os.stat(here), lambda: os.pread(f, 200, 0), append, lambda: os.lseek(f, 0, 2)]
+for n, probe in enumerate(probes * 3):
     with open(there, 'ab') as g:
         g.write(bytes([n]) * 50)
         g.flush()
@@ -292,7 +292,7 @@ for n, look in enumerate(looks * 3):
     os.fsync(f)
     page[1] = n
     expected[:2] = n, n
-    look()
+    probe()
     for path in here, there:
         with open(path, 'rb') as g: found = g.read()
         assert found == expected, (n, path, found, expected)
@@ -300,16 +300,16 @@ for n, look in enumerate(looks * 3):
     assert os.lseek(f, 0, os.SEEK_END) == len(expected), n
 ";
 
-/// A `stat` between the append and the drop of the last page told the kernel the new end: it wrote
-/// the page back up to there, with zeroes over the new bytes.
+/// Regression: a `stat` between the append and the invalidation of the last page gave the kernel
+/// the new size, and its write-back zeroed the appended bytes.
 #[test]
-fn what_is_appended_beside_a_mapping_of_the_last_page_stays() {
-    let Some(place) = Place::new("mappings-last") else { return };
-    let _host = place.mount("a");
-    run(&place, APPEND_BESIDE_STORES, &["a"]);
+fn append_survives_a_mapping_of_the_last_page() {
+    let Some(fixture) = Fixture::new("mappings-last") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, APPEND_DURING_STORES, &["a"]);
 }
 
-const APPEND_BESIDE_STORES: &str = "
+const APPEND_DURING_STORES: &str = "
 import ctypes, mmap, os, sys
 path = sys.argv[1]
 f = os.open(path, os.O_RDWR | os.O_CREAT)
@@ -325,10 +325,10 @@ def store():
         count = count % 250 + 1
         page[10] = count
         sync(f, 0, 0, 2)
-def look():
+def probe():
     while True: os.stat(path)
 children = []
-for job in store, look:
+for job in store, probe:
     child = os.fork()
     if not child: job()
     children.append(child)
@@ -346,13 +346,13 @@ with open(path, 'rb') as g: assert g.read()[100:] == expected[100:]
 ";
 
 #[test]
-fn a_program_stores_behind_the_old_end_as_soon_as_the_file_is_longer() {
-    let Some(place) = Place::new("mappings-behind") else { return };
-    let _host = place.mount("a");
-    run(&place, STORE_BEHIND_THE_OLD_END, &["a"]);
+fn store_beyond_old_eof_works_right_after_growth() {
+    let Some(fixture) = Fixture::new("mappings-behind") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, STORE_BEYOND_THE_OLD_END, &["a"]);
 }
 
-const STORE_BEHIND_THE_OLD_END: &str = "
+const STORE_BEYOND_THE_OLD_END: &str = "
 import mmap, os, sys
 path = sys.argv[1]
 f = os.open(path, os.O_RDWR | os.O_CREAT)
@@ -375,11 +375,11 @@ for n, grow in enumerate(ways * 4):
     assert (found[4100], found[4200], len(found)) == (n + 2, n + 1, 4201), (n, found[4100:])
 ";
 
-/// The pages that the reader had made those of the second program look old.
+/// Regression: the reader's cached pages made those of the second process count as stale.
 #[test]
-fn a_store_is_kept_where_a_reader_had_the_pages_before_another_host_changed_them() {
-    let Some((place, _hosts)) = two_hosts("mappings-reader") else { return };
-    run(&place, STORE_AFTER_A_READER, &["a", "b"]);
+fn store_survives_stale_pages_of_an_earlier_reader() {
+    let Some((fixture, _hosts)) = two_hosts("mappings-reader") else { return };
+    run(&fixture, STORE_AFTER_A_READER, &["a", "b"]);
 }
 
 const STORE_AFTER_A_READER: &str = "
@@ -400,12 +400,12 @@ with open(there, 'rb') as g: found = g.read()
 assert (found[0], found[9000:9002]) == (ord('c'), b'bc'), found[9000:9002]
 ";
 
-/// All pages of the failed write counted as old.
+/// Regression: all pages of the failed write counted as stale.
 #[test]
-fn stores_stay_where_a_write_to_the_same_pages_fails() {
-    let Some(place) = Place::new("mappings-full") else { return };
-    let _host = place.mount("a");
-    run(&place, STORE_AND_FAIL, &["a"]);
+fn stores_survive_a_failed_write_to_the_same_pages() {
+    let Some(fixture) = Fixture::new("mappings-full") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, STORE_AND_FAIL, &["a"]);
 }
 
 const STORE_AND_FAIL: &str = "
@@ -435,11 +435,11 @@ found = os.pread(f, 8192, 0)
 assert (found[5], found[4100], found[4101]) == (7, 7, ord('a'))
 ";
 
-/// The first `lseek` said 20,000.
+/// Regression: the first `lseek` returned 20,000.
 #[test]
-fn a_reader_finds_the_end_that_another_host_has_cut() {
-    let Some((place, _hosts)) = two_hosts("mappings-cut") else { return };
-    run(&place, CUT_THERE_SEEK_HERE, &["a", "b"]);
+fn reader_sees_a_remote_truncate() {
+    let Some((fixture, _hosts)) = two_hosts("mappings-cut") else { return };
+    run(&fixture, CUT_THERE_SEEK_HERE, &["a", "b"]);
 }
 
 const CUT_THERE_SEEK_HERE: &str = "
@@ -455,30 +455,30 @@ for size in 300, 9000, 100:
     assert (len(found), found[:100]) == (size, b'a' * 100)
 ";
 
-/// A backup had the byte from before the store.
+/// Regression: a backup read the byte from before the store.
 #[test]
-fn an_export_for_reading_shows_what_programs_store_through_mappings() {
-    let Some(place) = Place::new("mappings-export") else { return };
-    let _host = place.mount("a");
-    let Some(mut program) = start(&place, STORE_AND_WAIT, &["a"]) else { return };
-    let mut said = BufReader::new(program.stdout.take().expect("it is piped"));
+fn read_only_export_sees_mapped_stores() {
+    let Some(fixture) = Fixture::new("mappings-export") else { return };
+    let _host = fixture.mount("a");
+    let Some(mut child) = start(&fixture, STORE_AND_WAIT, &["a"]) else { return };
+    let mut message = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut next = || {
         let mut line = String::new();
-        said.read_line(&mut line).expect("it says something");
+        message.read_line(&mut line).expect("it notify something");
         line
     };
     assert_eq!(next(), "mapped\n");
-    good(&place, &["export", "nbd", "a/file", "--read-only", "--socket", "sock"]);
-    let mut client = Client::connect(&place.0.join("sock"));
+    run_ok(&fixture, &["export", "nbd", "a/file", "--read-only", "--socket", "sock"]);
+    let mut client = Client::connect(&fixture.0.join("sock"));
     assert_eq!(client.read(5000, 1), Ok(vec![0]));
-    let mut go_on = program.stdin.take().expect("it is piped");
+    let mut stdin = child.stdin.take().expect("it is piped");
     for stored in 1..4 {
-        std::io::Write::write_all(&mut go_on, b"\n").expect("it reads");
+        std::io::Write::write_all(&mut stdin, b"\n").expect("it reads");
         assert_eq!(next(), "stored\n");
         assert_eq!(client.read(5000, 1), Ok(vec![stored]));
     }
-    drop(go_on);
-    wait_until("its end", || program.try_wait().expect("a child").is_some());
+    drop(stdin);
+    wait_until("its end", || child.try_wait().expect("a child").is_some());
 }
 
 const STORE_AND_WAIT: &str = "

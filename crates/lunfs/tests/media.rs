@@ -1,27 +1,26 @@
-//! A volume opens wherever its bytes lie, and other programs leave it alone. Each test needs root
-//! and /dev/fuse, and says so where it has neither.
+//! A volume mounts on any medium, and other tools recognise it. Skipped without root and /dev/fuse.
 
-mod stage;
+mod common;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
-use stage::disks::{Disk, Mount};
-use stage::{Mounted, Place, good, told};
+use common::disks::{LoopDevice, Mount};
+use common::{Fixture, Mounted, run_ok, stderr_of};
 
-fn is_clean(place: &Place, source: &str) {
-    assert!(good(place, &["check", "--offline", source]).ends_with("clean\n"), "{source}");
+fn assert_clean(fixture: &Fixture, source: &str) {
+    assert!(run_ok(fixture, &["check", "--offline", source]).ends_with("clean\n"), "{source}");
 }
 
-/// `cp` on XFS shares the extents of original and copy. Both are then written in whole blocks of
-/// the file system, and neither could be mounted any more.
+/// Regression: after a reflink copy on XFS, direct I/O needs whole file system blocks, and neither
+/// original nor copy could be mounted.
 #[test]
 fn an_image_and_its_copy_with_shared_extents_are_mounted_as_before() {
     share_extents("reflink", "4096");
 }
 
-/// The same where the file system has larger blocks than any disk: since Linux 6.12.
+/// The same with file system blocks larger than any sector, possible since Linux 6.12.
 #[test]
 fn an_image_with_shared_extents_on_large_blocks_is_mounted_as_before() {
     let version = fs::read_to_string("/proc/sys/kernel/osrelease").expect("the version");
@@ -34,9 +33,9 @@ fn an_image_with_shared_extents_on_large_blocks_is_mounted_as_before() {
 }
 
 fn share_extents(name: &str, block_size: &str) {
-    let Some(place) = Place::new(name) else { return };
-    File::create(place.0.join("xfs.img")).and_then(|file| file.set_len(1 << 30)).expect("a disk");
-    let xfs = place.0.join("xfs.img");
+    let Some(fixture) = Fixture::new(name) else { return };
+    File::create(fixture.0.join("xfs.img")).and_then(|file| file.set_len(1 << 30)).expect("a disk");
+    let xfs = fixture.0.join("xfs.img");
     if !Command::new("mkfs.xfs")
         .args(["-q", "-b", &format!("size={block_size}")])
         .arg(&xfs)
@@ -46,18 +45,18 @@ fn share_extents(name: &str, block_size: &str) {
         eprintln!("skipped: mkfs.xfs is needed");
         return;
     }
-    fs::create_dir(place.0.join("x")).expect("a mount point");
-    let _xfs = Mounted::at(place.0.join("x"), &["-o", "loop", xfs.to_str().expect("UTF-8")]);
-    good(&place, &["format", "--size", "256M", "x/a.img"]);
-    let before = Mount::new(&place, "x/a.img", "before");
+    fs::create_dir(fixture.0.join("x")).expect("a mount point");
+    let _xfs = Mounted::at(fixture.0.join("x"), &["-o", "loop", xfs.to_str().expect("UTF-8")]);
+    run_ok(&fixture, &["format", "--size", "256M", "x/a.img"]);
+    let before = Mount::new(&fixture, "x/a.img", "before");
     before.write("one");
     let copied = Command::new("cp")
         .args(["--reflink=always", "x/a.img", "x/b.img"])
-        .current_dir(&place.0)
+        .current_dir(&fixture.0)
         .status();
     assert!(copied.expect("cp starts").success());
-    // One host saw the image with small units, the other sees it with large ones.
-    let after = Mount::new(&place, "x/a.img", "after");
+    // The two hosts now use different I/O alignments.
+    let after = Mount::new(&fixture, "x/a.img", "after");
     for index in 0..20 {
         before.write(&format!("b{index}"));
         after.write(&format!("a{index}"));
@@ -65,71 +64,74 @@ fn share_extents(name: &str, block_size: &str) {
     assert_eq!((before.names().len(), after.names().len()), (41, 41));
     before.unmount();
     after.unmount();
-    is_clean(&place, "x/a.img");
-    // A copy of a mounted volume is that of a machine that lost power.
-    let copy = Mount::new(&place, "x/b.img", "copy");
+    assert_clean(&fixture, "x/a.img");
+    // A copy of a mounted volume looks like one after a power loss.
+    let copy = Mount::new(&fixture, "x/b.img", "copy");
     assert_eq!(copy.names(), ["one"]);
     copy.unmount();
-    is_clean(&place, "x/b.img");
+    assert_clean(&fixture, "x/b.img");
 }
 
-/// Copied from a disk with sectors of 512 bytes to one with 4096, and back.
+/// Moves a volume between devices with 512-byte and 4096-byte sectors.
 #[test]
-fn a_volume_opens_on_disks_with_other_sectors() {
-    let Some(place) = Place::new("sectors") else { return };
+fn volume_mounts_with_another_sector_size() {
+    let Some(fixture) = Fixture::new("sectors") else { return };
     for (made, moved) in [(512, 4096), (4096, 512)] {
         let image = format!("{made}.img");
-        File::create(place.0.join(&image)).and_then(|f| f.set_len(256 << 20)).expect("an image");
-        let Some(disk) = Disk::new(&place, &image, made) else { return };
-        good(&place, &["format", &disk.0]);
-        let host = Mount::new(&place, &disk.0, "made");
+        File::create(fixture.0.join(&image)).and_then(|f| f.set_len(256 << 20)).expect("an image");
+        let Some(device) = LoopDevice::new(&fixture, &image, made) else { return };
+        run_ok(&fixture, &["format", &device.0]);
+        let host = Mount::new(&fixture, &device.0, "made");
         host.write("made");
         host.unmount();
-        drop(disk);
-        let Some(disk) = Disk::new(&place, &image, moved) else { return };
-        let hosts = [Mount::new(&place, &disk.0, "moved"), Mount::new(&place, &disk.0, "beside")];
+        drop(device);
+        let Some(device) = LoopDevice::new(&fixture, &image, moved) else { return };
+        let hosts =
+            [Mount::new(&fixture, &device.0, "moved"), Mount::new(&fixture, &device.0, "beside")];
         hosts[0].write("moved");
         hosts[1].write("beside");
         assert_eq!(hosts[0].names(), ["beside", "made", "moved"]);
         hosts.into_iter().for_each(Mount::unmount);
-        is_clean(&place, &disk.0);
-        drop(disk);
-        let host = Mount::new(&place, &image, "image");
+        assert_clean(&fixture, &device.0);
+        drop(device);
+        let host = Mount::new(&fixture, &image, "image");
         assert_eq!(host.names(), ["beside", "made", "moved"]);
         host.unmount();
     }
 }
 
-/// `blkid`, `wipefs` and `mkfs` took the disk for an empty one; and what a disk had been before,
-/// they still saw.
+/// Regression: `blkid`, `wipefs` and `mkfs` saw an empty device, or its previous signature.
 #[test]
-fn other_programs_see_that_a_disk_has_a_volume() {
-    let Some(place) = Place::new("signature") else { return };
-    let image = File::create_new(place.0.join("disk.img")).expect("an image");
+fn other_tools_detect_the_volume() {
+    let Some(fixture) = Fixture::new("signature") else { return };
+    let image = File::create_new(fixture.0.join("disk.img")).expect("an image");
     image.set_len(256 << 20).expect("its size");
-    let Some(disk) = Disk::new(&place, "disk.img", 512) else { return };
+    let Some(device) = LoopDevice::new(&fixture, "disk.img", 512) else { return };
     // The second superblock of a ZFS member, a LUKS device or a RAID would do as well.
-    let spoil = || {
-        let device = File::options().write(true).open(&disk.0).expect("the device");
+    let plant_signature = || {
+        let device = File::options().write(true).open(&device.0).expect("the device");
         device.write_all_at(b"JFS1\x01\0\0\0", 32768).expect("a write");
         device.write_all_at(&[0; 4096], 8192).and_then(|()| device.sync_all()).expect("a write");
     };
-    spoil();
-    let said = place.refused(&["format", &disk.0]);
-    assert!(said.contains("a JFS file system"), "{said}");
-    good(&place, &["format", "--force", "--label", "ds1", &disk.0]);
-    let said = disk.blkid();
-    assert!(said.contains("LABEL=\"lunfs:ds1\"") && said.contains("TYPE=\"ocfs\""), "{said}");
-    if let Ok(made) = Command::new("mkfs.xfs").arg(&disk.0).output() {
-        assert!(told(&made).contains("existing filesystem"), "{}", told(&made));
+    plant_signature();
+    let message = fixture.refused(&["format", &device.0]);
+    assert!(message.contains("a JFS file system"), "{message}");
+    run_ok(&fixture, &["format", "--force", "--label", "ds1", &device.0]);
+    let message = device.blkid();
+    assert!(
+        message.contains("LABEL=\"lunfs:ds1\"") && message.contains("TYPE=\"ocfs\""),
+        "{message}"
+    );
+    if let Ok(made) = Command::new("mkfs.xfs").arg(&device.0).output() {
+        assert!(stderr_of(&made).contains("existing filesystem"), "{}", stderr_of(&made));
     }
-    is_clean(&place, &disk.0);
+    assert_clean(&fixture, &device.0);
 
-    // As an earlier version left it.
-    spoil();
-    assert!(!disk.blkid().contains("lunfs"), "{}", disk.blkid());
-    let host = Mount::new(&place, &disk.0, "a");
-    stage::wait_until("the signature", || disk.blkid().contains("LABEL=\"lunfs:ds1\""));
+    // The state left by an earlier version.
+    plant_signature();
+    assert!(!device.blkid().contains("lunfs"), "{}", device.blkid());
+    let host = Mount::new(&fixture, &device.0, "a");
+    common::wait_until("the signature", || device.blkid().contains("LABEL=\"lunfs:ds1\""));
     host.unmount();
-    is_clean(&place, &disk.0);
+    assert_clean(&fixture, &device.0);
 }

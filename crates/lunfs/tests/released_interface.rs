@@ -1,14 +1,14 @@
-//! Commands, options, exit codes and JSON keys of released versions, which every later one keeps. A
-//! release adds to these tables; nothing is ever taken from them.
+//! Commands, options, exit codes and JSON keys of released versions, which all later versions must
+//! keep. Releases add to these tables and never remove from them.
 
-mod stage;
+mod common;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
+use common::{Fixture, stderr_of};
 use serde_json::Value;
-use stage::{Place, told};
 
 /// Each command, with its options.
 const OPTIONS: &[(&str, &[&str])] = &[
@@ -49,8 +49,8 @@ const HEARTBEAT: &str = "hosts[].claim_attempts hosts[].claimer hosts[].counter 
                      hosts[].incarnation hosts[].name hosts[].pid hosts[].progress hosts[].slot \
                      hosts[].state";
 
-/// A story: what is typed, how it ends, and the keys of its JSON.
-const STORY: &[(&str, i32, &[&str])] = &[
+/// Command lines in order, each with its exit code and JSON keys.
+const SCRIPT: &[(&str, i32, &[&str])] = &[
     ("format --label ds1 --size 256M --slots 64 --timing fast v.img", 0, &[]),
     (
         "info v.img --json",
@@ -144,33 +144,33 @@ const STORY: &[(&str, i32, &[&str])] = &[
     ("info", 2, &[]),
 ];
 
-/// All keys of a value, each with those around it.
-fn keys(value: &Value, around: &str, found: &mut BTreeSet<String>) {
+/// Collects the paths of all keys in a value.
+fn keys(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
-                let key = format!("{around}{key}");
+                let key = format!("{prefix}{key}");
                 keys(value, &format!("{key}."), found);
                 found.insert(key);
             }
         }
         Value::Array(all) => {
-            let around = format!("{}[].", around.trim_end_matches('.'));
-            all.iter().for_each(|value| keys(value, &around, found));
+            let prefix = format!("{}[].", prefix.trim_end_matches('.'));
+            all.iter().for_each(|value| keys(value, &prefix, found));
         }
         _ => {}
     }
 }
 
-/// What programs do between the commands. One that has a lock ends when its stdin does.
-fn act(place: &Place, what: &str, locked: &mut Option<Child>) {
+/// File operations between the commands. The lock holder exits when its stdin is closed.
+fn act(fixture: &Fixture, what: &str, locked: &mut Option<Child>) {
     match what {
-        "-write a/f" => fs::write(place.0.join("a/f"), vec![b'x'; 1 << 20]).expect("a write"),
+        "-write a/f" => fs::write(fixture.0.join("a/f"), vec![b'x'; 1 << 20]).expect("a write"),
         "-lock a/lock" => {
             let mut lock = Command::new("flock");
-            lock.args(["a/lock", "sh", "-c", "touch locked; read end"]).current_dir(&place.0);
+            lock.args(["a/lock", "sh", "-c", "touch locked; read end"]).current_dir(&fixture.0);
             *locked = Some(lock.stdin(Stdio::piped()).spawn().expect("flock starts"));
-            stage::wait_until("the lock", || place.0.join("locked").exists());
+            common::wait_until("the lock", || fixture.0.join("locked").exists());
         }
         "-unlock" => {
             // Waiting closes its stdin first.
@@ -180,10 +180,10 @@ fn act(place: &Place, what: &str, locked: &mut Option<Child>) {
     }
 }
 
-/// Also after a failure.
-struct Unmounted<'p>(&'p Place);
+/// Unmounts on drop, also after a failure.
+struct UnmountGuard<'p>(&'p Fixture);
 
-impl Drop for Unmounted<'_> {
+impl Drop for UnmountGuard<'_> {
     fn drop(&mut self) {
         self.0.lunfs(&["unmount", "--force", "a"]);
     }
@@ -191,17 +191,17 @@ impl Drop for Unmounted<'_> {
 
 #[test]
 fn released_commands_keep_their_exit_codes_and_keys() {
-    let Some(place) = Place::new("interface") else { return };
-    fs::create_dir(place.0.join("a")).expect("a mount point");
-    let _end = Unmounted(&place);
+    let Some(fixture) = Fixture::new("interface") else { return };
+    fs::create_dir(fixture.0.join("a")).expect("a mount point");
+    let _end = UnmountGuard(&fixture);
     let mut locked = None;
-    for (line, code, wanted) in STORY {
+    for (line, code, wanted) in SCRIPT {
         if line.starts_with('-') {
-            act(&place, line, &mut locked);
+            act(&fixture, line, &mut locked);
             continue;
         }
-        let output = place.lunfs(&line.split(' ').collect::<Vec<_>>());
-        assert_eq!(output.status.code(), Some(*code), "{line}: {}", told(&output));
+        let output = fixture.lunfs(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(output.status.code(), Some(*code), "{line}: {}", stderr_of(&output));
         if line.contains("--json") {
             let mut found = BTreeSet::new();
             keys(&serde_json::from_slice(&output.stdout).expect(line), "", &mut found);
@@ -213,7 +213,7 @@ fn released_commands_keep_their_exit_codes_and_keys() {
 }
 
 #[test]
-fn released_options_are_there() {
+fn released_options_exist() {
     for (command, options) in OPTIONS {
         let mut help = Command::new(env!("CARGO_BIN_EXE_lunfs"));
         let help = help.args(command.split(' ')).arg("--help").output().expect("lunfs starts");

@@ -1,7 +1,7 @@
-//! Volumes of released versions are mounted, and show all that they had (volumes/README.md). The
-//! test needs root and /dev/fuse, and says so where it has neither.
+//! Volumes written by released versions mount with all their contents (volumes/README.md). Skipped
+//! without root and /dev/fuse.
 
-mod stage;
+mod common;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,25 +13,24 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _}
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use common::{Fixture, json, run_ok, stderr_of};
 use rustix::fs::{OFlags, SeekFrom, getxattr, listxattr, readlinkat, seek};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
-use stage::{Place, good, json, told};
 
 const PIECE: u64 = 64 << 10;
-/// Threads that read files: each first look at a file of a dead host waits for the disk.
+/// Parallel readers: the first access to each file of a dead host waits for I/O.
 const READERS: usize = 8;
 
-/// A file of any kind, looked up once. By its path, each call would have the mount look up every
-/// directory above it again: with thousands of files that took most of the time of the test.
-fn found(path: &Path) -> File {
+/// Opens any file with `O_PATH`. Repeated path lookups would dominate the run time.
+fn open_path(path: &Path) -> File {
     let flags = (OFlags::PATH | OFlags::NOFOLLOW).bits();
     let file = File::options().read(true).custom_flags(flags.cast_signed()).open(path);
-    file.expect("it is there")
+    file.expect("exists")
 }
 
-/// A path that leads to a file without a look at its name.
-fn again(file: &File) -> PathBuf {
+/// A path to an open file that needs no lookup on the mount.
+fn fd_path(file: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
@@ -42,9 +41,9 @@ fn hexadecimal(digest: Sha256, len: usize) -> String {
     text
 }
 
-/// As `repr` of Python has text, or bytes.
+/// Formats text or bytes like Python's `repr`.
 fn quoted(bytes: &[u8], is_text: bool) -> String {
-    // Each byte as a character of its own where they are no text.
+    // Binary data is mapped to one character per byte.
     let text = match std::str::from_utf8(bytes) {
         Ok(text) if is_text => text.to_owned(),
         _ => bytes.iter().copied().map(char::from).collect(),
@@ -72,7 +71,7 @@ fn contents(path: &Path) -> String {
     let (size, mut digest) = (file.metadata().expect("its size").len(), Sha256::new());
     let mut at = 0;
     while at < size {
-        // Holes of terabytes cost nothing.
+        // Skip holes, which may span terabytes.
         at = match seek(&file, SeekFrom::Data(at)) {
             Err(Errno::NXIO) => break,
             found => found.expect("a seek"),
@@ -107,10 +106,10 @@ fn attributes(path: &Path, kind: FileType) -> String {
 }
 
 fn line(name: &Path, file: &File) -> String {
-    let about = file.metadata().expect("its attributes");
-    let kind = about.file_type();
+    let info = file.metadata().expect("its attributes");
+    let kind = info.file_type();
     let what = match () {
-        () if kind.is_file() => contents(&again(file)),
+        () if kind.is_file() => contents(&fd_path(file)),
         () if kind.is_symlink() => {
             readlinkat(file, "", Vec::new()).expect("a link").into_string().expect("UTF-8")
         }
@@ -118,23 +117,23 @@ fn line(name: &Path, file: &File) -> String {
     };
     let name = name.as_os_str().as_bytes();
     let name = quoted(if name.is_empty() { b"." } else { name }, true);
-    let size = if kind.is_dir() { "-".to_owned() } else { about.len().to_string() };
-    let changed = i128::from(about.mtime()) * 1_000_000_000 + i128::from(about.mtime_nsec());
-    let (mode, uid, gid, links) = (about.mode(), about.uid(), about.gid(), about.nlink());
-    let attributes = attributes(&again(file), kind);
+    let size = if kind.is_dir() { "-".to_owned() } else { info.len().to_string() };
+    let changed = i128::from(info.mtime()) * 1_000_000_000 + i128::from(info.mtime_nsec());
+    let (mode, uid, gid, links) = (info.mode(), info.uid(), info.gid(), info.nlink());
+    let attributes = attributes(&fd_path(file), kind);
     format!("{name} 0o{mode:o} {uid} {gid} {size} {changed} {links} {attributes} {what}")
 }
 
 /// A line for everything below a directory.
 fn listed(root: &Path) -> BTreeSet<String> {
-    let (mut lines, mut open) = (BTreeSet::new(), vec![(PathBuf::new(), found(root))]);
+    let (mut lines, mut open) = (BTreeSet::new(), vec![(PathBuf::new(), open_path(root))]);
     while let Some((dir_name, dir)) = open.pop() {
         lines.insert(line(&dir_name, &dir));
-        let entries = fs::read_dir(again(&dir)).expect("a directory");
+        let entries = fs::read_dir(fd_path(&dir)).expect("a directory");
         let (dirs, files): (Vec<DirEntry>, Vec<DirEntry>) = entries
             .map(|entry| entry.expect("an entry"))
             .partition(|entry| entry.file_type().expect("its kind").is_dir());
-        let named = |entry: &DirEntry| (dir_name.join(entry.file_name()), found(&entry.path()));
+        let named = |entry: &DirEntry| (dir_name.join(entry.file_name()), open_path(&entry.path()));
         open.extend(dirs.iter().map(named));
         let listed = |some: &[DirEntry]| -> Vec<String> {
             some.iter().map(named).map(|(name, file)| line(&name, &file)).collect()
@@ -149,26 +148,26 @@ fn listed(root: &Path) -> BTreeSet<String> {
 }
 
 /// A line for each snapshot of each disk.
-fn snapshots(place: &Place) -> BTreeSet<String> {
+fn snapshots(fixture: &Fixture) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for disk in json(place, &["disk", "list", "a"])["disks"].as_array().expect("a list") {
+    for disk in json(fixture, &["disk", "list", "a"])["disks"].as_array().expect("a list") {
         let path = disk["path"].as_str().expect("a path");
         let name = Path::new(path).file_name().and_then(|name| name.to_str()).expect("a name");
         for snapshot in
-            json(place, &["snapshot", "list", path])["snapshots"].as_array().expect("a list")
+            json(fixture, &["snapshot", "list", path])["snapshots"].as_array().expect("a list")
         {
             let snapshot = snapshot["name"].as_str().expect("a name");
-            good(place, &["clone", &format!("{path}@{snapshot}"), "a/.look"]);
-            let copy = place.0.join("a/.look");
+            run_ok(fixture, &["clone", &format!("{path}@{snapshot}"), "a/.look"]);
+            let copy = fixture.0.join("a/.look");
             let at = quoted(format!("{name}@{snapshot}").as_bytes(), true);
             lines.insert(format!("{at} {}", contents(&copy)));
-            fs::remove_file(copy).expect("it is there");
+            fs::remove_file(copy).expect("exists");
         }
     }
     lines
 }
 
-/// What a dead host had locked is free for others.
+/// Verifies that the locks of dead hosts have been released.
 fn lock_all(root: &Path, lines: &BTreeSet<String>) {
     let files =
         lines.iter().filter_map(|line| Some(line.strip_prefix('\'')?.split_once("' 0o100")?.0));
@@ -180,11 +179,11 @@ fn lock_all(root: &Path, lines: &BTreeSet<String>) {
     }
 }
 
-fn compare(place: &Place, volume: &Path) {
-    let expected = fs::read_to_string(volume.join("expected.txt")).expect("what it shows");
+fn compare(fixture: &Fixture, volume: &Path) {
+    let expected = fs::read_to_string(volume.join("expected.txt")).expect("the expected listing");
     let expected: BTreeSet<String> = expected.lines().map(str::to_owned).collect();
-    let image = place.0.join("volume.img");
-    fs::remove_file(&image).expect("the image of the place");
+    let image = fixture.0.join("volume.img");
+    fs::remove_file(&image).expect("the fixture's image");
     let mut unpack = Command::new("zstd");
     unpack
         .args(["-d", "--quiet", "--sparse"])
@@ -193,31 +192,36 @@ fn compare(place: &Place, volume: &Path) {
         .arg(&image);
     assert!(unpack.status().expect("zstd starts").success());
 
-    let hosts = json(place, &["hosts", "volume.img"]);
+    let hosts = json(fixture, &["hosts", "volume.img"]);
     assert!(!hosts["hosts"].as_array().expect("a list").is_empty(), "dead hosts have left it");
-    let mut a = place.mount("a");
+    let mut a = fixture.mount("a");
     let mut found = listed(&a.point);
     lock_all(&a.point, &found);
-    let serials = fs::read_to_string(volume.join("serials.txt")).expect("what guests know");
+    let serials = fs::read_to_string(volume.join("serials.txt")).expect("the serials");
     for (serial, name) in serials.lines().filter_map(|line| line.split_once(' ')) {
-        let told = json(place, &["disk", "serial", &format!("a/{name}")]);
-        assert_eq!(told["serial"], serial, "{name}");
+        let reply = json(fixture, &["disk", "serial", &format!("a/{name}")]);
+        assert_eq!(reply["serial"], serial, "{name}");
     }
-    found.extend(snapshots(place));
+    found.extend(snapshots(fixture));
     let missing: Vec<&String> = expected.difference(&found).take(10).collect();
     let new: Vec<&String> = found.difference(&expected).take(10).collect();
     assert!(missing.is_empty() && new.is_empty(), "missing: {missing:#?}, new: {new:#?}");
     fs::write(a.point.join("new"), "a later version writes, too").expect("a file");
-    good(place, &["unmount", "a"]);
-    a.must_end();
-    let check = place.lunfs(&["check", "--offline", "volume.img"]);
-    assert!(check.status.success(), "{}{}", String::from_utf8_lossy(&check.stdout), told(&check));
+    run_ok(fixture, &["unmount", "a"]);
+    a.wait_for_exit();
+    let check = fixture.lunfs(&["check", "--offline", "volume.img"]);
+    assert!(
+        check.status.success(),
+        "{}{}",
+        String::from_utf8_lossy(&check.stdout),
+        stderr_of(&check)
+    );
 }
 
 #[test]
-fn volumes_of_released_versions_show_all_they_had() {
-    let Some(place) = Place::new("released") else { return };
-    // Another run on this machine would mount another copy of the same volume, which is refused.
+fn released_volumes_keep_their_contents() {
+    let Some(fixture) = Fixture::new("released") else { return };
+    // A concurrent run would mount a second copy of the same volume, which is refused.
     let one_run = File::create(std::env::temp_dir().join("lunfs-released-volumes.lock"));
     let one_run = one_run.expect("a file");
     one_run.lock().expect("a lock");
@@ -225,7 +229,7 @@ fn volumes_of_released_versions_show_all_they_had() {
     for entry in fs::read_dir(all).expect("the volumes") {
         let volume = entry.expect("an entry").path();
         if volume.is_dir() {
-            compare(&place, &volume);
+            compare(&fixture, &volume);
         }
     }
 }

@@ -1,21 +1,21 @@
-//! How long the kernel believes a file to be, while programs and other hosts change that. Each test
-//! needs root, /dev/fuse and Python, and says so where it lacks one of them.
+//! The kernel's cached file size under concurrent changes. Skipped without root, /dev/fuse and
+//! Python.
 
-mod stage;
+mod common;
 
-use stage::Place;
-use stage::programs::run;
+use common::Fixture;
+use common::python::run;
 
-/// The kernel was told of a size that a program had looked at, when the file had been cut already.
-/// Reads returned zeroes behind the end, and stores through a mapping were refused.
+/// Regression: a `stat` reply gave the kernel a stale size after a truncate. Reads returned zeroes
+/// beyond EOF, and mapped stores were refused.
 #[test]
-fn a_file_that_was_cut_stays_cut_for_programs_that_look_at_it() {
-    let Some(place) = Place::new("sizes-cut") else { return };
-    let _host = place.mount("a");
-    run(&place, CUT_AND_LOOK, &["a"]);
+fn truncate_survives_concurrent_stat() {
+    let Some(fixture) = Fixture::new("sizes-cut") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, TRUNCATE_AND_STAT, &["a"]);
 }
 
-const CUT_AND_LOOK: &str = "
+const TRUNCATE_AND_STAT: &str = "
 import mmap, os, sys
 for is_mapped in False, True:
     path = sys.argv[1] + str(is_mapped)
@@ -42,13 +42,13 @@ for is_mapped in False, True:
         os.waitpid(child, 0)
 ";
 
-/// The write-back of the page with the old end was on its way, and marked what a program stored
-/// behind it as missing.
+/// Regression: an in-flight write-back of the old last page marked a store beyond the old EOF as
+/// missing.
 #[test]
-fn a_store_behind_the_old_end_stays_in_a_file_that_was_made_longer() {
-    let Some(place) = Place::new("sizes-longer") else { return };
-    let _host = place.mount("a");
-    run(&place, ALLOCATE_AND_STORE, &["a"]);
+fn store_beyond_old_eof_survives_fallocate() {
+    let Some(fixture) = Fixture::new("sizes-longer") else { return };
+    let _host = fixture.mount("a");
+    run(&fixture, ALLOCATE_AND_STORE, &["a"]);
 }
 
 const ALLOCATE_AND_STORE: &str = "
@@ -73,17 +73,17 @@ for n in range(60):
     os.close(f)
 ";
 
-/// After a write that failed, the kernel cut the file to the size that it believed. What another
-/// host had appended since was gone if a program had looked at the size in between.
+/// Regression: after a failed write, the kernel truncated the file to its cached size. With a
+/// `stat` in between, another host's append was lost.
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn a_write_that_fails_cuts_nothing_that_another_host_appends() {
-    let Some(place) = Place::new("sizes-failed") else { return };
-    let _hosts = [place.mount("a"), place.mount("b")];
-    run(&place, FAIL_HERE_APPEND_THERE, &["a", "b"]);
+fn failed_write_does_not_truncate_a_remote_append() {
+    let Some(fixture) = Fixture::new("sizes-failed") else { return };
+    let _hosts = [fixture.mount("a"), fixture.mount("b")];
+    run(&fixture, FAIL_HERE_APPEND_THERE, &["a", "b"]);
 }
 
-/// The write is one of libaio: 16 bytes behind the largest size of a file.
+/// Uses Linux AIO to write 16 bytes beyond the maximum file size.
 #[cfg(target_arch = "x86_64")]
 const FAIL_HERE_APPEND_THERE: &str = "
 import ctypes, os, struct, sys
@@ -100,10 +100,10 @@ def fail():
         one = ctypes.c_long(1)
         call(209, context, one, ctypes.byref(ctypes.c_void_p(ctypes.addressof(request))))
         call(208, context, one, one, data, None)
-def look():
+def probe():
     while True: os.stat(here)
 children = []
-for job in fail, look, look, look:
+for job in fail, probe, probe, probe:
     child = os.fork()
     if not child: job()
     children.append(child)

@@ -1,27 +1,26 @@
-//! The systemd units of the manual, started and stopped by a systemd of the test's own. The test
-//! needs root, /dev/fuse and systemd, and says so where it has not.
+//! Starts and stops the manual's units under a private systemd. Skipped without root, /dev/fuse and
+//! systemd.
 
-mod stage;
+mod common;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use stage::{Place, told};
+use common::{Fixture, stderr_of};
 
-/// The manual, whose units are what is tested.
+/// The manual, whose units are tested.
 const OPERATING: &str = include_str!("../../../docs/operating.md");
 const SYSTEMD: &str = "/usr/lib/systemd/systemd";
 const SYSTEM_UNITS: &str = "/usr/lib/systemd/system";
 const FSTAB_GENERATOR: &str = "/usr/lib/systemd/system-generators/systemd-fstab-generator";
 
-/// The service that logs in to iSCSI targets, and out of them when it stops, with the order that
-/// Debian's package has.
+/// The iSCSI login service, with the ordering of Debian's package.
 const ISCSI: &str = "open-iscsi";
 const ISCSI_ORDER: &str = "Wants=remote-fs-pre.target\nBefore=remote-fs-pre.target";
 const ISCSI_TARGET: &str = "remote-fs-pre.target";
 
-/// Units that run machines, with the order that their packages have.
+/// Units that run VMs, with the ordering of their packages.
 const SERVICES: &[(&str, &str)] = &[
     ("libvirtd", ""),
     ("virtqemud", ""),
@@ -29,8 +28,8 @@ const SERVICES: &[(&str, &str)] = &[
     ("pve-guests", ""),
 ];
 
-/// A systemd that runs in namespaces of its own, with a `/run` where it finds what it expects of a
-/// machine. It starts all units, reloads the mount, and ends, which stops them in their order.
+/// Runs systemd in private namespaces with its own `/run`. It starts all units, reloads the mount
+/// and exits, which stops the units in order.
 const BOOT: &str = r#"
 set -eu
 mount -t tmpfs tmpfs /run
@@ -50,7 +49,7 @@ fn unit_of_manual(name: &str) -> String {
     unit.split_once("```").expect("it ends").0.to_owned()
 }
 
-/// Notes whether the volume is mounted when it is stopped: else its file is empty.
+/// A service that copies a file from the volume when it stops; the copy is empty if unmounted.
 fn service(dir: &Path, name: &str, order: &str) -> String {
     let dir = dir.display();
     format!(
@@ -75,7 +74,7 @@ fn write_units(dir: &Path) {
         .replace("mnt-ds1.mount", String::from_utf8_lossy(&escaped).trim());
     write("srv-ds1.service", &mount);
     write(&format!("{ISCSI}.service"), &service(dir, ISCSI, ISCSI_ORDER));
-    // The manager of a user has no such target.
+    // A user instance has no such target.
     fs::copy(Path::new(SYSTEM_UNITS).join(ISCSI_TARGET), units.join(ISCSI_TARGET)).expect("a unit");
     let mut all = format!("[Unit]\nWants=srv-ds1.service machine.service {ISCSI}.service");
     for (name, order) in SERVICES {
@@ -89,21 +88,21 @@ fn write_units(dir: &Path) {
     write("all.target", &format!("{all}\n{after}\n"));
 }
 
-/// At shutdown the mount went first, and running machines lost their disks. With an image on a LUN,
-/// the storage went while machines were still shutting down.
+/// Regression: at shutdown the mount stopped first, and running VMs lost their disks. With an image
+/// on iSCSI, the storage logged out while VMs were still shutting down.
 #[test]
-fn machines_are_stopped_before_the_mount_and_the_mount_before_its_storage() {
-    let Some(place) = Place::new("units") else { return };
+fn shutdown_stops_vms_then_the_mount_then_its_storage() {
+    let Some(fixture) = Fixture::new("units") else { return };
     if !Path::new(SYSTEMD).exists() {
         eprintln!("skipped: {SYSTEMD} is needed");
         return;
     }
-    let dir: PathBuf = place.0.clone();
+    let dir: PathBuf = fixture.0.clone();
     fs::create_dir(dir.join("mnt")).expect("a mount point");
     {
-        let _host = place.mount("before");
+        let _host = fixture.mount("before");
         fs::write(dir.join("before/file"), "here").expect("a file");
-        assert!(place.lunfs(&["unmount", "before"]).status.success());
+        assert!(fixture.lunfs(&["unmount", "before"]).status.success());
     }
     write_units(&dir);
     let mut boot = Command::new("timeout");
@@ -120,7 +119,7 @@ fn machines_are_stopped_before_the_mount_and_the_mount_before_its_storage() {
     ]);
     let ended = boot.arg(&dir).arg(SYSTEMD).stdin(Stdio::null()).output().expect("it starts");
     let log = fs::read_to_string(dir.join("systemd.log")).unwrap_or_default();
-    assert!(ended.status.success(), "{}: {}\n{log}", ended.status, told(&ended));
+    assert!(ended.status.success(), "{}: {}\n{log}", ended.status, stderr_of(&ended));
     assert!(!log.contains("ordering cycle"), "{log}");
     for name in SERVICES.iter().map(|(name, _)| *name).chain(["machine"]) {
         let seen = fs::read_to_string(dir.join(format!("stopped-{name}")));
@@ -128,13 +127,13 @@ fn machines_are_stopped_before_the_mount_and_the_mount_before_its_storage() {
     }
     let seen = fs::read_to_string(dir.join(format!("stopped-{ISCSI}")));
     assert_eq!(seen.ok().as_deref(), Some(""), "the mount was stopped after its storage\n{log}");
-    let check = place.lunfs(&["check", "--offline", "volume.img"]);
-    assert!(check.status.success(), "it was left cleanly: {}", told(&check));
+    let check = fixture.lunfs(&["check", "--offline", "volume.img"]);
+    assert!(check.status.success(), "it was left cleanly: {}", stderr_of(&check));
 }
 
-/// A mount of `/etc/fstab` had no order against the services that stop machines.
+/// Regression: a mount in `/etc/fstab` was not ordered against the services that stop VMs.
 #[test]
-fn a_mount_of_fstab_is_stopped_after_machines_too() {
+fn fstab_mount_is_stopped_after_vms() {
     if !Path::new(FSTAB_GENERATOR).exists() {
         eprintln!("skipped: {FSTAB_GENERATOR} is needed");
         return;
@@ -148,12 +147,12 @@ fn a_mount_of_fstab_is_stopped_after_machines_too() {
     let mut generator = Command::new(FSTAB_GENERATOR);
     let made = generator.args([&dir, &dir, &dir]).env("SYSTEMD_FSTAB", dir.join("fstab")).output();
     let made = made.expect("it starts");
-    assert!(made.status.success(), "{}", told(&made));
+    assert!(made.status.success(), "{}", stderr_of(&made));
     let unit = fs::read_to_string(dir.join("mnt-ds1.mount")).expect("the unit");
     let order = unit.lines().find_map(|line| line.strip_prefix("Before=")).unwrap_or_default();
     for (name, _) in SERVICES.iter().filter(|(name, _)| name.ends_with("-guests")) {
         let unit = format!("{name}.service");
         assert!(order.split(' ').any(|before| before == unit), "{unit} is not in {order:?}");
     }
-    fs::remove_dir_all(&dir).expect("it is ours");
+    fs::remove_dir_all(&dir).expect("remove");
 }

@@ -1,4 +1,4 @@
-//! What happened when, told from the JSON logs of the hosts.
+//! The failover timeline, built from the JSON logs of the hosts.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use serde_json::{Map, Value};
 
-use crate::out::say;
+use crate::out::outln;
 
 const SECONDS_OF_A_DAY: f64 = 86_400.0;
 
@@ -14,59 +14,59 @@ const SECONDS_OF_A_DAY: f64 = 86_400.0;
 pub struct Event {
     /// Seconds since the kill.
     at: f64,
-    who: String,
-    what: String,
+    host: String,
+    description: String,
 }
 
 impl Event {
     /// An event `at` seconds after the kill.
-    pub fn new(at: f64, who: &str, what: String) -> Event {
-        Event { at, who: who.into(), what }
+    pub fn new(at: f64, host: &str, description: String) -> Event {
+        Event { at, host: host.into(), description }
     }
 }
 
-/// What a host logged after `since`.
+/// Reads the events that a host logged after `since`.
 pub fn read(log: &Path, since: SystemTime) -> Result<Vec<Event>> {
     let text = std::fs::read_to_string(log)
         .with_context(|| format!("cannot read the log {}", log.display()))?;
-    let who = log.file_stem().unwrap_or_default().to_string_lossy();
+    let host = log.file_stem().unwrap_or_default().to_string_lossy();
     let start = second_of_day(since);
     Ok(text
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-        .filter_map(|line| Some((seconds_between(start, time_of(&line)?), told(&line)?)))
+        .filter_map(|line| Some((seconds_between(start, time_of(&line)?), describe(&line)?)))
         .filter(|(at, _)| *at >= 0.0)
-        .map(|(at, what)| Event::new(at, &who, what))
+        .map(|(at, description)| Event::new(at, &host, description))
         .collect())
 }
 
 /// Prints events in the order in which they happened.
 pub fn print(mut events: Vec<Event>) {
     events.sort_by(|a, b| a.at.total_cmp(&b.at));
-    for Event { at, who, what } in events {
-        say!("     +{at:.3} s  {who:5}  {what}");
+    for Event { at, host, description } in events {
+        outln!("     +{at:.3} s  {host:5}  {description}");
     }
 }
 
-/// The sentence of a log line.
-fn told(line: &Value) -> Option<String> {
+/// Formats a log line for the timeline.
+fn describe(line: &Value) -> Option<String> {
     let fields = line["fields"].as_object()?;
     let event = fields.get("event").and_then(Value::as_str).unwrap_or_default();
     match event {
-        "claim" => Some(sentence("claims slot {slot} of {name}", fields)),
-        "fenced" => Some(sentence("fence: no write of slot {slot} can land any more", fields)),
-        "recovered" => Some(sentence(
-            "replay of {records} records: {applied} images applied, {in_place} were in place; \
-             slot {slot} is free",
+        "claim" => Some(substitute("claims slot {slot} of {name}", fields)),
+        "fenced" => Some(substitute("fence: no write of slot {slot} can land any more", fields)),
+        "recovered" => Some(substitute(
+            "replay of {records} records: {applied} images applied, {in_place} already \
+             checkpointed; slot {slot} is free",
             fields,
         )),
         _ => with_fields(fields),
     }
 }
 
-/// A sentence with the values of the fields it names.
-fn sentence(form: &str, fields: &Map<String, Value>) -> String {
-    fields.iter().fold(form.to_owned(), |text, (name, value)| {
+/// Substitutes field values into a template.
+fn substitute(template: &str, fields: &Map<String, Value>) -> String {
+    fields.iter().fold(template.to_owned(), |text, (name, value)| {
         text.replace(&format!("{{{name}}}"), &plain(value))
     })
 }
@@ -75,7 +75,7 @@ fn plain(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// The message as it was logged, with the numbers that belong to it.
+/// The logged message, followed by its fields.
 fn with_fields(fields: &Map<String, Value>) -> Option<String> {
     let message = fields.get("message")?.as_str()?;
     let rest: Vec<String> = fields
@@ -101,7 +101,7 @@ fn second_of_day(time: SystemTime) -> f64 {
     since.as_secs_f64() % SECONDS_OF_A_DAY
 }
 
-/// From one moment to another of the same half day, across midnight if need be.
+/// Difference between two times less than 12 hours apart, across midnight if necessary.
 fn seconds_between(from: f64, to: f64) -> f64 {
     let difference = (to - from).rem_euclid(SECONDS_OF_A_DAY);
     if difference > SECONDS_OF_A_DAY / 2.0 { difference - SECONDS_OF_A_DAY } else { difference }
@@ -112,21 +112,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_told_with_its_numbers() {
+    fn unknown_event_is_shown_with_its_fields() {
         let line = serde_json::json!({
             "timestamp": "2026-11-22T16:03:08.500000Z",
             "fields": {"message": "replayed", "event": "new", "images": 12, "slot": "0"},
         });
-        assert_eq!(told(&line).expect("a message"), "replayed (images 12, slot 0)");
+        assert_eq!(describe(&line).expect("a message"), "replayed (images 12, slot 0)");
         assert_eq!(time_of(&line), Some(57_788.5));
     }
 
     #[test]
-    fn a_known_event_is_a_sentence() {
+    fn known_event_uses_its_template() {
         let line = serde_json::json!({
             "fields": {"message": "m", "event": "claim", "slot": 3, "name": "alpha"},
         });
-        assert_eq!(told(&line).expect("a sentence"), "claims slot 3 of alpha");
+        assert_eq!(describe(&line).expect("a sentence"), "claims slot 3 of alpha");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What becomes of a new disk before it gets its name: space, zeroes, the contents of an image.
+//! Fills a new disk before it gets its name: preallocation, zeroes, image contents.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -11,50 +11,50 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 use super::import::Image;
 use super::target::Partial;
-use crate::out::say_err;
+use crate::out::errln;
 use crate::progress::Progress;
 use crate::size::Size;
 
-/// Bytes that are allocated by one request: other work comes in between.
+/// Bytes per `fallocate`, bounded so that other requests can run in between.
 const ALLOCATE: u64 = 64 << 20;
-/// Bytes of zeroes in one write, as the kernel sends them.
+/// Bytes per write of zeroes: the size of a FUSE request.
 const ZEROES: usize = 1 << 20;
 
-/// What both the kernel and qemu-img say of a full volume.
+/// The text of ENOSPC, from system calls and from qemu-img.
 const NO_SPACE: &str = "No space left on device";
 
-/// When a disk gets its space.
+/// Provisioning mode of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// When a guest writes
     Thin,
-    /// At once, unwritten
+    /// At creation, as unwritten blocks
     Lazy,
-    /// At once, with zeroes written
+    /// At creation, filled with zeroes
     Eager,
 }
 
-/// What an empty disk shall get.
+/// The initial contents of a disk.
 pub struct Fill {
     /// The disk.
     pub disk: Arc<Partial>,
-    /// Its size.
+    /// Size in bytes.
     pub size: u64,
-    /// What it gets of its space.
+    /// Provisioning mode.
     pub format: Format,
-    /// What it begins with.
+    /// Image to copy.
     pub image: Option<Image>,
 }
 
 impl Fill {
-    /// Fills the disk and makes that durable.
-    pub fn run(&self, is_over: &AtomicBool) -> Result<()> {
-        let about = fstatvfs(self.disk.file()).context("the new disk cannot be looked at")?;
-        // With what is kept for root, who fills it.
-        let free = about.f_bfree.saturating_mul(about.f_frsize);
+    /// Fills and syncs the disk.
+    pub fn run(&self, cancelled: &AtomicBool) -> Result<()> {
+        let stats = fstatvfs(self.disk.file()).context("cannot determine the free space")?;
+        // Includes the root reserve, since root fills the disk.
+        let free = stats.f_bfree.saturating_mul(stats.f_frsize);
         let needed = self.needed();
         if self.format == Format::Thin && needed > free {
-            say_err!(
+            errln!(
                 "the image has up to {} of data, and {} are free: it fits only if much of \
                  that is zeroes",
                 Size(needed),
@@ -62,7 +62,7 @@ impl Fill {
             );
         }
         if self.format != Format::Thin && needed > free {
-            // Others would find no space while we take what there is.
+            // Fail early: other writers would get ENOSPC while the attempt fills the volume.
             bail!(
                 "it needs {}, {} were free; if another host has just freed some, try again in a \
                  minute",
@@ -70,13 +70,13 @@ impl Fill {
                 Size(free)
             );
         }
-        self.fill(is_over).map_err(|why| match format!("{why:#}").contains(NO_SPACE) {
+        self.fill(cancelled).map_err(|why| match format!("{why:#}").contains(NO_SPACE) {
             true => anyhow!("{why:#}: it needs up to {}, {} were free", Size(needed), Size(free)),
             false => why,
         })
     }
 
-    /// Bytes that the disk takes at most.
+    /// Upper bound of the space needed, in bytes.
     fn needed(&self) -> u64 {
         match (&self.image, self.format) {
             (Some(image), Format::Thin) => image.data_max(),
@@ -84,45 +84,45 @@ impl Fill {
         }
     }
 
-    fn fill(&self, is_over: &AtomicBool) -> Result<()> {
+    fn fill(&self, cancelled: &AtomicBool) -> Result<()> {
         let disk = self.disk.file();
         if self.format != Format::Thin {
-            self.allocate(disk, is_over)?;
+            self.allocate(disk, cancelled)?;
         }
         if self.format == Format::Eager {
-            self.write_zeroes(disk, is_over)?;
+            self.write_zeroes(disk, cancelled)?;
         }
         if let Some(image) = &self.image {
-            image.copy_to(self.disk.handle(), is_over)?;
+            image.copy_to(self.disk.handle(), cancelled)?;
             if self.format != Format::Thin {
-                // An old qemu-img has made holes.
-                self.allocate(disk, is_over)?;
+                // Old versions of qemu-img punch holes.
+                self.allocate(disk, cancelled)?;
             }
         }
-        disk.sync_all().context("it cannot be made durable")
+        disk.sync_all().context("cannot sync the disk")
     }
 
-    fn allocate(&self, disk: &File, is_over: &AtomicBool) -> Result<()> {
+    fn allocate(&self, disk: &File, cancelled: &AtomicBool) -> Result<()> {
         let mut progress = Progress::new("allocating", self.size);
         for at in (0..self.size).step_by(ALLOCATE as usize) {
-            go_on(is_over)?;
+            ensure_not_cancelled(cancelled)?;
             let len = ALLOCATE.min(self.size - at);
             let done = fallocate(disk, FallocateFlags::KEEP_SIZE, at, len);
-            done.context("its space cannot be allocated")?;
+            done.context("cannot allocate space")?;
             progress.reach(at + len);
         }
         Ok(())
     }
 
-    fn write_zeroes(&self, disk: &File, is_over: &AtomicBool) -> Result<()> {
+    fn write_zeroes(&self, disk: &File, cancelled: &AtomicBool) -> Result<()> {
         let zeroes = vec![0; ZEROES];
         let mut progress = Progress::new("writing zeroes", self.size);
         let mut at = 0;
         while at < self.size {
-            go_on(is_over)?;
+            ensure_not_cancelled(cancelled)?;
             let rest = usize::try_from(self.size - at).unwrap_or(ZEROES);
             let piece = &zeroes[..rest.min(ZEROES)];
-            disk.write_all_at(piece, at).context("zeroes cannot be written")?;
+            disk.write_all_at(piece, at).context("cannot write zeroes")?;
             at += piece.len() as u64;
             progress.reach(at);
         }
@@ -130,9 +130,9 @@ impl Fill {
     }
 }
 
-fn go_on(is_over: &AtomicBool) -> Result<()> {
-    if is_over.load(Ordering::Relaxed) {
-        bail!("a signal ended it");
+fn ensure_not_cancelled(cancelled: &AtomicBool) -> Result<()> {
+    if cancelled.load(Ordering::Relaxed) {
+        bail!("interrupted by a signal");
     }
     Ok(())
 }

@@ -1,17 +1,15 @@
-//! Disk images: what a file is by its bytes, whether all of it is there, and which other files it
-//! takes contents from.
+//! Disk images: format detection, completeness checks, and the files that an image refers to.
 //!
 //! ```text
-//! detect   format, packing or archive, from the first and last bytes
-//! unpack   gzip, xz, zstd, bzip2, tar and zip, to a file without a name
-//! chain    backing files and extents: each is opened once, and only where it may lie
-//! qcow, vmdk, vdi, vhd, ...    headers; everything that their tables name is in the file
-//! raw      is it all of a disk? layout: what its partition table or file system says; parts: is
-//!          it one of several files
+//! detect   format, compression or archive type, from the first and last bytes
+//! unpack   gzip, xz, zstd, bzip2, tar and zip, into an unlinked file
+//! chain    backing files and extents: each is opened once, and only in permitted directories
+//! qcow, vmdk, vdi, vhd, ...    headers; every table entry must point into the file
+//! raw      completeness of a raw disk, by its partitions (layout) and sibling files (parts)
 //! ```
 //!
-//! Invariant: qemu-img is given open files, never names from an image. It cannot be led to a file
-//! that was not checked here.
+//! Invariant: qemu-img receives open files, never names from an image, so it cannot be redirected
+//! to a file that was not checked here.
 
 pub mod chain;
 pub mod detect;

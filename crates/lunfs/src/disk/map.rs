@@ -1,4 +1,4 @@
-//! `lunfs disk map`: where the bytes of a disk lie, as `qemu-img map` says it.
+//! `lunfs disk map`: prints the block map of a disk, like `qemu-img map`.
 
 use std::process::ExitCode;
 
@@ -7,43 +7,43 @@ use clap::Args;
 use lunfs_host::control::Request;
 use serde_json::Value;
 
+use crate::location;
 use crate::name::DiskAt;
-use crate::out::say;
-use crate::place;
-use crate::runs::Shown;
+use crate::out::outln;
+use crate::runs::RunPrinter;
 
-/// Of which disk.
+/// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Disk on a mounted volume, as it is now, or one of its snapshots
+    /// Disk or snapshot on a mounted volume
     #[arg(value_name = "DISK[@NAME]")]
     disk: DiskAt,
-    /// For scripts
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// Prints a line for each run of bytes; for people only those with data.
+/// Prints a line per range. The text output omits ranges without data.
 pub fn run(Options { disk: DiskAt { disk, snapshot }, json }: &Options) -> Result<ExitCode> {
-    let (mount, path) = place::file(disk)?;
-    let ask = |from| {
+    let (mount, path) = location::file(disk)?;
+    let fetch = |from| {
         let (path, snapshot) = (path.clone(), snapshot.clone());
-        place::ask(&mount, &Request::Map { path, snapshot, from })
+        location::call(&mount, &Request::Map { path, snapshot, from })
     };
     let json = json.then_some("map");
-    Shown { start: "start", place: "offset", head, json, line }.print_all(disk, ask)?;
+    RunPrinter { start: "start", physical: "offset", head, json, line }.print_all(disk, fetch)?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn head() {
-    say!("{:>16}  {:>16}  {:>5}  {:>16}", "offset", "length", "depth", "on the volume");
+    outln!("{:>16}  {:>16}  {:>5}  {:>16}", "offset", "length", "depth", "on the volume");
 }
 
 fn line(run: &Value) {
     let text = |key: &str| run[key].to_string();
     if run["data"] == true {
-        let (start, length, depth, place) =
+        let (start, length, depth, physical) =
             (text("start"), text("length"), text("depth"), text("offset"));
-        say!("{start:>16}  {length:>16}  {depth:>5}  {place:>16}");
+        outln!("{start:>16}  {length:>16}  {depth:>5}  {physical:>16}");
     }
 }

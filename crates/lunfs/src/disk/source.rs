@@ -1,10 +1,10 @@
-//! Where an image is: a file or block device, or what qemu-img reads by a protocol.
+//! The location of an image: a file, a block device or a URL.
 //!
-//! A qemu-img that does not speak HTTP gets the image from nbdkit, over a socket that only these
-//! two have: there is no port or file by which others could reach it, and nothing is left behind.
+//! A qemu-img without HTTP support reads through nbdkit over a socket pair. No port or socket file
+//! exists that other processes could reach or that could be left over.
 //!
 //! ```text
-//! server <-- HTTP -- nbdkit <-- NBD, a pair of sockets -- qemu-img --> the disk
+//! server <-- HTTP -- nbdkit <-- NBD, socket pair -- qemu-img --> the disk
 //! ```
 
 use std::ffi::OsString;
@@ -22,37 +22,37 @@ use serde_json::{Value, json};
 use super::image::chain::Graph;
 use super::qemu_img::missing;
 
-/// What curl fetches, for qemu-img and for nbdkit.
+/// Schemes that qemu-img and nbdkit fetch with curl.
 const BY_CURL: &[&str] = &["http", "https", "ftp", "ftps"];
-/// Seconds for one request of some MiB. With the 5 that qemu-img has by itself, a line of less than
-/// 30 Mbit/s is too slow.
+/// Timeout in seconds for a request of a few MiB. qemu-img's default of 5 fails on links below 30
+/// Mbit/s.
 const REQUEST_MAX: u32 = 300;
 
-/// An image, as programs are told of it.
+/// An image as an argument of qemu-img.
 pub struct Source {
-    /// As people call it.
+    /// Display name.
     pub shown: String,
-    /// As qemu-img opens it.
+    /// Name passed to qemu-img.
     name: OsString,
     access: Access,
-    /// Names that qemu-img has for files, and those that people have.
+    /// The path given to qemu-img and the display name of each file.
     files: Vec<(String, String)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// Files or block devices of this machine.
+    /// Local files or block devices.
     Files,
-    /// qemu-img speaks its protocol, or nobody here does.
+    /// A protocol driver of qemu-img, without a fallback.
     Protocol,
-    /// The same, but nbdkit could do it, too.
+    /// The curl driver of qemu-img, with nbdkit as a fallback.
     Curl,
-    /// nbdkit does it.
+    /// Through nbdkit.
     Nbdkit,
 }
 
 impl Source {
-    /// A URL, or whatever else qemu-img reads by a protocol; `None` for the name of a file.
+    /// Parses a URL or another protocol specification; `None` for a file name.
     pub fn by_protocol(from: &Path) -> Option<Source> {
         let url = from.to_str()?;
         let scheme = scheme(url)?;
@@ -73,7 +73,7 @@ impl Source {
         Source { shown: shown.to_owned(), name, access: Access::Files, files }
     }
 
-    /// The same for a qemu-img that does not speak its protocol, if nbdkit may.
+    /// The same image through nbdkit, if that supports the protocol.
     pub fn by_nbdkit(&self) -> Option<Source> {
         let server = json!({ "type": "fd", "str": "0" });
         let name = format!("json:{}", json!({ "file": { "driver": "nbd", "server": server } }));
@@ -90,12 +90,12 @@ impl Source {
         Source { shown, name: format!("json:{node}").into(), access: *access, files }
     }
 
-    /// It is described in JSON, down to the driver that reads it.
+    /// Whether the source is a JSON block node that includes its driver.
     pub fn is_described(&self) -> bool {
         self.access == Access::Protocol && self.shown.starts_with("json:")
     }
 
-    /// The files beside it on its server have names as its own.
+    /// Whether siblings on the server can be addressed by changing the URL's path.
     pub fn has_path(&self) -> bool {
         matches!(self.access, Access::Curl | Access::Nbdkit)
     }
@@ -117,7 +117,7 @@ impl Source {
     }
 
     fn connected(&self, mut command: Command) -> Result<Call> {
-        // We look for words of its errors.
+        // Error messages are matched by text.
         command.env("LC_ALL", "C");
         let nbdkit = match self.access {
             Access::Nbdkit => {
@@ -133,18 +133,18 @@ impl Source {
         Ok(Call { command, nbdkit })
     }
 
-    /// What programs say of it, with its name as people know it.
-    pub fn in_words(&self, said: &str) -> String {
-        let said = said.replace(&*self.name.to_string_lossy(), &self.shown);
-        self.files.iter().fold(said, |said, (name, shown)| said.replace(name, shown))
+    /// Replaces internal names in a message with display names.
+    pub fn with_display_names(&self, message: &str) -> String {
+        let message = message.replace(&*self.name.to_string_lossy(), &self.shown);
+        self.files.iter().fold(message, |message, (name, shown)| message.replace(name, shown))
     }
 }
 
-/// A qemu-img that can be started.
+/// A prepared qemu-img invocation.
 pub struct Call {
-    /// How.
+    /// The command to run.
     pub command: Command,
-    /// Who brings it the image, until this is dropped.
+    /// The nbdkit that serves the image; killed on drop.
     pub nbdkit: Option<Nbdkit>,
 }
 
@@ -158,25 +158,25 @@ impl Nbdkit {
         command.args(["--single", "--readonly", "curl"]);
         command.arg(format!("url={url}")).arg(format!("timeout={REQUEST_MAX}"));
         command.stdin(client.try_clone()?).stdout(client).stderr(Stdio::piped());
-        // Ctrl-C is for us: we end it.
+        // Only this process receives Ctrl-C, and kills the child.
         let child = ends_with_us(command.process_group(0)).spawn();
         Ok(Nbdkit(child.map_err(|e| missing(&command, &e))?))
     }
 
-    /// Ends it, and returns its errors: it says them before it answers its client. They fit into a
-    /// pipe, since that client gives up after the first ones.
-    pub fn exit_records(&mut self) -> Vec<String> {
+    /// Kills nbdkit and returns its errors, which it prints before replying to the client. They fit
+    /// into the pipe because the client gives up after the first few.
+    pub fn kill_and_read_errors(&mut self) -> Vec<String> {
         self.end();
-        let mut said = Vec::new();
+        let mut message = Vec::new();
         if let Some(mut stderr) = self.0.stderr.take() {
-            // What cannot be read is missing in the error, which is there without it.
-            drop(stderr.read_to_end(&mut said));
+            // A failed read only loses detail from an error that is reported anyway.
+            drop(stderr.read_to_end(&mut message));
         }
-        String::from_utf8_lossy(&said).lines().map(str::to_owned).collect()
+        String::from_utf8_lossy(&message).lines().map(str::to_owned).collect()
     }
 
     fn end(&mut self) {
-        // It may have ended, which is as good.
+        // It may already have exited.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -188,7 +188,7 @@ impl Drop for Nbdkit {
     }
 }
 
-/// The protocol of what is no file, as qemu-img has them. A file with such a name is `./nbd:x`.
+/// The protocol prefix of a name, as in qemu-img. Write `./nbd:x` for a file of that name.
 fn scheme(name: &str) -> Option<&str> {
     let (scheme, rest) = name.split_once(':')?;
     let is_word = scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn nbdkit_is_for_what_curl_fetches() {
+    fn nbdkit_is_the_fallback_for_curl_schemes() {
         let by_nbdkit = |url: &str| Source::by_protocol(Path::new(url)).expect("a URL").by_nbdkit();
         let source = by_nbdkit("http://h/a").expect("curl fetches it");
         assert!(source.by_nbdkit().is_none(), "once is enough");
@@ -224,9 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn people_read_names_that_they_know() {
+    fn messages_use_display_names() {
         let source = Source::by_protocol(Path::new("http://h/a")).expect("a URL");
         let name = source.name.to_string_lossy();
-        assert_eq!(source.in_words(&format!("cannot open '{name}'")), "cannot open 'http://h/a'");
+        assert_eq!(
+            source.with_display_names(&format!("cannot open '{name}'")),
+            "cannot open 'http://h/a'"
+        );
     }
 }

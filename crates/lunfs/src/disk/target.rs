@@ -1,8 +1,8 @@
-//! Where a new disk is made: its directory may belong to a user, who can rename and replace what is
-//! in it at any time.
+//! The destination of a new disk. Its directory may belong to a user, who can rename and replace
+//! entries at any time.
 //!
-//! Invariant: the directory and the new disk are held open. Only the file that was just made is
-//! written, whatever has its name by then.
+//! Invariant: the directory and the new disk are held open, so only the newly created file is
+//! written, even if its name is reused.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -21,22 +21,22 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::place;
+use crate::location;
 
-/// What a disk is called until it is whole, behind its name.
+/// Suffix of an incomplete disk.
 const PARTIAL: &str = ".partial";
-/// By how much the clock of a file may be behind that of the machine.
+/// Maximum lag of file timestamps relative to the system clock.
 const TICK: Duration = Duration::from_millis(20);
 
 /// A free name for a disk.
 pub struct Target {
     dir: Held,
     name: OsString,
-    /// The disk, below the root of the volume.
+    /// Relative to the volume root.
     path: String,
 }
 
-/// A disk that is filled, and does not have its name yet.
+/// A disk that is being filled under its temporary name.
 pub struct Partial {
     file: File,
     inode: u64,
@@ -44,26 +44,26 @@ pub struct Partial {
 }
 
 impl Target {
-    /// Finds the directory. `path` is that of the disk as its daemon takes it.
+    /// Opens the directory. `path` is relative to the volume root.
     pub fn new(name: &Path, path: String) -> Result<Target> {
-        let shown = place::shown(name);
+        let shown = location::shown(name);
         let dir = name.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = Held::find(dir.unwrap_or(Path::new(".")))?;
-        let name = name.file_name().with_context(|| format!("{shown} is no name of a file"))?;
+        let name = name.file_name().with_context(|| format!("{shown} is not a file name"))?;
         Ok(Target { dir, name: name.to_owned(), path })
     }
 
-    /// The disk for people.
+    /// Display name of the disk.
     pub fn shown(&self) -> String {
-        place::shown(self.dir.name().join(&self.name))
+        location::shown(self.dir.name().join(&self.name))
     }
 
-    /// The same while it is filled.
+    /// Display name of the partial disk.
     pub fn partial_shown(&self) -> String {
-        place::shown(self.dir.name().join(self.with(PARTIAL)))
+        location::shown(self.dir.name().join(self.with_suffix(PARTIAL)))
     }
 
-    fn with(&self, end: &str) -> OsString {
+    fn with_suffix(&self, end: &str) -> OsString {
         let mut name = self.name.clone();
         name.push(end);
         name
@@ -73,95 +73,95 @@ impl Target {
         match statat(&self.dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => Ok(true),
             Err(Errno::NOENT) => Ok(false),
-            Err(e) => Err(e).with_context(|| format!("cannot look at {}", self.shown())),
+            Err(e) => Err(e).with_context(|| format!("cannot access {}", self.shown())),
         }
     }
 
-    /// Refuses a name that is taken. It is said before hours of copying, and by the rename behind
-    /// them again.
-    pub fn must_be_free(&self) -> Result<()> {
+    /// Refuses an existing name before a long copy starts. The final rename checks again.
+    pub fn ensure_free(&self) -> Result<()> {
         let shown = self.shown();
         ensure!(!self.is_taken(&self.name)?, "{shown} exists; nothing was done: give another name");
         Ok(())
     }
 
     /// Refuses to fill a disk twice.
-    pub fn partial_must_be_free(&self) -> Result<()> {
-        if self.is_taken(&self.with(PARTIAL))? {
+    pub fn ensure_no_partial(&self) -> Result<()> {
+        if self.is_taken(&self.with_suffix(PARTIAL))? {
             let shown = self.partial_shown();
             bail!(
-                "{shown} exists: another `lunfs disk create` fills it, or one was killed; nothing \
+                "{shown} exists: another `lunfs disk create` is filling it, or was killed; nothing \
                  was done. If none runs on any host, `lunfs disk delete {shown}` and try again"
             );
         }
         Ok(())
     }
 
-    /// Room on the volume.
-    pub fn room(&self) -> Result<StatVfs> {
-        fstatvfs(&self.dir).with_context(|| format!("cannot look at {}", self.dir.display()))
+    /// Space statistics of the volume.
+    pub fn space(&self) -> Result<StatVfs> {
+        fstatvfs(&self.dir).with_context(|| format!("cannot access {}", self.dir.display()))
     }
 
-    /// A file on the volume that goes with this program, whatever ends it.
-    pub fn without_name(&self) -> Result<File> {
-        let name = self.with(".partial.image");
+    /// Creates an unlinked file on the volume, freed however this process exits.
+    pub fn temporary_file(&self) -> Result<File> {
+        let name = self.with_suffix(".partial.image");
         let flags =
             OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = openat(&self.dir, &name, flags, Mode::RUSR | Mode::WUSR);
-        let file = file.context("cannot make a file beside the disk")?;
+        let file = file.context("cannot create a temporary file on the volume")?;
         unlinkat(&self.dir, &name, AtFlags::empty())?;
         Ok(file.into())
     }
 
-    /// Has the daemon make the disk, and opens it.
-    pub fn make(&self, mount: &Mount, size: u64) -> Result<Partial> {
+    /// Creates the partial disk through the daemon and opens it.
+    pub fn create_partial(&self, mount: &Mount, size: u64) -> Result<Partial> {
         let began = SystemTime::now();
         let path = format!("{}{PARTIAL}", self.path);
-        place::ask(mount, &Request::CreateDisk { path, size })?;
+        location::call(mount, &Request::CreateDisk { path, size })?;
         let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = openat(&self.dir, self.with(PARTIAL), flags, Mode::empty());
-        let file = File::from(file.with_context(|| self.exchanged())?);
-        ensure!(is_new(&file, size, began)?, "{}", self.exchanged());
+        let file = openat(&self.dir, self.with_suffix(PARTIAL), flags, Mode::empty());
+        let file = File::from(file.with_context(|| self.replaced_error())?);
+        ensure!(is_new(&file, size, began)?, "{}", self.replaced_error());
         let handle = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();
         Ok(Partial { inode: file.metadata()?.ino(), file, handle })
     }
 
-    fn exchanged(&self) -> String {
+    fn replaced_error(&self) -> String {
         let shown = self.partial_shown();
-        format!("{shown} is not the disk that was just made: somebody renames files there")
+        format!("{shown} is not the disk that was just created: another process replaced it")
     }
 
-    fn must_have(&self, inode: u64, name: &OsStr) -> Result<()> {
+    fn ensure_inode(&self, inode: u64, name: &OsStr) -> Result<()> {
         let found = statat(&self.dir, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
-        ensure!(found == Ok(inode), "{}", self.exchanged());
+        ensure!(found == Ok(inode), "{}", self.replaced_error());
         Ok(())
     }
 
     /// Deletes a disk that could not be filled.
     pub fn delete(&self, disk: Arc<Partial>) -> Result<()> {
-        let (name, inode) = (self.with(PARTIAL), disk.inode);
-        // Its space is free once nobody has it open.
+        let (name, inode) = (self.with_suffix(PARTIAL), disk.inode);
+        // The space is freed only after the last close.
         drop(disk);
-        self.must_have(inode, &name)?;
+        self.ensure_inode(inode, &name)?;
         unlinkat(&self.dir, &name, AtFlags::empty())?;
         Ok(())
     }
 
-    /// Gives a whole disk its name, unless that was given to something else meanwhile.
-    pub fn name(&self, disk: &Partial) -> Result<()> {
-        let partial = self.with(PARTIAL);
-        self.must_have(disk.inode, &partial)?;
+    /// Renames the complete disk, unless its name was taken in the meantime.
+    pub fn publish(&self, disk: &Partial) -> Result<()> {
+        let partial = self.with_suffix(PARTIAL);
+        self.ensure_inode(disk.inode, &partial)?;
         let renamed =
             renameat_with(&self.dir, &partial, &self.dir, &self.name, RenameFlags::NOREPLACE);
         renamed.with_context(|| {
             let (partial, name) = (self.partial_shown(), self.shown());
             format!(
-                "the new disk is whole, but cannot be called {name}: `mv` {partial} to another name"
+                "the new disk is complete but cannot be renamed to {name}: `mv` {partial} to \
+                 another name"
             )
         })?;
         let durable = File::open(&self.dir).and_then(|dir| dir.sync_all());
-        durable.with_context(|| format!("the name of {} cannot be made durable", self.shown()))?;
-        self.must_have(disk.inode, &self.name)
+        durable.with_context(|| format!("cannot sync the directory of {}", self.shown()))?;
+        self.ensure_inode(disk.inode, &self.name)
     }
 }
 
@@ -171,19 +171,19 @@ impl Partial {
         &self.file
     }
 
-    /// A path by which other programs open it.
+    /// A path by which other processes can open it.
     pub fn handle(&self) -> &Path {
         &self.handle
     }
 }
 
-/// Nobody but this user makes files that are theirs, and nobody else can change their times. So no
-/// older file passes, nor one that has contents.
+/// Other users can neither create files owned by this user nor set their times, so an older or
+/// non-empty file cannot pass.
 fn is_new(file: &File, size: u64, began: SystemTime) -> Result<bool> {
-    let about = file.metadata()?;
+    let metadata = file.metadata()?;
     let began = began.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(TICK);
-    let (seconds, nanos) = (about.mtime().try_into()?, about.mtime_nsec().try_into()?);
-    let is_ours = about.uid() == rustix::process::geteuid().as_raw() && about.nlink() == 1;
-    let is_empty = about.is_file() && about.len() == size && about.blocks() == 0;
+    let (seconds, nanos) = (metadata.mtime().try_into()?, metadata.mtime_nsec().try_into()?);
+    let is_ours = metadata.uid() == rustix::process::geteuid().as_raw() && metadata.nlink() == 1;
+    let is_empty = metadata.is_file() && metadata.len() == size && metadata.blocks() == 0;
     Ok(is_ours && is_empty && Duration::new(seconds, nanos) >= began)
 }

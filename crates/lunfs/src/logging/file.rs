@@ -1,4 +1,4 @@
-//! The file of the log, which may be renamed and reopened (`logrotate`).
+//! The log file, with support for rotation.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 
 use lunfs_host::trusted_path;
 
-use super::outlet::Target;
+use super::sink::Target;
 use super::{LOG_DIR, make_log_dir};
 
 /// Whether a log file stays open between two lines.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// It does, until `reopen`.
+    /// Open until `reopen`.
     Open,
-    /// Each line opens it: a process that logs seldom does not keep a rotated file.
+    /// Opened for each line, so that a process that rarely logs does not pin a rotated file.
     Closed,
 }
 
@@ -33,7 +33,7 @@ impl LogFile {
     }
 
     fn open_again(&self) -> io::Result<File> {
-        // Another directory that is missing may just not be mounted.
+        // Recreate only the default directory: another one may just be unmounted.
         if self.path.parent() == Some(Path::new(LOG_DIR)) {
             make_log_dir()?;
         }
@@ -45,7 +45,7 @@ impl Target for LogFile {
     fn reopen(&mut self) -> io::Result<bool> {
         let Some(old) = &self.file else { return Ok(false) };
         let new = self.open_again()?;
-        let number = |file: &File| file.metadata().map(|about| (about.dev(), about.ino()));
+        let number = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let is_new = number(&new)? != number(old)?;
         self.file = Some(new);
         Ok(is_new)

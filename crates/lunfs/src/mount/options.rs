@@ -1,4 +1,4 @@
-//! What `-o` takes: the options of mount(8) that hold for every file system.
+//! The generic options of mount(8), as accepted by `-o`.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use lunfs_host::Mount;
 use rustix::mount::MountFlags;
 
-/// Name, what it sets, what it clears.
+/// Option name, flags set, flags cleared.
 const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
     const NONE: MountFlags = MountFlags::empty();
     [
@@ -37,8 +37,8 @@ const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
     ]
 };
 
-/// Said to whoever mounts, not to the file system; and what every mount of lunfs has, as the mount
-/// table shows it and mount(8) hands it back.
+/// Options meant for mount(8) itself, and fixed options of every lunfs mount, which mount(8) passes
+/// back from the mount table.
 const IGNORED: &[&str] = &[
     "auto",
     "noauto",
@@ -50,19 +50,19 @@ const IGNORED: &[&str] = &[
     "group_id=0",
 ];
 
-/// Labels for SELinux, which the kernel takes as they are.
+/// SELinux labels, passed to the kernel unchanged.
 const LABELS: &[&str] = &["context=", "fscontext=", "defcontext=", "rootcontext="];
 
 /// Options of one mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountOptions {
-    /// Flags that it gets.
+    /// Flags to set.
     pub flags: MountFlags,
-    /// Flags that it loses, where it has them.
+    /// Flags to clear on a remount.
     cleared: MountFlags,
     /// Labels, as given.
     pub labels: Vec<String>,
-    /// Change what is mounted.
+    /// Change an existing mount.
     pub is_remount: bool,
 }
 
@@ -93,7 +93,8 @@ impl MountOptions {
         {
             let known: Vec<&str> = FLAGS.iter().map(|(name, ..)| *name).collect();
             bail!(
-                "the mount option {option:?} is not known; nothing was done. Known are remount, {}",
+                "the mount option {option:?} is not known; nothing was done. Known options: \
+                 remount, {}",
                 known.join(", ")
             );
         }
@@ -101,7 +102,7 @@ impl MountOptions {
     }
 }
 
-/// At commas, but for those in quotes.
+/// Splits at commas outside quotes.
 fn split(list: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     list.split(move |c| {
@@ -110,7 +111,7 @@ fn split(list: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Changes the options of a mount that is there. What is not named stays.
+/// Changes the options of an existing mount. Unspecified options are preserved.
 pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if !options.labels.is_empty() {
         bail!("labels cannot be changed while it is mounted; nothing was done");
@@ -118,7 +119,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     let is_set = |name: &str| mount.options.iter().any(|option| option == name);
     let now = FLAGS.iter().filter(|(name, ..)| is_set(name)).map(|(_, set, _)| *set);
     let now = now.fold(MountFlags::empty(), |all, flag| all | flag);
-    // Of the flags for access times the kernel takes one.
+    // The atime modes are mutually exclusive.
     let times = MountFlags::NOATIME | MountFlags::RELATIME | MountFlags::STRICTATIME;
     let kept = if options.flags.intersects(times) { now - times } else { now };
     let flags = (kept - options.cleared) | options.flags;
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_two_options_that_contradict_each_other_wins() {
+    fn last_conflicting_option_wins() {
         let options = parsed("nosuid,nodev,ro,noexec,suid,rw,x-systemd.automount,_netdev").unwrap();
         assert_eq!(options.flags, MountFlags::NODEV | MountFlags::NOEXEC);
         assert_eq!(options.cleared, MountFlags::NOSUID | MountFlags::RDONLY);
@@ -144,12 +145,12 @@ mod tests {
     }
 
     #[test]
-    fn an_option_that_is_not_known_is_refused_by_name() {
+    fn unknown_option_is_refused_by_name() {
         for unknown in ["sync", "nosiud", "user", "uid=7"] {
-            let said = parsed(&format!("nodev,{unknown}")).unwrap_err().to_string();
+            let message = parsed(&format!("nodev,{unknown}")).unwrap_err().to_string();
             assert!(
-                said.contains(&format!("{unknown:?} is not known; nothing was done")),
-                "{said}"
+                message.contains(&format!("{unknown:?} is not known; nothing was done")),
+                "{message}"
             );
         }
     }

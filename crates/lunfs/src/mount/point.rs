@@ -1,5 +1,5 @@
-//! Where a volume may be mounted. All of it is asked before the volume is joined: a host that
-//! comes and goes is work for the others, and what a mount hides nobody can see any more.
+//! Mount point checks. They run before the host joins the volume: a failed join costs the other
+//! hosts work, and a mount hides the directory's contents.
 
 use std::path::{Path, PathBuf};
 
@@ -8,11 +8,11 @@ use lunfs_host::{Mount, control, force};
 
 use crate::reader::Reader;
 
-/// What a host itself looks at while it is mounted. Under our own mount it would wait for itself.
+/// Paths that the daemon accesses. Under its own mount they would deadlock it.
 const NEEDED: &[&str] = &["/run/lunfs", "/proc", "/dev/fuse"];
 
 /// Refuses a directory at which `source` cannot be mounted without harm.
-pub fn must_be_free(dir: &Path, source: &Path, may_hide: bool) -> Result<()> {
+pub fn ensure_free(dir: &Path, source: &Path, may_hide: bool) -> Result<()> {
     let point = directory(dir)?;
     let shown = dir.display();
     let around = control::lunfs_mounts_around(&point)?;
@@ -36,28 +36,27 @@ pub fn must_be_free(dir: &Path, source: &Path, may_hide: bool) -> Result<()> {
              was done. Give another directory"
         );
     }
-    if may_hide { Ok(()) } else { must_be_empty(&point, dir) }
+    if may_hide { Ok(()) } else { ensure_empty(&point, dir) }
 }
 
-/// Refuses a log below the mount point: the daemon would wait for itself, or write where nobody
-/// sees it.
-pub fn must_not_hide(dir: &Path, log: &Path) -> Result<()> {
+/// Refuses a log below the mount point: the daemon would deadlock or write to a hidden file.
+pub fn ensure_log_visible(dir: &Path, log: &Path) -> Result<()> {
     let point = directory(dir)?;
-    let beside = log.parent().and_then(|dir| std::fs::canonicalize(dir).ok());
-    if beside.is_some_and(|beside| beside.starts_with(&point)) {
+    let log_dir = log.parent().and_then(|dir| std::fs::canonicalize(dir).ok());
+    if log_dir.is_some_and(|log_dir| log_dir.starts_with(&point)) {
         let (log, dir) = (log.display(), dir.display());
         bail!(
             "cannot log to {log}: it lies below the mount point {dir} and would be hidden; nothing \
-             was done. Give another place with --log"
+             was done. Give another path with --log"
         );
     }
     Ok(())
 }
 
-/// The directory by its one name.
+/// The canonical path of the mount point.
 fn directory(dir: &Path) -> Result<PathBuf> {
     let shown = dir.display();
-    // Before any look at it: one that is served by nobody, or by somebody who hangs, says nothing.
+    // Consult the mount table first: `stat` fails or blocks on a dead or hung mount.
     if let Some(mount) = control::mount_at(dir)? {
         if !force::has_listener(&mount) && force::is_dead(&mount) {
             bail!("a dead mount is at {shown}; run `lunfs unmount {shown}`, then mount again");
@@ -65,28 +64,27 @@ fn directory(dir: &Path) -> Result<PathBuf> {
         bail!("{} is mounted at {shown} already", mount.source);
     }
     let point = std::fs::canonicalize(dir).with_context(|| format!("cannot mount at {shown}"))?;
-    let about = std::fs::metadata(&point).with_context(|| format!("cannot mount at {shown}"))?;
-    if !about.is_dir() {
+    let metadata = std::fs::metadata(&point).with_context(|| format!("cannot mount at {shown}"))?;
+    if !metadata.is_dir() {
         bail!("cannot mount at {shown}: it is not a directory");
     }
     Ok(point)
 }
 
-fn must_be_empty(point: &Path, dir: &Path) -> Result<()> {
+fn ensure_empty(point: &Path, dir: &Path) -> Result<()> {
     let shown = dir.display();
     let mut entries =
         std::fs::read_dir(point).with_context(|| format!("cannot mount at {shown}"))?;
     let Some(first) = entries.next() else { return Ok(()) };
     let first = first.with_context(|| format!("cannot list {shown}"))?.file_name();
     bail!(
-        "cannot mount at {shown}: it is not empty ({} is there), and a mount hides what a \
-         directory holds; nothing was done. Give an empty directory, or add --nonempty if all of \
-         it may be hidden until you unmount",
+        "cannot mount at {shown}: it is not empty ({} is there); nothing was done. Give an empty \
+         directory, or add --nonempty to hide its contents until you unmount",
         first.display()
     )
 }
 
-/// By what both hold: one volume may be reached under several names.
+/// Compares volume identities, since a volume may be reachable by several paths.
 fn is_same_volume(source: &Path, mount: &Mount) -> bool {
     let other = mount.source_path();
     let volume = |path: &Path| Reader::open(path).ok().map(|reader| reader.superblock().identity);
@@ -97,9 +95,9 @@ fn is_same_volume(source: &Path, mount: &Mount) -> bool {
 mod tests {
     use super::*;
 
-    /// Without a mount: a mistake in what is tested here must not hide a directory of this machine.
+    /// Mounts nothing, so that a bug cannot hide a system directory.
     fn refused(dir: &Path, source: &Path) -> String {
-        must_be_free(dir, source, true).expect_err("it is no mount point").to_string()
+        ensure_free(dir, source, true).expect_err("it is no mount point").to_string()
     }
 
     #[test]
@@ -110,10 +108,10 @@ mod tests {
     }
 
     #[test]
-    fn what_lunfs_needs_is_not_hidden() {
+    fn required_system_paths_are_not_hidden() {
         for dir in ["/proc", "/dev", "/"] {
-            let said = refused(Path::new(dir), Path::new("/somewhere-else.img"));
-            assert!(said.contains("would be hidden"), "{dir}: {said}");
+            let message = refused(Path::new(dir), Path::new("/somewhere-else.img"));
+            assert!(message.contains("would be hidden"), "{dir}: {message}");
         }
     }
 }

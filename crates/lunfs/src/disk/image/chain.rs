@@ -1,12 +1,11 @@
-//! The files that an image takes contents from, and how QEMU is to open them.
+//! Opens the backing chain of an image and builds QEMU's block graph for it.
 //!
-//! An image names its backing file, its extents and its data file. Whoever made it could name any
-//! file of this machine, and a guest would read it from the disk. So an image has files beside or
-//! below itself, unless its user trusts it. QEMU gets a graph of nodes in which each file is open
-//! here already, and looks up no names.
+//! An image names its backing file, extents and data file. Its author could name any file on this
+//! server, which a guest would then read. An untrusted image may therefore refer only to files in
+//! or below its directory. Every file in the graph is already open, so QEMU resolves no names.
 //!
-//! Whoever owns an image can change it after it was checked. QEMU follows names in the headers of
-//! qcow2 and VMDK, so it reads these from a copy in memory, and only the rest from the image:
+//! The owner of an image can modify it after the check. QEMU follows names in qcow2 and VMDK
+//! headers, so it reads the header from a copy in memory and only the rest from the image:
 //!
 //! ```text
 //! qcow2 -> vmdk, a descriptor of two flat extents -> | copy of the header | rest of the image |
@@ -22,26 +21,25 @@ use serde_json::{Value, json};
 
 use super::detect::{self, HEAD, Kind, format_name, kind};
 use super::file::{ImageFile, find, memory};
-use super::parts::{Naming, must_not_be_part};
+use super::parts::{Naming, ensure_not_part};
 use super::vmdk::{Descriptor, Extent, TITLE};
 use super::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
-use crate::place;
+use crate::location;
 
-/// Images over each other.
+/// Maximum length of a backing chain.
 const LAYERS_MAX: usize = 200;
-/// Files of one image.
+/// Maximum number of files per image.
 const FILES_MAX: usize = 800;
-/// Headers of qcow2 are in the first cluster, which is no longer. Those of VMDK are shorter.
+/// The largest qcow2 cluster, which contains the header. VMDK headers are shorter.
 const HEADER_MAX: usize = 2 << 20;
-/// Said of an image from elsewhere.
-pub const NOT_ALONE: &str = "has contents in other files, whose names could be those of any file \
-                             of this machine";
+/// Error for a remote or unpacked image that refers to other files.
+pub const EXTERNAL_FILES: &str = "refers to other files, which could be any file on this server";
 
 /// Where the other files of an image may be.
 #[derive(Clone)]
-pub enum Reach {
-    /// Nowhere: it is alone.
-    Alone,
+pub enum Scope {
+    /// Nowhere: the image must be self-contained.
+    SelfContained,
     /// In these directories, or below them.
     Below(Vec<PathBuf>),
     /// Anywhere.
@@ -50,8 +48,8 @@ pub enum Reach {
 
 /// An image with all its files.
 pub struct Graph {
-    reach: Reach,
-    /// How QEMU opens it.
+    scope: Scope,
+    /// The root node for QEMU.
     pub node: Value,
     /// Images whose reference counts `qemu-img check` can compare.
     pub counted: Vec<Value>,
@@ -59,7 +57,7 @@ pub struct Graph {
     checks: Vec<Check>,
 }
 
-/// What is left to be checked of a file, by its number.
+/// A pending check. Files are indices into `Graph::files`.
 enum Check {
     Qcow { header: qcow::Header, file: usize, data: Option<usize> },
     Extent { extent: Extent, file: usize, is_last: bool },
@@ -70,15 +68,15 @@ enum Check {
 }
 
 impl Graph {
-    /// Opens an image in a format, and all that it names.
-    pub fn of(file: ImageFile, driver: &str, reach: Reach) -> Result<Graph> {
+    /// Opens an image and every file that it refers to.
+    pub fn of(file: ImageFile, driver: &str, scope: Scope) -> Result<Graph> {
         let (files, checks, counted) = (Vec::new(), Vec::new(), Vec::new());
-        let mut graph = Graph { reach, node: Value::Null, counted, files, checks };
+        let mut graph = Graph { scope, node: Value::Null, counted, files, checks };
         graph.node = graph.layer(file, driver, 0)?;
         Ok(graph)
     }
 
-    /// Everything that its tables name must be there.
+    /// Ensures that all data referenced by the image's tables is present.
     pub fn check(&self) -> Result<()> {
         self.checks.iter().try_for_each(|check| match check {
             Check::Qcow { header, file, data } => {
@@ -94,7 +92,7 @@ impl Graph {
         })
     }
 
-    /// The uppermost layer by itself: `qemu-img info` takes no other ones.
+    /// The top layer without its backing chain, as `qemu-img info` requires.
     pub fn top(&self) -> Value {
         let mut top = self.node.clone();
         if let Some(backing) = top.get_mut("backing") {
@@ -103,12 +101,12 @@ impl Graph {
         top
     }
 
-    /// Nobody has written to its files since they were opened.
-    pub fn must_be_unchanged(&self) -> Result<()> {
-        self.files.iter().try_for_each(ImageFile::must_be_unchanged)
+    /// Ensures that no file was modified since it was opened.
+    pub fn ensure_unchanged(&self) -> Result<()> {
+        self.files.iter().try_for_each(ImageFile::ensure_unchanged)
     }
 
-    /// Names that QEMU has for its files, and those that people have.
+    /// The path given to QEMU and the display name of each file.
     pub fn names(&self) -> impl Iterator<Item = (String, &str)> {
         self.files.iter().map(|file| (file.handle(), &*file.shown))
     }
@@ -119,11 +117,11 @@ impl Graph {
         Ok(self.files.len() - 1)
     }
 
-    /// How QEMU opens a file with this header. The rest comes from the file, on which QEMU sees the
-    /// locks of others by that.
+    /// Builds a node that reads `header` from memory and the rest from the file. QEMU opens the
+    /// file itself, so it still sees the image locks of other processes.
     fn with_header(&mut self, file: &ImageFile, header: &[u8]) -> Result<Value> {
         let (shown, copied) = (&file.shown, header.len() as u64 / 512);
-        ensure!(file.len > header.len() as u64, "{shown} is cut off: only its header is there");
+        ensure!(file.len > header.len() as u64, "{shown} is truncated: it has only a header");
         let rest = file.len.div_ceil(512) - copied;
         let copy = in_memory(header, file)?;
         let text = format!(
@@ -140,7 +138,7 @@ impl Graph {
     }
 
     fn layer(&mut self, file: ImageFile, driver: &str, depth: usize) -> Result<Value> {
-        ensure!(depth < LAYERS_MAX, "more than {LAYERS_MAX} images are over each other");
+        ensure!(depth < LAYERS_MAX, "the backing chain has more than {LAYERS_MAX} images");
         match driver {
             "qcow2" | "qcow" | "qed" => self.qcow(file, driver, depth),
             "vmdk" => self.vmdk(file, depth),
@@ -167,15 +165,15 @@ impl Graph {
         let start = file.copy_of_start(HEADER_MAX)?;
         let header = qcow::Header::of(&start, driver)?;
         let is_left = header.backing.as_ref().is_some_and(|(name, _)| self.is_left_to_qemu(name));
-        let its = header.for_qemu(&start.some_bytes(0, HEADER_MAX)?, is_left);
-        let its = self.with_header(&file, &its)?;
-        // Without a backing file, none is looked for.
-        let mut node = json!({ "driver": driver, "file": its, "backing": null });
+        let inner = header.for_qemu(&start.bytes_up_to(0, HEADER_MAX)?, is_left);
+        let inner = self.with_header(&file, &inner)?;
+        // An explicit null stops QEMU from opening a backing file by name.
+        let mut node = json!({ "driver": driver, "file": inner, "backing": null });
         let mut data = None;
         if let Some(name) = &header.data_file {
-            let its = self.named(&file, name, "data file")?;
-            node["data-file"] = its.node();
-            data = Some(self.add(its)?);
+            let inner = self.open_referenced(&file, name, "data file")?;
+            node["data-file"] = inner.node();
+            data = Some(self.add(inner)?);
         }
         if driver == "qcow2" && !header.is_dirty {
             self.counted.push(node.clone());
@@ -184,7 +182,7 @@ impl Graph {
             if is_left {
                 node.as_object_mut().map(|node| node.remove("backing"));
             } else {
-                let backing = self.named(&file, name, "backing file")?;
+                let backing = self.open_referenced(&file, name, "backing file")?;
                 node["backing"] = self.backing(backing, format.as_deref(), depth)?;
             }
         }
@@ -193,24 +191,29 @@ impl Graph {
         Ok(node)
     }
 
-    fn backing(&mut self, mut file: ImageFile, told: Option<&str>, depth: usize) -> Result<Value> {
-        let driver = format_of(&file, told)?;
-        file.is_guessed = told.is_none();
+    fn backing(
+        &mut self,
+        mut file: ImageFile,
+        declared: Option<&str>,
+        depth: usize,
+    ) -> Result<Value> {
+        let driver = format_of(&file, declared)?;
+        file.is_guessed = declared.is_none();
         if driver == "raw" && !file.is_raw {
-            raw::check(&file.shown, &file.some_bytes(0, HEAD)?, file.len, raw::JOIN)?;
-            // The image over it says that it is whole, which counts more than a name of a disk.
-            must_not_be_part(&file, Naming::Word, raw::JOIN)?;
+            raw::check(&file.shown, &file.bytes_up_to(0, HEAD)?, file.len, raw::JOIN)?;
+            // The overlay implies a complete disk, which outweighs a merely numbered name.
+            ensure_not_part(&file, Naming::Word, raw::JOIN)?;
         }
         self.layer(file, driver, depth + 1)
     }
 
-    /// A block device of another machine, or a description in JSON: only a trusted image has these.
+    /// Network and JSON backing names are passed to QEMU, for trusted images only.
     fn is_left_to_qemu(&self, name: &[u8]) -> bool {
-        matches!(self.reach, Reach::Trusted) && path_of(name).is_none()
+        matches!(self.scope, Scope::Trusted) && path_of(name).is_none()
     }
 
     fn vmdk(&mut self, file: ImageFile, depth: usize) -> Result<Value> {
-        let head = file.some_bytes(0, HEADER_MAX)?;
+        let head = file.bytes_up_to(0, HEADER_MAX)?;
         let is_sparse = head.starts_with(b"KDMV") && head.get(12..20) != Some(&[0; 8]);
         let is_part = head.starts_with(b"COWD") || head.starts_with(b"\xbe\xba\xfe\xca");
         let descriptor = if is_part { None } else { Descriptor::of(&file)? };
@@ -223,18 +226,17 @@ impl Graph {
         };
         let backing = match (&descriptor.parent, descriptor.has_parent()) {
             (_, false) => Value::Null,
-            (None, true) => bail!(
-                "{} has only what was written since a snapshot, and does not name its parent",
-                file.shown
-            ),
+            (None, true) => {
+                bail!("{} is a snapshot overlay but does not name its parent", file.shown)
+            }
             (Some(name), true) => {
-                let parent = self.named_in(&descriptor, &file, name, "parent")?;
+                let parent = self.open_encoded(&descriptor, &file, name, "parent")?;
                 self.backing(parent, Some("vmdk"), depth)?
             }
         };
         if is_sparse {
-            let its = self.with_header(&file, &vmdk::header_for_qemu(&head))?;
-            let node = json!({ "driver": "vmdk", "file": its, "backing": backing });
+            let inner = self.with_header(&file, &vmdk::header_for_qemu(&head))?;
+            let node = json!({ "driver": "vmdk", "file": inner, "backing": backing });
             let file = self.add(file)?;
             self.checks.push(Check::Sparse(file));
             return Ok(node);
@@ -246,7 +248,7 @@ impl Graph {
         Ok(node)
     }
 
-    /// Opens all extents; returns a descriptor that has the open files.
+    /// Opens all extents and returns a descriptor that refers to the open files.
     fn extents(&mut self, owner: &ImageFile, descriptor: Descriptor) -> Result<ImageFile> {
         ensure!(!descriptor.extents.is_empty(), "{} names no extents", owner.shown);
         let mut names = Vec::new();
@@ -257,11 +259,11 @@ impl Graph {
                     zeroes.set_len(extent.sectors.saturating_mul(512))?;
                     ImageFile::new(zeroes, "zeroes".into(), Vec::new())?
                 }
-                _ => self.named_in(&descriptor, owner, &extent.name, "extent")?,
+                _ => self.open_encoded(&descriptor, owner, &extent.name, "extent")?,
             };
-            // QEMU reads its header again, which could be another one by then, and name files.
-            if extent.kind == "SPARSE" && !matches!(self.reach, Reach::Trusted) {
-                file.must_show_changes()?;
+            // QEMU rereads the extent's header, which could by then refer to other files.
+            if extent.kind == "SPARSE" && !matches!(self.scope, Scope::Trusted) {
+                file.ensure_changes_detectable()?;
             }
             names.push(file.handle());
             self.add(file)?;
@@ -276,18 +278,18 @@ impl Graph {
         in_memory(text.as_bytes(), owner)
     }
 
-    /// The same as `named` for a name in the encoding of a descriptor.
-    fn named_in(
+    /// Like `open_referenced`, for a name in the descriptor's encoding.
+    fn open_encoded(
         &self,
         descriptor: &Descriptor,
         owner: &ImageFile,
         name: &[u8],
         role: &str,
     ) -> Result<ImageFile> {
-        let found = self.named(owner, name, role);
+        let found = self.open_referenced(owner, name, role);
         let Some((encoding, in_utf8)) = descriptor.foreign(name) else { return found };
         let found = found.or_else(|why| match in_utf8 {
-            Some(name) => self.named(owner, name.as_bytes(), role),
+            Some(name) => self.open_referenced(owner, name.as_bytes(), role),
             None => Err(why),
         });
         found.with_context(|| {
@@ -299,40 +301,40 @@ impl Graph {
         })
     }
 
-    /// Opens a file that another one names, if that may have it.
-    fn named(&self, owner: &ImageFile, name: &[u8], role: &str) -> Result<ImageFile> {
-        let shown = place::shown(OsStr::from_bytes(name));
+    /// Opens a file that `owner` refers to, if its location is permitted.
+    fn open_referenced(&self, owner: &ImageFile, name: &[u8], role: &str) -> Result<ImageFile> {
+        let shown = location::shown(OsStr::from_bytes(name));
         let owner_shown = &owner.shown;
-        if owner.dirs.is_empty() || matches!(self.reach, Reach::Alone) {
-            bail!("{owner_shown} {NOT_ALONE} ({role} {shown})");
+        if owner.dirs.is_empty() || matches!(self.scope, Scope::SelfContained) {
+            bail!("{owner_shown} {EXTERNAL_FILES} ({role} {shown})");
         }
-        let is_trusted = matches!(self.reach, Reach::Trusted);
+        let is_trusted = matches!(self.scope, Scope::Trusted);
         if owner.is_guessed && owner_shown.to_ascii_lowercase().ends_with(".raw") && !is_trusted {
             bail!(
-                "{owner_shown} is called raw, and begins like an image that has contents in \
-                 {shown}. A machine can write that to its disk. If it is a raw disk, add \
-                 --from-format raw; if it is such an image, give it another name"
+                "{owner_shown} is named .raw but has an image header that refers to {shown}. A \
+                 guest can write such a header. If it is a raw disk, add --from-format raw; \
+                 otherwise rename it"
             );
         }
-        let trust = "Whoever made the image may have chosen it to read a file of this machine. If \
-                     you trust it, add --from-trusted";
+        let trust = "This could expose a file of this server to the guest. If you trust the \
+                     image, add --from-trusted";
         let Some(path) = path_of(name).filter(|path| !path.as_os_str().is_empty()) else {
-            bail!("{owner_shown} names {shown} as its {role}, which is no file beside it. {trust}");
+            bail!("{owner_shown} names {shown} as its {role}, which is not a file path. {trust}");
         };
         let mut found = owner.dirs.iter().map(|dir| dir.join(path)).map(|path| (find(&path), path));
-        let (first, first_path) = found.next().context("it has a directory")?;
+        let (first, first_path) = found.next().context("the image has no directory")?;
         let (found, path) = match first {
             Ok(found) => (found, first_path),
             Err(missing) => match found.find_map(|(found, path)| Some((found.ok()?, path))) {
                 Some(found) => found,
                 None => {
-                    bail!("{owner_shown} lacks its {role}, which must be beside it: {missing:#}")
+                    bail!("{owner_shown} lacks its {role}, expected in its directory: {missing:#}")
                 }
             },
         };
-        match &self.reach {
-            Reach::Below(roots) if !roots.iter().any(|root| is_below(root, found.name())) => bail!(
-                "{owner_shown} names {shown} as its {role}, which is not beside or below it. \
+        match &self.scope {
+            Scope::Below(roots) if !roots.iter().any(|root| is_below(root, found.name())) => bail!(
+                "{owner_shown} names {shown} as its {role}, which is outside its directory. \
                  {trust}"
             ),
             _ => ImageFile::open(&found, path.parent().map(Path::to_owned).into_iter().collect()),
@@ -340,19 +342,19 @@ impl Graph {
     }
 }
 
-/// What QEMU reads instead of the same from `owner`.
+/// An in-memory replacement for a part of `owner`.
 fn in_memory(bytes: &[u8], owner: &ImageFile) -> Result<ImageFile> {
     let mut file = memory("header")?;
     file.write_all(bytes)?;
     ImageFile::new(file, owner.shown.clone(), Vec::new())
 }
 
-/// All files are below the root directory, so there only those beside the image count.
+/// Every file is below `/`, so for an image in `/` only its siblings are permitted.
 fn is_below(root: &Path, path: &Path) -> bool {
     path.parent() == Some(root) || root.parent().is_some() && path.starts_with(root)
 }
 
-/// The path that a name means to QEMU: a word and a colon begin anything else.
+/// The path that QEMU derives from a name; `None` if it has a `protocol:` prefix.
 fn path_of(name: &[u8]) -> Option<&Path> {
     let name = name.strip_prefix(b"file:").unwrap_or(name);
     let end = name.iter().position(|byte| matches!(byte, b':' | b'/'));
@@ -360,34 +362,34 @@ fn path_of(name: &[u8]) -> Option<&Path> {
     is_path.then(|| Path::new(OsStr::from_bytes(name)))
 }
 
-/// The format of a file, which must be an image; `told` is what a user or another image says of it.
-pub fn format_of(file: &ImageFile, told: Option<&str>) -> Result<&'static str> {
+/// Detects the format of an image. `declared` is the format declared by the user or an overlay.
+pub fn format_of(file: &ImageFile, declared: Option<&str>) -> Result<&'static str> {
     let shown = &file.shown;
-    if let Some("raw" | "file" | "host_device") = told {
+    if let Some("raw" | "file" | "host_device") = declared {
         return Ok("raw");
     }
-    if told.is_none() && file.is_raw {
+    if declared.is_none() && file.is_raw {
         return Ok("raw");
     }
     ensure!(file.len > 0, "{shown} is empty");
-    let found = match kind(&file.some_bytes(0, HEAD)?, Some(file.len)) {
+    let found = match kind(&file.bytes_up_to(0, HEAD)?, Some(file.len)) {
         Kind::Image("luks") => bail!(
-            "{shown} is encrypted (LUKS). If its guest opens it by itself, import it as it is, \
-             with --from-format raw"
+            "{shown} is encrypted (LUKS). If the guest decrypts it, import it unchanged with \
+             --from-format raw"
         ),
         Kind::Image(format) => format,
-        Kind::Other(detect::TEXT, _) if raw::is_called_packed(shown) => bail!(raw::NOT_PACKED),
-        Kind::Other(what, cure) => {
-            bail!("{shown} is {what}. {cure}. If it is a disk all the same, add --from-format raw")
+        Kind::Other(detect::TEXT, _) if raw::has_packed_extension(shown) => bail!(raw::NOT_PACKED),
+        Kind::Other(what, advice) => {
+            bail!("{shown} is {what}. {advice}. If it really is a disk, add --from-format raw")
         }
         Kind::Packed(_) | Kind::Tar | Kind::Zip => bail!("{shown} is packed. Unpack it"),
         Kind::Raw if vhd::has_footer(file)? => "vpc",
-        Kind::Raw if file.some_bytes(file.len.saturating_sub(512), 4)? == b"koly" => "dmg",
+        Kind::Raw if file.bytes_up_to(file.len.saturating_sub(512), 4)? == b"koly" => "dmg",
         Kind::Raw => "raw",
     };
-    match told {
-        Some(told) if told != found => {
-            bail!("{shown} is {}, not {}", format_name(found), format_name(told))
+    match declared {
+        Some(declared) if declared != found => {
+            bail!("{shown} is {}, not {}", format_name(found), format_name(declared))
         }
         _ => Ok(found),
     }
@@ -398,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_a_protocol_is_no_path() {
+    fn name_with_a_protocol_is_not_a_path() {
         for name in ["nbd:unix:/a", "json:{}", "ssh://h/a", "fat:/etc", "C:\\a.vhd"] {
             assert_eq!(path_of(name.as_bytes()), None, "{name}");
         }
@@ -408,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn below_the_root_directory_is_everything() {
+    fn image_in_the_root_directory_reaches_only_siblings() {
         let is_below = |root: &str, path: &str| is_below(Path::new(root), Path::new(path));
         assert!(is_below("/a", "/a/b") && is_below("/a", "/a/b/c") && is_below("/", "/b"));
         assert!(!is_below("/a", "/ab") && !is_below("/a", "/b") && !is_below("/", "/etc/shadow"));

@@ -1,6 +1,6 @@
-//! What bytes are: an image in some format, something packed, or no disk at all.
+//! Content detection: image format, compression, archive, or a file that is not a disk.
 //!
-//! A raw disk has any bytes. So all else must be certain: what is not known is a raw disk.
+//! A raw disk can contain anything, so every other match must be certain. Unknown content is raw.
 
 use anyhow::{Context, Result};
 use lunfs_host::image_format::{Content, content};
@@ -9,14 +9,14 @@ pub use lunfs_host::image_format::{Packing, is_skippable};
 use super::tables::Number;
 use super::vmdk::TITLE;
 
-/// Bytes from the start that are looked at. btrfs has its superblock behind the first 64 KiB.
+/// Leading bytes examined. The btrfs superblock lies after the first 64 KiB.
 pub const HEAD: usize = 128 << 10;
 
-/// White space before a VMDK descriptor. What a guest writes to a disk that is exported is compared
-/// with the same bound, before it can be taken for one.
+/// Maximum white space before a VMDK descriptor. Exports use the same bound to detect a guest write
+/// that makes a disk resemble one.
 const INDENT_MAX: usize = 256;
 
-/// Formats by the names that people give them, and those of QEMU's drivers.
+/// Common format names and their QEMU drivers.
 const DRIVERS: &[(&str, &str)] = &[
     ("raw", "raw"),
     ("qcow2", "qcow2"),
@@ -32,22 +32,25 @@ const DRIVERS: &[(&str, &str)] = &[
     ("cloop", "cloop"),
 ];
 
-/// The driver for a format that a user names; QEMU's own names are known, too.
+/// The driver for a format name. QEMU's driver names are accepted too.
 pub fn driver_of(format: &str) -> Result<&'static str> {
     let lower = format.to_ascii_lowercase();
     let known = DRIVERS.iter().find(|(name, driver)| lower == *name || lower == *driver);
     known.map(|(_, driver)| *driver).with_context(|| {
         let names: Vec<_> = DRIVERS.iter().map(|(name, _)| *name).collect();
-        format!("{format} is no known format; nothing was done. Known are {}", names.join(", "))
+        format!(
+            "{format} is not a known format; nothing was done. Known formats: {}",
+            names.join(", ")
+        )
     })
 }
 
-/// What people call the format of a driver.
+/// The common name of a driver's format.
 pub fn format_name(driver: &str) -> &str {
     DRIVERS.iter().find(|(_, its)| *its == driver).map_or(driver, |(name, _)| name)
 }
 
-/// What the first bytes say.
+/// The content type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Packed(Packing),
@@ -55,19 +58,19 @@ pub enum Kind {
     Zip,
     /// An image, and its format's name in QEMU.
     Image(&'static str),
-    /// Something else, and what can be done about it.
+    /// Not a disk: a description, and advice for the user.
     Other(&'static str, &'static str),
-    /// A raw disk, for all that can be known.
+    /// Unrecognised, and therefore a raw disk.
     Raw,
 }
 
-/// A text of which no more is known.
-pub const TEXT: &str = "a text";
-const UNPACK: &str = "Unpack it, and import what is in it";
-const CONVERT: &str = "Have the program that made it write a raw disk, and import that";
+/// Description of an unrecognised text file.
+pub const TEXT: &str = "a text file";
+const UNPACK: &str = "Unpack it and import its contents";
+const CONVERT: &str = "Convert it to a raw disk with the tool that created it, and import that";
 const DOWNLOAD: &str = "Download the image itself";
 const PART_OF_ZIP: &str = "one part of a split zip archive";
-const JOIN_ZIP: &str = "Make one archive of all parts with `zip -s 0`, and import that";
+const JOIN_ZIP: &str = "Join the parts with `zip -s 0`, and import that";
 
 const CPIO: &str = "a cpio archive";
 
@@ -85,20 +88,20 @@ const OTHERS: &[(&[u8], &str, &str)] = &[
     (b"070707", CPIO, UNPACK),
     (b"PK\x07\x08", PART_OF_ZIP, JOIN_ZIP),
     (b"PK00PK\x03\x04", PART_OF_ZIP, JOIN_ZIP),
-    (b"\x3a\xff\x26\xed", "an Android sparse image", "Make a raw disk of it with simg2img"),
-    (b"VMA\0", "a backup of Proxmox VE", "Take the disks out of it with `vma extract`"),
+    (b"\x3a\xff\x26\xed", "an Android sparse image", "Convert it to a raw disk with simg2img"),
+    (b"VMA\0", "a Proxmox VE backup", "Extract its disks with `vma extract`"),
     (b"EVF\x09\x0d\x0a\xff\0", "an EnCase image", CONVERT),
     (b"MSWIM\0\0\0", "a Windows image of files (WIM), not of a disk", CONVERT),
-    (b"partclone-image", "an image of partclone", CONVERT),
-    (b"btrfs-stream\0", "a stream of btrfs, not a disk", CONVERT),
+    (b"partclone-image", "a partclone image", CONVERT),
+    (b"btrfs-stream\0", "a btrfs send stream, not a disk", CONVERT),
     (b"sprs", "an Apple sparse image", CONVERT),
-    (b"!<arch>\n", "a package of programs", DOWNLOAD),
-    (b"\xed\xab\xee\xdb", "a package of programs", DOWNLOAD),
-    (b"\x7fELF", "a program", DOWNLOAD),
+    (b"!<arch>\n", "a software package", DOWNLOAD),
+    (b"\xed\xab\xee\xdb", "a software package", DOWNLOAD),
+    (b"\x7fELF", "an executable", DOWNLOAD),
     (b"%PDF-", "a PDF document", DOWNLOAD),
 ];
 
-/// What something is that begins with these bytes, of `len` in all if that is known.
+/// Classifies a file by its first bytes and, if known, its length.
 pub fn kind(head: &[u8], len: Option<u64>) -> Kind {
     match content(head) {
         Some(Content::Packed(packing)) => return Kind::Packed(packing),
@@ -107,8 +110,8 @@ pub fn kind(head: &[u8], len: Option<u64>) -> Kind {
         Some(Content::Image(format)) => return Kind::Image(format),
         Some(Content::Descriptor) | None => {}
     }
-    if let Some((_, what, cure)) = OTHERS.iter().find(|(magic, _, _)| head.starts_with(magic)) {
-        return Kind::Other(what, cure);
+    if let Some((_, what, advice)) = OTHERS.iter().find(|(magic, _, _)| head.starts_with(magic)) {
+        return Kind::Other(what, advice);
     }
     if is_lzma(head) {
         return Kind::Other("packed with lzma", UNPACK);
@@ -119,21 +122,21 @@ pub fn kind(head: &[u8], len: Option<u64>) -> Kind {
     text(head, len).unwrap_or(Kind::Raw)
 }
 
-/// A stream of LZMA has no magic number: `| properties | size of its dictionary | size | data |`.
-/// The properties are those that all programs take by themselves.
+/// An LZMA stream has no magic number: `| properties | dictionary size | size | data |`. Only the
+/// default properties are recognised.
 fn is_lzma(head: &[u8]) -> bool {
     const SIZE_MAX: u64 = 1 << 38;
     let (dictionary, size) = (Number::Le32.at(head, 1), Number::Le64.at(head, 5));
-    // One bit, or two beside each other.
+    // A dictionary size has one bit set, or two adjacent bits.
     let bits = dictionary >> dictionary.trailing_zeros().min(63);
     let is_size = size == u64::MAX || (1..SIZE_MAX).contains(&size);
-    // Its data begin with a zero.
+    // The data starts with a zero byte.
     let is_begun = head.first() == Some(&0x5d) && head.get(13) == Some(&0);
     is_begun && is_size && dictionary >= 4096 && matches!(bits, 1 | 3)
 }
 
-/// An old cpio archive has a magic number of two bytes, in either order, and then the name of a
-/// file, which ends with a zero.
+/// A binary cpio header has a two-byte magic in either byte order and is followed by a
+/// NUL-terminated file name.
 fn is_binary_cpio(head: &[u8]) -> bool {
     const HEADER: usize = 26;
     let name_len = match head {
@@ -146,19 +149,19 @@ fn is_binary_cpio(head: &[u8]) -> bool {
     name_len > 1 && end.is_some_and(|end| end as u64 + 1 == name_len)
 }
 
-/// A text, if it is one for sure: it has no byte that texts do not have, and it begins like a
-/// known one, or is no raw disk by its length, or is known as a whole.
+/// Detects text conservatively: it must have only text bytes, and either start like a known text
+/// type, have a length impossible for a disk, or fit into `head`.
 fn text(head: &[u8], len: Option<u64>) -> Option<Kind> {
-    let has_mark = head.starts_with(b"\xef\xbb\xbf");
+    let has_bom = head.starts_with(b"\xef\xbb\xbf");
     let utf16 = utf16(head);
-    let text = utf16.as_deref().unwrap_or(if has_mark { &head[3..] } else { head });
+    let text = utf16.as_deref().unwrap_or(if has_bom { &head[3..] } else { head });
     let end = text.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let (text, padding) = text.split_at(end);
     let is_whole = len.is_some_and(|len| len <= head.len() as u64);
-    // QEMU ends a descriptor with a zero, behind which it may leave the end of a longer one.
+    // QEMU terminates a descriptor with NUL and may leave the tail of a longer one after it.
     let descriptor = text.split(|byte| is_whole && *byte == 0).next().unwrap_or(text);
     if is_text(descriptor) && is_descriptor(descriptor) {
-        return Some(match has_mark || utf16.is_some() {
+        return Some(match has_bom || utf16.is_some() {
             false => Kind::Image("vmdk"),
             true => Kind::Other(
                 "a VMDK descriptor in another encoding, or with a byte order mark",
@@ -172,14 +175,14 @@ fn text(head: &[u8], len: Option<u64>) -> Option<Kind> {
     let start = start_of(text);
     let known = known_text(&start);
     if !padding.is_empty() {
-        // Whoever counts in sectors fills the last one with zeroes. With more of them it is a disk.
+        // Sector-based transports pad the last sector with zeroes. More zeroes indicate a disk.
         let is_filled = is_whole && padding.len() < 512;
-        return known.filter(|_| is_filled).map(|(what, cure)| Kind::Other(what, cure));
+        return known.filter(|_| is_filled).map(|(what, advice)| Kind::Other(what, advice));
     }
     let is_odd = len.is_some_and(|len| !len.is_multiple_of(512));
     let certain = is_odd || is_whole && text.contains(&b'\n');
-    let (what, cure) = known.or(certain.then_some((TEXT, DOWNLOAD)))?;
-    Some(Kind::Other(what, cure))
+    let (what, advice) = known.or(certain.then_some((TEXT, DOWNLOAD)))?;
+    Some(Kind::Other(what, advice))
 }
 
 fn is_text(bytes: &[u8]) -> bool {
@@ -194,7 +197,7 @@ fn start_of(text: &[u8]) -> String {
     String::from_utf8_lossy(&start[..start.len().min(4096)]).to_ascii_lowercase()
 }
 
-/// Without its title only if it says its version first, as QEMU has it.
+/// As in QEMU, a descriptor without a title must start with its version.
 fn is_descriptor(text: &[u8]) -> bool {
     let is_indented = text.len() - text.trim_ascii_start().len() > INDENT_MAX;
     let start = start_of(text);
@@ -225,7 +228,7 @@ fn known_text(start: &str) -> Option<(&'static str, &'static str)> {
         return Some(("a JSON document", DOWNLOAD));
     }
     if begins(&["version https://git-lfs.github.com"]) {
-        return Some(("a pointer of Git LFS", "Fetch the image with `git lfs pull`"));
+        return Some(("a Git LFS pointer", "Fetch the image with `git lfs pull`"));
     }
     let is_sum = matches!(digits, 32 | 40 | 56 | 64 | 96 | 128) && start[digits..].starts_with(' ');
     if is_sum || begins(&["sha256 (", "sha512 (", "md5 (", "-----begin pgp"]) {
@@ -234,7 +237,7 @@ fn known_text(start: &str) -> Option<(&'static str, &'static str)> {
     None
 }
 
-/// UTF-16, as far as it is ASCII. Without a byte order mark, two letters tell it.
+/// Decodes the ASCII subset of UTF-16. Without a BOM, two characters determine the byte order.
 fn utf16(head: &[u8]) -> Option<Vec<u8>> {
     let (low, text) = match head {
         [0xff, 0xfe, text @ ..] => (0, text),
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_have_the_names_that_people_use() {
+    fn common_format_names_are_accepted() {
         assert_eq!(driver_of("VHD").expect("a format"), "vpc");
         assert_eq!(driver_of("vpc").expect("QEMU calls it so"), "vpc");
         assert_eq!(format_name("vpc"), "vhd");
@@ -277,14 +280,14 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_known_by_what_is_in_them() {
+    fn text_is_detected_by_content() {
         for (text, expected) in [
             (&b"<!DOCTYPE html>\n<p>Log in"[..], "a web page"),
             (b"\xef\xbb\xbf<?xml version='1.0'?><Envelope>", "an OVF descriptor"),
             (b"\xff\xfe<\0?\0x\0m\0l\0 \0", "an XML document"),
             (b"{\"error\": 404}", "a JSON document"),
             (b"d41d8cd98f00b204e9800998ecf8427e  a.img\n", "a file of checksums or signatures"),
-            (b"Not found", "a text"),
+            (b"Not found", "a text file"),
         ] {
             let kind = kind_of(text);
             assert!(matches!(kind, Kind::Other(what, _) if what == expected), "{kind:?}");
@@ -293,7 +296,7 @@ mod tests {
         assert_eq!(kind_of(&descriptor), Kind::Image("vmdk"));
         descriptor.resize(512, 0);
         assert_eq!(kind_of(&descriptor), Kind::Image("vmdk"));
-        // Of qemu-img, if the number of the image begins with zeroes.
+        // qemu-img leaves such a tail if the CID has leading zeroes.
         let remains = [&descriptor[..], b"\n\0"].concat();
         assert_eq!(kind_of(&remains), Kind::Image("vmdk"));
         assert_eq!(kind(&remains, Some(1 << 30)), Kind::Raw, "it is a large disk");
@@ -305,9 +308,9 @@ mod tests {
         assert!(matches!(marked, Kind::Other(what, _) if what.contains("byte order mark")));
     }
 
-    /// They have whole sectors, and became disks.
+    /// Regression: web pages with a length of whole sectors were imported as disks.
     #[test]
-    fn pages_are_known_by_their_first_tag() {
+    fn web_page_is_detected_by_its_first_tag() {
         for tag in ["<title>", "<h1>", "<div>", "<meta ", "<script>", "<Error>", "\n<p>"] {
             for len in [512, HEAD, 2 * HEAD] {
                 let mut page = tag.as_bytes().to_vec();
@@ -321,9 +324,9 @@ mod tests {
         assert_eq!(kind_of(&[b'<'; 512]), Kind::Raw);
     }
 
-    /// An archive of cpio is always padded to whole sectors.
+    /// A cpio archive is always padded to whole sectors.
     #[test]
-    fn archives_and_packed_files_without_an_end_are_no_disks() {
+    fn padded_archives_are_not_disks() {
         let padded = |start: &[u8]| [start, &[0; 512]].concat()[..512].to_vec();
         let header = [&[0; 18][..], b"\x02\0", &[0; 4], b"a\0"].concat();
         let swapped = [&[0; 18][..], b"\0\x02", &[0; 4], b"a\0"].concat();

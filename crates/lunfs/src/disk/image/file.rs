@@ -15,38 +15,37 @@ use rustix::fs::{
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use crate::place;
+use crate::location;
 
-/// A change of a file is seen by its time, which the kernel counts in ticks of up to 10 ms.
+/// Changes are detected by ctime, which advances in ticks of up to 10 ms.
 const TICK: Duration = Duration::from_millis(20);
-/// lunfs tells by it that a file is raw, whatever it begins with: a disk, or a file that a client
-/// of an export made look like an image.
+/// Attribute by which lunfs reports a file as raw regardless of its contents: a disk, or a file to
+/// which an export client wrote an image header.
 const IS_RAW: &str = "trusted.lunfs-raw";
-/// Magic number of a file system in memory.
+/// `TMPFS_MAGIC`.
 const TMPFS: u64 = 0x0102_1994;
 
 /// An open file.
 pub struct ImageFile {
     file: File,
-    /// Its name for people.
+    /// Display name.
     pub shown: String,
-    /// Directories from which names in it count, the first one before others; none if it has no
-    /// name.
+    /// Directories for resolving relative names, in search order. Empty for an unlinked file.
     pub dirs: Vec<PathBuf>,
-    /// Bytes that it has.
+    /// Length in bytes.
     pub len: u64,
-    /// It is a raw disk, as lunfs knows.
+    /// lunfs reports the file as raw.
     pub is_raw: bool,
-    /// Nobody has said which format it has.
+    /// The format is detected, not declared.
     pub is_guessed: bool,
     is_device: bool,
     changed: (i64, i64),
 }
 
-/// Finds a file that an image names, and does not open it yet: that may have effects.
+/// Resolves a path with `O_PATH`: a real open may have side effects.
 pub fn find(path: &Path) -> Result<Held> {
     let file = openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-        .with_context(|| format!("cannot find {}", place::shown(path)))?;
+        .with_context(|| format!("cannot find {}", location::shown(path)))?;
     Ok(Held::new(file)?)
 }
 
@@ -56,29 +55,29 @@ pub fn memory(name: &str) -> Result<File> {
 }
 
 impl ImageFile {
-    /// Opens what was found, for reading.
+    /// Opens a resolved file for reading.
     pub fn open(found: &Held, dirs: Vec<PathBuf>) -> Result<ImageFile> {
         let shown = found.display();
         let kind = fs::metadata(found)?.file_type();
-        ensure!(kind.is_file() || kind.is_block_device(), "{shown} is no file or block device");
+        ensure!(kind.is_file() || kind.is_block_device(), "{shown} is not a file or block device");
         let file = File::open(found).with_context(|| format!("cannot open {shown}"))?;
         let is_raw = kind.is_file() && is_raw(&file, found)?;
         Ok(ImageFile { is_raw, ..ImageFile::new(file, shown, dirs)? })
     }
 
-    /// An open file, its name for people, and the directories from which names in it count.
+    /// Wraps an open file and records its ctime.
     pub fn new(file: File, shown: String, dirs: Vec<PathBuf>) -> Result<ImageFile> {
         let is_device = file.metadata()?.file_type().is_block_device();
-        // Nobody else has a file without a name.
+        // An unlinked file is private to this process.
         let is_shared = !is_device && !dirs.is_empty();
         if is_shared {
-            // A store to a mapped page that is dirty already leaves the time of the file as it is.
-            // What cannot be written back here is no less readable.
+            // A store to an already dirty mapped page does not update ctime, so clean all pages.
+            // The file is still readable if that fails.
             drop(file.sync_data());
         }
-        let about = file.metadata()?;
-        let changed = (about.ctime(), about.ctime_nsec());
-        let len = if is_device { seek(&file, SeekFrom::End(0))? } else { about.len() };
+        let metadata = file.metadata()?;
+        let changed = (metadata.ctime(), metadata.ctime_nsec());
+        let len = if is_device { seek(&file, SeekFrom::End(0))? } else { metadata.len() };
         if is_shared {
             wait_for_next_tick(changed);
         }
@@ -86,10 +85,10 @@ impl ImageFile {
         Ok(ImageFile { file, shown, dirs, len, is_raw, is_guessed, is_device, changed })
     }
 
-    /// Its first `len` bytes as a file in memory, which nobody else can change.
+    /// A private in-memory copy of the first `len` bytes.
     pub fn copy_of_start(&self, len: usize) -> Result<ImageFile> {
         let mut copy = memory("header")?;
-        copy.write_all(&self.some_bytes(0, len)?)?;
+        copy.write_all(&self.bytes_up_to(0, len)?)?;
         ImageFile::new(copy, self.shown.clone(), Vec::new())
     }
 
@@ -109,9 +108,9 @@ impl ImageFile {
         &self.file
     }
 
-    /// Bytes of the file, all of which must be there: `what` they are is for the error.
+    /// Reads exactly `len` bytes. `what` names them in the error.
     pub fn bytes(&self, at: u64, len: usize, what: &str) -> Result<Vec<u8>> {
-        self.must_reach(at.saturating_add(len as u64), what)?;
+        self.ensure_len(at.saturating_add(len as u64), what)?;
         let mut bytes = vec![0; len];
         let read = self.file.read_exact_at(&mut bytes, at);
         read.with_context(|| format!("cannot read {}", self.shown))?;
@@ -119,38 +118,40 @@ impl ImageFile {
     }
 
     /// Up to `len` bytes from `at`.
-    pub fn some_bytes(&self, at: u64, len: usize) -> Result<Vec<u8>> {
+    pub fn bytes_up_to(&self, at: u64, len: usize) -> Result<Vec<u8>> {
         let rest = usize::try_from(self.len.saturating_sub(at)).unwrap_or(len);
         self.bytes(at, rest.min(len), "end")
     }
 
-    /// Refuses a file that ends before something that it should contain.
-    pub fn must_reach(&self, end: u64, what: &str) -> Result<()> {
+    /// Ensures that the file is at least `end` bytes long.
+    pub fn ensure_len(&self, end: u64, what: &str) -> Result<()> {
         let Self { shown, len, .. } = self;
         if end > *len {
-            bail!("{shown} is cut off or damaged: its {what} ends at byte {end}, and it has {len}");
+            bail!(
+                "{shown} is truncated or damaged: its {what} ends at byte {end}, but the file has \
+                 {len}"
+            );
         }
         Ok(())
     }
 
-    /// Refuses a file that others could change while it is read, and nobody would see it: the time
-    /// of a file in memory is not that of its last change.
-    pub fn must_show_changes(&self) -> Result<()> {
-        let (about, shown) = (self.file.metadata()?, &self.shown);
-        let is_private = is_trusted(about.uid()) && about.mode() & 0o022 == 0;
+    /// Refuses a file that other users could modify undetected: ctime is unreliable on tmpfs.
+    pub fn ensure_changes_detectable(&self) -> Result<()> {
+        let (metadata, shown) = (self.file.metadata()?, &self.shown);
+        let is_private = is_trusted(metadata.uid()) && metadata.mode() & 0o022 == 0;
         ensure!(
             is_private || fstatfs(&self.file)?.f_type as u64 != TMPFS,
-            "{shown} is in memory (tmpfs), where other users could change it unseen. Copy the \
+            "{shown} is in memory (tmpfs), where other users could change it undetected. Copy the \
              image with all its files to a disk, and import that"
         );
         Ok(())
     }
 
-    /// Refuses a file that was written since it was opened: what was checked may not be what was
-    /// copied. A user can set all other times of a file, but not this one.
-    pub fn must_be_unchanged(&self) -> Result<()> {
-        let about = self.file.metadata()?;
-        let is_same = (about.ctime(), about.ctime_nsec()) == self.changed;
+    /// Refuses a file modified since it was opened, as the copy may differ from the checked
+    /// contents. Uses ctime, the only timestamp that a user cannot set.
+    pub fn ensure_unchanged(&self) -> Result<()> {
+        let metadata = self.file.metadata()?;
+        let is_same = (metadata.ctime(), metadata.ctime_nsec()) == self.changed;
         let shown = &self.shown;
         ensure!(self.is_device || is_same, "{shown} has changed while it was read");
         Ok(())
@@ -161,14 +162,14 @@ impl ImageFile {
 fn is_raw(file: &File, found: &Held) -> Result<bool> {
     match fgetxattr(file, IS_RAW, &mut [0; 16]) {
         Ok(_) | Err(Errno::RANGE) => Ok(true),
-        // A daemon of an earlier version tells it of plain files only.
-        Err(Errno::NODATA) => place::is_disk(found.name()),
+        // Older daemons report the attribute for plain files only.
+        Err(Errno::NODATA) => location::is_disk(found.name()),
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM | Errno::ACCESS) => Ok(false),
-        Err(e) => Err(e).with_context(|| format!("cannot look at {}", found.display())),
+        Err(e) => Err(e).with_context(|| format!("cannot access {}", found.display())),
     }
 }
 
-/// Until then a change would leave the time as it is.
+/// A change within the same tick would not advance ctime.
 fn wait_for_next_tick((seconds, nanos): (i64, i64)) {
     let (Ok(seconds), Ok(nanos)) = (u64::try_from(seconds), u32::try_from(nanos)) else { return };
     let changed = UNIX_EPOCH + Duration::new(seconds, nanos);

@@ -1,6 +1,6 @@
-//! Packed streams: gzip, xz, zstd and bzip2. Each may have several frames behind each other, and
-//! zeroes behind the last one, as a tape or a server that counts in sectors adds them. Between
-//! streams of xz may be zeroes, too. OpenWrt appends its metadata to a gzip stream.
+//! Compressed streams: gzip, xz, zstd and bzip2. Each may have several frames and trailing zeroes,
+//! as added by tapes and sector-based servers. xz also allows zeroes between streams. OpenWrt
+//! appends its metadata to a gzip stream.
 
 use std::io::{self, BufRead, Read};
 
@@ -11,17 +11,17 @@ use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 use super::detect::{HEAD, Kind, Packing, is_skippable, kind};
 use super::tables::Number;
 
-/// Memory for what a stream refers back to: what `xz -9` and `zstd --long=31` need.
+/// Maximum window size: enough for `xz -9` and `zstd --long=31`.
 const WINDOW_MAX: u64 = 2 << 30;
 const WINDOW_MAX_KIB: u32 = 2 << 20;
-/// Bytes behind a stream that are looked at.
+/// Trailing bytes searched for metadata.
 const REST_MAX: usize = 64 << 10;
-/// Magic number of what OpenWrt appends: `| contents | magic | checksum | kind | length |`, where
-/// the length is that of all of it.
+/// Magic of an OpenWrt trailer: `| contents | magic | checksum | kind | length |`. The length
+/// covers all of it.
 const OPENWRT: &[u8] = b"FWx0";
 const OPENWRT_TRAILER: usize = 16;
 
-/// A stream of which the next bytes can be looked at.
+/// A buffered stream with look-ahead.
 pub struct Input<'a> {
     stream: Box<dyn Read + 'a>,
     bytes: Vec<u8>,
@@ -81,7 +81,7 @@ enum State<'a> {
     Ended,
 }
 
-/// What is in a packed stream. Its end is read only if all checksums are right.
+/// A decompressing reader. It reaches EOF only if all checksums match.
 pub struct Frames<'a> {
     packing: Packing,
     state: State<'a>,
@@ -98,7 +98,7 @@ impl<'a> Frames<'a> {
         }
         let magic = packed.peek(16)?;
         if kind(magic, None) != Kind::Packed(self.packing) {
-            return ended(packed);
+            return ensure_end(packed);
         }
         if is_skippable(magic) {
             return skipped(packed);
@@ -130,31 +130,31 @@ fn skipped(mut packed: Input<'_>) -> io::Result<State<'_>> {
     }
 }
 
-/// The padding of xz has whole groups of four zeroes. What is behind others is no stream.
+/// xz padding is a multiple of four zero bytes. No stream may follow other padding.
 fn skip_padding(packed: &mut Input<'_>) -> io::Result<()> {
     let mut skipped = 0;
     loop {
         let rest = packed.fill_buf()?;
         let zeroes = rest.iter().take_while(|byte| **byte == 0).count();
-        let is_over = zeroes < rest.len() || rest.is_empty();
+        let is_last = zeroes < rest.len() || rest.is_empty();
         packed.consume(zeroes);
         skipped += zeroes;
-        if is_over {
+        if is_last {
             let is_aligned = skipped.is_multiple_of(4) || packed.fill_buf()?.is_empty();
-            return if is_aligned { Ok(()) } else { Err(more()) };
+            return if is_aligned { Ok(()) } else { Err(trailing_data()) };
         }
     }
 }
 
-fn more() -> io::Error {
-    io::Error::other("there is something else behind its end")
+fn trailing_data() -> io::Error {
+    io::Error::other("there is other data after its end")
 }
 
-fn ended(mut packed: Input<'_>) -> io::Result<State<'_>> {
+fn ensure_end(mut packed: Input<'_>) -> io::Result<State<'_>> {
     let mut rest = Vec::new();
     packed.by_ref().take(REST_MAX as u64).read_to_end(&mut rest)?;
     if !without_trailers(&rest).iter().all(|byte| *byte == 0) {
-        return Err(more());
+        return Err(trailing_data());
     }
     loop {
         let rest = packed.fill_buf()?;
@@ -162,14 +162,14 @@ fn ended(mut packed: Input<'_>) -> io::Result<State<'_>> {
             return Ok(State::Ended);
         }
         if rest.iter().any(|byte| *byte != 0) {
-            return Err(more());
+            return Err(trailing_data());
         }
         let len = rest.len();
         packed.consume(len);
     }
 }
 
-/// What is left without the metadata of OpenWrt: a description and a signature.
+/// Strips OpenWrt's trailers: a description and a signature.
 fn without_trailers(mut rest: &[u8]) -> &[u8] {
     while let Some(at) = rest.len().checked_sub(OPENWRT_TRAILER) {
         let trailer = &rest[at..];
@@ -198,10 +198,10 @@ impl<'a> Frame<'a> {
             Frame::Xz(frame) => frame.into_inner(),
             Frame::Bzip2(frame) => frame.into_inner(),
             Frame::Zstd(frame) => {
-                // The decoder has both sums, and leaves it to us to compare them.
+                // The decoder provides both checksums but does not compare them.
                 let (packed, frame) = frame.into_parts();
-                let told = frame.get_checksum_from_data();
-                if told.is_some() && told != frame.get_calculated_checksum() {
+                let stored = frame.get_checksum_from_data();
+                if stored.is_some() && stored != frame.get_calculated_checksum() {
                     return Err(io::Error::other("its checksum is wrong"));
                 }
                 packed
@@ -253,28 +253,28 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_has_all_its_frames_and_nothing_else() {
+    fn all_frames_are_read_and_trailing_data_is_refused() {
         let two = [gzip(b"one "), gzip(b"two"), vec![0; 700]].concat();
         assert_eq!(unpacked(&two).expect("it is whole"), b"one two");
         let more = unpacked(&[gzip(b"one"), b"more".to_vec()].concat());
-        assert!(more.is_err_and(|why| why.to_string().contains("behind its end")));
+        assert!(more.is_err_and(|why| why.to_string().contains("after its end")));
     }
 
-    /// Published images of OpenWrt have such an end.
+    /// Published OpenWrt images have such trailers.
     #[test]
-    fn the_metadata_of_openwrt_is_no_part_of_the_image() {
-        let about = |text: &[u8]| {
+    fn openwrt_trailers_are_ignored() {
+        let trailer = |text: &[u8]| {
             let len = u32::try_from(text.len() + OPENWRT_TRAILER).expect("short");
             [text, OPENWRT, b"sum.\x01\0\0\0", &len.to_be_bytes()].concat()
         };
-        let packed = [gzip(b"disk"), about(b"{\"version\": 1}"), about(b"signature")].concat();
+        let packed = [gzip(b"disk"), trailer(b"{\"version\": 1}"), trailer(b"signature")].concat();
         assert_eq!(unpacked(&packed).expect("it is whole"), b"disk");
-        let more = [gzip(b"disk"), b"more".to_vec(), about(b"{}")].concat();
+        let more = [gzip(b"disk"), b"more".to_vec(), trailer(b"{}")].concat();
         assert!(unpacked(&more).is_err());
     }
 
     #[test]
-    fn a_stream_that_is_cut_off_has_no_end() {
+    fn truncated_stream_is_an_error() {
         let whole = gzip(&[7; 100_000]);
         for len in 4..whole.len() {
             assert!(unpacked(&whole[..len]).is_err(), "{len} of {}", whole.len());

@@ -1,5 +1,4 @@
-//! Files with holes in a tar archive, as GNU and BSD tar write them in the format of POSIX: before
-//! the data is a list of where it belongs.
+//! Sparse files in POSIX tar archives, as written by GNU and BSD tar: a map precedes the data.
 
 use std::io::{self, BufRead as _, Read};
 
@@ -7,11 +6,11 @@ use anyhow::{Context, Result, ensure};
 
 use super::frames::Input;
 
-/// Extents of a file, which are in memory.
+/// Bounds the sparse map, which is held in memory.
 const EXTENTS_MAX: u64 = 4 << 20;
 const BLOCK: u64 = 512;
 
-/// What the headers of such a file say.
+/// The extended headers of a sparse file.
 pub struct Sparse {
     pub name: String,
     pub size: u64,
@@ -35,15 +34,15 @@ impl Sparse {
         let value = |key: &[u8]| found.iter().find(|(its, _)| its == key).map(|(_, value)| value);
         ensure!(
             value(b"major").is_some_and(|major| major == "1"),
-            "a file with holes is in it in an old way: unpack it with tar, and import the file"
+            "it contains a sparse file in an old format: unpack it with tar, and import the file"
         );
         let size = value(b"realsize").and_then(|size| size.parse().ok());
-        let name = value(b"name").cloned().context("a file with holes has no name")?;
-        Ok(Some(Sparse { name, size: size.context("a file with holes has no size")? }))
+        let name = value(b"name").cloned().context("a sparse file has no name")?;
+        Ok(Some(Sparse { name, size: size.context("a sparse file has no size")? }))
     }
 }
 
-/// Such a file as it was, with zeroes in its holes.
+/// Reads a sparse file, with zeroes for its holes.
 pub struct Holes<'a> {
     data: Input<'a>,
     /// Start and length of each extent, the next one last.
@@ -59,7 +58,7 @@ impl<'a> Holes<'a> {
             let mut line = Vec::new();
             read += data.by_ref().take(BLOCK).read_until(b'\n', &mut line)? as u64;
             let number = std::str::from_utf8(&line).ok().and_then(|it| it.trim_end().parse().ok());
-            number.ok_or_else(|| io::Error::other("the list of its holes is damaged"))
+            number.ok_or_else(|| io::Error::other("its sparse map is damaged"))
         };
         let count: u64 = number()?;
         let mut extents = Vec::new();
@@ -68,7 +67,7 @@ impl<'a> Holes<'a> {
             let (start, len): (u64, u64) = (number()?, number()?);
             let is_next = start >= end && start.checked_add(len).is_some_and(|end| end <= size);
             if !is_next {
-                return Err(io::Error::other("the list of its holes is damaged"));
+                return Err(io::Error::other("its sparse map is damaged"));
             }
             end = start + len;
             extents.push((start, len));

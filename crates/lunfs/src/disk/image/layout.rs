@@ -1,27 +1,26 @@
-//! What a raw disk begins with. Partition tables, file systems and volumes say how long the disk
-//! was when they were made.
+//! Derives the original size of a raw disk from its partition table, file system or volume header.
 
 use super::tables::Number;
 
-/// Sectors in which partition tables count.
+/// The unit of partition tables.
 const SECTOR: u64 = 512;
-/// Sectors that copies of a CD may lack: they are behind all files.
+/// Padding sectors after the last file, which a CD image may omit.
 const CD_PAD: u64 = 150;
-/// Where btrfs has its superblock.
+/// Offset of the btrfs superblock.
 const BTRFS: usize = 64 << 10;
 
 /// The outermost structure of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// For people.
+    /// Name in messages.
     pub name: &'static str,
-    /// The first byte behind it.
+    /// End offset, exclusive.
     pub end: u64,
-    /// It reaches to the end of its disk. Partitions need not.
+    /// The structure extends to the end of the disk. Partitions need not.
     pub fills_disk: bool,
 }
 
-/// What the first bytes of a disk say; `None` for a disk with nothing that is known here.
+/// Recognises the layout from the first bytes of a disk.
 pub fn layout(head: &[u8]) -> Option<Layout> {
     let known = |name, end| Layout { name, end, fills_disk: true };
     let partitions =
@@ -34,9 +33,9 @@ pub fn layout(head: &[u8]) -> Option<Layout> {
         .or_else(|| volume(head).map(|(name, end)| known(name, end)))
 }
 
-/// The start of a disk of a pool, which does not say how long it is: ZFS, and Oracle's ASM.
-pub fn is_of_pool(head: &[u8]) -> bool {
-    // A list of names and values, behind 16 KiB for other uses.
+/// Detects ZFS and Oracle ASM pool members, whose headers give no size.
+pub fn is_pool_member(head: &[u8]) -> bool {
+    // The ZFS name-value list follows 16 KiB of reserved space.
     const POOL: usize = 16 << 10;
     let pool = head.get(POOL..POOL + 4096).unwrap_or_default();
     has(head, 32, b"ORCLDISK")
@@ -52,7 +51,7 @@ fn shifted(count: u64, shift: u64) -> Option<u64> {
     (shift <= 30).then(|| count.saturating_mul(1 << shift))
 }
 
-/// File systems that a disk with partitions may have besides, as CDs do.
+/// File systems that may coexist with a partition table, as on hybrid CDs.
 fn early_file_system(head: &[u8]) -> Option<u64> {
     let le32 = |at| Number::Le32.at(head, at);
     if has(head, 32769, b"CD001") {
@@ -65,12 +64,12 @@ fn early_file_system(head: &[u8]) -> Option<u64> {
     has(head, 0, b"XFSB").then(|| blocks.saturating_mul(Number::Be32.at(head, 4)))
 }
 
-/// File systems whose remains may be left in front of the first partition.
+/// File systems whose stale superblock may survive before the first partition.
 fn late_file_system(head: &[u8]) -> Option<u64> {
     let le32 = |at| Number::Le32.at(head, at);
     let le64 = |at| Number::Le64.at(head, at);
     if has(head, BTRFS + 64, b"_BHRfS_M") {
-        // The size of this device, not of all that it has.
+        // The size of this device, not of the whole file system.
         return Some(le64(BTRFS + 209));
     }
     if has(head, 1024, b"\x10\x20\xf5\xf2") {
@@ -103,7 +102,7 @@ fn boot_sector(head: &[u8]) -> Option<u64> {
     is_fat.then_some(sectors * sector)
 }
 
-/// What has file systems or pages in it.
+/// LVM, MD RAID and swap headers.
 fn volume(head: &[u8]) -> Option<(&'static str, u64)> {
     let le32 = |at| Number::Le32.at(head, at);
     let le64 = |at| Number::Le64.at(head, at);
@@ -127,13 +126,13 @@ fn volume(head: &[u8]) -> Option<(&'static str, u64)> {
 fn gpt_end(head: &[u8]) -> Option<u64> {
     let at = [512, 4096]
         .into_iter()
-        .find(|at| has(head, *at, b"EFI PART") && is_whole_gpt(&head[*at..]))?;
-    // The other copy of the table is in the last sector.
+        .find(|at| has(head, *at, b"EFI PART") && is_valid_gpt(&head[*at..]))?;
+    // The backup header is in the last sector.
     let last = Number::Le64.at(head, at + 32);
     Some(last.saturating_add(1).saturating_mul(at as u64))
 }
 
-fn is_whole_gpt(header: &[u8]) -> bool {
+fn is_valid_gpt(header: &[u8]) -> bool {
     let Some(header) = header.get(..92).filter(|it| Number::Le32.at(it, 12) == 92) else {
         return false;
     };
@@ -142,7 +141,7 @@ fn is_whole_gpt(header: &[u8]) -> bool {
     u64::from(sum.sum()) == Number::Le32.at(header, 16)
 }
 
-/// Boot sectors of file systems end with the same bytes, but have the size of a sector.
+/// File system boot sectors have the same signature, but also a sector size field.
 fn mbr_end(head: &[u8]) -> Option<u64> {
     let is_boot_sector = matches!(head.get(11..13), Some([0, 2 | 4 | 8 | 16]));
     if is_boot_sector { None } else { partitions_end(head) }
@@ -170,9 +169,9 @@ mod tests {
         layout(&head).map(|layout| layout.end)
     }
 
-    /// Cut to 60 %, each became a disk.
+    /// Regression: each of these was imported although truncated to 60 %.
     #[test]
-    fn file_systems_and_volumes_say_where_they_end() {
+    fn size_is_read_from_file_system_and_volume_headers() {
         let (boot, mib) = ((510, &b"\x55\xaa"[..]), 1 << 20);
         let sector = (11, &b"\0\x02"[..]);
         for (what, bytes) in [
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boot_loader_that_kept_the_header_of_a_file_system_says_nothing() {
+    fn stale_fat_header_in_an_mbr_is_ignored() {
         let partition = (450, &b"\x83\0\0\0\x01\0\0\0\x01\0\0\0"[..]);
         let bytes =
             [(510, &b"\x55\xaa"[..]), (11, b"\0\x02"), (82, b"FAT32"), (32, b"\0\x08"), partition];

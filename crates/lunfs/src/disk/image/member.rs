@@ -1,22 +1,22 @@
-//! Which file of an archive is the disk: beside it are descriptions, settings and firmware.
+//! Selects the disk among the members of an archive, skipping manifests, settings and firmware.
 
 use std::collections::HashMap;
 use std::io::Read as _;
 
 use super::detect::{Kind, kind};
 use super::frames::{Frames, Input};
-use super::parts::{Naming, Piece, Start, XVA, is_of_xva, other_part};
+use super::parts::{Naming, Piece, Start, XVA, is_xva_chunk, other_part};
 
-/// How likely a file of an archive is the disk. The only one of the highest rank there is taken.
+/// How likely a member is the disk. The highest rank is selected if it is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// It is none.
+    /// Not a disk.
     Never,
-    /// An archive, which may have one.
+    /// An archive, which may contain a disk.
     Archive,
-    /// Any data, or a CD.
+    /// Unrecognised data, or a CD.
     Data,
-    /// Any data with a name that disks have.
+    /// Unrecognised data with the file extension of a disk.
     Named,
     /// An image, or a raw disk with a partition table or file system.
     Disk,
@@ -24,7 +24,7 @@ pub enum Rank {
 
 const NAMES: &[&str] =
     &[".raw", ".img", ".dd", ".disk", ".hdd", ".vhd", ".vmdk", ".qcow2", ".vhdx", ".vdi"];
-/// Volumes of firmware, resource forks of macOS, settings of VMware.
+/// Firmware volumes, macOS resource forks, VMware NVRAM.
 const NEVER: &[(usize, &[u8])] = &[(40, b"_FVH"), (0, b"\0\x05\x16\x07"), (0, b"MRVN")];
 /// Partition tables and file systems.
 const DISK: &[(usize, &[u8])] = &[
@@ -48,13 +48,13 @@ pub fn rank(name: &str, head: &[u8], size: u64) -> Rank {
         Kind::Tar | Kind::Zip => Rank::Archive,
         Kind::Packed(packing) => {
             let mut inner = Vec::new();
-            // It has no end here, which is an error behind all that could be unpacked.
+            // `head` is a truncated stream: ignore the error after the decodable part.
             let _ = Frames::new(packing, Input::new(head)).read_to_end(&mut inner);
             let is_named = ["", ".gz", ".xz", ".zst", ".bz2"].into_iter().any(has_name);
             match inner.is_empty() {
                 true if is_named => Rank::Named,
                 true => Rank::Data,
-                // Its size is not known, but it is no text of that length.
+                // The size is unknown. A large one keeps the length from suggesting text.
                 false => rank(&name, &inner, 1 << 40),
             }
         }
@@ -69,7 +69,7 @@ pub fn rank(name: &str, head: &[u8], size: u64) -> Rank {
 
 /// The files of an archive that may be the disk.
 pub struct Choice {
-    /// The file that is asked for by name.
+    /// The member given by `--from-member`.
     wanted: Option<String>,
     best: Rank,
     found: Vec<String>,
@@ -77,7 +77,7 @@ pub struct Choice {
     all: HashMap<String, Piece>,
 }
 
-/// Names that an error lists.
+/// Maximum number of names in an error.
 const SHOWN_MAX: usize = 20;
 
 impl Choice {
@@ -87,8 +87,8 @@ impl Choice {
         Choice { wanted, best: Rank::Never, found, others, all }
     }
 
-    /// Whether this file is to be unpacked: it is the best one up to now. `look` says what it is.
-    pub fn take(&mut self, name: &str, len: u64, look: impl FnOnce() -> (Rank, Start)) -> bool {
+    /// Records a member and returns whether it is the best so far. `probe` classifies it.
+    pub fn take(&mut self, name: &str, len: u64, probe: impl FnOnce() -> (Rank, Start)) -> bool {
         let name = plain(name);
         if let Some(wanted) = &self.wanted {
             self.all.insert(name.to_owned(), Piece { len, start: Start::Unknown });
@@ -97,7 +97,7 @@ impl Choice {
             add(list, name);
             return is_wanted;
         }
-        let (rank, start) = look();
+        let (rank, start) = probe();
         self.all.insert(name.to_owned(), Piece { len, start });
         if rank == Rank::Never || rank < self.best {
             add(&mut self.others, name);
@@ -112,9 +112,9 @@ impl Choice {
         is_better
     }
 
-    /// The file that was taken, or why there is none.
+    /// The selected member, or the reason why there is none.
     pub fn end(mut self) -> Result<String, String> {
-        self.must_not_be_part()?;
+        self.ensure_not_part()?;
         if self.found.len() == 1 {
             return Ok(self.found.remove(0));
         }
@@ -123,9 +123,9 @@ impl Choice {
             names.join(", ")
         };
         Err(match (self.found.is_empty(), self.wanted) {
-            (true, Some(wanted)) => format!("it has no {wanted}, but {}", list(self.others)),
+            (true, Some(wanted)) => format!("it has no {wanted}, only {}", list(self.others)),
             (true, None) => format!(
-                "no disk image is in it, but {}. --from-member NAME takes one of them all the same",
+                "it contains no disk image, only {}. Use --from-member NAME to import one anyway",
                 list(self.others)
             ),
             (false, Some(wanted)) => format!("it has {wanted} more than once"),
@@ -136,23 +136,23 @@ impl Choice {
         })
     }
 
-    /// Whoever names a file knows better than its name whether it is a disk.
-    fn must_not_be_part(&self) -> Result<(), String> {
-        if let Some(part) = self.found.iter().find(|name| is_of_xva(name)) {
+    /// Refuses a part of a split image. An explicit choice outweighs a merely numbered name.
+    fn ensure_not_part(&self) -> Result<(), String> {
+        if let Some(part) = self.found.iter().find(|name| is_xva_chunk(name)) {
             return Err(format!("{part} is {XVA}"));
         }
         let least = if self.wanted.is_some() { Naming::Word } else { Naming::Counted };
-        let look = |name: &str| self.all.get(name).copied();
-        let other = |name: &String| other_part(name, look(name)?, least, look);
+        let probe = |name: &str| self.all.get(name).copied();
+        let other = |name: &String| other_part(name, probe(name)?, least, probe);
         let found = self.found.iter().find_map(|name| Some((name, other(name)?)));
         let Some((part, (naming, other))) = found else { return Ok(()) };
-        let all_the_same = match naming {
+        let hint = match naming {
             Naming::Split | Naming::Word => "",
             Naming::Counted => ". If they are disks, choose one with --from-member NAME",
         };
         Err(format!(
             "{part} is one part of a split image, as {other} is. Unpack all parts, join them with \
-             `cat`, and import that{all_the_same}"
+             `cat`, and import that{hint}"
         ))
     }
 }
@@ -184,7 +184,7 @@ mod tests {
         let files = [("./a.ovf", Rank::Never), ("tools.iso", Rank::Data), ("a.vmdk", Rank::Disk)];
         assert_eq!(choose(None, &files), Ok("a.vmdk".into()));
         assert_eq!(choose(Some("tools.iso"), &files), Ok("tools.iso".into()));
-        assert!(choose(Some("b"), &files).is_err_and(|why| why.contains("has no b, but a.ovf")));
+        assert!(choose(Some("b"), &files).is_err_and(|why| why.contains("has no b, only a.ovf")));
         assert!(choose(None, &files[..1]).is_err_and(|why| why.contains("no disk image")));
         // Only the first part has a boot sector.
         let parts = [("disk.img.001", Rank::Disk), ("disk.img.002", Rank::Data)];
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_are_told_from_what_is_beside_them() {
+    fn disks_outrank_other_members() {
         let mut boot = vec![0; 4096];
         boot[510..512].copy_from_slice(&[0x55, 0xaa]);
         let mut firmware = vec![0; 4096];

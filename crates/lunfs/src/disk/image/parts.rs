@@ -1,7 +1,8 @@
-//! Parts of split images. Their names are counted, and all but the last are equally long.
+//! Detects parts of split images: their names are sequential, and all but the last are equally
+//! long.
 //!
-//! Whole disks have such names, too. So it matters who counts like that, and what the files begin
-//! with: a later part has no partition table of its own.
+//! Complete disks have sequential names too, so the naming scheme and the contents both count: a
+//! later part has no partition table of its own.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -14,36 +15,36 @@ use rustix::io::Errno;
 
 use super::detect::{HEAD, Kind, kind};
 use super::file::{ImageFile, find};
-use super::layout::{is_of_pool, layout};
+use super::layout::{is_pool_member, layout};
 
-/// File systems leave out what is less than a block of theirs, and CDs some sectors.
+/// Allowed slack: file systems round down to a block, and CDs omit some sectors.
 const ROUNDING: u64 = 512 << 10;
 
-/// How surely a name is that of a part, if the next one is there, too.
+/// How strongly a name indicates a part, given that the next name exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Naming {
-    /// Disks are counted like that, too: `disk-01.img`, `disk.0`.
+    /// Also common for complete disks: `disk-01.img`, `disk.0`.
     Counted,
-    /// The letters at the end may be a count, or belong to a word: `diskab`.
+    /// The trailing letters may be a counter or part of a word: `diskab`.
     Word,
-    /// Programs that split files name the parts like that: `xaa`, `disk.001`, `disk-f001.vmdk`.
+    /// Typical of splitting tools: `xaa`, `disk.001`, `disk-f001.vmdk`.
     Split,
 }
 
-/// What a file begins with.
+/// Classification of the first bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Start {
     Unknown,
-    /// An image in another format, or something packed.
+    /// Another image format, a compressed file or an archive.
     Image,
     /// Partitions or a file system that fill most of the file.
     Disk,
-    /// A partition table or file system that says that the disk ends with the file.
+    /// A partition table or file system that ends where the file ends.
     WholeDisk,
 }
 
 impl Start {
-    /// Of a file of `len` bytes with these at the start.
+    /// Classifies a file of `len` bytes that starts with `head`.
     pub fn of(head: &[u8], len: u64) -> Start {
         match kind(head, Some(len)) {
             Kind::Raw => {}
@@ -54,7 +55,7 @@ impl Start {
             Some(layout) if layout.end > len => Start::Unknown,
             Some(layout) if layout.fills_disk && len - layout.end < ROUNDING => Start::WholeDisk,
             Some(layout) if len - layout.end <= len / 8 => Start::Disk,
-            None if is_of_pool(head) => Start::Disk,
+            None if is_pool_member(head) => Start::Disk,
             _ => Start::Unknown,
         }
     }
@@ -69,78 +70,77 @@ pub struct Piece {
 
 impl Piece {
     fn of(file: &ImageFile) -> Result<Piece> {
-        Ok(Piece { len: file.len, start: Start::of(&file.some_bytes(0, HEAD)?, file.len) })
+        Ok(Piece { len: file.len, start: Start::of(&file.bytes_up_to(0, HEAD)?, file.len) })
     }
 
     fn at(path: &str) -> Option<Piece> {
         let found = find(Path::new(&decode(path))).ok()?;
-        // Opening anything else may have effects.
+        // Opening other file types may have side effects.
         let file = fs::metadata(&found).ok()?.is_file().then(|| File::open(&found))?;
         Piece::of(&ImageFile::new(file.ok()?, String::new(), Vec::new()).ok()?).ok()
     }
 }
 
-/// Refuses a raw file that is a part of a disk, by the files beside it. Names that are less sure
-/// than `least` do not count.
-pub fn must_not_be_part(file: &ImageFile, least: Naming, cure: &str) -> Result<()> {
+/// Refuses a raw file whose siblings show it to be a part. Namings below `least` are ignored.
+pub fn ensure_not_part(file: &ImageFile, least: Naming, advice: &str) -> Result<()> {
     let path = &file.shown;
-    if is_of_xva(path) {
-        bail!("{path} is {XVA}. {cure}");
+    if is_xva_chunk(path) {
+        bail!("{path} is {XVA}. {advice}");
     }
     match other_part(path, Piece::of(file)?, least, Piece::at) {
         Some((naming, other)) if naming != Naming::Counted || !reads_zero(file)? => {
-            Err(refusal(path, &other, cure))
+            Err(refusal(path, &other, advice))
         }
         _ => Ok(()),
     }
 }
 
-/// The same for raw bytes that were packed in a file beside others. Their lengths say nothing.
-pub fn must_not_be_packed_part(packed: &str, unpacked: &ImageFile, cure: &str) -> Result<()> {
+/// The same check for individually compressed parts, whose lengths are not comparable.
+pub fn ensure_not_packed_part(packed: &str, unpacked: &ImageFile, advice: &str) -> Result<()> {
     let piece = Piece { len: 1, start: Piece::of(unpacked)?.start };
-    let look = |path: &str| Piece::at(path).map(|_| Piece { len: 1, start: Start::Unknown });
-    let other = || other_part(packed, piece, Naming::Split, look);
+    let probe = |path: &str| Piece::at(path).map(|_| Piece { len: 1, start: Start::Unknown });
+    let other = || other_part(packed, piece, Naming::Split, probe);
     match piece.start == Start::Unknown {
-        true => other().map_or(Ok(()), |(_, other)| Err(refusal(packed, &other, cure))),
+        true => other().map_or(Ok(()), |(_, other)| Err(refusal(packed, &other, advice))),
         false => Ok(()),
     }
 }
 
-/// Says that a file is a part, as another one is.
-pub fn refusal(path: &str, other: &str, cure: &str) -> Error {
+/// The error for a part of a split image.
+pub fn refusal(path: &str, other: &str, advice: &str) -> Error {
     anyhow!(
         "{path} is one part of a split image, as {other} is. Join them with `cat`, and import \
-         that. {cure}"
+         that. {advice}"
     )
 }
 
-/// What a file in the directories of a XenServer export is.
+/// Error text for a chunk of a XenServer export.
 pub const XVA: &str = "one part of a disk in a XenServer export. Export the disk by itself as VHD \
                        (`xe vdi-export`), and import that";
 
-/// XenServer leaves parts of zeroes out, so there need not be another one beside it.
-pub fn is_of_xva(path: &str) -> bool {
+/// XenServer omits all-zero chunks, so a chunk need not have a sibling.
+pub fn is_xva_chunk(path: &str) -> bool {
     let is_number = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_digit());
     let mut names = path.rsplit('/');
     let (file, dir) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
     is_number(file) && dir.strip_prefix("Ref:").is_some_and(is_number)
 }
 
-/// Another part of the split image that a file is a part of, and how sure its name is. `look` finds
-/// the files beside it. `disk.1` that is longer than `disk.0` is another disk.
+/// Finds another part of the same split image, with the strength of its naming. `probe` examines a
+/// sibling. A `disk.1` that is longer than `disk.0` is a separate disk.
 pub fn other_part(
     name: &str,
     piece: Piece,
     least: Naming,
-    look: impl Fn(&str) -> Option<Piece>,
+    probe: impl Fn(&str) -> Option<Piece>,
 ) -> Option<(Naming, String)> {
     let (dir, file) = name.split_at(name.rfind('/').map_or(0, |slash| slash + 1));
     let found = |names: Vec<String>| {
         let mut names = names.into_iter().map(|name| format!("{dir}{name}"));
-        names.find_map(|name| look(&name).map(|piece| (name, piece)))
+        names.find_map(|name| probe(&name).map(|piece| (name, piece)))
     };
     counters(file).into_iter().filter(|counter| counter.naming >= least).find_map(|counter| {
-        let (next, before) = (found(counter.beside(true)), found(counter.beside(false)));
+        let (next, before) = (found(counter.adjacent(true)), found(counter.adjacent(false)));
         let is_known = |it: &Option<(String, Piece)>| {
             it.as_ref().is_some_and(|(_, piece)| piece.start != Start::Unknown)
         };
@@ -148,8 +148,10 @@ pub fn other_part(
         if counter.naming == Naming::Counted && is_any_known {
             return None;
         }
-        let next = next.filter(|(_, next)| next.len <= piece.len && !are_two(&piece, next));
-        let before = before.filter(|(_, it)| it.len >= piece.len && !are_two(it, &piece));
+        let next =
+            next.filter(|(_, next)| next.len <= piece.len && !are_separate_disks(&piece, next));
+        let before =
+            before.filter(|(_, it)| it.len >= piece.len && !are_separate_disks(it, &piece));
         let (other, _) = next.or(before)?;
         let first = counter.first();
         let has_first = first.is_empty() || found(first).is_some();
@@ -158,11 +160,11 @@ pub fn other_part(
 }
 
 /// Two disks, not two parts of one.
-fn are_two(lower: &Piece, upper: &Piece) -> bool {
+fn are_separate_disks(lower: &Piece, upper: &Piece) -> bool {
     lower.start == Start::WholeDisk || upper.start >= Start::Disk
 }
 
-/// A name with a number, or with letters that are one.
+/// A file name split around a numeric or alphabetic counter.
 struct Counter<'a> {
     before: &'a str,
     count: &'a str,
@@ -178,10 +180,10 @@ enum Base {
     Letters,
 }
 
-/// What may be between a word and a number.
-const BETWEEN: &[char] = &['-', '_', '.', ' '];
+/// Separators between a word and a number.
+const SEPARATORS: &[char] = &['-', '_', '.', ' '];
 
-/// All that may count in a name: what is at its end, and what is in front of its extension.
+/// Candidate counters in a name: at its end and before its extension.
 fn counters(file: &str) -> Vec<Counter<'_>> {
     let is_extension = |it: &str| {
         (1..=5).contains(&it.len()) && it.as_bytes()[0].is_ascii_alphabetic() && it.is_ascii()
@@ -198,10 +200,10 @@ fn counters(file: &str) -> Vec<Counter<'_>> {
 /// The start of `disk.1of3` up to the number of the part.
 fn before_total(text: &str) -> Option<&str> {
     let before = text.trim_end_matches(|c: char| c.is_ascii_digit());
-    let word = before.trim_end_matches(BETWEEN);
+    let word = before.trim_end_matches(SEPARATORS);
     let at = word.len().checked_sub(2).filter(|_| before.len() < text.len())?;
     let is_of = word.get(at..)?.eq_ignore_ascii_case("of");
-    is_of.then(|| word[..at].trim_end_matches(BETWEEN))
+    is_of.then(|| word[..at].trim_end_matches(SEPARATORS))
 }
 
 fn numbered<'a>(text: &'a str, file: &'a str) -> Option<Counter<'a>> {
@@ -210,7 +212,7 @@ fn numbered<'a>(text: &'a str, file: &'a str) -> Option<Counter<'a>> {
     let lower = before.to_ascii_lowercase();
     let ends = |ends: &[&str]| ends.iter().any(|end| lower.ends_with(end));
     let is_vmdk = after.eq_ignore_ascii_case(".vmdk") && ends(&["-f", "-s"]);
-    let is_of = after.trim_start_matches(BETWEEN).to_ascii_lowercase().starts_with("of");
+    let is_of = after.trim_start_matches(SEPARATORS).to_ascii_lowercase().starts_with("of");
     let is_split = lower == "x"
         || is_vmdk
         || is_of
@@ -232,7 +234,7 @@ fn hexadecimal<'a>(text: &'a str, file: &'a str) -> Option<Counter<'a>> {
     is_count.then_some(Counter { before, count, after, naming, base })
 }
 
-/// Copies of one disk have the day in their names.
+/// Dated names indicate backups of one disk, not parts.
 fn is_date(before: &str) -> bool {
     let date = before.trim_end_matches(|c: char| c.is_ascii_digit() || "-_".contains(c));
     before[date.len()..].bytes().filter(u8::is_ascii_digit).count() >= 6
@@ -263,18 +265,19 @@ impl Counter<'_> {
         format!("{}{count}{}", self.before, self.after)
     }
 
-    /// The next name or the one before. Not every number has zeroes in front.
-    fn beside(&self, is_next: bool) -> Vec<String> {
+    /// The next or previous name, with and without zero padding.
+    fn adjacent(&self, is_next: bool) -> Vec<String> {
         let width = self.count.len();
-        let beside = |number: u128| if is_next { Some(number + 1) } else { number.checked_sub(1) };
+        let adjacent =
+            |number: u128| if is_next { Some(number + 1) } else { number.checked_sub(1) };
         let counts = match self.base {
             Base::Letters => [step(self.count, is_next), None],
             Base::Sixteen => {
-                let number = u128::from_str_radix(self.count, 16).ok().and_then(beside);
+                let number = u128::from_str_radix(self.count, 16).ok().and_then(adjacent);
                 [number.map(|number| format!("{number:0width$x}")), None]
             }
             Base::Ten => {
-                let number = self.count.parse().ok().and_then(beside);
+                let number = self.count.parse().ok().and_then(adjacent);
                 let short = number.filter(|_| !self.count.starts_with('0'));
                 let padded = number.map(|number| format!("{number:0width$}"));
                 [padded, short.map(|number| number.to_string())]
@@ -283,8 +286,8 @@ impl Counter<'_> {
         counts.into_iter().flatten().map(|count| self.named(&count)).collect()
     }
 
-    /// Names of the first part, one of which must be there. Without it, a word or a large number
-    /// counts nothing.
+    /// Possible names of the first part. Unless one exists, a word or a large number is not a
+    /// counter.
     fn first(&self) -> Vec<String> {
         let (count, width) = (self.count, self.count.len());
         let zeroes = format!("{:0width$}", 0);
@@ -303,7 +306,7 @@ impl Counter<'_> {
     }
 }
 
-/// The letters behind `letters`, or before them, as `split` counts.
+/// The successor or predecessor of `letters` in the sequence of `split`.
 fn step(letters: &str, is_next: bool) -> Option<String> {
     let mut letters = letters.as_bytes().to_vec();
     for letter in letters.iter_mut().rev() {
@@ -326,7 +329,7 @@ fn reads_zero(file: &ImageFile) -> Result<bool> {
         at = match seek(file.reader(), SeekFrom::Data(at)) {
             Ok(data) => data,
             Err(Errno::NXIO) => return Ok(true),
-            // Not every file system knows its holes.
+            // Not every file system supports `SEEK_DATA`.
             Err(_) => at,
         };
         let read = file.reader().read_at(&mut piece, at)?;
@@ -344,18 +347,18 @@ mod tests {
 
     /// Whether the first of these files is a part, if all but the last have 5 bytes.
     fn is_part(names: &[&str], start: &[Start]) -> bool {
-        let look = |name: &str| {
+        let probe = |name: &str| {
             let at = names.iter().position(|it| *it == name)?;
             let len = if at + 1 == names.len() { 3 } else { 5 };
             Some(Piece { len, start: start.get(at).copied().unwrap_or(Start::Unknown) })
         };
-        let first = look(names[0]).expect("it is there");
-        other_part(names[0], first, Naming::Counted, look).is_some()
+        let first = probe(names[0]).expect("it is there");
+        other_part(names[0], first, Naming::Counted, probe).is_some()
     }
 
-    /// Each part became a whole disk.
+    /// Regression: each part was imported as a complete disk.
     #[test]
-    fn parts_are_known_by_their_names_and_lengths() {
+    fn parts_are_detected_by_name_and_length() {
         for names in [
             ["a/disk.001", "a/disk.002"],
             ["disk.img.aa", "disk.img.ab"],
@@ -390,13 +393,13 @@ mod tests {
         assert!(is_part(&["disk-12.img", "disk-13.img", "disk-00.img", "-"], &[]));
         assert!(is_part(&["xbc", "xbd", "xaa", "-"], &[]));
         assert!(is_part(&["disk0a", "disk0b", "disk00", "-"], &[]));
-        assert!(is_of_xva("Ref:10/00000000") && is_of_xva("/a/Ref:7/00000012"));
-        assert!(!is_of_xva("Ref:10/a") && !is_of_xva("10/00000000"));
+        assert!(is_xva_chunk("Ref:10/00000000") && is_xva_chunk("/a/Ref:7/00000012"));
+        assert!(!is_xva_chunk("Ref:10/a") && !is_xva_chunk("10/00000000"));
     }
 
-    /// Two disks of a pool have nothing else by which they are known.
+    /// Pool members can be recognised only by their labels.
     #[test]
-    fn disks_of_pools_are_disks() {
+    fn pool_members_are_recognised() {
         let start = |bytes: &[(usize, &[u8])]| {
             let mut head = vec![0; HEAD];
             for (at, bytes) in bytes {
@@ -411,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_disks_may_be_counted() {
+    fn numbered_complete_disks_are_not_parts() {
         for names in [
             ["vm-100-disk-0.raw", "vm-100-disk-1.raw"],
             ["vda", "vdb"],
@@ -425,10 +428,10 @@ mod tests {
             assert!(!is_part(&names, &[]), "{names:?}");
         }
         let disk = Start::Disk;
-        // A data disk beside the disk that its machine starts from.
+        // A data disk next to its VM's boot disk.
         assert!(!is_part(&["disk.1", "disk.0", "-"], &[Start::Unknown, disk]));
         assert!(!is_part(&["web-01.img", "web-02.img"], &[disk]));
-        // Copies of one disk, and a part with the partition table of all.
+        // Copies of one disk, and a first part with the partition table of the whole image.
         assert!(!is_part(&["disk.img.01", "disk.img.02"], &[disk, disk]));
         assert!(!is_part(&["disk.img.01", "disk.img.02"], &[Start::WholeDisk]));
         assert!(is_part(&["disk.img.01", "disk.img.02"], &[disk]));

@@ -1,4 +1,4 @@
-//! qcow2, and its relatives qcow and qed: a tree of two levels says where each cluster is.
+//! qcow2, qcow and qed, which map clusters through a two-level table.
 
 use anyhow::{Result, bail, ensure};
 
@@ -7,29 +7,29 @@ use super::tables::{Number, Table, Tree};
 
 /// Names in a header are shorter than this.
 const NAME_MAX: u64 = 4096;
-/// Extensions of a qcow2 header, which end in its first cluster.
+/// qcow2 header extensions, which lie within the first cluster.
 const BACKING_FORMAT: u64 = 0xe279_2aca;
 const DATA_FILE: u64 = 0x4441_5441;
-/// Bits of a qcow2 header that say what a reader must know.
+/// qcow2 incompatible feature bits.
 const IS_DIRTY: u64 = 1;
 const HAS_DATA_FILE: u64 = 1 << 2;
 const HAS_SUBCLUSTERS: u64 = 1 << 4;
-/// Where an entry of a qcow2 table names a cluster of the file.
+/// Host cluster offset in a qcow2 table entry.
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 const IS_COMPRESSED: u64 = 1 << 62;
 
-/// What a header says.
+/// A parsed image header.
 pub struct Header {
     kind: Kind,
-    /// Bytes of the disk.
+    /// Virtual size in bytes.
     size: u64,
     cluster: u64,
     tree: Tree,
-    /// Name of the backing file, and its format if that is told.
+    /// Name of the backing file, and its format if declared.
     pub backing: Option<(Vec<u8>, Option<String>)>,
-    /// Name of the file that has the contents, instead of this one.
+    /// Name of the external data file.
     pub data_file: Option<Vec<u8>>,
-    /// Its writer has not closed it: the reference counts may be old.
+    /// The image was not closed cleanly: its reference counts may be stale.
     pub is_dirty: bool,
 }
 
@@ -50,34 +50,33 @@ impl Header {
         }
     }
 
-    /// Everything that the tables name must be in the file, or in that for the data.
+    /// Ensures that every mapped cluster lies within the image or its data file.
     pub fn check(&self, file: &ImageFile, data: Option<&ImageFile>) -> Result<()> {
         let data = data.unwrap_or(file);
         let fields = if self.has_subclusters() { 2 } else { 1 };
         let mut offset = 0;
-        let place = |entry: u64| match self.kind {
+        let table_offset = |entry: u64| match self.kind {
             Kind::Qcow2 { .. } => entry & OFFSET,
             _ => entry,
         };
-        self.tree.each(file, place, |index, entry| {
+        self.tree.each(file, table_offset, |index, entry| {
             let start = (index / fields).saturating_mul(self.cluster);
             let used = self.size.saturating_sub(start).min(self.cluster);
             if index % fields == 1 {
-                // Which 32nds of the cluster have contents.
+                // The allocation bitmap of the 32 subclusters.
                 let parts = u64::from(32 - (entry as u32).leading_zeros());
                 let end =
                     if offset == 0 { 0 } else { offset + used.min(parts * self.cluster / 32) };
-                return data.must_reach(end, "data");
+                return data.ensure_len(end, "data");
             }
             let end = if used == 0 { 0 } else { self.end(entry, used) };
             offset = if fields == 2 && entry & IS_COMPRESSED == 0 { entry & OFFSET } else { 0 };
-            if offset != 0 { Ok(()) } else { data.must_reach(end, "data") }
+            if offset != 0 { Ok(()) } else { data.ensure_len(end, "data") }
         })
     }
 
-    /// The header that QEMU gets, from the first bytes of the file. All names of files are in it.
-    /// That of the backing file, which is open here already, is removed: QEMU would insist on it.
-    /// It stays if QEMU has to find the file by itself.
+    /// Copies the header, which contains all file names, for QEMU. The backing file name is removed
+    /// because QEMU would open it instead of the checked file, unless `is_left_to_qemu`.
     pub fn for_qemu(&self, start: &[u8], is_left_to_qemu: bool) -> Vec<u8> {
         let len = if matches!(self.kind, Kind::Qcow2 { .. }) { self.cluster } else { 512 };
         let mut header = start[..start.len().min(len as usize) / 512 * 512].to_vec();
@@ -90,7 +89,7 @@ impl Header {
         }
         let (at, len) =
             (Number::Be64.at(&header, 8) as usize, Number::Be32.at(&header, 16) as usize);
-        // What is left of it would be taken for an extension.
+        // Remains of the name would be parsed as a header extension.
         if let Some(name) = header.get_mut(at..at.saturating_add(len)).filter(|_| at >= 20) {
             name.fill(0);
         }
@@ -102,15 +101,15 @@ impl Header {
         matches!(self.kind, Kind::Qcow2 { has_subclusters: true, .. })
     }
 
-    /// Where the contents of a cluster end in the file, of which `used` bytes are on the disk.
+    /// End offset in the file of a cluster with `used` bytes inside the virtual size.
     fn end(&self, entry: u64, used: u64) -> u64 {
         let at = match self.kind {
             Kind::Qcow2 { cluster_bits, .. } if entry & IS_COMPRESSED != 0 => {
                 let shift = 62 - (cluster_bits - 8);
                 let at = entry & ((1 << shift) - 1);
                 let sectors = (entry >> shift & ((1 << (cluster_bits - 8)) - 1)) + 1;
-                // The file may end anywhere in the last one. Its cluster cannot be unpacked if that
-                // is too early.
+                // The file may end anywhere in the last sector. If that is too early, decompression
+                // fails.
                 return (at & !511) + sectors * 512 - 511;
             }
             Kind::Qcow { cluster_bits } if entry >> 63 != 0 => {
@@ -133,7 +132,7 @@ fn qcow2(file: &ImageFile) -> Result<Header> {
     let be64 = |at| Number::Be64.at(&head, at);
     let shown = &file.shown;
     let version = be32(4);
-    ensure!(matches!(version, 2 | 3), "{shown} is qcow2 of version {version}, which is not known");
+    ensure!(matches!(version, 2 | 3), "{shown} has the unknown qcow2 version {version}");
     let (mut features, mut header_len) = (0, 72);
     if version == 3 {
         let more = file.bytes(72, 32, "header")?;
@@ -144,7 +143,7 @@ fn qcow2(file: &ImageFile) -> Result<Header> {
     if be32(32) != 0 {
         bail!("{shown} is encrypted");
     }
-    // They end where the name of the backing file is, with or without a mark of their end.
+    // Extensions end at the backing file name, with or without an end marker.
     let end = if be64(8) == 0 { 1 << cluster_bits } else { be64(8).min(1 << cluster_bits) };
     let extensions = extensions(file, header_len, end)?;
     let extension = |kind| extensions.iter().find(|(its, _)| *its == kind).map(|(_, its)| its);
@@ -171,7 +170,7 @@ fn qcow2(file: &ImageFile) -> Result<Header> {
 }
 
 fn extensions(file: &ImageFile, from: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>> {
-    let bytes = file.some_bytes(0, usize::try_from(end)?)?;
+    let bytes = file.bytes_up_to(0, usize::try_from(end)?)?;
     let mut at = usize::try_from(from)?;
     let mut found = Vec::new();
     while at + 8 <= bytes.len() {
@@ -181,7 +180,7 @@ fn extensions(file: &ImageFile, from: u64, end: u64) -> Result<Vec<(u64, Vec<u8>
         }
         let (start, len) = (at + 8, usize::try_from(len)?);
         let Some(data) = bytes.get(start..start + len) else {
-            bail!("{} is damaged: its header has no end", file.shown);
+            bail!("{} is damaged: a header extension is too long", file.shown);
         };
         found.push((kind, data.to_vec()));
         at = start + len.next_multiple_of(8);
@@ -218,9 +217,9 @@ fn qed(file: &ImageFile) -> Result<Header> {
     let le64 = |at| Number::Le64.at(&head, at);
     let (cluster, tables, features) = (le32(4), le32(8), le64(16));
     let is_known = cluster.is_power_of_two() && (1..=16).contains(&tables);
-    ensure!(is_known, "{} is damaged: its header has no sizes", file.shown);
+    ensure!(is_known, "{} is damaged: invalid cluster or table size", file.shown);
     let backing = if features & 1 == 0 { None } else { name(file, le32(56), le32(60))? };
-    // The third bit says that it is raw, whatever its bytes are.
+    // `QED_F_BACKING_FORMAT_NO_PROBE`: the backing file is raw.
     let format = (features & 4 != 0).then(|| "raw".to_owned());
     let entries = cluster * tables / 8;
     Ok(Header {
@@ -239,7 +238,7 @@ fn qed(file: &ImageFile) -> Result<Header> {
 
 fn bits(file: &ImageFile, bits: u64, known: std::ops::RangeInclusive<u32>) -> Result<u32> {
     let bits = u32::try_from(bits).unwrap_or(u32::MAX);
-    ensure!(known.contains(&bits), "{} is damaged: its clusters have no size", file.shown);
+    ensure!(known.contains(&bits), "{} is damaged: invalid cluster size", file.shown);
     Ok(bits)
 }
 
@@ -247,6 +246,6 @@ fn name(file: &ImageFile, at: u64, len: u64) -> Result<Option<Vec<u8>>> {
     if at == 0 || len == 0 {
         return Ok(None);
     }
-    ensure!(len < NAME_MAX, "{} is damaged: the name of its backing file has no end", file.shown);
+    ensure!(len < NAME_MAX, "{} is damaged: its backing file name is too long", file.shown);
     Ok(Some(file.bytes(at, usize::try_from(len)?, "header")?))
 }

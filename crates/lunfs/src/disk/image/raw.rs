@@ -1,88 +1,84 @@
-//! Raw disks have no header. But partition tables and file systems say how long their disk was.
+//! Completeness checks for raw disks. They have no header, so name and layout are the only
+//! evidence.
 
 use anyhow::{Result, bail};
 
 use super::layout::{Layout, layout};
 use super::parts::Start;
 
-/// Names of packed files. One that has other bytes is not what its name says.
+/// Extensions of compressed files and archives.
 const PACKED: &[&str] = &[".gz", ".xz", ".zst", ".bz2", ".zip", ".7z", ".ova", ".tar", ".tgz"];
-/// Names of formats that are told by their last bytes: without these, the end is missing.
-const TOLD_BY_END: &[&str] = &[".vhd", ".dmg"];
-/// Names of formats that are told by their first bytes.
-const TOLD_BY_START: &[&str] = &[".qcow2", ".qcow", ".qed", ".vmdk", ".vhdx", ".vdi", ".hds"];
-/// What programs call a file until all of it is there. Some give it its whole length before.
+/// Extensions of formats with a footer. If it is missing, the file is truncated.
+const WITH_FOOTER: &[&str] = &[".vhd", ".dmg"];
+/// Extensions of formats with a header.
+const WITH_HEADER: &[&str] = &[".qcow2", ".qcow", ".qed", ".vmdk", ".vhdx", ".vdi", ".hds"];
+/// Extensions of unfinished downloads. Some downloaders preallocate the full length.
 const UNFINISHED: &[&str] = &[".part", ".partial", ".crdownload", ".filepart", ".!ut", ".!qb"];
 const SECTOR: u64 = 512;
 
-/// Said of a file that is called packed, and has other bytes.
+/// Error for a file whose extension promises compression that its contents lack.
 pub const NOT_PACKED: &str =
-    "its bytes are damaged, or its name is wrong, which says that it is packed";
+    "it is damaged or its name is wrong: the extension implies that it is packed";
 
-/// Its name says that it is packed.
-pub fn is_called_packed(name: &str) -> bool {
-    has_end(name, PACKED)
+/// Whether the extension is that of a compressed file or archive.
+pub fn has_packed_extension(name: &str) -> bool {
+    has_extension(name, PACKED)
 }
 
-fn has_end(name: &str, ends: &[&str]) -> bool {
+fn has_extension(name: &str, ends: &[&str]) -> bool {
     let name = name.split(['?', '#']).next().unwrap_or(name).to_ascii_lowercase();
     ends.iter().any(|end| name.ends_with(end))
 }
 
-/// What to do about a raw disk that is refused, and whole all the same.
-pub const ADD_FORMAT: &str = "If this is a raw disk all the same, add --from-format raw";
+/// Advice in case a refused raw disk is in fact complete.
+pub const ADD_FORMAT: &str = "If it really is a raw disk, add --from-format raw";
 pub const UNPACK: &str =
-    "If this is a raw disk all the same, unpack it by itself, and add --from-format raw";
-pub const JOIN: &str = "If all of it is there, make one image of it and those over it with \
-                        `qemu-img convert`, and import that";
+    "If it really is a raw disk, unpack it manually, and add --from-format raw";
+pub const JOIN: &str =
+    "If it is complete, flatten the backing chain with `qemu-img convert`, and import that";
 
-/// Refuses a file that is still fetched or filled, or was left like that. `is_there` looks for the
-/// notes that aria2 keeps beside it.
-pub fn must_be_finished(name: &str, is_there: impl Fn(&str) -> bool) -> Result<()> {
-    if has_end(name, UNFINISHED) || is_there(&format!("{name}.aria2")) {
+/// Refuses an unfinished or abandoned download. `exists` tests for aria2's control file.
+pub fn ensure_finished(name: &str, exists: impl Fn(&str) -> bool) -> Result<()> {
+    if has_extension(name, UNFINISHED) || exists(&format!("{name}.aria2")) {
         bail!(
-            "{name} is not whole: it is called like a file that is still fetched or filled, or has \
-             the notes of that beside it. If all of it is there, say its format with --from-format"
+            "{name} appears to be an unfinished download, by its name or a control file. If it is \
+             complete, specify --from-format"
         );
     }
     Ok(())
 }
 
-/// Refuses a raw disk that is called like an image and begins with nothing that is known: it is an
-/// image that has lost its header, or notes about one. Only extents of VMDK are called like that.
-pub fn must_not_be_headless(name: &str, start: Start) -> Result<()> {
+/// Refuses unrecognised content with the extension of an image format: it has lost its header or is
+/// a metadata file. Only flat VMDK extents legitimately have such names.
+pub fn ensure_not_headless(name: &str, start: Start) -> Result<()> {
     let lower = name.split(['?', '#']).next().unwrap_or(name).to_ascii_lowercase();
     let extent =
         lower.strip_suffix(".vmdk").map(|it| it.trim_end_matches(|c: char| c.is_ascii_digit()));
     let is_extent = extent
         .is_some_and(|it| ["-flat", "-f", "-rdm", "-rdmp"].iter().any(|end| it.ends_with(end)));
-    if start == Start::Unknown && has_end(name, TOLD_BY_START) && !is_extent {
-        bail!(
-            "{name} is damaged, or no image: the header that its format has is missing. \
-             {ADD_FORMAT}"
-        );
+    if start == Start::Unknown && has_extension(name, WITH_HEADER) && !is_extent {
+        bail!("{name} is damaged or not an image: its header is missing. {ADD_FORMAT}");
     }
     Ok(())
 }
 
-/// Refuses what was taken for a raw disk and is none, or a part of one: `head` has its first bytes,
-/// `name` is how people call it.
-pub fn check(name: &str, head: &[u8], len: u64, cure: &str) -> Result<()> {
-    if is_called_packed(name) {
+/// Refuses a presumed raw disk that is truncated or not a disk. `head` is its first bytes.
+pub fn check(name: &str, head: &[u8], len: u64, advice: &str) -> Result<()> {
+    if has_packed_extension(name) {
         bail!(NOT_PACKED);
     }
-    if has_end(name, TOLD_BY_END) {
-        bail!("{name} is cut off: the footer that its format has is missing. {cure}");
+    if has_extension(name, WITH_FOOTER) {
+        bail!("{name} is truncated: its footer is missing. {advice}");
     }
     if !len.is_multiple_of(SECTOR) {
         bail!(
-            "{name} is cut off: a disk has whole sectors of {SECTOR} bytes, and {len} bytes are \
-             none. {cure}"
+            "{name} is truncated: a disk has whole sectors of {SECTOR} bytes, but the file has \
+             {len} bytes. {advice}"
         );
     }
     match layout(head) {
         Some(Layout { name: what, end, .. }) if end > len => bail!(
-            "{name} is cut off: its {what} ends at byte {end}, and only {len} are there. {cure}"
+            "{name} is truncated: its {what} ends at byte {end}, but the file has {len}. {advice}"
         ),
         _ => Ok(()),
     }
@@ -93,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_with_a_partition_behind_its_end_is_cut_off() {
+    fn partition_beyond_the_end_means_truncation() {
         let check = |head: &[u8], len| check("a.img", head, len, ADD_FORMAT);
         let mut head = vec![0; 512];
         head[510..].copy_from_slice(b"\x55\xaa");
@@ -106,20 +102,20 @@ mod tests {
         assert!(check(&head, 512).is_ok(), "it is the sector of a file system");
     }
 
-    /// Each became a disk that lacked something, or had the header of nothing.
+    /// Regression: each was imported as an incomplete or meaningless disk.
     #[test]
-    fn names_say_what_a_raw_disk_cannot() {
-        let is_there = |name: &str| name == "b.img.aria2";
+    fn extensions_reveal_incomplete_images() {
+        let exists = |name: &str| name == "b.img.aria2";
         for name in ["a.img.part", "a.raw.PARTIAL", "http://h/a.crdownload?b=c", "b.img"] {
-            assert!(must_be_finished(name, is_there).is_err(), "{name}");
+            assert!(ensure_finished(name, exists).is_err(), "{name}");
         }
-        assert!(must_be_finished("a.part1", is_there).is_ok());
+        assert!(ensure_finished("a.part1", exists).is_ok());
         for name in ["a.qcow2", "a-ctk.vmdk", "a.vdi?b"] {
-            assert!(must_not_be_headless(name, Start::Unknown).is_err(), "{name}");
-            assert!(must_not_be_headless(name, Start::Disk).is_ok(), "{name}");
+            assert!(ensure_not_headless(name, Start::Unknown).is_err(), "{name}");
+            assert!(ensure_not_headless(name, Start::Disk).is_ok(), "{name}");
         }
         for name in ["a-flat.vmdk", "a-f001.vmdk", "a_1-flat.vmdk", "a.raw", "a"] {
-            assert!(must_not_be_headless(name, Start::Unknown).is_ok(), "{name}");
+            assert!(ensure_not_headless(name, Start::Unknown).is_ok(), "{name}");
         }
     }
 }

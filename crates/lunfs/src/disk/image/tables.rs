@@ -1,4 +1,4 @@
-//! Tables in which images say where their contents are.
+//! Traversal of the allocation tables of image formats.
 
 use std::collections::HashSet;
 
@@ -9,7 +9,7 @@ use super::file::ImageFile;
 /// Bytes of a table that are read at once.
 const PIECE: u64 = 64 << 10;
 
-/// How a number is stored.
+/// Width and byte order of an integer.
 #[derive(Clone, Copy)]
 pub enum Number {
     Le16,
@@ -28,7 +28,7 @@ impl Number {
         }
     }
 
-    /// The number at `at`; 0 behind the end of `bytes`.
+    /// The number at `at`; 0 beyond the end of `bytes`.
     pub fn at(self, bytes: &[u8], at: usize) -> u64 {
         let Some(field) = bytes.get(at..at + self.len()) else { return 0 };
         let add = |sum: u64, byte: &u8| sum << 8 | u64::from(*byte);
@@ -48,7 +48,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Gives each entry to `check`, with its index. The whole table must be in the file.
+    /// Calls `check` with each index and entry. The whole table must be in the file.
     pub fn each(
         &self,
         file: &ImageFile,
@@ -56,7 +56,7 @@ impl Table {
     ) -> Result<()> {
         let width = self.number.len() as u64;
         let len = self.entries.saturating_mul(width);
-        file.must_reach(self.at.saturating_add(len), self.name)?;
+        file.ensure_len(self.at.saturating_add(len), self.name)?;
         for start in (0..len).step_by(PIECE as usize) {
             let piece = usize::try_from(PIECE.min(len - start))?;
             let bytes = file.bytes(self.at + start, piece, self.name)?;
@@ -77,19 +77,19 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Gives each entry of the lower tables to `check`. `place` says where a lower table is; 0 is
-    /// nowhere.
+    /// Calls `check` for each entry of the lower tables. `table_offset` decodes an upper entry; 0
+    /// means unallocated.
     pub fn each(
         &self,
         file: &ImageFile,
-        place: impl Fn(u64) -> u64,
+        table_offset: impl Fn(u64) -> u64,
         mut check: impl FnMut(u64, u64) -> Result<()>,
     ) -> Result<()> {
-        // The time that this takes is bounded by the length of the file, whatever it says.
+        // Visiting each table once bounds the time by the file's length, whatever it contains.
         let mut seen = HashSet::new();
         let Table { name, number, .. } = self.top;
         self.top.each(file, |upper, value| {
-            let at = place(value);
+            let at = table_offset(value);
             if at == 0 || !seen.insert(at) {
                 return Ok(());
             }
@@ -105,7 +105,7 @@ mod tests {
     use super::Number;
 
     #[test]
-    fn numbers_have_two_orders() {
+    fn both_byte_orders_are_decoded() {
         let bytes = [1, 2, 3, 4, 5, 6, 7, 8];
         assert_eq!(Number::Be32.at(&bytes, 1), 0x0203_0405);
         assert_eq!(Number::Le16.at(&bytes, 1), 0x0302);

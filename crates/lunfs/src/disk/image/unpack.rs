@@ -1,4 +1,4 @@
-//! Unpacks an image into a file, which gets no more than its limits.
+//! Unpacks an image into a file, within size limits.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,52 +17,52 @@ use super::parts::Start;
 use crate::progress::Progress;
 use crate::size::Size;
 
-/// Archives and packings within each other, as in `box.tar.gz` with a `disk.vmdk.gz`.
+/// Maximum nesting of archives and compression, as in `box.tar.gz` with a `disk.vmdk.gz`.
 const DEPTH_MAX: usize = 4;
-/// Files of an archive.
+/// Maximum number of archive members.
 const MEMBERS_MAX: usize = 100_000;
-/// Bytes that are written, or left out as zeroes, at once.
+/// Granularity of writes and zero detection.
 const PIECE: usize = 256 << 10;
 static ZEROES: [u8; PIECE] = [0; PIECE];
 
-/// How much an image may become.
+/// Limits on the unpacked size.
 #[derive(Clone, Copy)]
 pub struct Limits {
     /// Bytes of a raw disk.
     pub raw: u64,
-    /// Bytes of a file that has an image in another format.
+    /// Bytes of an image file in another format.
     pub image: u64,
-    /// Bytes of both that are not zeroes, and take space.
+    /// Allocated (non-zero) bytes of either.
     pub data: u64,
 }
 
-/// What is to be unpacked, and how.
+/// Parameters of an unpack operation.
 pub struct Unpack<'a> {
-    /// The file of an archive that is wanted.
+    /// The archive member to extract.
     pub member: Option<&'a str>,
     pub limits: Limits,
-    /// The user has ended it.
-    pub is_over: &'a AtomicBool,
+    /// Set when the user interrupts the command.
+    pub cancelled: &'a AtomicBool,
 }
 
 impl Unpack<'_> {
     /// Unpacks an image into an empty file.
     pub fn run(&self, packed: &ImageFile, into: File) -> Result<ImageFile> {
         let mut output = Output { file: &into, unpack: self, at: 0, data: 0, max: 0 };
-        let member = match kind(&packed.some_bytes(0, HEAD)?, Some(packed.len)) {
+        let member = match kind(&packed.bytes_up_to(0, HEAD)?, Some(packed.len)) {
             Kind::Zip => self.zip(packed, &mut output).map(Some),
             _ => {
-                let mut stream = Input::new(self.watch(packed.reader(), packed.len));
+                let mut stream = Input::new(self.with_progress(packed.reader(), packed.len));
                 self.stream(&mut stream, &mut output, self.member, 0)
             }
         };
-        // What failed because of it says something else.
-        ensure!(!self.is_over.load(Ordering::Relaxed), "a signal ended it");
+        // Report the cancellation, not the error that it caused.
+        ensure!(!self.cancelled.load(Ordering::Relaxed), "interrupted by a signal");
         let member = member?;
         into.set_len(output.at)?;
         ensure!(
             self.member.is_none() || member.is_some(),
-            "{} is no archive: leave out --from-member",
+            "{} is not an archive: omit --from-member",
             packed.shown
         );
         let shown = &packed.shown;
@@ -70,12 +70,12 @@ impl Unpack<'_> {
         ImageFile::new(into, shown, Vec::new())
     }
 
-    fn watch<R: Read>(&self, stream: R, len: u64) -> Watched<'_, R> {
+    fn with_progress<R: Read>(&self, stream: R, len: u64) -> ProgressReader<'_, R> {
         let progress = Progress::new("unpacking", len);
-        Watched { stream, at: 0, is_over: self.is_over, progress }
+        ProgressReader { stream, at: 0, cancelled: self.cancelled, progress }
     }
 
-    /// Unpacks a stream; returns which file of it that was, if it is an archive.
+    /// Unpacks a stream. For an archive, returns the name of the extracted member.
     fn stream(
         &self,
         input: &mut Input<'_>,
@@ -90,19 +90,18 @@ impl Unpack<'_> {
             Kind::Packed(packing) => {
                 let mut unpacked = Input::new(Frames::new(packing, Input::new(input)));
                 let member = self.stream(&mut unpacked, output, wanted, depth + 1)?;
-                // The checksum is behind all bytes, also those that nobody wanted.
+                // Drain the stream to verify its trailing checksum.
                 io::copy(&mut unpacked, &mut io::sink()).context(DAMAGED)?;
                 Ok(member)
             }
             Kind::Tar => {
                 let member = self.tar(input, output, wanted, depth)?;
-                // An archive has padding behind its last file. Only who reads all of it, reaches
-                // the checksum of what the archive itself lies in.
+                // Read the archive's padding to reach the checksum of the enclosing container.
                 io::copy(input, &mut io::sink()).context(DAMAGED)?;
                 Ok(Some(member))
             }
-            Kind::Zip => bail!("a zip archive is in it: unpack it, and import that"),
-            Kind::Other(what, cure) => bail!("{what} is in it, no disk. {cure}"),
+            Kind::Zip => bail!("it contains a zip archive: unpack it, and import that"),
+            Kind::Other(what, advice) => bail!("its content is {what}, not a disk. {advice}"),
             Kind::Image(_) | Kind::Raw => {
                 let is_raw = kind == Kind::Raw;
                 output.begin(if is_raw { self.limits.raw } else { self.limits.image })?;
@@ -132,25 +131,28 @@ impl Unpack<'_> {
             let is_file =
                 matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse);
             if !is_file {
-                // What a link leads to is another file, of the archive or of this machine.
+                // A link could refer to another member or to a file on this server.
                 let is_wanted = wanted.is_some() && choice.take(&name, 0, || unreachable!());
-                ensure!(!is_wanted, "{name} is no file there, but a link or directory");
+                ensure!(!is_wanted, "{name} is a link or directory, not a file");
                 continue;
             }
             let stored = entry.size();
-            let mut file = Counted { stream: entry, len: 0 };
+            let mut file = CountingReader { stream: entry, len: 0 };
             let mut member = match &sparse {
                 Some(_) => Input::new(Holes::new(Input::new(&mut file), size).context(DAMAGED)?),
                 None => Input::new(&mut file),
             };
             let head = member.peek(HEAD).context(DAMAGED)?;
-            if !choice.take(&name, size, || look(&name, head, size)) {
+            if !choice.take(&name, size, || classify(&name, head, size)) {
                 continue;
             }
             self.stream(&mut member, output, None, depth + 1)?;
             drop(member);
             let len = file.len;
-            ensure!(len == stored, "it is cut off: {len} of {stored} bytes of {name} are there");
+            ensure!(
+                len == stored,
+                "it is truncated: {len} of {stored} bytes of {name} are present"
+            );
         }
         choice.end().map_err(|why| anyhow!(why))
     }
@@ -167,36 +169,36 @@ impl Unpack<'_> {
             }
             let mut file = Input::new(file);
             let head = file.peek(HEAD).context(DAMAGED)?;
-            if choice.take(&name, size, || look(&name, head, size)) {
+            if choice.take(&name, size, || classify(&name, head, size)) {
                 taken = index;
             }
         }
         let name = choice.end().map_err(|why| anyhow!(why))?;
         let file = archive.by_index(taken)?;
         let size = file.size();
-        self.stream(&mut Input::new(self.watch(file, size)), output, None, 1)?;
+        self.stream(&mut Input::new(self.with_progress(file, size)), output, None, 1)?;
         Ok(name)
     }
 }
 
-fn look(name: &str, head: &[u8], size: u64) -> (Rank, Start) {
+fn classify(name: &str, head: &[u8], size: u64) -> (Rank, Start) {
     (rank(name, head, size), Start::of(head, size))
 }
 
-const DAMAGED: &str = "it is cut off or damaged";
+const DAMAGED: &str = "it is truncated or damaged";
 
-/// A stream that shows how far it was read, and ends with the work.
-struct Watched<'a, R> {
+/// A cancellable reader that reports progress.
+struct ProgressReader<'a, R> {
     stream: R,
     at: u64,
-    is_over: &'a AtomicBool,
+    cancelled: &'a AtomicBool,
     progress: Progress,
 }
 
-impl<R: Read> Read for Watched<'_, R> {
+impl<R: Read> Read for ProgressReader<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.is_over.load(Ordering::Relaxed) {
-            return Err(io::Error::other("a signal ended it"));
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(io::Error::other("interrupted by a signal"));
         }
         let read = self.stream.read(into)?;
         self.at += read as u64;
@@ -206,12 +208,12 @@ impl<R: Read> Read for Watched<'_, R> {
 }
 
 /// A stream that counts its bytes.
-struct Counted<R> {
+struct CountingReader<R> {
     stream: R,
     len: u64,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.stream.read(into)?;
         self.len += read as u64;
@@ -219,7 +221,7 @@ impl<R: Read> Read for Counted<R> {
     }
 }
 
-/// The file that is filled. Zeroes take no space there.
+/// The sparse output file.
 struct Output<'a> {
     file: &'a File,
     unpack: &'a Unpack<'a>,
@@ -229,7 +231,7 @@ struct Output<'a> {
 }
 
 impl Output<'_> {
-    /// Begins anew, with a bound for the length.
+    /// Truncates the file and sets its maximum length.
     fn begin(&mut self, max: u64) -> Result<()> {
         (self.at, self.data, self.max) = (0, 0, max);
         self.file.set_len(0).context("cannot write to the volume")
@@ -248,11 +250,11 @@ impl Output<'_> {
     }
 
     fn write(&mut self, piece: &[u8]) -> Result<()> {
-        ensure!(!self.unpack.is_over.load(Ordering::Relaxed), "a signal ended it");
+        ensure!(!self.unpack.cancelled.load(Ordering::Relaxed), "interrupted by a signal");
         let (len, max) = (piece.len() as u64, self.max);
-        // A fixed VHD has its footer behind the disk.
+        // Allow for the footer of a fixed VHD.
         if self.at + len > max.saturating_add(512) {
-            bail!("it unpacks to more than {}. If it is that large, say so with --size", Size(max));
+            bail!("it unpacks to more than {}. If it is that large, specify --size", Size(max));
         }
         if piece != &ZEROES[..piece.len()] {
             self.data += len;

@@ -1,31 +1,30 @@
-//! VirtualBox's format: one table says where each block is.
+//! VDI, the VirtualBox format, with a single block map.
 
 use anyhow::{Result, bail};
 
 use super::file::ImageFile;
 use super::tables::{Number, Table};
 
-/// From this number on, a block has no contents.
-const NOTHING: u64 = 0xffff_fffe;
+/// Entries from this value up denote unallocated or zero blocks.
+const UNALLOCATED: u64 = 0xffff_fffe;
 
-/// All blocks must be in the file, and none in another one.
+/// Ensures that all blocks are in the file and that the image has no parent.
 pub fn check(file: &ImageFile) -> Result<()> {
     let head = file.bytes(0, 512, "header")?;
     let le32 = |at| Number::Le32.at(&head, at);
     let (size, block, data) = (Number::Le64.at(&head, 368), le32(376), le32(344));
     if head[440..456].iter().any(|byte| *byte != 0) {
         bail!(
-            "{} has only what was written since a snapshot, the rest is in its parent. Have \
-             VirtualBox make one image of both: VBoxManage clonemedium",
+            "{} is a snapshot overlay. Merge it with its parent first: VBoxManage clonemedium",
             file.shown
         );
     }
     let blocks = Table { name: "table", at: le32(340), entries: le32(384), number: Number::Le32 };
     blocks.each(file, |index, entry| {
         let used = size.saturating_sub(index * block).min(block);
-        if entry >= NOTHING || used == 0 {
+        if entry >= UNALLOCATED || used == 0 {
             return Ok(());
         }
-        file.must_reach(data + entry * block + used, "data")
+        file.ensure_len(data + entry * block + used, "data")
     })
 }

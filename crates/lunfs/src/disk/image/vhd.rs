@@ -1,7 +1,7 @@
-//! VHD, of Hyper-V, Azure and XenServer: a footer says what it is.
+//! VHD, used by Hyper-V, Azure and XenServer and identified by its footer.
 //!
-//! A fixed one is a raw disk and the footer. Any other one begins with a copy of the footer. On a
-//! block device with more room than the file, there are zeroes behind it.
+//! A fixed VHD is a raw disk followed by the footer. Other types also start with a copy of the
+//! footer. On a block device larger than the image, zeroes follow the footer.
 
 use anyhow::{Result, bail, ensure};
 use lunfs_host::image_format::is_vhd_footer;
@@ -11,9 +11,9 @@ use super::file::ImageFile;
 use super::tables::{Number, Table};
 
 const SECTOR: u64 = 512;
-/// Zeroes that may be behind a footer: an extent of LVM, and more.
+/// Maximum padding after the footer: more than an LVM extent.
 const PADDING_MAX: u64 = 8 << 20;
-const NOTHING: u64 = 0xffff_ffff;
+const UNALLOCATED: u64 = 0xffff_ffff;
 const FIXED: u64 = 2;
 const DYNAMIC: u64 = 3;
 const DIFFERENCING: u64 = 4;
@@ -21,9 +21,9 @@ const DIFFERENCING: u64 = 4;
 struct Footer {
     at: u64,
     kind: u64,
-    /// Bytes of the disk.
+    /// Virtual size in bytes.
     size: u64,
-    /// Where the header of the table is.
+    /// Offset of the dynamic disk header.
     header: u64,
 }
 
@@ -32,7 +32,7 @@ pub fn has_footer(file: &ImageFile) -> Result<bool> {
     Ok(footer(file)?.is_some())
 }
 
-/// Virtual PC of before 2004 wrote one byte less.
+/// Virtual PC before 2004 wrote a 511-byte footer.
 fn footer(file: &ImageFile) -> Result<Option<Footer>> {
     for len in [SECTOR, SECTOR - 1] {
         let Some(at) = file.len.checked_sub(len) else { continue };
@@ -45,10 +45,10 @@ fn footer(file: &ImageFile) -> Result<Option<Footer>> {
     padded_footer(file)
 }
 
-/// The footer of a fixed disk says where it is itself, so no other bytes are taken for one.
+/// The size in a fixed footer equals its offset, which rules out false matches.
 fn padded_footer(file: &ImageFile) -> Result<Option<Footer>> {
     let first = file.len.saturating_sub(PADDING_MAX).next_multiple_of(SECTOR);
-    let end = file.some_bytes(first, usize::try_from(PADDING_MAX)?)?;
+    let end = file.bytes_up_to(first, usize::try_from(PADDING_MAX)?)?;
     let sectors = (first..).step_by(SECTOR as usize).zip(end.chunks_exact(SECTOR as usize));
     let footers = sectors.filter(|(at, sector)| {
         is_vhd_footer(sector)
@@ -58,34 +58,34 @@ fn padded_footer(file: &ImageFile) -> Result<Option<Footer>> {
     Ok(footers.last().map(|(at, _)| Footer { at, kind: FIXED, size: at, header: 0 }))
 }
 
-/// What is behind the footer belongs to nothing, or the file has become another disk since.
-fn must_end_with_zeroes(file: &ImageFile, footer: &Footer) -> Result<()> {
+/// Data after the footer means that the file has since been used as a larger raw disk.
+fn ensure_zero_padding(file: &ImageFile, footer: &Footer) -> Result<()> {
     let end = file.len.min(footer.at + SECTOR);
-    let rest = file.some_bytes(end, usize::try_from(PADDING_MAX)?)?;
+    let rest = file.bytes_up_to(end, usize::try_from(PADDING_MAX)?)?;
     ensure!(
         rest.iter().all(|byte| *byte == 0),
-        "{} is a VHD, and has other data behind its end. If it is a raw disk that was made longer, \
-         add --from-format raw",
+        "{} is a VHD, and has other data after its end. If it is a raw disk that was enlarged, add \
+         --from-format raw",
         file.shown
     );
     Ok(())
 }
 
-/// Checks the file, and says how QEMU is to open it.
+/// Checks the file and returns its QEMU block node.
 pub fn node(file: &ImageFile) -> Result<Value> {
     let shown = &file.shown;
     let Some(footer) = footer(file)? else {
-        bail!("{shown} is cut off: it is a VHD, and has no footer at its end");
+        bail!("{shown} is truncated: it is a VHD, and has no footer at its end");
     };
     match footer.kind {
         FIXED => {
             let Footer { at, size, .. } = footer;
             ensure!(
                 at == size,
-                "{shown} is cut off or damaged: its footer says {size} bytes, and it has {at}"
+                "{shown} is truncated or damaged: its footer says {size} bytes, and it has {at}"
             );
-            must_end_with_zeroes(file, &footer)?;
-            // QEMU would take the footer for a part of the disk.
+            ensure_zero_padding(file, &footer)?;
+            // Without the size, QEMU would include the footer in the disk.
             Ok(json!({ "driver": "raw", "size": size, "file": file.node() }))
         }
         DYNAMIC => {
@@ -95,16 +95,16 @@ pub fn node(file: &ImageFile) -> Result<Value> {
             Ok(json!({ "driver": "vpc", "force_size_calc": size, "file": file.node() }))
         }
         DIFFERENCING => bail!(
-            "{shown} is a differencing disk: it has only what was written since its parent was \
-             left. Make one image of both (Hyper-V: Merge-VHD, VirtualBox: clonemedium)"
+            "{shown} is a differencing disk. Merge it with its parent first (Hyper-V: Merge-VHD, \
+             VirtualBox: clonemedium)"
         ),
-        other => bail!("{shown} is a VHD of type {other}, which is not known"),
+        other => bail!("{shown} has the unknown VHD type {other}"),
     }
 }
 
 fn check_blocks(file: &ImageFile, footer: &Footer) -> Result<()> {
     let head = file.bytes(footer.header, 1024, "header")?;
-    let damaged = || format!("{} is damaged: its header is none", file.shown);
+    let damaged = || format!("{} is damaged: invalid header", file.shown);
     ensure!(head.starts_with(b"cxsparse"), damaged());
     let (block, entries) = (Number::Be32.at(&head, 32), Number::Be32.at(&head, 28));
     ensure!(block.is_power_of_two() && block >= SECTOR, damaged());
@@ -116,8 +116,8 @@ fn check_blocks(file: &ImageFile, footer: &Footer) -> Result<()> {
     blocks.each(file, |index, entry| {
         let used = footer.size.saturating_sub(index * block).min(block);
         match entry {
-            NOTHING => Ok(()),
-            _ => file.must_reach(entry * SECTOR + bitmap + used, "data"),
+            UNALLOCATED => Ok(()),
+            _ => file.ensure_len(entry * SECTOR + bitmap + used, "data"),
         }
     })
 }

@@ -1,5 +1,5 @@
-//! VMware's format: a descriptor in text names the extents, which are flat or sparse. An image of
-//! one sparse extent has the descriptor in it.
+//! VMDK, the VMware format. A text descriptor lists flat or sparse extents; a monolithic sparse
+//! image embeds it. "Descriptor", "extent" and "grain" have VMware's meaning in this file.
 
 use std::fmt::Write as _;
 
@@ -9,35 +9,35 @@ use super::file::ImageFile;
 use super::tables::{Number, Table, Tree};
 
 const SECTOR: u64 = 512;
-/// To this the last extent may be rounded up.
+/// The last extent may be rounded up to this size.
 const GRAIN: u64 = 64 << 10;
-/// Longer descriptors are none.
+/// Maximum length of a descriptor.
 const DESCRIPTOR_MAX: usize = 1 << 20;
-/// What each descriptor begins with.
+/// The first line of a descriptor.
 pub const TITLE: &str = "# Disk DescriptorFile";
-/// The directory is named by a footer.
+/// The offset of the grain directory is in the footer.
 const IN_FOOTER: u64 = u64::MAX;
 const IS_COMPRESSED: u64 = 1 << 16;
-/// An image without a parent has this one.
+/// `parentCID` of an image without a parent.
 const NO_PARENT: &str = "ffffffff";
 
-/// What Windows has from 0x80 to 0x9f. All behind is as in Unicode.
+/// Windows-1252 from 0x80 to 0x9f. Higher bytes equal their Unicode code points.
 const WINDOWS_1252: [u16; 32] = [
     0x20ac, 0x0081, 0x201a, 0x0192, 0x201e, 0x2026, 0x2020, 0x2021, 0x02c6, 0x2030, 0x0160, 0x2039,
     0x0152, 0x008d, 0x017d, 0x008f, 0x0090, 0x2018, 0x2019, 0x201c, 0x201d, 0x2022, 0x2013, 0x2014,
     0x02dc, 0x2122, 0x0161, 0x203a, 0x0153, 0x009d, 0x017e, 0x0178,
 ];
 
-const ENCRYPTED: &str = "it is encrypted. Have VMware decrypt it, and import that";
+const ENCRYPTED: &str = "it is encrypted. Decrypt it with VMware, and import that";
 
-/// The text that says what an image consists of.
+/// A parsed descriptor.
 pub struct Descriptor {
     cid: String,
     parent_cid: String,
     kind: String,
-    /// That of its names.
+    /// Encoding of file names.
     encoding: String,
-    /// Name of the image that this one was made over.
+    /// File name of the parent image.
     pub parent: Option<Vec<u8>>,
     pub extents: Vec<Extent>,
 }
@@ -46,25 +46,25 @@ pub struct Descriptor {
 pub struct Extent {
     pub sectors: u64,
     pub kind: String,
-    /// The file that has it; an extent of zeroes has none.
+    /// File name; empty for a zero extent.
     pub name: Vec<u8>,
-    /// Where it begins in a flat file.
+    /// First sector within a flat file.
     pub first: u64,
 }
 
-/// An extent with a table, or a whole image of that kind.
+/// The tables of a sparse extent.
 struct Sparse {
     tree: Tree,
-    /// Bytes of a grain, which has contents or none.
+    /// Bytes per grain, the unit of allocation.
     grain: u64,
     size: u64,
     is_compressed: bool,
 }
 
 impl Descriptor {
-    /// The descriptor in a text, or in an image with a sparse extent.
+    /// Reads a standalone or embedded descriptor.
     pub fn of(file: &ImageFile) -> Result<Option<Descriptor>> {
-        let head = file.some_bytes(0, 512)?;
+        let head = file.bytes_up_to(0, 512)?;
         let text = match head.starts_with(b"KDMV") {
             true => {
                 let (at, len) = (Number::Le64.at(&head, 28), Number::Le64.at(&head, 36));
@@ -74,7 +74,7 @@ impl Descriptor {
                 let len = usize::try_from(len.saturating_mul(SECTOR))?.min(DESCRIPTOR_MAX);
                 file.bytes(at.saturating_mul(SECTOR), len, "descriptor")?
             }
-            false => file.some_bytes(0, DESCRIPTOR_MAX)?,
+            false => file.bytes_up_to(0, DESCRIPTOR_MAX)?,
         };
         let end = text.iter().position(|byte| *byte == 0).unwrap_or(text.len());
         if end == 0 {
@@ -85,13 +85,13 @@ impl Descriptor {
             .map(Some)
     }
 
-    /// It was made over another image.
+    /// Whether the image is an overlay.
     pub fn has_parent(&self) -> bool {
         self.parent.is_some() || self.parent_cid != NO_PARENT
     }
 
-    /// A name that is not in UTF-8, and its encoding. The file was called in Windows, and copied to
-    /// here with its name in UTF-8; `None` for encodings that only VMware reads.
+    /// Returns the encoding of a non-UTF-8 name and, if supported, the name in UTF-8: files copied
+    /// from Windows usually have their names converted.
     pub fn foreign<'a>(&'a self, name: &[u8]) -> Option<(&'a str, Option<String>)> {
         let encoding = self.encoding.to_ascii_lowercase();
         if name.is_ascii() || matches!(&*encoding, "" | "utf-8" | "utf8") {
@@ -108,10 +108,10 @@ impl Descriptor {
         ))
     }
 
-    /// The same with other files as extents, one for each.
+    /// Renders the descriptor with `files` as its extents.
     pub fn with_files(&self, files: &[String]) -> Result<String> {
         let Descriptor { cid, parent_cid, kind, .. } = self;
-        // No empty line: QEMU counts the extent behind one twice.
+        // No empty lines: QEMU counts an extent twice if it follows one.
         let mut text = format!(
             "{TITLE}\nversion=1\nCID={cid}\nparentCID={parent_cid}\ncreateType=\"{kind}\"\n"
         );
@@ -127,8 +127,8 @@ impl Descriptor {
     }
 }
 
-/// The header that QEMU gets of an image with its descriptor in it, of the first bytes of the file.
-/// Its parent is open here already, and QEMU takes no other one while there is a name.
+/// Copies the header and embedded descriptor for QEMU. The parent's name is commented out, or QEMU
+/// would open it instead of the checked file.
 pub fn header_for_qemu(start: &[u8]) -> Vec<u8> {
     const PARENT: &[u8] = b"parentFileNameHint";
     let end = Number::Le64.at(start, 28).saturating_add(Number::Le64.at(start, 36));
@@ -166,7 +166,7 @@ fn parse(text: &[u8]) -> Result<Descriptor> {
                 b"createType" => found.kind = word(),
                 b"encoding" => found.encoding = word(),
                 b"parentFileNameHint" => found.parent = Some(value.to_vec()),
-                // Of Workstation, and of vSphere.
+                // The keys of Workstation and vSphere, respectively.
                 _ if key.starts_with(b"encrypt") => bail!(ENCRYPTED),
                 b"ddb.iofilters" if word().to_ascii_lowercase().contains("crypt") => {
                     bail!(ENCRYPTED)
@@ -176,12 +176,13 @@ fn parse(text: &[u8]) -> Result<Descriptor> {
         }
     }
     let is_kind = !found.kind.is_empty() && found.kind.bytes().all(|b| b.is_ascii_alphanumeric());
-    ensure!(is_kind, "it does not say which kind of image it is");
+    ensure!(is_kind, "createType is missing or invalid");
     Ok(found)
 }
 
 fn hex(word: &str) -> Result<String> {
-    let number = u32::from_str_radix(word, 16).with_context(|| format!("{word} is no number"))?;
+    let number =
+        u32::from_str_radix(word, 16).with_context(|| format!("{word} is not a number"))?;
     Ok(format!("{number:08x}"))
 }
 
@@ -196,29 +197,29 @@ fn extent(line: &[u8]) -> Result<Option<Extent>> {
     }
     let shown = || String::from_utf8_lossy(line).into_owned();
     let (sectors, kind) = (words.next().and_then(|it| it.parse().ok()), words.next());
-    let (Some(sectors), Some(kind)) = (sectors, kind) else { bail!("no extent: {}", shown()) };
+    let (Some(sectors), Some(kind)) = (sectors, kind) else { bail!("invalid extent: {}", shown()) };
     match kind {
         "FLAT" | "VMFS" | "SPARSE" | "VMFSSPARSE" | "SESPARSE" | "ZERO" if access != "NOACCESS" => {
         }
-        _ => bail!("no program but VMware reads this extent: {}", shown()),
+        _ => bail!("only VMware can read this extent: {}", shown()),
     }
     let rest = line.get(quote + 1..).unwrap_or_default();
     let end = rest.iter().rposition(|byte| *byte == b'"').unwrap_or(0);
     let (name, rest) = (rest[..end].to_vec(), String::from_utf8_lossy(&rest[end..]));
     let first = rest.trim_matches('"').split_ascii_whitespace().next();
     let first = first.map_or(Ok(0), str::parse);
-    let first = first.with_context(|| format!("no extent: {}", shown()))?;
+    let first = first.with_context(|| format!("invalid extent: {}", shown()))?;
     ensure!(kind == "ZERO" || !name.is_empty(), "an extent has no file: {}", shown());
     Ok(Some(Extent { sectors, kind: kind.into(), name, first }))
 }
 
-/// All that a descriptor says of an extent must be in its file. QEMU takes the length of a sparse
-/// one from its header: if that were another one, all extents behind it would be moved.
+/// Ensures that an extent matches the descriptor. QEMU takes the length of a sparse extent from its
+/// header, so a mismatch would shift all later extents.
 pub fn check_extent(file: &ImageFile, extent: &Extent, is_last: bool) -> Result<()> {
     let len = extent.sectors.saturating_mul(SECTOR);
     if matches!(extent.kind.as_str(), "FLAT" | "VMFS") {
         let first = extent.first.saturating_mul(SECTOR);
-        return file.must_reach(first.saturating_add(len), "data");
+        return file.ensure_len(first.saturating_add(len), "data");
     }
     let (size, shown) = (check_sparse(file)?, &file.shown);
     ensure!(size >= len, "{shown} is shorter than its descriptor says");
@@ -236,20 +237,20 @@ pub fn check_sparse(file: &ImageFile) -> Result<u64> {
     let sparse = match &head[..4] {
         b"KDMV" => sparse(file, &head)?,
         b"COWD" => esx_sparse(&head),
-        _ => bail!("{} is not the sparse extent that its descriptor calls it", file.shown),
+        _ => bail!("{} is not the sparse extent that its descriptor declares", file.shown),
     };
     sparse.tree.each(
         file,
         |table| table * SECTOR,
         |index, entry| {
             let used = sparse.size.saturating_sub(index.saturating_mul(sparse.grain));
-            // The unpacked grain says by its checksum whether all of it was there.
+            // The checksum of a compressed grain detects its truncation.
             let used = if sparse.is_compressed { used.min(1) } else { used.min(sparse.grain) };
             // 1 is a grain of zeroes.
             if entry <= 1 || used == 0 {
                 Ok(())
             } else {
-                file.must_reach(entry * SECTOR + used, "data")
+                file.ensure_len(entry * SECTOR + used, "data")
             }
         },
     )?;
@@ -259,20 +260,20 @@ pub fn check_sparse(file: &ImageFile) -> Result<u64> {
 fn sparse(file: &ImageFile, head: &[u8]) -> Result<Sparse> {
     let mut head = head.to_vec();
     if Number::Le64.at(&head, 56) == IN_FOOTER {
-        // Behind the footer is the mark of the end.
+        // The end-of-stream marker follows the footer.
         let at = file.len.saturating_sub(2 * SECTOR);
         head = file.bytes(at, 512, "footer")?;
         ensure!(
             head.starts_with(b"KDMV"),
-            "{} is cut off: it has no footer at its end",
+            "{} is truncated: it has no footer at its end",
             file.shown
         );
     }
     let le64 = |at| Number::Le64.at(&head, at);
     let (capacity, grain, entries) = (le64(12), le64(20), Number::Le32.at(&head, 44));
     let is_known = grain.is_power_of_two() && grain <= 1 << 20 && (1..=1 << 16).contains(&entries);
-    ensure!(is_known, "{} is damaged: its grains have no size", file.shown);
-    ensure!(capacity < 1 << 54, "{} is damaged: its disk has no size", file.shown);
+    ensure!(is_known, "{} is damaged: invalid grain size", file.shown);
+    ensure!(capacity < 1 << 54, "{} is damaged: invalid capacity", file.shown);
     let top = Table {
         name: "table",
         at: le64(56).saturating_mul(SECTOR),
@@ -287,7 +288,7 @@ fn sparse(file: &ImageFile, head: &[u8]) -> Result<Sparse> {
     })
 }
 
-/// What ESX writes over another image.
+/// The ESX overlay format.
 fn esx_sparse(head: &[u8]) -> Sparse {
     let le32 = |at| Number::Le32.at(head, at);
     let top =
@@ -300,21 +301,21 @@ fn esx_sparse(head: &[u8]) -> Sparse {
     }
 }
 
-/// The same since ESX 6.5.
+/// The overlay format since ESX 6.5.
 fn check_se_sparse(file: &ImageFile, head: &[u8]) -> Result<u64> {
     let sectors = |at| Number::Le64.at(head, at).saturating_mul(SECTOR);
     let (size, grain, tables, data) = (sectors(16), sectors(24), sectors(144), sectors(192));
     let top =
         Table { name: "table", at: sectors(128), entries: sectors(136) / 8, number: Number::Le64 };
     // Each table has 64 sectors, and each entry its kind in the highest bits.
-    let place = |entry: u64| match entry >> 60 {
+    let table_offset = |entry: u64| match entry >> 60 {
         1 => tables.saturating_add((entry & 0xffff_ffff) * 64 * SECTOR),
         _ => 0,
     };
-    Tree { top, entries: 4096 }.each(file, place, |_, entry| {
+    Tree { top, entries: 4096 }.each(file, table_offset, |_, entry| {
         let number = (entry >> 48 & 0xfff) | (entry & 0xffff_ffff_ffff) << 12;
         match entry >> 60 {
-            3 => file.must_reach((number + 1).saturating_mul(grain).saturating_add(data), "data"),
+            3 => file.ensure_len((number + 1).saturating_mul(grain).saturating_add(data), "data"),
             _ => Ok(()),
         }
     })?;
@@ -334,13 +335,13 @@ mod tests {
         let flat = parse(FLAT.as_bytes()).expect("a descriptor");
         assert!(!flat.has_parent());
         assert_eq!(flat.extents[0].name, b"a \"b\".vmdk");
-        let text = flat.with_files(&["/x".into(), "/y".into()]).expect("a text");
+        let text = flat.with_files(&["/x".into(), "/y".into()]).expect("a text file");
         assert!(text.contains("CID=0000000a\n"));
         assert!(text.ends_with("RW 64 FLAT \"/x\" 8\nRW 8 FLAT \"/y\" 0\n"), "{text}");
     }
 
     #[test]
-    fn names_of_windows_are_read() {
+    fn windows_names_are_decoded() {
         let text = "encoding=\"windows-1252\"\ncreateType=\"a\"";
         let western = parse(text.as_bytes()).expect("a descriptor");
         let name = western.foreign(b"B\xfcro \x80.vmdk");
@@ -350,7 +351,7 @@ mod tests {
         assert_eq!(other.foreign(b"\x83\x65"), Some(("Shift_JIS", None)));
     }
 
-    /// It became a disk of ciphertext.
+    /// Regression: the ciphertext was imported as a disk.
     #[test]
     fn an_encrypted_image_is_refused() {
         for line in ["encryptionKeys=\"vmware:key\"", "ddb.iofilters = \"vmwarevmcrypt\""] {

@@ -1,4 +1,4 @@
-//! What a command was pointed at: a source, or a mount.
+//! Resolves path arguments to sources, mounts and paths within a volume.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
@@ -14,36 +14,36 @@ use serde_json::Value;
 use crate::CouldNotRun;
 
 /// A source that may or may not be mounted, or a mount.
-pub enum Place {
+pub enum Location {
     /// An image file or a block device.
     Source(PathBuf),
     /// A mounted volume.
     Mount(Mount),
 }
 
-impl Place {
+impl Location {
     /// Files and block devices are sources, everything else must be a mount.
-    pub fn of(path: &Path) -> Result<Place> {
-        // First of all, because a mount that hangs cannot be looked at.
-        let mount = control::mount_at(path).map_err(or_silence)?;
+    pub fn of(path: &Path) -> Result<Location> {
+        // Consult the mount table first: `stat` blocks on a hung mount.
+        let mount = control::mount_at(path).map_err(map_timeout)?;
         if let Some(mount) = mount.map_or_else(|| control::lies_in(path), |it| Ok(Some(it)))? {
-            return Ok(Place::Mount(mount));
+            return Ok(Location::Mount(mount));
         }
         let is_source = fs::metadata(path)
-            .is_ok_and(|about| about.is_file() || about.file_type().is_block_device());
+            .is_ok_and(|metadata| metadata.is_file() || metadata.file_type().is_block_device());
         if is_source {
-            return Ok(Place::Source(source(path)?));
+            return Ok(Location::Source(source(path)?));
         }
-        Ok(Place::Mount(mount_around(path)?))
+        Ok(Location::Mount(mount_around(path)?))
     }
 }
 
-/// Asks the program that serves a mount. One that does not answer leaves nothing known.
-pub fn ask(mount: &Mount, request: &Request) -> Result<Value> {
-    control::call(mount, request).map_err(or_silence)
+/// Sends a request to the mount's daemon. A timeout yields exit code 2: the outcome is unknown.
+pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
+    control::call(mount, request).map_err(map_timeout)
 }
 
-fn or_silence(error: HostError) -> anyhow::Error {
+fn map_timeout(error: HostError) -> anyhow::Error {
     match error.is_silence() {
         true => CouldNotRun(error.sentence()).into(),
         false => error.into(),
@@ -55,32 +55,32 @@ pub fn shown(path: impl AsRef<Path>) -> String {
     encode(path.as_ref())
 }
 
-/// A file on a mount: the mount, and its path there as daemons take it.
+/// Resolves a file to its mount and its path relative to the volume root.
 pub fn file(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = control::file_on_mount(path).map_err(or_silence)?;
+    let (mount, inside) = control::file_on_mount(path).map_err(map_timeout)?;
     Ok((mount, below_root(&inside)))
 }
 
-/// The same for a file that will be changed: no link of a user leads to what is not theirs.
+/// Like `file`, but follows a user's symlink only to that user's own files.
 pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = control::file_to_change(path).map_err(or_silence)?;
+    let (mount, inside) = control::file_to_change(path).map_err(map_timeout)?;
     Ok((mount, below_root(&inside)))
 }
 
 /// Whether a file is a disk of a mounted volume.
 pub fn is_disk(path: &Path) -> Result<bool> {
     let Some(mount) = control::lies_in(path)? else { return Ok(false) };
-    match ask(&mount, &Request::Disk { path: path_on(&mount, path)? }) {
+    match call(&mount, &Request::Disk { path: path_on(&mount, path)? }) {
         Err(why) if why.to_string().contains("not a disk") => Ok(false),
-        told => told.map(|_| true),
+        reply => reply.map(|_| true),
     }
 }
 
-/// A name on a mount that need not be there yet, in a directory that is. What it names is not
-/// followed if it is a link, and its directory only as `file_to_change` does.
+/// Resolves a name that need not exist, in a directory that does. The last component is not
+/// followed; the directory is resolved as by `file_to_change`.
 pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
     let shown = encode(path);
-    let name = path.file_name().with_context(|| format!("{shown} is no name of a file"))?;
+    let name = path.file_name().with_context(|| format!("{shown} is not a file name"))?;
     let name = encode(name);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (mount, inside) = file_to_change(dir)?;
@@ -88,7 +88,7 @@ pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
     Ok((mount, if is_in_root { name } else { format!("{inside}/{name}") }))
 }
 
-/// A file by its name alone: it may be gone, and its server hang.
+/// Resolves a path lexically: the file may be deleted, or its daemon hung.
 pub fn path_on(mount: &Mount, path: &Path) -> Result<String> {
     let name = std::path::absolute(path)?;
     Ok(below_root(&mount.root.join(name.strip_prefix(&mount.point)?)))
@@ -98,28 +98,28 @@ fn below_root(inside: &Path) -> String {
     encode(inside).trim_start_matches('/').to_owned()
 }
 
-/// A name that need not exist in a directory that does, without links in it: a daemon has a working
-/// directory of its own.
+/// An absolute path with the directory's symlinks resolved, since the daemon has a different
+/// working directory. The last component need not exist.
 pub fn free_name(path: &Path) -> Result<PathBuf> {
     let shown = encode(path);
-    let name = path.file_name().with_context(|| format!("{shown} is no name of a file"))?;
+    let name = path.file_name().with_context(|| format!("{shown} is not a file name"))?;
     let dir = std::path::absolute(path)?;
-    let dir = dir.parent().with_context(|| format!("{shown} is no name of a file"))?;
+    let dir = dir.parent().with_context(|| format!("{shown} is not a file name"))?;
     Ok(trusted_path::resolve(dir)?.join(name))
 }
 
-/// The mount at or around a path.
+/// The mount that contains a path.
 pub fn mount_around(path: &Path) -> Result<Mount> {
-    control::find_mount(path).map_err(or_silence)
+    control::find_mount(path).map_err(map_timeout)
 }
 
-/// The same for a source that will be written: no link of a user leads to what is not theirs, and
-/// what was looked at is what is written.
+/// Opens a source that will be written, so that the checked file is the written one. A user's
+/// symlink is followed only to that user's own files.
 pub fn source_to_change(path: &Path) -> Result<Held> {
     Ok(Held::find(path)?)
 }
 
-/// A source by its one name, without links: hosts and tools must mean the same.
+/// The canonical path of a source, on which hosts and tools must agree.
 pub fn source(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).with_context(|| format!("cannot find {}", shown(path)))
 }

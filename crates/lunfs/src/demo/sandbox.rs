@@ -1,4 +1,4 @@
-//! What the demonstration plays on: a directory, an image, hosts, and a clean end in any case.
+//! The directory, image and hosts of the demonstration, and their cleanup.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -14,27 +14,27 @@ use lunfs_host::Signals;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
-use crate::out::{self, say};
+use crate::out::{self, outln};
 use crate::runtime;
 
-/// As shells say of a program that Ctrl-C has ended.
+/// The shell's exit code for SIGINT.
 const INTERRUPTED: i32 = 130;
 
 /// The directory and the processes of one demonstration.
-pub struct Stage {
+pub struct Sandbox {
     dir: PathBuf,
-    to_clear: Arc<Mutex<ToClear>>,
+    cleanup: Arc<Mutex<Cleanup>>,
 }
 
-/// What goes with the demonstration, however it ends.
+/// Resources to release on every exit path.
 #[derive(Default)]
-struct ToClear {
+struct Cleanup {
     groups: Vec<Pid>,
     mounts: Vec<PathBuf>,
     dir: Option<PathBuf>,
 }
 
-impl ToClear {
+impl Cleanup {
     fn clear(&mut self) {
         for group in self.groups.drain(..) {
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
@@ -46,38 +46,38 @@ impl ToClear {
     }
 }
 
-/// A mounted host: a group of processes.
+/// A mounted host: a process group.
 pub struct Host {
-    /// Where it is mounted.
+    /// Mount point.
     pub dir: PathBuf,
-    /// Its log.
+    /// Log file.
     pub log: PathBuf,
     leader: Child,
 }
 
-impl Stage {
-    /// Makes a directory of its own. Not in /tmp: that is often memory, which disks are not.
-    pub fn new() -> Result<Stage> {
+impl Sandbox {
+    /// Creates a working directory. Avoids /tmp, which is often tmpfs.
+    pub fn new() -> Result<Sandbox> {
         let base = Path::new("/var/tmp");
         let base = if base.is_dir() { base.to_path_buf() } else { std::env::temp_dir() };
         let dir = base.join(format!("lunfs-demo-{}", std::process::id()));
-        fs::create_dir(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        let to_clear = ToClear { dir: Some(dir.clone()), ..ToClear::default() };
-        let to_clear = Arc::new(Mutex::new(to_clear));
-        let unread = Arc::clone(&to_clear);
-        drop(out::LAST.set(Box::new(move || lock(&unread).clear())));
-        // Hosts are groups of their own: Ctrl-C does not reach them.
-        let interrupted = Arc::clone(&to_clear);
-        runtime::at_signals(Signals::listen, move || {
-            // Held to the end: nothing new begins.
-            let mut to_clear = lock(&interrupted);
-            to_clear.clear();
+        fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let cleanup = Cleanup { dir: Some(dir.clone()), ..Cleanup::default() };
+        let cleanup = Arc::new(Mutex::new(cleanup));
+        let on_broken_pipe = Arc::clone(&cleanup);
+        drop(out::ON_BROKEN_PIPE.set(Box::new(move || lock(&on_broken_pipe).clear())));
+        // Hosts have their own process groups, so Ctrl-C does not reach them.
+        let interrupted = Arc::clone(&cleanup);
+        runtime::on_signals(Signals::listen, move || {
+            // Held until exit so that no new host starts.
+            let mut cleanup = lock(&interrupted);
+            cleanup.clear();
             std::process::exit(INTERRUPTED)
         })?;
-        Ok(Stage { dir, to_clear })
+        Ok(Sandbox { dir, cleanup })
     }
 
-    /// A path on the stage.
+    /// A path in the working directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
@@ -87,13 +87,13 @@ impl Stage {
         self.path("volume.img")
     }
 
-    /// Runs this program, telling the command and what it said.
-    pub fn lunfs_told(&self, arguments: &[&str], places: &[&Path]) -> Result<()> {
-        let places: Vec<String> = places.iter().map(|p| p.display().to_string()).collect();
-        say!("   $ lunfs {} {}", arguments.join(" "), places.join(" "));
-        let output = lunfs()?.args(arguments).args(&places).output()?;
+    /// Runs `lunfs`, echoing the command and its output.
+    pub fn run_echoed(&self, arguments: &[&str], paths: &[&Path]) -> Result<()> {
+        let paths: Vec<String> = paths.iter().map(|p| p.display().to_string()).collect();
+        outln!("   $ lunfs {} {}", arguments.join(" "), paths.join(" "));
+        let output = lunfs()?.args(arguments).args(&paths).output()?;
         for line in String::from_utf8_lossy(&output.stdout).lines() {
-            say!("   {line}");
+            outln!("   {line}");
         }
         if !output.status.success() {
             bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
@@ -105,9 +105,9 @@ impl Stage {
     pub fn mount(&mut self, name: &str) -> Result<Host> {
         let (dir, log) = (self.path(name), self.path(&format!("{name}.log")));
         fs::create_dir(&dir)?;
-        say!("   $ lunfs mount volume.img {} --host {name} --foreground &", dir.display());
-        // Who clears meanwhile waits for it, and finds it.
-        let mut to_clear = lock(&self.to_clear);
+        outln!("   $ lunfs mount volume.img {} --host {name} --foreground &", dir.display());
+        // A concurrent cleanup waits until the new host is registered.
+        let mut cleanup = lock(&self.cleanup);
         let mut leader = lunfs()?
             .args(["mount", "--foreground", "--host", name, "--log"])
             .args([&log, &self.image(), &dir])
@@ -116,16 +116,16 @@ impl Stage {
             .stdout(Stdio::piped())
             .stderr(File::create(self.path(&format!("{name}.stderr")))?)
             .spawn()?;
-        to_clear.groups.push(Pid::from_child(&leader));
-        to_clear.mounts.push(dir.clone());
-        drop(to_clear);
+        cleanup.groups.push(Pid::from_child(&leader));
+        cleanup.mounts.push(dir.clone());
+        drop(cleanup);
         let mut line = String::new();
         BufReader::new(leader.stdout.take().context("stdout is piped")?).read_line(&mut line)?;
         if !line.starts_with("mounted") {
-            let said = fs::read_to_string(self.path(&format!("{name}.stderr")))?;
-            bail!("{name} did not mount: {}", said.trim());
+            let message = fs::read_to_string(self.path(&format!("{name}.stderr")))?;
+            bail!("{name} did not mount: {}", message.trim());
         }
-        say!("   {}", line.trim());
+        outln!("   {}", line.trim());
         Ok(Host { dir, log, leader })
     }
 
@@ -134,41 +134,40 @@ impl Stage {
         let group = Pid::from_child(&host.leader);
         rustix::process::kill_process_group(group, Signal::KILL)?;
         host.leader.wait()?;
-        lock(&self.to_clear).groups.retain(|other| *other != group);
+        lock(&self.cleanup).groups.retain(|other| *other != group);
         Ok(host.leader.id())
     }
 
     /// Unmounts cleanly.
     pub fn unmount(&mut self, mut host: Host) -> Result<()> {
-        self.lunfs_told(&["unmount"], &[&host.dir])?;
+        self.run_echoed(&["unmount"], &[&host.dir])?;
         host.leader.wait()?;
-        lock(&self.to_clear).groups.retain(|other| *other != Pid::from_child(&host.leader));
+        lock(&self.cleanup).groups.retain(|other| *other != Pid::from_child(&host.leader));
         Ok(())
     }
 
-    /// Leaves everything as it is, and says how to end it.
+    /// Cancels the cleanup and prints how to do it by hand.
     pub fn keep(&mut self, survivor: &Host) {
-        *lock(&self.to_clear) = ToClear::default();
-        say!("");
-        say!("   beta is still mounted: {}", survivor.dir.display());
-        say!("   when you have seen enough: lunfs unmount {}", survivor.dir.display());
-        say!("   and: umount {}; rm -r {}", self.path("alpha").display(), self.dir.display());
+        *lock(&self.cleanup) = Cleanup::default();
+        outln!("");
+        outln!("   beta is still mounted: {}", survivor.dir.display());
+        outln!("   to clean up: lunfs unmount {}", survivor.dir.display());
+        outln!("   and: umount {}; rm -r {}", self.path("alpha").display(), self.dir.display());
     }
 }
 
-impl Drop for Stage {
+impl Drop for Sandbox {
     fn drop(&mut self) {
-        lock(&self.to_clear).clear();
+        lock(&self.cleanup).clear();
     }
 }
 
-fn lock(to_clear: &Mutex<ToClear>) -> MutexGuard<'_, ToClear> {
-    to_clear.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(cleanup: &Mutex<Cleanup>) -> MutexGuard<'_, Cleanup> {
+    cleanup.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// This program.
 fn lunfs() -> Result<Command> {
-    Ok(Command::new(std::env::current_exe().context("where is lunfs?")?))
+    Ok(Command::new(std::env::current_exe().context("cannot find the lunfs executable")?))
 }
 
 /// Bytes that differ from file to file.
@@ -203,7 +202,7 @@ pub fn sha256sum(dir: &Path, sums: &Path) -> Result<()> {
     Ok(())
 }
 
-/// How many files of a directory have the hash that is written.
+/// Counts the files in `dir` that match their hash in `sums`.
 pub fn sha256sum_check(dir: &Path, sums: &Path) -> Result<usize> {
     let output = Command::new("sha256sum")
         .arg("-c")
@@ -211,18 +210,18 @@ pub fn sha256sum_check(dir: &Path, sums: &Path) -> Result<usize> {
         .current_dir(dir)
         .output()
         .context("cannot start sha256sum")?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    for line in said.lines().filter(|line| !line.ends_with(": OK")) {
-        say!("   {line}");
+    let message = String::from_utf8_lossy(&output.stdout);
+    for line in message.lines().filter(|line| !line.ends_with(": OK")) {
+        outln!("   {line}");
     }
-    Ok(said.lines().filter(|line| line.ends_with(": OK")).count())
+    Ok(message.lines().filter(|line| line.ends_with(": OK")).count())
 }
 
-/// A thread that makes one small file durable after the other, and keeps a copy of each outside
-/// of the volume, made after its fsync was answered.
+/// A thread that writes and syncs small files. After each fsync completes, it saves a reference
+/// copy outside the volume.
 pub struct Writer {
     thread: JoinHandle<usize>,
-    is_over: Arc<AtomicBool>,
+    cancelled: Arc<AtomicBool>,
 }
 
 impl Writer {
@@ -230,25 +229,25 @@ impl Writer {
     pub fn start(dir: &Path, expected: &Path) -> Result<Writer> {
         fs::create_dir(expected)?;
         let (dir, expected) = (dir.to_path_buf(), expected.to_path_buf());
-        let is_over = Arc::new(AtomicBool::new(false));
-        let seen = Arc::clone(&is_over);
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let seen = Arc::clone(&cancelled);
         let thread = std::thread::spawn(move || {
             let mut durable = 0;
             while !seen.load(Ordering::Relaxed) {
                 if write_one(&dir, &expected, durable).is_err() {
-                    // The host is dead: what this file has is anybody's guess.
+                    // The host is dead: the contents of this file are undefined.
                     break;
                 }
                 durable += 1;
             }
             durable
         });
-        Ok(Writer { thread, is_over })
+        Ok(Writer { thread, cancelled })
     }
 
-    /// Number of files that were durable.
+    /// Stops the thread and returns the number of synced files.
     pub fn stop(self) -> usize {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.cancelled.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! A small NBD client, which may also say what no client should.
+//! A small NBD client, which can also violate the protocol.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -19,7 +19,7 @@ const GO: u32 = 7;
 const STRUCTURED: u32 = 8;
 const SET_CONTEXT: u32 = 10;
 
-/// A connection behind the handshake.
+/// A connection in the transmission phase.
 pub struct Client {
     pub stream: UnixStream,
     /// Bytes of the export.
@@ -27,26 +27,26 @@ pub struct Client {
     cookie: u64,
 }
 
-/// One piece of a structured reply.
+/// A chunk of a structured reply.
 pub struct Chunk {
     pub kind: u16,
     pub data: Vec<u8>,
 }
 
 impl Client {
-    /// Connects, asks for structured replies and `base:allocation`, and begins.
+    /// Connects and negotiates structured replies and `base:allocation`.
     pub fn connect(socket: &Path) -> Client {
         Client::connect_for(socket, &["base:allocation"])
     }
 
     /// The same with other metadata contexts, all of which must be there.
     pub fn connect_for(socket: &Path, contexts: &[&str]) -> Client {
-        let stream = UnixStream::connect(socket).expect("somebody listens");
+        let stream = UnixStream::connect(socket).expect("connect");
         stream.set_read_timeout(Some(LIMIT)).expect("a limit");
         stream.set_write_timeout(Some(LIMIT)).expect("a limit");
         let mut client = Client { stream, size: 0, cookie: 0 };
-        assert_eq!(client.take(18), b"NBDMAGICIHAVEOPT\0\x03");
-        client.say(&[0, 0, 0, 3]);
+        assert_eq!(client.receive(18), b"NBDMAGICIHAVEOPT\0\x03");
+        client.send(&[0, 0, 0, 3]);
         client.option(STRUCTURED, b"");
         let word = |len: usize| u32::try_from(len).expect("short").to_be_bytes();
         let mut wanted = [[0; 4], word(contexts.len())].concat();
@@ -55,36 +55,36 @@ impl Client {
         }
         let set = client.option(SET_CONTEXT, &wanted).into_iter().filter(|(kind, _)| *kind == 4);
         assert_eq!(set.count(), contexts.len(), "the contexts are set");
-        let told = client.option(GO, &[0; 6]);
-        let export = told.iter().find(|(kind, data)| *kind == 3 && data[..2] == [0, 0]);
-        client.size = number(&export.expect("the export is told").1[2..10]);
+        let reply = client.option(GO, &[0; 6]);
+        let export = reply.iter().find(|(kind, data)| *kind == 3 && data[..2] == [0, 0]);
+        client.size = number(&export.expect("NBD_INFO_EXPORT").1[2..10]);
         client
     }
 
-    /// Sends an option; returns kinds and data of the answers up to the last.
+    /// Sends an option and returns the type and data of each reply.
     fn option(&mut self, option: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
         let len = u32::try_from(data.len()).expect("short").to_be_bytes();
-        self.say(&[b"IHAVEOPT", &option.to_be_bytes()[..], &len, data].concat());
-        let mut answers = Vec::new();
+        self.send(&[b"IHAVEOPT", &option.to_be_bytes()[..], &len, data].concat());
+        let mut replies = Vec::new();
         loop {
-            let head = self.take(20);
+            let head = self.receive(20);
             let (kind, len) = (number(&head[12..16]), number(&head[16..20]));
-            let data = self.take(usize::try_from(len).expect("short"));
+            let data = self.receive(usize::try_from(len).expect("short"));
             let kind = u32::try_from(kind).expect("four bytes");
-            answers.push((kind, data));
+            replies.push((kind, data));
             if kind == 1 || kind >> 31 == 1 {
-                return answers;
+                return replies;
             }
         }
     }
 
-    pub fn say(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("it listens");
+    pub fn send(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).expect("the peer is listening");
     }
 
-    fn take(&mut self, len: usize) -> Vec<u8> {
+    fn receive(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        self.stream.read_exact(&mut bytes).expect("it answers");
+        self.stream.read_exact(&mut bytes).expect("a reply");
         bytes
     }
 
@@ -99,27 +99,27 @@ impl Client {
             &at.to_be_bytes(),
             &len.to_be_bytes(),
         ];
-        self.say(&[&head.concat(), payload].concat());
+        self.send(&[&head.concat(), payload].concat());
         self.cookie
     }
 
-    /// Takes one reply, whichever comes first: its cookie and its pieces.
+    /// Receives the next reply: its cookie and its chunks.
     pub fn reply(&mut self) -> (u64, Vec<Chunk>) {
         let mut chunks = Vec::new();
         loop {
-            let head = self.take(20);
+            let head = self.receive(20);
             assert_eq!(head[..4], 0x668e_33ef_u32.to_be_bytes());
             let len = usize::try_from(number(&head[16..20])).expect("short");
             let kind = u16::from_be_bytes([head[6], head[7]]);
-            chunks.push(Chunk { kind, data: self.take(len) });
+            chunks.push(Chunk { kind, data: self.receive(len) });
             if head[5] & 1 == 1 {
                 return (number(&head[8..16]), chunks);
             }
         }
     }
 
-    /// Asks one thing and waits: the pieces, or the code of the error.
-    pub fn ask(
+    /// Runs one request and returns its chunks or error code.
+    pub fn execute(
         &mut self,
         kind: u16,
         flags: u16,
@@ -128,8 +128,8 @@ impl Client {
         payload: &[u8],
     ) -> Result<Vec<Chunk>, u64> {
         let cookie = self.request(kind, flags, at, len, payload);
-        let (answered, chunks) = self.reply();
-        assert_eq!(answered, cookie);
+        let (replied, chunks) = self.reply();
+        assert_eq!(replied, cookie);
         match &chunks[..] {
             [Chunk { kind: 0x8001, data }] => Err(number(&data[..4])),
             _ => Ok(chunks),
@@ -138,13 +138,13 @@ impl Client {
 
     pub fn write(&mut self, flags: u16, at: u64, data: &[u8]) -> Result<(), u64> {
         let len = u32::try_from(data.len()).expect("short");
-        self.ask(WRITE, flags, at, len, data).map(drop)
+        self.execute(WRITE, flags, at, len, data).map(drop)
     }
 
-    /// What is read, put together from data and holes.
+    /// Reads a range, assembling data and hole chunks.
     pub fn read(&mut self, at: u64, len: u32) -> Result<Vec<u8>, u64> {
         let mut bytes = Vec::new();
-        for Chunk { kind, data } in self.ask(READ, 0, at, len, b"")? {
+        for Chunk { kind, data } in self.execute(READ, 0, at, len, b"")? {
             assert_eq!(number(&data[..8]), at + bytes.len() as u64, "pieces come in order");
             match kind {
                 1 => bytes.extend(&data[8..]),
@@ -158,13 +158,13 @@ impl Client {
 
     /// Runs of `base:allocation`: length and flags.
     pub fn status(&mut self, at: u64, len: u32) -> Result<Vec<(usize, u64)>, u64> {
-        let chunks = self.ask(BLOCK_STATUS, 0, at, len, b"")?;
+        let chunks = self.execute(BLOCK_STATUS, 0, at, len, b"")?;
         let runs = chunks[0].data[4..].chunks(8);
         Ok(runs.map(|run| (len_of(&run[..4]), number(&run[4..]))).collect())
     }
 
-    /// Nothing comes any more.
-    pub fn must_be_left(&mut self) {
+    /// Asserts that the server closes the connection.
+    pub fn assert_disconnected(&mut self) {
         let mut rest = Vec::new();
         match self.stream.read_to_end(&mut rest) {
             Ok(_) => {}

@@ -1,4 +1,4 @@
-//! Real mounts for the tests of commands: an image, hosts on it, and what they said.
+//! Fixtures for tests on real mounts: an image, its hosts, and command runners.
 
 #![allow(dead_code, reason = "each file of tests uses a part of it")]
 
@@ -6,7 +6,7 @@ pub mod disks;
 pub mod guest;
 pub mod images;
 pub mod nbd;
-pub mod programs;
+pub mod python;
 pub mod web;
 
 use std::fs::{self, File};
@@ -21,62 +21,62 @@ use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-/// What takes this long never ends. Anything shorter may be a busy machine.
+/// Timeout for detecting a hang, generous enough for a loaded system.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
-/// An image with a volume, and mount points beside it.
-pub struct Place(pub PathBuf);
+/// A test's directory, with a formatted image and mount points.
+pub struct Fixture(pub PathBuf);
 
-/// A host: a group of processes, led by what was typed.
+/// A host: the process group led by `lunfs mount --foreground`.
 pub struct Host {
     pub point: PathBuf,
     pub leader: Child,
 }
 
-impl Place {
-    /// `None`: nothing can be mounted here.
+impl Fixture {
+    /// `None` if mounting is not possible.
     #[track_caller]
-    pub fn new(test: &str) -> Option<Place> {
+    pub fn new(test: &str) -> Option<Fixture> {
         let fuse = File::options().read(true).write(true).open("/dev/fuse");
         if !rustix::process::geteuid().is_root() || fuse.is_err() {
             eprintln!("skipped: root and /dev/fuse are needed");
             return None;
         }
-        // Not in the temporary directory: that may be memory, without direct I/O.
-        // Tests of several files run at once, and may call theirs the same.
+        // Not in /tmp, which may be tmpfs without direct I/O. The file name is included because
+        // test binaries run concurrently and may use the same test name.
         let file = Path::new(std::panic::Location::caller().file()).file_stem();
         let dir = format!("{}-{test}", file.and_then(|file| file.to_str()).unwrap_or_default());
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(dir);
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).expect("a directory for the test");
-        let place = Place(dir);
-        let made = place.lunfs(&["format", "--size", "256M", "volume.img"]);
-        assert!(made.status.success(), "{}", told(&made));
-        Some(place)
+        let fixture = Fixture(dir);
+        let made = fixture.lunfs(&["format", "--size", "256M", "volume.img"]);
+        assert!(made.status.success(), "{}", stderr_of(&made));
+        Some(fixture)
     }
 
     pub fn command(&self, arguments: &[&str]) -> Command {
-        // Who runs the tests under nohup has them ignore SIGHUP, and all that they start.
+        // Under nohup, child processes would inherit an ignored SIGHUP.
         let mut command = Command::new("env");
         command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_lunfs")]);
         command.args(arguments).current_dir(&self.0).stdin(Stdio::null());
         command
     }
 
-    /// Runs a command, which must end.
+    /// Runs a command with a timeout.
     pub fn lunfs(&self, arguments: &[&str]) -> Output {
         let mut command = self.command(arguments);
         let mut child =
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("lunfs starts");
-        wait_until("the end of the command", || child.try_wait().expect("a child").is_some());
+        wait_until("the command exits", || child.try_wait().expect("a child").is_some());
         child.wait_with_output().expect("it has ended")
     }
 
-    /// What a command that must not work says.
+    /// Runs a command that must exit with 1 and returns its stderr.
     pub fn refused(&self, arguments: &[&str]) -> String {
         let output = self.lunfs(arguments);
-        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {}", told(&output));
-        told(&output)
+        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {}", stderr_of(&output));
+        stderr_of(&output)
     }
 
     pub fn mount(&self, name: &str) -> Host {
@@ -92,14 +92,14 @@ impl Place {
             .spawn()
             .expect("lunfs starts");
         let mut line = String::new();
-        let said = leader.stdout.take().expect("it is piped");
-        BufReader::new(said).read_line(&mut line).expect("it says something");
+        let message = leader.stdout.take().expect("it is piped");
+        BufReader::new(message).read_line(&mut line).expect("read a line");
         assert!(line.starts_with("mounted"), "{line}");
         Host { point, leader }
     }
 
-    /// Overwrites the heartbeat of a slot (docs/format.md: 8 logical blocks a slot, from block 1024).
-    pub fn spoil_heartbeat(&self, slot: u64) {
+    /// Overwrites a slot's heartbeat (docs/format.md: 8 logical blocks per slot, from block 1024).
+    pub fn corrupt_heartbeat(&self, slot: u64) {
         let image = File::options().write(true).open(self.0.join("volume.img"));
         let at = 1024 * 4096 + slot * 8 * 512;
         image.expect("the image").write_all_at(&[0x5a; 512], at).expect("a write");
@@ -109,7 +109,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Fixture {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -129,9 +129,9 @@ impl Host {
         is_mounted(&self.point)
     }
 
-    /// Its parent ends by itself, also after its daemon was killed.
-    pub fn must_end(&mut self) {
-        wait_until("the end of the parent", || self.leader.try_wait().expect("ours").is_some());
+    /// Waits for the parent, which also exits after its daemon was killed.
+    pub fn wait_for_exit(&mut self) {
+        wait_until("the parent exits", || self.leader.try_wait().expect("succeeds").is_some());
     }
 }
 
@@ -142,7 +142,7 @@ impl Drop for Host {
     }
 }
 
-/// Something that was mounted by a test; gone with it.
+/// A mount(8) mount, unmounted on drop.
 pub struct Mounted(pub PathBuf);
 
 impl Mounted {
@@ -165,28 +165,28 @@ pub fn is_mounted(point: &Path) -> bool {
     mounts.lines().any(|line| line.contains(&point))
 }
 
-pub fn told(output: &Output) -> String {
+pub fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).trim().to_owned()
 }
 
-pub fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !is_there() {
+    while !condition() {
         assert!(began.elapsed() < LIMIT, "{what}: not within {LIMIT:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
-pub fn daemon_of(place: &Place, host: &Host) -> Pid {
+pub fn daemon_of(fixture: &Fixture, host: &Host) -> Pid {
     let point = host.point.to_str().expect("UTF-8");
-    let info = place.lunfs(&["info", "--json", point]);
-    number_behind(&String::from_utf8_lossy(&info.stdout), "\"pid\":")
+    let info = fixture.lunfs(&["info", "--json", point]);
+    number_after(&String::from_utf8_lossy(&info.stdout), "\"pid\":")
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
-        .expect("info tells the daemon")
+        .expect("the daemon's PID")
 }
 
 pub fn parent_of(process: Pid) -> Pid {
     let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
-    let parent = number_behind(&status, "PPid:\t").expect("it has one");
+    let parent = number_after(&status, "PPid:\t").expect("it has one");
     i32::try_from(parent).ok().and_then(Pid::from_raw).expect("a process")
 }
 
@@ -195,45 +195,45 @@ pub fn is_running(process: Pid) -> bool {
     status.is_ok_and(|status| !status.contains("State:\tZ"))
 }
 
-pub fn slot_of(place: &Place, name: &str) -> u64 {
-    let hosts = place.lunfs(&["hosts", "--json", "volume.img"]);
+pub fn slot_of(fixture: &Fixture, name: &str) -> u64 {
+    let hosts = fixture.lunfs(&["hosts", "--json", "volume.img"]);
     let hosts = String::from_utf8_lossy(&hosts.stdout).into_owned();
     let mut of_hosts = hosts.split('}');
     let ours = of_hosts.find(|host| host.contains(&format!("\"name\":\"{name}\"")));
-    number_behind(ours.expect("it is listed"), "\"slot\":").expect("with its slot")
+    number_after(ours.expect("it is listed"), "\"slot\":").expect("with its slot")
 }
 
-pub fn number_behind(text: &str, key: &str) -> Option<u64> {
+pub fn number_after(text: &str, key: &str) -> Option<u64> {
     let (_, rest) = text.split_once(key)?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// The process has asked a FUSE server, who has not answered.
-pub fn waits_for_a_server(process: &Child) -> bool {
+/// Whether the process is blocked in a FUSE request.
+pub fn is_blocked_in_fuse(process: &Child) -> bool {
     let stack = fs::read_to_string(format!("/proc/{}/wchan", process.id())).unwrap_or_default();
     stack.contains("request_wait_answer") || stack.contains("fuse")
 }
 
-/// What a command that must work prints.
-pub fn good(place: &Place, arguments: &[&str]) -> String {
-    let output = place.lunfs(arguments);
-    assert!(output.status.success(), "{arguments:?}: {}", told(&output));
+/// Runs a command that must succeed and returns its stdout.
+pub fn run_ok(fixture: &Fixture, arguments: &[&str]) -> String {
+    let output = fixture.lunfs(arguments);
+    assert!(output.status.success(), "{arguments:?}: {}", stderr_of(&output));
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// The same for scripts.
-pub fn json(place: &Place, arguments: &[&str]) -> Value {
-    let said = good(place, &[arguments, &["--json"]].concat());
-    serde_json::from_str(&said).expect("JSON")
+/// The same with `--json`.
+pub fn json(fixture: &Fixture, arguments: &[&str]) -> Value {
+    let message = run_ok(fixture, &[arguments, &["--json"]].concat());
+    serde_json::from_str(&message).expect("JSON")
 }
 
-/// Opens a file below the place for reading and writing.
-pub fn open(place: &Place, path: &str) -> File {
-    File::options().read(true).write(true).open(place.0.join(path)).expect("it can be opened")
+/// Opens a file in the test's directory for reading and writing.
+pub fn open(fixture: &Fixture, path: &str) -> File {
+    File::options().read(true).write(true).open(fixture.0.join(path)).expect("it can be opened")
 }
 
-/// The process has asked a program at a socket, which has not answered.
-pub fn waits_for_an_answer(process: &Child) -> bool {
+/// Whether the process is blocked on a Unix socket.
+pub fn is_blocked_on_socket(process: &Child) -> bool {
     let stack = fs::read_to_string(format!("/proc/{}/wchan", process.id())).unwrap_or_default();
     stack.contains("unix_stream")
 }

@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-/// Serves a directory on this machine until the test has ended. Of files whose name begins with
-/// `torn`, all requests for the byte at `TORN_AT` fail.
+/// Serves a directory on localhost until the process exits. For files named `torn*`, range requests
+/// that include `TORN_AT` fail.
 pub fn serve(dir: &Path) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("its number");
@@ -15,8 +15,8 @@ pub fn serve(dir: &Path) -> SocketAddr {
     thread::spawn(move || {
         for client in listener.incoming() {
             let (client, dir) = (client.expect("a client"), dir.clone());
-            // A client may go in the middle of an answer.
-            thread::spawn(move || drop(talk(&client, &dir)));
+            // A client may disconnect during a response.
+            thread::spawn(move || drop(serve_client(&client, &dir)));
         }
     });
     address
@@ -24,7 +24,7 @@ pub fn serve(dir: &Path) -> SocketAddr {
 
 pub const TORN_AT: usize = 1 << 20;
 
-fn talk(client: &TcpStream, dir: &Path) -> std::io::Result<()> {
+fn serve_client(client: &TcpStream, dir: &Path) -> std::io::Result<()> {
     let mut lines = BufReader::new(client).lines();
     while let Some(request) = lines.next().transpose()? {
         let mut range = None;
@@ -35,12 +35,12 @@ fn talk(client: &TcpStream, dir: &Path) -> std::io::Result<()> {
             }
             range = line.strip_prefix("range: bytes=").map(str::to_owned).or(range);
         }
-        answer(client, dir, &request, range.as_deref())?;
+        respond(client, dir, &request, range.as_deref())?;
     }
     Ok(())
 }
 
-fn answer(
+fn respond(
     mut client: &TcpStream,
     dir: &Path,
     request: &str,

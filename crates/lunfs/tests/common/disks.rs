@@ -4,17 +4,17 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
-use super::{Place, good, told};
+use super::{Fixture, run_ok, stderr_of};
 
-/// A mount in the background, gone with the test.
-pub struct Mount<'p>(&'p Place, &'static str);
+/// A background mount, unmounted on drop.
+pub struct Mount<'p>(&'p Fixture, &'static str);
 
 impl<'p> Mount<'p> {
-    pub fn new(place: &'p Place, source: &str, name: &'static str) -> Mount<'p> {
-        fs::create_dir_all(place.0.join(name)).expect("a mount point");
+    pub fn new(fixture: &'p Fixture, source: &str, name: &'static str) -> Mount<'p> {
+        fs::create_dir_all(fixture.0.join(name)).expect("a mount point");
         let log = format!("{name}.log");
-        good(place, &["mount", source, name, "--host", name, "--log", &log]);
-        Mount(place, name)
+        run_ok(fixture, &["mount", source, name, "--host", name, "--log", &log]);
+        Mount(fixture, name)
     }
 
     pub fn write(&self, name: &str) {
@@ -32,7 +32,7 @@ impl<'p> Mount<'p> {
     }
 
     pub fn unmount(self) {
-        good(self.0, &["unmount", self.1]);
+        run_ok(self.0, &["unmount", self.1]);
     }
 }
 
@@ -42,29 +42,29 @@ impl Drop for Mount<'_> {
     }
 }
 
-/// A loop device over a file of the place, with sectors of a size.
-pub struct Disk(pub String);
+/// A loop device with a given sector size, detached on drop.
+pub struct LoopDevice(pub String);
 
-impl Disk {
-    pub fn new(place: &Place, image: &str, sector: u32) -> Option<Disk> {
+impl LoopDevice {
+    pub fn new(fixture: &Fixture, image: &str, sector: u32) -> Option<LoopDevice> {
         let mut command = Command::new("losetup");
         command.args(["--find", "--show", "--direct-io=on", "--sector-size", &sector.to_string()]);
-        let made = command.arg(place.0.join(image)).output().expect("losetup starts");
+        let made = command.arg(fixture.0.join(image)).output().expect("losetup starts");
         if !made.status.success() {
-            eprintln!("skipped: no loop device: {}", told(&made));
+            eprintln!("skipped: no loop device: {}", stderr_of(&made));
             return None;
         }
-        Some(Disk(String::from_utf8(made.stdout).expect("UTF-8").trim().to_owned()))
+        Some(LoopDevice(String::from_utf8(made.stdout).expect("UTF-8").trim().to_owned()))
     }
 
-    /// What libblkid knows it by.
+    /// The output of `blkid -p`.
     pub fn blkid(&self) -> String {
         let found = Command::new("blkid").args(["-p", &self.0]).output().expect("blkid starts");
         String::from_utf8(found.stdout).expect("UTF-8")
     }
 }
 
-impl Drop for Disk {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
         let _ = Command::new("losetup").args(["--detach", &self.0]).status();
     }

@@ -1,7 +1,7 @@
-//! A place where lines of the log go, and the thread that writes them there.
+//! A log destination and its writer thread.
 //!
-//! Invariant: who logs waits for nobody. Where lines are read more slowly than they come, some are
-//! missing, and the log says how many once its reader has caught up.
+//! Invariant: logging never blocks. If the reader is too slow, lines are dropped, and their number
+//! is logged once it has caught up.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use lunfs_host::text::printable;
 
-/// Where an outlet writes.
+/// The destination of a sink.
 pub trait Target: Write + Send + 'static {
-    /// Opens what now has its name. `false`: that is what is open.
+    /// Reopens the destination by name. Returns whether it is a different file.
     fn reopen(&mut self) -> io::Result<bool> {
         Ok(false)
     }
@@ -22,12 +22,12 @@ pub trait Target: Write + Send + 'static {
 impl Target for io::Stderr {}
 impl Target for io::PipeWriter {}
 
-/// Lines that wait to be written.
+/// Maximum number of queued lines.
 const LINES_MAX: usize = 4096;
 
-/// Takes lines at once.
+/// A non-blocking queue of log lines.
 #[derive(Default)]
-pub struct Outlet {
+pub struct Sink {
     queue: Mutex<Queue>,
     changed: Condvar,
 }
@@ -37,27 +37,27 @@ struct Queue {
     /// The first one is being written.
     lines: VecDeque<Vec<u8>>,
     missing: u64,
-    is_to_reopen: bool,
+    reopen_requested: bool,
 }
 
-/// What the thread of an outlet does next.
+/// The next action of the writer thread.
 enum Task {
     Reopen,
     Write(Vec<u8>),
 }
 
-impl Outlet {
-    /// Lines go `to` there from now on.
-    pub fn start(name: &'static str, to: impl Target) -> io::Result<Arc<Outlet>> {
-        let outlet = Arc::<Outlet>::default();
-        let lines = Arc::clone(&outlet);
+impl Sink {
+    /// Starts a writer thread for `to`.
+    pub fn start(name: &'static str, to: impl Target) -> io::Result<Arc<Sink>> {
+        let sink = Arc::<Sink>::default();
+        let lines = Arc::clone(&sink);
         thread::Builder::new().name("lunfs-log".into()).spawn(move || lines.write_to(name, to))?;
-        Ok(outlet)
+        Ok(sink)
     }
 
-    /// Has lines that come from now on go to what then has the name of the target.
+    /// Makes the writer reopen the destination before the next line.
     pub fn reopen(&self) {
-        self.queue().is_to_reopen = true;
+        self.queue().reopen_requested = true;
         self.changed.notify_all();
     }
 
@@ -74,7 +74,7 @@ impl Outlet {
         }
     }
 
-    /// Who panicked has left it whole, and the log of that is what we want most.
+    /// Ignores poisoning: the queue stays consistent, and a panic must still be logged.
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -84,15 +84,15 @@ impl Outlet {
             let line = match self.next() {
                 Task::Write(line) => line,
                 Task::Reopen => {
-                    tell_reopened(to.reopen());
+                    log_reopen(to.reopen());
                     continue;
                 }
             };
-            // There is nobody to tell.
+            // There is nowhere to report a failure.
             drop(to.write_all(&line));
             let missing = self.written();
             if missing > 0 {
-                tracing::warn!(event = "log", missing, "lines are missing: {name} took no more");
+                tracing::warn!(event = "log", missing, "lines were dropped: {name} is too slow");
             }
         }
     }
@@ -100,7 +100,7 @@ impl Outlet {
     fn next(&self) -> Task {
         let mut queue = self.queue();
         loop {
-            if std::mem::take(&mut queue.is_to_reopen) {
+            if std::mem::take(&mut queue.reopen_requested) {
                 return Task::Reopen;
             }
             if let Some(line) = queue.lines.front_mut() {
@@ -110,7 +110,7 @@ impl Outlet {
         }
     }
 
-    /// The first line is. Returns how many are missing if it was the last.
+    /// Removes the written line. Returns the number of dropped lines if the queue is now empty.
     fn written(&self) -> u64 {
         let mut queue = self.queue();
         queue.lines.pop_front();
@@ -119,20 +119,20 @@ impl Outlet {
     }
 }
 
-fn tell_reopened(reopened: io::Result<bool>) {
+fn log_reopen(reopened: io::Result<bool>) {
     match reopened {
-        Ok(true) => tracing::info!(event = "log", "the log goes on in a new file"),
+        Ok(true) => tracing::info!(event = "log", "the log continues in a new file"),
         Ok(false) => {}
         Err(error) => tracing::warn!(
             event = "log",
             %error,
-            "the log cannot be reopened and goes on in the old file; SIGHUP tries again"
+            "the log cannot be reopened and continues in the old file; SIGHUP tries again"
         ),
     }
 }
 
-/// Each write is a line, and made printable: names of users are in it, and root looks at it.
-impl Write for &Outlet {
+/// Each write is one line. It is escaped because root reads names that users chose.
+impl Write for &Sink {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
         let shown = printable(text.strip_suffix('\n').unwrap_or(&text)) + "\n";
@@ -158,26 +158,26 @@ mod tests {
 
     use super::*;
 
-    /// A pager that stands still took the heartbeats with it: the host was suspended, and then killed.
+    /// Regression: a stalled pager blocked the heartbeats, so the host was fenced.
     #[test]
-    fn who_reads_no_log_holds_nobody_up() {
+    fn stalled_reader_does_not_block_logging() {
         let (mut reader, pipe) = io::pipe().expect("a pipe");
-        let outlet = Outlet::start("a pipe", pipe).expect("a thread");
+        let sink = Sink::start("a pipe", pipe).expect("a thread");
         let mut line = [b'x'; 1000];
         line[999] = b'\n';
         let count = 2 * LINES_MAX;
-        (0..count).for_each(|_| (&*outlet).write_all(&line).expect("it waits for nobody"));
+        (0..count).for_each(|_| (&*sink).write_all(&line).expect("never blocks"));
         let began = Instant::now();
-        outlet.finish(began + Duration::from_millis(10));
+        sink.finish(began + Duration::from_millis(10));
         assert!(began.elapsed() >= Duration::from_millis(10), "not all is written");
-        let missing = usize::try_from(outlet.queue().missing).expect("some");
+        let missing = usize::try_from(sink.queue().missing).expect("some");
         assert!((1..=LINES_MAX).contains(&missing), "{missing}");
 
-        // It goes on, and finds all that there was room for.
+        // The reader resumes and gets every line that fitted into the queue.
         let mut read = vec![0; (count - missing) * line.len()];
         reader.read_exact(&mut read).expect("they are there");
         assert!(read.chunks(line.len()).all(|read| read == line));
-        outlet.finish(Instant::now() + Duration::from_secs(60));
-        assert!(outlet.queue().lines.is_empty());
+        sink.finish(Instant::now() + Duration::from_secs(60));
+        assert!(sink.queue().lines.is_empty());
     }
 }
