@@ -45,7 +45,7 @@ impl GuestThread {
             Response::Deferred => return Ok(true),
             Response::Body(body) => self.socket.send(&header.reply(&body))?,
             Response::WithFile(body, file) => {
-                self.socket.send_with_file(&header.reply(&body), &file.into())?
+                self.socket.send_with_file(&header.reply(&body), &file.into())?;
             }
             Response::Ack
                 if header.needs_reply()
@@ -66,10 +66,10 @@ impl GuestThread {
             Message::GetQueueNum => return number(self.device.rings.into()),
             Message::GetMaxMemSlots => return number(REGIONS_MAX as u64),
             Message::SetFeatures(negotiated) => {
-                self.device.negotiated = negotiated & self.device.features()
+                self.device.negotiated = negotiated & self.device.features();
             }
             Message::SetProtocolFeatures(negotiated) => {
-                self.protocol_features = negotiated & protocol_feature::ALL
+                self.protocol_features = negotiated & protocol_feature::ALL;
             }
             Message::SetOwner | Message::SetVringErr => {}
             Message::SetMemTable(regions) => {
