@@ -1,45 +1,38 @@
-//! The copy of the workspace in which every mutation is behind a switch, and its one build.
+//! Writes and builds a copy of the workspace with a switch for each selected mutation.
+//!
+//! Mutations are generated without type information, so the compiler rejects a few. Rounds of
+//! `cargo check` remove them. The core is rebuilt only if its code changed or a switch is missing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
-use serde_json::Value;
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
 
 use super::find::{Point, find};
 use super::rewrite::{Edits, Id, Rewritten};
+use super::sources::{CORE, Sources, TESTS};
 use super::unit::UnitTests;
-use crate::{root, shell, tidy};
+use super::{Options, hash, work_dir};
+use crate::{root, shell};
 
-const CORE: &str = "crates/lunfs-core/src/";
-const TESTS: &str = "crates/lunfs-core/tests/";
-/// Starts of the paths in which mutations are made: where a fault loses data. Each file more is
-/// compiled with its switches.
+/// Path prefixes of the code that is mutated: the code in which a bug loses data.
 const CHANGED: &[&str] = &[
     // Journal.
+    "device/",
     "journal/",
-    "io.rs",
     "meta.rs",
     "transaction.rs",
     // Recovery.
-    "alone.rs",
-    "claim.rs",
     "join",
-    "last_word.rs",
     "leave.rs",
-    "liveness.rs",
-    "marks.rs",
-    "recovery.rs",
+    "membership/",
     "service.rs",
-    "settle.rs",
-    "slots.rs",
-    "unrecovered.rs",
     // Locks.
-    "lock.rs",
-    "locks",
+    "lock",
     // Allocation.
     "allocate",
     "orphans.rs",
@@ -49,215 +42,240 @@ const CHANGED: &[&str] = &[
     "inode.rs",
     "view.rs",
 ];
-/// How often the compiler may refuse mutations.
-const ROUNDS_MAX: u32 = 20;
+const CHECK_ROUNDS_MAX: u32 = 20;
+const SWITCH: &str = include_str!("switch.rs");
 
-/// All points, and the programs that were built with them.
-pub struct Built {
-    /// The first has the number 1.
-    pub points: Vec<Point>,
-    pub programs: Vec<Program>,
+pub struct Build {
+    /// Fingerprint of the core's code and of the meaning of the ids.
+    pub core: u64,
+    /// Fingerprint of `core` and of the set of switches.
+    pub switches: u64,
+    /// Mutations that do not compile.
+    pub rejected: BTreeSet<Id>,
+    pub tests: Option<PathBuf>,
+    pub simulator: Option<PathBuf>,
 }
 
-pub struct Program {
-    pub path: PathBuf,
-    /// Does it have tests? Otherwise it is the simulator.
-    pub has_tests: bool,
-}
-
-/// Files of the copy, with what was rewritten in them.
-struct Copy {
-    dir: PathBuf,
-    points: Vec<Point>,
-    files: Vec<(String, Rewritten)>,
-    unit_tests: UnitTests,
-}
-
-/// Where everything of this tool lies.
-pub fn place() -> PathBuf {
-    root().join("target/mutants")
-}
-
-/// The points of the sources as they are, without those that an earlier build had to drop.
-pub fn points() -> Result<Vec<Point>> {
-    let dropped = dropped();
-    Ok(rewrite(&|key| !dropped.contains(key))?.points)
-}
-
-/// Builds the copy, without the mutations that do not compile. The compiler needs minutes for all
-/// of them, so `draw` may name those that are to be in it.
-pub fn build(
-    with_simulator: bool,
-    draw: impl Fn(&[Point]) -> Result<Option<BTreeSet<String>>>,
-) -> Result<Built> {
-    let mut dropped = dropped();
-    for _ in 0..ROUNDS_MAX {
-        let mut copy = rewrite(&|key| !dropped.contains(key))?;
-        if let Some(drawn) = draw(&copy.points)? {
-            copy = rewrite(&|key| drawn.contains(key) && !dropped.contains(key))?;
-        }
-        copy.write()?;
-        let refused = copy.compile()?;
-        if refused.is_empty() {
-            let programs = copy.programs(with_simulator)?;
-            return Ok(Built { points: copy.points, programs });
-        }
-        println!("{} mutations do not compile and are left out", refused.len());
-        dropped.extend(refused);
-        fs::write(
-            place().join("dropped"),
-            dropped.iter().map(|n| format!("{n}\n")).collect::<String>(),
-        )?;
+/// All points, ordered by id. Ids depend on the code only, not on comments or on the selection.
+pub fn points(sources: &Sources) -> Result<Vec<Point>> {
+    for prefix in CHANGED {
+        let exists = sources.core().any(|(path, _)| path[CORE.len()..].starts_with(prefix));
+        ensure!(exists, "no file matches {CORE}{prefix}; update CHANGED in {}", file!());
     }
-    bail!("the compiler still refuses mutations after {ROUNDS_MAX} rounds")
+    let mut points = Vec::new();
+    for (path, text) in sources.core() {
+        let is_changed = CHANGED.iter().any(|prefix| path[CORE.len()..].starts_with(prefix));
+        if is_changed && !path.contains("/tests") {
+            let first = Id::try_from(points.len() + 1)?;
+            points.extend(find(path, text, first, &|_| false, &mut Edits::default())?);
+        }
+    }
+    Ok(points)
 }
 
-/// Names of mutations that did not compile in an earlier build.
-fn dropped() -> BTreeSet<String> {
-    let text = fs::read_to_string(place().join("dropped")).unwrap_or_default();
-    text.lines().map(str::to_owned).collect()
-}
-
-fn rewrite(is_in: &dyn Fn(&str) -> bool) -> Result<Copy> {
-    let mut copy = Copy {
-        dir: place().join("copy"),
-        points: Vec::new(),
-        files: Vec::new(),
-        unit_tests: UnitTests::default(),
+/// Mutations that an earlier build rejected, in files that have not changed since.
+pub fn rejected(sources: &Sources, points: &[Point]) -> BTreeSet<Id> {
+    let text = fs::read_to_string(work_dir().join("rejected")).unwrap_or_default();
+    let files: BTreeMap<&str, &str> = text.lines().filter_map(|l| l.rsplit_once(' ')).collect();
+    let is_rejected = |point: &&Point| {
+        let file = files.get(&*point.key());
+        file.is_some_and(|file| file.parse() == Ok(sources.fingerprint(&[&point.file])))
     };
-    for path in tidy::tracked()? {
-        let Some(inside) = path.strip_prefix(CORE).filter(|path| path.ends_with(".rs")) else {
-            continue;
-        };
-        // The walker has tests with files of their own, and nothing here to find.
-        if inside == "lib.rs" || inside.starts_with("check/") {
-            continue;
+    points.iter().filter(is_rejected).map(|point| point.id).collect()
+}
+
+fn save_rejected(sources: &Sources, points: &[Point], ids: &BTreeSet<Id>) -> Result<()> {
+    let line = |p: &Point| format!("{} {}\n", p.key(), sources.fingerprint(&[&p.file]));
+    let text: String = points.iter().filter(|point| ids.contains(&point.id)).map(line).collect();
+    Ok(fs::write(work_dir().join("rejected"), text)?)
+}
+
+/// Builds the tests and the simulator with switches for at least the `wanted` points that compile.
+pub fn build(
+    sources: &Sources,
+    points: &[Point],
+    wanted: &[&Point],
+    options: &Options,
+) -> Result<Build> {
+    let keys: Vec<String> = points.iter().map(Point::key).collect();
+    let core = hash((sources.fingerprint(&[CORE]), keys, SWITCH));
+    let wanted: BTreeSet<Id> = wanted.iter().map(|point| point.id).collect();
+    let mut rejected = rejected(sources, points);
+    copy_workspace(sources)?;
+    // The legend for running the executables by hand with `LUNFS_MUTANT`.
+    let names: String = points.iter().map(|point| point.name() + "\n").collect();
+    fs::write(work_dir().join("points"), names)?;
+
+    let manifest = work_dir().join("switches.json");
+    let previous =
+        serde_json::from_slice::<(u64, BTreeSet<Id>)>(&fs::read(&manifest).unwrap_or_default());
+    let switches = match previous {
+        Ok((code, built)) if code == core && (&wanted - &rejected).is_subset(&built) => built,
+        _ => {
+            fs::write(&manifest, [])?;
+            let switches = instrument(sources, points, &wanted, &mut rejected)?;
+            fs::write(&manifest, json!([core, switches]).to_string())?;
+            switches
         }
-        let text = fs::read_to_string(root().join(&path))?;
+    };
+
+    // One invocation for both, so that cargo unifies features and builds the core once.
+    let mut arguments = vec!["build", "-p", "lunfs-core", "-p", "lunfs-sim"];
+    if !options.simulator_only {
+        arguments.extend(["--test", "mutated"]);
+    }
+    if options.seeds + options.long_seeds > 0 {
+        arguments.extend(["--bin", "lunfs-sim"]);
+    }
+    let messages = cargo(&arguments)?;
+    ensure!(errors(&messages).is_empty(), "the copy does not build:\n{}", render(&messages));
+    let executable = |name: &str| {
+        let mut artifacts = messages.iter().filter(|message| message["target"]["name"] == name);
+        artifacts.find_map(|artifact| artifact["executable"].as_str()).map(PathBuf::from)
+    };
+    let (tests, simulator) = (executable("mutated"), executable("lunfs-sim"));
+    Ok(Build { core, switches: hash((core, switches)), rejected, tests, simulator })
+}
+
+/// Rewrites the core until it compiles. Returns the points that have a switch.
+fn instrument(
+    sources: &Sources,
+    points: &[Point],
+    wanted: &BTreeSet<Id>,
+    rejected: &mut BTreeSet<Id>,
+) -> Result<BTreeSet<Id>> {
+    for _ in 0..CHECK_ROUNDS_MAX {
+        let switches = wanted - rejected;
+        let files = write_core(sources, points, &switches)?;
+        let messages = cargo(&["check", "-p", "lunfs-core"])?;
+        let errors = errors(&messages);
+        if errors.is_empty() {
+            return Ok(switches);
+        }
+        let blamed: BTreeSet<Id> = errors.iter().flat_map(|e| blame(e, &files, points)).collect();
+        ensure!(!blamed.is_empty(), "the copy does not compile:\n{}", render(&messages));
+        println!("dropping {} mutations that do not compile", blamed.len());
+        rejected.extend(blamed);
+        save_rejected(sources, points, rejected)?;
+    }
+    bail!("the compiler still rejects mutations after {CHECK_ROUNDS_MAX} rounds")
+}
+
+/// Copies everything but the core's code, and removes files that the workspace no longer has.
+fn copy_workspace(sources: &Sources) -> Result<()> {
+    let listing = work_dir().join("files");
+    for path in fs::read_to_string(&listing).unwrap_or_default().lines() {
+        let copied = work_dir().join("copy").join(path);
+        if !sources.files.contains_key(path) && copied.is_file() {
+            fs::remove_file(copied)?;
+        }
+    }
+    fs::write(listing, sources.files.keys().cloned().collect::<Vec<_>>().join("\n"))?;
+    for (path, bytes) in &sources.files {
+        if path == "crates/lunfs-core/Cargo.toml" {
+            // `--test all` would also build the simulator's tests.
+            write(path, str::from_utf8(bytes)?.replace("name = \"all\"", "name = \"mutated\""))?;
+        } else if path.strip_prefix(TESTS) == Some("main.rs") {
+            write(path, [bytes, &b"mod unit;\n"[..]].concat())?;
+        } else if !(path.starts_with(CORE) && path.ends_with(".rs")) {
+            write(path, bytes)?;
+        }
+    }
+    Ok(())
+}
+
+fn write_core<'a>(
+    sources: &'a Sources,
+    points: &[Point],
+    switches: &BTreeSet<Id>,
+) -> Result<BTreeMap<&'a str, Rewritten>> {
+    let (mut files, mut unit_tests) = (BTreeMap::new(), UnitTests::default());
+    let lib = format!("{CORE}lib.rs");
+    for (path, text) in sources.core().filter(|(path, _)| *path != lib) {
         let mut edits = Edits::default();
-        if CHANGED.iter().any(|start| inside.starts_with(start)) {
-            let first = Id::try_from(copy.points.len() + 1)?;
-            copy.points.extend(find(&path, &text, first, is_in, &mut edits)?);
+        if let Some(first) = points.iter().find(|point| point.file == path) {
+            find(path, text, first.id, &|id| switches.contains(&id), &mut edits)?;
         }
-        copy.unit_tests.open(inside, &text, &mut edits)?;
-        copy.files.push((path, edits.apply(&text)));
+        // The checker is not mutated, so its unit tests would only add build time.
+        if !path.contains("/check/") {
+            unit_tests.expose(&path[CORE.len()..], text, &mut edits)?;
+        }
+        let rewritten = edits.apply(text);
+        write(path, &rewritten.text)?;
+        files.insert(path, rewritten);
     }
-    Ok(copy)
+    let text = str::from_utf8(&sources.files[&lib])?;
+    // These lints reject mutated constant expressions, and `cargo check` does not run them.
+    let allow = "#![allow(warnings, arithmetic_overflow, unconditional_panic)]";
+    write(&lib, format!("{allow} {text}mod switch;\n{}", unit_tests.runner()))?;
+    write(format!("{CORE}switch.rs"), SWITCH)?;
+    write(format!("{TESTS}unit.rs"), unit_tests.callers())?;
+    Ok(files)
 }
 
-impl Copy {
-    fn write(&self) -> Result<()> {
-        let switch = include_str!("switch.rs");
-        write_new(&self.dir.join(CORE).join("switch.rs"), switch.as_bytes())?;
-        write_new(&self.dir.join(TESTS).join("unit.rs"), self.unit_tests.callers().as_bytes())?;
-        for path in tidy::tracked()? {
-            let rewritten = self.files.iter().find(|(file, _)| *file == path);
-            let mut bytes = match rewritten {
-                Some((_, new)) => new.text.clone().into_bytes(),
-                None => fs::read(root().join(&path))?,
-            };
-            if path.strip_prefix(CORE) == Some("lib.rs") {
-                bytes.splice(0..0, *b"#![allow(warnings)] ");
-                bytes.extend_from_slice(b"mod switch;\n");
-                bytes.extend_from_slice(self.unit_tests.runner().as_bytes());
-            }
-            if path.strip_prefix(TESTS) == Some("main.rs") {
-                bytes.extend_from_slice(b"mod unit;\n");
-            }
-            write_new(&self.dir.join(&path), &bytes)?;
-        }
-        Ok(())
-    }
-
-    /// Names of the mutations that the compiler refuses.
-    fn compile(&self) -> Result<BTreeSet<String>> {
-        let (messages, is_good) = self.cargo(&["build", "-p", "lunfs-core"])?;
-        if is_good {
-            return Ok(BTreeSet::new());
-        }
-        let errors: Vec<&Value> =
-            messages.iter().map(|m| &m["message"]).filter(|m| m["level"] == "error").collect();
-        let refused: BTreeSet<String> =
-            errors.iter().flat_map(|error| self.blamed(error)).collect();
-        if refused.is_empty() {
-            let said = errors.iter().filter_map(|error| error["rendered"].as_str());
-            bail!("the copy does not compile:\n{}", said.take(5).collect::<String>());
-        }
-        Ok(refused)
-    }
-
-    fn blamed(&self, error: &Value) -> Vec<String> {
-        let spans = error["spans"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let (main, others): (Vec<_>, Vec<_>) = spans.iter().partition(|s| s["is_primary"] == true);
-        let file = main.first().and_then(|span| span["file_name"].as_str());
-        let rewritten = self.files.iter().find(|(path, _)| Some(path.as_str()) == file);
-        let Some((file, rewritten)) = rewritten else { return Vec::new() };
-        let places: Vec<Range<usize>> = main
-            .into_iter()
-            .chain(others)
-            .filter(|span| span["file_name"] == *file)
-            .filter_map(|span| Some(offset(&span["byte_start"])?..offset(&span["byte_end"])?))
-            .collect();
-        // What runs or is read at another time takes values that are needed, or comes before them.
-        let moves = |id: Id| {
-            let what = &self.points[id as usize - 1].what;
-            what.starts_with("run ") || what.starts_with("read ")
-        };
-        let ids = rewritten.blamed(&places, moves);
-        ids.into_iter().map(|id| self.points[id as usize - 1].key()).collect()
-    }
-
-    /// The tests of the core, and the simulator.
-    fn programs(&self, with_simulator: bool) -> Result<Vec<Program>> {
-        let tests = ["test", "--no-run", "-p", "lunfs-core", "--test", "all"];
-        let simulator = ["build", "-p", "lunfs-sim"];
-        let (mut messages, mut is_good) = self.cargo(&tests)?;
-        if is_good && with_simulator {
-            let (more, is_also_good) = self.cargo(&simulator)?;
-            messages.extend(more);
-            is_good = is_also_good;
-        }
-        if !is_good {
-            let said = messages.iter().filter_map(|m| m["message"]["rendered"].as_str());
-            bail!("tests or simulator do not build with the copy:\n{}", said.collect::<String>());
-        }
-        let program = |message: &Value| {
-            Some(Program {
-                path: message["executable"].as_str()?.into(),
-                has_tests: message["profile"]["test"] == true,
-            })
-        };
-        Ok(messages.iter().filter_map(program).collect())
-    }
-
-    /// Runs cargo in the copy; its messages, and whether it succeeded.
-    fn cargo(&self, arguments: &[&str]) -> Result<(Vec<Value>, bool)> {
-        let mut cargo: Command = shell::cargo(["--quiet"]);
-        cargo.args(arguments).arg("--message-format=json").current_dir(&self.dir);
-        // Dependencies are shared with the workspace, programs are not.
-        cargo.env("CARGO_TARGET_DIR", place().join("build"));
-        cargo.env("CARGO_BUILD_BUILD_DIR", root().join("target"));
-        cargo.args(["--config", "profile.dev.package.lunfs-core.debug=0"]);
-        cargo.env("CARGO_INCREMENTAL", "0");
-        println!("$ {}", shell::line(&cargo));
-        let output = cargo.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
-        let messages = String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .filter_map(|line| serde_json::from_str(line).ok())
-            .collect();
-        Ok((messages, output.status.success()))
-    }
-}
-
-fn offset(value: &Value) -> Option<usize> {
-    value.as_u64()?.try_into().ok()
-}
-
-/// A file that is the same keeps its time, so that cargo builds only what changed.
-fn write_new(path: &Path, bytes: &[u8]) -> Result<()> {
-    if fs::read(path).is_ok_and(|there| there == bytes) {
+/// Writes a file of the copy. An unchanged file keeps its mtime, so cargo does not rebuild it.
+fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> Result<()> {
+    let path = work_dir().join("copy").join(path);
+    if fs::read(&path).is_ok_and(|old| old == bytes.as_ref()) {
         return Ok(());
     }
-    fs::create_dir_all(path.parent().context("a file is in a directory")?)?;
+    fs::create_dir_all(path.parent().context("a file has a parent")?)?;
     Ok(fs::write(path, bytes)?)
+}
+
+/// The mutations that caused a compiler error.
+fn blame(error: &Value, files: &BTreeMap<&str, Rewritten>, points: &[Point]) -> Vec<Id> {
+    let mut spans: Vec<&Value> = error["spans"].as_array().into_iter().flatten().collect();
+    spans.sort_by_key(|span| span["is_primary"] != true);
+    let mut names = spans.iter().filter_map(|span| span["file_name"].as_str());
+    let Some(file) = names.find(|name| files.contains_key(name)) else { return Vec::new() };
+    spans.retain(|span| span["file_name"] == file);
+    // A deleted assignment is reported at the variable's next use; a label marks the cause.
+    let is_skipped = |span: &Value| {
+        let label = span["label"].as_str().unwrap_or_default();
+        label.ends_with("might get skipped") || label.ends_with("in some conditions")
+    };
+    spans.sort_by_key(|span| !is_skipped(span));
+    let offset = |value: &Value| usize::try_from(value.as_u64()?).ok();
+    let ranges: Vec<Range<usize>> = spans
+        .iter()
+        .filter_map(|span| Some(offset(&span["byte_start"])?..offset(&span["byte_end"])?))
+        .collect();
+    files[file].blamed(&ranges, |id| {
+        let change = &points[id as usize - 1].change;
+        change.starts_with("run ") || change.starts_with("read ")
+    })
+}
+
+/// Runs cargo in the copy and returns its messages. A compiler error is not a failure.
+fn cargo(arguments: &[&str]) -> Result<Vec<Value>> {
+    let mut cargo = shell::cargo(["--quiet"]);
+    cargo.args(arguments).arg("--message-format=json").current_dir(work_dir().join("copy"));
+    // Dependencies are shared with the workspace; executables are not.
+    cargo.env("CARGO_TARGET_DIR", work_dir().join("build"));
+    cargo.env("CARGO_BUILD_BUILD_DIR", root().join("target"));
+    cargo.env("CARGO_INCREMENTAL", "0");
+    for package in ["lunfs-core", "lunfs-sim"] {
+        cargo.arg(format!("--config=profile.dev.package.{package}.debug=0"));
+    }
+    println!("$ cargo {}", arguments.join(" "));
+    let started = Instant::now();
+    let output = cargo.output().context("cannot start cargo")?;
+    println!("    {:.0?}", started.elapsed());
+    fs::write(work_dir().join(format!("cargo-{}.json", arguments[0])), &output.stdout)?;
+    let messages: Vec<Value> = String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .collect();
+    let is_explained = output.status.success() || !errors(&messages).is_empty();
+    ensure!(is_explained, "cargo failed:\n{}", String::from_utf8_lossy(&output.stderr));
+    Ok(messages)
+}
+
+fn errors(messages: &[Value]) -> Vec<&Value> {
+    messages.iter().map(|m| &m["message"]).filter(|m| m["level"] == "error").collect()
+}
+
+fn render(messages: &[Value]) -> String {
+    errors(messages).iter().filter_map(|error| error["rendered"].as_str()).take(10).collect()
 }

@@ -1,158 +1,107 @@
-//! The checks that may catch a mutation: each test of the core, and seeds of the simulator, as
-//! processes.
+//! Checks and their baseline. A check is one process: a core test or a few simulator worlds.
+//! Checks are deterministic, so one that does not reach a mutation cannot catch it.
 
-use std::collections::BTreeSet;
+use std::collections::HashMap;
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
-use anyhow::{Context, Result};
-use rustix::process::{
-    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_process_group, prlimit, waitid,
-};
+use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use super::build::{Program, place};
-use super::find::Point;
+use super::build::Build;
+use super::history::History;
+use super::process::{self, Exit};
 use super::rewrite::Id;
-use super::{Options, side_by_side};
-use crate::{root, shell, tidy};
+use super::sources::{Sources, TESTS};
+use super::{Options, hash, parallel_map, work_dir};
+use crate::shell;
 
-/// A mutation may make a program slower, but not so much. All these are times of the processor: a
-/// busy machine fails nothing.
-const SLOWER: u32 = 4;
-const SLOWER_AT_LEAST: Duration = Duration::from_secs(2);
-/// Nothing takes so long, not even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// Address space in bytes: a loop that collects must not take the memory of the machine.
-const MEMORY_MAX: u64 = 6 << 30;
-/// Sources that every check is built from.
-const COMMON: &[&str] =
-    &["crates/lunfs-format/", "crates/lunfs-core/src/", "crates/lunfs-testkit/"];
+/// Dependencies of every check, apart from the core.
+const COMMON: &[&str] = &["crates/lunfs-format/src/", "crates/lunfs-testkit/src/", "Cargo.lock"];
+const SHORT_WORLDS_PER_CHECK: usize = 4;
 
-/// A test or a seed, and what it reaches and takes without a mutation.
 #[derive(Clone)]
 pub struct Check {
     pub name: String,
-    program: PathBuf,
+    executable: PathBuf,
     arguments: Vec<String>,
-    pub took: Duration,
-    /// The points that it reaches, sorted.
+    pub is_simulator: bool,
+    /// Covers the name and all code that the check runs.
+    pub fingerprint: u64,
+    /// CPU time without a mutation.
+    pub cost: Duration,
+    /// Sorted.
     pub reached: Vec<Id>,
-    pub is_seed: bool,
-    /// Hash of the sources that the check is built from.
-    sources: u64,
 }
 
-/// How a process ended, and its processor time.
-pub struct Finished {
-    pub end: End,
-    pub took: Duration,
-}
-
-/// How a process ended.
-pub enum End {
-    Passed,
-    /// The line that says why.
-    Failed(String),
-    Hung,
-}
-
-/// Runs every check once without a mutation. Results of checks that have not changed since are
-/// reused; checks that fail without a mutation are left out.
-pub fn measure(programs: &[Program], points: &[Point], options: &Options) -> Result<Vec<Check>> {
-    let known = known();
-    let mut checks = all(programs, points, options)?;
-    let is_chosen = |name: &str| options.tests.iter().any(|word| name.contains(word));
-    checks.retain(|check| check.is_seed || options.tests.is_empty() || is_chosen(&check.name));
-    let measured = side_by_side(options.jobs, &checks, |worker, check| {
-        let same = |old: &&Check| old.name == check.name && old.sources == check.sources;
-        if let Some(old) = known.iter().find(same) {
-            return Ok(Some(Check { program: check.program.clone(), ..old.clone() }));
-        }
-        check.measure(worker, Duration::from_secs(options.brief))
-    })?;
-    let checks: Vec<Check> = measured.into_iter().flatten().collect();
-    let is_measured = |old: &&Check| checks.iter().any(|check| check.name == old.name);
-    let others = known.iter().filter(|old| !is_measured(old));
-    let list: Vec<Value> = checks.iter().chain(others).map(Check::json).collect();
-    fs::write(place().join("checks.json"), serde_json::to_vec(&list)?)?;
-    Ok(checks)
-}
-
-fn known() -> Vec<Check> {
-    let bytes = fs::read(place().join("checks.json")).unwrap_or_default();
-    let list: Vec<Value> = serde_json::from_slice(&bytes).unwrap_or_default();
-    list.iter().filter_map(Check::from_json).collect()
-}
-
-fn all(programs: &[Program], points: &[Point], options: &Options) -> Result<Vec<Check>> {
-    let sources = Sources::new(points, options.brief)?;
-    let mut checks = Vec::new();
-    for program in programs {
-        let check = |name: String, arguments: &[&str], is_seed, sources| Check {
-            name,
-            program: program.path.clone(),
-            arguments: arguments.iter().map(|a| (*a).to_owned()).collect(),
-            took: Duration::ZERO,
-            reached: Vec::new(),
-            is_seed,
-            sources,
+/// Runs each check without a mutation, unless the result is cached. Returns those that pass,
+/// cheapest first.
+pub fn baseline(sources: &Sources, build: &Build, options: &Options) -> Result<Vec<Check>> {
+    let (history, entries) = History::open(&format!("baseline-{:016x}", build.switches))?;
+    let cached: HashMap<_, _> = entries.iter().map(|e| (e["check"].as_u64(), e)).collect();
+    let is_valid = |entry: &Value| entry["timeout"].as_u64().is_none_or(|s| s >= options.slowest);
+    let checks = parallel_map(options.jobs, &list(sources, build, options)?, |worker, check| {
+        let entry = match cached.get(&Some(check.fingerprint)) {
+            Some(&entry) if is_valid(entry) => entry.clone(),
+            _ => {
+                let entry = check.measure(worker, options.slowest)?;
+                history.append(&entry)?;
+                entry
+            }
         };
-        if !program.has_tests {
-            let sources = sources.hash(&["crates/lunfs-sim/"]);
-            checks.extend((0..options.seeds).map(|seed| {
-                let arguments = ["--no-shrink", "--seed", &seed.to_string()];
-                check(format!("seed {seed}"), &arguments, true, sources)
-            }));
-            continue;
+        let cost = Duration::from_millis(entry["ms"].as_u64().context("malformed baseline")?);
+        if let Some(failure) = entry["failure"].as_str() {
+            println!("skipped, FAILS without a mutation: {}: {failure}", check.name);
+            return Ok(None);
         }
-        let list =
-            shell::output(&mut shell::command(&program.path, ["--list", "--format", "terse"]))?;
-        for test in list.lines().filter_map(|line| line.strip_suffix(": test")) {
-            let file = test.split("::").next().unwrap_or_default();
-            let file = format!("crates/lunfs-core/tests/{file}");
-            let sources = sources.hash(&["crates/lunfs-core/tests/support/", &file]);
-            checks.push(check(test.to_owned(), &["--exact", test], false, sources));
+        if entry["timeout"].is_u64() || cost.as_secs() >= options.slowest {
+            println!("skipped, slower than {} s: {}", options.slowest, check.name);
+            return Ok(None);
         }
-    }
+        let reached = serde_json::from_value(entry["reached"].clone())?;
+        Ok(Some(Check { cost, reached, ..check.clone() }))
+    })?;
+    let mut checks: Vec<Check> = checks.into_iter().flatten().collect();
+    checks.sort_by_key(|check| check.cost);
+    let total: Duration = checks.iter().map(|check| check.cost).sum();
+    println!("baseline: {} checks, {total:.0?} of CPU time", checks.len());
     Ok(checks)
 }
 
-/// The workspace's files.
-struct Sources {
-    files: Vec<(String, Vec<u8>)>,
-    /// Stands for the numbers of the points and the time limit, too.
-    common: u64,
-}
-
-impl Sources {
-    fn new(points: &[Point], brief: u64) -> Result<Sources> {
-        let paths = tidy::tracked()?.into_iter().filter(|path| path.ends_with(".rs"));
-        let files = paths
-            .map(|path| Ok((path.clone(), fs::read(root().join(path))?)))
-            .collect::<Result<_>>()?;
-        let mut sources = Sources { files, common: 0 };
-        let mut hasher = DefaultHasher::new();
-        brief.hash(&mut hasher);
-        points.iter().for_each(|point| point.name().hash(&mut hasher));
-        sources.common = hasher.finish() ^ sources.hash(COMMON);
-        Ok(sources)
+fn list(sources: &Sources, build: &Build, options: &Options) -> Result<Vec<Check>> {
+    let common = (build.core, sources.fingerprint(COMMON));
+    let check = |executable: &Path, name: &str, arguments: &str, code: &[&str]| Check {
+        name: name.to_owned(),
+        executable: executable.to_owned(),
+        arguments: arguments.split(' ').map(str::to_owned).collect(),
+        is_simulator: build.simulator.as_deref() == Some(executable),
+        fingerprint: hash((name, common, sources.fingerprint(code))),
+        cost: Duration::ZERO,
+        reached: Vec::new(),
+    };
+    let mut checks = Vec::new();
+    if let Some(tests) = &build.tests {
+        let names = shell::output(&mut shell::command(tests, ["--list", "--format", "terse"]))?;
+        for name in names.lines().filter_map(|line| line.strip_suffix(": test")) {
+            if options.tests.is_empty() || options.tests.iter().any(|part| name.contains(part)) {
+                let module = format!("{TESTS}{}", name.split("::").next().unwrap_or_default());
+                let support = format!("{TESTS}support/");
+                checks.push(check(tests, name, &format!("--exact {name}"), &[&module, &support]));
+            }
+        }
     }
-
-    fn hash(&self, starts: &[&str]) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        self.common.hash(&mut hasher);
-        let is_meant = |path: &str| starts.iter().any(|start| path.starts_with(start));
-        self.files
-            .iter()
-            .filter(|(path, _)| is_meant(path))
-            .for_each(|file| file.hash(&mut hasher));
-        hasher.finish()
+    if let Some(simulator) = &build.simulator {
+        let short = (0..options.seeds)
+            .step_by(SHORT_WORLDS_PER_CHECK)
+            .map(|seed| format!("--short --from {seed} --seeds {SHORT_WORLDS_PER_CHECK}"));
+        for worlds in short.chain((0..options.long_seeds).map(|seed| format!("--seed {seed}"))) {
+            let (name, arguments) = (format!("lunfs-sim {worlds}"), worlds + " --no-shrink");
+            checks.push(check(simulator, &name, &arguments, &["crates/lunfs-sim/src/"]));
+        }
     }
+    Ok(checks)
 }
 
 impl Check {
@@ -160,113 +109,32 @@ impl Check {
         self.reached.binary_search(&point).is_ok()
     }
 
-    /// Runs it with a mutation.
-    pub fn run_with(&self, worker: usize, mutation: Id) -> Result<Finished> {
-        let mut command = self.command();
-        command.env("LUNFS_MUTANT", mutation.to_string());
-        run(command, worker, (self.took * SLOWER).max(SLOWER_AT_LEAST))
-    }
-
-    fn measure(&self, worker: usize, limit: Duration) -> Result<Option<Check>> {
-        let report = place().join(format!("reached-{worker}"));
-        fs::write(&report, [])?;
-        let mut command = self.command();
-        command.env("LUNFS_REACHED", &report);
-        let Finished { end, took } = run(command, worker, limit)?;
-        let reached: BTreeSet<Id> = match end {
-            End::Passed => fs::read(&report)?
-                .chunks_exact(4)
-                .filter_map(|bytes| Some(Id::from_le_bytes(bytes.try_into().ok()?)))
-                .collect(),
-            // Too slow: it is used for no mutation.
-            End::Hung => BTreeSet::new(),
-            End::Failed(said) => {
-                println!("left out, because it fails without a mutation: {}: {said}", self.name);
-                return Ok(None);
-            }
-        };
-        Ok(Some(Check { took, reached: reached.into_iter().collect(), ..self.clone() }))
-    }
-
-    fn command(&self) -> Command {
-        let mut command = Command::new(&self.program);
-        command.args(&self.arguments).current_dir(place().join("copy/crates/lunfs-core"));
-        command.env("RUST_BACKTRACE", "0");
+    /// The command that runs the check with these mutations enabled.
+    pub fn command(&self, mutations: &[Id]) -> Command {
+        let ids: Vec<String> = mutations.iter().map(Id::to_string).collect();
+        let mut command = Command::new(&self.executable);
+        command.args(&self.arguments).current_dir(work_dir().join("copy/crates/lunfs-core"));
+        command.env("RUST_BACKTRACE", "0").env("LUNFS_MUTANT", ids.join(","));
+        // By default glibc grows and trims the heap in small steps, with a system call for each.
+        command.env("MALLOC_ARENA_MAX", "1").env("MALLOC_TOP_PAD_", (64 << 20).to_string());
         command
     }
 
-    fn json(&self) -> Value {
-        json!({
-            "name": self.name, "arguments": self.arguments, "reached": self.reached,
-            "milliseconds": self.took.as_millis() as u64, "is_seed": self.is_seed,
-            "sources": self.sources,
-        })
+    fn measure(&self, worker: usize, cpu_seconds: u64) -> Result<Value> {
+        let report = work_dir().join(format!("reached-{worker}"));
+        fs::write(&report, [])?;
+        let mut command = self.command(&[]);
+        command.env("LUNFS_REACHED", &report);
+        let (exit, cost) = process::run(command, worker, cpu_seconds)?;
+        let mut reached: Vec<Id> =
+            fs::read(&report)?.as_chunks().0.iter().copied().map(Id::from_le_bytes).collect();
+        reached.sort_unstable();
+        let (key, value) = match exit {
+            Exit::Passed => ("reached", json!(reached)),
+            Exit::Failed(message) => ("failure", json!(message)),
+            Exit::TimedOut => ("timeout", json!(cpu_seconds)),
+        };
+        let ms = u64::try_from(cost.as_millis())?;
+        Ok(json!({ "check": self.fingerprint, "name": self.name, "ms": ms, key: value }))
     }
-
-    fn from_json(value: &Value) -> Option<Check> {
-        let words = value["arguments"].as_array()?.iter();
-        Some(Check {
-            name: value["name"].as_str()?.to_owned(),
-            program: PathBuf::new(),
-            arguments: words.filter_map(|word| Some(word.as_str()?.to_owned())).collect(),
-            took: Duration::from_millis(value["milliseconds"].as_u64()?),
-            reached: value["reached"]
-                .as_array()?
-                .iter()
-                .filter_map(|id| id.as_u64()?.try_into().ok())
-                .collect(),
-            is_seed: value["is_seed"].as_bool()?,
-            sources: value["sources"].as_u64()?,
-        })
-    }
-}
-
-/// Runs a program to its end, or for as long as it may take.
-fn run(mut command: Command, worker: usize, limit: Duration) -> Result<Finished> {
-    let output = place().join(format!("output-{worker}"));
-    let said = fs::File::create(&output)?;
-    command.stdin(Stdio::null()).stdout(said.try_clone()?).stderr(said).process_group(0);
-    let mut child = command.spawn().context("cannot start a check")?;
-    let pid = Pid::from_child(&child);
-    let seconds = limit.as_secs() + 1;
-    for (resource, most) in [(Resource::As, MEMORY_MAX), (Resource::Cpu, seconds)] {
-        let limit = Rlimit { current: Some(most), maximum: Some(most + 1) };
-        // One that has ended already needs no limit.
-        let _ = prlimit(Some(pid), resource, limit);
-    }
-    let started = Instant::now();
-    let ended = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
-    while waitid(WaitId::Pid(pid), ended)?.is_none() {
-        if started.elapsed() > PATIENCE {
-            kill_process_group(pid, Signal::KILL)?;
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    let took = used(pid)?;
-    let status = child.wait()?;
-    let end = match status.signal().and_then(Signal::from_named_raw) {
-        _ if status.success() => End::Passed,
-        Some(Signal::XCPU | Signal::KILL) => End::Hung,
-        _ => End::Failed(said_in(&output)),
-    };
-    Ok(Finished { end, took })
-}
-
-/// Processor time of a program that has ended and was not waited for.
-fn used(pid: Pid) -> Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()))?;
-    // User and system time, in hundredths of a second.
-    let (_, fields) = stat.rsplit_once(')').context("a name in parentheses")?;
-    let times = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
-    Ok(Duration::from_millis(10 * times.sum::<std::result::Result<u64, _>>()?))
-}
-
-/// The line that says what was found: below the place of a panic, or below the seed.
-fn said_in(output: &Path) -> String {
-    let text = fs::read(output).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let is_head = |line: &&str| line.contains("breaks a rule:") || line.contains("panicked at");
-    let line = lines.by_ref().find(is_head).and_then(|_| lines.next());
-    line.unwrap_or("no word").chars().take(120).collect()
 }

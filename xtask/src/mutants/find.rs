@@ -1,20 +1,20 @@
-//! Finds what can be changed in a source file, and writes each change behind a switch.
+//! Generates the mutations of a source file, each with a run-time switch.
 //!
-//! | changed | into |
+//! | code | mutation |
 //! |---|---|
-//! | a function | a return of `true`, `0`, `None`, `Ok(())` and the like, by its type |
-//! | a condition, and each part of one | `true`, `false` |
-//! | `<` `<=` `>` `>=`, arithmetic, `min` `max` | its neighbour |
-//! | a match arm before `_` | left out |
-//! | `true`, `false` | the other one |
-//! | a statement, a loop, the last call of a function | left out |
-//! | two statements with a wait in one of them | the other order |
-//! | a value that is read before a wait | read after it |
-//! | a guard that is only held (`let _turn = ..`) | left out, with the wait for it |
-//! | `..?;` | the error is ignored |
+//! | function | returns `true`, `0`, `None`, `Ok(())` or similar, by its type |
+//! | each operand of a condition | `true`, `false` |
+//! | `<` `<=` `>` `>=`, arithmetic, `min`, `max` | a related operator |
+//! | match arm before `_` | deleted |
+//! | arm of a `match` that ends a loop body | also leaves the loop |
+//! | `true`, `false` | negated |
+//! | statement, loop, tail call | deleted |
+//! | two statements, one of which awaits | swapped |
+//! | value read before an await | read again after it |
+//! | guard (`let _guard = ..`) | not acquired |
+//! | `..?;` | error ignored |
 //!
-//! Beside these there are points that change nothing: match arms, and patterns that do not match.
-//! They say which decisions a run never took.
+//! Other match arms and failed pattern matches get points that only record coverage.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -26,10 +26,9 @@ use syn::spanned::Spanned as _;
 use syn::visit::{self, Visit};
 use syn::{Attribute, BinOp, Block, Expr, ImplItemFn, ItemFn, Lit, Pat, Signature, Stmt, UnOp};
 
+use super::diagnostics::{is_diagnostic, is_diagnostic_block};
 use super::rewrite::{Edits, Id};
 
-/// Calls that change nothing but numbers for people.
-const SILENT: &[&str] = &["count"];
 /// Methods whose closures are conditions.
 const PREDICATES: &[&str] = &[
     "filter",
@@ -45,40 +44,47 @@ const PREDICATES: &[&str] = &[
     "is_ok_and",
     "partition_point",
 ];
-/// Longest text of a statement in the name of a mutation.
+/// Maximum length of source text quoted in a description.
 const TEXT_MAX: usize = 60;
 
-/// A place of the sources that can be changed, or at least reached.
+/// A mutation, or a location that only records coverage.
 #[derive(Clone, Debug)]
 pub struct Point {
+    pub id: Id,
     pub file: String,
     pub line: usize,
     pub column: usize,
-    /// What is changed, and the function it is in.
-    pub what: String,
-    /// Does it change anything?
+    pub change: String,
+    pub function: String,
+    /// False if the point only records coverage.
     pub mutates: bool,
+    /// Distinguishes points of one file that have the same description.
+    occurrence: usize,
 }
 
 impl Point {
-    /// As cargo-mutants would call it.
-    pub fn name(&self) -> String {
-        format!("{}:{}:{}: {}", self.file, self.line, self.column, self.what)
+    pub fn description(&self) -> String {
+        format!("{} in {}", self.change, self.function)
     }
 
-    /// The same without the line, which changes with each line above.
+    /// The id, then a name in the style of cargo-mutants.
+    pub fn name(&self) -> String {
+        format!("#{} {}:{}:{}: {}", self.id, self.file, self.line, self.column, self.description())
+    }
+
+    /// Identifies the point across edits of other functions.
     pub fn key(&self) -> String {
-        format!("{}:{}: {}", self.file, self.column, self.what)
+        format!("{}: {} #{}", self.file, self.description(), self.occurrence)
     }
 }
 
-/// Finds the points of one file and what switches them; the first gets the number `first`. Only
-/// those are made whose keys `is_in` says are.
+/// Returns all points of a file, numbered from `first`, and adds the switches of the selected ones
+/// to `edits`.
 pub fn find(
     file: &str,
     text: &str,
     first: Id,
-    is_in: &dyn Fn(&str) -> bool,
+    is_selected: &dyn Fn(Id) -> bool,
     edits: &mut Edits,
 ) -> Result<Vec<Point>> {
     let tree = syn::parse_file(text).with_context(|| format!("cannot parse {file}"))?;
@@ -86,7 +92,7 @@ pub fn find(
         file,
         text,
         first,
-        is_in,
+        is_selected,
         scope: Vec::new(),
         conditions: HashSet::new(),
         points: Vec::new(),
@@ -100,10 +106,10 @@ pub(super) struct Finder<'a> {
     file: &'a str,
     text: &'a str,
     first: Id,
-    is_in: &'a dyn Fn(&str) -> bool,
-    /// The type that is implemented, and the functions around.
+    is_selected: &'a dyn Fn(Id) -> bool,
+    /// The enclosing type and functions.
     scope: Vec<String>,
-    /// Where conditions are that have their switch already.
+    /// Byte ranges of the conditions already visited.
     conditions: HashSet<(usize, usize)>,
     points: Vec<Point>,
     pub(super) edits: &'a mut Edits,
@@ -114,21 +120,23 @@ pub(super) fn range(of: &impl syn::spanned::Spanned) -> Range<usize> {
 }
 
 impl Finder<'_> {
-    /// A new point, if it is to be made.
-    pub(super) fn point(&mut self, span: Span, what: &str, mutates: bool) -> Option<Id> {
+    /// Adds a point. Returns its id if it needs a switch.
+    pub(super) fn point(&mut self, span: Span, change: &str, mutates: bool) -> Option<Id> {
         let start = span.start();
-        let point = Point {
+        let id = self.first + Id::try_from(self.points.len()).expect("ids fit");
+        let function = self.scope.join("::");
+        let same = self.points.iter().filter(|p| p.change == change && p.function == function);
+        self.points.push(Point {
+            id,
             file: self.file.to_owned(),
             line: start.line,
             column: start.column + 1,
-            what: format!("{what} in {}", self.scope.join("::")),
+            occurrence: same.count(),
+            change: change.to_owned(),
+            function,
             mutates,
-        };
-        if !(self.is_in)(&point.key()) {
-            return None;
-        }
-        self.points.push(point);
-        Some(self.first + u32::try_from(self.points.len()).expect("few points") - 1)
+        });
+        (self.is_selected)(id).then_some(id)
     }
 
     /// The text of a range in one line, without comments.
@@ -139,7 +147,8 @@ impl Finder<'_> {
 
     /// The text of a range, short enough for a name.
     pub(super) fn short(&self, range: Range<usize>) -> String {
-        let words: Vec<&str> = self.text[range].split_whitespace().collect();
+        let lines = self.text[range].lines().filter_map(|line| line.split("//").next());
+        let words: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
         let text = words.join(" ");
         match text.char_indices().nth(TEXT_MAX) {
             Some((end, _)) => format!("`{}..`", &text[..end]),
@@ -147,7 +156,7 @@ impl Finder<'_> {
         }
     }
 
-    /// Puts a switch in front of each part of a condition.
+    /// Mutates each operand of a condition.
     pub(super) fn condition(&mut self, e: &Expr, may_be_true: bool) {
         match e {
             Expr::Paren(inner) => self.condition(&inner.expr, may_be_true),
@@ -155,16 +164,16 @@ impl Finder<'_> {
                 self.condition(&b.left, may_be_true);
                 self.condition(&b.right, may_be_true);
             }
-            Expr::Unary(u) if matches!(u.op, UnOp::Not(_)) && is_joined(&u.expr) => {
+            Expr::Unary(u) if matches!(u.op, UnOp::Not(_)) && is_logical(&u.expr) => {
                 self.condition(&u.expr, true);
             }
             Expr::Let(_) | Expr::Lit(_) | Expr::Match(_) | Expr::If(_) | Expr::Block(_) => {}
             _ => {
-                let place = range(e);
-                if !self.conditions.insert((place.start, place.end)) {
+                let span = range(e);
+                if !self.conditions.insert((span.start, span.end)) {
                     return;
                 }
-                let text = self.short(place.clone());
+                let text = self.short(span.clone());
                 let mut to = |value: &str| {
                     self.point(e.span(), &format!("replace {text} with {value}"), true)
                 };
@@ -173,13 +182,13 @@ impl Finder<'_> {
                 let (t, f) = (to_true.unwrap_or(0), to_false.unwrap_or(0));
                 if t + f > 0 {
                     let open = format!("crate::switch::condition({t}, {f}, ");
-                    self.edits.wrap(&place, t.max(f), open, ")");
+                    self.edits.wrap(&span, t.max(f), open, ")");
                 }
             }
         }
     }
 
-    /// Notes that a block was entered.
+    /// Records entry into a block.
     pub(super) fn enter(&mut self, block: &Block, point: Option<Id>) {
         if let Some(id) = point {
             let at = range(&block.brace_token.span.open()).end;
@@ -189,11 +198,11 @@ impl Finder<'_> {
 
     /// A condition with patterns can only be false as a whole.
     fn patterns(&mut self, condition: &Expr, then: &Block) {
-        let what = format!("replace {} with false", self.short(range(condition)));
-        let id = self.point(condition.span(), &what, true);
+        let change = format!("replace {} with false", self.short(range(condition)));
+        let id = self.point(condition.span(), &change, true);
         if let Some(id) = id {
             let at = range(condition).start;
-            self.edits.open(at, id, format!("!crate::switch::off({id}) && "));
+            self.edits.open(at, id, format!("!crate::switch::peek({id}) && "));
         }
         self.enter(then, id);
     }
@@ -201,17 +210,17 @@ impl Finder<'_> {
     fn branch(&mut self, e: &syn::ExprIf) {
         if has_let(&e.cond) {
             self.patterns(&e.cond, &e.then_branch);
-            let what = format!("{} never fails to match", self.short(range(&e.cond)));
+            let change = format!("{} never fails to match", self.short(range(&e.cond)));
             match &e.else_branch {
                 None => {
-                    if let Some(id) = self.point(e.span(), &what, false) {
+                    if let Some(id) = self.point(e.span(), &change, false) {
                         let note = format!(" else {{ crate::switch::at({id}); }}");
                         self.edits.close(range(e).end, id, note);
                     }
                 }
                 Some((_, other)) => {
                     if let Expr::Block(other) = &**other {
-                        let id = self.point(e.span(), &what, false);
+                        let id = self.point(e.span(), &change, false);
                         self.enter(&other.block, id);
                     }
                 }
@@ -221,7 +230,7 @@ impl Finder<'_> {
     }
 
     fn arms(&mut self, e: &syn::ExprMatch) {
-        let has_rest =
+        let has_wildcard =
             e.arms.last().is_some_and(|arm| matches!(arm.pat, Pat::Wild(_)) && arm.guard.is_none());
         for (i, arm) in e.arms.iter().enumerate() {
             if let Some((_, guard)) = &arm.guard {
@@ -229,11 +238,18 @@ impl Finder<'_> {
                 self.condition(guard, true);
                 continue;
             }
-            let mutates = has_rest && i + 1 < e.arms.len();
-            let what = format!("delete match arm {}", self.short(range(&arm.pat)));
-            let Some(id) = self.point(arm.pat.span(), &what, mutates) else { continue };
+            if matches!(&*arm.body, Expr::Macro(body) if body.mac.path.is_ident("unreachable")) {
+                continue;
+            }
+            let mutates = has_wildcard && i + 1 < e.arms.len();
+            let change = format!("delete match arm {}", self.short(range(&arm.pat)));
+            let Some(id) = self.point(arm.pat.span(), &change, mutates) else { continue };
             if mutates {
-                self.edits.close(range(&arm.pat).end, id, format!(" if !crate::switch::off({id})"));
+                self.edits.close(
+                    range(&arm.pat).end,
+                    id,
+                    format!(" if !crate::switch::peek({id})"),
+                );
             }
             match &*arm.body {
                 Expr::Block(body) if body.label.is_none() => self.enter(&body.block, Some(id)),
@@ -246,9 +262,9 @@ impl Finder<'_> {
     }
 
     fn operator(&mut self, e: &syn::ExprBinary) {
-        let Some((old, new)) = neighbour(&e.op) else { return };
-        let what = format!("replace {old} with {new}");
-        let Some(id) = self.point(e.op.span(), &what, true) else { return };
+        let Some((old, new)) = replacement(&e.op) else { return };
+        let change = format!("replace {old} with {new}");
+        let Some(id) = self.point(e.op.span(), &change, true) else { return };
         let (open, end, value) = if matches!(old, "<" | "<=" | ">" | ">=") {
             let value = format!("crate::switch::either({id}, *a {old} *b, *a {new} *b)");
             ("(match (&(", ")) { (a, b) => ", value)
@@ -261,15 +277,15 @@ impl Finder<'_> {
         self.edits.replace(range(&e.op), id, between);
     }
 
-    fn bound(&mut self, e: &syn::ExprMethodCall) {
+    fn min_max(&mut self, e: &syn::ExprMethodCall) {
         let (old, new) = match e.method.to_string().as_str() {
             "min" => ("min", "max"),
             "max" => ("max", "min"),
             _ => return,
         };
         let (1, Some(other)) = (e.args.len(), e.args.first()) else { return };
-        let what = format!("replace {old} with {new}");
-        let Some(id) = self.point(e.method.span(), &what, true) else { return };
+        let change = format!("replace {old} with {new}");
+        let Some(id) = self.point(e.method.span(), &change, true) else { return };
         let (whole, left, right) = (range(e), range(&e.receiver), range(other));
         self.edits.wrap(&whole, id, "(match (".into(), "");
         self.edits.replace(left.end..right.start, id, ", ");
@@ -281,14 +297,14 @@ impl Finder<'_> {
 
     fn literal(&mut self, e: &syn::ExprLit) {
         let Lit::Bool(value) = &e.lit else { return };
-        let what = format!("replace {} with {}", value.value, !value.value);
-        let Some(id) = self.point(e.span(), &what, true) else { return };
+        let change = format!("replace {} with {}", value.value, !value.value);
+        let Some(id) = self.point(e.span(), &change, true) else { return };
         let (t, f) = if value.value { (0, id) } else { (id, 0) };
         self.edits.wrap(&range(e), id, format!("crate::switch::condition({t}, {f}, "), ")");
     }
 
     fn function(&mut self, signature: &Signature, block: &Block) {
-        if signature.constness.is_some() || signature.ident == "fmt" {
+        if signature.constness.is_some() || signature.ident == "fmt" || is_diagnostic_block(block) {
             return;
         }
         self.scope.push(signature.ident.to_string());
@@ -304,8 +320,8 @@ impl Finder<'_> {
     }
 }
 
-/// Its neighbour, where an operator has one.
-fn neighbour(op: &BinOp) -> Option<(&'static str, &'static str)> {
+/// An operator and its replacement.
+fn replacement(op: &BinOp) -> Option<(&'static str, &'static str)> {
     Some(match op {
         BinOp::Lt(_) => ("<", "<="),
         BinOp::Le(_) => ("<=", "<"),
@@ -324,9 +340,9 @@ fn neighbour(op: &BinOp) -> Option<(&'static str, &'static str)> {
     })
 }
 
-fn is_joined(e: &Expr) -> bool {
+fn is_logical(e: &Expr) -> bool {
     match e {
-        Expr::Paren(inner) => is_joined(&inner.expr),
+        Expr::Paren(inner) => is_logical(&inner.expr),
         Expr::Binary(b) => matches!(b.op, BinOp::And(_) | BinOp::Or(_)),
         _ => false,
     }
@@ -340,7 +356,7 @@ fn has_let(e: &Expr) -> bool {
     }
 }
 
-/// Is this surely a condition, wherever it stands?
+/// Whether an expression is boolean in any context.
 fn is_condition(e: &Expr) -> bool {
     match e {
         Expr::Binary(b) => matches!(
@@ -367,8 +383,8 @@ pub(super) fn is_test(attributes: &[Attribute]) -> bool {
     })
 }
 
-/// The condition that a closure is.
-fn answer(closure: &Expr) -> Option<&Expr> {
+/// The expression that a closure returns.
+fn closure_result(closure: &Expr) -> Option<&Expr> {
     let Expr::Closure(closure) = closure else { return None };
     match &*closure.body {
         Expr::Block(body) => match body.block.stmts.last() {
@@ -423,18 +439,20 @@ impl<'ast> Visit<'ast> for Finder<'_> {
 
     fn visit_expr(&mut self, e: &'ast Expr) {
         match e {
+            e if is_diagnostic(e) => return,
+            Expr::ForLoop(e) => self.early_exits(&e.body),
             Expr::If(e) => self.branch(e),
             Expr::Match(e) => self.arms(e),
             Expr::While(e) if has_let(&e.cond) => self.patterns(&e.cond, &e.body),
-            // One that is always true would only hang.
+            // `while true` would merely hang.
             Expr::While(e) => self.condition(&e.cond, false),
             Expr::Lit(e) => self.literal(e),
             Expr::MethodCall(call) => {
-                self.bound(call);
+                self.min_max(call);
                 if PREDICATES.iter().any(|name| call.method == name)
-                    && let Some(answer) = call.args.last().and_then(answer)
+                    && let Some(closure_result) = call.args.last().and_then(closure_result)
                 {
-                    self.condition(answer, true);
+                    self.condition(closure_result, true);
                 }
             }
             e if is_condition(e) => self.condition(e, true),
@@ -450,7 +468,7 @@ impl<'ast> Visit<'ast> for Finder<'_> {
         self.visit_expr(&e.expr);
     }
 
-    // Constants are computed by the compiler, which knows no switch.
+    // A run-time switch cannot occur in a constant context.
     fn visit_item_const(&mut self, _: &'ast syn::ItemConst) {}
     fn visit_item_static(&mut self, _: &'ast syn::ItemStatic) {}
     fn visit_impl_item_const(&mut self, _: &'ast syn::ImplItemConst) {}
@@ -463,10 +481,6 @@ impl<'ast> Visit<'ast> for Finder<'_> {
     fn visit_attribute(&mut self, _: &'ast Attribute) {}
 }
 
-pub(super) fn is_silent(method: &syn::Ident) -> bool {
-    SILENT.iter().any(|name| method == name)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -477,11 +491,11 @@ mod tests {
         let new = edits.apply(text).text;
         syn::parse_file(&new).unwrap_or_else(|e| panic!("{e}:\n{new}"));
         assert_eq!(new.lines().count(), text.lines().count(), "no line moves");
-        points.iter().filter(|point| point.mutates).map(|point| point.what.clone()).collect()
+        points.iter().filter(|point| point.mutates).map(Point::description).collect()
     }
 
     #[test]
-    fn each_part_of_a_condition_is_replaced_and_each_operator() {
+    fn operands_and_operators_of_a_condition_are_mutated() {
         let text = "fn f(a: u8, b: u8) {\n    if a <= b && !done() {\n        g();\n    }\n}\n";
         let expected = [
             "replace function with () in f",
@@ -495,10 +509,22 @@ mod tests {
         assert_eq!(names(text), expected);
     }
 
-    /// Two faults that tests of today's rules had missed: a number that is taken before a write
-    /// instead of after it, and one that is read again when the flush has ended.
     #[test]
-    fn what_is_read_before_or_after_a_wait_is_read_on_the_other_side_of_it() {
+    fn logging_counters_and_assertions_are_not_mutated() {
+        let text = "fn f() -> T { if a < b { warn!(); } d.count(|c| c.n += 1 + 1); assert!(a); t }";
+        assert_eq!(names(text), [""; 0]);
+    }
+
+    #[test]
+    fn one_error_can_hide_a_later_one() {
+        let text = "fn f() { for r in all { match r { Read(e) => seen = e, Write => return } } }";
+        assert!(names(text).contains(&"leave the loop after match arm `Read(e)` in f".to_owned()));
+    }
+
+    /// Both lose synced data: sampling the flush number before a write has completed, and
+    /// sampling it again when a flush completes.
+    #[test]
+    fn reads_move_across_an_await() {
         let text = "impl Io {\n    async fn f(&self) {\n        for job in jobs { job.await; }\n\
                     let begun = self.begun();\n        self.flush().await;\n        \
                     self.ended.set(begun);\n    }\n}\n";
@@ -511,16 +537,16 @@ mod tests {
     }
 
     #[test]
-    fn guards_errors_arms_and_last_calls_are_changed_and_constants_and_tests_are_not() {
+    fn guards_errors_arms_and_tail_calls_are_mutated_but_not_constants_or_tests() {
         let text = "const A: bool = 1 < 2;\nasync fn f() -> Result<()> {\n    \
-                    let _turn = lock().await;\n    write().await?;\n    \
+                    let _guard = lock().await;\n    write().await?;\n    \
                     match x { 1 => g(true), _ => {} }\n    flush().await\n}\n\
                     #[cfg(test)]\nmod tests { fn g() { h(); } }\n";
         let expected = [
             "replace function with Ok(()) in f",
             "delete `flush().await` in f",
             "run `write().await?;` before the statement above in f",
-            "do not hold _turn in f",
+            "do not hold _guard in f",
             "delete `write().await?;` in f",
             "ignore the error of `write().await` in f",
             "delete match arm `1` in f",

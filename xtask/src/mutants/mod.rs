@@ -1,22 +1,29 @@
-//! `cargo xtask mutants`: the core's rules are changed one by one, and a test or a seed of the
-//! simulator must notice each change.
+//! `cargo xtask mutants`: mutation testing of the core's safety code against its tests and the
+//! simulator.
 //!
 //! ```text
-//! sources -- find, rewrite --> a copy with all mutations behind switches -- one build --> programs
-//! programs, no mutation  --> which test reaches which mutation; decisions that no run takes
-//! programs, one mutation --> the tests that reach it, the fast ones first, until one fails
+//! find, rewrite, build   one copy of the core, with a run-time switch for each mutation
+//! check                  baseline: the cost of each check, and the points that it reaches
+//! coverage               the branches that no check takes
+//! judge                  runs the checks that reach a mutation until one fails
 //! ```
 //!
-//! cargo-mutants would compile the core for each mutation, which takes minutes of processor time,
-//! and its list names no conditions, statements, orders or guards. Its names are used here.
+//! cargo-mutants would rebuild the core for every mutation, at minutes of CPU time each, and it
+//! neither deletes nor reorders statements.
 
-mod argued;
 mod build;
 mod check;
+mod coverage;
+mod diagnostics;
+mod equivalent;
 mod find;
+mod history;
+mod judge;
+mod process;
 mod rewrite;
+mod sources;
 mod statements;
-/// Compiled in the copy of the core. Here it is only looked at by the lints.
+/// Part of the mutated copy; declared here only for the lints.
 #[cfg(test)]
 #[expect(dead_code, reason = "its callers are generated")]
 mod switch;
@@ -24,295 +31,201 @@ mod unit;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::Ending;
-use argued::Argument;
-use check::{Check, End};
+use crate::{Ending, root};
+use equivalent::Annotation;
 use find::Point;
+use judge::Verdict;
 use rewrite::Id;
+use sources::Sources;
 
-/// Which mutations to try, and how hard.
+/// Selects the mutations and the checks.
 #[derive(Args)]
 pub struct Options {
-    /// Only mutations whose names contain one of these words, such as a file or a function
-    words: Vec<String>,
-    /// List them, and build nothing
+    /// Only mutations with one of these ids, or whose names contain one of these strings
+    filters: Vec<String>,
+    /// List the mutations without building
     #[arg(long)]
     list: bool,
-    /// Try so many of them, drawn by chance
+    /// Judge a random sample of this size
     #[arg(long, value_name = "N")]
     sample: Option<usize>,
-    /// Draw others
+    /// Seed of the sample
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// Try those that the last run missed
-    #[arg(long)]
-    again: bool,
-    /// Say which decisions no test and no seed takes, and change nothing
-    #[arg(long)]
+    /// List the branches that no check takes, instead of judging mutations
+    #[arg(long, conflicts_with = "sample")]
     coverage: bool,
-    /// Seeds of the simulator to run when all tests pass
-    #[arg(long, value_name = "N", default_value_t = 20)]
+    /// Number of short simulator worlds
+    #[arg(long, value_name = "N", default_value_t = 300)]
     seeds: u64,
-    /// Run only tests whose names contain one of these words
-    #[arg(long, value_name = "WORDS", value_delimiter = ',')]
+    /// Number of full-length simulator worlds
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    long_seeds: u64,
+    /// Judge by the simulator alone
+    #[arg(long, conflicts_with = "tests")]
+    simulator_only: bool,
+    /// Run only tests whose names contain one of these strings
+    #[arg(long, value_name = "STRINGS", value_delimiter = ',')]
     tests: Vec<String>,
-    /// Use no test that takes more seconds of processor time
+    /// Skip checks that need more CPU seconds without a mutation
     #[arg(long, value_name = "S", default_value_t = 20)]
-    brief: u64,
-    /// Count a mutation as missed after so many seconds of tests that pass
+    slowest: u64,
+    /// Stop judging after this many seconds; undecided mutations count as missed
     #[arg(long, value_name = "S")]
     seconds: Option<u64>,
-    /// Pass if so many of a hundred are caught or argued
+    /// Survivors to enable in one run; with 1, none can mask another
+    #[arg(long, value_name = "N", default_value_t = 48)]
+    batch: usize,
+    /// Pass if this share is caught or equivalent
     #[arg(long, value_name = "PERCENT", default_value_t = 100)]
     at_least: usize,
-    /// So many tests at a time
+    /// Stop judging as soon as --at-least is met
+    #[arg(long)]
+    stop_early: bool,
+    /// Number of concurrent checks
     #[arg(long, value_name = "N", default_value_t = 1)]
     jobs: usize,
-    /// End with one line for machines
+    /// End with one line of JSON
     #[arg(long)]
     json: bool,
 }
 
-/// How a mutation ended.
-enum Verdict {
-    Caught {
-        by: String,
-        said: String,
-    },
-    Missed {
-        checks: usize,
-    },
-    /// No check reaches a state in which it makes a difference.
-    Unreached,
-    /// The reason why nothing can notice it.
-    Argued(String),
-}
-
-/// Lists, measures or tries mutations.
+/// Lists or judges mutations, or reports coverage.
 pub fn run(options: &Options) -> Result<Ending> {
+    fs::create_dir_all(work_dir())?;
+    let sources = Sources::read()?;
+    let points = build::points(&sources)?;
+    let annotations = equivalent::annotations(&sources, &points)?;
+    let candidates = options.candidates(&points);
+    ensure!(!candidates.is_empty(), "no mutation matches {:?}", options.filters);
     if options.list {
-        let points = build::points()?;
-        options.chosen(&points)?.iter().for_each(|id| println!("{}", points[id - 1].name()));
+        let selected = options.select(candidates, &build::rejected(&sources, &points));
+        selected.iter().for_each(|point| println!("{}", point.name()));
         return Ok(Ending::Passed);
     }
-    let built = build::build(options.seeds > 0, |points| options.drawn(points))?;
-    let points = &built.points;
-    let checks = check::measure(&built.programs, points, options)?;
+    let lock = fs::File::create(work_dir().join("lock"))?;
+    lock.try_lock().context("another run is using target/mutants")?;
+    let build = build::build(&sources, &points, &candidates, options)?;
+    let selected = options.select(candidates, &build.rejected);
+    let checks = check::baseline(&sources, &build, options)?;
     if options.coverage {
-        coverage(options, points, &checks);
+        coverage::report(&sources, &selected, &checks);
         return Ok(Ending::Passed);
     }
-    let chosen = options.chosen(points)?;
-    let arguments = argued::arguments(points)?;
-    let session = Session { options, points, checks, arguments, known: Mutex::default() };
-    let verdicts = side_by_side(options.jobs, &chosen, |worker, &id| {
-        let verdict = session.try_one(worker, id)?;
-        println!("{}", verdict.line(&points[id - 1]));
-        Ok(verdict)
-    })?;
-    let rows: Vec<_> = chosen.iter().map(|id| &points[id - 1]).zip(&verdicts).collect();
-    report(options, &rows)
+    let verdicts = judge::judge(options, &points, &selected, &checks, &annotations)?;
+    Ok(report(options, &selected, &verdicts, &annotations))
 }
 
 impl Options {
-    /// Keys of the mutations that the build is to have; `None`: all of them. `--again` uses the
-    /// build that there is.
-    fn drawn(&self, points: &[Point]) -> Result<Option<BTreeSet<String>>> {
-        let place = build::place().join("drawn");
-        if self.again {
-            let text = fs::read_to_string(place).unwrap_or_default();
-            let keys: BTreeSet<String> = text.lines().map(str::to_owned).collect();
-            return Ok(Some(keys).filter(|keys| !keys.is_empty()));
-        }
-        let Some(_) = self.sample.filter(|_| !self.coverage) else {
-            fs::write(place, "")?;
-            return Ok(None);
+    /// The points to build. A sample has spares, because some mutations will not compile.
+    fn candidates<'a>(&self, points: &'a [Point]) -> Vec<&'a Point> {
+        let matches = |point: &Point, filter: &String| match filter.parse::<Id>() {
+            Ok(id) => point.id == id,
+            Err(_) => point.name().contains(filter),
         };
-        let chosen = self.chosen(points)?;
-        let keys: BTreeSet<String> = chosen.iter().map(|id| points[id - 1].key()).collect();
-        fs::write(place, keys.iter().map(|key| format!("{key}\n")).collect::<String>())?;
-        Ok(Some(keys))
-    }
-
-    /// Numbers of the mutations to try.
-    fn chosen(&self, points: &[Point]) -> Result<Vec<usize>> {
-        let missed = if self.again {
-            fs::read_to_string(build::place().join("missed"))?
-        } else {
-            String::new()
-        };
-        let missed: BTreeSet<&str> = missed.lines().collect();
-        let is_meant = |point: &Point| {
-            let name = point.name();
-            point.mutates
-                && (self.words.is_empty() || self.words.iter().any(|word| name.contains(word)))
-                && (!self.again || missed.contains(&*point.key()))
-        };
-        let mut chosen: Vec<usize> =
-            (1..=points.len()).filter(|id| is_meant(&points[id - 1])).collect();
+        let mut candidates: Vec<&Point> = points
+            .iter()
+            .filter(|point| point.mutates || self.coverage)
+            .filter(|p| self.filters.is_empty() || self.filters.iter().any(|f| matches(p, f)))
+            .collect();
         if let Some(sample) = self.sample {
-            // By what they change, so that a change of the sources draws few others.
-            chosen.sort_by_cached_key(|id| {
-                let mut hasher = DefaultHasher::new();
-                (self.seed, points[id - 1].key()).hash(&mut hasher);
-                hasher.finish()
-            });
-            chosen.truncate(sample);
-            chosen.sort_unstable();
+            // By key, so that an edit of the sources leaves most of the sample unchanged.
+            candidates.sort_by_cached_key(|point| hash((self.seed, point.key())));
+            candidates.truncate(sample + sample / 8 + 10);
         }
-        Ok(chosen)
+        candidates
+    }
+
+    /// Drops the rejected candidates and the unused spares.
+    fn select<'a>(&self, mut points: Vec<&'a Point>, rejected: &BTreeSet<Id>) -> Vec<&'a Point> {
+        points.retain(|point| !rejected.contains(&point.id));
+        points.truncate(self.sample.unwrap_or(usize::MAX));
+        points.sort_by_key(|point| (&point.file, point.line, point.id));
+        points
+    }
+
+    fn is_enough(&self, accepted: usize, total: usize) -> bool {
+        total > 0 && 100 * accepted >= self.at_least * total
     }
 }
 
-/// What mutations are tried with.
-struct Session<'a> {
-    options: &'a Options,
-    points: &'a [Point],
-    checks: Vec<Check>,
-    arguments: Vec<Argument>,
-    /// Checks that caught mutations of a file run first for its others.
-    known: Mutex<BTreeMap<String, Vec<String>>>,
-}
-
-impl Session<'_> {
-    fn try_one(&self, worker: usize, id: usize) -> Result<Verdict> {
-        let point = &self.points[id - 1];
-        if let Some(argument) = self.arguments.iter().find(|argument| argument.is_about(point)) {
-            return Ok(Verdict::Argued(argument.why.clone()));
-        }
-        let id = Id::try_from(id)?;
-        let mut checks: Vec<&Check> =
-            self.checks.iter().filter(|check| check.reaches(id)).collect();
-        if checks.is_empty() {
-            return Ok(Verdict::Unreached);
-        }
-        let known = self.known.lock().expect("no worker panics").get(&point.file).cloned();
-        let known = known.unwrap_or_default();
-        checks.sort_by_key(|check| {
-            let share = if known.contains(&check.name) { 5 } else { 1 };
-            (check.is_seed, check.took / share)
-        });
-        let limit = self.options.seconds.map(Duration::from_secs);
-        let (mut spent, mut count) = (Duration::ZERO, 0);
-        for check in checks {
-            if limit.is_some_and(|limit| spent > limit) {
-                break;
-            }
-            count += 1;
-            let run = check.run_with(worker, id)?;
-            spent += run.took;
-            let said = match run.end {
-                End::Passed => continue,
-                End::Failed(said) => said,
-                End::Hung => "does not end".into(),
-            };
-            let mut known = self.known.lock().expect("no worker panics");
-            known.entry(point.file.clone()).or_default().push(check.name.clone());
-            return Ok(Verdict::Caught { by: check.name.clone(), said });
-        }
-        Ok(Verdict::Missed { checks: count })
-    }
-}
-
-impl Verdict {
-    fn is_good(&self) -> bool {
-        matches!(self, Verdict::Caught { .. } | Verdict::Argued(_))
-    }
-
-    fn line(&self, point: &Point) -> String {
-        let name = point.name();
-        match self {
-            Verdict::Caught { by, said } => format!("caught {name}\n    by {by}: {said}"),
-            Verdict::Missed { checks } => format!("MISSED {name}\n    by {checks} tests and seeds"),
-            Verdict::Unreached => format!("UNREACHED {name}"),
-            Verdict::Argued(why) => format!("equivalent {name}\n    {why}"),
-        }
-    }
-
-    fn json(&self, point: &Point) -> Value {
-        let (outcome, by, said) = match self {
-            Verdict::Caught { by, said } => ("caught", by.as_str(), said.as_str()),
-            Verdict::Missed { .. } => ("missed", "", ""),
-            Verdict::Unreached => ("unreached", "", ""),
-            Verdict::Argued(why) => ("equivalent", "", why.as_str()),
-        };
-        let Point { file, line, column, what, .. } = point;
-        json!({
-            "file": file, "line": line, "column": column, "mutation": what,
-            "outcome": outcome, "by": by, "said": said,
-        })
-    }
-}
-
-fn report(options: &Options, rows: &[(&Point, &Verdict)]) -> Result<Ending> {
-    let missed: Vec<_> = rows.iter().filter(|(_, verdict)| !verdict.is_good()).collect();
-    let keys: String = missed.iter().map(|(point, _)| point.key() + "\n").collect();
-    fs::write(build::place().join("missed"), keys)?;
+fn report(
+    options: &Options,
+    points: &[&Point],
+    verdicts: &[Verdict],
+    annotations: &[Annotation],
+) -> Ending {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut rows = Vec::new();
     println!();
-    missed.iter().for_each(|(point, verdict)| println!("{}", verdict.line(point)));
-    let count = |is: fn(&Verdict) -> bool| rows.iter().filter(|(_, verdict)| is(verdict)).count();
+    for (point, verdict) in points.iter().zip(verdicts) {
+        let annotation = annotations.iter().find(|annotation| annotation.covers(point));
+        let (outcome, detail) = match (verdict, annotation) {
+            (Verdict::Caught { by }, None) => ("caught", format!("by {by}")),
+            (Verdict::Caught { by }, Some(_)) => {
+                ("stale", format!("annotated as equivalent, but caught by {by}"))
+            }
+            (_, Some(annotation)) => ("equivalent", annotation.reason.clone()),
+            (Verdict::Survived { reaching: 0, .. }, None) => {
+                ("unreached", "makes no difference in any check".to_owned())
+            }
+            (Verdict::Survived { passed, reaching }, None) => {
+                ("missed", format!("passed {passed} of the {reaching} checks that reach it"))
+            }
+        };
+        if outcome != "caught" {
+            println!("{} {}\n    {detail}", outcome.to_uppercase(), point.name());
+        }
+        *counts.entry(outcome).or_default() += 1;
+        rows.push(json!({
+            "id": point.id, "file": point.file, "line": point.line, "column": point.column,
+            "mutation": point.description(), "outcome": outcome, "detail": detail,
+        }));
+    }
+    let [caught, equivalent, missed, unreached, stale] =
+        ["caught", "equivalent", "missed", "unreached", "stale"]
+            .map(|outcome| counts.get(outcome).copied().unwrap_or(0));
+    let (caught, total) = (caught + stale, points.len());
     println!(
-        "mutants: {} caught, {} missed, {} not reached, {} equivalent",
-        count(|v| matches!(v, Verdict::Caught { .. })),
-        count(|v| matches!(v, Verdict::Missed { .. })),
-        count(|v| matches!(v, Verdict::Unreached)),
-        count(|v| matches!(v, Verdict::Argued(_))),
+        "mutants: {caught} of {total} caught ({} %), {equivalent} equivalent, {missed} missed, \
+         {unreached} not reached; {stale} stale annotations",
+        100 * caught / total.max(1),
     );
     if options.json {
-        println!("{}", Value::from_iter(rows.iter().map(|(point, verdict)| verdict.json(point))));
+        println!("{}", Value::from(rows));
     }
-    let is_enough = 100 * (rows.len() - missed.len()) >= options.at_least * rows.len();
-    Ok(if is_enough && !rows.is_empty() { Ending::Passed } else { Ending::Failed })
+    let has_passed = stale == 0 && options.is_enough(caught + equivalent, total);
+    if has_passed { Ending::Passed } else { Ending::Failed }
 }
 
-/// Says which decisions are never taken: a condition that would be replaced by `true` was never
-/// false.
-fn coverage(options: &Options, points: &[Point], checks: &[Check]) {
-    let reached = |is_seed: bool| -> Vec<bool> {
-        let mut reached = vec![false; points.len()];
-        let ids = checks.iter().filter(|check| check.is_seed == is_seed).flat_map(|j| &j.reached);
-        ids.for_each(|id| reached[*id as usize - 1] = true);
-        reached
-    };
-    let (tests, swarm) = (reached(false), reached(true));
-    let mut files = BTreeMap::<&str, [usize; 4]>::new();
-    for (i, point) in points.iter().enumerate() {
-        let name = point.name();
-        if !options.words.is_empty() && !options.words.iter().any(|word| name.contains(word)) {
-            continue;
-        }
-        let is_missed = !tests[i] && !swarm[i];
-        let row = files.entry(&point.file).or_default();
-        let counts = [true, tests[i], swarm[i], is_missed];
-        row.iter_mut().zip(counts).for_each(|(sum, counts)| *sum += usize::from(counts));
-        if is_missed {
-            println!("{name}");
-        }
-    }
-    println!("\n| file | decisions | taken by tests | by {} seeds | by neither |", options.seeds);
-    println!("|---|---|---|---|---|");
-    for (file, [all, tests, swarm, neither]) in files {
-        println!("| {file} | {all} | {tests} | {swarm} | {neither} |");
-    }
+/// Holds the mutated copy and all cached results.
+fn work_dir() -> PathBuf {
+    root().join("target/mutants")
 }
 
-/// Works on all items, some at a time; the results are in the order of the items.
-fn side_by_side<T: Sync, R: Send>(
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Maps the items on `jobs` threads, preserving their order. `work` also gets its thread's index.
+fn parallel_map<T: Sync, R: Send>(
     jobs: usize,
     items: &[T],
     work: impl Fn(usize, &T) -> Result<R> + Sync,
 ) -> Result<Vec<R>> {
     let (next, results) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
-    let one_after_the_other = |worker| -> Result<()> {
+    let drain = &|worker| -> Result<()> {
         loop {
             let i = next.fetch_add(1, Ordering::Relaxed);
             let Some(item) = items.get(i) else { return Ok(()) };
@@ -321,9 +234,7 @@ fn side_by_side<T: Sync, R: Send>(
         }
     };
     std::thread::scope(|scope| {
-        let one_after_the_other = &one_after_the_other;
-        let workers: Vec<_> =
-            (0..jobs).map(|worker| scope.spawn(move || one_after_the_other(worker))).collect();
+        let workers: Vec<_> = (0..jobs).map(|worker| scope.spawn(move || drain(worker))).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("no worker panics"))
     })?;
     Ok(results.into_inner().expect("no worker panics").into_values().collect())

@@ -1,21 +1,20 @@
-//! Text with insertions: expressions are wrapped and statements put behind a switch without moving
-//! any line, so that a panic of the copy names the place in the sources.
+//! Edits source text without moving any line, so that a panic in the copy names the original line.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Number of a point in the copy. Zero is none: what is inserted for the copy itself.
+/// Identifies a point. Zero marks an edit that belongs to no point.
 pub type Id = u32;
 
-/// Where an insertion stands among others at the same place: by the length of what it is around.
+/// Orders insertions at the same offset by the length of the text that they enclose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Order {
-    /// Ends what began before: the inner one first.
+    /// Closing text, innermost first.
     Close(usize, Reverse<usize>),
-    /// A statement of its own, in front of the next one with all that is around that.
+    /// A separate statement, before any opening text.
     Before(usize),
-    /// Begins something: the outer one first.
+    /// Opening text, outermost first.
     Open(Reverse<usize>, usize),
 }
 
@@ -26,11 +25,11 @@ struct Edit {
     of: Id,
 }
 
-/// What is to be changed in one file. Of two around the same text, the outer one comes first.
+/// The edits of one file. If two wrap the same range, the earlier one is outermost.
 #[derive(Default)]
 pub struct Edits(Vec<Edit>);
 
-/// The changed text, and where in it each insertion of a point is.
+/// The edited text, and the range of each insertion in it.
 pub struct Rewritten {
     pub text: String,
     pub insertions: Vec<(Range<usize>, Id)>,
@@ -49,13 +48,13 @@ impl Edits {
         self.push(range.end..range.end, order, of, close.into());
     }
 
-    /// Inserts text in front of what begins here, with all that is around it.
+    /// Inserts text before all wrappers that open at this offset.
     pub fn open(&mut self, at: usize, of: Id, text: impl Into<String>) {
         let order = Order::Open(Reverse(usize::MAX), self.0.len());
         self.push(at..at, order, of, text.into());
     }
 
-    /// Inserts text right behind what ends here.
+    /// Inserts text before all wrappers that close at this offset.
     pub fn close(&mut self, at: usize, of: Id, text: impl Into<String>) {
         self.push(at..at, Order::Close(0, Reverse(self.0.len())), of, text.into());
     }
@@ -65,13 +64,13 @@ impl Edits {
         self.push(at..at, Order::Before(self.0.len()), of, text.into());
     }
 
-    /// Replaces what lies between two expressions.
+    /// Replaces the text between two expressions.
     pub fn replace(&mut self, range: Range<usize>, of: Id, text: impl Into<String>) {
         let order = Order::Close(usize::MAX, Reverse(self.0.len()));
         self.push(range, order, of, text.into());
     }
 
-    /// Applies all of them. Line breaks in what is replaced stay.
+    /// Applies the edits, keeping the line breaks of replaced text.
     pub fn apply(mut self, text: &str) -> Rewritten {
         self.0.sort_by_key(|edit| (edit.replaced.start, edit.order));
         let mut new = Rewritten { text: String::new(), insertions: Vec::new() };
@@ -91,17 +90,15 @@ impl Edits {
 }
 
 impl Rewritten {
-    /// The points that the compiler means when it complains about these places: the one whose
-    /// insertion holds one of them. Else it is one that `moves` something, which what is plain code
-    /// then misses: around one of the places, or in their lines. Else the smallest around the
-    /// first.
-    pub fn blamed(&self, places: &[Range<usize>], moves: impl Fn(Id) -> bool) -> Vec<Id> {
-        let holds = |range: &Range<usize>, place: &Range<usize>| {
-            range.start <= place.start && place.end <= range.end
+    /// The points to blame for a compiler error at `spans`. In order of preference: the point whose
+    /// insertion contains a span; a point that `moves` code, around a span or on its line; the
+    /// innermost point around a span.
+    pub fn blamed(&self, spans: &[Range<usize>], moves: impl Fn(Id) -> bool) -> Vec<Id> {
+        let holds = |range: &Range<usize>, span: &Range<usize>| {
+            range.start <= span.start && span.end <= range.end
         };
         let of_points = || self.insertions.iter().filter(|(_, id)| *id != 0);
-        let named =
-            places.iter().find_map(|place| of_points().find(|(range, _)| holds(range, place)));
+        let named = spans.iter().find_map(|span| of_points().find(|(range, _)| holds(range, span)));
         if let Some((_, id)) = named {
             return vec![*id];
         }
@@ -110,25 +107,25 @@ impl Rewritten {
             let extent = extents.entry(*id).or_insert_with(|| range.clone());
             extent.end = extent.end.max(range.end);
         }
-        let smallest = |place: &Range<usize>, of: &dyn Fn(Id) -> bool| {
-            let around = extents.iter().filter(|(id, extent)| of(**id) && holds(extent, place));
+        let smallest = |span: &Range<usize>, of: &dyn Fn(Id) -> bool| {
+            let around = extents.iter().filter(|(id, extent)| of(**id) && holds(extent, span));
             around.min_by_key(|(_, extent)| extent.len()).map(|(id, _)| *id)
         };
-        let in_line = |place: &Range<usize>| {
-            let start = self.text[..place.start].rfind('\n').unwrap_or(0);
-            let end = self.text[place.end..].find('\n').map_or(self.text.len(), |n| place.end + n);
+        let in_line = |span: &Range<usize>| {
+            let start = self.text[..span.start].rfind('\n').unwrap_or(0);
+            let end = self.text[span.end..].find('\n').map_or(self.text.len(), |n| span.end + n);
             let touches = move |extent: &Range<usize>| extent.start < end && extent.end > start;
             let movers = extents.iter().filter(move |(_, extent)| touches(extent));
             movers.map(|(id, _)| *id).filter(|id| moves(*id)).collect::<Vec<Id>>()
         };
-        if let Some(id) = places.iter().find_map(|place| smallest(place, &moves)) {
+        if let Some(id) = spans.iter().find_map(|span| smallest(span, &moves)) {
             return vec![id];
         }
-        let movers: Vec<Id> = places.iter().flat_map(in_line).collect();
+        let movers: Vec<Id> = spans.iter().flat_map(in_line).collect();
         if !movers.is_empty() {
             return movers;
         }
-        places.first().and_then(|place| smallest(place, &|_| true)).into_iter().collect()
+        spans.iter().find_map(|span| smallest(span, &|_| true)).into_iter().collect()
     }
 }
 
@@ -137,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nested_insertions_at_one_place_stay_nested_and_lines_stay_where_they_are() {
+    fn insertions_nest_and_preserve_line_numbers() {
         let text = "f(a\n+ b);";
         let mut edits = Edits::default();
         edits.before(0, 1, "early();");
@@ -150,18 +147,18 @@ mod tests {
     }
 
     #[test]
-    fn the_compiler_blames_what_it_names_or_what_is_smallest_around_it() {
+    fn error_is_blamed_on_the_named_or_innermost_point() {
         let mut edits = Edits::default();
         edits.wrap(&(0..9), 1, "(".into(), ")");
         edits.wrap(&(2..5), 2, "<".into(), ">");
         let new = edits.apply("012345678");
         assert_eq!(new.text, "(01<234>5678)");
-        let blamed = |places: &[(usize, usize)]| {
-            let places: Vec<_> = places.iter().map(|(start, end)| *start..*end).collect();
-            (new.blamed(&places, |_| false), new.blamed(&places, |id| id == 1))
+        let blamed = |spans: &[(usize, usize)]| {
+            let spans: Vec<_> = spans.iter().map(|(start, end)| *start..*end).collect();
+            (new.blamed(&spans, |_| false), new.blamed(&spans, |id| id == 1))
         };
         assert_eq!(blamed(&[(5, 6)]), (vec![2], vec![1]));
         assert_eq!(blamed(&[(9, 10)]), (vec![1], vec![1]));
-        assert_eq!(blamed(&[(5, 6), (0, 1)]), (vec![1], vec![1]), "it holds a place");
+        assert_eq!(blamed(&[(5, 6), (0, 1)]), (vec![1], vec![1]), "its insertion contains a span");
     }
 }

@@ -1,4 +1,4 @@
-//! What can be changed about statements: that they are there, their order, and what they hold.
+//! Mutations of statements: deletion, reordering, dropped guards and ignored errors.
 
 use std::ops::Range;
 
@@ -6,10 +6,11 @@ use syn::spanned::Spanned as _;
 use syn::visit::{self, Visit};
 use syn::{BinOp, Block, Expr, Local, Pat, ReturnType, Signature, Stmt, Type};
 
-use super::find::{Finder, is_silent, range};
+use super::diagnostics::{is_diagnostic, is_diagnostic_statement};
+use super::find::{Finder, range};
 
 impl Finder<'_> {
-    /// Returns at once, or before the last call.
+    /// Returns immediately, or before the tail call.
     pub(super) fn body(&mut self, signature: &Signature, block: &Block) {
         let Some(last) = block.stmts.last() else { return };
         let values = match &signature.output {
@@ -19,8 +20,8 @@ impl Finder<'_> {
         let start = range(&block.brace_token.span.open()).end;
         let whole = self.code(range(last));
         for value in values.iter().filter(|value| **value != whole) {
-            let what = format!("replace function with {value}");
-            if let Some(id) = self.point(signature.ident.span(), &what, true) {
+            let change = format!("replace function with {value}");
+            if let Some(id) = self.point(signature.ident.span(), &change, true) {
                 let text = format!("if crate::switch::on({id}) {{ return {value}; }}");
                 self.edits.open(start, id, text);
             }
@@ -33,79 +34,84 @@ impl Finder<'_> {
             return;
         };
         if ["()", "Ok(())"].contains(&value.as_str()) && !whole.starts_with("Ok") {
-            let what = format!("delete {}", self.short(range(last)));
-            if let Some(id) = self.point(last.span(), &what, true) {
+            let change = format!("delete {}", self.short(range(last)));
+            if let Some(id) = self.point(last.span(), &change, true) {
                 let text = format!("if crate::switch::on({id}) {{ return {value}; }} ");
                 self.edits.before(range(last).start, id, text);
             }
         }
     }
 
-    /// Each statement, and each with the one behind it.
+    /// Mutates each statement and each adjacent pair.
     pub(super) fn statements(&mut self, statements: &[Stmt]) {
         for (i, statement) in statements.iter().enumerate() {
             if let Some(next) = statements.get(i + 1) {
-                self.order(statement, next);
+                self.swap(statement, next);
             }
             match statement {
                 Stmt::Local(local) => {
-                    self.late(local, &statements[i + 1..]);
+                    self.reread(local, &statements[i + 1..]);
                     self.guard(local);
+                    self.let_else(local);
                 }
-                Stmt::Expr(e, end) => self.left_out(statement, e, end.is_some()),
+                Stmt::Expr(e, end) => self.delete(statement, e, end.is_some()),
                 Stmt::Item(_) | Stmt::Macro(_) => {}
             }
         }
     }
 
-    fn left_out(&mut self, statement: &Stmt, e: &Expr, has_end: bool) {
-        let what = format!("delete {}", self.short(range(statement)));
-        if let Expr::ForLoop(each) = e {
-            let id = self.point(statement.span(), &what, true);
+    fn delete(&mut self, statement: &Stmt, e: &Expr, has_semicolon: bool) {
+        let change = format!("delete {}", self.short(range(statement)));
+        if let Expr::ForLoop(each) = e
+            && !each.body.stmts.iter().all(is_diagnostic_statement)
+        {
+            let change = format!("delete loop {}", self.short(range(statement)));
+            let id = self.point(statement.span(), &change, true);
             self.enter(&each.body, id);
             if let Some(id) = id {
-                let open = format!("if !crate::switch::off({id}) {{ ");
+                let open = format!("if !crate::switch::peek({id}) {{ ");
                 self.edits.wrap(&range(statement), id, open, " }");
             }
         }
-        if !(has_end && is_action(e)) {
+        if !(has_semicolon && is_action(e)) {
             return;
         }
-        if let Some(id) = self.point(statement.span(), &what, true) {
+        if let Some(id) = self.point(statement.span(), &change, true) {
             let open = format!("if !crate::switch::on({id}) {{ ");
             self.edits.wrap(&range(statement), id, open, " }");
         }
         let Expr::Try(tried) = e else { return };
-        let what = format!("ignore the error of {}", self.short(range(&tried.expr)));
-        if let Some(id) = self.point(statement.span(), &what, true) {
+        let change = format!("ignore the error of {}", self.short(range(&tried.expr)));
+        if let Some(id) = self.point(statement.span(), &change, true) {
             let open = format!("crate::switch::ignored({id}, ");
             self.edits.wrap(&range(&tried.expr), id, open, ")");
         }
     }
 
-    /// Runs a statement before the one in front of it, where one of them waits.
-    fn order(&mut self, first: &Stmt, second: &Stmt) {
+    /// Swaps two statements if one of them awaits.
+    fn swap(&mut self, first: &Stmt, second: &Stmt) {
         let waits = |code: &str| code.contains(". await");
         let (code, next) = (self.code(range(first)), self.code(range(second)));
         let uses = bound(first).iter().any(|name| next.split(' ').any(|word| word == name));
         if matches!(first, Stmt::Item(_) | Stmt::Macro(_))
+            || is_diagnostic_statement(first)
             || uses
             || !(waits(&code) || waits(&next))
         {
             return;
         }
-        let what = format!("run {} before the statement above", self.short(range(second)));
+        let change = format!("run {} before the statement above", self.short(range(second)));
         match second {
             Stmt::Expr(e, Some(_)) if is_action(e) => {
-                let Some(id) = self.point(second.span(), &what, true) else { return };
+                let Some(id) = self.point(second.span(), &change, true) else { return };
                 let early = format!("if crate::switch::on({id}) {{ {next} }} ");
                 self.edits.before(range(first).start, id, early);
-                let open = format!("if !crate::switch::off({id}) {{ ");
+                let open = format!("if !crate::switch::peek({id}) {{ ");
                 self.edits.wrap(&range(second), id, open, " }");
             }
             Stmt::Local(local) if waits(&code) && is_name(&local.pat) => {
                 let Some(value) = read(local) else { return };
-                let Some(id) = self.point(second.span(), &what, true) else { return };
+                let Some(id) = self.point(second.span(), &change, true) else { return };
                 let early = self.code(range(value));
                 let early = format!(
                     "let early_{id} = \
@@ -120,9 +126,14 @@ impl Finder<'_> {
     }
 
     /// Reads a value again where it is used after a wait.
-    fn late(&mut self, local: &Local, rest: &[Stmt]) {
+    fn reread(&mut self, local: &Local, rest: &[Stmt]) {
         let (Pat::Ident(name), Some(value)) = (&local.pat, read(local)) else { return };
-        let value = self.code(range(value));
+        // After `cell.set(name)` the current value is in the cell.
+        let stored = rest.first().map(|next| self.code(range(next))).unwrap_or_default();
+        let value = match stored.strip_suffix(&format!(". set ({}) ;", name.ident)) {
+            Some(cell) => format!("{cell}.get()"),
+            None => self.code(range(value)),
+        };
         if name.mutability.is_some() || value.contains(". await") || value.contains('?') {
             return;
         }
@@ -131,29 +142,54 @@ impl Finder<'_> {
         if uses.found.is_empty() {
             return;
         }
-        let what = format!("read {} again after the wait", name.ident);
-        let Some(id) = self.point(local.span(), &what, true) else { return };
-        for place in &uses.found {
+        let change = format!("read {} again after the wait", name.ident);
+        let Some(id) = self.point(local.span(), &change, true) else { return };
+        for span in &uses.found {
             let open = format!("(if crate::switch::on({id}) {{ {value} }} else {{ ");
-            self.edits.wrap(place, id, open, " })");
+            self.edits.wrap(span, id, open, " })");
         }
     }
 
-    /// Leaves out what is only held, and the wait for it.
+    /// Ends a loop over results after one arm of its `match`, so that one result hides the rest.
+    pub(super) fn early_exits(&mut self, body: &Block) {
+        let Some(Stmt::Expr(Expr::Match(last), _)) = body.stmts.last() else { return };
+        for arm in last.arms.iter().filter(|arm| is_action(&arm.body)) {
+            let change = format!("leave the loop after match arm {}", self.short(range(&arm.pat)));
+            if let Some(id) = self.point(arm.pat.span(), &change, true) {
+                let close = format!("; if crate::switch::on({id}) {{ break; }} }}");
+                self.edits.wrap(&range(&arm.body), id, "{ ".into(), close);
+            }
+        }
+    }
+
+    /// Adds a coverage point to the `else` of a `let`.
+    fn let_else(&mut self, local: &Local) {
+        let diverge = local.init.as_ref().and_then(|init| init.diverge.as_ref());
+        if let Some((_, other)) = diverge
+            && let Expr::Block(block) = &**other
+            && !is_diagnostic(other)
+        {
+            let change = format!("{} never fails to match", self.short(range(&local.pat)));
+            let id = self.point(local.span(), &change, false);
+            self.enter(&block.block, id);
+        }
+    }
+
+    /// Skips the acquisition of a guard.
     fn guard(&mut self, local: &Local) {
         let (Pat::Ident(name), Some(init)) = (&local.pat, &local.init) else { return };
         if !name.ident.to_string().starts_with('_') {
             return;
         }
-        let what = format!("do not hold {}", name.ident);
-        if let Some(id) = self.point(local.span(), &what, true) {
+        let change = format!("do not hold {}", name.ident);
+        if let Some(id) = self.point(local.span(), &change, true) {
             let open = format!("if crate::switch::on({id}) {{ None }} else {{ Some(");
             self.edits.wrap(&range(&init.expr), id, open, ") }");
         }
     }
 }
 
-/// What a function of this type may return instead.
+/// Replacement values for a return type.
 fn values(returned: &Type) -> Vec<String> {
     let path = match returned {
         Type::Tuple(tuple) if tuple.elems.is_empty() => return vec!["()".into()],
@@ -180,16 +216,23 @@ fn values(returned: &Type) -> Vec<String> {
     fixed.iter().map(|value| (*value).to_owned()).collect()
 }
 
-/// Is this there only for what it does?
+/// Whether an expression is evaluated for its side effect.
 fn is_action(e: &Expr) -> bool {
     match e {
-        Expr::MethodCall(call) => !is_silent(&call.method),
+        Expr::MethodCall(_) => !is_diagnostic(e),
         Expr::Call(_) | Expr::Assign(_) => true,
         Expr::Binary(b) => is_assignment(&b.op),
-        Expr::Try(tried) => is_action(&tried.expr),
-        Expr::Await(waited) => is_action(&waited.base),
+        Expr::Try(_) => true,
+        Expr::Await(_) => true,
         _ => false,
     }
+}
+
+/// Whether an expression contains `.await`.
+pub(super) fn awaits(e: &Expr) -> bool {
+    let mut uses = Uses::default();
+    uses.visit_expr(e);
+    uses.has_waited
 }
 
 fn is_assignment(op: &BinOp) -> bool {
@@ -212,7 +255,7 @@ fn is_name(pattern: &Pat) -> bool {
     matches!(pattern, Pat::Ident(name) if name.subpat.is_none())
 }
 
-/// The names that a statement gives.
+/// The names that a statement binds.
 fn bound(statement: &Stmt) -> Vec<String> {
     let Stmt::Local(local) = statement else { return Vec::new() };
     let mut names = Names(Vec::new());
@@ -228,7 +271,7 @@ impl<'ast> Visit<'ast> for Names {
     }
 }
 
-/// What a local variable is read from, if that is more than other variables.
+/// The initialiser of a variable, if it calls a method.
 fn read(local: &Local) -> Option<&Expr> {
     let init = local.init.as_ref().filter(|init| init.diverge.is_none())?;
     let mut calls = Calls(false);
@@ -236,7 +279,7 @@ fn read(local: &Local) -> Option<&Expr> {
     calls.0.then_some(&*init.expr)
 }
 
-/// Does an expression call anything?
+/// Finds a method call outside closures.
 struct Calls(bool);
 
 impl<'ast> Visit<'ast> for Calls {
@@ -246,7 +289,7 @@ impl<'ast> Visit<'ast> for Calls {
     fn visit_expr_closure(&mut self, _: &'ast syn::ExprClosure) {}
 }
 
-/// Where a name is used after a wait.
+/// Finds the uses of a name after an await.
 #[derive(Default)]
 struct Uses {
     name: String,
@@ -272,7 +315,7 @@ impl<'ast> Visit<'ast> for Uses {
     }
 
     fn visit_field_value(&mut self, field: &'ast syn::FieldValue) {
-        // `Type { name }` has no place for more than a name.
+        // The shorthand `Type { name }` cannot hold an expression.
         if field.colon_token.is_some() {
             visit::visit_field_value(self, field);
         }

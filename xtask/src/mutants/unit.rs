@@ -1,7 +1,7 @@
-//! The unit tests of the core, as tests from outside: cargo would compile the core a second time
-//! for them, which takes minutes.
+//! Runs the core's unit tests from the integration test executable, which saves a second build of
+//! the core.
 //!
-//! In the copy their modules are part of the library, with a function that runs a test by its name.
+//! In the copy the test modules are part of the library, and one function runs a test by name.
 
 use std::fmt::Write as _;
 
@@ -11,17 +11,16 @@ use syn::{Attribute, Item, ItemMod, Visibility};
 use super::find::{is_test, range};
 use super::rewrite::Edits;
 
-/// Names of the tests, with the modules they are in.
+/// Paths of the test functions.
 #[derive(Default)]
 pub struct UnitTests(Vec<String>);
 
 impl UnitTests {
-    /// Opens the tests of a source file, and its modules, to the rest of the crate. `inside` is the
-    /// path below `src`.
-    pub fn open(&mut self, inside: &str, text: &str, edits: &mut Edits) -> Result<()> {
-        let tree = syn::parse_file(text).with_context(|| format!("cannot parse {inside}"))?;
-        let module = inside.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
-        let is_test_file = module.ends_with("::tests");
+    /// Makes the tests and modules of a file visible to the crate. `path` is relative to `src`.
+    pub fn expose(&mut self, path: &str, text: &str, edits: &mut Edits) -> Result<()> {
+        let tree = syn::parse_file(text).with_context(|| format!("cannot parse {path}"))?;
+        let module = path.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
+        let is_test_file = module.contains("::tests");
         self.items(&module, is_test_file, &tree.items, edits);
         Ok(())
     }
@@ -31,7 +30,7 @@ impl UnitTests {
             match item {
                 Item::Mod(inner) => self.module(module, inner, edits),
                 Item::Fn(test) if in_tests && is_test(&test.attrs) => {
-                    // What must panic is left out.
+                    // The runner cannot expect a panic.
                     if test.attrs.iter().any(|a| a.path().is_ident("should_panic")) {
                         continue;
                     }
@@ -54,7 +53,7 @@ impl UnitTests {
         }
     }
 
-    /// The function that runs one of them.
+    /// Source of the function that runs a test by name.
     pub fn runner(&self) -> String {
         let mut text = "pub fn unit_test(name: &str) {\n    match name {\n".to_owned();
         for name in &self.0 {
@@ -63,7 +62,7 @@ impl UnitTests {
         text + "        _ => panic!(\"no unit test has this name\"),\n    }\n}\n"
     }
 
-    /// Tests that call it.
+    /// Source of the integration tests that call the runner.
     pub fn callers(&self) -> String {
         let caller = |name: &String| {
             let function = name.replace("::", "_");
@@ -73,7 +72,7 @@ impl UnitTests {
     }
 }
 
-/// Removes what has the compiler leave something out where nothing is tested.
+/// Removes `#[test]` and `#[cfg(test)]`.
 fn remove(attributes: &[Attribute], edits: &mut Edits) {
     for attribute in attributes.iter().filter(|a| is_test(std::slice::from_ref(a))) {
         edits.replace(range(attribute), 0, "");
@@ -88,7 +87,7 @@ mod tests {
     fn a_unit_test_can_be_called_from_outside() {
         let text = "mod rooms;\n#[cfg(test)]\nmod tests {\n    #[test]\n    fn it_works() {}\n}\n";
         let (mut tests, mut edits) = (UnitTests::default(), Edits::default());
-        tests.open("journal/write.rs", text, &mut edits).expect("parses");
+        tests.expose("journal/write.rs", text, &mut edits).expect("parses");
         let expected = "pub(crate) mod rooms;\n\npub(crate) mod tests {\n    \n    \
                         pub(crate) fn it_works() {}\n}\n";
         assert_eq!(edits.apply(text).text, expected);
