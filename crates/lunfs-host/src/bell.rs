@@ -1,4 +1,4 @@
-//! A bell: wakes a thread that sleeps in the kernel, and costs nothing while it is awake.
+//! An eventfd that wakes a sleeping thread. It costs no system call while the thread is awake.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::event::EventfdFlags;
 
-/// Wakes one thread, which looks for news between `falls_asleep` and its sleep.
+/// Wakes one thread, which must check for work between `prepare_wait` and going to sleep.
 #[derive(Debug)]
 pub struct Bell {
     asleep: AtomicBool,
@@ -14,39 +14,39 @@ pub struct Bell {
 }
 
 impl Bell {
-    /// One that nobody listens to yet.
+    /// Creates the eventfd.
     pub fn new() -> io::Result<Bell> {
         let event = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Bell { asleep: AtomicBool::new(false), event })
     }
 
-    /// Has the thread look for news, after there were some.
+    /// Wakes the thread if it sleeps. Call this after queueing work.
     pub fn ring(&self) {
-        // SeqCst orders this after the news as the thread sees it: either it finds them before it
+        // SeqCst orders this after the queued work: either the thread finds the work before it
         // sleeps, or we find it asleep.
         if self.asleep.swap(false, Ordering::SeqCst) {
-            rustix::io::write(&self.event, &1u64.to_le_bytes()).expect("an eventfd takes a one");
+            rustix::io::write(&self.event, &1u64.to_le_bytes()).expect("eventfd write failed");
         }
     }
 
-    /// The thread is about to sleep, and looks for news once more after this.
+    /// Announces that the thread is about to sleep. It must check for work once more afterwards.
     pub fn falls_asleep(&self) {
         self.asleep.store(true, Ordering::SeqCst);
     }
 
-    /// It woke up, or found news: nobody needs to ring.
+    /// Announces that the thread is running and needs no wake-up.
     pub fn wakes(&self) {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Makes it ready for the next ring.
+    /// Resets the eventfd for the next wake-up.
     pub fn silence(&self) {
-        // Nobody rang if this would block.
+        // EAGAIN means that it was not signalled.
         let _ = rustix::io::read(&self.event, &mut [0u8; 8]);
     }
 }
 
-/// What becomes readable when it rings.
+/// The descriptor becomes readable on a wake-up.
 impl AsFd for Bell {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.event.as_fd()

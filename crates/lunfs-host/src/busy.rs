@@ -1,128 +1,129 @@
-//! All that keeps a mount busy, and what may be done about it.
+//! Finds everything that keeps a mount busy, and decides whether it may be unmounted.
 //!
-//! The kernel only says that a mount is busy, and it does not even say that of copies elsewhere
-//! (copies.rs), whose users would lose the server. So we look ourselves before we unmount.
+//! The kernel only reports EBUSY, and not even that for other mounts of the file system
+//! (propagation.rs), whose users would lose the daemon. So we scan before unmounting.
 
 use std::fmt;
 
-use crate::copies::{Seen, mounts_everywhere, staying};
 use crate::loop_devices::{LoopDevice, loop_devices};
 use crate::mount_table::Mount;
+use crate::propagation::{VisibleMount, all_mounts, surviving};
 use crate::users::{User, name_of, users_of};
 
-/// Who and what needs a mount.
+/// Everything that depends on a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Busy {
     /// Processes.
     users: Vec<User>,
-    /// Loop devices on files of it.
+    /// Loop devices backed by its files.
     loops: Vec<LoopDevice>,
-    /// File systems mounted below it, or on a loop device of it. Without it they are lost.
+    /// File systems mounted below it, or on one of those loop devices.
     mounted: Vec<Mount>,
-    /// Other mounts of it that stay.
-    copies: Vec<Seen>,
-    /// Exports that have clients, as they are named. The kernel knows nothing of them.
+    /// Other mounts of the file system that would survive the unmount.
+    copies: Vec<VisibleMount>,
+    /// Descriptions of exports with clients. The kernel does not know about them.
     exports: Vec<String>,
 }
 
-/// What may be done now.
+/// The next step of an unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nobody needs it: unmount.
+    /// The mount is idle.
     Unmount,
-    /// Its users still have time.
+    /// The grace period of its users is still running.
     Wait,
-    /// Their time is over: take it from under them.
-    Take,
-    /// It stays.
+    /// The grace period is over: detach it despite its users.
+    Detach,
+    /// Leave it mounted.
     Refuse,
 }
 
-/// How an unmount is asked for.
+/// How an unmount treats users of the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
-    /// If nobody needs it.
-    Gentle,
-    /// Users have time.
+pub enum UnmountMode {
+    /// Unmount only if it is idle.
+    IfIdle,
+    /// Forced, within the grace period.
     Force,
-    /// Users had time.
+    /// Forced, after the grace period.
     ForceNow,
 }
 
 impl Busy {
-    /// Looks everywhere. Asks nothing of the mount itself.
-    pub fn look(mount: &Mount) -> Busy {
-        let all = mounts_everywhere();
+    /// Scans all processes and namespaces without accessing the mount itself.
+    pub fn scan(mount: &Mount) -> Busy {
+        let all = all_mounts();
         let mut loops = loop_devices();
-        loops.retain(|device| lies_on(mount, device, &all));
+        loops.retain(|device| is_backed_by(mount, device, &all));
         Busy {
             users: users_of(mount),
             mounted: mounted_on(mount, &loops, &all),
-            copies: staying(mount, &all).into_iter().cloned().collect(),
+            copies: surviving(mount, &all).into_iter().cloned().collect(),
             loops,
             exports: Vec::new(),
         }
     }
 
-    /// With the exports that have clients, which only the daemon knows.
+    /// Adds the exports that have clients, which only the daemon knows.
     pub fn with_exports(self, exports: Vec<String>) -> Busy {
         Busy { exports, ..self }
     }
 
-    /// Nobody and nothing was found.
+    /// Whether the scan found nothing.
     pub fn is_empty(&self) -> bool {
         *self == Busy::default()
     }
 
-    /// May it be over in a moment, without anybody's doing?
-    pub fn may_pass(&self) -> bool {
+    /// Whether the mount may become idle without intervention.
+    pub fn may_be_transient(&self) -> bool {
         self.mounted.is_empty() && self.loops.is_empty()
     }
 
-    /// Names each of them.
+    /// One description per user.
     pub fn names(&self) -> Vec<String> {
-        let mut names: Vec<String> = self.users.iter().map(shown_user).collect();
-        names.extend(self.mounted.iter().map(shown_mount));
-        names.extend(self.loops.iter().map(shown_loop));
-        names.extend(self.copies.iter().map(shown_copy));
+        let mut names: Vec<String> = self.users.iter().map(describe_user).collect();
+        names.extend(self.mounted.iter().map(describe_mount));
+        names.extend(self.loops.iter().map(describe_loop));
+        names.extend(self.copies.iter().map(describe_copy));
         names.extend(self.exports.iter().cloned());
         names
     }
 
-    /// What may be done.
-    pub fn verdict(&self, wish: Wish) -> Verdict {
-        match wish {
-            // A file system that loses its ground loses what it has not written.
+    /// Decides the next step.
+    pub fn verdict(&self, mode: UnmountMode) -> Verdict {
+        match mode {
+            // A file system that loses its backing store loses its dirty data.
             _ if !self.mounted.is_empty() => Verdict::Refuse,
             _ if self.is_empty() => Verdict::Unmount,
-            Wish::Gentle => Verdict::Refuse,
-            Wish::Force => Verdict::Wait,
-            Wish::ForceNow => Verdict::Take,
+            UnmountMode::IfIdle => Verdict::Refuse,
+            UnmountMode::Force => Verdict::Wait,
+            UnmountMode::ForceNow => Verdict::Detach,
         }
     }
 }
 
-/// Whether the file of a loop device lies on `mount`. The kernel names it as its own namespace has
-/// it, and does not say which: where a container has its root on the mount, all names are below.
-/// Then the device is asked, which may ask the server of its file. If it says nothing, it is ours.
-fn lies_on(mount: &Mount, device: &LoopDevice, all: &[Seen]) -> bool {
-    let is_below = |seen: &&Seen| {
-        seen.mount.device == mount.device && device.backing.starts_with(&seen.mount.point)
+/// Whether the backing file of a loop device is on `mount`. The kernel shows the path relative to
+/// an unspecified namespace, so if a container has its root on the mount, every path matches. In
+/// that case the device is queried, which may call into the backing file system. If the query
+/// fails, the device counts as ours.
+fn is_backed_by(mount: &Mount, device: &LoopDevice, all: &[VisibleMount]) -> bool {
+    let is_below = |visible: &&VisibleMount| {
+        visible.mount.device == mount.device && device.backing.starts_with(&visible.mount.point)
     };
-    let below: Vec<&Seen> = all.iter().filter(is_below).collect();
-    let is_here = below.iter().any(|seen| seen.by.is_none());
-    let is_elsewhere = || device.lies_on().is_ok_and(|found| found != mount.device);
+    let below: Vec<&VisibleMount> = all.iter().filter(is_below).collect();
+    let is_here = below.iter().any(|visible| visible.by.is_none());
+    let is_elsewhere = || device.backing_device().is_ok_and(|found| found != mount.device);
     is_here || (!below.is_empty() && !is_elsewhere())
 }
 
-/// File systems below `mount`, and those on loop devices of it, in whatever namespace.
-fn mounted_on(mount: &Mount, loops: &[LoopDevice], all: &[Seen]) -> Vec<Mount> {
+/// File systems below `mount` or on its loop devices, in any namespace.
+fn mounted_on(mount: &Mount, loops: &[LoopDevice], all: &[VisibleMount]) -> Vec<Mount> {
     let mut below = vec![mount.id];
     let mut found = Vec::new();
-    // Parents may come behind their children; each round adds a mount or is the last.
+    // Parents may be listed after their children. Each round adds a mount or is the last.
     loop {
         let known = below.len();
-        for Seen { mount: other, .. } in all {
+        for VisibleMount { mount: other, .. } in all {
             let is_on_loop = loops.iter().any(|device| device.numbers.contains(&other.device));
             if !below.contains(&other.id) && (is_on_loop || below.contains(&other.parent)) {
                 below.push(other.id);
@@ -135,28 +136,28 @@ fn mounted_on(mount: &Mount, loops: &[LoopDevice], all: &[Seen]) -> Vec<Mount> {
     }
 }
 
-/// Says what is mounted below `mount`; it goes where `mount` goes.
+/// Describes the mounts below `mount`, which would be detached with it.
 pub fn mounted_below(mount: &Mount) -> Vec<String> {
-    mounted_on(mount, &[], &mounts_everywhere()).iter().map(shown_mount).collect()
+    mounted_on(mount, &[], &all_mounts()).iter().map(describe_mount).collect()
 }
 
 impl fmt::Display for Busy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut said = self.names();
-        if said.is_empty() {
-            let nobody = "the kernel says so and names nobody; it may be a process that is not \
-                          seen from here, or an NFS export";
-            said.push(nobody.to_owned());
+        let mut names = self.names();
+        if names.is_empty() {
+            let unknown = "no user was found; it may be a process that is not \
+                          visible here, or an NFS export";
+            names.push(unknown.to_owned());
         }
-        write!(f, "{}", said.join("; "))?;
+        write!(f, "{}", names.join("; "))?;
         if self.mounted.is_empty() {
-            return write!(f, "; nothing was done: end them, or use --force");
+            return write!(f, "; nothing was done: stop them, or use --force");
         }
-        write!(f, "; nothing was done: unmount first what is mounted there, --force does not")
+        write!(f, "; nothing was done: unmount those first; --force does not unmount them")
     }
 }
 
-fn shown_user(user: &User) -> String {
+fn describe_user(user: &User) -> String {
     let first = user.uses.first().map_or("", String::as_str);
     let more = match user.uses.len() {
         0 | 1 => String::new(),
@@ -165,19 +166,19 @@ fn shown_user(user: &User) -> String {
     format!("{} ({}): {first}{more}", user.name, user.pid)
 }
 
-fn shown_mount(mount: &Mount) -> String {
+fn describe_mount(mount: &Mount) -> String {
     format!("{} ({}) is mounted at {}", mount.source, mount.kind, mount.point.display())
 }
 
-fn shown_loop(device: &LoopDevice) -> String {
+fn describe_loop(device: &LoopDevice) -> String {
     let name = &device.name;
-    format!("/dev/{name} is a loop device on {} (losetup -d ends it)", device.backing.display())
+    format!("/dev/{name} is a loop device on {} (losetup -d detaches it)", device.backing.display())
 }
 
-fn shown_copy(copy: &Seen) -> String {
+fn describe_copy(copy: &VisibleMount) -> String {
     let point = copy.mount.point.display();
     match copy.by {
-        None => format!("it is mounted at {point}, too (umount ends that)"),
+        None => format!("it is mounted at {point}, too (umount removes that)"),
         Some(pid) => {
             format!("{} ({pid}) has a copy of it at {point}, in its own namespace", name_of(pid))
         }
@@ -194,52 +195,54 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_on_it_is_never_taken_away() {
+    fn a_submount_blocks_even_a_forced_unmount() {
         let busy = Busy { mounted: vec![some_mount()], ..Busy::default() };
-        for wish in [Wish::Gentle, Wish::Force, Wish::ForceNow] {
-            assert_eq!(busy.verdict(wish), Verdict::Refuse);
+        for mode in [UnmountMode::IfIdle, UnmountMode::Force, UnmountMode::ForceNow] {
+            assert_eq!(busy.verdict(mode), Verdict::Refuse);
         }
-        assert!(busy.to_string().contains("unmount first"), "{busy}");
+        assert!(busy.to_string().contains("unmount those first"), "{busy}");
     }
 
     #[test]
-    fn users_have_time_before_force_takes_it_from_them() {
+    fn a_forced_unmount_gives_users_a_grace_period() {
         let users = vec![User { pid: 7, name: "cat".into(), uses: vec!["fd 5 /a".into()] }];
         let busy = Busy { users, ..Busy::default() };
-        assert_eq!(busy.verdict(Wish::Gentle), Verdict::Refuse);
-        assert_eq!(busy.verdict(Wish::Force), Verdict::Wait);
-        assert_eq!(busy.verdict(Wish::ForceNow), Verdict::Take);
+        assert_eq!(busy.verdict(UnmountMode::IfIdle), Verdict::Refuse);
+        assert_eq!(busy.verdict(UnmountMode::Force), Verdict::Wait);
+        assert_eq!(busy.verdict(UnmountMode::ForceNow), Verdict::Detach);
         assert_eq!(
             busy.to_string(),
-            "cat (7): fd 5 /a; nothing was done: end them, or use --force"
+            "cat (7): fd 5 /a; nothing was done: stop them, or use --force"
         );
-        assert_eq!(Busy::default().verdict(Wish::Gentle), Verdict::Unmount);
+        assert_eq!(Busy::default().verdict(UnmountMode::IfIdle), Verdict::Unmount);
     }
 
     #[test]
     fn clients_of_exports_are_users_like_others() {
         let busy = Busy::default().with_exports(vec!["a client of the export of vm".into()]);
-        assert_eq!(busy.verdict(Wish::Gentle), Verdict::Refuse);
-        assert_eq!(busy.verdict(Wish::Force), Verdict::Wait);
-        assert_eq!(busy.verdict(Wish::ForceNow), Verdict::Take);
-        assert!(busy.may_pass() && busy.to_string().starts_with("a client of the export of vm"));
+        assert_eq!(busy.verdict(UnmountMode::IfIdle), Verdict::Refuse);
+        assert_eq!(busy.verdict(UnmountMode::Force), Verdict::Wait);
+        assert_eq!(busy.verdict(UnmountMode::ForceNow), Verdict::Detach);
+        assert!(
+            busy.may_be_transient() && busy.to_string().starts_with("a client of the export of vm")
+        );
     }
 
     #[test]
-    fn nobody_is_named_where_only_the_kernel_knows() {
-        assert!(Busy::default().to_string().contains("names nobody"));
+    fn the_message_explains_when_no_user_was_found() {
+        assert!(Busy::default().to_string().contains("no user was found"));
     }
 
     #[test]
-    fn file_systems_are_found_below_one_another() {
+    fn nested_submounts_are_found() {
         let mount = |id, parent| Mount { id, parent, ..some_mount() };
-        let mut all = mounts_everywhere();
+        let mut all = all_mounts();
         let one = all[0].clone();
         all.clear();
         for (id, parent) in [(3, 2), (2, 1), (1, 0), (4, 0)] {
-            let mut seen = one.clone();
-            seen.mount = mount(id, parent);
-            all.push(seen);
+            let mut visible = one.clone();
+            visible.mount = mount(id, parent);
+            all.push(visible);
         }
         let found = mounted_on(&mount(1, 0), &[], &all);
         assert_eq!(found.iter().map(|m| m.id).collect::<Vec<_>>(), [2, 3]);

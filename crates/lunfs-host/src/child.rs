@@ -1,20 +1,20 @@
-//! How programs are started that work for us: when they end, and what they outlive.
+//! Signal setup for child processes.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-/// Has the kernel kill a program when the thread that starts it ends, whatever ends that.
+/// Makes the kernel kill the child when the spawning thread exits for any reason.
 pub fn ends_with_us(command: &mut Command) -> &mut Command {
-    let before_it_begins = || Ok(set_parent_process_death_signal(Some(Signal::KILL))?);
+    let pre_exec = || Ok(set_parent_process_death_signal(Some(Signal::KILL))?);
     // SAFETY: between fork and exec this makes one system call, and neither allocates nor locks.
-    unsafe { command.pre_exec(before_it_begins) }
+    unsafe { command.pre_exec(pre_exec) }
 }
 
-/// Has a program ignore SIGHUP until it listens to it: `logrotate` may send one at any time.
+/// Makes the child ignore SIGHUP until it installs a handler: `logrotate` may send one at any time.
 pub fn survives_hang_up(command: &mut Command) -> &mut Command {
-    let before_it_begins = || {
+    let pre_exec = || {
         // SAFETY: ignoring a signal changes no memory of this process.
         match unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) } {
             libc::SIG_ERR => Err(std::io::Error::last_os_error()),
@@ -22,5 +22,5 @@ pub fn survives_hang_up(command: &mut Command) -> &mut Command {
         }
     };
     // SAFETY: between fork and exec this makes one system call, and neither allocates nor locks.
-    unsafe { command.pre_exec(before_it_begins) }
+    unsafe { command.pre_exec(pre_exec) }
 }

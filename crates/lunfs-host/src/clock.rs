@@ -1,4 +1,4 @@
-//! Time: `CLOCK_BOOTTIME` for everything that is decided, the time of day for file times.
+//! Clocks: `CLOCK_BOOTTIME` for all decisions, wall-clock time for file timestamps.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use lunfs_core::env::{Clock, Instant, IoFuture};
 use lunfs_format::Timestamp;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Longest single sleep. Timers stand still while the machine is suspended and `CLOCK_BOOTTIME`
-/// does not, so a sleeper looks again at least this often.
-const NAP_MAX: Duration = Duration::from_secs(1);
+/// Longest single sleep. Timers stop during system suspend and `CLOCK_BOOTTIME` does not, so the
+/// clock is rechecked at least this often.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// Now, in nanoseconds of `CLOCK_BOOTTIME`. Any thread may ask.
+/// The current `CLOCK_BOOTTIME` in nanoseconds. Callable from any thread.
 pub fn boottime() -> Instant {
     let now = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(now.tv_sec).expect("no boot was before itself");
+    let seconds = u64::try_from(now.tv_sec).expect("uptime is not negative");
     let nanos = u64::try_from(now.tv_nsec).expect("nanoseconds are positive");
     Instant(seconds * 1_000_000_000 + nanos)
 }
@@ -34,7 +34,7 @@ impl Clock for HostClock {
                 if now >= at {
                     return;
                 }
-                tokio::time::sleep(at.since(now).min(NAP_MAX)).await;
+                tokio::time::sleep(at.since(now).min(SLEEP_MAX)).await;
             }
         })
     }
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_sleeper_never_wakes_early() {
+    async fn sleep_never_returns_early() {
         let clock = HostClock;
         let at = clock.now() + Duration::from_millis(30);
         clock.sleep_until(at).await;

@@ -1,23 +1,22 @@
-//! A copy of a volume that is in use elsewhere, as a snapshot of the storage makes it: mounted
-//! without a change to it.
+//! Mounts a copy of a live volume, such as an array snapshot, without modifying it.
 //!
 //! ```text
-//!  core --writes--> memory of this mount, which also answers reads of what was written
-//!       --reads---> memory, else the copy
+//!  core --writes--> in-memory overlay
+//!       --reads---> the overlay, else the copy
 //! ```
 //!
-//! So the journals in the copy are replayed, and the mount has a slot and a journal, as on any
-//! volume; nothing of it reaches the copy, nor the original. Its size is that of the metadata that
-//! hosts had not put in place, and a record for each file that is read often.
+//! The journals in the copy are replayed and the mount has a slot and a journal as usual, but no
+//! write reaches the copy or the original. The overlay holds the metadata that was not yet
+//! checkpointed, and one sector for each frequently read file.
 //!
 //! Invariants:
-//! - The copy is open for reading only.
-//! - While it is mounted so, this program shares all liveness locks of the copy: nobody of this
-//!   machine can mount it for writing, format or repair it under the reader.
-//! - No host writes a heartbeat to it. If one does, the source is not a copy but a volume in use,
-//!   perhaps by another machine or under another name: what is read of it may belong to other
-//!   files by then. Such a source is refused, and a mount that meets it later ends.
-//! - No process is looked for or ended: those named in the copy's slots belong to the original.
+//! - The copy is open read-only.
+//! - This process holds all liveness locks of the copy shared, so no process on this machine can
+//!   mount it for writing, format it or repair it meanwhile.
+//! - No host writes a heartbeat to it. If one does, the source is a volume in use, perhaps by
+//!   another machine or under another name, and blocks read from it may have been reused by other
+//!   files. Such a source is refused, and a mount that detects it later ends.
+//! - No process is fenced: those named in the copy's slots belong to the original.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -32,44 +31,44 @@ use crate::clock::{HostClock, boottime};
 use crate::disk::{Carrier, Source, SourceKind, UringLun};
 use crate::elsewhere::{Elsewhere, hosts_elsewhere};
 use crate::error::{HostError, Result};
-use crate::fence::lives;
+use crate::fence::may_be_running;
 use crate::heartbeats::Heartbeats;
 use crate::ofd;
 use crate::rng::HostRng;
 
-/// A copy that is open.
+/// An open copy.
 pub struct OpenCopy {
-    /// The doors of its mount.
+    /// The environment for its mount.
     pub env: Env,
     /// The copy itself.
     pub source: Arc<Source>,
-    /// What carries its reads.
+    /// The I/O engine.
     pub carrier: Carrier,
-    /// Its heartbeats, which stay as they are.
+    /// Its heartbeats, which must not change.
     pub heartbeats: CopiedHeartbeats,
 }
 
-/// Opens a copy, whose hosts are dead for whoever mounts it so.
+/// Opens a copy and marks its hosts dead in the overlay.
 ///
 /// # Errors
-/// Also if a host writes to it: then it is no copy.
+/// Fails if a host writes to the source, which then is not a copy.
 pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> {
     let source = Arc::new(source);
     let shown = source.path().display();
     let shared = ofd::try_share(&*source, ofd::LIVENESS_BASE, SLOT_COUNT_MAX.into())
-        .map_err(|e| HostError::io(format!("cannot take the life marks of {shown}"), e))?;
+        .map_err(|e| HostError::io(format!("cannot take the liveness locks of {shown}"), e))?;
     if !shared {
         return Err(HostError::new(format!(
             "{shown} is mounted here as a volume that can be written; nothing was done"
         )));
     }
     let heartbeats = CopiedHeartbeats::of(&source)?;
-    heartbeats.must_be_silent(identity)?;
+    heartbeats.ensure_no_heartbeats(identity)?;
     let copy = UringLun::start(Arc::clone(&source))?;
     let carrier = copy.carrier();
     let env = Env {
         lun: Rc::new(Overlay::new(Rc::new(copy))),
-        fence: Rc::new(NobodyElse::default()),
+        fence: Rc::new(OverlayFence::default()),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),
     };
@@ -77,8 +76,8 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
     Ok(OpenCopy { env, source, carrier, heartbeats })
 }
 
-/// Pause between two looks at the heartbeats before the mount.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval for polling the heartbeats before the mount.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The heartbeats in a copy, as they were when it was opened.
 pub struct CopiedHeartbeats {
@@ -95,9 +94,9 @@ impl CopiedHeartbeats {
         Ok(CopiedHeartbeats { heartbeats, first })
     }
 
-    /// Refuses a volume in use. A host that may live is given the time of a lease to show it: one
-    /// that is silent for longer writes nothing before its next heartbeat, which ends this mount.
-    fn must_be_silent(&self, identity: &Identity) -> Result<()> {
+    /// Refuses a volume in use. A host that may be alive is observed for one lease: if it stays
+    /// silent that long, it cannot write before its next heartbeat, which ends this mount.
+    fn ensure_no_heartbeats(&self, identity: &Identity) -> Result<()> {
         let original = match hosts_elsewhere(self.heartbeats.source())? {
             Some(Elsewhere::Copied(hosts)) => hosts,
             _ => Vec::new(),
@@ -105,9 +104,9 @@ impl CopiedHeartbeats {
         let is_image = self.heartbeats.source().kind() == SourceKind::Image;
         let may_live = |heartbeat: &&Heartbeat| {
             let has_ended = if heartbeat.boot == identity.boot {
-                heartbeat.pid_namespace == identity.pid_namespace && !lives(heartbeat)
+                heartbeat.pid_namespace == identity.pid_namespace && !may_be_running(heartbeat)
             } else {
-                // No other machine can reach it.
+                // No other machine can access an image file.
                 is_image
             };
             let is_in_use = !matches!(heartbeat.state, HeartbeatState::Free | HeartbeatState::Dead);
@@ -115,9 +114,9 @@ impl CopiedHeartbeats {
         };
         let leases = self.first.iter().filter(may_live).map(|heartbeat| heartbeat.timing.lease_ms);
         let Some(lease) = leases.max() else { return Ok(()) };
-        let (began, lease) = (boottime(), Duration::from_millis(lease.into()));
+        let (started, lease) = (boottime(), Duration::from_millis(lease.into()));
         loop {
-            let is_last = boottime().since(began) > lease;
+            let is_last = boottime().since(started) > lease;
             if let Some(host) = self.heartbeats.changed_since(&self.first) {
                 return Err(HostError::new(format!(
                     "{}; nothing was done. Mount it without --copy, or name the copy",
@@ -127,18 +126,18 @@ impl CopiedHeartbeats {
             if is_last {
                 return Ok(());
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until a host writes a heartbeat to the copy; returns what that means.
+    /// Waits until a host writes a heartbeat to the copy, and returns the error message.
     pub async fn changed(&self) -> String {
         let pause = Duration::from_millis(self.heartbeats.superblock().timing.heartbeat_ms.into());
         loop {
             tokio::time::sleep(pause).await;
             let (heartbeats, first) = (self.heartbeats.clone(), Arc::clone(&self.first));
-            let look = tokio::task::spawn_blocking(move || heartbeats.changed_since(&first));
-            if let Ok(Some(host)) = look.await {
+            let check = tokio::task::spawn_blocking(move || heartbeats.changed_since(&first));
+            if let Ok(Some(host)) = check.await {
                 return self.in_use_by(&host);
             }
         }
@@ -153,13 +152,13 @@ impl CopiedHeartbeats {
     }
 }
 
-/// The fence of a disk that nobody else can write to.
+/// The fence of an overlay, to which no other host can write.
 #[derive(Default)]
-struct NobodyElse {
+struct OverlayFence {
     own: Cell<Option<SlotNo>>,
 }
 
-impl Fence for NobodyElse {
+impl Fence for OverlayFence {
     fn enter(&self, slot: SlotNo) -> std::result::Result<bool, FenceError> {
         self.own.set(Some(slot));
         Ok(true)

@@ -1,4 +1,4 @@
-//! One disk under two names, a copy and its original, and what has nothing to do with each other.
+//! One LUN under two names, a copy and its original, and unrelated volumes.
 
 use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command};
@@ -41,31 +41,30 @@ fn end(mut process: Child) {
     process.wait().unwrap();
 }
 
-/// A LUN that is seen over two paths is two devices: who mounted the second one was taken for dead
-/// by the host on the first, or the other way round.
+/// A LUN with two paths appears as two devices. Hosts on different paths considered each other
+/// dead.
 #[test]
-fn a_host_that_has_the_disk_under_another_name_is_named() {
+fn a_host_on_another_path_to_the_lun_is_reported() {
     let host = sleeper();
     let scratch = volume(VolumeId(random_bytes()), &scratch::heartbeat_of(SLOT, host.id()));
-    let look = || match hosts_elsewhere(&open(scratch.path())).unwrap() {
+    let scan = || match hosts_elsewhere(&open(scratch.path())).unwrap() {
         Some(Elsewhere::SameDisk(named)) => Some(named),
         other => {
             assert!(other.is_none(), "{other:?}");
             None
         }
     };
-    assert!(look().unwrap().contains("\"victim\""));
+    assert!(scan().unwrap().contains("\"victim\""));
     let lock = locked(&scratch);
-    assert_eq!(look(), None, "it has it under this one");
+    assert_eq!(scan(), None, "the host uses this path");
     drop(lock);
     end(host);
-    assert_eq!(look(), None, "it is dead");
+    assert_eq!(scan(), None, "it is dead");
 }
 
-/// The slot here is that of the host whenever it is read, so nothing but its advance proves which
-/// of both it is.
+/// The slot matches the host's on every read, so only its advance tells an alias from a copy.
 #[test]
-fn a_disk_whose_heartbeats_show_here_as_well_is_the_same() {
+fn advancing_heartbeats_identify_the_same_lun() {
     let (id, host) = (VolumeId(random_bytes()), sleeper());
     let heartbeat = scratch::heartbeat_of(SLOT, host.id());
     let scratch = volume(id, &heartbeat);
@@ -108,10 +107,10 @@ fn a_copy_is_known_by_the_host_of_its_original() {
     assert!(hosts_elsewhere(&open(other.path())).unwrap().is_none());
 }
 
-/// The original was mounted anew after it was copied. Both were then mounted for writing, with one
+/// The original was remounted after it was copied. Both could then be mounted for writing with one
 /// identity.
 #[test]
-fn of_two_disks_with_one_identity_one_is_mounted() {
+fn only_one_of_two_luns_with_the_same_identity_mounts() {
     let id = VolumeId(random_bytes());
     let [one, two] = [7, 8].map(|counter| {
         let dead = Heartbeat { pid: 0, counter, ..scratch::heartbeat_of(SLOT, 1) };
@@ -127,16 +126,16 @@ fn of_two_disks_with_one_identity_one_is_mounted() {
     };
     assert!(twin.contains(one.path().to_str().unwrap()), "{twin}");
 
-    // Both were looked at before either had its lock.
+    // Both passed the initial scan before either held its lock.
     let refused = second.enter(SLOT).unwrap_err().to_string();
     assert!(refused.contains("same volume identity"), "{refused}");
-    assert!(fence(&one).enter(SlotNo(6)).unwrap(), "hosts of one disk are welcome");
+    assert!(fence(&one).enter(SlotNo(6)).unwrap(), "hosts may share one LUN");
     first.leave(SLOT);
     assert!(second.enter(SLOT).unwrap());
 }
 
 #[test]
-fn liveness_locks_are_found_in_what_the_kernel_shows() {
+fn liveness_locks_are_parsed_from_fdinfo() {
     let line = |kind: &str, first: u64, last: u64| {
         let (first, last) = (ofd::LIVENESS_BASE + first, ofd::LIVENESS_BASE + last);
         format!("lock:\t1: OFDLCK  ADVISORY  {kind} -1 fe:00:10010978 {first} {last}")

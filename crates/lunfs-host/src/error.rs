@@ -1,12 +1,12 @@
-//! Errors of this crate: a sentence that says what, where and what next; the chain says why.
+//! The error type of this crate: a message for the operator, and the underlying I/O error.
 
 use std::io;
 
-/// Something of the real world did not work.
+/// A failed operation on the host.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct HostError {
-    what: String,
+    message: String,
     source: Option<io::Error>,
     is_silence: bool,
 }
@@ -16,35 +16,35 @@ pub type Result<T, E = HostError> = std::result::Result<T, E>;
 
 impl HostError {
     /// An error that no system call caused.
-    pub fn new(what: impl Into<String>) -> HostError {
-        HostError { what: what.into(), source: None, is_silence: false }
+    pub fn new(message: impl Into<String>) -> HostError {
+        HostError { message: message.into(), source: None, is_silence: false }
     }
 
     /// An error that a system call caused.
-    pub fn io(what: impl Into<String>, why: impl Into<io::Error>) -> HostError {
-        HostError { what: what.into(), source: Some(why.into()), is_silence: false }
+    pub fn io(message: impl Into<String>, cause: impl Into<io::Error>) -> HostError {
+        HostError { message: message.into(), source: Some(cause.into()), is_silence: false }
     }
 
-    /// Somebody did not answer in time.
-    pub fn silence(what: impl Into<String>) -> HostError {
-        HostError { what: what.into(), source: None, is_silence: true }
+    /// A peer did not respond in time.
+    pub fn silence(message: impl Into<String>) -> HostError {
+        HostError { message: message.into(), source: None, is_silence: true }
     }
 
-    /// Nobody answered in time: nothing is known.
+    /// Whether the operation timed out, which leaves its outcome unknown.
     pub fn is_silence(&self) -> bool {
         self.is_silence
     }
 
-    /// What the system call said, if one did.
+    /// The kind of the underlying I/O error, if any.
     pub fn kind(&self) -> Option<io::ErrorKind> {
         self.source.as_ref().map(io::Error::kind)
     }
 
-    /// The sentence and its cause in one line.
+    /// The message and its cause on one line.
     pub fn sentence(&self) -> String {
         match &self.source {
-            Some(why) => format!("{}: {why}", self.what),
-            None => self.what.clone(),
+            Some(cause) => format!("{}: {cause}", self.message),
+            None => self.message.clone(),
         }
     }
 }

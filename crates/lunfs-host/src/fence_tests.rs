@@ -1,4 +1,4 @@
-//! The fence against real processes: the right one dies, and only that one.
+//! Fencing of real processes: only the verified victim is killed.
 
 use std::path::Path;
 use std::process::Child;
@@ -8,7 +8,9 @@ use lunfs_format::Incarnation;
 use super::*;
 use crate::disk::Access;
 use crate::identity::identity;
-use crate::scratch::{self, LoopDevice, Scratch, block_on, child_argument, hear, say, spawn_child};
+use crate::scratch::{
+    self, LoopDevice, Scratch, block_on, child_argument, signal_parent, spawn_child, wait_for_child,
+};
 
 const SLOT: SlotNo = SlotNo(5);
 
@@ -17,33 +19,33 @@ fn fence_on(path: &Path) -> ImageFence {
     ImageFence::new(source, identity(false).unwrap(), Vec::new())
 }
 
-fn impatient(path: &Path) -> ImageFence {
+fn fence_with_short_timeout(path: &Path) -> ImageFence {
     let source = Arc::new(Source::open(path, Access::ReadWrite).unwrap());
-    let drain_max = Duration::from_millis(50);
-    let inner = Inner { drain_max, ..Inner::new(source, identity(false).unwrap()) };
+    let drain_timeout = Duration::from_millis(50);
+    let inner = FenceState { drain_timeout, ..FenceState::new(source, identity(false).unwrap()) };
     ImageFence { inner: Rc::new(inner) }
 }
 
-/// What the slot of a program of this machine says.
+/// The heartbeat of a process on this machine.
 fn heartbeat_of(pid: u32) -> Heartbeat {
     scratch::heartbeat_of(SLOT, pid)
 }
 
 /// A host in another process that holds the liveness lock of `SLOT` and does nothing.
 fn silent_host(scratch: &Scratch) -> Child {
-    let name = "fence::tests::a_silent_program_holds_its_mark_until_killed";
+    let name = "fence::tests::a_silent_host_holds_its_liveness_lock_until_killed";
     let mut child = spawn_child(name, scratch.path().to_str().unwrap());
-    hear(&mut child, "marked");
+    wait_for_child(&mut child, "locked");
     child
 }
 
 #[test]
-fn a_silent_program_holds_its_mark_until_killed() {
+fn a_silent_host_holds_its_liveness_lock_until_killed() {
     if let Some(path) = child_argument() {
         let fence = fence_on(Path::new(&path));
         assert!(fence.enter(SLOT).unwrap());
         assert!(ofd::try_lock_range(&*fence.inner.source, ofd::CAW_BASE + 4096, 512).unwrap());
-        say("marked");
+        signal_parent("locked");
         loop {
             std::thread::park();
         }
@@ -52,9 +54,9 @@ fn a_silent_program_holds_its_mark_until_killed() {
     let mut host = silent_host(&scratch);
     let fence = fence_on(scratch.path());
     assert_eq!(fence.process_state(SLOT), ProcessState::Present);
-    assert!(!fence.enter(SLOT).unwrap(), "the slot has a program");
+    assert!(!fence.enter(SLOT).unwrap(), "the slot is in use");
 
-    // Stopped, as after SIGSTOP or in a debugger: it cannot react, and must die nevertheless.
+    // A process stopped by SIGSTOP or a debugger must be killed too.
     let pid = Pid::from_child(&host);
     rustix::process::kill_process(pid, Signal::STOP).unwrap();
     block_on(fence.fence(&heartbeat_of(host.id()))).unwrap();
@@ -64,21 +66,21 @@ fn a_silent_program_holds_its_mark_until_killed() {
     assert!(fence.enter(SLOT).unwrap());
 }
 
-/// A host was stopped while it rang another one, and held the lock of that one's slot. The healthy
-/// one could not heartbeat, and was killed.
+/// A host was stopped while ringing another host's doorbell, and held the write lock of that slot.
+/// The healthy host could not send heartbeats and was killed.
 #[test]
-fn a_program_is_blocked_by_the_lock_of_another_one_only() {
+fn a_host_is_blocked_only_by_a_lock_of_another_process() {
     let scratch = Scratch::image("blocked", 1 << 20);
-    // It holds the lock of the record at 4096 itself.
+    // The victim itself holds the lock of the sector at 4096.
     let mut host = silent_host(&scratch);
     let (fence, other) = (fence_on(scratch.path()), scratch.open());
     let victim = heartbeat_of(host.id());
     let is_blocked = |at, first| fence.is_blocked(&victim, at, first..1 << 20);
-    assert!(!is_blocked(8192, 8192), "nobody has its lock");
+    assert!(!is_blocked(8192, 8192), "the unit is not locked");
     assert!(ofd::try_lock_range(&other, ofd::CAW_BASE + 8192, 4096).unwrap());
     assert!(is_blocked(8192, 8192));
-    assert!(!is_blocked(8192, 4096), "it holds a lock, and does not go on");
-    assert!(!is_blocked(4096, 4096), "it holds its own one");
+    assert!(!is_blocked(8192, 4096), "it is stuck holding a lock");
+    assert!(!is_blocked(4096, 4096), "it holds the lock itself");
     host.kill().unwrap();
     host.wait().unwrap();
 }
@@ -91,11 +93,11 @@ fn only_a_verified_process_is_killed() {
     let right = heartbeat_of(host.id());
     let wrong = [
         ("start", Heartbeat { pid_start: right.pid_start + 1, ..right.clone() }, "another process"),
-        ("no start", Heartbeat { pid_start: 0, ..right.clone() }, "does not say"),
-        ("no pid", Heartbeat { pid: 0, ..right.clone() }, "does not say"),
+        ("no start", Heartbeat { pid_start: 0, ..right.clone() }, "names no process"),
+        ("no pid", Heartbeat { pid: 0, ..right.clone() }, "names no process"),
         ("boot", Heartbeat { boot: [1; 16], ..right.clone() }, "boot id"),
         ("namespace", Heartbeat { pid_namespace: 1, ..right.clone() }, "pid namespace"),
-        ("ourselves", heartbeat_of(std::process::id()), "this program"),
+        ("ourselves", heartbeat_of(std::process::id()), "is this process"),
     ];
     for (case, victim, reason) in wrong {
         let refused = block_on(fence.fence(&victim)).unwrap_err().to_string();
@@ -107,7 +109,7 @@ fn only_a_verified_process_is_killed() {
 }
 
 #[test]
-fn a_free_mark_needs_no_process() {
+fn a_free_liveness_lock_fences_without_a_pid() {
     let scratch = Scratch::image("free", 1 << 20);
     let fence = fence_on(scratch.path());
     assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
@@ -115,8 +117,8 @@ fn a_free_mark_needs_no_process() {
     block_on(fence.fence(&rebooted)).unwrap();
 
     assert!(fence.enter(SLOT).unwrap());
-    assert_eq!(fence.process_state(SLOT), ProcessState::Present, "one's own mark counts");
-    assert!(block_on(fence.fence(&rebooted)).is_err(), "nobody fences himself");
+    assert_eq!(fence.process_state(SLOT), ProcessState::Present, "our own lock counts");
+    assert!(block_on(fence.fence(&rebooted)).is_err(), "a host cannot fence its own slot");
     fence.leave(SLOT);
     assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
 }
@@ -128,13 +130,13 @@ fn io_that_does_not_land_is_not_fenced() {
     assert!(ofd::try_lock(&held, liveness_byte(SLOT)).unwrap());
     let mut gone = std::process::Command::new("true").spawn().unwrap();
     gone.wait().unwrap();
-    let fence = impatient(scratch.path());
+    let fence = fence_with_short_timeout(scratch.path());
     let refused = block_on(fence.fence(&heartbeat_of(gone.id()))).unwrap_err().to_string();
     assert!(refused.contains("not landed"), "{refused}");
 }
 
 #[test]
-fn a_free_mark_on_a_device_proves_nothing_of_another_machine() {
+fn a_free_liveness_lock_proves_nothing_about_another_machine() {
     let scratch = Scratch::image("device", 1 << 20);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     let fence = fence_on(&device.node);
@@ -146,11 +148,11 @@ fn a_free_mark_on_a_device_proves_nothing_of_another_machine() {
     let refused = block_on(fence.fence(&elsewhere)).unwrap_err().to_string();
     assert!(refused.contains("another machine"), "{refused}");
 
-    // It burned down. The refusal says how to say so; of its next life that says nothing.
+    // The machine may be destroyed. The refusal names the override, which covers one incarnation.
     assert!(refused.contains("`--gone 5/1`"), "{refused}");
-    // Or it is the snapshot of a LUN, shown to another server: `--gone` was all that it was told.
+    // The device may also be an array snapshot, for which `--gone` is the wrong advice.
     assert!(refused.contains("`--copy`") && refused.contains("`lunfs resignature"), "{refused}");
-    // Its parent saw that all requests were answered, one of them perhaps with an error.
+    // An exit record shows that all requests completed, but possibly with an error.
     let recorded = Heartbeat { state: HeartbeatState::Dead, io_clean: true, ..elsewhere.clone() };
     let refused = block_on(fence.fence(&recorded)).unwrap_err().to_string();
     assert!(refused.contains("died") && refused.contains("`--gone 5/1`"), "{refused}");
@@ -162,18 +164,18 @@ fn a_free_mark_on_a_device_proves_nothing_of_another_machine() {
     assert!(block_on(fence.fence(&next)).is_err());
 }
 
-/// Marks on a loop device and on its image do not meet: a host on one takes those on the other for
-/// dead.
+/// Locks on a loop device and on its image are independent, so a host on one sees hosts on the
+/// other as dead.
 #[test]
-fn a_free_mark_of_a_living_process_is_no_fence() {
+fn a_free_liveness_lock_does_not_fence_a_running_process() {
     let scratch = Scratch::image("two-names", 1 << 20);
     let mut host = std::process::Command::new("sleep").arg("60").spawn().unwrap();
     let victim = heartbeat_of(host.id());
-    let fence = impatient(scratch.path());
+    let fence = fence_with_short_timeout(scratch.path());
     let refused = block_on(fence.fence(&victim)).unwrap_err().to_string();
     assert!(refused.contains("another name"), "{refused}");
     host.kill().unwrap();
-    // Ended, though nobody has waited for it yet.
+    // Exited, but not yet reaped.
     block_on(fence.fence(&victim)).unwrap();
     host.wait().unwrap();
 }

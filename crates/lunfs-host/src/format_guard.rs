@@ -1,11 +1,11 @@
-//! Before `format`: is there anything on the source that somebody may miss, or does somebody use
-//! it? Before `mount`: does somebody use it in a way that our marks cannot see?
+//! Safety checks on a source. Before `format`: does it hold data, or is it in use? Before `mount`:
+//! is it in use in a way that liveness locks do not show?
 //!
-//! Signatures are for the sentence; the rule is simpler: only zeroes are free.
+//! Signatures only improve the message. The rule is that only zeroes count as empty.
 //!
 //! ```text
-//!  image file     all that is written (holes are not): at most 64 MiB of it may be zeroes
-//!  block device   the first 16 MiB |  .  .  64 KiB at each of 256 places  .  .  | the last 16 MiB
+//!  image file     all allocated ranges, of which there may be at most 64 MiB
+//!  block device   the first 16 MiB |  .  .  256 samples of 64 KiB  .  .  | the last 16 MiB
 //! ```
 
 use std::fs::{self, File};
@@ -23,23 +23,22 @@ use crate::error::{HostError, Result};
 use crate::loop_devices::loop_devices;
 use crate::{mount_table, ofd};
 
-/// How much of an image's start is searched for signatures, and of a device's start and end must
-/// be zero.
+/// Bytes read at each end of a source. They are searched for signatures, and must be zero.
 const END: u64 = 16 << 20;
-/// Places between them that must be zero on a device, and how much of each.
-const PLACES: u64 = 256;
-const PLACE: usize = 64 << 10;
-/// How much of what is written to an image is read.
+/// Number and length of the samples between the ends of a device.
+const SAMPLES: u64 = 256;
+const SAMPLE_LEN: usize = 64 << 10;
+/// Most allocated bytes of an image that are read.
 const WRITTEN_MAX: u64 = 64 << 20;
 /// How much of the end is searched for backup headers.
 const TAIL: usize = 1 << 20;
-/// How often, and how long apart, a device is asked for that somebody has.
+/// Attempts to open a busy device exclusively, and the pause between them.
 const TRIES: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(20);
 /// How much is read at once.
 const CHUNK: usize = 1 << 20;
 
-/// Names what would be lost by writing a new volume to `path`, or who uses it; `None`: it is free.
+/// Describes the user of `path`, or the data that formatting would destroy; `None` if it is free.
 pub fn what_is_there(path: &Path) -> Result<Option<String>> {
     let source = Source::open(path, Access::ReadOnly)?;
     if let Some(user) = user_of(&source)? {
@@ -52,68 +51,66 @@ pub fn what_is_there(path: &Path) -> Result<Option<String>> {
     found.map_err(|e| HostError::io(format!("cannot read {}", path.display()), e))
 }
 
-/// Names who uses `path`: a mount, swap, another layer of the kernel, hosts of a lunfs volume.
+/// Describes the user of `path`: a mount, swap, a stacked device, or a lunfs host.
 pub fn in_use(path: &Path) -> Result<Option<String>> {
     user_of(&Source::open(path, Access::ReadOnly)?)
 }
 
-/// Names who uses `path` without being a host of the volume on it: a mount of another file
-/// system, swap, another layer of the kernel, or hosts that reach the same bytes under another
-/// name.
+/// Like [`in_use`], but ignores lunfs hosts unless they access the LUN under another name.
 pub fn foreign_user(path: &Path) -> Result<Option<String>> {
     foreign_user_of(&Source::open(path, Access::ReadOnly)?)
 }
 
 // ---- users -----------------------------------------------------------------------------------
 
-/// Names who uses an open source.
+/// Like [`in_use`], for an open source.
 pub fn user_of(source: &Source) -> Result<Option<String>> {
     match host_on(source)? {
-        Some(slot) => Ok(Some(format!("a mounted lunfs volume: a program here runs slot {slot}"))),
+        Some(slot) => Ok(Some(format!("a mounted lunfs volume: a local host uses slot {slot}"))),
         None => foreign_user_of(source),
     }
 }
 
 /// The first slot whose liveness lock is held.
 fn host_on(source: &Source) -> Result<Option<u64>> {
-    let marked = ofd::held_elsewhere(source, ofd::LIVENESS_BASE, u64::from(SLOT_COUNT_MAX));
-    let marked = marked.map_err(|e| {
-        HostError::io(format!("cannot see the life marks of {}", source.path().display()), e)
+    let locked = ofd::held_elsewhere(source, ofd::LIVENESS_BASE, u64::from(SLOT_COUNT_MAX));
+    let locked = locked.map_err(|e| {
+        HostError::io(format!("cannot test the liveness locks of {}", source.path().display()), e)
     })?;
-    Ok(marked.map(|byte| byte - ofd::LIVENESS_BASE))
+    Ok(locked.map(|byte| byte - ofd::LIVENESS_BASE))
 }
 
-/// The same of an open source.
+/// Like [`foreign_user`], for an open source.
 pub fn foreign_user_of(source: &Source) -> Result<Option<String>> {
     let path = source.path();
     if source.kind() == SourceKind::Image {
         let device = backed_loop_device(path);
         return Ok(device.map(|device| format!("the image behind the loop device {device}")));
     }
-    let about = fs::metadata(path)
+    let metadata = fs::metadata(path)
         .map_err(|e| HostError::io(format!("cannot stat {}", path.display()), e))?;
-    match hosts_beneath(about.rdev())? {
+    match hosts_on_backing_file(metadata.rdev())? {
         Some(user) => Ok(Some(user)),
-        None => device_in_use(source, about.rdev()),
+        None => device_in_use(source, metadata.rdev()),
     }
 }
 
-/// Marks on a loop device, on its image and on another loop device of that image do not meet: hosts
-/// on two of them would not see each other.
-fn hosts_beneath(number: u64) -> Result<Option<String>> {
+/// Finds hosts on the backing image of a loop device, or on its other loop devices. Their locks are
+/// independent of ours, so the hosts would not see each other.
+fn hosts_on_backing_file(number: u64) -> Result<Option<String>> {
     let (major, minor) = (libc::major(number), libc::minor(number));
-    let about = format!("/sys/dev/block/{major}:{minor}/loop/backing_file");
-    let Ok(image) = fs::read_to_string(about) else { return Ok(None) };
+    let sysfs = format!("/sys/dev/block/{major}:{minor}/loop/backing_file");
+    let Ok(image) = fs::read_to_string(sysfs) else { return Ok(None) };
     let image = Path::new(image.trim_end_matches('\n'));
-    let twins = loop_devices_of(image).into_iter().map(|name| Path::new("/dev").join(name));
-    for name in twins.chain([image.to_owned()]) {
-        if fs::metadata(&name).is_ok_and(|about| about.rdev() == number) {
+    let siblings = loop_devices_of(image).into_iter().map(|name| Path::new("/dev").join(name));
+    for name in siblings.chain([image.to_owned()]) {
+        if fs::metadata(&name).is_ok_and(|metadata| metadata.rdev() == number) {
             continue;
         }
         let Ok(source) = Source::open(&name, Access::ReadOnly) else { continue };
         if let Some(slot) = host_on(&source)? {
             let name = name.display();
-            return Ok(Some(format!("the same bytes as {name}, where a host runs slot {slot}")));
+            return Ok(Some(format!("the same bytes as {name}, where a host uses slot {slot}")));
         }
     }
     Ok(None)
@@ -128,12 +125,12 @@ fn device_in_use(source: &Source, number: u64) -> Result<Option<String>> {
             mount.point.display()
         )));
     }
-    let about = format!("/sys/dev/block/{}:{}", device.0, device.1);
-    if let Some(holder) = first_name(&Path::new(&about).join("holders")) {
+    let sysfs = format!("/sys/dev/block/{}:{}", device.0, device.1);
+    if let Some(holder) = first_name(&Path::new(&sysfs).join("holders")) {
         return Ok(Some(format!("a part of the device {holder}")));
     }
-    // Exclusive to the kernel too: fails while it is mounted elsewhere, swap, RAID, LVM or dm. Or
-    // while a host has it, or somebody who looks as we do.
+    // O_EXCL fails while the device is used by a mount in any namespace, swap, RAID, LVM or dm. It
+    // also fails while a host or a concurrent check has it open.
     for _ in 0..TRIES {
         let opened = source.open_exclusively().map_err(|e| {
             HostError::io(format!("cannot open {} exclusively", source.path().display()), e)
@@ -155,12 +152,12 @@ fn first_name(dir: &Path) -> Option<String> {
     Some(entry.file_name().to_string_lossy().into_owned())
 }
 
-/// The loop device that shows this image, if there is one.
+/// A loop device backed by this image, if any.
 fn backed_loop_device(path: &Path) -> Option<String> {
     loop_devices_of(&fs::canonicalize(path).ok()?).into_iter().next()
 }
 
-/// The loop devices that show this image.
+/// All loop devices backed by this image.
 fn loop_devices_of(image: &Path) -> Vec<String> {
     let devices = loop_devices().into_iter();
     devices.filter(|device| device.backing == image).map(|device| device.name).collect()
@@ -168,25 +165,25 @@ fn loop_devices_of(image: &Path) -> Vec<String> {
 
 // ---- data ------------------------------------------------------------------------------------
 
-/// Of an image only this machine has a cache, so it is read through that: all bytes, also a rest
-/// that is no whole block.
+/// Only this machine caches an image, so buffered reads are safe, and they cover a partial last
+/// block.
 fn data_in_image(image: &File) -> io::Result<Option<String>> {
     let size = image.metadata()?.len();
     let part = usize::try_from(size.min(END)).unwrap_or_default();
     let (mut head, mut tail) = (vec![0; part], vec![0; part]);
     image.read_exact_at(&mut head, 0)?;
     image.read_exact_at(&mut tail, size - part as u64)?;
-    match known_in(&head, &tail) {
+    match identify(&head, &tail) {
         Some(known) => Ok(Some(known)),
-        None => written_to(image, size),
+        None => scan_allocated(image, size),
     }
 }
 
-/// What is written to an image and not zero, or too much to look at.
-fn written_to(image: &File, size: u64) -> io::Result<Option<String>> {
+/// Reports non-zero data in the allocated ranges, or that there is too much to read.
+fn scan_allocated(image: &File, size: u64) -> io::Result<Option<String>> {
     let (mut at, mut left) = (0, WRITTEN_MAX);
-    // Ends: `at` rises, or there is no more data.
-    while let Some((start, end)) = written_from(image, at, size)? {
+    // Terminates because `at` increases.
+    while let Some((start, end)) = next_allocated(image, at, size)? {
         let readable = end.min(start + left);
         if let Some(found) = not_zero(image, start, readable)? {
             return Ok(Some(found));
@@ -204,15 +201,15 @@ fn written_to(image: &File, size: u64) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// The first bytes from `at` on that were written, as the file system knows it.
-fn written_from(image: &File, at: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
+/// The next allocated range at or after `at`.
+fn next_allocated(image: &File, at: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
     if at >= size {
         return Ok(None);
     }
     let start = match rustix::fs::seek(image, SeekFrom::Data(at)) {
         Ok(start) => start,
         Err(Errno::NXIO) => return Ok(None),
-        // It does not know: all of it may be.
+        // SEEK_DATA is unsupported: treat everything as allocated.
         Err(Errno::INVAL) => return Ok(Some((at, size))),
         Err(e) => return Err(e.into()),
     };
@@ -233,36 +230,36 @@ fn not_zero(image: &File, start: u64, end: u64) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Read directly from the device: what the kernel caches of a shared one may be old.
+/// Uses direct I/O: the page cache of a shared device may be stale.
 fn data_on_device(source: &Source) -> io::Result<Option<String>> {
     let size = source.capabilities().size;
     let part = usize::try_from(size.min(END)).unwrap_or_default();
     let (head, tail) = (source.read_now(0, part)?, source.read_now(size - part as u64, part)?);
-    if let Some(known) = known_in(&head, &tail) {
+    if let Some(known) = identify(&head, &tail) {
         return Ok(Some(known));
     }
     let ends = unknown_in(&head, 0).or_else(|| unknown_in(&tail, size - part as u64));
     if ends.is_some() {
         return Ok(ends);
     }
-    for at in places(size) {
-        if let Some(found) = unknown_in(&source.read_now(at, PLACE)?, at) {
+    for at in sample_offsets(size) {
+        if let Some(found) = unknown_in(&source.read_now(at, SAMPLE_LEN)?, at) {
             return Ok(Some(found));
         }
     }
     Ok(None)
 }
 
-/// Where a device is looked at between its ends: at even distances, at whole blocks.
-fn places(size: u64) -> impl Iterator<Item = u64> {
-    let between = size.saturating_sub(2 * END + PLACE as u64);
-    let count = if between == 0 { 0 } else { PLACES };
-    let place = move |index| END + between / PLACES * index + between % PLACES * index / PLACES;
-    (0..count).map(move |index| place(index) / BLOCK as u64 * BLOCK as u64)
+/// Evenly spaced, block-aligned offsets between the ends of a device.
+fn sample_offsets(size: u64) -> impl Iterator<Item = u64> {
+    let between = size.saturating_sub(2 * END + SAMPLE_LEN as u64);
+    let count = if between == 0 { 0 } else { SAMPLES };
+    let offset = move |index| END + between / SAMPLES * index + between % SAMPLES * index / SAMPLES;
+    (0..count).map(move |index| offset(index) / BLOCK as u64 * BLOCK as u64)
 }
 
-/// What the first and last bytes of a source say, if they say what is there.
-fn known_in(head: &[u8], tail: &[u8]) -> Option<String> {
+/// Identifies the contents of a source from its first and last bytes.
+fn identify(head: &[u8], tail: &[u8]) -> Option<String> {
     if let Some(volume) = lunfs_volume(head) {
         return Some(volume);
     }
@@ -272,7 +269,7 @@ fn known_in(head: &[u8], tail: &[u8]) -> Option<String> {
     backup_in(&tail[tail.len().saturating_sub(TAIL)..]).map(str::to_owned)
 }
 
-/// `bytes` lie at `start`.
+/// `start` is the offset of `bytes` in the source.
 fn unknown_in(bytes: &[u8], start: u64) -> Option<String> {
     let at = start + bytes.iter().position(|byte| *byte != 0)? as u64;
     Some(format!("unknown data: byte {at} is not zero"))
@@ -296,23 +293,23 @@ fn block_at(head: &[u8], at: BlockNo) -> Option<&[u8]> {
 
 struct Signature {
     name: &'static str,
-    places: &'static [usize],
+    offsets: &'static [usize],
     bytes: &'static [u8],
 }
 
 impl Signature {
     fn is_in(&self, head: &[u8]) -> bool {
-        self.places
+        self.offsets
             .iter()
             .any(|at| head.get(*at..).is_some_and(|rest| rest.starts_with(self.bytes)))
     }
 }
 
-const fn sign(name: &'static str, places: &'static [usize], bytes: &'static [u8]) -> Signature {
-    Signature { name, places, bytes }
+const fn sign(name: &'static str, offsets: &'static [usize], bytes: &'static [u8]) -> Signature {
+    Signature { name, offsets, bytes }
 }
 
-/// Most telling first: a partition table may hide in front of a file system.
+/// Most specific first: a file system may also carry a partition table signature.
 const SIGNATURES: &[Signature] = &[
     sign("a LUKS encrypted device", &[0], b"LUKS\xba\xbe"),
     sign("a qcow2 image", &[0], b"QFI\xfb"),
@@ -340,8 +337,8 @@ const SIGNATURES: &[Signature] = &[
     sign("swap space", &[4086, 65526], b"SWAP-SPACE"),
     sign("an ISO 9660 file system", &[32769], b"CD001"),
     sign("a UDF file system", &[32769, 34817], b"BEA01"),
-    sign("a ZFS pool member", ZFS_PLACES, b"\x0c\xb1\xba\x00\x00\x00\x00\x00"),
-    sign("a ZFS pool member", ZFS_PLACES, b"\x00\x00\x00\x00\x00\xba\xb1\x0c"),
+    sign("a ZFS pool member", ZFS_OFFSETS, b"\x0c\xb1\xba\x00\x00\x00\x00\x00"),
+    sign("a ZFS pool member", ZFS_OFFSETS, b"\x00\x00\x00\x00\x00\xba\xb1\x0c"),
     sign("a GPT partition table", &[512, 4096], b"EFI PART"),
     sign("an MBR partition table or boot sector", &[510], b"\x55\xaa"),
 ];
@@ -349,18 +346,18 @@ const SIGNATURES: &[Signature] = &[
 const BCACHE: &[u8] = b"\xc6\x85\x73\xf6\x4e\x1a\x45\xca\x82\x65\xf5\x7f\x48\xba\x6d\x81";
 
 /// The uberblocks of the first two labels, at every 1024 bytes of their arrays.
-const ZFS_PLACES: &[usize] = &{
-    let mut places = [0; 256];
+const ZFS_OFFSETS: &[usize] = &{
+    let mut offsets = [0; 256];
     let mut index = 0;
     while index < 256 {
         let label = (index / 128) * (256 << 10);
-        places[index] = label + (128 << 10) + (index % 128) * 1024;
+        offsets[index] = label + (128 << 10) + (index % 128) * 1024;
         index += 1;
     }
-    places
+    offsets
 };
 
-/// What leaves its only or second header at the end.
+/// Detects formats that keep their only or backup header at the end.
 fn backup_in(tail: &[u8]) -> Option<&'static str> {
     let from_end = |distance: usize, bytes: &[u8]| {
         let at = tail.len().checked_sub(distance);
@@ -369,7 +366,7 @@ fn backup_in(tail: &[u8]) -> Option<&'static str> {
     if from_end(512, b"EFI PART") || from_end(4096, b"EFI PART") {
         return Some("the backup of a GPT partition table, at the end");
     }
-    // Formats 0.90 and 1.0, at aligned places before the end.
+    // MD superblock versions 0.90 and 1.0, at aligned offsets before the end.
     let raid = tail.chunks(4096).any(|page| page.starts_with(b"\xfc\x4e\x2b\xa9"));
     raid.then_some("a Linux RAID member, by its header at the end")
 }

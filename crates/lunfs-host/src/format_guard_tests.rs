@@ -1,4 +1,4 @@
-//! The guard on made-up and on real sources.
+//! The format guard on synthetic and real sources.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -31,20 +31,20 @@ fn only_zeroes_are_free() {
     assert_eq!(what_is_there(tiny.path()).unwrap(), None);
 }
 
-/// It looked at the first and last few MiB, and overwrote what lay between them.
+/// Only the first and last few MiB were checked, and data in between was overwritten.
 #[test]
-fn an_image_is_looked_at_all_over() {
+fn data_anywhere_in_an_image_is_found() {
     for at in [0, 1, (4 << 20) - 1, 8 << 20, 40 << 20, SIZE as usize - 1] {
         let found = with_bytes(at, &[1]).expect("it holds data");
         assert_eq!(found, format!("unknown data: byte {at} is not zero"));
     }
-    // A rest that is no whole block, too.
+    // A partial last block counts too.
     let tiny = Scratch::image("letter", 6);
     tiny.open().write_all_at(b"hello\n", 0).unwrap();
     assert!(what_is_there(tiny.path()).unwrap().unwrap().contains("byte 0"));
 }
 
-/// Somebody wrote them: without reading them all nobody knows that they are empty.
+/// Allocated ranges cannot be assumed empty without reading them.
 #[test]
 fn zeroes_that_were_written_are_data_if_there_are_too_many_to_read() {
     let scratch = Scratch::image("zeroes", 2 * WRITTEN_MAX);
@@ -58,17 +58,17 @@ fn zeroes_that_were_written_are_data_if_there_are_too_many_to_read() {
 }
 
 #[test]
-fn a_device_is_looked_at_in_many_places() {
+fn a_device_is_sampled_between_its_ends() {
     let scratch = Scratch::image("device", 4 * SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     assert_eq!(what_is_there(&device.node).unwrap(), None);
     let size = 4 * SIZE;
-    let places: Vec<u64> = places(size).collect();
-    assert_eq!(places.len(), 256);
-    assert!(places.iter().all(|at| *at >= END && at + PLACE as u64 <= size - END));
-    assert!(places.is_sorted() && places[255] > size - END - (2 << 20));
-    for at in [END - 1, places[0] + 5, places[128], places[255] + 7, size - END, size - 1] {
-        // Through the device: it is read there without a cache.
+    let offsets: Vec<u64> = sample_offsets(size).collect();
+    assert_eq!(offsets.len(), 256);
+    assert!(offsets.iter().all(|at| *at >= END && at + SAMPLE_LEN as u64 <= size - END));
+    assert!(offsets.is_sorted() && offsets[255] > size - END - (2 << 20));
+    for at in [END - 1, offsets[0] + 5, offsets[128], offsets[255] + 7, size - END, size - 1] {
+        // Write through the device, since the guard reads it with direct I/O.
         let node = OpenOptions::new().write(true).open(&device.node).unwrap();
         node.write_all_at(&[1], at).unwrap();
         node.sync_all().unwrap();
@@ -77,17 +77,20 @@ fn a_device_is_looked_at_in_many_places() {
         node.write_all_at(&[0], at).unwrap();
         node.sync_all().unwrap();
     }
-    assert_eq!(places_of_small_devices(), 0);
+    assert_eq!(samples_of_small_devices(), 0);
 }
 
-fn places_of_small_devices() -> usize {
-    [0, 1, END, 2 * END, 2 * END + PLACE as u64].into_iter().map(|size| places(size).count()).sum()
+fn samples_of_small_devices() -> usize {
+    [0, 1, END, 2 * END, 2 * END + SAMPLE_LEN as u64]
+        .into_iter()
+        .map(|size| sample_offsets(size).count())
+        .sum()
 }
 
 #[test]
-fn every_signature_is_recognised_at_every_place() {
+fn signatures_are_recognised_at_their_offsets() {
     for signature in SIGNATURES {
-        for at in [signature.places[0], *signature.places.last().unwrap()] {
+        for at in [signature.offsets[0], *signature.offsets.last().unwrap()] {
             assert_eq!(with_bytes(at, signature.bytes).as_deref(), Some(signature.name));
         }
     }
@@ -113,7 +116,7 @@ fn a_lunfs_volume_is_named_by_its_label_even_from_its_second_copy() {
 }
 
 #[test]
-fn a_host_that_has_it_mounted_is_seen() {
+fn a_mounted_volume_is_in_use() {
     let scratch = Scratch::image("mounted", SIZE);
     let host = scratch.open();
     assert!(ofd::try_lock(&host, ofd::LIVENESS_BASE + 17).unwrap());
@@ -161,12 +164,12 @@ fn hosts_on_an_image_are_seen_from_its_loop_device() {
     drop(host);
     assert_eq!(foreign_user(&device.node).unwrap(), None);
 
-    // A host on the device itself is no foreigner.
+    // A host on the device itself is not a foreign user.
     let source = Source::open(&device.node, Access::ReadWrite).unwrap();
     assert!(ofd::try_lock(&source, ofd::LIVENESS_BASE).unwrap());
     assert_eq!(foreign_user(&device.node).unwrap(), None);
     assert!(in_use(&device.node).unwrap().unwrap().contains("slot 0"));
-    // On a second loop device of the same image it is one.
+    // Seen from a second loop device on the same image, it is.
     let Some(twin) = LoopDevice::attach(scratch.path(), 512) else { return };
     assert!(foreign_user(&twin.node).unwrap().unwrap().contains("slot 0"));
 }

@@ -1,4 +1,4 @@
-//! How full a volume is, in words for operators: what is low, and when it is said again.
+//! Low-space levels with hysteresis, and the warnings about them.
 //!
 //! ```text
 //!           < 10 % available          < 3 %
@@ -14,35 +14,34 @@ use lunfs_core::{Space, Volume};
 use lunfs_format::BLOCK;
 use tokio::time::sleep;
 
-/// Percent of all space below which too little is available.
+/// Available percentage below which space is low.
 const LOW: u64 = 10;
-/// Percent below which machines are about to wait for space.
+/// Available percentage below which guests are about to stall.
 const CRITICAL: u64 = 3;
-/// Percent that more must be available before it is better again: deletions and writes around a
-/// limit are one story, not a hundred.
-const SLACK: u64 = 2;
-/// Percent below which it is looked at more often.
+/// Extra percentage needed to leave a level, so that activity near a threshold warns only once.
+const HYSTERESIS: u64 = 2;
+/// Available percentage below which space is polled more often.
 const NEAR: u64 = 2 * LOW;
 
-/// How long it rests after a look that failed.
-const REST: Duration = Duration::from_secs(10);
+/// Delay after a failed poll.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Whether there is space for what guests will write.
+/// The free-space level of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fullness {
-    /// Nothing is to be done.
+    /// No action is needed.
     Enough,
-    /// Time to delete something, or to move disks elsewhere.
+    /// Space should be freed soon.
     Low,
-    /// The same, now.
+    /// Space must be freed now.
     Critical,
 }
 
 impl Fullness {
-    /// What it is now, if it was `self` when it was looked at last.
+    /// The new level, given that the previous one was `self`.
     pub fn next(self, space: &Space) -> Fullness {
-        // Worse at once, better only with some distance.
-        at(space, 0).max(self.min(at(space, SLACK)))
+        // The level worsens at once, but improves only with hysteresis.
+        level(space, 0).max(self.min(level(space, HYSTERESIS)))
     }
 
     /// For logs and scripts.
@@ -55,10 +54,10 @@ impl Fullness {
     }
 }
 
-fn at(space: &Space, slack: u64) -> Fullness {
+fn level(space: &Space, margin: u64) -> Fullness {
     match () {
-        () if is_below(space, CRITICAL + slack) => Fullness::Critical,
-        () if is_below(space, LOW + slack) => Fullness::Low,
+        () if is_below(space, CRITICAL + margin) => Fullness::Critical,
+        () if is_below(space, LOW + margin) => Fullness::Low,
         () => Fullness::Enough,
     }
 }
@@ -67,14 +66,14 @@ fn is_below(space: &Space, percent: u64) -> bool {
     u128::from(space.available) * 100 < u128::from(space.total) * u128::from(percent)
 }
 
-/// Tells the log when the space of a volume becomes low, and when it no longer is. Ends with the
-/// mount.
+/// Logs every change of the level until the mount ends.
 pub async fn watch(volume: Rc<Volume>) {
     let mut now = Fullness::Enough;
     while volume.stopped().is_none() {
-        // While the host is suspended this waits; an error is told by whoever works there.
+        // This blocks while the lease is expired. Errors are reported by the operations they
+        // affect.
         let Ok(space) = volume.space().await else {
-            sleep(REST).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         let next = now.next(&space);
@@ -82,10 +81,10 @@ pub async fn watch(volume: Rc<Volume>) {
             warn(next, &space);
         } else if next < now {
             let percent = percent_available(&space);
-            tracing::info!(event = "space", fullness = next.name(), percent, "there is more again");
+            tracing::info!(event = "space", fullness = next.name(), percent, "space was freed");
         }
         now = next;
-        sleep(pause(&space)).await;
+        sleep(poll_interval(&space)).await;
     }
 }
 
@@ -96,18 +95,18 @@ fn warn(fullness: Fullness, space: &Space) {
         fullness = fullness.name(),
         total = bytes(space.total),
         available = bytes(space.available),
-        "{} % of the volume are available, {} MiB: delete disks or snapshots that nobody needs, or \
-         move some to another volume; `lunfs disk list` tells the size of each and what it has \
-         taken. Without space machines on vhost-user-blk wait and go on by themselves; QEMU pauses \
+        "{} % of the volume are available, {} MiB: delete unneeded disks or snapshots, or \
+         move some to another volume; `lunfs disk list` shows the size of each and the space it \
+         uses. On a full volume, VMs on vhost-user-blk wait and resume by themselves; QEMU pauses \
          others until `cont`",
         percent_available(space),
         bytes(space.available) >> 20,
     );
 }
 
-/// When to look again. A look reads 64 blocks, which renew what is known of other hosts' writes on
-/// up to 4 GiB: a host alone costs the storage 13 reads a second, and 64 where it matters.
-fn pause(space: &Space) -> Duration {
+/// A poll reads 64 blocks, which refresh the free counts of up to 4 GiB that other hosts may have
+/// changed. That is 13 reads per second and host, or 64 near a threshold.
+fn poll_interval(space: &Space) -> Duration {
     Duration::from_secs(if is_below(space, NEAR) { 1 } else { 5 })
 }
 
@@ -126,20 +125,20 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_is_told_once_in_each_direction() {
+    fn each_threshold_is_reported_once_per_direction() {
         let mut now = Fullness::Enough;
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for available in [500, 100, 99, 101, 99, 119, 120, 99, 30, 29, 49, 29, 50, 10, 119, 10, 900]
         {
             let next = now.next(&with(available));
             if next != now {
-                told.push((available, next));
+                reported.push((available, next));
             }
             now = next;
         }
         use Fullness::{Critical, Enough, Low};
         assert_eq!(
-            told,
+            reported,
             [
                 (99, Low),
                 (120, Enough),
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn near_a_limit_it_is_looked_at_more_often() {
-        assert!(pause(&with(199)) < pause(&with(200)));
+    fn polling_is_faster_near_a_threshold() {
+        assert!(poll_interval(&with(199)) < poll_interval(&with(200)));
     }
 }

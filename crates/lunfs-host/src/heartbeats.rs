@@ -1,4 +1,4 @@
-//! The heartbeat region of a volume, read by programs that are not hosts of it: no lock, no write.
+//! Read-only, lockless access to the heartbeat region, for processes that have not joined.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use lunfs_format::{
 use crate::disk::Source;
 
 /// Slots read at once.
-const SLOTS_AT_ONCE: usize = 64;
+const BATCH_SLOTS: usize = 64;
 
 /// The heartbeats on an open source.
 #[derive(Clone)]
@@ -19,7 +19,7 @@ pub(crate) struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// `None`: no volume can be read there.
+    /// Returns `None` if the source has no readable superblock.
     pub fn of(source: &Arc<Source>) -> Option<Heartbeats> {
         let superblock = superblock(source)?;
         Some(Heartbeats { source: Arc::clone(source), superblock })
@@ -33,7 +33,7 @@ impl Heartbeats {
         &self.superblock
     }
 
-    /// What a slot says now. `None`: it cannot be read, or is damaged.
+    /// Reads one slot; `None` if it is unreadable or corrupt.
     pub fn read(&self, slot: SlotNo) -> Option<Heartbeat> {
         let geometry = self.superblock.geometry();
         if slot.0 >= geometry.slot_count {
@@ -43,34 +43,34 @@ impl Heartbeats {
         Heartbeat::decode(&bytes, self.superblock.volume, slot).ok()
     }
 
-    /// What all slots say now that can be read.
+    /// Reads all slots, skipping unreadable ones.
     pub fn read_all(&self) -> Vec<Heartbeat> {
         self.read_first(self.superblock.slot_count)
     }
 
     fn read_first(&self, count: u32) -> Vec<Heartbeat> {
         let slots: Vec<SlotNo> = (0..count).map(SlotNo).collect();
-        slots.chunks(SLOTS_AT_ONCE).flat_map(|slots| self.read_some(slots)).collect()
+        slots.chunks(BATCH_SLOTS).flat_map(|slots| self.read_batch(slots)).collect()
     }
 
-    /// Neighbouring slots.
-    fn read_some(&self, slots: &[SlotNo]) -> Vec<Heartbeat> {
+    /// Reads consecutive slots.
+    fn read_batch(&self, slots: &[SlotNo]) -> Vec<Heartbeat> {
         let geometry = self.superblock.geometry();
         let len = geometry.slot_len();
         let Ok(bytes) = self.source.read_now(geometry.slot_offset(slots[0]), len * slots.len())
         else {
-            // One bad block hides one slot.
+            // Retry one by one, so that a bad block hides only one slot.
             return slots.iter().filter_map(|slot| self.read(*slot)).collect();
         };
-        let records = slots.iter().zip(bytes.chunks_exact(len));
+        let sectors = slots.iter().zip(bytes.chunks_exact(len));
         let decode = |(slot, bytes): (&SlotNo, &[u8])| {
             Heartbeat::decode(&bytes[..RECORD], self.superblock.volume, *slot).ok()
         };
-        records.filter_map(decode).collect()
+        sectors.filter_map(decode).collect()
     }
 
-    /// All slots that were ever used, and as many behind them as are read at once. A host that
-    /// joins takes one of these: of the free slots the first, or one with a journal.
+    /// Reads all slots that were ever used, and one batch more. A joining host takes one of these:
+    /// the first free slot, or a free one with a journal.
     pub fn read_used(&self) -> Vec<Heartbeat> {
         let mut heartbeats = self.read_all();
         let is_new = |heartbeat: &Heartbeat| {
@@ -78,17 +78,17 @@ impl Heartbeats {
         };
         let used =
             heartbeats.iter().rposition(|heartbeat| !is_new(heartbeat)).map_or(0, |last| last + 1);
-        heartbeats.truncate(used + SLOTS_AT_ONCE);
+        heartbeats.truncate(used + BATCH_SLOTS);
         heartbeats
     }
 
-    /// The first of these slots that a host has written since `before` was read. That its host is
-    /// dead may also be written by the parent of one that ended before.
+    /// The first of these slots that a host has written since `before` was read. Exit records do
+    /// not count: the parent of an already dead daemon may write them.
     pub fn changed_since(&self, before: &[Heartbeat]) -> Option<Heartbeat> {
         let count = before.last().map_or(0, |last| last.slot.0 + 1);
-        let was = |now: &Heartbeat| before.iter().find(|heartbeat| heartbeat.slot == now.slot);
+        let previous = |now: &Heartbeat| before.iter().find(|heartbeat| heartbeat.slot == now.slot);
         let is_written = |now: &Heartbeat| {
-            now.state != HeartbeatState::Dead && was(now).is_some_and(|before| before != now)
+            now.state != HeartbeatState::Dead && previous(now).is_some_and(|before| before != now)
         };
         self.read_first(count).into_iter().find(is_written)
     }

@@ -1,8 +1,8 @@
-//! Who runs a mount: what another program of this machine needs to find, verify and stop it.
+//! The identity of a daemon, by which other processes on this machine find, verify and kill it.
 //!
-//! The machine is known by its machine id and its hardware together. Machines that were cloned from
-//! one template share the first, and some boards the second. Where the hardware has no name, each
-//! boot counts as another machine: an earlier one is then proven over by nothing.
+//! A machine is identified by its machine id and hardware id together: clones of one template share
+//! the former, and some boards the latter. Without a hardware id each boot counts as another
+//! machine, since nothing then proves that an earlier boot is over.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,25 +15,24 @@ use crate::rng::random_bytes;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const MACHINE_ID: &str = "/etc/machine-id";
-/// Names of the hardware, real or virtual: of a PC or server, of a board with a device tree, of a
-/// guest of Xen.
+/// Sources of the hardware id: DMI, device tree, Xen.
 const HARDWARE: [&str; 3] = [
     "/sys/class/dmi/id/product_uuid",
     "/sys/firmware/devicetree/base/serial-number",
     "/sys/hypervisor/uuid",
 ];
-/// What boards say whose maker has given them no name.
-const NAMELESS: [&str; 3] = [
+/// Placeholder UUIDs that vendors leave in the firmware.
+const PLACEHOLDER_IDS: [&str; 3] = [
     "03000200-0400-0500-0006-000700080009",
     "00020003-0004-0005-0006-000700080009",
     "12345678-1234-5678-90ab-cddeefaabbcc",
 ];
 
-/// The identity of this program; `run` is new at each call.
+/// The identity of this process; `run` is new at each call.
 pub fn identity(has_parent: bool) -> Result<Identity> {
     let pid = std::process::id();
-    let about = format!("/proc/{pid}/stat");
-    let start = process_start(pid).map_err(|e| HostError::io(format!("cannot read {about}"), e))?;
+    let path = format!("/proc/{pid}/stat");
+    let start = process_start(pid).map_err(|e| HostError::io(format!("cannot read {path}"), e))?;
     let boot = boot_id()?;
     let id = fs::read_to_string(MACHINE_ID).unwrap_or_default();
     Ok(Identity {
@@ -42,21 +41,21 @@ pub fn identity(has_parent: bool) -> Result<Identity> {
         machine: machine(&id, &hardware(), boot),
         machine_id: machine_id(&id).unwrap_or(boot),
         pid,
-        pid_start: start.ok_or_else(|| HostError::new(format!("{about} tells no start time")))?,
+        pid_start: start.ok_or_else(|| HostError::new(format!("{path} has no start time")))?,
         pid_namespace: pid_namespace()?,
         has_parent,
     })
 }
 
-/// Start time of a process in clock ticks since boot; `None`: the kernel's line is not understood.
+/// Start time of a process in clock ticks since boot; `None` if it cannot be parsed.
 pub(crate) fn process_start(pid: u32) -> std::io::Result<Option<u64>> {
-    Ok(start_in(&fs::read_to_string(format!("/proc/{pid}/stat"))?))
+    Ok(parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat"))?))
 }
 
-/// Field 22. The name in field 2 may hold blanks and parentheses, so count behind its end.
-fn start_in(stat: &str) -> Option<u64> {
-    let (_, behind_name) = stat.rsplit_once(')')?;
-    behind_name.split_ascii_whitespace().nth(19)?.parse().ok()
+/// Field 22. The name in field 2 may contain spaces and parentheses, so count from its end.
+fn parse_start_time(stat: &str) -> Option<u64> {
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
 /// Random, and new at each boot.
@@ -66,21 +65,20 @@ pub(crate) fn boot_id() -> Result<[u8; 16]> {
     hex16(&text).ok_or_else(|| HostError::new(format!("{BOOT_ID} is not an id: {text:?}")))
 }
 
-/// The name of the hardware; empty: it has none of its own.
+/// The hardware id; empty if there is no unique one.
 fn hardware() -> String {
     let names = HARDWARE.iter().filter_map(|path| fs::read_to_string(path).ok());
     let names = names.map(|name| name.trim_matches(['\0', '\n', ' ']).to_lowercase());
-    // Zeroes, or the same digit throughout.
-    let is_one = |name: &String| {
+    // Reject ids that repeat a single digit.
+    let is_unique = |name: &String| {
         let mut digits = name.bytes().filter(|digit| *digit != b'-');
         let first = digits.next();
-        digits.any(|digit| Some(digit) != first) && !NAMELESS.contains(&name.as_str())
+        digits.any(|digit| Some(digit) != first) && !PLACEHOLDER_IDS.contains(&name.as_str())
     };
-    names.into_iter().find(is_one).unwrap_or_default()
+    names.into_iter().find(is_unique).unwrap_or_default()
 }
 
-/// What tells this machine from others. One without an id or without a name of its hardware is
-/// another one after each boot.
+/// Derives the machine identity. Falls back to the boot id if either id is missing.
 fn machine(id: &str, hardware: &str, boot: [u8; 16]) -> [u8; 16] {
     match machine_id(id).filter(|_| !hardware.is_empty()) {
         Some(id) => SipHasher24::new_with_key(&id).hash(hardware.as_bytes()).as_bytes(),
@@ -88,7 +86,7 @@ fn machine(id: &str, hardware: &str, boot: [u8; 16]) -> [u8; 16] {
     }
 }
 
-/// Hosts of version 3d66919 take the boot id where there is none.
+/// Hosts of version 3d66919 use the boot id if there is no machine id.
 fn machine_id(text: &str) -> Option<[u8; 16]> {
     hex16(text).filter(|id| *id != [0; 16])
 }
@@ -110,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_program_has_an_identity() {
+    fn this_process_has_an_identity() {
         let (one, two) = (identity(false).unwrap(), identity(true).unwrap());
         assert_ne!(one.run, two.run, "each mount is a new run");
         assert_eq!((one.boot, one.machine, one.pid), (two.boot, two.machine, two.pid));
@@ -122,8 +120,8 @@ mod tests {
     fn a_process_name_may_look_like_fields() {
         let fields: Vec<String> = (4..=52).map(|n| n.to_string()).collect();
         let stat = format!("77 (a) S (b c) S {}", fields.join(" "));
-        assert_eq!(start_in(&stat), Some(22));
-        assert_eq!(start_in("77 (cut off"), None);
+        assert_eq!(parse_start_time(&stat), Some(22));
+        assert_eq!(parse_start_time("77 (cut off"), None);
     }
 
     #[test]
@@ -136,18 +134,18 @@ mod tests {
         assert_eq!(machine("uninitialized\n", "board", id), id);
     }
 
-    /// Two machines that were cloned from one template: one took the other for its own past.
+    /// Of two machines cloned from one template, one mistook the other for its own earlier boot.
     #[test]
     fn clones_with_one_machine_id_are_two_machines() {
         let (id, boot) = ("00112233445566778899aabbccddeeff", [9; 16]);
         let (one, other) = (machine(id, "board-1", boot), machine(id, "board-2", boot));
         assert_ne!(one, other);
         assert_eq!(one, machine(id, "board-1", [8; 16]), "a reboot changes nothing");
-        assert_eq!(machine(id, "", boot), boot, "hardware without a name proves nothing");
-        // Nobody reads the id from a volume, or knows a machine of one on another.
+        assert_eq!(machine(id, "", boot), boot, "no hardware id: use the boot id");
+        // The value on the LUN reveals no machine id, and cannot be correlated across volumes.
         let on = |volume| {
-            let who = Identity { machine: one, ..Identity::default() };
-            who.machine_on(lunfs_format::VolumeId([volume; 16]))
+            let host = Identity { machine: one, ..Identity::default() };
+            host.machine_on(lunfs_format::VolumeId([volume; 16]))
         };
         assert_ne!(on(1), on(2));
         assert!(on(1) != one && Some(on(1)) != hex16(id));

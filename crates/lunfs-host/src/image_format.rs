@@ -1,5 +1,5 @@
-//! What a file is, by its first and last bytes: the only table of magic bytes, for exports,
-//! `disk adopt` and imports.
+//! Detects image formats by their first and last bytes. Exports, `disk adopt` and imports share
+//! this table of magic numbers.
 
 /// Bytes from the start in which all formats of the table are recognised.
 pub const HEAD: usize = 512;
@@ -19,7 +19,7 @@ pub enum Packing {
     Bzip2,
 }
 
-/// What is in a file.
+/// The detected type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// A compressed stream.
@@ -30,15 +30,15 @@ pub enum Content {
     Zip,
     /// An image, by the name of its driver in QEMU.
     Image(&'static str),
-    /// The text that names the extents of a VMDK image.
+    /// A VMDK text descriptor, which names the extent files.
     Descriptor,
 }
 
 struct Signature {
     content: Content,
-    /// For people, with its article.
+    /// The name for messages, with its article.
     name: &'static str,
-    /// All of these bytes are there, each at its offset.
+    /// Offsets and byte strings that must all match.
     magic: &'static [(usize, &'static [u8])],
 }
 
@@ -75,7 +75,7 @@ const SIGNATURES: &[Signature] = &[
     sign(Content::Packed(Packing::Xz), "a xz-compressed image", &[(0, b"\xfd7zXZ\0")]),
     sign(Content::Packed(Packing::Zstd), "a zstd-compressed image", &[(0, b"\x28\xb5\x2f\xfd")]),
     sign(Content::Packed(Packing::Bzip2), "a bzip2-compressed image", BZIP2),
-    // An empty stream has its end instead of a block.
+    // An empty stream has the end-of-stream marker instead of a block.
     sign(Content::Packed(Packing::Bzip2), "a bzip2-compressed image", BZIP2_EMPTY),
     sign(Content::Zip, "a zip archive", &[(0, b"PK\x03\x04")]),
     sign(Content::Zip, "a zip archive", &[(0, b"PK\x05\x06")]),
@@ -96,7 +96,7 @@ fn signature(head: &[u8]) -> Option<&'static Signature> {
     SIGNATURES.iter().find(|signature| signature.is_in(head))
 }
 
-/// What a file is that begins so; `None` for a raw disk and for all that no disk can be made of.
+/// Detects the type from the first bytes; `None` for a raw disk or an unsupported format.
 pub fn content(head: &[u8]) -> Option<Content> {
     if is_tar(head) {
         return Some(Content::Tar);
@@ -105,17 +105,17 @@ pub fn content(head: &[u8]) -> Option<Content> {
     signature(head).map(|signature| signature.content).or(is_zstd)
 }
 
-/// Names the image that a file is, if a client of its export would not see the disk in it. Archives
-/// are not refused: guests use disks as tapes.
+/// Names the image format if an export of the file would not show the disk inside it. Archives are
+/// accepted, since guests use disks as tapes.
 pub fn image_format(head: &[u8]) -> Option<&'static str> {
     let signature = signature(head)?;
-    let is_bytes_of_disk =
+    let is_exportable =
         matches!(signature.content, Content::Zip | Content::Image("luks" | "bochs" | "cloop"));
-    (!is_bytes_of_disk).then_some(signature.name)
+    (!is_exportable).then_some(signature.name)
 }
 
-/// Names what a file is by its first and last 512 bytes, if these are not the bytes of a disk. A
-/// disk that its guest encrypts is one.
+/// Names the format from the first and last 512 bytes unless the file is a raw disk. A disk
+/// encrypted by its guest counts as raw.
 pub fn foreign_format(head: &[u8], tail: &[u8]) -> Option<&'static str> {
     if is_tar(head) {
         return Some("a tar archive");
@@ -126,7 +126,7 @@ pub fn foreign_format(head: &[u8], tail: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Names the image that a file is by its last 512 bytes. The rest of it may look like a raw disk.
+/// Names the format from the last 512 bytes. The rest of such a file may resemble a raw disk.
 pub fn format_by_end(tail: &[u8]) -> Option<&'static str> {
     match tail {
         _ if is_vhd_footer(tail) => Some("a VHD image"),
@@ -135,34 +135,34 @@ pub fn format_by_end(tail: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Whether a raw disk that begins so could be taken for something else, by `disk create --from` or
-/// by QEMU. Descriptors of VMDK need no title: comments and the version are enough.
+/// Whether `disk create --from` or QEMU could probe a raw disk with this start as another format. A
+/// VMDK descriptor needs no title: comments and the version suffice.
 pub fn may_pass_for_image(head: &[u8]) -> bool {
     let text = head.trim_ascii_start();
     let has_version = text.get(..8).is_some_and(|it| it.eq_ignore_ascii_case(b"version="));
     content(head).is_some() || text.starts_with(b"#") || has_version
 }
 
-/// A frame of zstd that readers leave out.
+/// Whether this starts a skippable zstd frame.
 pub fn is_skippable(head: &[u8]) -> bool {
     head.len() >= 4 && head[0] & 0xf0 == 0x50 && head[1..4] == *b"\x2a\x4d\x18"
 }
 
-/// The header of the first file has a sum of all its other bytes.
+/// Verifies the checksum of the first member's header.
 fn is_tar(head: &[u8]) -> bool {
     let Some(header) = head.get(..512).filter(|header| header[0] != 0) else { return false };
     let field = header[148..156].split(|byte| matches!(byte, 0 | b' ')).find(|it| !it.is_empty());
-    let told = field.and_then(|it| u32::from_str_radix(std::str::from_utf8(it).ok()?, 8).ok());
+    let stored = field.and_then(|it| u32::from_str_radix(std::str::from_utf8(it).ok()?, 8).ok());
     let sum = |bytes: &[u8]| bytes.iter().map(|byte| u32::from(*byte)).sum::<u32>();
-    told == Some(sum(header) - sum(&header[148..156]) + 8 * u32::from(b' '))
+    stored == Some(sum(header) - sum(&header[148..156]) + 8 * u32::from(b' '))
 }
 
 /// Whether the last 512 bytes of a file, or the last 511, are the footer of a VHD. Its checksum is
 /// the complement of the sum of all its other bytes.
 pub fn is_vhd_footer(footer: &[u8]) -> bool {
     let sum = |bytes: &[u8]| bytes.iter().map(|byte| u32::from(*byte)).sum::<u32>();
-    let told = footer.get(64..68).filter(|_| footer.starts_with(VHD));
-    told.is_some_and(|told| told == (!(sum(footer) - sum(told))).to_be_bytes())
+    let stored = footer.get(64..68).filter(|_| footer.starts_with(VHD));
+    stored.is_some_and(|stored| stored == (!(sum(footer) - sum(stored))).to_be_bytes())
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_cannot_have_its_disk_taken_for_an_image_unseen() {
+    fn image_headers_forged_by_a_guest_are_detected() {
         let mut vmdk = b" \n version=1\ncreateType=\"vmfs\"\nRW 8 FLAT \"bob.raw\" 0\n".to_vec();
         vmdk.resize(HEAD, 0);
         assert!(may_pass_for_image(&vmdk));

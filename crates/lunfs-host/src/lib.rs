@@ -1,48 +1,44 @@
-//! The real world of lunfs: the only crate with `unsafe`.
+//! The Linux side of lunfs, and the only crate with `unsafe`.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | `bell` | waking a thread that sleeps in the kernel |
-//! | `disk` | images and block devices through io_uring or threads; compare-and-write |
-//! | `ofd` | the marks by which programs of one machine meet on a source |
-//! | `fence`, `identity` | who runs a slot, is he alive, and stopping him |
-//! | `clock`, `rng` | time and chance |
-//! | `fuse` | the POSIX face of a volume |
+//! | `lun` | image files and block devices through io_uring or threads; compare-and-write |
+//! | `ofd` | liveness and write locks between the processes of one machine |
+//! | `fence`, `identity` | identifying, checking and killing the process in a slot |
+//! | `clock`, `rng` | clocks and random numbers |
+//! | `fuse` | the POSIX interface of a volume |
+//! | `export` | virtual disks over vhost-user-blk and NBD |
 //! | `control` | the socket for command-line tools |
-//! | `export` | files of a mount as disks, over NBD |
-//! | `socket` | listening sockets: how they get their names, and lose them |
-//! | `session`, `signals` | the life of one mount, from joining to the end of the process |
-//! | `fullness` | when space is low, and the warning |
-//! | `text` | names as text, for JSON and for people |
-//! | `trusted_path` | paths through directories of users, as commands of root follow them |
-//! | `force` | taking a mount away from a daemon that may not answer |
-//! | `elsewhere`, `copy` | copies of a volume in use: how they are known, and mounted |
-//! | `heartbeats` | the slots of a volume, read by programs that are no hosts of it |
-//! | `presence` | whether a host lives, seen from outside |
-//! | `parent` | the small program that outlives the daemon and writes its exit record |
-//! | `child` | programs that end when we do |
-//! | `image_format` | what a file is, by its first and last bytes |
-//! | `format_guard` | what would be lost, and who uses a source |
-//! | `signature` | what tells other programs that the disk is in use |
-//! | `mount_table`, `fusectl`, `loop_devices` | what the kernel knows of mounts and loop devices |
-//! | `busy`, `users`, `copies` | what keeps a mount busy: processes, and mounts elsewhere |
+//! | `socket` | binding and unlinking of listening sockets |
+//! | `session`, `signals` | the life cycle of a mount, from joining to process exit |
+//! | `parent` | the process that outlives the daemon and writes its exit record |
+//! | `force` | forced unmount of an unresponsive daemon |
+//! | `busy`, `users`, `propagation` | the processes and mounts that keep a mount busy |
+//! | `fullness` | low-space warnings |
+//! | `duplicates`, `copy` | detecting aliases and copies of a LUN; mounting a copy |
+//! | `heartbeats`, `presence` | slots and host liveness, read without joining |
+//! | `format_guard` | checks for data on a source, and for its users |
+//! | `signature` | the signature that shows other tools that the LUN is in use |
+//! | `image_format` | detection of image formats |
+//! | `trusted_path` | safe path resolution for commands run as root |
+//! | `text` | file names in JSON and on terminals |
+//! | `mount_table`, `fusectl`, `loop_devices` | kernel state of mounts and loop devices |
+//! | `wakeup`, `child` | waking a sleeping thread; signal setup for child processes |
 //!
-//! A daemon is put together like this, all on one thread, inside a `LocalSet`:
+//! A daemon is assembled on one thread, inside a `LocalSet`:
 //!
 //! ```text
-//! UringDisk::open -> ImageFence::new(disk.source(), ..) -> Env { lun: disk, fence, clock, rng }
-//!   -> Volume::mount -> parent::announce -> serve_mount -> Ending -> process::exit
+//! UringLun::open -> ImageFence::new(lun.source(), ..) -> Env { lun, fence, clock, rng }
+//!   -> Volume::mount -> parent::announce -> serve_mount -> process::exit
 //! ```
 //!
-//! The process ends with `std::process::exit`: after a stop nothing may wait for a device that
-//! hangs.
+//! It ends with `std::process::exit`: after a self-fence nothing may wait for a hung device.
 
 mod bell;
 mod busy;
 mod child;
 mod clock;
 pub mod control;
-mod copies;
 mod copy;
 pub mod disk;
 mod elsewhere;
@@ -62,6 +58,7 @@ mod mount_table;
 mod ofd;
 pub mod parent;
 mod presence;
+mod propagation;
 mod rng;
 #[cfg(test)]
 mod scratch;

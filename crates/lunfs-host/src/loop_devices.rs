@@ -1,41 +1,41 @@
-//! Loop devices: files that the kernel shows as disks. Their user is the kernel, no process.
+//! Lists loop devices. The kernel holds their backing files, so no process appears as the user.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-/// A loop device and the file that it shows.
+/// A loop device and its backing file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoopDevice {
     /// As in `/dev`: `loop3`.
     pub name: String,
-    /// The file, as the kernel names it; with ` (deleted)` behind it where it has no name.
+    /// The backing file, with the suffix ` (deleted)` if it was unlinked.
     pub backing: PathBuf,
-    /// The device numbers of the whole and of its partitions.
+    /// The numbers of the device and of its partitions.
     pub numbers: Vec<(u32, u32)>,
 }
 
-/// To ask a loop device what it shows: `LOOP_GET_STATUS64` of the Linux kernel's `linux/loop.h`,
-/// and the bytes of its `struct loop_info64`, of which the first eight are the device of the file.
+/// `LOOP_GET_STATUS64` from `linux/loop.h`, and the size of `struct loop_info64`, whose first field
+/// is the device of the backing file.
 const GET_STATUS: libc::Ioctl = 0x4c05;
 const STATUS_LEN: usize = 232;
 
 impl LoopDevice {
-    /// The device number of the file system that its file lies on. That may be asked for it.
-    pub fn lies_on(&self) -> io::Result<(u32, u32)> {
+    /// The device number of the backing file system. The kernel may call into that file system.
+    pub fn backing_device(&self) -> io::Result<(u32, u32)> {
         let node = File::open(Path::new("/dev").join(&self.name))?;
         let mut status = [0_u64; STATUS_LEN / 8];
-        // SAFETY: the kernel writes `STATUS_LEN` bytes, which are there for the whole call.
-        let answer = unsafe { libc::ioctl(node.as_raw_fd(), GET_STATUS, status.as_mut_ptr()) };
-        match answer {
+        // SAFETY: the kernel writes `STATUS_LEN` bytes, and `status` has that size.
+        let result = unsafe { libc::ioctl(node.as_raw_fd(), GET_STATUS, status.as_mut_ptr()) };
+        match result {
             0 => Ok((libc::major(status[0]), libc::minor(status[0]))),
             _ => Err(io::Error::last_os_error()),
         }
     }
 }
 
-/// All loop devices that show a file.
+/// All attached loop devices.
 pub fn loop_devices() -> Vec<LoopDevice> {
     let devices = fs::read_dir("/sys/block").into_iter().flatten().filter_map(Result::ok);
     devices.filter_map(|entry| loop_device(&entry.path())).collect()

@@ -1,5 +1,5 @@
-//! The kernel's table of mounts. It also answers for a mount whose server is dead, where every
-//! look at the mount point itself fails or hangs.
+//! Parses the kernel's mount table. This also works for a mount whose daemon is dead, where any
+//! access to the mount point fails or hangs.
 
 use std::ffi::OsString;
 use std::fs;
@@ -12,37 +12,36 @@ use crate::text::{decode, encode};
 /// One line of `/proc/self/mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
-    /// Number of the mount; no other mount of this machine has it, in whatever namespace. The next
-    /// one gets it as soon as this one is gone.
+    /// The mount id, unique across namespaces but reused right after the unmount.
     pub id: u64,
-    /// The mount it is mounted on.
+    /// The id of the parent mount.
     pub parent: u64,
-    /// Device number of the file system, which the next one gets as well.
+    /// The device number of the file system, which is reused as well.
     pub device: (u32, u32),
-    /// Which directory of the file system is shown.
+    /// The directory of the file system that is the root of this mount.
     pub root: PathBuf,
-    /// Where it is mounted.
+    /// The mount point.
     pub point: PathBuf,
     /// Options of the mount and of its file system: `ro`, `nosuid`, ...
     pub options: Vec<String>,
     /// Its type: `ext4`, `fuse.lunfs`, ...
     pub kind: String,
-    /// What is mounted, as `text::encode` has it.
+    /// The source, encoded by `text::encode`.
     pub source: String,
-    /// The peer group in which mounts and unmounts on it are repeated, if it is *shared*.
+    /// Its peer group, if it is *shared*.
     pub shared: Option<u64>,
-    /// The peer group whose mounts and unmounts are repeated on it, if it is a *slave*.
+    /// The peer group from which it receives propagation, if it is a *slave*.
     pub master: Option<u64>,
 }
 
 impl Mount {
-    /// Is a line that was read later this same mount?
+    /// Whether an entry read later describes the same mount.
     pub fn is(&self, later: &Mount) -> bool {
         (self.id, self.device) == (later.id, later.device)
             && (&self.root, &self.point, &self.source) == (&later.root, &later.point, &later.source)
     }
 
-    /// Does the kernel refuse changes through it?
+    /// Whether the mount or its file system is read-only.
     pub fn is_read_only(&self) -> bool {
         self.options.iter().any(|option| option == "ro")
     }
@@ -52,18 +51,18 @@ impl Mount {
         decode(&self.source).into()
     }
 
-    /// Whether it is still there.
-    pub fn is_there(&self) -> Result<bool> {
+    /// Whether it is still mounted.
+    pub fn is_mounted(&self) -> Result<bool> {
         Ok(mounts()?.iter().any(|later| self.is(later)))
     }
 }
 
-/// All mounts this program sees, oldest first.
+/// All mounts visible to this process, oldest first.
 pub fn mounts() -> Result<Vec<Mount>> {
     mounts_in(Path::new("/proc/self/mountinfo"))
 }
 
-/// All mounts that the process of this `mountinfo` sees, by the names it has for them.
+/// All mounts in a `mountinfo` file, with the paths that its process sees.
 pub fn mounts_in(path: &Path) -> Result<Vec<Mount>> {
     let text =
         fs::read(path).map_err(|e| HostError::io(format!("cannot read {}", path.display()), e))?;
@@ -75,7 +74,7 @@ pub fn mounted_at(point: &Path) -> Result<Option<Mount>> {
     Ok(mounts()?.into_iter().rev().find(|mount| mount.point == point))
 }
 
-/// The mount that `path` lies on; `path` must be absolute and free of links.
+/// The mount that contains `path`, which must be absolute and free of links.
 pub fn mount_of(path: &Path) -> Result<Option<Mount>> {
     let mut best: Option<Mount> = None;
     for mount in mounts()? {
@@ -163,17 +162,17 @@ mod tests {
         assert_eq!(parse(b"36 35 nonsense"), None);
     }
 
-    /// A mount was ended by force. Another one had got its numbers meanwhile, and lost its daemon.
+    /// A forced unmount killed the daemon of another mount, which had reused the ids meanwhile.
     #[test]
-    fn who_has_the_numbers_of_a_mount_that_is_gone_is_another_one() {
+    fn a_mount_with_reused_ids_is_a_different_mount() {
         let there = mounted_at(Path::new("/proc")).unwrap().expect("it is mounted");
-        assert!(there.is_there().unwrap());
+        assert!(there.is_mounted().unwrap());
         let gone = Mount { point: PathBuf::from("/gone"), ..there };
-        assert!(!gone.is_there().unwrap());
+        assert!(!gone.is_mounted().unwrap());
     }
 
     #[test]
-    fn every_path_lies_on_a_mount() {
+    fn every_path_is_on_a_mount() {
         let root = mounted_at(Path::new("/")).unwrap().expect("the root is mounted");
         assert_eq!(mount_of(Path::new("/no such directory")).unwrap(), Some(root));
         assert_eq!(mount_of(Path::new("/proc/self")).unwrap().unwrap().kind, "proc");

@@ -1,76 +1,66 @@
-//! Open-file-description locks: the marks by which programs of one machine meet on a source.
+//! Open file description (OFD) locks, which coordinate the processes of one machine on a source.
 //!
-//! Such a lock belongs to the open file description. The kernel drops it when the last reference to
-//! that description is gone, and a request in flight holds one: so a mark on the description that
-//! carries all I/O outlives every write in flight, also after SIGKILL.
+//! The kernel releases such a lock with the last reference to its description, and each request in
+//! flight holds a reference. A lock on the description that carries all I/O therefore outlives
+//! every write, even after SIGKILL.
 //!
 //! ```text
-//! byte  0 .. size             data; never locked
-//!       CAW_BASE  + offset    held while the block at `offset` is compared and written: a range as
-//!                             long as what is written (the first versions took its first byte)
-//!       LIFE_BASE + slot      held for the whole life of the program that runs `slot`
+//! byte  0 .. size              data; never locked
+//!       CAW_BASE + offset      held during a compare-and-write at `offset`, for the written range
+//!                              (older versions lock only its first byte)
+//!       LIVENESS_BASE + slot   held for the lifetime of the process in `slot`
 //! ```
 //!
-//! The two ranges are apart: who is stopped inside a compare-and-write, or alive for years, must
-//! not keep others from its heartbeat record.
+//! The two ranges are disjoint, so a liveness lock never blocks a compare-and-write of its slot,
+//! and a process stopped inside a compare-and-write blocks no liveness lock.
 
 use std::fs;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd};
 
-/// First byte of the compare-and-write marks.
+/// First byte of the compare-and-write locks.
 pub const CAW_BASE: u64 = 1 << 61;
 /// First byte of the liveness locks.
 pub const LIVENESS_BASE: u64 = 1 << 62;
 
-/// Takes the mark at `byte` for this description; `false`: another description has it.
-/// Taking it again is fine.
+/// Locks one byte exclusively. Returns `false` if another description holds it. Idempotent.
 pub fn try_lock(file: impl AsFd, byte: u64) -> io::Result<bool> {
     try_lock_range(file, byte, 1)
 }
 
-/// The same for `count` marks from `byte` on: all or none.
+/// Locks `count` bytes exclusively, all or none.
 pub fn try_lock_range(file: impl AsFd, byte: u64, count: u64) -> io::Result<bool> {
-    match fcntl_lock(file, libc::F_OFD_SETLK, libc::F_WRLCK, byte, count) {
-        Ok(_) => Ok(true),
-        Err(e) if matches!(e.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => Ok(false),
-        Err(e) => Err(e),
-    }
+    try_acquire(file, libc::F_WRLCK, byte, count)
 }
 
-/// Takes `count` marks from `byte` together with others who only read; `false`: somebody has one
-/// of them alone.
+/// Locks `count` bytes shared. Returns `false` if any of them is locked exclusively.
 pub fn try_share(file: impl AsFd, byte: u64, count: u64) -> io::Result<bool> {
-    match fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte, count) {
-        Ok(_) => Ok(true),
-        Err(e) if matches!(e.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => Ok(false),
-        Err(e) => Err(e),
-    }
+    try_acquire(file, libc::F_RDLCK, byte, count)
 }
 
-/// Gives the mark at `byte` back.
+/// Unlocks one byte.
 pub fn unlock(file: impl AsFd, byte: u64) -> io::Result<()> {
     unlock_range(file, byte, 1)
 }
 
-/// Gives `count` marks back.
+/// Unlocks `count` bytes.
 pub fn unlock_range(file: impl AsFd, byte: u64, count: u64) -> io::Result<()> {
     fcntl_lock(file, libc::F_OFD_SETLK, libc::F_UNLCK, byte, count).map(drop)
 }
 
-/// The first of `count` bytes from `byte` that a mark of *another* description touches.
+/// A byte in the range that *another* description has locked, if any.
 pub fn held_elsewhere(file: impl AsFd, byte: u64, count: u64) -> io::Result<Option<u64>> {
     find(file, libc::F_WRLCK, byte, count)
 }
 
-/// The same of marks that are not shared.
-pub fn held_alone(file: impl AsFd, byte: u64) -> io::Result<bool> {
+/// Whether another description has locked `byte` exclusively.
+pub fn held_exclusively(file: impl AsFd, byte: u64) -> io::Result<bool> {
     Ok(find(file, libc::F_RDLCK, byte, 1)?.is_some())
 }
 
-/// Has a process a mark among these bytes, of any of its files? The kernel names no owner of an
-/// open file description's lock, but shows such locks with the descriptor.
+/// Whether a process holds a lock in this range on any of its files. `F_OFD_GETLK` reports no
+/// owner, but `fdinfo` lists the locks of each descriptor.
 pub fn process_holds(pid: u32, bytes: &Range<u64>) -> io::Result<bool> {
     let descriptors = match fs::read_dir(format!("/proc/{pid}/fdinfo")) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -89,13 +79,21 @@ pub fn process_holds(pid: u32, bytes: &Range<u64>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Is this a line such as `lock: 1: OFDLCK ADVISORY WRITE -1 08:01:12 4096 8191` about these bytes?
+/// Whether a line like `lock: 1: OFDLCK ADVISORY WRITE -1 08:01:12 4096 8191` overlaps `bytes`.
 fn is_lock_in(line: &str, bytes: &Range<u64>) -> bool {
     let Some(lock) = line.strip_prefix("lock:") else { return false };
     let mut fields = lock.split_whitespace().rev();
     let last = fields.next().map(|last| last.parse().unwrap_or(u64::MAX));
     let first = fields.next().and_then(|first| first.parse::<u64>().ok());
     first.zip(last).is_some_and(|(first, last)| first < bytes.end && last >= bytes.start)
+}
+
+fn try_acquire(file: impl AsFd, kind: i32, byte: u64, count: u64) -> io::Result<bool> {
+    match fcntl_lock(file, libc::F_OFD_SETLK, kind, byte, count) {
+        Ok(_) => Ok(true),
+        Err(e) if matches!(e.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => Ok(false),
+        Err(e) => Err(e),
+    }
 }
 
 fn find(file: impl AsFd, kind: i32, byte: u64, count: u64) -> io::Result<Option<u64>> {
@@ -121,8 +119,8 @@ fn fcntl_lock(
         l_pid: 0,
     };
     // SAFETY: `lock` is a valid `flock` for the whole call; the descriptor is borrowed.
-    let answer = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut lock) };
-    if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(lock) }
+    let result = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, &raw mut lock) };
+    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(lock) }
 }
 
 #[cfg(test)]
@@ -131,11 +129,11 @@ mod tests {
     use crate::scratch::Scratch;
 
     #[test]
-    fn marks_of_two_descriptions_exclude_each_other() {
-        let scratch = Scratch::image("marks", 4096);
+    fn locks_of_two_descriptions_exclude_each_other() {
+        let scratch = Scratch::image("locks", 4096);
         let (a, b) = (scratch.open(), scratch.open());
         assert!(try_lock(&a, LIVENESS_BASE + 3).unwrap());
-        assert!(try_lock(&a, LIVENESS_BASE + 3).unwrap(), "one's own mark is no obstacle");
+        assert!(try_lock(&a, LIVENESS_BASE + 3).unwrap(), "locking is idempotent");
         assert!(!try_lock(&b, LIVENESS_BASE + 3).unwrap());
         assert!(try_lock(&b, LIVENESS_BASE + 4).unwrap());
         let shown = |bytes| process_holds(std::process::id(), &bytes).unwrap();
@@ -145,16 +143,16 @@ mod tests {
         assert_eq!(
             held_elsewhere(&a, LIVENESS_BASE + 3, 1).unwrap(),
             None,
-            "own marks are not seen"
+            "own locks are not reported"
         );
         let (c, d) = (scratch.open(), scratch.open());
-        assert!(!try_share(&c, LIVENESS_BASE, 8).unwrap(), "somebody has one of them alone");
+        assert!(!try_share(&c, LIVENESS_BASE, 8).unwrap(), "one byte is locked exclusively");
         assert!(try_share(&c, LIVENESS_BASE + 8, 8).unwrap());
         assert!(try_share(&d, LIVENESS_BASE + 8, 8).unwrap());
         assert!(!try_lock(&a, LIVENESS_BASE + 9).unwrap());
         assert!(
-            !held_alone(&a, LIVENESS_BASE + 9).unwrap()
-                && held_alone(&b, LIVENESS_BASE + 3).unwrap()
+            !held_exclusively(&a, LIVENESS_BASE + 9).unwrap()
+                && held_exclusively(&b, LIVENESS_BASE + 3).unwrap()
         );
         drop((c, d));
         unlock(&a, LIVENESS_BASE + 3).unwrap();

@@ -1,18 +1,17 @@
-//! The small parent that outlives the daemon and writes its exit record.
+//! The parent process, which outlives the daemon and writes its exit record.
 //!
 //! ```text
-//!  daemon joins -> announces itself over a pipe -> dies -> its liveness lock is free -> exit record
-//!                         |                         |             |
-//!                      (closed)                  (exit 0)       (15 s)
-//!                    never joined                unmounted      not drained: nothing is said
+//!  daemon joins -> announcement over a pipe -> dies -> liveness lock is free -> exit record
+//!                         |                     |             |
+//!                      (closed)              (exit 0)       (15 s)
+//!                    never joined            unmounted      not drained: no exit record
 //! ```
 //!
-//! The exit record replaces the wait for silence, never the fence. It is written after the
-//! lease, against R1: sound only because it replaces exactly the image that was just read. A heartbeat
-//! still in flight then miscompares, and a claim makes it miscompare.
+//! The exit record replaces the wait for silence, never the fence. It is written without a lease,
+//! as an exception to R1. That is sound only because it replaces exactly the image just read: a
+//! heartbeat still in flight then miscompares, and a claim makes the exit record miscompare.
 //!
-//! Plain blocking code with an open file description of its own: nothing here may hang with the
-//! daemon's.
+//! This is blocking code with its own open file description, so it cannot hang with the daemon's.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
@@ -30,33 +29,33 @@ use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::boottime;
-use crate::disk::{Access, Exchange, FileKey, Source, compare_and_write_now};
+use crate::disk::{Access, Exchange, FileKey, Source, compare_and_write_blocking};
 use crate::error::{HostError, Result};
 use crate::fence::liveness_byte;
-use crate::fusectl::KernelSide;
+use crate::fusectl::FuseConnection;
 use crate::mount_table::mounted_at;
 use crate::ofd;
 use crate::rng::random_bytes;
 
 /// How long the I/O of a dead daemon may take to land.
-const DRAIN_MAX: Duration = Duration::from_secs(15);
-/// Pause between two looks at the liveness lock.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval for polling the liveness lock.
 const POLL: Duration = Duration::from_millis(5);
-/// Attempts to write the exit record; each ends by another's image or by an error.
+/// Attempts to write the exit record; each may miscompare or fail.
 const ATTEMPTS_MAX: u32 = 20;
-/// Pause after an attempt that an error ended.
+/// Delay after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// What a daemon tells its parent once it has joined.
+/// The message that a daemon sends to its parent after joining.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     /// The volume.
     pub volume: [u8; 16],
     /// Its slot there.
     pub slot: u32,
-    /// The life of that slot.
+    /// The incarnation of that slot.
     pub incarnation: u64,
-    /// The run of the program.
+    /// The run id of the daemon.
     pub run: [u8; 16],
 }
 
@@ -67,54 +66,54 @@ pub enum Ended {
     Clean,
     /// It ended before it had a slot.
     NeverJoined(ExitStatus),
-    /// It died; its slot now says so, and others need not wait.
+    /// It died, and its exit record was written, so other hosts need not wait.
     ExitRecord,
-    /// It died; its slot is no longer its own to speak for.
+    /// It died, but no longer owns its slot.
     NothingToSay(Why),
 }
 
-/// In the daemon: tells the parent, once.
+/// Sends the announcement. Called once, by the daemon.
 pub fn announce(mut parent: impl Write, announcement: &Announcement) -> Result<()> {
     let mut line = serde_json::to_vec(announcement).expect("plain numbers become JSON");
     line.push(b'\n');
-    parent.write_all(&line).map_err(|e| HostError::io("cannot tell the parent our slot", e))
+    parent.write_all(&line).map_err(|e| HostError::io("cannot report the slot to the parent", e))
 }
 
-/// In the parent: waits for the daemon's end and writes its exit record, if it has one. The parent
-/// keeps no file open meanwhile: what holds the source can be unmounted as soon as the daemon has
-/// ended.
+/// Waits for the daemon to exit, and writes an exit record if needed. The parent keeps no file open
+/// meanwhile, so the file system of the source can be unmounted as soon as the daemon exits.
 pub fn watch(
     daemon: &mut Child,
     (source, file): (&Path, FileKey),
     announced: impl Read,
 ) -> Result<Ended> {
     let mut line = String::new();
-    // An error here is a daemon that never said anything useful; how it ends is what counts.
-    let heard = BufReader::new(announced).read_line(&mut line).map(|_| serde_json::from_str(&line));
+    // A missing or invalid announcement means that the daemon never joined.
+    let received =
+        BufReader::new(announced).read_line(&mut line).map(|_| serde_json::from_str(&line));
     let status = daemon.wait().map_err(|e| HostError::io("cannot wait for the daemon", e))?;
-    let Ok(Ok(announcement)) = heard else { return Ok(Ended::NeverJoined(status)) };
+    let Ok(Ok(announcement)) = received else { return Ok(Ended::NeverJoined(status)) };
     if status.success() {
         return Ok(Ended::Clean);
     }
     tracing::error!(event = "daemon_died", %status, ?announcement, "the daemon died");
-    // The name may lead to a restored copy by now, whose slot names the same run.
+    // The path may now refer to a restored copy, whose slot names the same run.
     let source = Source::open_same(source, file, Access::ReadWrite)?;
-    let ended = speak_for(&source, &announcement)?;
+    let ended = write_exit_record(&source, &announcement)?;
     match &ended {
-        Ended::NothingToSay(why) => tracing::warn!(event = "no_last_word", %why, "nothing to say"),
-        _ => tracing::info!(event = "last_word", slot = announcement.slot, "the slot is given up"),
+        Ended::NothingToSay(why) => tracing::warn!(event = "no_last_word", %why, "no exit record"),
+        _ => tracing::info!(event = "last_word", slot = announcement.slot, "exit record written"),
     }
     Ok(ended)
 }
 
-/// Has all requests to a mount fail as soon as its daemon has died. The kernel does that by itself,
-/// unless a thread of the daemon waits in the kernel for such a request. `daemon`: the writing end
-/// of a pipe that only the daemon reads.
+/// Aborts the FUSE connection when the daemon dies. The kernel does that itself unless a thread of
+/// the daemon is blocked on one of its own requests. `daemon` is the write end of a pipe that only
+/// the daemon reads.
 pub fn abort_after(daemon: OwnedFd, point: &Path) -> Result<()> {
     let gone = || HostError::new(format!("{} is not mounted any more", point.display()));
     let mount = mounted_at(point)?.ok_or_else(gone)?;
-    let kernel = KernelSide::of(&mount)
-        .map_err(|e| HostError::io("the kernel does not show the FUSE connection", e))?;
+    let kernel = FuseConnection::of(&mount)
+        .map_err(|e| HostError::io("cannot open the FUSE connection", e))?;
     let wait = move || {
         let mut pipe = [PollFd::new(&daemon, PollFlags::empty())];
         while poll(&mut pipe, None).is_err() {}
@@ -129,7 +128,7 @@ pub fn abort_after(daemon: OwnedFd, point: &Path) -> Result<()> {
 }
 
 /// Writes the exit record of a dead daemon once its I/O has drained.
-pub fn speak_for(source: &Source, of: &Announcement) -> Result<Ended> {
+pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<Ended> {
     let slot = SlotNo(of.slot);
     wait_until_drained(source, slot)?;
     let superblock = read_superblock(source, VolumeId(of.volume))?;
@@ -139,16 +138,16 @@ pub fn speak_for(source: &Source, of: &Announcement) -> Result<Ended> {
             "the daemon announced slot {slot}, which does not exist"
         )));
     }
-    let place = Place { at: geometry.slot_offset(slot), volume: superblock.volume, slot };
+    let sector = SlotSector { at: geometry.slot_offset(slot), volume: superblock.volume, slot };
     let mut parent = ExitRecord::new(of.run, Incarnation(of.incarnation));
     for _ in 0..ATTEMPTS_MAX {
-        let (image, found) = place.read(source, superblock.logical_block)?;
-        let word = match parent.look(&found, u64::from_le_bytes(random_bytes())) {
-            Say::Word(word) => word,
+        let (image, found) = sector.read(source, superblock.logical_block)?;
+        let exit_record = match parent.look(&found, u64::from_le_bytes(random_bytes())) {
+            Say::Word(exit_record) => exit_record,
             Say::Said => return Ok(Ended::ExitRecord),
             Say::Nothing(why) => return Ok(Ended::NothingToSay(why)),
         };
-        match compare_and_write_now(source, &place.exchange(image, &word)) {
+        match compare_and_write_blocking(source, &sector.exchange(image, &exit_record)) {
             Ok(Compared::Written) => return Ok(Ended::ExitRecord),
             Ok(Compared::Miscompare) => {}
             Err(e) => {
@@ -158,25 +157,25 @@ pub fn speak_for(source: &Source, of: &Announcement) -> Result<Ended> {
         }
     }
     Err(HostError::new(format!(
-        "the last word of slot {slot} could not be written in {ATTEMPTS_MAX} attempts; other hosts \
+        "cannot write the exit record of slot {slot} in {ATTEMPTS_MAX} attempts; other hosts \
          will take it over after their usual wait"
     )))
 }
 
 /// A free liveness lock is the proof: the last reference to the daemon's description is gone.
 fn wait_until_drained(source: &Source, slot: SlotNo) -> Result<()> {
-    let began = boottime();
+    let started = boottime();
     loop {
         let held = ofd::held_elsewhere(source, liveness_byte(slot), 1)
-            .map_err(|e| HostError::io(format!("cannot see the life mark of slot {slot}"), e))?;
+            .map_err(|e| HostError::io(format!("cannot test the liveness of slot {slot}"), e))?;
         if held.is_none() {
             return Ok(());
         }
-        if boottime().since(began) > DRAIN_MAX {
+        if boottime().since(started) > DRAIN_TIMEOUT {
             return Err(HostError::new(format!(
-                "the daemon is dead, but its I/O has not landed for {} s, so nothing is said for \
-                 slot {slot}; other hosts will fence it when the device answers again",
-                DRAIN_MAX.as_secs()
+                "the daemon is dead, but its I/O has not landed for {} s, so no exit record for \
+                 slot {slot}; other hosts will fence it when the device responds again",
+                DRAIN_TIMEOUT.as_secs()
             )));
         }
         std::thread::sleep(POLL);
@@ -185,12 +184,12 @@ fn wait_until_drained(source: &Source, slot: SlotNo) -> Result<()> {
 
 fn read_superblock(source: &Source, volume: VolumeId) -> Result<Superblock> {
     let shown = source.path().display();
-    let mut unread = None;
+    let mut read_error = None;
     for at in SUPERBLOCK_COPIES {
         let bytes = match source.read_now(at.offset(), lunfs_format::BLOCK) {
             Ok(bytes) => bytes,
             Err(e) => {
-                unread = Some(e);
+                read_error = Some(e);
                 continue;
             }
         };
@@ -203,33 +202,33 @@ fn read_superblock(source: &Source, volume: VolumeId) -> Result<Superblock> {
             Err(_) => {}
         }
     }
-    Err(match unread {
+    Err(match read_error {
         Some(e) => HostError::io(format!("cannot read the superblock of {shown}"), e),
         None => HostError::new(format!("{shown} has no superblock any more")),
     })
 }
 
-/// The heartbeat of one slot on the disk.
-struct Place {
+/// The location of a slot's heartbeat on the LUN.
+struct SlotSector {
     at: u64,
     volume: VolumeId,
     slot: SlotNo,
 }
 
-impl Place {
+impl SlotSector {
     fn read(&self, source: &Source, logical_block: u32) -> Result<(Vec<u8>, Heartbeat)> {
         let slot = self.slot;
         let image = source
             .read_now(self.at, logical_block as usize)
-            .map_err(|e| HostError::io(format!("cannot read the pulse of slot {slot}"), e))?;
+            .map_err(|e| HostError::io(format!("cannot read the heartbeat of slot {slot}"), e))?;
         let heartbeat = Heartbeat::decode(&image[..RECORD], self.volume, slot)
-            .map_err(|e| HostError::new(format!("the pulse of slot {slot} is corrupt: {e}")))?;
+            .map_err(|e| HostError::new(format!("the heartbeat of slot {slot} is corrupt: {e}")))?;
         Ok((image, heartbeat))
     }
 
-    fn exchange(&self, expect: Vec<u8>, word: &Heartbeat) -> Exchange {
+    fn exchange(&self, expect: Vec<u8>, exit_record: &Heartbeat) -> Exchange {
         let mut new = vec![0; expect.len()];
-        new[..RECORD].copy_from_slice(&word.encode(self.volume)[..]);
+        new[..RECORD].copy_from_slice(&exit_record.encode(self.volume)[..]);
         Exchange { at: self.at, expect, new, until: Instant::FAR }
     }
 }

@@ -1,4 +1,4 @@
-//! The parent against daemons that die in every way.
+//! The parent's reaction to each way in which a daemon can exit.
 
 use std::os::unix::fs::FileExt;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use lunfs_format::{Geometry, HeartbeatState, Holder, Sizes, Timing};
 
 use super::*;
-use crate::scratch::{self, Scratch, child_argument, hear, say, spawn_child};
+use crate::scratch::{self, Scratch, child_argument, signal_parent, spawn_child, wait_for_child};
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const SLOT: SlotNo = SlotNo(3);
@@ -53,14 +53,14 @@ fn watched(daemon: &mut Child, scratch: &Scratch, announced: &[u8]) -> Ended {
     watch(daemon, (scratch.path(), file), announced).unwrap()
 }
 
-fn said_by_daemon() -> Vec<u8> {
+fn encoded_announcement() -> Vec<u8> {
     let mut pipe = Vec::new();
     announce(&mut pipe, &announcement()).unwrap();
     pipe
 }
 
 #[test]
-fn nobody_speaks_for_a_slot_that_is_not_his_any_more() {
+fn a_slot_that_the_daemon_lost_gets_no_exit_record() {
     let by = Some(Holder { slot: SlotNo(1), incarnation: Incarnation(1) });
     let claimed = Heartbeat { state: HeartbeatState::Claimed, claimer: by, ..live() };
     let cases = [
@@ -72,28 +72,28 @@ fn nobody_speaks_for_a_slot_that_is_not_his_any_more() {
     ];
     for (found, why) in cases {
         let scratch = volume_with(&found);
-        let ended = speak_for(&open(&scratch), &announcement()).unwrap();
+        let ended = write_exit_record(&open(&scratch), &announcement()).unwrap();
         assert_eq!(ended, Ended::NothingToSay(why));
         assert_eq!(heartbeat_in(&scratch), found, "nothing was written");
     }
 }
 
 #[test]
-fn a_killed_daemon_gets_its_exit_record_after_its_mark_is_free() {
-    let name = "parent::tests::a_killed_daemon_gets_its_last_word_after_its_mark_is_free";
+fn a_killed_daemon_gets_its_exit_record_after_its_io_has_drained() {
+    let name = "parent::tests::a_killed_daemon_gets_its_exit_record_after_its_io_has_drained";
     if let Some(path) = child_argument() {
         let source = Source::open(Path::new(&path), Access::ReadWrite).unwrap();
         assert!(ofd::try_lock(&source, liveness_byte(SLOT)).unwrap());
-        say("marked");
+        signal_parent("locked");
         loop {
             std::thread::park();
         }
     }
     let scratch = volume_with(&live());
     let mut daemon = spawn_child(name, scratch.path().to_str().unwrap());
-    hear(&mut daemon, "marked");
+    wait_for_child(&mut daemon, "locked");
     daemon.kill().unwrap();
-    let ended = watched(&mut daemon, &scratch, &said_by_daemon());
+    let ended = watched(&mut daemon, &scratch, &encoded_announcement());
     assert_eq!(ended, Ended::ExitRecord);
     let found = heartbeat_in(&scratch);
     assert!(found.state == HeartbeatState::Dead && found.program_only && found.io_clean);
@@ -101,15 +101,15 @@ fn a_killed_daemon_gets_its_exit_record_after_its_mark_is_free() {
 }
 
 #[test]
-fn a_clean_end_needs_no_word_and_a_daemon_that_never_joined_has_none() {
+fn a_clean_exit_or_a_failed_join_leaves_no_exit_record() {
     let scratch = volume_with(&live());
     let mut clean = Command::new("true").spawn().unwrap();
-    let ended = watched(&mut clean, &scratch, &said_by_daemon());
+    let ended = watched(&mut clean, &scratch, &encoded_announcement());
     assert_eq!(ended, Ended::Clean);
-    for heard in ["", "{\"volume\":", "nonsense\n"] {
+    for received in ["", "{\"volume\":", "nonsense\n"] {
         let mut failed = Command::new("false").spawn().unwrap();
-        let ended = watched(&mut failed, &scratch, heard.as_bytes());
-        assert!(matches!(ended, Ended::NeverJoined(_)), "{heard:?}: {ended:?}");
+        let ended = watched(&mut failed, &scratch, received.as_bytes());
+        assert!(matches!(ended, Ended::NeverJoined(_)), "{received:?}: {ended:?}");
     }
     assert_eq!(heartbeat_in(&scratch), live());
 }
@@ -118,18 +118,23 @@ fn a_clean_end_needs_no_word_and_a_daemon_that_never_joined_has_none() {
 fn another_volume_on_the_same_source_is_left_alone() {
     let scratch = volume_with(&live());
     let other = Announcement { volume: [8; 16], ..announcement() };
-    assert!(speak_for(&open(&scratch), &other).unwrap_err().to_string().contains("is now volume"));
+    assert!(
+        write_exit_record(&open(&scratch), &other)
+            .unwrap_err()
+            .to_string()
+            .contains("is now volume")
+    );
 }
 
-/// The image was replaced by a copy under its name, which names the same run: the copy's slot was
-/// told that its host is dead, and hosts of the original had to wait.
+/// The image was replaced by a copy that names the same run. The exit record went to the copy, and
+/// the hosts of the original had to wait.
 #[test]
 fn a_copy_under_the_name_of_the_source_gets_no_exit_record() {
     let (original, copy) = (volume_with(&live()), volume_with(&live()));
     let file = open(&original).file_key().unwrap();
     assert_eq!(file, file.to_string().parse().unwrap());
     let mut failed = Command::new("false").spawn().unwrap();
-    let refused = watch(&mut failed, (copy.path(), file), said_by_daemon().as_slice());
+    let refused = watch(&mut failed, (copy.path(), file), encoded_announcement().as_slice());
     assert!(refused.unwrap_err().to_string().contains("was replaced"));
     assert_eq!(heartbeat_in(&copy), live());
 }

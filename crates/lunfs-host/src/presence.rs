@@ -1,5 +1,5 @@
-//! Does a host live? Seen from outside, by who has the volume not mounted: a slot tells what its
-//! host said last, also long after its death.
+//! Determines whether hosts are alive without joining the volume. A slot alone is not enough: it
+//! keeps the last heartbeat long after its host has died.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,26 +10,26 @@ use lunfs_format::{Heartbeat, HeartbeatState};
 use crate::clock::boottime;
 use crate::disk::{Access, Source, SourceKind};
 use crate::error::Result;
-use crate::fence::{Inner, lives};
+use crate::fence::{FenceState, may_be_running};
 use crate::heartbeats::Heartbeats;
 use crate::identity::identity;
 
-/// Pause between two looks at a slot.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval for polling a slot.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is known of a host whose slot says that it lives.
+/// The observed state of a host whose slot is Joining or Live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Its program is there, or it heartbeats.
+    /// Its process holds the liveness lock, or it sends heartbeats.
     Live(&'static str),
-    /// It does not heartbeat, and may be dead.
+    /// It sends no heartbeats, and may be dead.
     Silent(&'static str),
-    /// Its program has ended.
+    /// Its process has exited.
     Dead(&'static str),
 }
 
 impl Presence {
-    /// In a word.
+    /// The state as one word.
     pub fn name(self) -> &'static str {
         match self {
             Presence::Live(_) => "live",
@@ -38,79 +38,85 @@ impl Presence {
         }
     }
 
-    /// How that is known.
+    /// The evidence for the state.
     pub fn reason(self) -> &'static str {
         let (Presence::Live(why) | Presence::Silent(why) | Presence::Dead(why)) = self;
         why
     }
 }
 
-/// What can be seen of a host from outside.
+/// Observations about a host.
 #[derive(Clone, Copy, Debug)]
-struct Signs {
-    /// A program here has its liveness lock.
-    is_marked: bool,
+struct Evidence {
+    /// A local process holds its liveness lock.
+    is_liveness_locked: bool,
     /// Its slot names this boot of this machine.
     is_of_this_boot: bool,
-    /// Its process is there.
+    /// Its process is running.
     has_process: bool,
     /// No other machine can reach the source.
     is_image: bool,
-    /// It pulsed while it was looked at.
-    has_pulsed: bool,
+    /// It sent a heartbeat during the observation.
+    sent_heartbeat: bool,
 }
 
-fn judge(signs: Signs) -> Presence {
-    match signs {
-        Signs { is_marked: true, .. } => Presence::Live("its program runs on this machine"),
-        Signs { has_pulsed: true, .. } => Presence::Live("it pulses"),
-        Signs { has_process: true, .. } => {
+fn classify(evidence: Evidence) -> Presence {
+    match evidence {
+        Evidence { is_liveness_locked: true, .. } => {
+            Presence::Live("its program runs on this machine")
+        }
+        Evidence { sent_heartbeat: true, .. } => Presence::Live("it pulses"),
+        Evidence { has_process: true, .. } => {
             Presence::Silent("its program uses another disk: this one may be a copy")
         }
-        Signs { is_of_this_boot: true, .. } => Presence::Dead("its program has ended"),
-        Signs { is_image: true, .. } => {
+        Evidence { is_of_this_boot: true, .. } => Presence::Dead("its program has ended"),
+        Evidence { is_image: true, .. } => {
             Presence::Dead("it was a program of another boot, or before the image was moved")
         }
         _ => Presence::Silent("it does not pulse; it may run on another machine that hangs"),
     }
 }
 
-/// Looks at the hosts of the volume on `source` whose slots say that they live. Others have none.
-/// Takes some heartbeat intervals where a host shows no other sign of life.
+/// Returns the presence of each Joining or Live host, and `None` for other slots. Waits for a few
+/// heartbeat intervals if there is no other evidence.
 pub fn presences(source: &Path, heartbeats: &[Heartbeat]) -> Result<Vec<Option<Presence>>> {
     let source = Arc::new(Source::open(source, Access::ReadOnly)?);
-    let inner = Inner::new(Arc::clone(&source), identity(false)?);
-    let mut signs: Vec<Option<Signs>> =
-        heartbeats.iter().map(|heartbeat| inner.signs(heartbeat)).collect();
-    let is_open = |signs: &Option<Signs>| {
-        let is_gone = |signs: &Signs| signs.is_of_this_boot && !signs.has_process;
-        signs.as_ref().is_some_and(|signs| !signs.is_marked && !signs.has_pulsed && !is_gone(signs))
+    let inner = FenceState::new(Arc::clone(&source), identity(false)?);
+    let mut evidence: Vec<Option<Evidence>> =
+        heartbeats.iter().map(|heartbeat| inner.evidence(heartbeat)).collect();
+    let is_undecided = |evidence: &Option<Evidence>| {
+        let is_gone = |evidence: &Evidence| evidence.is_of_this_boot && !evidence.has_process;
+        evidence.as_ref().is_some_and(|evidence| {
+            !evidence.is_liveness_locked && !evidence.sent_heartbeat && !is_gone(evidence)
+        })
     };
     let Some(region) = Heartbeats::of(&source) else { return Ok(vec![None; heartbeats.len()]) };
     let longest =
         heartbeats.iter().map(|heartbeat| heartbeat.timing.heartbeat_ms).max().unwrap_or_default();
-    let (began, patience) = (boottime(), Duration::from_millis(longest.into()) * 5 / 2);
-    while signs.iter().any(is_open) && boottime().since(began) < patience {
-        std::thread::sleep(LOOK);
-        for (heartbeat, signs) in
-            heartbeats.iter().zip(&mut signs).filter(|(_, signs)| is_open(signs))
+    let (started, timeout) = (boottime(), Duration::from_millis(longest.into()) * 5 / 2);
+    while evidence.iter().any(is_undecided) && boottime().since(started) < timeout {
+        std::thread::sleep(POLL_INTERVAL);
+        for (heartbeat, evidence) in
+            heartbeats.iter().zip(&mut evidence).filter(|(_, evidence)| is_undecided(evidence))
         {
             let now = region.read(heartbeat.slot);
-            signs.as_mut().expect("it is open").has_pulsed =
+            evidence.as_mut().expect("it is undecided").sent_heartbeat =
                 now.is_some_and(|now| now != *heartbeat);
         }
     }
-    Ok(signs.into_iter().map(|signs| signs.map(judge)).collect())
+    Ok(evidence.into_iter().map(|evidence| evidence.map(classify)).collect())
 }
 
-impl Inner {
-    fn signs(&self, heartbeat: &Heartbeat) -> Option<Signs> {
-        matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live).then(|| Signs {
-            is_marked: self.is_marked(heartbeat.slot).unwrap_or(false),
-            is_of_this_boot: self.is_of_this_boot(heartbeat),
-            has_process: self.check_kin(heartbeat).is_ok() && lives(heartbeat),
-            is_image: self.kind() == SourceKind::Image,
-            has_pulsed: false,
+impl FenceState {
+    fn evidence(&self, heartbeat: &Heartbeat) -> Option<Evidence> {
+        matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live).then(|| {
+            Evidence {
+                is_liveness_locked: self.is_liveness_locked(heartbeat.slot).unwrap_or(false),
+                is_of_this_boot: self.is_of_this_boot(heartbeat),
+                has_process: self.ensure_verifiable(heartbeat).is_ok() && may_be_running(heartbeat),
+                is_image: self.kind() == SourceKind::Image,
+                sent_heartbeat: false,
+            }
         })
     }
 }
@@ -120,24 +126,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_live_only_if_it_heartbeats_or_its_program_is_seen() {
-        let nothing = Signs {
-            is_marked: false,
+    fn a_host_is_live_only_with_heartbeats_or_a_liveness_lock() {
+        let nothing = Evidence {
+            is_liveness_locked: false,
             is_of_this_boot: false,
             has_process: false,
             is_image: false,
-            has_pulsed: false,
+            sent_heartbeat: false,
         };
         let rows = [
-            (Signs { is_marked: true, ..nothing }, "live"),
-            (Signs { has_pulsed: true, ..nothing }, "live"),
-            (Signs { is_of_this_boot: true, ..nothing }, "dead"),
-            (Signs { is_of_this_boot: true, has_process: true, ..nothing }, "silent"),
-            (Signs { is_image: true, ..nothing }, "dead"),
+            (Evidence { is_liveness_locked: true, ..nothing }, "live"),
+            (Evidence { sent_heartbeat: true, ..nothing }, "live"),
+            (Evidence { is_of_this_boot: true, ..nothing }, "dead"),
+            (Evidence { is_of_this_boot: true, has_process: true, ..nothing }, "silent"),
+            (Evidence { is_image: true, ..nothing }, "dead"),
             (nothing, "silent"),
         ];
-        for (signs, expected) in rows {
-            assert_eq!(judge(signs).name(), expected, "{signs:?}");
+        for (evidence, expected) in rows {
+            assert_eq!(classify(evidence).name(), expected, "{evidence:?}");
         }
     }
 }

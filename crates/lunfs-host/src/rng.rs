@@ -1,5 +1,5 @@
-//! Chance from the kernel. Nonces of all hosts together must never repeat, so nothing is seeded
-//! once and stretched: every number comes from `getrandom`.
+//! The RNG. Nonces must never repeat across hosts, so there is no seeded generator: every number
+//! comes from `getrandom`.
 
 use std::cell::RefCell;
 
@@ -7,22 +7,22 @@ use lunfs_core::env::Rng;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 /// Numbers fetched by one system call.
-const STOCK: usize = 32;
+const BATCH: usize = 32;
 
 /// The kernel's random numbers.
 #[derive(Debug, Default)]
 pub struct HostRng {
-    stock: RefCell<Vec<u64>>,
+    buffer: RefCell<Vec<u64>>,
 }
 
 impl Rng for HostRng {
     fn next(&self) -> u64 {
-        let mut stock = self.stock.borrow_mut();
-        if stock.is_empty() {
-            let bytes: [u8; STOCK * 8] = random_bytes();
-            stock.extend(bytes.as_chunks::<8>().0.iter().map(|c| u64::from_le_bytes(*c)));
+        let mut buffer = self.buffer.borrow_mut();
+        if buffer.is_empty() {
+            let bytes: [u8; BATCH * 8] = random_bytes();
+            buffer.extend(bytes.as_chunks::<8>().0.iter().map(|c| u64::from_le_bytes(*c)));
         }
-        stock.pop().expect("the stock was just filled")
+        buffer.pop().expect("the buffer was just filled")
     }
 }
 
@@ -34,7 +34,7 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
         match getrandom(&mut bytes[filled..], GetRandomFlags::empty()) {
             Ok(count) => filled += count,
             Err(rustix::io::Errno::INTR) => {}
-            Err(e) => panic!("the kernel gives no random numbers: {e}"),
+            Err(e) => panic!("getrandom failed: {e}"),
         }
     }
     bytes

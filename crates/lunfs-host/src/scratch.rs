@@ -14,8 +14,7 @@ use lunfs_format::{
 
 use crate::identity::{identity, process_start};
 
-/// A temporary image, removed at the end of the test. `LUNFS_TEST_DIR` or the system's temporary
-/// directory.
+/// A temporary image in `LUNFS_TEST_DIR` or the system's temporary directory, removed on drop.
 pub struct Scratch {
     path: PathBuf,
 }
@@ -35,7 +34,7 @@ impl Scratch {
         &self.path
     }
 
-    /// One more description of it, without direct I/O.
+    /// Opens a new description of it, without direct I/O.
     pub fn open(&self) -> File {
         let mut options = OpenOptions::new();
         options.read(true).write(true).custom_flags(libc::O_CLOEXEC);
@@ -46,7 +45,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(e) = std::fs::remove_file(&self.path) {
-            eprintln!("{} stays behind: {e}", self.path.display());
+            eprintln!("cannot remove {}: {e}", self.path.display());
         }
     }
 }
@@ -75,7 +74,7 @@ pub fn superblock(volume: VolumeId, geometry: Geometry) -> Superblock {
     }
 }
 
-/// An image with a volume of which there is the superblock and one slot.
+/// An image that contains only a superblock and one slot.
 pub fn volume(volume: VolumeId, geometry: Geometry, heartbeat: &Heartbeat) -> Scratch {
     let scratch = Scratch::image("volume", 1 << 30);
     let (file, at) = (scratch.open(), SUPERBLOCK_COPIES[0]);
@@ -84,7 +83,7 @@ pub fn volume(volume: VolumeId, geometry: Geometry, heartbeat: &Heartbeat) -> Sc
     scratch
 }
 
-/// What the slot of a host says that is a process of this machine.
+/// The heartbeat of a process on this machine.
 pub fn heartbeat_of(slot: SlotNo, pid: u32) -> Heartbeat {
     let us = identity(false).unwrap();
     Heartbeat {
@@ -107,7 +106,7 @@ pub struct LoopDevice {
 }
 
 impl LoopDevice {
-    /// `None`: this machine gives us none, and the test says so.
+    /// Returns `None`, and reports the test as skipped, if no loop device is available.
     pub fn attach(image: &Path, logical_block: u32) -> Option<LoopDevice> {
         let mut command = Command::new("losetup");
         command.args(["--find", "--show", "--direct-io=on"]);
@@ -125,20 +124,19 @@ impl Drop for LoopDevice {
     fn drop(&mut self) {
         let detached = Command::new("losetup").arg("--detach").arg(&self.node).status();
         if !detached.is_ok_and(|status| status.success()) {
-            eprintln!("{} stays behind", self.node.display());
+            eprintln!("cannot remove {}", self.node.display());
         }
     }
 }
 
-/// From now on every `fdatasync` of this thread, and of threads that it starts, fails as on a
-/// device whose cache is broken. What goes through an io_uring is not met.
+/// Makes `fdatasync` fail with EIO in this thread and its future children. io_uring is unaffected.
 pub fn fail_flushes() -> bool {
-    refuse(libc::SYS_fdatasync, libc::EIO)
+    fail_syscall(libc::SYS_fdatasync, libc::EIO)
 }
 
-/// From now on this thread, and threads that it starts, get `error` from a system call. `false`:
-/// this machine does not let us, and the test says so.
-pub fn refuse(call: libc::c_long, error: i32) -> bool {
+/// Makes a system call fail with `error` in this thread and its future children. Returns `false`,
+/// and reports the test as skipped, if seccomp is unavailable.
+pub fn fail_syscall(call: libc::c_long, error: i32) -> bool {
     let step = |code: u32, jf: u8, k: u32| libc::sock_filter {
         code: u16::try_from(code).expect("a small number"),
         jt: 0,
@@ -148,7 +146,7 @@ pub fn refuse(call: libc::c_long, error: i32) -> bool {
     let number = u32::try_from(call).expect("a small number");
     let error = libc::SECCOMP_RET_ERRNO | error.unsigned_abs();
     let mut filter = [
-        // The number of the system call is the first field of what a filter sees.
+        // The system call number is the first field of `seccomp_data`.
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
         step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, number),
         step(libc::BPF_RET | libc::BPF_K, 0, error),
@@ -157,12 +155,12 @@ pub fn refuse(call: libc::c_long, error: i32) -> bool {
     let len = u16::try_from(filter.len()).expect("a small number");
     let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
     // SAFETY: takes no pointer; it forbids this thread to gain privileges.
-    let alone = unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) };
+    let no_new_privs = unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) };
     let mode = libc::SECCOMP_MODE_FILTER;
     // SAFETY: the program and the filter it points to are valid for the whole call.
     let set = unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) };
-    if alone != 0 || set != 0 {
-        eprintln!("skipped: no filter of system calls here");
+    if no_new_privs != 0 || set != 0 {
+        eprintln!("skipped: seccomp is unavailable");
         return false;
     }
     true
@@ -183,13 +181,13 @@ pub fn child_argument() -> Option<String> {
     std::env::var("LUNFS_CHILD").ok()
 }
 
-/// In a child: tells the parent something.
-pub fn say(word: &str) {
+/// In a child: sends a line to the parent.
+pub fn signal_parent(word: &str) {
     eprintln!("{word}");
 }
 
-/// Waits until a child says `word`; returns all it said in that line.
-pub fn hear(child: &mut Child, word: &str) -> String {
+/// Waits for a line from the child that starts with `word`, and returns it.
+pub fn wait_for_child(child: &mut Child, word: &str) -> String {
     let stderr = child.stderr.as_mut().expect("piped");
     let mut line = Vec::new();
     let mut byte = [0];
@@ -205,7 +203,7 @@ pub fn hear(child: &mut Child, word: &str) -> String {
         eprintln!("child: {text}");
         line.clear();
     }
-    panic!("the child ended without saying {word:?}");
+    panic!("the child exited without sending {word:?}");
 }
 
 /// Runs a future of the core on a runtime like the real one.

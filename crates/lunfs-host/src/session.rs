@@ -1,17 +1,17 @@
-//! The life of one mount: from the first heartbeat after joining to the end of the process.
+//! The life cycle of a mount, from the first heartbeat after joining to process exit.
 //!
 //! ```text
-//!                 ready                    umount(8), signal, control: unmount
-//!  joined --> serving files  ------------------------------> kernel's mount gone
+//!                 ready          umount(8), signal, control request
+//!  joined --> serving files  ------------------------------------> FUSE mount gone
 //!     \            |                                                |
-//!      \           | fenced, or stopped itself                      | volume.unmount()
+//!      \           | fenced or self-fenced                          | volume.unmount()
 //!       v          v                                                v
-//!        Stopped: the process ends; the mount answers ENOTCONN    Unmounted: slot freed, exit 0
+//!        the process exits; the mount returns ENOTCONN            slot freed, exit 0
 //! ```
 //!
-//! Order of a clean end: first the kernel's mount and the exports, so that no request can come any
-//! more; then the volume, which makes all durable and frees the slot; then the process. A crash
-//! before the slot is free is a dead host like any other.
+//! A clean shutdown first removes the FUSE mount and the exports, so that no new request can
+//! arrive. It then unmounts the volume, which syncs everything and frees the slot. A crash before
+//! the slot is free is recovered like any other.
 
 use std::io;
 use std::rc::Rc;
@@ -24,9 +24,9 @@ use rustix::mount::UnmountFlags;
 use serde_json::json;
 use tokio::task::{self, JoinHandle};
 
-use crate::busy::{Busy, Verdict, Wish};
+use crate::busy::{Busy, UnmountMode, Verdict};
 use crate::control::{About, Control, Response, Unmount};
-use crate::disk::Kept;
+use crate::disk::ExclusiveOpen;
 use crate::error::Result;
 use crate::export::Exports;
 use crate::fullness;
@@ -35,31 +35,31 @@ use crate::mount_table::{Mount, mounted_at};
 use crate::signals::Signals;
 
 /// How long users may keep a mount busy after SIGTERM.
-const TERM_PATIENCE: Duration = Duration::from_secs(5);
+const TERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Pause between attempts to unmount a busy mount.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
-/// How long the kernel may take to end the session after it unmounted.
-const SESSION_END_MAX: Duration = Duration::from_secs(1);
-/// As long, where a session that does not end means that somebody still needs us.
-const SESSION_END_PATIENCE: Duration = Duration::from_secs(5);
-/// How long somebody may keep the mount busy in passing.
-const PASSING: Duration = Duration::from_secs(1);
-/// How long a look at all processes may take.
-const LOOK_MAX: Duration = Duration::from_secs(5);
-/// How long the caller of `unmount` may take to read the answer.
-const TELL_MAX: Duration = Duration::from_secs(1);
+/// How long a forced unmount waits for the kernel to end the FUSE session.
+const FORCED_END_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same without force, where a timeout means that the file system is still in use.
+const SESSION_END_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for transient users of the mount.
+const TRANSIENT_WAIT: Duration = Duration::from_secs(1);
+/// Timeout of a scan of all processes.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the client may take to read the unmount response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Signals so soon after the first are the same wish.
-const SAME_WISH: Duration = Duration::from_secs(1);
+/// Signals within this time of the first count as the same request.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// How a mount ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// Everything is durable and the slot is free.
     Unmounted,
-    /// The slot is free, but not everything that was accepted could be written. Says what not.
+    /// The slot is free, but some acknowledged writes were lost, as described.
     Lossy(String),
-    /// Nothing is written any more; other hosts take over. The process must end now.
+    /// The host has self-fenced and others take over. The process must exit now.
     Stopped(String),
 }
 
@@ -68,12 +68,12 @@ pub enum Ending {
 pub async fn serve_mount(
     volume: Rc<Volume>,
     fuse: &FuseOptions,
-    about: About,
+    config: About,
     ready: impl FnOnce(&Mount),
 ) -> Result<Ending> {
-    // First of all: heartbeats. The lease that joining got is short.
+    // Start heartbeats first: the lease from joining is short.
     let mut serving = start_serving(&volume);
-    match start(&volume, fuse, about) {
+    match start(&volume, fuse, config) {
         Ok(mut session) => {
             session.exports.keep_for_machines().await;
             ready(session.kernel.mount());
@@ -81,7 +81,7 @@ pub async fn serve_mount(
             session.run(&mut serving).await
         }
         Err(e) => {
-            // Leave as a host that says goodbye, not as one that must be recovered.
+            // Leave cleanly, so that no recovery is needed.
             if let Err(e) = volume.unmount().await {
                 tracing::error!(event = "unmount", "the slot could not be freed: {e}");
             }
@@ -98,22 +98,22 @@ fn start_serving(volume: &Rc<Volume>) -> JoinHandle<StopReason> {
 struct Session {
     volume: Rc<Volume>,
     kernel: FuseMount,
-    wanted: tokio::sync::mpsc::UnboundedReceiver<Unmount>,
+    unmounts: tokio::sync::mpsc::UnboundedReceiver<Unmount>,
     signals: Signals,
     exports: Rc<Exports>,
-    device: Option<Kept>,
+    device: Option<ExclusiveOpen>,
     _control: Control,
 }
 
-fn start(volume: &Rc<Volume>, fuse: &FuseOptions, about: About) -> Result<Session> {
+fn start(volume: &Rc<Volume>, fuse: &FuseOptions, config: About) -> Result<Session> {
     let signals = Signals::listen_for_mount()?;
     let kernel = FuseMount::start(volume, fuse)?;
-    let exports = Exports::new(volume, Arc::clone(&about.disk), about.read_only);
-    let device = Some(Kept::keep(Arc::clone(&about.disk)));
-    match Control::start(volume, about, kernel.mount(), &exports) {
-        Ok((control, wanted)) => {
+    let exports = Exports::new(volume, Arc::clone(&config.disk), config.read_only);
+    let device = Some(ExclusiveOpen::start(Arc::clone(&config.disk)));
+    match Control::start(volume, config, kernel.mount(), &exports) {
+        Ok((control, unmounts)) => {
             let volume = Rc::clone(volume);
-            Ok(Session { volume, kernel, wanted, signals, exports, device, _control: control })
+            Ok(Session { volume, kernel, unmounts, signals, exports, device, _control: control })
         }
         Err(e) => {
             let _ = rustix::mount::unmount(&kernel.mount().point, UnmountFlags::DETACH);
@@ -122,43 +122,45 @@ fn start(volume: &Rc<Volume>, fuse: &FuseOptions, about: About) -> Result<Sessio
     }
 }
 
-/// What woke the session.
+/// An event that the session must handle.
 enum Event {
     Stopped(String),
     KernelUnmounted,
     Signal,
-    Wanted(Unmount),
+    UnmountRequest(Unmount),
 }
 
 impl Session {
     async fn run(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<Ending> {
         loop {
-            let (force, patience, caller) = match self.next_event(serving).await {
+            let (force, timeout, caller) = match self.next_event(serving).await {
                 Event::Stopped(why) => return Ok(Ending::Stopped(why)),
-                Event::KernelUnmounted => return self.leave_with_clients(serving).await,
-                Event::Signal => (true, TERM_PATIENCE, None),
-                Event::Wanted(wish) => (wish.force, wish.deadline, Some((wish.answer, wish.told))),
+                Event::KernelUnmounted => return self.finish_after_clients(serving).await,
+                Event::Signal => (true, TERM_GRACE_PERIOD, None),
+                Event::UnmountRequest(Unmount { force, deadline, reply, delivered }) => {
+                    (force, deadline, Some((reply, delivered)))
+                }
             };
             let mount = self.kernel.mount().clone();
             let detached = tokio::select! {
                 biased;
-                reason = &mut *serving => return Ok(Ending::Stopped(why_stopped(reason))),
-                detached = detach(mount, &self.exports, force, patience) => detached,
+                reason = &mut *serving => return Ok(Ending::Stopped(stop_message(reason))),
+                detached = detach(mount, &self.exports, force, timeout) => detached,
             };
-            let is_over = detached.is_ok() && self.is_over(force).await;
-            let outcome = match is_over {
+            let may_leave = detached.is_ok() && self.wait_for_session_end(force).await;
+            let outcome = match may_leave {
                 true => Some(self.finish(serving).await),
                 false => None,
             };
             self.log_refusal(&detached, caller.is_some());
-            if let Some((answer, told)) = caller {
-                // The caller may have gone; the answer must leave before the process does.
+            if let Some((reply, delivered)) = caller {
+                // The client may be gone. Otherwise the response must be sent before we exit.
                 let response = match (&detached, &outcome) {
                     (Ok(_), None) => Response::Refused(self.in_use_elsewhere().await),
                     _ => response(&detached, outcome.as_ref()),
                 };
-                drop(answer.send(response));
-                drop(tokio::time::timeout(TELL_MAX, told).await);
+                drop(reply.send(response));
+                drop(tokio::time::timeout(RESPONSE_TIMEOUT, delivered).await);
             }
             if let Some(outcome) = outcome {
                 return outcome;
@@ -169,7 +171,7 @@ impl Session {
     async fn next_event(&mut self, serving: &mut JoinHandle<StopReason>) -> Event {
         tokio::select! {
             biased;
-            reason = serving => Event::Stopped(why_stopped(reason)),
+            reason = serving => Event::Stopped(stop_message(reason)),
             ended = self.kernel.ended() => {
                 if let Err(e) = ended {
                     tracing::error!(event = "fuse", "the FUSE session ended with an error: {e}");
@@ -177,13 +179,16 @@ impl Session {
                 Event::KernelUnmounted
             }
             () = self.signals.recv() => Event::Signal,
-            Some(wish) = self.wanted.recv() => Event::Wanted(wish),
+            Some(request) = self.unmounts.recv() => Event::UnmountRequest(request),
         }
     }
 
-    /// The administrator's umount does not know of the clients of exports: as with copies of the
-    /// mount, we leave with the last. A signal takes it from under them.
-    async fn leave_with_clients(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<Ending> {
+    /// umount(8) does not know about export clients, so keep serving until the last one
+    /// disconnects, as for other mounts of the file system. A signal ends the wait.
+    async fn finish_after_clients(
+        &mut self,
+        serving: &mut JoinHandle<StopReason>,
+    ) -> Result<Ending> {
         let clients = self.exports.in_use();
         if !clients.is_empty() {
             let clients = clients.join("; ");
@@ -191,18 +196,18 @@ impl Session {
         }
         tokio::select! {
             biased;
-            reason = &mut *serving => return Ok(Ending::Stopped(why_stopped(reason))),
+            reason = &mut *serving => return Ok(Ending::Stopped(stop_message(reason))),
             () = self.exports.until_unused() => {}
             () = self.signals.recv() => {}
         }
         self.finish(serving).await
     }
 
-    /// Whether nobody needs us any more, or shall have us, once our mount is gone.
-    async fn is_over(&mut self, force: bool) -> bool {
-        // The last answers on their way. Copies of the mount in other namespaces, and users whom
-        // it was taken from, keep the session up; after force they get errors from now on.
-        let limit = if force { SESSION_END_MAX } else { SESSION_END_PATIENCE };
+    /// Waits for the FUSE session to end after the detach. Returns whether the daemon may leave.
+    async fn wait_for_session_end(&mut self, force: bool) -> bool {
+        // The last replies are in flight. Mounts in other namespaces and users of a detached mount
+        // keep the session open; after a forced unmount they get errors.
+        let limit = if force { FORCED_END_TIMEOUT } else { SESSION_END_TIMEOUT };
         let has_ended = tokio::time::timeout(limit, self.kernel.ended()).await.is_ok();
         if !has_ended {
             tracing::warn!(event = "unmount", "the file system is still in use somewhere");
@@ -210,41 +215,41 @@ impl Session {
         has_ended || force
     }
 
-    /// The mount is gone here, but the kernel still asks us: for a copy that came since we looked,
-    /// or that we cannot see.
+    /// The message for a session that outlives our mount, because another mount is invisible to us
+    /// or appeared after the scan.
     async fn in_use_elsewhere(&self) -> String {
         let mount = self.kernel.mount();
-        let mut names = look(mount, &self.exports).await.unwrap_or_default().names();
+        let mut names = scan(mount, &self.exports).await.unwrap_or_default().names();
         if names.is_empty() {
-            names.push("by nobody who is seen from here".to_owned());
+            names.push("no user is visible here".to_owned());
         }
         format!(
-            "the mount at {} is gone, but the file system is in use elsewhere: {}. Its daemon goes \
-             on for them and leaves with the last; `kill {}` takes it from under them",
+            "the mount at {} is gone, but the file system is in use elsewhere: {}. Its daemon \
+             exits after the last user; `kill {}` forces it to exit now",
             mount.point.display(),
             names.join("; "),
             std::process::id()
         )
     }
 
-    /// Who sent a signal hears nothing but the log.
-    fn log_refusal(&self, detached: &Result<Busy, Attached>, has_caller: bool) {
+    /// An unmount requested by signal can report its failure only in the log.
+    fn log_refusal(&self, detached: &Result<Busy, DetachError>, has_caller: bool) {
         match detached {
-            Err(Attached::Busy(busy)) if !has_caller => {
+            Err(DetachError::Busy(busy)) if !has_caller => {
                 tracing::error!(event = "unmount", %busy, "not unmounted");
             }
-            Err(Attached::Failed(e)) if !has_caller => {
-                tracing::error!(event = "unmount", "the kernel does not unmount: {e}");
+            Err(DetachError::Failed(e)) if !has_caller => {
+                tracing::error!(event = "unmount", "umount failed: {e}");
             }
             _ => {}
         }
     }
 
-    /// No request can come any more: make all durable, free the slot. A signal gives up.
+    /// Syncs everything and frees the slot, once no request can arrive. Another signal aborts this.
     async fn finish(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<Ending> {
         self.exports.end_all();
         let volume = Rc::clone(&self.volume);
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let mut leaving = std::pin::pin!(volume.unmount());
         let left = loop {
             tokio::select! {
@@ -252,9 +257,9 @@ impl Session {
                 left = &mut leaving => break left,
                 () = self.signals.recv() => {}
             }
-            // A terminal signals the whole group, and the parent passes it on: that is one wish.
-            if began.elapsed() > SAME_WISH {
-                break Err(gave_up());
+            // A terminal signals the whole process group, and the parent forwards the signal too.
+            if started.elapsed() > SIGNAL_DEBOUNCE {
+                break Err(aborted());
             }
         };
         if let Err(e) = left {
@@ -266,20 +271,20 @@ impl Session {
         match serving.await {
             Ok(StopReason::Unmounted) => {
                 self.exports.forget();
-                // Before the caller hears of it: he may format the device next.
+                // Close the device before responding: the client may format it next.
                 self.device = None;
                 Ok(Ending::Unmounted)
             }
-            other => Ok(Ending::Stopped(why_stopped(other))),
+            other => Ok(Ending::Stopped(stop_message(other))),
         }
     }
 }
 
-fn gave_up() -> lunfs_core::Error {
-    lunfs_core::Error::new(lunfs_core::Kind::Stopped, "a second signal came")
+fn aborted() -> lunfs_core::Error {
+    lunfs_core::Error::new(lunfs_core::Kind::Stopped, "aborted by a second signal")
 }
 
-fn why_stopped(reason: std::result::Result<StopReason, task::JoinError>) -> String {
+fn stop_message(reason: std::result::Result<StopReason, task::JoinError>) -> String {
     match reason {
         Ok(StopReason::Stopped(why)) => why,
         Ok(StopReason::Unmounted) => "the volume was unmounted from elsewhere".into(),
@@ -287,69 +292,69 @@ fn why_stopped(reason: std::result::Result<StopReason, task::JoinError>) -> Stri
     }
 }
 
-/// Why the kernel's mount is still there.
-enum Attached {
+/// Why the FUSE mount could not be removed.
+enum DetachError {
     Busy(Busy),
     Failed(io::Error),
 }
 
-/// Takes the kernel's mount away: at once, or with `force` when its users had time to leave, and
-/// then also from under them. Returns whom it was taken from.
+/// Removes the FUSE mount if it is idle. With `force`, detaches it from its users after `timeout`.
+/// Returns the users that lost it.
 async fn detach(
     mount: Mount,
     exports: &Exports,
     force: bool,
-    patience: Duration,
-) -> Result<Busy, Attached> {
-    let began = tokio::time::Instant::now();
+    timeout: Duration,
+) -> Result<Busy, DetachError> {
+    let started = tokio::time::Instant::now();
     loop {
-        let wish = match force {
-            false => Wish::Gentle,
-            true if began.elapsed() < patience => Wish::Force,
-            true => Wish::ForceNow,
+        let mode = match force {
+            false => UnmountMode::IfIdle,
+            true if started.elapsed() < timeout => UnmountMode::Force,
+            true => UnmountMode::ForceNow,
         };
-        let looked = look(&mount, exports).await;
-        let is_known = looked.is_some();
-        let busy = looked.unwrap_or_else(|| Busy::default().with_exports(exports.in_use()));
-        let flags = match busy.verdict(wish) {
-            // A program that is just being started has all files of who starts it, for a moment.
-            Verdict::Refuse if busy.may_pass() && began.elapsed() < PASSING => {
+        let scanned = scan(&mount, exports).await;
+        let is_known = scanned.is_some();
+        let busy = scanned.unwrap_or_else(|| Busy::default().with_exports(exports.in_use()));
+        let flags = match busy.verdict(mode) {
+            // Between fork and exec, a process briefly holds all files of its parent.
+            Verdict::Refuse if busy.may_be_transient() && started.elapsed() < TRANSIENT_WAIT => {
                 tokio::time::sleep(BUSY_PAUSE).await;
                 continue;
             }
-            Verdict::Refuse => return Err(Attached::Busy(busy)),
+            Verdict::Refuse => return Err(DetachError::Busy(busy)),
             Verdict::Wait => {
                 tokio::time::sleep(BUSY_PAUSE).await;
                 continue;
             }
-            // Nobody knows what is mounted on it: only the kernel may say that nothing is.
+            // Submounts are unknown, so let the kernel decide whether it is idle.
             _ if !is_known => UnmountFlags::empty(),
-            Verdict::Unmount if wish == Wish::ForceNow => UnmountFlags::DETACH,
-            Verdict::Take => {
-                tracing::warn!(event = "unmount", %busy, "unmounting from under its users");
+            Verdict::Unmount if mode == UnmountMode::ForceNow => UnmountFlags::DETACH,
+            Verdict::Detach => {
+                tracing::warn!(event = "unmount", %busy, "detaching a busy mount");
                 UnmountFlags::DETACH
             }
             Verdict::Unmount => UnmountFlags::empty(),
         };
         match unmount(&mount, flags).await {
-            // Invalid, absent: somebody else has unmounted it, which is just as good.
+            // EINVAL, ENOENT: it was unmounted concurrently.
             Ok(()) | Err(Errno::INVAL | Errno::NOENT) => return Ok(busy),
-            Err(Errno::BUSY) if !is_known => return Err(Attached::Busy(busy)),
-            // It came since we looked, or we cannot see it.
-            Err(Errno::BUSY) if !force && began.elapsed() >= PASSING => {
-                return Err(Attached::Busy(look(&mount, exports).await.unwrap_or_default()));
+            Err(Errno::BUSY) if !is_known => return Err(DetachError::Busy(busy)),
+            // A user appeared after the scan, or is invisible to us.
+            Err(Errno::BUSY) if !force && started.elapsed() >= TRANSIENT_WAIT => {
+                return Err(DetachError::Busy(scan(&mount, exports).await.unwrap_or_default()));
             }
             Err(Errno::BUSY) => tokio::time::sleep(BUSY_PAUSE).await,
-            Err(e) => return Err(Attached::Failed(e.into())),
+            Err(e) => return Err(DetachError::Failed(e.into())),
         }
     }
 }
 
-/// On a thread of its own: unmounting writes back what mmap made dirty, through us.
+/// Runs on a separate thread, since unmounting writes dirty mapped pages back through this daemon.
 async fn unmount(mount: &Mount, flags: UnmountFlags) -> Result<(), Errno> {
     let mount = mount.clone();
     let done = task::spawn_blocking(move || {
-        // Another one may be at its place by now.
+        // Another mount may have replaced ours.
         match mounted_at(&mount.point) {
             Ok(Some(top)) if mount.is(&top) => rustix::mount::unmount(&mount.point, flags),
             _ => Err(Errno::INVAL),
@@ -358,26 +363,26 @@ async fn unmount(mount: &Mount, flags: UnmountFlags) -> Result<(), Errno> {
     done.await.unwrap_or(Err(Errno::IO))
 }
 
-/// On a thread of its own, too. `None`: the look did not end (a process in the middle of its own
-/// end).
-async fn look(mount: &Mount, exports: &Exports) -> Option<Busy> {
+/// Scans for users on a separate thread. Returns `None` on a timeout, which an exiting process can
+/// cause.
+async fn scan(mount: &Mount, exports: &Exports) -> Option<Busy> {
     let mount = mount.clone();
-    let looking = task::spawn_blocking(move || Busy::look(&mount));
-    let busy = tokio::time::timeout(LOOK_MAX, looking).await.ok()?.ok()?;
+    let scanning = task::spawn_blocking(move || Busy::scan(&mount));
+    let busy = tokio::time::timeout(SCAN_TIMEOUT, scanning).await.ok()?.ok()?;
     Some(busy.with_exports(exports.in_use()))
 }
 
-fn response(detached: &Result<Busy, Attached>, outcome: Option<&Result<Ending>>) -> Response {
+fn response(detached: &Result<Busy, DetachError>, outcome: Option<&Result<Ending>>) -> Response {
     match (detached, outcome) {
-        (Err(Attached::Busy(busy)), _) => Response::Refused(format!("the mount is busy: {busy}")),
-        (Err(Attached::Failed(e)), _) => {
-            Response::Error(format!("the kernel does not unmount: {e}"))
+        (Err(DetachError::Busy(busy)), _) => {
+            Response::Refused(format!("the mount is busy: {busy}"))
         }
+        (Err(DetachError::Failed(e)), _) => Response::Error(format!("umount failed: {e}")),
         (Ok(_), Some(Ok(Ending::Stopped(why)))) => Response::Error(format!(
             "the kernel's mount is gone, but the slot was not freed ({why}); others take it over"
         )),
         (Ok(_), Some(Ok(Ending::Lossy(why)))) => Response::Error(format!(
-            "unmounted, but not everything could be written ({why}); what was synced is there"
+            "unmounted, but not everything could be written ({why}); synced data is safe"
         )),
         (Ok(_), Some(Err(e))) => Response::Error(e.sentence()),
         (Ok(taken_from), Some(Ok(Ending::Unmounted)) | None) => {

@@ -1,17 +1,17 @@
-//! Signals that ask a program to end, or a mount to reopen its log.
+//! Signals that terminate a process or make a mount reopen its log.
 //!
-//! SIGTERM and SIGINT ask for an end. A mount gets SIGHUP for two reasons: from `logrotate` and
-//! `systemctl reload`, to reopen its log, and because its terminal was closed, to end. Whether the
-//! terminal is still there when the signal arrives tells them apart:
+//! SIGTERM and SIGINT request termination. SIGHUP has two meanings for a mount: reopen the log
+//! (`logrotate`, `systemctl reload`), or unmount because the terminal was closed. The state of the
+//! controlling terminal distinguishes them:
 //!
 //! ```text
-//!  on a terminal --terminal gone--> closed --two looks without SIGHUP--> in the background
+//!  on a terminal --terminal gone--> closed --two polls without SIGHUP--> in the background
 //!                                     |
-//!                                     `--SIGHUP--> the mount ends
+//!                                     `--SIGHUP--> unmount
 //! ```
 //!
-//! In all other cases SIGHUP only reopens the log. A mount that was started without a terminal, or
-//! with SIGHUP ignored (`nohup`), is in the background from the beginning.
+//! In all other cases SIGHUP only reopens the log. A mount started without a terminal, or with
+//! SIGHUP ignored (`nohup`), starts in the background.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -22,39 +22,39 @@ use tokio::time::sleep;
 
 use crate::error::{HostError, Result};
 
-/// Pause between two looks for the terminal. A shell passes SIGHUP on long before the second one.
-const LOOK_PAUSE: Duration = Duration::from_secs(10);
-/// Looks without a terminal and without SIGHUP after which a mount is in the background.
-const LOOKS_MAX: u8 = 2;
-/// The end of a session sends SIGHUP first and takes the terminal away within this time.
+/// Interval for polling the terminal. A shell forwards SIGHUP long before the second poll.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Polls without a terminal or SIGHUP after which a mount counts as in the background.
+const POLLS_MAX: u8 = 2;
+/// An ending session sends SIGHUP first, and removes the terminal within this time.
 const CLOSE_LAG: Duration = Duration::from_millis(300);
 
-/// Whether this program was started with SIGHUP ignored. Listening to it hides that.
+/// Whether SIGHUP was ignored at startup. Must be read before a handler is installed.
 static IGNORES_HANG_UP: LazyLock<bool> = LazyLock::new(|| is_ignored(SignalKind::hangup()));
 
-/// Listens to the signals that ask for an end.
+/// Receives the signals that request termination.
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
     /// `None`: it is ignored.
     hang_up: Option<Signal>,
-    /// Of a mount; else every SIGHUP asks for an end.
+    /// Set for a mount. Otherwise every SIGHUP requests termination.
     terminal: Option<Terminal>,
 }
 
-/// Listens to SIGHUP, at which a mount reopens its log. A mount that ends may do so, too.
+/// Receives every SIGHUP, including a terminating one, so that a mount can reopen its log.
 pub struct Reload(Signal);
 
 /// The controlling terminal of a mount, as far as SIGHUP is concerned.
 struct Terminal {
-    looks_without: u8,
-    /// SIGHUP came, and its reason is not known yet.
-    is_asked: bool,
+    polls_absent: u8,
+    /// A SIGHUP has arrived and is not classified yet.
+    hang_up_pending: bool,
 }
 
 impl Signals {
-    /// Starts to listen for a command: from now on none of them ends the program by itself. SIGHUP
-    /// stays ignored if the program was started so (`nohup`).
+    /// Installs the handlers for a command, replacing the default actions. SIGHUP stays ignored if
+    /// it was ignored at startup (`nohup`).
     pub fn listen() -> Result<Signals> {
         let hang_up = (!*IGNORES_HANG_UP).then(|| listen(SignalKind::hangup())).transpose()?;
         Ok(Signals {
@@ -65,14 +65,14 @@ impl Signals {
         })
     }
 
-    /// The same for the daemon and the parent of a mount.
+    /// Like `listen`, for the daemon and the parent of a mount.
     pub fn listen_for_mount() -> Result<Signals> {
-        let looks_without = if has_terminal() { 0 } else { LOOKS_MAX };
-        let terminal = Some(Terminal { looks_without, is_asked: false });
+        let polls_absent = if has_terminal() { 0 } else { POLLS_MAX };
+        let terminal = Some(Terminal { polls_absent, hang_up_pending: false });
         Ok(Signals { terminal, ..Signals::listen()? })
     }
 
-    /// Waits for the next one. Nothing is lost if the caller stops waiting.
+    /// Waits for the next signal. Cancel-safe.
     pub async fn recv(&mut self) {
         let hang_up = async {
             match (&mut self.hang_up, &mut self.terminal) {
@@ -90,62 +90,62 @@ impl Signals {
 }
 
 impl Terminal {
-    /// Ends at a SIGHUP that came because the terminal was closed.
+    /// Waits for a SIGHUP caused by the terminal closing.
     async fn until_closed(&mut self, signal: &mut Signal) {
         loop {
-            while !self.is_asked {
+            while !self.hang_up_pending {
                 tokio::select! {
-                    _ = signal.recv() => self.is_asked = true,
-                    () = sleep(LOOK_PAUSE), if self.looks_without < LOOKS_MAX => {
-                        self.look(has_terminal());
+                    _ = signal.recv() => self.hang_up_pending = true,
+                    () = sleep(POLL_INTERVAL), if self.polls_absent < POLLS_MAX => {
+                        self.observe(has_terminal());
                     }
                 }
             }
             if !self.is_closed(has_terminal()) {
                 sleep(CLOSE_LAG).await;
             }
-            self.is_asked = false;
+            self.hang_up_pending = false;
             if self.is_closed(has_terminal()) {
-                // The shell and the parent may both pass one signal on: that is one request.
-                self.looks_without = LOOKS_MAX;
+                // The shell and the parent may both forward the same signal; count it once.
+                self.polls_absent = POLLS_MAX;
                 return;
             }
         }
     }
 
-    fn look(&mut self, is_there: bool) {
-        self.looks_without = if is_there { 0 } else { self.looks_without + 1 };
+    fn observe(&mut self, is_present: bool) {
+        self.polls_absent = if is_present { 0 } else { self.polls_absent + 1 };
     }
 
     /// Whether a SIGHUP that came just now means that the terminal was closed.
-    fn is_closed(&self, is_there: bool) -> bool {
-        !is_there && self.looks_without < LOOKS_MAX
+    fn is_closed(&self, is_present: bool) -> bool {
+        !is_present && self.polls_absent < POLLS_MAX
     }
 }
 
 impl Reload {
-    /// Starts to listen.
+    /// Installs the handler.
     pub fn listen() -> Result<Reload> {
         LazyLock::force(&IGNORES_HANG_UP);
         listen(SignalKind::hangup()).map(Reload)
     }
 
-    /// Waits for the next one. Several that come close to each other may be one.
+    /// Waits for the next signal. Signals in quick succession may be coalesced.
     pub async fn recv(&mut self) {
         self.0.recv().await;
     }
 }
 
 fn listen(kind: SignalKind) -> Result<Signal> {
-    signal(kind).map_err(|e| HostError::io("cannot listen to signals", e))
+    signal(kind).map_err(|e| HostError::io("cannot install a signal handler", e))
 }
 
-/// Whether SIGHUP may ask a mount that this program starts to end.
+/// Whether SIGHUP may terminate a mount started by this process.
 pub fn hang_up_ends_mount() -> bool {
     has_terminal() && !*IGNORES_HANG_UP
 }
 
-/// Whether this program was started with the signal ignored.
+/// Whether this process ignores the signal.
 fn is_ignored(kind: SignalKind) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -153,7 +153,7 @@ fn is_ignored(kind: SignalKind) -> bool {
     mask.is_some_and(|mask| mask >> (kind.as_raw_value() - 1) & 1 == 1)
 }
 
-/// Whether this program has a controlling terminal.
+/// Whether this process has a controlling terminal.
 fn has_terminal() -> bool {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     terminal_of(&stat).is_some_and(|terminal| terminal != 0)
@@ -161,8 +161,8 @@ fn has_terminal() -> bool {
 
 /// The seventh field. The second is a name in parentheses, with any characters in it.
 fn terminal_of(stat: &str) -> Option<i32> {
-    let (_, behind_name) = stat.rsplit_once(')')?;
-    behind_name.split_ascii_whitespace().nth(4)?.parse().ok()
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_ascii_whitespace().nth(4)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -171,24 +171,25 @@ mod tests {
 
     #[test]
     fn a_signal_that_nohup_ignores_stays_ignored() {
-        // Rust ignores the one, and nobody the other.
+        // The Rust runtime ignores SIGPIPE.
         assert!(is_ignored(SignalKind::pipe()));
         assert!(!is_ignored(SignalKind::user_defined2()));
     }
 
-    /// `lunfs mount --foreground &` outlives its ssh session; `logrotate` comes at night.
+    /// `lunfs mount --foreground &` outlives its ssh session, and later gets SIGHUP from
+    /// `logrotate`.
     #[test]
     fn a_mount_that_outlived_its_terminal_is_in_the_background() {
-        let mut terminal = Terminal { looks_without: 0, is_asked: false };
+        let mut terminal = Terminal { polls_absent: 0, hang_up_pending: false };
         assert!(!terminal.is_closed(true) && terminal.is_closed(false));
-        terminal.look(false);
+        terminal.observe(false);
         assert!(terminal.is_closed(false), "a shell may be about to pass the signal on");
-        terminal.look(false);
+        terminal.observe(false);
         assert!(!terminal.is_closed(false));
     }
 
     #[test]
-    fn the_terminal_is_behind_the_name() {
+    fn the_terminal_field_is_parsed_after_the_name() {
         assert_eq!(terminal_of("7 (a b) 9) S 1 7 7 34816 7 4194560 0"), Some(34816));
         assert_eq!(terminal_of("7 (lunfs) S 1 7 7 0 -1 4194560 0"), Some(0));
         assert_eq!(terminal_of(""), None);

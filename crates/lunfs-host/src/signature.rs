@@ -1,13 +1,13 @@
-//! The part of a disk that tells other programs what it is: written by `format`, and kept by each
-//! host that mounts the volume.
+//! The signature by which other tools recognise the LUN. `format` writes it, and every mount
+//! refreshes it.
 //!
 //! ```text
 //!  block 0    | 1 | 2         | 3 .. 255 | 256          ..          the last MiB
 //!  superblock | 0 | signature | 0        | superblock               `format` clears it
 //! ```
 //!
-//! Versions before the signature left what an earlier use had written there, say the superblock of
-//! a btrfs or RAID, which udev, `mount` or `mdadm` would believe.
+//! A volume formatted by an older version may have stale data there, such as a btrfs or RAID
+//! superblock, which would mislead udev, `mount` or `mdadm`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,63 +19,63 @@ use lunfs_format::{
 
 use crate::clock::boottime;
 
-/// What RAID, GPT and others leave at the end of a disk lies within as much.
+/// Trailing RAID, GPT and similar metadata is within this distance of the end.
 const TAIL: u64 = 1 << 20;
 
-/// For a host that has just mounted the volume. Whoever does this writes the same bytes, where
-/// nobody else writes: a host that is taken over meanwhile does no harm by it.
-pub async fn keep(disk: Rc<dyn Lun>, superblock: Superblock) {
+/// Refreshes the signature after a mount and logs the result. All hosts write the same bytes to
+/// otherwise unused blocks, so a late write by a fenced host is harmless.
+pub async fn keep(lun: Rc<dyn Lun>, superblock: Superblock) {
     let until = boottime() + Duration::from_millis(superblock.timing.lease_ms.into());
-    match refresh(&*disk, &superblock, until).await {
+    match refresh(&*lun, &superblock, until).await {
         Ok(0) => {}
         Ok(blocks) => {
-            tracing::info!(event = "signature", blocks, "other programs see that it is used");
+            tracing::info!(event = "signature", blocks, "signature refreshed");
         }
         Err(error) => {
-            tracing::warn!(event = "signature", %error, "others may take the disk for a free one");
+            tracing::warn!(event = "signature", %error, "other tools may see the LUN as unused");
         }
     }
 }
 
-/// Writes the signature where it is not, and zeroes where other programs may see something else.
-/// Returns how many blocks were written.
+/// Writes the signature if it is missing, and zeroes stale data around it. Returns the number of
+/// blocks written.
 pub async fn refresh(
-    disk: &dyn Lun,
+    lun: &dyn Lun,
     superblock: &Superblock,
     until: Instant,
 ) -> Result<usize, IoError> {
-    // A later version may have a use for these blocks, and says so there.
+    // A later version that uses these blocks sets a compat flag.
     if superblock.compat & !COMPAT_SERIALS != 0 {
         return Ok(0);
     }
     let [first, second] = SUPERBLOCK_COPIES;
     let start = first.plus(1);
     let len = usize::try_from(second.0 - start.0).expect("few blocks") * BLOCK;
-    let found = disk.read(start.offset(), len).await?;
+    let found = lun.read(start.offset(), len).await?;
     let signature = superblock.signature();
     let mut written = 0;
     for (at, block) in (start.0..).map(BlockNo).zip(found.chunks_exact(BLOCK)) {
         let wanted = if at == SIGNATURE { &signature[..] } else { &[0; BLOCK][..] };
         if block != wanted {
-            disk.write(at.offset(), wanted.to_vec(), false, until).await?;
+            lun.write(at.offset(), wanted.to_vec(), false, until).await?;
             written += 1;
         }
     }
     Ok(written)
 }
 
-/// Clears what lies in front of the heartbeat region, and the end of the disk.
-pub async fn clear(disk: &dyn Lun) -> Result<(), IoError> {
-    let write = |at: u64, len: usize| disk.write(at, vec![0; len], false, Instant::FAR);
-    // First the superblocks: a crash from here on leaves no volume, not one without locks.
+/// Zeroes everything before the heartbeat region, and the end of the LUN.
+pub async fn clear(lun: &dyn Lun) -> Result<(), IoError> {
+    let write = |at: u64, len: usize| lun.write(at, vec![0; len], false, Instant::FAR);
+    // Superblocks first: a later crash leaves no volume, rather than one without locks.
     for copy in SUPERBLOCK_COPIES {
         write(copy.offset(), BLOCK).await?;
     }
-    disk.flush().await?;
+    lun.flush().await?;
     let head = usize::try_from(HEARTBEAT_START.offset()).expect("4 MiB");
     write(0, head).await?;
-    let end = disk.capabilities().size;
+    let end = lun.capabilities().size;
     let tail = (end - TAIL) / BLOCK as u64 * BLOCK as u64;
     write(tail, usize::try_from(end - tail).expect("about 1 MiB")).await?;
-    disk.flush().await
+    lun.flush().await
 }

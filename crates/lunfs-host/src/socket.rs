@@ -1,11 +1,10 @@
-//! A listening socket that has a name: made so that nobody else is robbed of it, and removed so.
+//! Binds and unlinks Unix sockets without ever removing another owner's file.
 //!
 //! Invariants:
-//! - Names change only under a lock, by every daemon of this machine: looking at a name and
-//!   changing it are two steps. Names that users choose have a lock of their own, since they may
-//!   lie where nothing answers.
-//! - A name is removed only while it is still ours. The listener keeps its inode number from being
-//!   used again.
+//! - All daemons on this machine change names only under a lock, since checking and changing are
+//!   two steps. User-chosen paths have a separate lock, because their file system may hang.
+//! - A name is unlinked only while it still refers to our socket. The listener keeps the inode
+//!   number from being reused.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -28,15 +27,15 @@ use tokio::net::UnixListener;
 
 use crate::trusted_path::Directory;
 
-/// Where the sockets of mounts are; only root may enter.
+/// The directory of control sockets, accessible to root only.
 pub(crate) const DIRECTORY: &str = "/run/lunfs";
-/// Locked while a name below `DIRECTORY`, or one that a user chose, changes.
-const OURS: &str = DIRECTORY;
-const CHOSEN: &str = "/run/lunfs/exports";
-/// Callers that the kernel lets wait.
+/// Directories that are locked while a control socket or an export socket changes.
+const CONTROL_LOCK: &str = DIRECTORY;
+const EXPORT_LOCK: &str = "/run/lunfs/exports";
+/// The listen backlog.
 const BACKLOG: i32 = 128;
 
-/// Whom a socket is for.
+/// The owner of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub uid: u32,
@@ -44,23 +43,23 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    fn us() -> Owner {
+    fn current() -> Owner {
         let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
         Owner { uid: uid.as_raw(), gid: gid.as_raw() }
     }
 }
 
-/// The name of a socket that was made here.
+/// The name of a socket bound by this process.
 #[derive(Clone, Debug)]
 pub(crate) struct Name {
-    place: Place,
+    entry: Entry,
     inode: u64,
     lock: &'static str,
 }
 
-/// A name in a directory that is held: nobody can put another directory in its place.
+/// A name in a directory that is pinned by a descriptor, so it cannot be swapped.
 #[derive(Clone, Debug)]
-struct Place {
+struct Entry {
     path: PathBuf,
     dir: Arc<OwnedFd>,
     name: OsString,
@@ -68,24 +67,24 @@ struct Place {
     is_stable: bool,
 }
 
-/// A socket that was just made, by whatever thread.
+/// A newly bound socket, not yet tied to a thread.
 pub(crate) struct Bound {
     name: Name,
     listener: net::UnixListener,
 }
 
-/// A listening socket on the core's thread.
+/// A listening socket on the core thread.
 pub(crate) struct Socket {
     pub name: Name,
     pub listener: Rc<UnixListener>,
 }
 
-impl Place {
+impl Entry {
     /// The directory of `path` must be named without links.
-    fn of(path: &Path) -> io::Result<Place> {
+    fn of(path: &Path) -> io::Result<Entry> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
         let Directory { file, is_stable } = Directory::open(dir)?;
-        Ok(Place { path: path.into(), dir: Arc::new(file), name: name.into(), is_stable })
+        Ok(Entry { path: path.into(), dir: Arc::new(file), name: name.into(), is_stable })
     }
 
     fn address(&self) -> io::Result<SocketAddrUnix> {
@@ -96,11 +95,11 @@ impl Place {
         Ok(SocketAddrUnix::new(dir.join(&self.name))?)
     }
 
-    /// What has the name, if anything.
-    fn look(&self) -> io::Result<Option<Stat>> {
+    /// Stats the entry, if it exists.
+    fn stat(&self) -> io::Result<Option<Stat>> {
         match statat(&self.dir, &self.name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => Ok(None),
-            about => Ok(Some(about?)),
+            stat => Ok(Some(stat?)),
         }
     }
 
@@ -111,75 +110,75 @@ impl Place {
         }
     }
 
-    /// Gives the socket that was just made here to its owner; returns its inode number.
-    fn hand_over(&self, owner: Owner) -> io::Result<u64> {
+    /// Changes the owner of the newly bound socket, and returns its inode number.
+    fn set_owner(&self, owner: Owner) -> io::Result<u64> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = openat(&self.dir, &self.name, flags, Mode::empty())?;
-        let about = fstat(&file)?;
-        let us = rustix::process::geteuid().as_raw();
-        // Whoever owns the directory may have put something else here since.
-        if !is_socket(&about) || about.st_nlink != 1 || about.st_uid != us {
+        let stat = fstat(&file)?;
+        let current = rustix::process::geteuid().as_raw();
+        // The owner of the directory may have replaced the socket.
+        if !is_socket(&stat) || stat.st_nlink != 1 || stat.st_uid != current {
             return Err(ErrorKind::AlreadyExists.into());
         }
         let (uid, gid) = (Uid::from_raw(owner.uid), Gid::from_raw(owner.gid));
         chownat(&file, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
-        Ok(about.st_ino)
+        Ok(stat.st_ino)
     }
 }
 
-fn is_socket(about: &Stat) -> bool {
-    FileType::from_raw_mode(about.st_mode) == FileType::Socket
+fn is_socket(stat: &Stat) -> bool {
+    FileType::from_raw_mode(stat.st_mode) == FileType::Socket
 }
 
 impl Name {
     pub fn path(&self) -> &Path {
-        &self.place.path
+        &self.entry.path
     }
 
-    /// Takes the name away, if it still is ours.
+    /// Unlinks the name if it still refers to our socket.
     pub fn remove(&self) -> io::Result<()> {
-        let _alone = lock_names(self.lock)?;
-        match self.place.look()? {
-            Some(about) if about.st_ino == self.inode => self.place.remove(),
+        let _lock = lock_names(self.lock)?;
+        match self.entry.stat()? {
+            Some(stat) if stat.st_ino == self.inode => self.entry.remove(),
             _ => Ok(()),
         }
     }
 }
 
 impl Bound {
-    /// One of ours: whatever has the name was left by a dead or ending mount.
+    /// Binds a control socket. Any existing entry belongs to a dead or exiting daemon and is
+    /// replaced.
     pub fn replacing(path: &Path) -> io::Result<Bound> {
-        let _alone = lock_names(OURS)?;
-        let place = Place::of(path)?;
-        place.remove()?;
-        Bound::make(place, OURS, Owner::us())
+        let _lock = lock_names(CONTROL_LOCK)?;
+        let entry = Entry::of(path)?;
+        entry.remove()?;
+        Bound::create(entry, CONTROL_LOCK, Owner::current())
     }
 
-    /// A name that a user chose. It replaces nothing but a socket that nobody listens on any more.
-    /// Blocks as long as the directory does not answer.
+    /// Binds a user-chosen path, replacing only a stale socket. Blocks if its file system hangs.
     pub fn chosen(path: &Path, owner: Owner) -> io::Result<Bound> {
-        let _alone = lock_names(CHOSEN)?;
-        let place = Place::of(path)?;
-        match place.look()? {
+        let _lock = lock_names(EXPORT_LOCK)?;
+        let entry = Entry::of(path)?;
+        match entry.stat()? {
             None => {}
-            Some(there) if is_socket(&there) && is_stale(&place)? => place.remove()?,
+            Some(there) if is_socket(&there) && is_stale(&entry)? => entry.remove()?,
             Some(_) => return Err(ErrorKind::AlreadyExists.into()),
         }
-        Bound::make(place, CHOSEN, owner)
+        Bound::create(entry, EXPORT_LOCK, owner)
     }
 
-    fn make(place: Place, lock: &'static str, owner: Owner) -> io::Result<Bound> {
+    fn create(entry: Entry, lock: &'static str, owner: Owner) -> io::Result<Bound> {
         let socket = new_socket()?;
-        // Before it has a name: there is no moment in which others may connect.
+        // Set the mode before binding, so that other users can never connect.
         rustix::fs::fchmod(&socket, Mode::from_raw_mode(0o600))?;
-        bind(&socket, &place.address()?)?;
+        bind(&socket, &entry.address()?)?;
         listen(&socket, BACKLOG)?;
-        // Until here it is for us alone.
-        let inode = place.hand_over(owner)?;
-        Ok(Bound { name: Name { place, inode, lock }, listener: socket.into() })
+        // Up to this point only we have access.
+        let inode = entry.set_owner(owner)?;
+        Ok(Bound { name: Name { entry, inode, lock }, listener: socket.into() })
     }
 
-    /// Must be called on the core's thread.
+    /// Must be called on the core thread.
     pub fn listen(self) -> io::Result<Socket> {
         let listener = Rc::new(UnixListener::from_std(self.listener)?);
         Ok(Socket { name: self.name, listener })
@@ -195,17 +194,17 @@ fn new_socket() -> io::Result<OwnedFd> {
 fn lock_names(path: &str) -> io::Result<File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let directory = File::open(path)?;
-    // Who may open it may lock it, and all of us wait for that.
+    // Any user who can open the directory could lock it and block all daemons.
     directory.set_permissions(Permissions::from_mode(0o700))?;
     directory.lock()?;
     Ok(directory)
 }
 
-/// Nobody listens: only then the kernel refuses. A queue that is full is somebody's.
-fn is_stale(place: &Place) -> io::Result<bool> {
+/// Only ECONNREFUSED proves that there is no listener; a full backlog yields EAGAIN.
+fn is_stale(entry: &Entry) -> io::Result<bool> {
     let caller = new_socket()?;
-    let answer = connect(&caller, &place.address()?);
-    Ok(answer == Err(rustix::io::Errno::CONNREFUSED))
+    let result = connect(&caller, &entry.address()?);
+    Ok(result == Err(rustix::io::Errno::CONNREFUSED))
 }
 
 #[cfg(test)]
@@ -214,8 +213,8 @@ mod tests {
 
     use super::*;
 
-    /// A directory of one test, where there may be sockets.
-    fn place(test: &str) -> Option<PathBuf> {
+    /// A temporary directory for the sockets of one test.
+    fn test_dir(test: &str) -> Option<PathBuf> {
         if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: root is needed for {DIRECTORY}");
             return None;
@@ -227,7 +226,7 @@ mod tests {
 
     #[test]
     fn nothing_but_a_stale_socket_is_replaced() {
-        let Some(dir) = place("socket") else { return };
+        let Some(dir) = test_dir("socket") else { return };
         let owner = Owner { uid: 1234, gid: 5678 };
         let path = dir.join("a.sock");
         let refused = |path: &Path| {
@@ -235,11 +234,11 @@ mod tests {
             assert_eq!(again.err().map(|e| e.kind()), Some(ErrorKind::AlreadyExists));
         };
         let first = Bound::chosen(&path, owner).unwrap();
-        let about = fs::metadata(&path).unwrap();
-        assert_eq!((about.mode() & 0o7777, about.uid(), about.gid()), (0o600, 1234, 5678));
+        let stat = fs::metadata(&path).unwrap();
+        assert_eq!((stat.mode() & 0o7777, stat.uid(), stat.gid()), (0o600, 1234, 5678));
         refused(&path);
         drop(first);
-        drop(Bound::chosen(&path, owner).expect("nobody listens any more"));
+        drop(Bound::chosen(&path, owner).expect("the socket is stale"));
 
         let letter = dir.join("letter");
         fs::write(&letter, "precious").unwrap();
@@ -250,10 +249,10 @@ mod tests {
         fs::remove_dir_all(dir).unwrap();
     }
 
-    /// The owner of the directory may rename it at any time, and have a link in its place.
+    /// The owner of the directory may replace it with a link at any time.
     #[test]
     fn a_directory_that_is_replaced_by_a_link_changes_nothing_elsewhere() {
-        let Some(dir) = place("socket-link") else { return };
+        let Some(dir) = test_dir("socket-link") else { return };
         let (theirs, others) = (dir.join("theirs"), dir.join("others"));
         fs::create_dir(&theirs).unwrap();
         fs::create_dir(&others).unwrap();

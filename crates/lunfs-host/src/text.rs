@@ -1,7 +1,8 @@
-//! Names as text: how they travel in JSON between commands and daemons, and how people see them.
+//! File names as text: a lossless encoding for JSON, and escaping for terminals.
 //!
-//! A name of Linux is any bytes but zero. Text has a zero character and two hexadecimal digits for
-//! each byte that is not UTF-8, so every name has one text, and that of a valid name is itself.
+//! A Linux file name is any sequence of non-zero bytes. Each byte that is not valid UTF-8 is
+//! encoded as NUL and two hexadecimal digits. So the encoding is unique, and leaves valid UTF-8
+//! unchanged.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
@@ -10,7 +11,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 /// Begins a byte that is not UTF-8.
 const ESCAPE: char = '\0';
 
-/// The text of a name.
+/// Encodes a file name.
 pub fn encode(name: impl AsRef<OsStr>) -> String {
     let mut text = String::new();
     for chunk in name.as_ref().as_bytes().utf8_chunks() {
@@ -24,7 +25,7 @@ pub fn encode(name: impl AsRef<OsStr>) -> String {
     text
 }
 
-/// The name that has this text.
+/// Decodes a file name.
 pub fn decode(text: &str) -> OsString {
     let mut parts = text.split(ESCAPE);
     let mut name = parts.next().unwrap_or_default().as_bytes().to_vec();
@@ -34,7 +35,7 @@ pub fn decode(text: &str) -> OsString {
                 name.push(byte);
                 name.extend_from_slice(rest.as_bytes());
             }
-            // No name has it: it is not found.
+            // Keep the NUL of an invalid escape, so that the name matches no file.
             None => {
                 name.push(0);
                 name.extend_from_slice(part.as_bytes());
@@ -44,9 +45,8 @@ pub fn decode(text: &str) -> OsString {
     OsString::from_vec(name)
 }
 
-/// One line without anything that moves a cursor, starts a command of a terminal, or changes the
-/// order of what follows. The escapes are those of JSON, so that JSON stays what it was; only a
-/// byte that is not UTF-8 is `\xff`.
+/// Escapes line breaks, terminal control sequences and bidirectional overrides. The escapes are
+/// those of JSON, so JSON keeps its meaning; only a byte that is not UTF-8 appears as `\xff`.
 pub fn printable(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     let mut rest = text;
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_has_a_text_and_comes_back() {
+    fn names_survive_a_round_trip() {
         for (name, text) in [
             (&b"vm.raw"[..], "vm.raw"),
             ("\u{dc}n\u{ef} \u{1b}\\x".as_bytes(), "\u{dc}n\u{ef} \u{1b}\\x"),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn text_for_people_is_one_line_without_commands() {
+    fn printable_escapes_control_characters() {
         for (text, shown) in [
             (
                 "\u{dc}n\u{ef} \u{65e5} \u{645}\u{200c}\u{647} \\ '\"",
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn json_that_is_made_printable_says_the_same() {
+    fn printable_preserves_the_meaning_of_json() {
         let value = serde_json::json!({ "a\u{202e}": "\u{9b}\n\u{1b}\u{e0041}\\ \u{e9}" });
         let line = printable(&value.to_string());
         assert!(line.chars().all(|c| !is_unsafe(c)), "{line}");

@@ -1,11 +1,10 @@
-//! Resolves paths for commands of root that open, create or change what they name.
+//! Path resolution for commands that run as root and open, create or modify their target.
 //!
-//! Invariant: a symbolic link is followed only if it was made by root, by the user who logged in,
-//! or by the owner of what it leads to. So no user can redirect a command of root to a file of
-//! somebody else.
+//! Invariant: a symbolic link is followed only if it is owned by root, the login user, or the owner
+//! of its target. So no user can redirect such a command to another user's file.
 //!
-//! A directory of a user may change between two looks at one path. So what is read or written is
-//! found once, as `Held`, and reached through its descriptor from then on.
+//! A user's directory may change between two lookups. A target is therefore resolved once, into a
+//! `PinnedPath`, and accessed through its descriptor from then on.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -24,17 +23,17 @@ use rustix::io::Errno;
 use crate::error::{HostError, Result};
 use crate::text::encode;
 
-/// Links on one path, as the kernel has it.
+/// Most links on one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 /// The mode of a new log.
 const LOG_MODE: u32 = 0o644;
-/// Times that a name may change between free and taken while it is opened.
+/// Attempts to open a name that is being created and removed concurrently.
 const ATTEMPTS_MAX: usize = 10;
 
-/// What a path leads to.
+/// The result of resolving a path.
 #[derive(Debug)]
 pub enum Target {
-    /// Something that is there, opened with `O_PATH`, and the directory that has it.
+    /// An existing file, opened with `O_PATH`, and its directory.
     Found {
         /// The file.
         file: OwnedFd,
@@ -56,29 +55,29 @@ impl Target {
         Target::walk(path).map(|(target, _)| target)
     }
 
-    /// The same, and whether a user has made a link on the path.
+    /// Like `find`, and also returns whether the path contains an untrusted user's link.
     fn walk(path: &Path) -> Result<(Target, bool)> {
         let failed = |e| HostError::io(format!("cannot find {}", encode(path)), e);
         let mut walk = Walk::start(path).map_err(failed)?;
         let target = walk.run().map_err(failed)?;
         walk.check_links(path, &target)?;
-        Ok((target, !walk.of_users.is_empty()))
+        Ok((target, !walk.user_links.is_empty()))
     }
 
-    /// Owner of the file, or of the directory that would get it.
+    /// The owner of the file, or of the directory in which it would be created.
     fn owner(&self) -> io::Result<u32> {
         let (Target::Found { file: held, .. } | Target::Free { dir: held, .. }) = self;
         Ok(fstat(held)?.st_uid)
     }
 }
 
-/// The path of what is there, without links.
+/// The canonical path of an existing file.
 pub fn resolve(path: &Path) -> Result<PathBuf> {
     Held::find(path).map(|held| held.name)
 }
 
-/// A file, device or directory that is held by a descriptor. As a `Path` it is that of the
-/// descriptor: whatever is opened by it is this file, also after its name was given to another one.
+/// A file, device or directory pinned by a descriptor. It dereferences to the descriptor's
+/// `/proc/self/fd` path, which refers to the same file even after its name is reused.
 #[derive(Debug)]
 pub struct Held {
     file: OwnedFd,
@@ -88,7 +87,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// Finds what a path leads to.
+    /// Resolves and pins a path.
     pub fn find(path: &Path) -> Result<Held> {
         let failed = |e| HostError::io(format!("cannot find {}", encode(path)), e);
         match Target::walk(path)? {
@@ -100,24 +99,24 @@ impl Held {
         }
     }
 
-    /// Holds what is open already.
+    /// Pins an open file.
     pub fn new(file: OwnedFd) -> io::Result<Held> {
         let handle = format!("/proc/self/fd/{}", file.as_raw_fd()).into();
         let name = path_of(&file)?;
         Ok(Held { file, handle, name, has_links_of_users: false })
     }
 
-    /// The path without links that it had when it was found, for messages only.
+    /// Its canonical path at the time it was resolved, for messages only.
     pub fn name(&self) -> &Path {
         &self.name
     }
 
-    /// The same as text. It stands for `Path::display`, which would show the descriptor.
+    /// That path as text. Shadows `Path::display`, which would show the descriptor.
     pub fn display(&self) -> String {
         encode(&self.name)
     }
 
-    /// Whether its path led through a link that a user has made.
+    /// Whether the path contained an untrusted user's link.
     pub fn has_links_of_users(&self) -> bool {
         self.has_links_of_users
     }
@@ -143,10 +142,10 @@ impl AsFd for Held {
     }
 }
 
-/// A directory by a path without links.
+/// A directory opened without following links.
 pub(crate) struct Directory {
     pub file: OwnedFd,
-    /// Only trusted users can give its path, and names of theirs in it, to something else.
+    /// Only trusted users can replace its path components, or their own entries in it.
     pub is_stable: bool,
 }
 
@@ -156,10 +155,9 @@ impl Directory {
         let mut found = Directory { file: directory(CWD, OsStr::new("/"))?, is_stable: true };
         for part in path.components().skip(1) {
             found.file = directory(&found.file, part.as_os_str())?;
-            let about = fstat(&found.file)?;
-            let is_sticky = about.st_mode & 0o1000 != 0;
-            found.is_stable &=
-                is_trusted(about.st_uid) && (is_sticky || about.st_mode & 0o022 == 0);
+            let stat = fstat(&found.file)?;
+            let is_sticky = stat.st_mode & 0o1000 != 0;
+            found.is_stable &= is_trusted(stat.st_uid) && (is_sticky || stat.st_mode & 0o022 == 0);
         }
         Ok(found)
     }
@@ -171,7 +169,7 @@ pub fn append(path: &Path) -> Result<File> {
     for _ in 0..ATTEMPTS_MAX {
         let opened = match Target::find(path)? {
             Target::Found { file, dir } => {
-                check_names(path, &file, &dir)?;
+                check_hard_links(path, &file, &dir)?;
                 reopen(&file)
             }
             Target::Free { dir, name } => {
@@ -188,7 +186,7 @@ pub fn append(path: &Path) -> Result<File> {
     Err(failed(io::ErrorKind::AlreadyExists.into()))
 }
 
-/// Without waiting for the reader of a FIFO that a user put there.
+/// Opens with `O_NONBLOCK`, so that a FIFO planted by a user cannot block us.
 fn reopen(file: &OwnedFd) -> rustix::io::Result<OwnedFd> {
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CLOEXEC | OFlags::NOCTTY;
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -197,13 +195,13 @@ fn reopen(file: &OwnedFd) -> rustix::io::Result<OwnedFd> {
     Ok(opened)
 }
 
-/// A hard link in a directory that others may write can be one to any file.
-fn check_names(path: &Path, file: &OwnedFd, dir: &OwnedFd) -> Result<()> {
+/// A hard link in a directory writable by others may refer to any file.
+fn check_hard_links(path: &Path, file: &OwnedFd, dir: &OwnedFd) -> Result<()> {
     let failed = |e: Errno| HostError::io(format!("cannot open {}", encode(path)), e);
-    let (about, around) = (fstat(file).map_err(failed)?, fstat(dir).map_err(failed)?);
-    let is_file = FileType::from_raw_mode(about.st_mode) == FileType::RegularFile;
-    let is_open_to_others = !is_trusted(around.st_uid) || around.st_mode & 0o022 != 0;
-    if is_file && about.st_nlink > 1 && is_open_to_others && about.st_uid != around.st_uid {
+    let (stat, dir_stat) = (fstat(file).map_err(failed)?, fstat(dir).map_err(failed)?);
+    let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+    let is_open_to_others = !is_trusted(dir_stat.st_uid) || dir_stat.st_mode & 0o022 != 0;
+    if is_file && stat.st_nlink > 1 && is_open_to_others && stat.st_uid != dir_stat.st_uid {
         return Err(HostError::new(format!(
             "{} is a hard link in a directory that others may write, and may be any file; nothing \
              was done: give another name",
@@ -213,20 +211,20 @@ fn check_names(path: &Path, file: &OwnedFd, dir: &OwnedFd) -> Result<()> {
     Ok(())
 }
 
-/// A path that is resolved name by name.
+/// The state of a path walk.
 struct Walk {
     at: OwnedFd,
-    /// Names to come, the next one last.
+    /// The remaining components, in reverse order.
     rest: Vec<OsString>,
     links: usize,
     /// Links made by users, with their owners.
-    of_users: Vec<(PathBuf, u32)>,
+    user_links: Vec<(PathBuf, u32)>,
 }
 
 impl Walk {
     fn start(path: &Path) -> io::Result<Walk> {
         let at = directory(CWD, OsStr::new("."))?;
-        let mut walk = Walk { at, rest: Vec::new(), links: 0, of_users: Vec::new() };
+        let mut walk = Walk { at, rest: Vec::new(), links: 0, user_links: Vec::new() };
         walk.push(path)?;
         Ok(walk)
     }
@@ -246,17 +244,17 @@ impl Walk {
 
     fn run(&mut self) -> io::Result<Target> {
         while let Some(name) = self.rest.pop() {
-            let about = match statat(&self.at, &name, AtFlags::SYMLINK_NOFOLLOW) {
+            let stat = match statat(&self.at, &name, AtFlags::SYMLINK_NOFOLLOW) {
                 Err(Errno::NOENT) if self.rest.is_empty() => {
                     return Ok(Target::Free { dir: self.at.try_clone()?, name });
                 }
-                about => about?,
+                stat => stat?,
             };
-            let is_link = FileType::from_raw_mode(about.st_mode) == FileType::Symlink;
-            // Links of /proc lead to what a process has open, which their text does not name.
+            let is_link = FileType::from_raw_mode(stat.st_mode) == FileType::Symlink;
+            // The magic links of /proc cannot be resolved by their text.
             let is_in_proc = is_link && fstatfs(&self.at)?.f_type == PROC_SUPER_MAGIC;
             if is_link && !is_in_proc {
-                self.follow(&name, &about)?;
+                self.follow(&name, &stat)?;
                 continue;
             }
             let nofollow = if is_in_proc { OFlags::empty() } else { OFlags::NOFOLLOW };
@@ -270,15 +268,15 @@ impl Walk {
         Ok(Target::Found { file: self.at.try_clone()?, dir: self.at.try_clone()? })
     }
 
-    fn follow(&mut self, name: &OsStr, about: &Stat) -> io::Result<()> {
+    fn follow(&mut self, name: &OsStr, stat: &Stat) -> io::Result<()> {
         self.links += 1;
         if self.links > LINKS_MAX {
             return Err(Errno::LOOP.into());
         }
         let target =
             PathBuf::from(OsString::from_vec(readlinkat(&self.at, name, Vec::new())?.into_bytes()));
-        if !is_trusted(about.st_uid) {
-            self.of_users.push((path_of(&self.at)?.join(name), about.st_uid));
+        if !is_trusted(stat.st_uid) {
+            self.user_links.push((path_of(&self.at)?.join(name), stat.st_uid));
         }
         self.push(&target)
     }
@@ -286,12 +284,12 @@ impl Walk {
     fn check_links(&self, path: &Path, target: &Target) -> Result<()> {
         let shown = encode(path);
         let owner = target.owner().map_err(|e| HostError::io(format!("cannot open {shown}"), e))?;
-        let Some((link, maker)) = self.of_users.iter().find(|(_, maker)| *maker != owner) else {
+        let Some((link, maker)) = self.user_links.iter().find(|(_, maker)| *maker != owner) else {
             return Ok(());
         };
         Err(HostError::new(format!(
-            "{shown} is reached by {}, a symbolic link that user {maker} made to what belongs to \
-             user {owner}; nothing was done: if that is meant, give the path without the link",
+            "{shown} is reached by {}, a symbolic link that user {maker} made to a file of \
+             user {owner}; nothing was done: if this is intended, give the path without the link",
             encode(link)
         )))
     }
@@ -303,12 +301,12 @@ fn directory(at: impl AsFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(openat(at, name, PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?)
 }
 
-/// The name of what is open.
+/// The path of an open file.
 fn path_of(file: &OwnedFd) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
-/// Root, who runs this program, and who logged in and became root since.
+/// Whether the user is root, the effective user, or the login user.
 pub fn is_trusted(user: u32) -> bool {
     user == 0 || user == rustix::process::geteuid().as_raw() || Some(user) == login_user()
 }
@@ -327,7 +325,7 @@ mod tests {
     const ALICE: u32 = 61_234;
     const BOB: u32 = 61_235;
 
-    /// A directory of root with one of each user.
+    /// A root-owned directory with one subdirectory per user.
     fn users(test: &str) -> Option<PathBuf> {
         if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: root is needed to have files of others");
@@ -349,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_of_a_user_leads_only_to_what_is_theirs() {
+    fn a_user_link_is_followed_only_to_that_users_files() {
         let Some(root) = users("links") else { return };
         let (alice, bob) = (root.join("alice"), root.join("bob"));
         link(&bob.join("letter"), &alice.join("file"), ALICE);
@@ -369,9 +367,9 @@ mod tests {
         fs::remove_dir_all(root).unwrap();
     }
 
-    /// It was looked at, and another file of that name was overwritten.
+    /// A file was checked, and another one that had taken its name was overwritten.
     #[test]
-    fn what_is_held_stays_the_same_file() {
+    fn a_pinned_path_survives_replacement_of_its_name() {
         let Some(root) = users("held") else { return };
         let (letter, bob) = (root.join("alice/letter"), root.join("bob/letter"));
         let held = Held::find(&letter).expect("a file");
@@ -388,13 +386,13 @@ mod tests {
     fn a_hard_link_of_a_user_is_not_appended_to() {
         let Some(root) = users("hard-links") else { return };
         fs::hard_link(root.join("bob/letter"), root.join("alice/log")).unwrap();
-        let error = append(&root.join("alice/log")).expect_err("it is a letter").to_string();
+        let error = append(&root.join("alice/log")).expect_err("a hard link").to_string();
         assert!(error.contains("hard link"), "{error}");
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn what_is_open_can_be_named_by_its_descriptor() {
+    fn an_open_file_can_be_named_by_its_descriptor() {
         let (_reader, pipe) = io::pipe().unwrap();
         let name = format!("/proc/self/fd/{}", pipe.as_raw_fd());
         append(Path::new(&name)).expect("a pipe").write_all(b"a").unwrap();

@@ -1,8 +1,8 @@
-//! Which processes use a mount: for the sentence that says why it cannot be unmounted.
+//! Finds the processes that use a mount, to explain why it is busy.
 //!
-//! A process is found by the device of the file system, not by a path or a mount: it may reach the
-//! same files through a bind mount, or through a copy of the mount in another namespace. Nothing on
-//! the mount itself is asked: its server may be us, or dead.
+//! They are matched by device number rather than by path or mount, since they may use a bind mount
+//! or another namespace. The mount itself is never accessed: its daemon may be this process, or
+//! dead.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -18,28 +18,28 @@ use crate::text::encode;
 /// A process that uses a mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Its number.
+    /// The process id.
     pub pid: u32,
     /// Its name.
     pub name: String,
-    /// What it has there: `cwd`, `root`, `exe`, `fd 5`, `map`, and the path.
+    /// Its references (`cwd`, `root`, `exe`, `fd 5`, `map`), each with the path.
     pub uses: Vec<String>,
 }
 
-/// Processes that keep the file system of `mount` busy, as far as this program may see them.
+/// The visible processes that keep the file system of `mount` busy.
 pub fn users_of(mount: &Mount) -> Vec<User> {
     let mut users: Vec<User> = processes().filter_map(|pid| user(pid, mount)).collect();
     users.sort_by_key(|user| user.pid);
     users
 }
 
-/// The numbers of all processes that this program may see.
+/// The pids of all visible processes.
 pub fn processes() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten();
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
-/// The name of a process; empty if it has ended.
+/// The name of a process; empty if it has exited.
 pub fn name_of(pid: u32) -> String {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     name.trim_end().to_owned()
@@ -56,7 +56,7 @@ fn user(pid: u32, mount: &Mount) -> Option<User> {
     (!uses.is_empty()).then(|| User { pid, name: name_of(pid), uses })
 }
 
-/// Processes come and go while we look: what cannot be read is not there.
+/// Processes may exit during the scan; unreadable links are skipped.
 fn used_by_link(link: &Path, mount: &Mount) -> Option<String> {
     is_on(link, mount).then(|| target_of(link))
 }
@@ -65,11 +65,11 @@ fn target_of(link: &Path) -> String {
     fs::read_link(link).map_or_else(|_| "?".to_owned(), encode)
 }
 
-/// What the link leads to lies on the file system, as the kernel has it in memory.
+/// Whether the link's target is on the file system, according to cached attributes only.
 fn is_on(link: &Path, mount: &Mount) -> bool {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
-    let about = statx(CWD, link, flags, StatxFlags::empty());
-    about.is_ok_and(|about| (about.stx_dev_major, about.stx_dev_minor) == mount.device)
+    let stat = statx(CWD, link, flags, StatxFlags::empty());
+    stat.is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == mount.device)
 }
 
 fn open_files(dir: &Path, mount: &Mount) -> Vec<String> {
@@ -110,7 +110,7 @@ mod tests {
         // Some file systems have more devices than the one of their mount.
         let number = open.metadata().unwrap().dev();
         let device = (rustix::fs::major(number), rustix::fs::minor(number));
-        // By another name of the mount: the path does not count.
+        // The mount point and mount id must not matter.
         let mount = Mount { point: "/nowhere".into(), id: u64::MAX, device, ..mount };
         let users = users_of(&mount);
         let us = users.iter().find(|user| user.pid == std::process::id()).expect("we use it");

@@ -1,6 +1,6 @@
-//! The control socket of a mount, used by callers that do what they like.
+//! The control socket with misbehaving clients.
 //!
-//! Needs root and /dev/fuse; without them each test says that it was skipped.
+//! Needs root and /dev/fuse; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -13,12 +13,12 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use hosts::{Host, Place, ask};
+use hosts::{Host, TestVolume, send_request};
 use lunfs_host::Ending;
 use lunfs_host::control::Request;
 use serde_json::Value;
 
-/// As many callers are served at once (control/server.rs).
+/// The connection limit of control/server.rs.
 const CALLERS_MAX: usize = 64;
 
 fn connect(host: &Host) -> UnixStream {
@@ -30,34 +30,34 @@ fn connect(host: &Host) -> UnixStream {
     stream
 }
 
-/// Says something, ends, and returns all that came back. A line too long is cut off in its middle,
-/// so neither side need be told all.
-fn tell(host: &Host, bytes: &[u8]) -> String {
+/// Sends bytes and returns the whole response. The server cuts off overlong lines, so errors in
+/// either direction are expected.
+fn send_raw(host: &Host, bytes: &[u8]) -> String {
     let mut stream = connect(host);
     let _cut_off = stream.write_all(bytes);
     let _gone_already = stream.shutdown(Shutdown::Write);
-    let mut answer = Vec::new();
-    let _cut_off = stream.read_to_end(&mut answer);
-    String::from_utf8(answer).unwrap()
+    let mut response = Vec::new();
+    let _cut_off = stream.read_to_end(&mut response);
+    String::from_utf8(response).unwrap()
 }
 
-/// The mount goes on: it answers here, and its files work.
-fn goes_on(host: &Host) {
-    let info: Value = ask(&host.point, &Request::Info).unwrap();
+/// Checks that the control socket and file I/O still work.
+fn assert_alive(host: &Host) {
+    let info: Value = send_request(&host.point, &Request::Info).unwrap();
     assert!(info["stopped"].is_null(), "{info}");
     fs::write(host.path("alive"), b"yes").unwrap();
     assert_eq!(fs::read(host.path("alive")).unwrap(), b"yes");
 }
 
 #[test]
-fn no_bytes_on_the_control_socket_end_a_mount() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+fn a_mount_survives_malformed_requests() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let deep = [b"[".repeat(50_000), b"\n".to_vec()].concat();
     let long = [b"x".repeat(3 << 20), b"\n".to_vec()].concat();
     let path = format!("{{\"op\":\"locks\",\"path\":\"{}\"}}\n", "a/".repeat(30_000));
     let far = r#"{"op":"unmount","force":1e99,"deadline_ms":18446744073709551616}"#;
-    let told: [&[u8]; 8] = [
+    let inputs: [&[u8]; 8] = [
         b"",
         b"\n",
         b"\xff\xfe\n",
@@ -67,9 +67,9 @@ fn no_bytes_on_the_control_socket_end_a_mount() {
         path.as_bytes(),
         far.as_bytes(),
     ];
-    for bytes in told {
-        let answer = tell(&host, bytes);
-        assert!(!answer.contains("\"ok\""), "{answer}");
+    for bytes in inputs {
+        let response = send_raw(&host, bytes);
+        assert!(!response.contains("\"ok\""), "{response}");
     }
     let mut noise = 0x9E37_79B9_7F4A_7C15_u64;
     let request = br#"{"op":"locks","path":"a/b"}"#;
@@ -80,30 +80,29 @@ fn no_bytes_on_the_control_socket_end_a_mount() {
             let at = (noise >> 40) as usize % line.len();
             line[at] = (noise >> 32) as u8;
         }
-        tell(&host, &[line, b"\n".to_vec()].concat());
+        send_raw(&host, &[line, b"\n".to_vec()].concat());
     }
-    goes_on(&host);
+    assert_alive(&host);
     assert_eq!(host.unmount(), Ending::Unmounted);
 }
 
-/// Found by asking how many callers a mount can bear: each took a descriptor and a buffer, for
-/// ever if it asked and did not listen.
+/// Each client used a descriptor and a buffer, forever if it never read its response.
 #[test]
-fn callers_that_ask_nothing_keep_nobody_else_out_for_long() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+fn idle_clients_are_limited_and_release_their_connections() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let mut idle: Vec<UnixStream> = (0..CALLERS_MAX).map(|_| connect(&host)).collect();
     for stream in idle.iter_mut().take(20) {
         stream.write_all(b"{\"op\":\"in").unwrap();
     }
-    let refused = tell(&host, b"{\"op\":\"info\"}\n");
-    assert!(refused.contains("64 callers are being served"), "{refused}");
+    let refused = send_raw(&host, b"{\"op\":\"info\"}\n");
+    assert!(refused.contains("64 clients are connected"), "{refused}");
     fs::write(host.path("alive"), b"yes").unwrap();
     drop(idle);
-    let mut answer = String::new();
-    while !answer.contains("\"ok\"") {
-        answer = tell(&host, b"{\"op\":\"info\"}\n");
+    let mut response = String::new();
+    while !response.contains("\"ok\"") {
+        response = send_raw(&host, b"{\"op\":\"info\"}\n");
     }
-    goes_on(&host);
+    assert_alive(&host);
     assert_eq!(host.unmount(), Ending::Unmounted);
 }

@@ -1,6 +1,6 @@
-//! Locks of programs that hold between mounts.
+//! Cluster-wide `flock` and `fcntl` locks.
 //!
-//! Needs root and /dev/fuse; without them each test says that it was skipped.
+//! Needs root and /dev/fuse; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -10,7 +10,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use hosts::{Host, Place};
+use hosts::{Host, TestVolume};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
@@ -32,51 +32,50 @@ fn is_locked(file: &File) -> bool {
     }
 }
 
-/// What takes this long never ends.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Anything slower counts as a hang.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits until something is so.
-fn until(is_so: impl Fn() -> bool) {
+fn wait_until(condition: impl Fn() -> bool) {
     let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "not yet");
+    while !condition() {
+        assert!(began.elapsed() < TIMEOUT, "timed out");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 #[test]
 fn flock_holds_between_hosts_until_the_last_close() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (here, there) = (open(&a, "f"), open(&b, "f"));
     here.lock_shared().unwrap();
     there.try_lock_shared().unwrap();
-    assert!(is_locked(&there), "two read it");
-    // To try that has cost its own lock, as everywhere.
+    assert!(is_locked(&there), "the lock is shared");
+    // The failed upgrade has dropped the shared lock, as on any file system.
     here.try_lock().unwrap();
     assert!(is_locked(&there));
     let second = here.try_clone().unwrap();
     drop(here);
     assert!(is_locked(&there), "it is still open");
     drop(second);
-    until(|| !is_locked(&there));
+    wait_until(|| !is_locked(&there));
     drop(there);
     a.unmount();
     b.unmount();
 }
 
-/// `fcntl` locks belong to the process: here both hosts serve one, and each sees another one.
+/// `fcntl` locks belong to a process. This process is a separate lock owner on each host.
 #[test]
 fn fcntl_locks_hold_between_hosts_until_any_close() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (here, there) = (open(&a, "f"), open(&b, "f"));
     let lock = FlockOperation::NonBlockingLockExclusive;
     fcntl_lock(&here, lock).unwrap();
     fcntl_lock(open(&a, "g"), lock).unwrap();
     assert_eq!(fcntl_lock(&there, lock), Err(Errno::AGAIN));
     there.try_lock().expect("flock is another kind");
-    // Any close of the file by the process ends its locks of it.
+    // Any close of the file releases the process's locks on it.
     drop(open(&a, "f"));
     fcntl_lock(&there, lock).unwrap();
     assert_eq!(fcntl_lock(&here, lock), Err(Errno::AGAIN));
@@ -88,7 +87,7 @@ fn fcntl_locks_hold_between_hosts_until_any_close() {
 }
 
 /// `flock` of util-linux, which waits for the lock and then runs `sleep`.
-fn waiting(host: &Host) -> Option<Child> {
+fn spawn_waiter(host: &Host) -> Option<Child> {
     let mut command = Command::new("flock");
     command.arg(host.path("f")).args(["sleep", "100"]).stdin(Stdio::null());
     match command.spawn() {
@@ -100,31 +99,31 @@ fn waiting(host: &Host) -> Option<Child> {
     }
 }
 
-fn ended(child: &mut Child) {
+fn wait_for_exit(child: &mut Child) {
     let began = Instant::now();
     while child.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < PATIENCE, "it cannot be ended");
+        assert!(began.elapsed() < TIMEOUT, "the process is unkillable");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// The kernel lets no signal through while it waits for us, not even SIGKILL.
+/// The kernel delivers no signal, not even SIGKILL, while it waits for our reply.
 #[test]
-fn a_program_that_waits_for_a_lock_can_be_ended() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+fn a_process_that_waits_for_a_lock_can_be_killed() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let here = open(&a, "f");
     here.lock().unwrap();
     for host in [&a, &b] {
-        let Some(mut child) = waiting(host) else { return };
+        let Some(mut child) = spawn_waiter(host) else { return };
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(child.try_wait().unwrap(), None, "it waits");
         child.kill().unwrap();
-        ended(&mut child);
+        wait_for_exit(&mut child);
     }
     here.unlock().unwrap();
     let there = open(&b, "f");
-    until(|| !is_locked(&there));
+    wait_until(|| !is_locked(&there));
     drop((here, there));
     a.unmount();
     b.unmount();

@@ -1,6 +1,6 @@
 //! A volume in an image file, mounted through FUSE and used by ordinary system calls.
 //!
-//! Needs root and /dev/fuse; without them each test says that it was skipped.
+//! Needs root and /dev/fuse; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -12,31 +12,31 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, sy
 use std::path::Path;
 use std::time::Duration;
 
-use hosts::{Host, HostProcess, Place, ask, doors, on_core_thread, pattern};
+use hosts::{Host, HostProcess, TestVolume, on_core_thread, open_env, pattern, send_request};
 use lunfs_core::{MountOptions, Volume};
 use lunfs_host::control::{About, Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::{Ending, serve_mount};
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// It went to whatever was mounted around that place.
+/// Such a request was delivered to the enclosing mount.
 #[test]
 fn a_request_for_a_mount_that_is_gone_reaches_no_other() {
-    let Some(place) = Place::new() else { return };
-    let (outer, other) = (place.mount("a"), Place::new().expect("there was one"));
+    let Some(fixture) = TestVolume::new() else { return };
+    let (outer, other) = (fixture.mount("a"), TestVolume::new().expect("there was one"));
     fs::create_dir(outer.path("inner")).unwrap();
     let inner = Host::start(&other.image(), "b", outer.path("inner"));
     let mount = find_mount(&inner.point).unwrap();
     assert_eq!(call(&mount, &Request::Info).unwrap()["name"], "b");
     inner.unmount();
     call(&mount, &Request::Info).unwrap_err();
-    assert_eq!(ask(&outer.path("inner"), &Request::Info).unwrap()["name"], "a");
+    assert_eq!(send_request(&outer.path("inner"), &Request::Info).unwrap()["name"], "a");
 }
 
 #[test]
 fn files_survive_an_unmount() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     fs::create_dir(host.path("dir")).unwrap();
     let data = pattern(7, 5 << 20);
     fs::write(host.path("dir/big"), &data).unwrap();
@@ -45,7 +45,7 @@ fn files_survive_an_unmount() {
     fs::hard_link(host.path("small"), host.path("dir/second")).unwrap();
     assert_eq!(host.unmount(), Ending::Unmounted);
 
-    let host = place.mount("a");
+    let host = fixture.mount("a");
     assert!(fs::read(host.path("link")).unwrap() == data);
     assert_eq!(fs::read(host.path("dir/second")).unwrap(), b"hello");
     assert_eq!(fs::metadata(host.path("small")).unwrap().nlink(), 2);
@@ -61,8 +61,8 @@ fn files_survive_an_unmount() {
 
 #[test]
 fn two_mounts_of_one_image_see_each_other_at_once() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for round in 0..5_u32 {
         let (here, there) = if round % 2 == 0 { (&a, &b) } else { (&b, &a) };
         let name = format!("file{round}");
@@ -88,9 +88,9 @@ fn two_mounts_of_one_image_see_each_other_at_once() {
 }
 
 #[test]
-fn an_open_append_handle_goes_to_the_end_wherever_it_is() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+fn an_open_append_handle_follows_remote_appends() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let open =
         |host: &Host| OpenOptions::new().append(true).create(true).open(host.path("log")).unwrap();
     let (mut first, mut second) = (open(&a), open(&b));
@@ -104,12 +104,12 @@ fn an_open_append_handle_goes_to_the_end_wherever_it_is() {
     b.unmount();
 }
 
-/// A name that another host made between the kernel's look and its create must be opened like any
-/// other, and created exclusively by one of the two only.
+/// A name that another host creates between the kernel's lookup and create must open normally, and
+/// O_EXCL must succeed on only one host.
 #[test]
 fn hosts_that_create_the_same_name_at_once_agree() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let race = |exclusive: bool| {
         let start = std::sync::Barrier::new(2);
         let one = |host: &Host| -> Vec<bool> {
@@ -140,9 +140,9 @@ fn hosts_that_create_the_same_name_at_once_agree() {
 }
 
 #[test]
-fn what_system_calls_promise_is_kept() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+fn basic_system_calls_follow_posix() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let name = host.path("file");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&name).unwrap();
     assert_eq!(
@@ -172,7 +172,7 @@ fn what_system_calls_promise_is_kept() {
     assert_eq!(&rest, b"still");
     drop(file);
 
-    // A directory with the set-group-id bit hands its group down.
+    // The group is inherited from a set-group-id directory.
     let dir = host.path("dir");
     fs::create_dir(&dir).unwrap();
     std::os::unix::fs::chown(&dir, None, Some(1234)).unwrap();
@@ -180,16 +180,16 @@ fn what_system_calls_promise_is_kept() {
     fs::create_dir(dir.join("sub")).unwrap();
     let sub = fs::metadata(dir.join("sub")).unwrap();
     assert_eq!((sub.gid(), sub.mode() & 0o2000), (1234, 0o2000));
-    assert_eq!(fs::remove_dir(&dir).unwrap_err().raw_os_error(), Some(libc_enotempty()));
+    assert_eq!(fs::remove_dir(&dir).unwrap_err().raw_os_error(), Some(libc::ENOTEMPTY));
     let long = host.path(&"n".repeat(256));
     assert_eq!(fs::metadata(long).unwrap_err().kind(), std::io::ErrorKind::InvalidFilename);
     host.unmount();
 }
 
 #[test]
-fn a_copy_by_the_kernel_keeps_holes_and_is_never_old() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+fn copy_file_range_keeps_holes_and_sees_remote_writes() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let open = |host: &Host, name: &str| {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).open(host.path(name)).unwrap()
@@ -211,13 +211,13 @@ fn a_copy_by_the_kernel_keeps_holes_and_is_never_old() {
     from.write_all_at(&pattern(1, 3_000_000), 1000).unwrap();
     from.write_all_at(&pattern(2, 50_000), 100 << 20).unwrap();
     from.set_len(end).unwrap();
-    // What was there goes where the source has a hole.
+    // A hole in the source must erase existing data.
     to.write_all_at(&pattern(9, 100_000), 50 << 20).unwrap();
     assert_eq!(copy(&from, &to, 0, u64::MAX / 2), end);
     assert_eq!(to.metadata().unwrap().len(), end);
     assert!(to.metadata().unwrap().blocks() < 2 * 4_000_000 / 512, "holes stay holes");
     assert_eq!(fs::read(a.path("to")).unwrap(), fs::read(a.path("from")).unwrap());
-    // The kernel's own way of copying would take what it had in its cache.
+    // The kernel's generic copy would use its stale page cache.
     open(&b, "from").write_all_at(&pattern(3, 5000), 2000).unwrap();
     assert_eq!(copy(&from, &to, 0, 10_000), 10_000);
     let mut found = vec![0; 5000];
@@ -228,14 +228,10 @@ fn a_copy_by_the_kernel_keeps_holes_and_is_never_old() {
     b.unmount();
 }
 
-fn libc_enotempty() -> i32 {
-    rustix::io::Errno::NOTEMPTY.raw_os_error()
-}
-
 #[test]
 fn extended_attributes_keep_their_sizes() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let name = host.path("file");
     fs::write(&name, b"x").unwrap();
     let set = |key, value: &[u8]| {
@@ -267,9 +263,9 @@ fn extended_attributes_keep_their_sizes() {
 
 /// As docs/guarantees.md lists it.
 #[test]
-fn what_is_not_supported_says_so() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+fn unsupported_fallocate_modes_are_refused() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let file = File::create(host.path("file")).unwrap();
     file.write_all_at(&[1; 8192], 0).unwrap();
     let unsupported = Err(rustix::io::Errno::OPNOTSUPP);
@@ -286,13 +282,13 @@ fn what_is_not_supported_says_so() {
 
 #[test]
 fn a_writer_without_privileges_loses_set_id_bits() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let name = host.path("program");
     fs::write(&name, b"x").unwrap();
     fs::set_permissions(&name, fs::Permissions::from_mode(0o6777)).unwrap();
     fs::set_permissions(&host.point, fs::Permissions::from_mode(0o777)).unwrap();
-    fs::set_permissions(&place.dir, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::set_permissions(&fixture.dir, fs::Permissions::from_mode(0o755)).unwrap();
     let script = format!("printf y >> {}", name.display());
     let mut command = std::process::Command::new("sh");
     std::os::unix::process::CommandExt::uid(&mut command, 65534);
@@ -304,8 +300,8 @@ fn a_writer_without_privileges_loses_set_id_bits() {
 
 #[test]
 fn shared_memory_maps_reach_the_volume() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     fs::write(host.path("mapped"), vec![b'.'; 8192]).unwrap();
     let script = "import mmap,sys\nf=open(sys.argv[1],'r+b')\nm=mmap.mmap(f.fileno(),8192)\n\
                   m[4096:4100]=b'mmap'\nm.flush()\n";
@@ -321,19 +317,19 @@ fn shared_memory_maps_reach_the_volume() {
 
 #[test]
 fn a_busy_mount_names_its_user_and_can_be_forced() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     fs::write(host.path("held"), b"x").unwrap();
     let mut user = std::process::Command::new("sleep").arg("60").current_dir(&host.point).spawn();
     let user = user.as_mut().unwrap();
-    let gentle = Request::Unmount { force: false, deadline_ms: 0 };
-    let refused = ask(&host.point, &gentle).unwrap_err().to_string();
+    let unforced = Request::Unmount { force: false, deadline_ms: 0 };
+    let refused = send_request(&host.point, &unforced).unwrap_err().to_string();
     assert!(refused.contains("busy") && refused.contains("sleep"), "{refused}");
     assert_eq!(fs::read(host.path("held")).unwrap(), b"x", "it still works");
 
     let mut host = host;
     let force = Request::Unmount { force: true, deadline_ms: 200 };
-    ask(&host.point, &force).unwrap();
+    send_request(&host.point, &force).unwrap();
     assert_eq!(host.thread.take().unwrap().join().unwrap(), Ending::Unmounted);
     user.kill().unwrap();
     user.wait().unwrap();
@@ -341,38 +337,38 @@ fn a_busy_mount_names_its_user_and_can_be_forced() {
 
 #[test]
 fn umount_by_the_administrator_frees_the_slot() {
-    let Some(place) = Place::new() else { return };
-    let mut host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let mut host = fixture.mount("a");
     fs::write(host.path("kept"), b"x").unwrap();
     let status = std::process::Command::new("umount").arg(&host.point).status().unwrap();
     assert!(status.success());
     assert_eq!(host.thread.take().unwrap().join().unwrap(), Ending::Unmounted);
-    let host = place.mount("a");
+    let host = fixture.mount("a");
     assert_eq!(fs::read(host.path("kept")).unwrap(), b"x");
     host.unmount();
 }
 
 #[test]
-fn the_control_socket_answers() {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+fn the_control_socket_serves_queries() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::create_dir(a.path("dir")).unwrap();
     fs::write(a.path("dir/file"), b"x").unwrap();
-    let info = ask(&a.path("dir"), &Request::Info).unwrap();
+    let info = send_request(&a.path("dir"), &Request::Info).unwrap();
     assert_eq!(info["label"], "test");
     assert_eq!(info["name"], "a");
     assert_eq!(info["fence"], "image file");
     assert_eq!(info["stopped"], serde_json::Value::Null);
-    let hosts = ask(&a.point, &Request::Hosts).unwrap();
+    let hosts = send_request(&a.point, &Request::Hosts).unwrap();
     let names: Vec<_> = hosts.as_array().unwrap().iter().map(|host| &host["name"]).collect();
     assert_eq!(names, ["a", "b"]);
     let one = Request::Locks { path: Some("dir/file".into()) };
-    assert_eq!(ask(&a.point, &one).unwrap().as_array().unwrap().len(), 1);
+    assert_eq!(send_request(&a.point, &one).unwrap().as_array().unwrap().len(), 1);
     let none = Request::Locks { path: Some("dir/nothing".into()) };
-    assert!(ask(&a.point, &none).is_err());
-    assert!(ask(&a.point, &Request::Counters).unwrap()["pulses"].as_u64().unwrap() > 0);
-    ask(&b.point, &Request::Sync).unwrap();
-    let elsewhere = ask(Path::new("/proc"), &Request::Info).unwrap_err().to_string();
+    assert!(send_request(&a.point, &none).is_err());
+    assert!(send_request(&a.point, &Request::Counters).unwrap()["pulses"].as_u64().unwrap() > 0);
+    send_request(&b.point, &Request::Sync).unwrap();
+    let elsewhere = send_request(Path::new("/proc"), &Request::Info).unwrap_err().to_string();
     assert!(elsewhere.contains("not on a mounted lunfs volume"), "{elsewhere}");
     a.unmount();
     b.unmount();
@@ -380,8 +376,8 @@ fn the_control_socket_answers() {
 
 #[test]
 fn many_files_are_listed_once_each() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     for index in 0..500 {
         File::create(host.path(&format!("a rather long name of a file, number {index:04}")))
             .unwrap();
@@ -396,13 +392,13 @@ fn many_files_are_listed_once_each() {
 }
 
 #[test]
-fn a_mount_refuses_a_second_one_at_its_place() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
-    let image = place.image();
+fn a_second_mount_on_a_mount_point_is_refused() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
+    let image = fixture.image();
     let point = host.point.clone();
     let refused = on_core_thread(async move {
-        let (env, identity, disk) = doors(&image);
+        let (env, identity, disk) = open_env(&image);
         let options = MountOptions { name: "z".into(), read_only: false, identity };
         let volume = Volume::mount(env, options).await.unwrap();
         let fuse = FuseOptions {
@@ -422,9 +418,9 @@ fn a_mount_refuses_a_second_one_at_its_place() {
 }
 
 #[test]
-fn direct_io_works_from_above() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+fn files_support_o_direct() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).custom_flags(0x4000);
     let file = file.open(host.path("direct")).unwrap();
@@ -435,14 +431,14 @@ fn direct_io_works_from_above() {
     host.unmount();
 }
 
-/// SIGKILL while it writes: the other host goes on, finds what was made durable, and the dead mount
-/// says so.
+/// After SIGKILL during writes, the other host continues and sees all durable data, and the dead
+/// mount returns ENOTCONN.
 #[test]
 fn a_killed_host_is_taken_over() {
-    HostProcess::be_host_if_asked();
-    let Some(place) = Place::new() else { return };
-    let mut victim = HostProcess::start(&place, "a_killed_host_is_taken_over", "victim");
-    let survivor = place.mount("survivor");
+    HostProcess::run_if_child();
+    let Some(fixture) = TestVolume::new() else { return };
+    let mut victim = HostProcess::start(&fixture, "a_killed_host_is_taken_over", "victim");
+    let survivor = fixture.mount("survivor");
     fs::create_dir(victim.point.join("dir")).unwrap();
     let durable = File::create(victim.point.join("dir/durable")).unwrap();
     durable.write_all_at(&pattern(5, 1 << 20), 0).unwrap();
@@ -464,20 +460,20 @@ fn a_killed_host_is_taken_over() {
     let dead = fs::metadata(&victim.point).unwrap_err();
     assert_eq!(dead.raw_os_error(), Some(rustix::io::Errno::NOTCONN.raw_os_error()));
     let request = Request::Unmount { force: false, deadline_ms: 0 };
-    let refused = ask(&victim.point, &request).unwrap_err().to_string();
+    let refused = send_request(&victim.point, &request).unwrap_err().to_string();
     assert!(refused.contains("lunfs unmount"), "{refused}");
     drop(durable);
     drop(victim);
     assert_eq!(survivor.unmount(), Ending::Unmounted);
 }
 
-/// O_SYNC and O_DSYNC are ours to keep: the kernel only hands them on with each write.
+/// The daemon must implement O_SYNC and O_DSYNC: the kernel only passes the flags on.
 #[test]
 fn a_synchronous_write_survives_a_kill() {
-    HostProcess::be_host_if_asked();
-    let Some(place) = Place::new() else { return };
-    let mut victim = HostProcess::start(&place, "a_synchronous_write_survives_a_kill", "victim");
-    let survivor = place.mount("survivor");
+    HostProcess::run_if_child();
+    let Some(fixture) = TestVolume::new() else { return };
+    let mut victim = HostProcess::start(&fixture, "a_synchronous_write_survives_a_kill", "victim");
+    let survivor = fixture.mount("survivor");
     let mut options = OpenOptions::new();
     options.write(true).create(true).custom_flags(libc::O_DSYNC);
     let file = options.open(victim.point.join("log")).unwrap();
@@ -489,22 +485,22 @@ fn a_synchronous_write_survives_a_kill() {
     assert_eq!(survivor.unmount(), Ending::Unmounted);
 }
 
-/// The kernel answers a failed asynchronous write behind the end of a file by cutting the file
-/// where it believes its end to be: what another host had appended was lost.
+/// After a failed asynchronous extending write, the kernel truncates the file to the size it knows.
+/// That lost data appended by another host.
 #[test]
-fn a_direct_write_that_fails_cuts_nothing_off_that_others_appended() {
+fn a_failed_direct_write_preserves_remote_appends() {
     an_asynchronous_write_that_fails(libc::O_DIRECT);
 }
 
-/// Since Linux 6.16 it does so of any other, too.
+/// Since Linux 6.16 the same happens without O_DIRECT.
 #[test]
-fn a_write_that_fails_cuts_nothing_off_that_others_appended() {
+fn a_failed_write_preserves_remote_appends() {
     an_asynchronous_write_that_fails(0);
 }
 
 fn an_asynchronous_write_that_fails(flags: i32) {
-    let Some(place) = Place::new() else { return };
-    let (a, b) = (place.mount("a"), place.mount("b"));
+    let Some(fixture) = TestVolume::new() else { return };
+    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let mut options = OpenOptions::new();
     let file = options.write(true).custom_flags(flags).open(a.path("log")).unwrap();
@@ -515,13 +511,13 @@ fn an_asynchronous_write_that_fails(flags: i32) {
     assert!(fs::read(b.path("log")).unwrap() == both);
     assert!(fs::read(a.path("log")).unwrap() == both);
     file.set_len(100).unwrap();
-    assert_eq!(fs::metadata(b.path("log")).unwrap().len(), 100, "who cuts it himself cuts it");
+    assert_eq!(fs::metadata(b.path("log")).unwrap().len(), 100, "an explicit truncate works");
     drop((file, fill));
     assert_eq!(a.unmount(), Ending::Unmounted);
     assert_eq!(b.unmount(), Ending::Unmounted);
 }
 
-/// A file that has all the space that there was.
+/// Creates a file that takes all free space.
 fn filled(path: &Path) -> File {
     let fill = File::create(path).unwrap();
     let (mut at, mut step) = (0, 256 << 20);
@@ -534,12 +530,12 @@ fn filled(path: &Path) -> File {
     fill
 }
 
-/// The kernel cuts nothing after a synchronous write, and what a program cut much later was taken
-/// for that cut: it was told that it had worked, and nothing was cut off.
+/// The kernel does not truncate after a synchronous write. A much later truncate by the application
+/// was mistaken for the kernel's, and succeeded without effect.
 #[test]
-fn who_cuts_a_file_after_a_write_that_failed_cuts_it() {
-    let Some(place) = Place::new() else { return };
-    let a = place.mount("a");
+fn an_explicit_truncate_after_a_failed_write_takes_effect() {
+    let Some(fixture) = TestVolume::new() else { return };
+    let a = fixture.mount("a");
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let file = OpenOptions::new().write(true).open(a.path("log")).unwrap();
     let fill = filled(&a.path("fill"));
@@ -554,19 +550,19 @@ fn who_cuts_a_file_after_a_write_that_failed_cuts_it() {
     assert_eq!(a.unmount(), Ending::Unmounted);
 }
 
-/// Writes a block as QEMU does with `aio=io_uring`; returns what io_uring answers.
+/// Writes a block as QEMU does with `aio=io_uring`, and returns the completion result.
 fn write_by_ring(file: &File, at: u64) -> i32 {
     let layout = std::alloc::Layout::from_size_align(4096, 4096).unwrap();
     let mut ring = io_uring::IoUring::new(1).unwrap();
-    // SAFETY: the layout has a size; the block is given back below, after the answer.
+    // SAFETY: the layout is not empty; the block is freed below, after the completion.
     let block = unsafe { std::alloc::alloc_zeroed(layout) };
     let file = io_uring::types::Fd(std::os::fd::AsRawFd::as_raw_fd(file));
     let write = io_uring::opcode::Write::new(file, block, 4096).offset(at).build();
-    // SAFETY: file and block outlive the request, for whose answer we wait.
+    // SAFETY: file and block outlive the request, whose completion we wait for.
     unsafe { ring.submission().push(&write) }.unwrap();
     ring.submit_and_wait(1).unwrap();
-    let answer = ring.completion().next().unwrap().result();
+    let result = ring.completion().next().unwrap().result();
     // SAFETY: it was allocated above, with this layout.
     unsafe { std::alloc::dealloc(block, layout) };
-    answer
+    result
 }

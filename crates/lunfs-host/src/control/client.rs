@@ -1,4 +1,4 @@
-//! The asking side: plain blocking code for command-line tools.
+//! The control client: blocking code for command-line tools.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
@@ -19,28 +19,29 @@ use crate::fuse::FILE_SYSTEM;
 use crate::mount_table::{Mount, mount_of, mounted_at, mounts};
 use crate::trusted_path;
 
-/// How long the answer to a question may take. A look at a path may take as long.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// How long it may take to make things durable, beyond a deadline the request names.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// How long a program that takes no callers may keep one waiting.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// Links followed from a name to a mount point.
+/// Timeout of a query, and of a path lookup.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of requests that wait for locks or durability, on top of any deadline they carry.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for connecting to a daemon whose listen backlog is full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most symbolic links followed from a path to a mount point.
 const LINKS_MAX: usize = 8;
 
-/// Asks the program that serves a mount.
+/// Sends a request to the daemon of a mount and waits for the response.
 pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
     let mut connection = Connection::open(mount)?;
-    match connection.ask(request, patience(request))? {
+    match connection.request(request, timeout_for(request))? {
         Response::Ok(value) => Ok(value),
         Response::Error(why) | Response::Refused(why) => Err(HostError::new(why)),
     }
 }
 
-/// The lunfs mount at `path`, or the one that `path` lies on.
+/// The lunfs mount at `path`, or the one that contains it.
 pub fn find_mount(path: &Path) -> Result<Mount> {
-    within(path, |path| {
-        let mount = mount_at_now(path)?.map_or_else(|| lies_in(path), |mount| Ok(Some(mount)))?;
+    with_timeout(path, |path| {
+        let mount =
+            mount_at_blocking(path)?.map_or_else(|| lies_in(path), |mount| Ok(Some(mount)))?;
         if let Some(mount) = mount {
             return Ok(mount);
         }
@@ -48,7 +49,7 @@ pub fn find_mount(path: &Path) -> Result<Mount> {
         if let Some(mount) = mount_of(&name)?.filter(|mount| mount.kind == FILE_SYSTEM) {
             return Ok(mount);
         }
-        Err(HostError::new(match points_of(&name)? {
+        Err(HostError::new(match mount_points_of(&name)? {
             points if points.is_empty() => format!("{shown} is not on a mounted lunfs volume"),
             points => {
                 format!("{shown} is mounted at {}; name such a mount point", points.join(", "))
@@ -57,25 +58,25 @@ pub fn find_mount(path: &Path) -> Result<Mount> {
     })
 }
 
-/// The lunfs mount that `path` lies on by its name alone. No server is asked: who waits for one
-/// that hangs may not even be killed.
+/// The lunfs mount that contains `path`, determined lexically. The mount is not accessed: a process
+/// that waits for a hung daemon may be unkillable.
 pub fn lies_in(path: &Path) -> Result<Option<Mount>> {
     let name = std::path::absolute(path)
-        .map_err(|e| HostError::io(format!("cannot tell where {} is", path.display()), e))?;
+        .map_err(|e| HostError::io(format!("cannot resolve {}", path.display()), e))?;
     if name.components().any(|part| part == Component::ParentDir) {
         return Ok(None);
     }
     Ok(mount_of(&name)?.filter(|mount| mount.kind == FILE_SYSTEM))
 }
 
-/// The mount that a file lies on, and its path there from the root of the volume. Links are
-/// followed; what it finds is not a link.
+/// The mount that contains a file, and the file's path from the root of the volume. Symbolic links
+/// are resolved.
 pub fn file_on_mount(path: &Path) -> Result<(Mount, PathBuf)> {
     resolved_on_mount(path, canonical)
 }
 
-/// The same for a file that will be changed: a link of a user to what is not theirs is refused.
-/// Daemons follow no links, so none that comes later leads elsewhere.
+/// Like [`file_on_mount`], for a file that will be modified: a user's link to another user's file
+/// is refused. The daemon follows no links, so a link created later cannot redirect the request.
 pub fn file_to_change(path: &Path) -> Result<(Mount, PathBuf)> {
     resolved_on_mount(path, trusted_path::resolve)
 }
@@ -84,26 +85,26 @@ fn resolved_on_mount(
     path: &Path,
     resolve: fn(&Path) -> Result<PathBuf>,
 ) -> Result<(Mount, PathBuf)> {
-    within(path, move |path| {
-        let elsewhere =
+    with_timeout(path, move |path| {
+        let not_mounted =
             || HostError::new(format!("{} is not on a mounted lunfs volume", path.display()));
         let name = resolve(path).or_else(|missing| {
             if missing.kind().is_none() {
                 return Err(missing);
             }
-            // Its volume may just not be mounted: then the file is not gone.
-            let around = path.parent().and_then(|dir| fs::canonicalize(dir).ok());
-            match lies_in(&around.unwrap_or_else(|| path.to_owned()))? {
+            // The volume may simply not be mounted; do not report the file as missing then.
+            let parent = path.parent().and_then(|dir| fs::canonicalize(dir).ok());
+            match lies_in(&parent.unwrap_or_else(|| path.to_owned()))? {
                 Some(_) => Err(missing),
-                None => Err(elsewhere()),
+                None => Err(not_mounted()),
             }
         })?;
-        let mount = lies_in(&name)?.ok_or_else(elsewhere)?;
+        let mount = lies_in(&name)?.ok_or_else(not_mounted)?;
         // Another host may have renamed the working directory: the kernel keeps its old name.
-        let file = |path| fs::metadata(path).map(|about| (about.dev(), about.ino())).ok();
+        let file = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         if file(path) != file(&name) {
             return Err(HostError::new(format!(
-                "{} is not what {} is: a directory was renamed; nothing was done: give the whole \
+                "{} and {} differ: a directory was renamed; nothing was done: give the absolute \
                  path",
                 name.display(),
                 path.display()
@@ -115,7 +116,7 @@ fn resolved_on_mount(
     })
 }
 
-/// All lunfs mounts seen here, each file system once.
+/// All lunfs mounts in this namespace, one per file system.
 pub fn mounts_here() -> Result<Vec<Mount>> {
     let mut found: Vec<Mount> = Vec::new();
     for mount in mounts()?.into_iter().filter(|mount| mount.kind == FILE_SYSTEM) {
@@ -128,17 +129,17 @@ pub fn mounts_here() -> Result<Vec<Mount>> {
 
 /// The lunfs mounts whose source is `path`.
 pub fn mounts_from(path: &Path) -> Result<Vec<Mount>> {
-    within(path, |path| from(&canonical(path)?))
+    with_timeout(path, |path| mounts_with_source(&canonical(path)?))
 }
 
-fn from(source: &Path) -> Result<Vec<Mount>> {
+fn mounts_with_source(source: &Path) -> Result<Vec<Mount>> {
     let mut mounts = mounts()?;
     mounts.retain(|mount| mount.kind == FILE_SYSTEM && mount.source_path() == source);
     Ok(mounts)
 }
 
-fn points_of(source: &Path) -> Result<Vec<String>> {
-    Ok(from(source)?.iter().map(|mount| mount.point.display().to_string()).collect())
+fn mount_points_of(source: &Path) -> Result<Vec<String>> {
+    Ok(mounts_with_source(source)?.iter().map(|mount| mount.point.display().to_string()).collect())
 }
 
 fn canonical(path: &Path) -> Result<PathBuf> {
@@ -146,64 +147,64 @@ fn canonical(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).map_err(cannot_find)
 }
 
-/// Looks at a path that may lie on a mount whose server hangs: then the look never ends, and its
-/// thread ends with the program.
-fn within<T: Send + 'static>(
+/// Runs a path lookup with a timeout. If the path is on a hung mount, the thread stays blocked
+/// until the process exits.
+fn with_timeout<T: Send + 'static>(
     path: &Path,
-    look: impl FnOnce(&Path) -> Result<T> + Send + 'static,
+    lookup: impl FnOnce(&Path) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (say, said) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let owned = path.to_owned();
-    std::thread::spawn(move || say.send(look(&owned)));
-    said.recv_timeout(ANSWER_MAX).unwrap_or_else(|_| {
+    std::thread::spawn(move || sender.send(lookup(&owned)));
+    receiver.recv_timeout(QUERY_TIMEOUT).unwrap_or_else(|_| {
         Err(HostError::silence(format!(
-            "what serves {} has not answered for {} s; if it is a lunfs mount, its log says what \
+            "the mount of {} has not responded for {} s; if it is lunfs, its log shows what \
              it waits for, and `lunfs unmount --force` of its mount point ends it",
             path.display(),
-            ANSWER_MAX.as_secs()
+            QUERY_TIMEOUT.as_secs()
         )))
     })
 }
 
-/// The lunfs mount at exactly `path`. It is found in the mount table alone: nothing there can be
-/// looked at when the server is dead, and a look never ends when the server hangs.
+/// The lunfs mount at exactly `path`, taken from the mount table: accessing the mount point fails
+/// if the daemon is dead, and blocks if it hangs.
 pub fn mount_at(path: &Path) -> Result<Option<Mount>> {
-    within(path, mount_at_now)
+    with_timeout(path, mount_at_blocking)
 }
 
-fn mount_at_now(path: &Path) -> Result<Option<Mount>> {
+fn mount_at_blocking(path: &Path) -> Result<Option<Mount>> {
     let mut name = std::path::absolute(path)
-        .map_err(|e| HostError::io(format!("cannot tell where {} is", path.display()), e))?;
+        .map_err(|e| HostError::io(format!("cannot resolve {}", path.display()), e))?;
     for _ in 0..LINKS_MAX {
-        if let Some(around) = lies_in(&name)? {
-            return Ok((around.point == name).then_some(around));
+        if let Some(parent) = lies_in(&name)? {
+            return Ok((parent.point == name).then_some(parent));
         }
-        let names = [Some(name.clone()), beside_its_parent(&name)];
+        let names = [Some(name.clone()), with_resolved_parent(&name)];
         for name in names.iter().flatten() {
             if let Some(mount) = mounted_at(name)?.filter(|mount| mount.kind == FILE_SYSTEM) {
                 return Ok(Some(mount));
             }
         }
-        // No mount point of ours is a link, so this asks none of our servers.
+        // The path is not on a lunfs mount, so this calls no daemon.
         let Ok(target) = fs::read_link(&name) else { return Ok(None) };
         name = name.parent().unwrap_or(Path::new("/")).join(target);
     }
     Ok(None)
 }
 
-/// The lunfs mounts at `point` and around it; `point` must be absolute and free of links.
+/// The lunfs mounts at or above `point`, which must be absolute and free of links.
 pub fn lunfs_mounts_around(point: &Path) -> Result<Vec<Mount>> {
     let mut mounts = mounts()?;
     mounts.retain(|mount| mount.kind == FILE_SYSTEM && point.starts_with(&mount.point));
     Ok(mounts)
 }
 
-/// The name with the links in its directory resolved, but not looked at itself.
-fn beside_its_parent(absolute: &Path) -> Option<PathBuf> {
+/// Resolves links in the parent directory without accessing the last component.
+fn with_resolved_parent(absolute: &Path) -> Option<PathBuf> {
     Some(fs::canonicalize(absolute.parent()?).ok()?.join(absolute.file_name()?))
 }
 
-/// A conversation with the program that serves a mount.
+/// A connection to the daemon of a mount.
 pub(crate) struct Connection {
     stream: BufReader<UnixStream>,
     point: PathBuf,
@@ -211,72 +212,72 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn open(mount: &Mount) -> Result<Connection> {
-        let stream = connect_within(&socket_path(mount.device))
+        let stream = connect_with_timeout(&socket_path(mount.device))
             .map_err(|error| unreachable_server(mount, error))?;
-        // The socket's name is the device number, which another mount may have got by now.
-        if !mount.is_there()? {
+        // The socket is named by the device number, which another mount may have reused by now.
+        if !mount.is_mounted()? {
             return Err(HostError::new(format!("{} was just unmounted", mount.point.display())));
         }
         Ok(Connection { stream: BufReader::new(stream), point: mount.point.clone() })
     }
 
-    /// The process that listens.
+    /// The pid of the listening process.
     pub(crate) fn server(&self) -> Result<Pid> {
         let peer = sockopt::socket_peercred(self.stream.get_ref());
-        peer.map(|peer| peer.pid).map_err(|e| HostError::io(self.nothing_from(), e))
+        peer.map(|peer| peer.pid).map_err(|e| HostError::io(self.error_context(), e))
     }
 
-    /// The other end is still held by the program that listens, or waits in its queue.
-    pub(crate) fn must_be_open(&self) -> Result<()> {
+    /// Fails unless the listener still holds the other end, or has it in its backlog.
+    pub(crate) fn ensure_open(&self) -> Result<()> {
         let mut polled = [PollFd::new(self.stream.get_ref(), PollFlags::empty())];
         match poll(&mut polled, Some(&Timespec::default())) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(HostError::new(format!("{}: it ended", self.nothing_from()))),
-            Err(e) => Err(HostError::io(self.nothing_from(), e)),
+            Ok(_) => Err(HostError::new(format!("{}: it exited", self.error_context()))),
+            Err(e) => Err(HostError::io(self.error_context(), e)),
         }
     }
 
-    /// Sends a request and waits for its answer.
-    pub(crate) fn ask(&mut self, request: &Request, patience: Duration) -> Result<Response> {
+    /// Sends a request and waits for the response.
+    pub(crate) fn request(&mut self, request: &Request, timeout: Duration) -> Result<Response> {
         let mut line = serde_json::to_vec(request).expect("a request is plain data");
         line.push(b'\n');
         let sent = self.stream.get_mut().write_all(&line);
-        sent.map_err(|e| HostError::io(self.nothing_from(), e))?;
-        self.answer(patience)
+        sent.map_err(|e| HostError::io(self.error_context(), e))?;
+        self.receive(timeout)
     }
 
-    /// Waits for an answer; after one that did not come in time, again.
-    pub(crate) fn answer(&mut self, patience: Duration) -> Result<Response> {
-        let mut answer = String::new();
+    /// Waits for the response. May be called again after a timeout.
+    pub(crate) fn receive(&mut self, timeout: Duration) -> Result<Response> {
+        let mut line = String::new();
         let read = self
             .stream
             .get_mut()
-            .set_read_timeout(Some(patience))
-            .and_then(|()| self.stream.read_line(&mut answer));
+            .set_read_timeout(Some(timeout))
+            .and_then(|()| self.stream.read_line(&mut line));
         match read {
-            Ok(0) => Err(HostError::new(format!("{}: it ended", self.nothing_from()))),
-            Ok(_) => serde_json::from_str(&answer)
-                .map_err(|e| HostError::new(format!("{}: {e}", self.nothing_from()))),
+            Ok(0) => Err(HostError::new(format!("{}: it exited", self.error_context()))),
+            Ok(_) => serde_json::from_str(&line)
+                .map_err(|e| HostError::new(format!("{}: {e}", self.error_context()))),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                let (point, seconds) = (self.point.display(), patience.as_secs_f32());
+                let (point, seconds) = (self.point.display(), timeout.as_secs_f32());
                 Err(HostError::silence(format!(
-                    "the program that serves {point} has not answered for {seconds} s; its log \
-                     says what it waits for, and `lunfs unmount --force {point}` ends it"
+                    "the daemon of {point} has not responded for {seconds} s; its log \
+                     shows what it waits for, and `lunfs unmount --force {point}` ends it"
                 )))
             }
-            Err(e) => Err(HostError::io(self.nothing_from(), e)),
+            Err(e) => Err(HostError::io(self.error_context(), e)),
         }
     }
 
-    fn nothing_from(&self) -> String {
-        format!("no clear answer from the program that serves {}", self.point.display())
+    fn error_context(&self) -> String {
+        format!("no valid response from the daemon of {}", self.point.display())
     }
 }
 
-/// A stopped program takes no callers, and the kernel lets only so many wait.
-fn connect_within(socket: &Path) -> io::Result<UnixStream> {
+/// A stopped process accepts no connections, and connect(2) blocks once its backlog is full.
+fn connect_with_timeout(socket: &Path) -> io::Result<UnixStream> {
     let caller = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    sockopt::set_socket_timeout(&caller, Timeout::Send, Some(CONNECT_MAX))?;
+    sockopt::set_socket_timeout(&caller, Timeout::Send, Some(CONNECT_TIMEOUT))?;
     connect(&caller, &SocketAddrUnix::new(socket)?)?;
     Ok(UnixStream::from(caller))
 }
@@ -285,34 +286,36 @@ fn unreachable_server(mount: &Mount, error: io::Error) -> HostError {
     let point = mount.point.display();
     let what = match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            format!("only root may ask the program that serves {point}; run this as root (sudo)")
+            format!("only root may contact the daemon of {point}; run this as root (sudo)")
         }
         io::ErrorKind::WouldBlock => {
             return HostError::silence(format!(
-                "the program that serves {point} takes no callers; `lunfs unmount --force \
+                "the daemon of {point} accepts no connections; `lunfs unmount --force \
                  {point}` ends it"
             ));
         }
         _ => format!(
-            "cannot reach the program that serves {point}; if it is dead, `lunfs unmount {point}` \
+            "cannot reach the daemon of {point}; if it is dead, `lunfs unmount {point}` \
              removes the mount, otherwise `lunfs unmount --force {point}` does"
         ),
     };
     HostError::io(what, error)
 }
 
-fn patience(request: &Request) -> Duration {
+fn timeout_for(request: &Request) -> Duration {
     match request {
-        Request::Unmount { deadline_ms, .. } => PATIENCE + Duration::from_millis(*deadline_ms),
-        // A change waits for what others wrote before it.
-        request if request.changes_files() => PATIENCE,
-        // The space of disks is known once their locks were taken from the hosts that use them.
+        Request::Unmount { deadline_ms, .. } => {
+            UPDATE_TIMEOUT + Duration::from_millis(*deadline_ms)
+        }
+        // A modification waits for earlier writes.
+        request if request.changes_files() => UPDATE_TIMEOUT,
+        // Reporting the space of disks needs their locks from the hosts that use them.
         Request::Sync
         | Request::Serial { .. }
         | Request::Changes { .. }
         | Request::Map { .. }
         | Request::Disk { .. }
-        | Request::Disks { .. } => PATIENCE,
-        _ => ANSWER_MAX,
+        | Request::Disks { .. } => UPDATE_TIMEOUT,
+        _ => QUERY_TIMEOUT,
     }
 }

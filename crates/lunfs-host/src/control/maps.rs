@@ -1,13 +1,13 @@
-//! What is in disks, as the control socket speaks of it: some runs at a time.
+//! Control requests for the allocation map and changed ranges of a disk, a page of runs at a time.
 
 use lunfs_core::{Change, Mapped, Moment, Page, Result, Said};
 use serde_json::{Value, json};
 
 use super::disks::id;
-use super::server::Served;
+use super::server::Server;
 
-impl Served {
-    /// What may differ between a snapshot and a disk as it is now or was at a snapshot.
+impl Server {
+    /// Ranges that may differ between a snapshot and a disk or another snapshot.
     pub(super) async fn changes(
         &self,
         (since_path, since): (&str, &str),
@@ -17,10 +17,10 @@ impl Served {
         let (old, disk) = (self.find_disk(since_path).await?.id, self.find_disk(path).await?.id);
         let moment = Moment { disk, snapshot: snapshot.map(str::as_bytes) };
         let page = self.volume.changes((old, since.as_bytes()), moment, from).await;
-        Ok(told(page.map_err(|e| self.explained(path, e))?, change))
+        Ok(page_json(page.map_err(|e| self.with_context(path, e))?, change))
     }
 
-    /// Where the bytes of a disk lie, as it is now or was at a snapshot.
+    /// The allocation map of a disk or snapshot.
     pub(super) async fn map(
         &self,
         path: &str,
@@ -30,11 +30,11 @@ impl Served {
         let disk = self.find_disk(path).await?.id;
         let snapshot = snapshot.as_deref().map(str::as_bytes);
         let page = self.volume.map(Moment { disk, snapshot }, from);
-        Ok(told(page.await.map_err(|e| self.explained(path, e))?, mapped))
+        Ok(page_json(page.await.map_err(|e| self.with_context(path, e))?, mapped))
     }
 }
 
-fn told<T>(page: Page<T>, run: fn(&T) -> Value) -> Value {
+fn page_json<T>(page: Page<T>, run: fn(&T) -> Value) -> Value {
     json!({
         "runs": page.runs.iter().map(run).collect::<Value>(),
         "next": page.next,
@@ -47,7 +47,7 @@ fn change(Change { at, len, has_data }: &Change) -> Value {
     json!({ "offset": at, "length": len, "data": has_data })
 }
 
-/// As `qemu-img map --output=json` says it.
+/// The format of `qemu-img map --output=json`.
 fn mapped(Mapped { at, len, said }: &Mapped) -> Value {
     let place = said.and_then(|Said { place, .. }| place);
     let mut run = json!({

@@ -1,8 +1,8 @@
-//! The control socket: how `lunfs info`, `locks`, `unmount` reach the program that serves a mount.
+//! The control socket, through which commands such as `lunfs info` reach the daemon of a mount.
 //!
-//! One request and one answer, each a line of JSON. The socket is
-//! `/run/lunfs/<major>-<minor>.sock`, named by the device number of the mounted file system,
-//! which the mount table tells even when the server is dead.
+//! A connection carries one request and one response, each a line of JSON. The socket is
+//! `/run/lunfs/<major>-<minor>.sock`, named by the device number of the mounted file system, which
+//! the mount table shows even when the daemon is dead.
 
 mod client;
 mod disks;
@@ -24,11 +24,11 @@ pub(crate) use server::{Control, Unmount};
 use crate::export::Protocol;
 use crate::socket::DIRECTORY;
 
-/// What a mounted volume can be asked.
+/// A request to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Request {
-    /// What is mounted, how, and how it is doing.
+    /// Configuration and state of the mount.
     Info,
     /// Slots that are in use.
     Hosts,
@@ -38,13 +38,13 @@ pub enum Request {
         #[serde(default)]
         path: Option<String>,
     },
-    /// Locks of programs, by `fcntl` and `flock`: those of this host.
+    /// The `fcntl` and `flock` locks of this host.
     RangeLocks {
-        /// Or those of all hosts on this file, a path below the mount point.
+        /// List those of all hosts on this file instead, a path below the mount point.
         #[serde(default)]
         path: Option<String>,
     },
-    /// Unmount and end.
+    /// Unmount and exit.
     Unmount {
         /// Even if it is busy.
         #[serde(default)]
@@ -55,36 +55,36 @@ pub enum Request {
     },
     /// Export a file.
     Export {
-        /// How clients speak to it.
+        /// The protocol for clients.
         protocol: Protocol,
         /// The file, a path below the mount point.
         path: String,
-        /// Where they connect: an absolute path.
+        /// Absolute path of the socket to listen on.
         socket: String,
-        /// They may only read.
+        /// Refuse writes.
         #[serde(default)]
         read_only: bool,
-        /// Of a disk, not what it is now but this snapshot.
+        /// Export this snapshot instead of the current state.
         #[serde(default)]
         snapshot: Option<String>,
-        /// Of a disk: tell clients what may have changed since this snapshot.
+        /// Offer clients the ranges changed since this snapshot.
         #[serde(default)]
         since: Option<String>,
-        /// Queues that a guest may use at most.
+        /// Maximum number of virtqueues.
         #[serde(default)]
         queues: Option<u16>,
-        /// Others may use the file at the same time.
+        /// Allow concurrent users of the file.
         #[serde(default)]
         shared: bool,
-        /// Its bytes are the disk, whatever they look like.
+        /// Treat the file as a raw disk even if it looks like an image format.
         #[serde(default)]
         raw: bool,
     },
-    /// What is exported.
+    /// List the exports.
     Exports,
-    /// End exports: the one at a socket, or all of a file.
+    /// Remove the export at a socket, or all exports of a file.
     Unexport {
-        /// The socket, as `Exports` says it.
+        /// The socket, as listed by `Exports`.
         #[serde(default)]
         socket: Option<String>,
         /// The file, a path below the mount point.
@@ -94,43 +94,43 @@ pub enum Request {
         #[serde(default)]
         force: bool,
     },
-    /// What a disk is.
+    /// Describe a disk.
     Disk {
         /// The disk, a path below the mount point.
         path: String,
     },
-    /// Disks and directories in a directory, as many as fit one answer.
+    /// List a batch of the disks and subdirectories in a directory.
     Disks {
         /// The directory, a path below the mount point.
         path: String,
-        /// Where the last answer ended.
+        /// The `next` cookie of the previous response.
         #[serde(default)]
         after: u64,
     },
-    /// Make a disk, which belongs to who asks.
+    /// Create a disk owned by the caller.
     CreateDisk {
         /// Its path below the mount point.
         path: String,
         /// Bytes.
         size: u64,
     },
-    /// Make a plain file a disk.
+    /// Convert a regular file to a disk.
     AdoptDisk {
         /// Its path below the mount point.
         path: String,
-        /// Its bytes are the disk, whatever they look like.
+        /// Treat the file as a raw disk even if it looks like an image format.
         #[serde(default)]
         raw: bool,
     },
-    /// By what a machine tells a file from its other disks.
+    /// Get or set the serial number that guests see.
     Serial {
         /// The file or disk.
         path: String,
-        /// From now on it is this, or, if that is empty, one that nothing else has.
+        /// The new serial. An empty string generates a unique one.
         #[serde(default)]
         change: Option<String>,
     },
-    /// Make a disk longer, or cut it.
+    /// Grow or shrink a disk.
     ResizeDisk {
         /// The disk.
         path: String,
@@ -142,28 +142,28 @@ pub enum Request {
         /// The disk.
         path: String,
     },
-    /// The same, unless it has snapshots. A daemon that does not know the condition refuses all of
-    /// it, where it would ignore a field.
+    /// Delete a disk unless it has snapshots. This is a separate request because an older daemon
+    /// rejects unknown requests but ignores unknown fields.
     DeleteDiskIfNoSnapshots {
         /// The disk.
         path: String,
     },
-    /// Make a disk that begins as another one.
+    /// Clone a disk.
     CloneDisk {
-        /// The other one.
+        /// The disk to clone.
         source: String,
-        /// As it was at this snapshot; as it is now, if none is named.
+        /// Its snapshot, or `None` for its current state.
         #[serde(default)]
         snapshot: Option<String>,
         /// The path of the clone below the mount point.
         path: String,
     },
-    /// Make snapshots, all at one instant or none.
+    /// Create several snapshots atomically.
     CreateSnapshots {
-        /// Of which disks, and how they are called.
+        /// The disks and snapshot names.
         all: Vec<SnapshotName>,
     },
-    /// Make a disk what it was at a snapshot.
+    /// Roll a disk back to a snapshot.
     Rollback {
         /// The disk.
         path: String,
@@ -172,12 +172,12 @@ pub enum Request {
     },
     /// Delete a snapshot.
     DeleteSnapshot {
-        /// Of this disk.
+        /// The disk.
         path: String,
-        /// Its name.
+        /// The snapshot.
         name: String,
     },
-    /// What may differ between a snapshot and a disk, from one byte on.
+    /// List the ranges that may differ between a snapshot and a disk.
     Changes {
         /// The disk of the snapshot.
         since_path: String,
@@ -185,33 +185,33 @@ pub enum Request {
         since: String,
         /// The disk that is compared with it.
         path: String,
-        /// As it was at this snapshot; as it is now, if none is named.
+        /// Its snapshot, or `None` for its current state.
         #[serde(default)]
         snapshot: Option<String>,
-        /// Where the last answer ended.
+        /// Start offset: `next` of the previous response.
         #[serde(default)]
         from: u64,
     },
-    /// Where the bytes of a disk lie, from one byte on.
+    /// List the allocation map of a disk.
     Map {
         /// The disk.
         path: String,
-        /// As it was at this snapshot; as it is now, if none is named.
+        /// Its snapshot, or `None` for its current state.
         #[serde(default)]
         snapshot: Option<String>,
-        /// Where the last answer ended.
+        /// Start offset: `next` of the previous response.
         #[serde(default)]
         from: u64,
     },
-    /// Numbers of events since the mount.
+    /// Event counters since the mount.
     Counters,
     /// Make everything durable.
     Sync,
 }
 
 impl Request {
-    /// Does it change what files and disks there are, or what they hold? Each request is named, so
-    /// that the compiler asks for a new one.
+    /// Whether a read-only mount must refuse the request. The match has no wildcard, so that a new
+    /// request must be classified.
     fn changes_files(&self) -> bool {
         match self {
             Request::CreateDisk { .. }
@@ -229,7 +229,7 @@ impl Request {
             | Request::Locks { .. }
             | Request::RangeLocks { .. }
             | Request::Unmount { .. }
-            // Its clients may only read then.
+            // A read-only mount makes the export read-only.
             | Request::Export { .. }
             | Request::Exports
             | Request::Unexport { .. }
@@ -253,15 +253,15 @@ pub struct SnapshotName {
     pub name: String,
 }
 
-/// What came of it.
+/// The daemon's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
-    /// It was done; what was asked for.
+    /// The request succeeded, with this result.
     Ok(serde_json::Value),
-    /// It was not done; why, and what to do.
+    /// The request failed. The message gives the reason and advice.
     Error(String),
-    /// It shall not be done, not by force either, or not unless by force: the same.
+    /// The daemon declines the request; the client must not override that by itself.
     Refused(String),
 }
 

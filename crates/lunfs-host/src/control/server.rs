@@ -1,4 +1,4 @@
-//! The answering side, on the core's thread.
+//! The control server, on the core thread.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -26,73 +26,72 @@ use crate::text::{decode, encode};
 
 /// Longest request line.
 const REQUEST_MAX: u64 = 64 << 10;
-/// How long a connection may take to ask, and to take its answer.
-const ASK_MAX: Duration = Duration::from_secs(10);
-/// Callers served at once. One more is told so and sent away.
+/// Timeout for reading a request, and for writing its response.
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Concurrent connections. Further clients get an error.
 const CALLERS_MAX: usize = 64;
 
-/// What of a mount the volume does not know.
+/// Properties of a mount that the volume does not know.
 #[derive(Clone, Debug)]
 pub struct About {
     /// Name of this host.
     pub name: String,
     /// The source, as given.
     pub source: String,
-    /// The same, open: what the volume's I/O goes through.
+    /// The open source, which carries the volume's I/O.
     pub disk: Arc<Source>,
-    /// What carries the volume's I/O: an io_uring, or threads where the kernel refuses one.
+    /// The I/O engine: io_uring, or threads where that is unavailable.
     pub carrier: Carrier,
-    /// How other hosts make sure that this one is gone.
+    /// The fencing method.
     pub fence: &'static str,
-    /// Changes are refused as long as it is mounted.
+    /// Whether the volume was mounted read-only.
     pub read_only: bool,
 }
 
-/// A request to unmount. Answering it ends the caller's wait; afterwards `told` ends when the
-/// answer has been sent.
+/// An unmount request, passed on to the session.
 pub struct Unmount {
     /// Even if it is busy.
     pub force: bool,
     /// With `force`: how long to wait for its users first.
     pub deadline: Duration,
-    /// Where the answer goes.
-    pub answer: oneshot::Sender<Response>,
-    /// Ends when the answer was sent or cannot be.
-    pub told: oneshot::Receiver<()>,
+    /// Receives the response for the client.
+    pub reply: oneshot::Sender<Response>,
+    /// Resolves once the response was sent, or sending has failed.
+    pub delivered: oneshot::Receiver<()>,
 }
 
-/// The listening socket; removed when dropped, unless its name belongs to another mount already:
-/// the kernel gives our number away once it has unmounted us.
+/// The listening socket. It is unlinked on drop unless another mount has taken over its name: the
+/// kernel reuses the device number right after the unmount.
 pub struct Control {
     socket: Socket,
     accepting: task::JoinHandle<()>,
 }
 
-pub(super) struct Served {
+pub(super) struct Server {
     pub(super) volume: Rc<Volume>,
-    about: About,
+    config: About,
     pub(super) mount: Mount,
     pub(super) exports: Rc<Exports>,
     unmounts: mpsc::UnboundedSender<Unmount>,
 }
 
 impl Control {
-    /// Listens for requests about `mount`; must be called inside a `LocalSet`. Requests to unmount
-    /// come out of the receiver.
+    /// Serves requests for `mount`; must be called inside a `LocalSet`. Unmount requests are
+    /// delivered to the returned receiver.
     pub fn start(
         volume: &Rc<Volume>,
-        about: About,
+        config: About,
         mount: &Mount,
         exports: &Rc<Exports>,
     ) -> Result<(Control, mpsc::UnboundedReceiver<Unmount>)> {
         let socket = listen(&socket_path(mount.device))?;
         let listener = Rc::clone(&socket.listener);
-        let (unmounts, wanted) = mpsc::unbounded_channel();
+        let (unmounts, receiver) = mpsc::unbounded_channel();
         let (volume, exports) = (Rc::clone(volume), Rc::clone(exports));
         let mount = mount.clone();
-        let served = Rc::new(Served { volume, about, mount, exports, unmounts });
-        let accepting = task::spawn_local(accept(listener, served));
-        Ok((Control { socket, accepting }, wanted))
+        let server = Rc::new(Server { volume, config, mount, exports, unmounts });
+        let accepting = task::spawn_local(accept(listener, server));
+        Ok((Control { socket, accepting }, receiver))
     }
 }
 
@@ -101,7 +100,7 @@ impl Drop for Control {
         self.accepting.abort();
         if let Err(e) = self.socket.name.remove() {
             let path = self.socket.name.path().display();
-            tracing::warn!(event = "control", "{path} stays behind: {e}");
+            tracing::warn!(event = "control", "cannot remove {path}: {e}");
         }
     }
 }
@@ -111,64 +110,64 @@ fn listen(path: &Path) -> Result<Socket> {
     bound.map_err(|e| HostError::io(format!("cannot listen on {}", path.display()), e))
 }
 
-async fn accept(listener: Rc<UnixListener>, served: Rc<Served>) {
-    let turns = Arc::new(Semaphore::new(CALLERS_MAX));
+async fn accept(listener: Rc<UnixListener>, server: Rc<Server>) {
+    let permits = Arc::new(Semaphore::new(CALLERS_MAX));
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => match Arc::clone(&turns).try_acquire_owned() {
-                Ok(turn) => serve(stream, turn, Rc::clone(&served)),
-                Err(_) => send_away(&stream),
+            Ok((stream, _)) => match Arc::clone(&permits).try_acquire_owned() {
+                Ok(permit) => serve(stream, permit, Rc::clone(&server)),
+                Err(_) => reject(&stream),
             },
             Err(e) => {
-                // Out of descriptors, for example: others may end soon.
-                tracing::warn!(event = "control", "cannot accept a caller: {e}");
+                // EMFILE, for example, which is likely to be transient.
+                tracing::warn!(event = "control", "cannot accept a connection: {e}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
 }
 
-fn serve(stream: UnixStream, turn: OwnedSemaphorePermit, served: Rc<Served>) {
+fn serve(stream: UnixStream, permit: OwnedSemaphorePermit, server: Rc<Server>) {
     task::spawn_local(async move {
-        let _turn = turn;
-        if let Err(e) = converse(stream, &served).await {
-            tracing::debug!(event = "control", "a caller went away: {e}");
+        let _permit = permit;
+        if let Err(e) = serve_connection(stream, &server).await {
+            tracing::debug!(event = "control", "a client disconnected: {e}");
         }
     });
 }
 
-/// A new socket takes a short line at once. Who does not read it learns the same from the end.
-fn send_away(stream: &UnixStream) {
-    let why = format!("{CALLERS_MAX} callers are being served: ask again in a moment");
-    let answer = line_of(&Response::Error(why));
-    if let Err(e) = stream.try_write(&answer) {
-        tracing::debug!(event = "control", "a caller too many was not told: {e}");
+/// A new socket buffers a short line without blocking. Otherwise the client just sees EOF.
+fn reject(stream: &UnixStream) {
+    let why = format!("{CALLERS_MAX} clients are connected; try again in a moment");
+    let reply = encode_response(&Response::Error(why));
+    if let Err(e) = stream.try_write(&reply) {
+        tracing::debug!(event = "control", "cannot notify a rejected client: {e}");
     }
 }
 
-fn line_of(response: &Response) -> Vec<u8> {
+fn encode_response(response: &Response) -> Vec<u8> {
     let mut line = serde_json::to_vec(response).expect("a response is plain data");
     line.push(b'\n');
     line
 }
 
-async fn converse(mut stream: UnixStream, served: &Served) -> io::Result<()> {
+async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result<()> {
     let caller = stream.peer_cred()?;
     let owner = Owner { uid: caller.uid(), gid: caller.gid() };
     let mut line = String::new();
     let mut reader = BufReader::new((&mut stream).take(REQUEST_MAX));
-    tokio::time::timeout(ASK_MAX, reader.read_line(&mut line)).await??;
-    let (response, _told) = match serde_json::from_str(&line) {
-        Ok(request) => served.answer(request, owner).await,
-        Err(e) => (Response::Error(format!("this is no request: {e}")), None),
+    tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await??;
+    let (response, _sent) = match serde_json::from_str(&line) {
+        Ok(request) => server.dispatch(request, owner).await,
+        Err(e) => (Response::Error(format!("invalid request: {e}")), None),
     };
-    // Who asks and does not listen must not keep the answer here for ever.
-    tokio::time::timeout(ASK_MAX, stream.write_all(&line_of(&response))).await?
+    // A client that never reads must not pin the response forever.
+    tokio::time::timeout(IO_TIMEOUT, stream.write_all(&encode_response(&response))).await?
 }
 
-impl Served {
+impl Server {
     /// The second value is dropped when the response has been sent.
-    async fn answer(
+    async fn dispatch(
         &self,
         request: Request,
         owner: Owner,
@@ -244,11 +243,11 @@ impl Served {
         (response, None)
     }
 
-    /// As the mount is now: `mount -o remount` tells nobody but the kernel.
+    /// Consults the mount table, since `mount -o remount` does not notify the daemon.
     fn is_read_only(&self) -> bool {
         let mounts = mount_table::mounts().unwrap_or_default();
         let now = mounts.iter().find(|mount| self.mount.is(mount));
-        self.about.read_only || now.is_some_and(Mount::is_read_only)
+        self.config.read_only || now.is_some_and(Mount::is_read_only)
     }
 
     async fn unmount(
@@ -256,16 +255,16 @@ impl Served {
         force: bool,
         deadline: Duration,
     ) -> (Response, Option<oneshot::Sender<()>>) {
-        let (answer, answered) = oneshot::channel();
-        let (sent, told) = oneshot::channel();
-        // If nobody takes it, we are ending already, and `answered` says so.
-        drop(self.unmounts.send(Unmount { force, deadline, answer, told }));
-        let ending = || Response::Error("this mount is ending already".into());
-        (answered.await.unwrap_or_else(|_| ending()), Some(sent))
+        let (reply, replied) = oneshot::channel();
+        let (sent, delivered) = oneshot::channel();
+        // If the receiver is gone, the session is already ending and `replied` fails.
+        drop(self.unmounts.send(Unmount { force, deadline, reply, delivered }));
+        let ending = || Response::Error("an unmount is already in progress".into());
+        (replied.await.unwrap_or_else(|_| ending()), Some(sent))
     }
 
     async fn export(&self, order: Order) -> Response {
-        let file = match self.find_plain(&order.path).await {
+        let file = match self.find_regular(&order.path).await {
             Ok(file) => file,
             Err(e) => return Response::Error(e.to_string()),
         };
@@ -281,12 +280,12 @@ impl Served {
     ) -> Response {
         let wanted = match (socket, path) {
             (Some(socket), None) => Wanted::Socket(decode(&socket).into()),
-            // The name may be gone; the export is not.
+            // An export outlives the name of its file.
             (None, Some(path)) => {
                 let now = self.find(&path).await.ok();
                 Wanted::File(path, now)
             }
-            _ => return Response::Error("this names no export: a socket or a path does".into()),
+            _ => return Response::Error("specify the export by either socket or path".into()),
         };
         match self.exports.end(&wanted, force).await {
             Ok(0) => Response::Error(self.not_exported(&wanted)),
@@ -301,36 +300,36 @@ impl Served {
             Wanted::Socket(_) => None,
         };
         match file.and_then(|file| self.exports.kept.waiting_for(file)) {
-            Some(machine) => format!(
-                "this is not exported, but locked for {machine}, which waits for it since its \
-                 daemon died: end that machine, or export the file to it again"
+            Some(guest) => format!(
+                "this is not exported, but locked for {guest}, which waits for it since its \
+                 daemon died: stop that VM, or export the file to it again"
             ),
             None => "this is not exported".to_owned(),
         }
     }
 
     async fn info(&self) -> lunfs_core::Result<Value> {
-        let (volume, about) = (&self.volume, &self.about);
+        let (volume, config) = (&self.volume, &self.config);
         let superblock = volume.superblock();
         let stopped = volume.stopped().map(|reason| match reason {
             StopReason::Unmounted => "unmounted".to_owned(),
             StopReason::Stopped(why) => why,
         });
-        // A suspended host cannot ask for the space; the rest is worth saying nevertheless.
+        // This blocks while the lease is expired; report the other fields anyway.
         let space = tokio::time::timeout(Duration::from_secs(1), volume.space()).await;
         let space = space.ok().and_then(Result::ok);
         Ok(json!({
             "label": superblock.label,
             "volume": superblock.identity.to_string(),
-            "source": about.source,
+            "source": config.source,
             "mountpoint": encode(&self.mount.point),
             "device": format!("{}:{}", self.mount.device.0, self.mount.device.1),
-            "name": about.name,
+            "name": config.name,
             "slot": volume.slot().0,
             "pid": std::process::id(),
             "read_only": self.is_read_only(),
-            "fence": about.fence,
-            "io": about.carrier.name(),
+            "fence": config.fence,
+            "io": config.carrier.name(),
             "stopped": stopped,
             "logical_block": superblock.logical_block,
             "volume_blocks": superblock.volume_blocks,
@@ -342,7 +341,7 @@ impl Served {
             "blocks_free": space.map(|space| space.free),
             "blocks_available": space.map(|space| space.available),
             "blocks_available_to_root": space.map(|space| space.available_to_root),
-            // What it is to who looks once, whatever the log said last.
+            // Computed without hysteresis, so it may differ from the last log entry.
             "fullness": space.map(|space| Fullness::Enough.next(&space).name()),
         }))
     }
@@ -384,11 +383,11 @@ impl Served {
         list.into_iter().map(|(name, count)| (name.to_owned(), json!(count))).collect()
     }
 
-    pub(super) async fn find_plain(&self, path: &str) -> lunfs_core::Result<FileId> {
+    pub(super) async fn find_regular(&self, path: &str) -> lunfs_core::Result<FileId> {
         let file = self.find(path).await?;
         match self.volume.getattr(file).await?.kind {
             FileKind::File => Ok(file),
-            _ => Err(Error::new(Kind::Invalid, format!("{path} is no plain file"))),
+            _ => Err(Error::new(Kind::Invalid, format!("{path} is not a regular file"))),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The lines that go over the socket, which tools and scripts may write themselves.
+//! The wire format of the control socket, which scripts may use directly.
 
 use serde_json::{Value, from_str, json, to_string};
 
@@ -59,7 +59,7 @@ fn requests_are_plain_json() {
 }
 
 #[test]
-fn a_response_says_ok_or_error() {
+fn responses_are_tagged_ok_or_error() {
     assert_eq!(to_string(&Response::Ok(Value::Null)).unwrap(), r#"{"ok":null}"#);
     let error: Response = from_str(r#"{"error":"busy"}"#).unwrap();
     assert_eq!(error, Response::Error("busy".into()));
@@ -67,7 +67,7 @@ fn a_response_says_ok_or_error() {
 }
 
 #[test]
-fn what_is_not_mounted_is_not_found() {
+fn paths_outside_a_lunfs_mount_are_refused() {
     let refused = |path| find_mount(std::path::Path::new(path)).unwrap_err().sentence();
     for path in ["/", "/proc/self", "."] {
         assert!(refused(path).contains("not on a mounted lunfs volume"), "{}", refused(path));
@@ -76,8 +76,8 @@ fn what_is_not_mounted_is_not_found() {
     assert_eq!(socket_path((0, 41)), PathBuf::from("/run/lunfs/0-41.sock"));
 }
 
-/// The kernel gives the device number of a mount that is gone to the next one at once, while the
-/// program of the old one is still on its way out.
+/// The kernel reuses the device number of an unmounted file system at once, while the old daemon is
+/// still exiting.
 #[test]
 fn an_ending_mount_leaves_the_socket_of_its_successor_alone() {
     if !rustix::process::geteuid().is_root() {
@@ -85,7 +85,7 @@ fn an_ending_mount_leaves_the_socket_of_its_successor_alone() {
         return;
     }
     crate::scratch::block_on(async {
-        // No kernel hands out such a number.
+        // No real mount has this device number.
         let path = socket_path((u32::MAX, std::process::id()));
         let listen = || crate::socket::Bound::replacing(&path).unwrap().listen().unwrap();
         let (old, new) = (listen(), listen());
@@ -93,6 +93,6 @@ fn an_ending_mount_leaves_the_socket_of_its_successor_alone() {
         assert!(path.exists(), "it is the successor's");
         new.name.remove().unwrap();
         assert!(!path.exists());
-        new.name.remove().expect("and gone is gone");
+        new.name.remove().expect("removal is idempotent");
     });
 }

@@ -1,9 +1,9 @@
-//! Memory that direct I/O accepts: aligned to 4096 bytes, and reused.
+//! Pooled buffers aligned for direct I/O.
 
-/// Alignment of every buffer. No disk of today wants more.
+/// Alignment of every buffer, sufficient for all supported storage.
 pub const ALIGNMENT: usize = 4096;
-/// Bytes the pool keeps for later; more is given back to the allocator.
-const KEPT_MAX: usize = 32 << 20;
+/// Most bytes cached in the pool.
+const CACHED_MAX: usize = 32 << 20;
 
 #[derive(Clone, Copy)]
 #[repr(C, align(4096))]
@@ -23,18 +23,16 @@ impl AlignedBuffer {
         AlignedBuffer { pages: vec![ZERO_PAGE; len.div_ceil(ALIGNMENT).max(1)] }
     }
 
-    /// How many bytes it has.
+    /// The size in bytes.
     pub fn capacity(&self) -> usize {
         self.pages.len() * ALIGNMENT
     }
 
-    /// Its bytes.
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the pages are `capacity` initialised bytes without padding, borrowed like `self`.
         unsafe { std::slice::from_raw_parts(self.pages.as_ptr().cast(), self.capacity()) }
     }
 
-    /// Its bytes, to be changed.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         let capacity = self.capacity();
         // SAFETY: as in `bytes`; every value of a byte is a valid page, and the borrow is
@@ -47,33 +45,33 @@ impl AlignedBuffer {
 #[derive(Default)]
 pub struct BufferPool {
     free: Vec<Vec<AlignedBuffer>>,
-    kept: usize,
+    cached: usize,
 }
 
 impl BufferPool {
-    /// A buffer of at least `len` bytes; what it holds is undefined.
+    /// Returns a buffer of at least `len` bytes with unspecified contents.
     pub fn take(&mut self, len: usize) -> AlignedBuffer {
         let size = len.max(ALIGNMENT).next_power_of_two();
         match self.free.get_mut(class(size)).and_then(Vec::pop) {
             Some(buffer) => {
-                self.kept -= buffer.capacity();
+                self.cached -= buffer.capacity();
                 buffer
             }
             None => AlignedBuffer::new(size),
         }
     }
 
-    /// Takes a buffer back.
-    pub fn give(&mut self, buffer: AlignedBuffer) {
+    /// Returns a buffer to the pool.
+    pub fn put(&mut self, buffer: AlignedBuffer) {
         let size = buffer.capacity();
-        if self.kept + size > KEPT_MAX {
+        if self.cached + size > CACHED_MAX {
             return;
         }
         let class = class(size);
         if self.free.len() <= class {
             self.free.resize_with(class + 1, Vec::new);
         }
-        self.kept += size;
+        self.cached += size;
         self.free[class].push(buffer);
     }
 }
@@ -95,9 +93,9 @@ mod tests {
             assert_eq!(buffer.bytes().as_ptr() as usize % ALIGNMENT, 0);
             buffer.bytes_mut().fill(7);
             assert!(buffer.bytes().iter().all(|byte| *byte == 7));
-            let place = buffer.bytes().as_ptr();
-            pool.give(buffer);
-            assert_eq!(pool.take(len).bytes().as_ptr(), place, "the same memory again");
+            let address = buffer.bytes().as_ptr();
+            pool.put(buffer);
+            assert_eq!(pool.take(len).bytes().as_ptr(), address, "the same memory again");
         }
     }
 
@@ -105,7 +103,7 @@ mod tests {
     fn the_pool_keeps_a_bounded_amount() {
         let mut pool = BufferPool::default();
         let many: Vec<_> = (0..9).map(|_| pool.take(8 << 20)).collect();
-        many.into_iter().for_each(|buffer| pool.give(buffer));
-        assert_eq!(pool.kept, KEPT_MAX);
+        many.into_iter().for_each(|buffer| pool.put(buffer));
+        assert_eq!(pool.cached, CACHED_MAX);
     }
 }

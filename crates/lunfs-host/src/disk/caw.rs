@@ -1,19 +1,19 @@
-//! Compare-and-write where the device has none: locked, read, compared, written, flushed.
+//! Emulated compare-and-write: lock, read, compare, write, flush.
 //!
-//! One thread serves all requests of this program, because marks of one description do not
-//! exclude its own threads. Requests that wait together share one flush:
+//! One thread serves all requests of this process, because OFD locks do not exclude threads that
+//! share a description. Concurrent requests share one flush:
 //!
 //! ```text
-//! pending --try mark--> batch: read all, compare all, write all -> one fdatasync
-//!     ^                    |                                       -> unmark all -> answers
-//!     +-- mark is held ----+   again in a millisecond, for at most MARK_WAIT_MAX
+//! pending --try lock--> batch: read, compare and write each -> one fdatasync
+//!     ^                    |                                -> unlock all -> replies
+//!     +-- lock is held ----+   retried every millisecond, for at most LOCK_TIMEOUT
 //! ```
 //!
-//! Nobody waits for a mark while holding another one, so hosts cannot wait for each other.
+//! The thread never waits for a lock while holding another, so hosts cannot deadlock.
 //!
-//! Storage that only takes larger requests than the block gets a whole [`Window`], neighbours
-//! included. The mark then covers the window, which excludes hosts that change a neighbour, whether
-//! they write it alone or with a window of their own:
+//! If the storage's write unit is larger than the block, the whole [`Window`] is rewritten,
+//! including the neighbouring sectors. The lock then covers the window and excludes hosts that
+//! change a neighbour, whatever unit they use:
 //!
 //! ```text
 //!  CAW_BASE + offset   0        512       1024                4096
@@ -21,15 +21,15 @@
 //!  block at 512                  |=======|                       excluded
 //! ```
 //!
-//! A window whose write failed may land later, and put back what its neighbours were. So its mark
-//! is kept until this program has written that window again, or ends.
+//! A failed write of a window may land later and revert the neighbours. Its lock is therefore
+//! retained until this process rewrites the window or exits.
 //!
-//! A crash between write and flush leaves the new image on disk, perhaps not durable: the caller
-//! was told nothing, and whoever acts upon that image does so by a compare-and-write of its own,
-//! whose flush makes both durable.
+//! A crash between write and flush leaves the new image visible but perhaps not durable. The caller
+//! got no reply, and any host that acts on the image does so with its own compare-and-write, whose
+//! flush makes both durable.
 //!
-//! A flush that fails says so of everything that this program was answered, not only of this
-//! block: it is answered as such (`Unflushed`), and nothing is exchanged any more.
+//! A failed flush affects all completed writes of this process. It is reported as `Unflushed`, and
+//! every later compare-and-write fails.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -45,10 +45,10 @@ use super::unit::Window;
 use crate::clock::boottime;
 use crate::ofd;
 
-/// How long a request waits for a mark that another program holds.
-const MARK_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Pause before a held mark is tried again.
-const MARK_RETRY: Duration = Duration::from_millis(1);
+/// How long a request waits for a lock that another process holds.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before a contended lock is retried.
+const LOCK_RETRY: Duration = Duration::from_millis(1);
 /// Requests that share a flush.
 const BATCH_MAX: usize = 64;
 
@@ -56,27 +56,27 @@ type Outcome = Result<Compared, IoError>;
 
 /// One compare-and-write.
 pub struct Exchange {
-    /// Where the block starts.
+    /// Byte offset of the block.
     pub at: u64,
-    /// What the block must be.
+    /// The expected contents.
     pub expect: Vec<u8>,
-    /// What it shall become.
+    /// The new contents.
     pub new: Vec<u8>,
-    /// When it is too late.
+    /// Deadline for submitting the write.
     pub until: Instant,
 }
 
 impl Exchange {
-    /// What the storage writes with it.
+    /// The range that is actually written.
     fn window(&self, unit: usize) -> Window {
         Window::around(self.at, self.expect.len(), unit)
     }
 }
 
-/// One compare-and-write and who waits for it.
+/// A compare-and-write and its reply channel.
 pub struct Request {
     pub exchange: Exchange,
-    pub answer: oneshot::Sender<Outcome>,
+    pub reply: oneshot::Sender<Outcome>,
 }
 
 struct Pending {
@@ -88,37 +88,37 @@ struct Pending {
 pub fn serve(source: &Source, requests: &Receiver<Request>) {
     let mut pending: Vec<Pending> = Vec::new();
     // Windows whose last write failed.
-    let mut kept = BTreeSet::new();
+    let mut retained = BTreeSet::new();
     let mut pause = Duration::ZERO;
     while gather(requests, &mut pending, pause) {
         let unit = source.write_unit();
-        let batch = take_marked(source, unit, &mut pending);
-        // What is left over waits for other programs, or for this batch.
-        pause = if batch.is_empty() { MARK_RETRY } else { Duration::ZERO };
-        exchange_and_answer(source, unit, batch, &mut kept);
-        give_up_old(&mut pending);
+        let batch = lock_batch(source, unit, &mut pending);
+        // The remaining requests wait for other processes, or for this batch.
+        pause = if batch.is_empty() { LOCK_RETRY } else { Duration::ZERO };
+        execute_batch(source, unit, batch, &mut retained);
+        expire_pending(&mut pending);
     }
 }
 
-/// Does one compare-and-write and waits, for programs without a core.
-pub fn compare_and_write_now(source: &Source, exchange: &Exchange) -> Outcome {
+/// Performs one compare-and-write synchronously, for processes that run no core.
+pub fn compare_and_write_blocking(source: &Source, exchange: &Exchange) -> Outcome {
     let since = boottime();
     loop {
         let unit = source.write_unit();
-        if let Some(_mark) = Mark::take(source, exchange.window(unit))? {
+        if let Some(_lock) = WindowLock::take(source, exchange.window(unit))? {
             return exchange_all(source, unit, &[exchange])
                 .pop()
                 .expect("one exchange, one outcome");
         }
-        if boottime().since(since) > MARK_WAIT_MAX {
-            return Err(mark_held(exchange.at));
+        if boottime().since(since) > LOCK_TIMEOUT {
+            return Err(lock_timeout(exchange.at));
         }
-        std::thread::sleep(MARK_RETRY);
+        std::thread::sleep(LOCK_RETRY);
     }
 }
 
-/// Takes what has come, and waits `pause` for more, or for ever if there is nothing to do.
-/// `false`: nothing to do, and nobody left to ask.
+/// Collects queued requests, waiting up to `pause`, or indefinitely if none is pending. Returns
+/// `false` once nothing is pending and the channel is closed.
 fn gather(requests: &Receiver<Request>, pending: &mut Vec<Pending>, pause: Duration) -> bool {
     let first = match pending.is_empty() {
         true => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
@@ -136,80 +136,80 @@ fn gather(requests: &Receiver<Request>, pending: &mut Vec<Pending>, pause: Durat
     true
 }
 
-/// Moves requests whose window could be marked from `pending` into a batch, one per window.
-fn take_marked<'s>(
+/// Moves requests whose window could be locked from `pending` into a batch, one per window.
+fn lock_batch<'s>(
     source: &'s Source,
     unit: usize,
     pending: &mut Vec<Pending>,
-) -> Vec<(Request, Mark<'s>)> {
-    let mut batch: Vec<(Request, Mark)> = Vec::new();
+) -> Vec<(Request, WindowLock<'s>)> {
+    let mut batch: Vec<(Request, WindowLock)> = Vec::new();
     let mut left: Vec<Pending> = Vec::new();
     for waiting in pending.drain(..) {
         let window = waiting.request.exchange.window(unit);
-        let meets = |request: &Request| request.exchange.window(unit).overlaps(&window);
+        let overlaps = |request: &Request| request.exchange.window(unit).overlaps(&window);
         let busy = batch.len() == BATCH_MAX
-            || batch.iter().any(|(request, _)| meets(request))
-            || left.iter().any(|other| meets(&other.request));
-        let mark = if busy { Ok(None) } else { Mark::take(source, window) };
-        match mark {
-            Ok(Some(mark)) => batch.push((waiting.request, mark)),
+            || batch.iter().any(|(request, _)| overlaps(request))
+            || left.iter().any(|other| overlaps(&other.request));
+        let lock = if busy { Ok(None) } else { WindowLock::take(source, window) };
+        match lock {
+            Ok(Some(lock)) => batch.push((waiting.request, lock)),
             Ok(None) => left.push(waiting),
-            Err(e) => answer(waiting.request, Err(e)),
+            Err(e) => complete(waiting.request, Err(e)),
         }
     }
     *pending = left;
     batch
 }
 
-fn exchange_and_answer(
+fn execute_batch(
     source: &Source,
     unit: usize,
-    batch: Vec<(Request, Mark)>,
-    kept: &mut BTreeSet<u64>,
+    batch: Vec<(Request, WindowLock)>,
+    retained: &mut BTreeSet<u64>,
 ) {
     let exchanges: Vec<&Exchange> = batch.iter().map(|(request, _)| &request.exchange).collect();
     let outcomes = exchange_all(source, unit, &exchanges);
     let mut requests: Vec<Request> = Vec::new();
-    for ((request, mut mark), outcome) in batch.into_iter().zip(&outcomes) {
+    for ((request, mut lock), outcome) in batch.into_iter().zip(&outcomes) {
         match outcome {
-            Err(IoError::StrayUnit(_)) => drop(kept.insert(mark.byte)),
-            Ok(Compared::Written) => drop(kept.remove(&mark.byte)),
+            Err(IoError::StrayUnit(_)) => drop(retained.insert(lock.byte)),
+            Ok(Compared::Written) => drop(retained.remove(&lock.byte)),
             Ok(Compared::Miscompare) | Err(_) => {}
         }
-        mark.is_kept = kept.contains(&mark.byte);
+        lock.is_retained = retained.contains(&lock.byte);
         requests.push(request);
     }
-    // The marks went before the answers: who is answered may at once ring another host for this
-    // block.
+    // The locks are released before the replies: a caller may at once ring another host's doorbell
+    // about this block.
     for (request, outcome) in requests.into_iter().zip(outcomes) {
-        answer(request, outcome);
+        complete(request, outcome);
     }
 }
 
-fn give_up_old(pending: &mut Vec<Pending>) {
+fn expire_pending(pending: &mut Vec<Pending>) {
     let now = boottime();
-    for old in pending.extract_if(.., |waiting| now.since(waiting.since) > MARK_WAIT_MAX) {
+    for old in pending.extract_if(.., |waiting| now.since(waiting.since) > LOCK_TIMEOUT) {
         let at = old.request.exchange.at;
-        answer(old.request, Err(mark_held(at)));
+        complete(old.request, Err(lock_timeout(at)));
     }
 }
 
-fn answer(request: Request, outcome: Outcome) {
-    // Nobody may be waiting any more; the block is what it is.
-    drop(request.answer.send(outcome));
+fn complete(request: Request, outcome: Outcome) {
+    // The caller may have stopped waiting.
+    drop(request.reply.send(outcome));
 }
 
-fn mark_held(at: u64) -> IoError {
-    let wait = MARK_WAIT_MAX.as_secs();
+fn lock_timeout(at: u64) -> IoError {
+    let wait = LOCK_TIMEOUT.as_secs();
     IoError::Held(format!(
-        "another program has held the mark (lock byte) of the block at {at} for {wait} s; \
+        "another process has held the write lock of the block at {at} for {wait} s; \
          is it stopped in the middle of a compare-and-write?"
     ))
 }
 
-/// Compares and writes blocks whose windows the caller has marked; one flush for all.
+/// Compares and writes blocks whose windows the caller has locked, with one flush for all.
 fn exchange_all(source: &Source, unit: usize, exchanges: &[&Exchange]) -> Vec<Outcome> {
-    if let Err(unflushed) = source.is_flushable() {
+    if let Err(unflushed) = source.ensure_no_flush_error() {
         return exchanges.iter().map(|_| Err(unflushed.clone())).collect();
     }
     let mut buffer = AlignedBuffer::new(ALIGNMENT);
@@ -218,7 +218,7 @@ fn exchange_all(source: &Source, unit: usize, exchanges: &[&Exchange]) -> Vec<Ou
     if !outcomes.contains(&Ok(Compared::Written)) {
         return outcomes;
     }
-    if let Err(unflushed) = source.flush_now() {
+    if let Err(unflushed) = source.flush_blocking() {
         for outcome in outcomes.iter_mut().filter(|outcome| **outcome == Ok(Compared::Written)) {
             *outcome = Err(unflushed.clone());
         }
@@ -233,8 +233,7 @@ fn exchange_one(
     buffer: &mut AlignedBuffer,
 ) -> Outcome {
     let Exchange { at, expect, new, until } = exchange;
-    // Neither the unit nor the block is larger than the buffer, and blocks lie at their own
-    // multiples.
+    // The window fits: neither unit nor block exceeds the buffer, and blocks are naturally aligned.
     let window = exchange.window(unit);
     let whole = &mut buffer.bytes_mut()[..window.len];
     if let Err(e) = source.fill(window.start, whole) {
@@ -246,62 +245,62 @@ fn exchange_one(
     }
     block.copy_from_slice(new);
     loop {
-        // R1: the last look at the clock, and again at each further submission.
+        // R1: check the deadline immediately before every submission.
         if boottime() >= *until {
             return Err(IoError::TooLate);
         }
         return match rustix::io::pwrite(source, whole, window.start) {
             Ok(count) if count == whole.len() => Ok(Compared::Written),
-            Ok(count) => Err(stray(exchange, whole, &format!("only {count} bytes were taken"))),
+            Ok(count) => Err(stray(exchange, whole, &format!("only {count} bytes were written"))),
             Err(Errno::INTR) => continue,
             Err(e) => Err(stray(exchange, whole, &e.to_string())),
         };
     }
 }
 
-/// It was a plain write of a `whole` window: should it land later, nobody compares any more.
+/// Classifies a failed write of the `whole` window, which may land later without any comparison.
 fn stray(exchange: &Exchange, whole: &[u8], why: &str) -> IoError {
     let Exchange { at, new, .. } = exchange;
     let why = format!("compare-and-write of the block at {at}: {why}");
     let own = Window::around(*at, new.len(), whole.len()).inner(*at, new.len());
-    let (before, behind) = (&whole[..own.start], &whole[own.end..]);
-    match before.iter().chain(behind).any(|byte| *byte != 0) {
+    let (before, after) = (&whole[..own.start], &whole[own.end..]);
+    match before.iter().chain(after).any(|byte| *byte != 0) {
         true => IoError::StrayUnit(why),
         false => IoError::Stray(why),
     }
 }
 
-/// The mark of one window, held until dropped.
-struct Mark<'s> {
+/// The OFD lock on one window, held until dropped.
+struct WindowLock<'s> {
     source: &'s Source,
     byte: u64,
     count: u64,
-    /// It stays when this is dropped.
-    is_kept: bool,
+    /// Keep the lock after the drop.
+    is_retained: bool,
 }
 
-impl Mark<'_> {
-    /// `None`: another program holds one that overlaps it.
-    fn take(source: &Source, window: Window) -> Result<Option<Mark<'_>>, IoError> {
+impl WindowLock<'_> {
+    /// Returns `None` if another process holds an overlapping lock.
+    fn take(source: &Source, window: Window) -> Result<Option<WindowLock<'_>>, IoError> {
         let (byte, count) = (ofd::CAW_BASE + window.start, window.len as u64);
         match ofd::try_lock_range(source, byte, count) {
-            Ok(true) => Ok(Some(Mark { source, byte, count, is_kept: false })),
+            Ok(true) => Ok(Some(WindowLock { source, byte, count, is_retained: false })),
             Ok(false) => Ok(None),
             Err(e) => {
-                Err(IoError::Failed(format!("cannot mark the block at {}: {e}", window.start)))
+                Err(IoError::Failed(format!("cannot lock the block at {}: {e}", window.start)))
             }
         }
     }
 }
 
-impl Drop for Mark<'_> {
+impl Drop for WindowLock<'_> {
     fn drop(&mut self) {
-        if self.is_kept {
+        if self.is_retained {
             return;
         }
         if let Err(e) = ofd::unlock_range(self.source, self.byte, self.count) {
-            // Others will time out on it and say so; the kernel drops it when we end.
-            tracing::error!(event = "mark_stuck", byte = self.byte, "cannot give a mark back: {e}");
+            // Other hosts will time out and report it. The kernel releases the lock when we exit.
+            tracing::error!(event = "mark_stuck", byte = self.byte, "cannot release a lock: {e}");
         }
     }
 }
@@ -312,13 +311,14 @@ mod tests {
     use crate::disk::{Access, Source};
     use crate::scratch::Scratch;
 
-    /// Hosts may see storage with different units: an image gets larger ones when it is copied with
-    /// shared extents, and the first versions marked one byte.
+    /// Hosts may use different units: a reflink copy enlarges the unit of an image, and older
+    /// versions lock only the first byte.
     #[test]
-    fn a_window_excludes_whoever_writes_a_part_of_it() {
+    fn a_window_lock_excludes_overlapping_writers() {
         let scratch = Scratch::image("window", 1 << 20);
         let [a, b] = [(); 2].map(|()| Source::open(scratch.path(), Access::ReadWrite).unwrap());
-        let take = |source, at, unit| Mark::take(source, Window::around(at, 512, unit)).unwrap();
+        let take =
+            |source, at, unit| WindowLock::take(source, Window::around(at, 512, unit)).unwrap();
         let small = take(&a, 4096 + 1024, 512);
         assert!(small.is_some() && take(&b, 4096, 4096).is_none());
         assert!(take(&b, 4096, 512).is_some() && take(&b, 8192, 4096).is_some());

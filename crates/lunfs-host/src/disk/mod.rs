@@ -1,27 +1,26 @@
-//! Disks: image files and block devices, reached with direct I/O.
+//! The LUN: an image file or block device, accessed with direct I/O.
 //!
 //! ```text
-//!  core's thread         UringDisk
-//!                       /    |     \           channels; answers come back as oneshots
+//!  core thread           UringLun
+//!                       /    |     \           requests over channels, replies over oneshots
 //!  threads        driver    caw    unmap
-//!                 io_uring  batches chunks       or, without an io_uring, `threads` as the driver
+//!                 io_uring  batches chunks     without io_uring, `threads` replaces `driver`
 //!                       \    |     /
 //!  kernel                 Source               one open file description for everything
 //! ```
 //!
 //! Invariants:
-//! - All I/O and all marks go through one open file description (ofd.rs says why).
-//! - A write is compared with its `until` right before each submission, also of a remainder (R1).
-//! - What is smaller than the storage's unit leaves its neighbours alone (unit.rs).
-//! - Nothing is submitted before the answer is awaited; once submitted, dropping the answer does
-//!   not take it back.
+//! - All I/O and all OFD locks use one open file description (see ofd.rs).
+//! - A write's deadline is checked right before each submission, also of a remainder (R1).
+//! - A write smaller than the storage's unit preserves its neighbours (unit.rs).
+//! - Nothing is submitted until the future is polled. Dropping it later does not cancel the I/O.
 //!
 //! The rules: docs/protocol.md#fencing.
 
 mod buffer;
 mod caw;
 mod driver;
-mod kept;
+mod exclusive;
 mod request;
 mod source;
 mod threads;
@@ -29,7 +28,7 @@ mod unit;
 mod unmap;
 mod uring;
 
-pub use caw::{Exchange, compare_and_write_now};
-pub use kept::Kept;
+pub use caw::{Exchange, compare_and_write_blocking};
+pub use exclusive::ExclusiveOpen;
 pub use source::{Access, FileKey, Source, SourceKind};
 pub use uring::{Carrier, UringLun};

@@ -1,13 +1,13 @@
-//! One read, write or flush on its way through the kernel, whatever carries it there.
+//! The state of one read, write or flush, shared by both I/O engines.
 //!
 //! ```text
-//!  made -> may it be submitted? -> submitted -> all done -------> answered
-//!              ^        |                          | a part, or "try again"
-//!              |        +-- too late: answered     |
-//!              +-----------------------------------+
+//!  new -> check deadline -> submitted -> all done -> completed
+//!           ^       |            | short I/O or EAGAIN
+//!           |       +-> failed   |
+//!           +--------------------+
 //! ```
 //!
-//! Invariant: the clock is looked at before each submission, also of a remainder (R1).
+//! Invariant: the deadline is checked before each submission, also of a remainder (R1).
 
 use std::io;
 
@@ -18,29 +18,29 @@ use super::buffer::AlignedBuffer;
 use super::source::Source;
 use crate::clock::boottime;
 
-/// How often one request is submitted again after "try again".
+/// Most resubmissions of one request after EAGAIN or EINTR.
 const ATTEMPTS_MAX: u32 = 100;
 
-/// What is asked of the disk.
+/// A command for the I/O engine.
 pub enum Command {
-    Read { at: u64, len: usize, answer: oneshot::Sender<Result<Vec<u8>, IoError>> },
-    Write { at: u64, data: Vec<u8>, fua: bool, until: Instant, answer: Acknowledge },
-    Flush { answer: Acknowledge },
+    Read { at: u64, len: usize, reply: oneshot::Sender<Result<Vec<u8>, IoError>> },
+    Write { at: u64, data: Vec<u8>, fua: bool, until: Instant, reply: Completion },
+    Flush { reply: Completion },
 }
 
-/// Who waits for a write or flush.
-pub type Acknowledge = oneshot::Sender<Result<(), IoError>>;
+/// The reply channel of a write or flush.
+pub type Completion = oneshot::Sender<Result<(), IoError>>;
 
-/// The kind of a request, and who waits for its answer.
-pub enum Work {
-    Read { answer: oneshot::Sender<Result<Vec<u8>, IoError>> },
-    Write { fua: bool, until: Instant, answer: Acknowledge },
-    Flush { answer: Acknowledge },
+/// The operation of a request, with its reply channel.
+pub enum Op {
+    Read { reply: oneshot::Sender<Result<Vec<u8>, IoError>> },
+    Write { fua: bool, until: Instant, reply: Completion },
+    Flush { reply: Completion },
 }
 
-/// A command with the memory it needs.
+/// A command with its buffer and progress.
 pub struct Request {
-    work: Work,
+    op: Op,
     buffer: AlignedBuffer,
     at: u64,
     len: usize,
@@ -49,59 +49,59 @@ pub struct Request {
 }
 
 impl Request {
-    /// Copies what is to be written into a buffer that `take` gives: at least as long as asked for.
+    /// Copies write data into a buffer from `take`, which must have at least the requested length.
     pub fn new(command: Command, take: impl FnOnce(usize) -> AlignedBuffer) -> Request {
-        let (work, at, len, data) = match command {
-            Command::Read { at, len, answer } => (Work::Read { answer }, at, len, None),
-            Command::Write { at, data, fua, until, answer } => {
-                (Work::Write { fua, until, answer }, at, data.len(), Some(data))
+        let (op, at, len, data) = match command {
+            Command::Read { at, len, reply } => (Op::Read { reply }, at, len, None),
+            Command::Write { at, data, fua, until, reply } => {
+                (Op::Write { fua, until, reply }, at, data.len(), Some(data))
             }
-            Command::Flush { answer } => (Work::Flush { answer }, 0, 0, None),
+            Command::Flush { reply } => (Op::Flush { reply }, 0, 0, None),
         };
         let mut buffer = take(len);
         if let Some(data) = data {
             buffer.bytes_mut()[..len].copy_from_slice(&data);
         }
-        Request { work, buffer, at, len, done: 0, attempts: 0 }
+        Request { op, buffer, at, len, done: 0, attempts: 0 }
     }
 
-    /// What is to be done, and where the rest of it lies on the disk and in memory.
-    pub fn rest(&mut self) -> (&Work, u64, &mut [u8]) {
+    /// The operation, and the LUN offset and memory of its remaining part.
+    pub fn rest(&mut self) -> (&Op, u64, &mut [u8]) {
         let rest = &mut self.buffer.bytes_mut()[self.done..self.len];
-        (&self.work, self.at + self.done as u64, rest)
+        (&self.op, self.at + self.done as u64, rest)
     }
 
-    /// Answers it, and gives its buffer back.
-    pub fn answer(self, source: &Source, outcome: Result<(), IoError>) -> AlignedBuffer {
-        // Whoever asked may have stopped waiting.
-        match self.work {
-            Work::Read { answer } => {
+    /// Sends the reply and returns the buffer.
+    pub fn complete(self, source: &Source, outcome: Result<(), IoError>) -> AlignedBuffer {
+        // The caller may have stopped waiting.
+        match self.op {
+            Op::Read { reply } => {
                 let data = outcome.map(|()| self.buffer.bytes()[..self.len].to_vec());
-                drop(answer.send(data));
+                drop(reply.send(data));
             }
-            // Nobody else is told of the flush beneath it.
-            Work::Write { answer, .. } if matches!(outcome, Err(IoError::Unflushed(_))) => {
-                drop(answer.send(source.flushed(outcome)));
+            // The kernel reports a failed flush within a FUA write only here, so latch it.
+            Op::Write { reply, .. } if matches!(outcome, Err(IoError::Unflushed(_))) => {
+                drop(reply.send(source.latch_flush(outcome)));
             }
-            Work::Write { answer, .. } => drop(answer.send(outcome)),
-            Work::Flush { answer } => drop(answer.send(source.flushed(outcome))),
+            Op::Write { reply, .. } => drop(reply.send(outcome)),
+            Op::Flush { reply } => drop(reply.send(source.latch_flush(outcome))),
         }
         self.buffer
     }
 
-    /// Why this may not be submitted (any more).
-    pub fn refusal(&self) -> Option<IoError> {
-        let Work::Write { until, .. } = self.work else { return None };
+    /// The error for a write whose deadline has passed.
+    pub fn deadline_error(&self) -> Option<IoError> {
+        let Op::Write { until, .. } = self.op else { return None };
         if boottime() < until {
             return None;
         }
         Some(match self.done + self.attempts as usize {
             0 => IoError::TooLate,
-            _ => self.error("the lease ended before the rest was submitted"),
+            _ => self.error("the lease expired before the rest was submitted"),
         })
     }
 
-    /// Takes the kernel's result; `None`: submit (the rest) again.
+    /// Applies the kernel's result. `None` means that the remainder must be resubmitted.
     pub fn advance(&mut self, result: i32, unit: usize) -> Option<Result<(), IoError>> {
         if result < 0 {
             let again = matches!(-result, libc::EAGAIN | libc::EINTR);
@@ -110,13 +110,13 @@ impl Request {
                 return None;
             }
             let error = self.error(&io::Error::from_raw_os_error(-result).to_string());
-            return Some(Err(match (&self.work, error) {
-                // The kernel writes, then flushes, and does not say which of the two failed.
-                (Work::Write { fua: true, .. }, IoError::InDoubt(why)) => IoError::Unflushed(why),
+            return Some(Err(match (&self.op, error) {
+                // The kernel writes, then flushes, and does not report which step failed.
+                (Op::Write { fua: true, .. }, IoError::InDoubt(why)) => IoError::Unflushed(why),
                 (_, error) => error,
             }));
         }
-        // Direct I/O goes on at a whole unit only; what a torn unit holds is written once more.
+        // Direct I/O must resume at a unit boundary, so a partial unit is repeated.
         let count = usize::try_from(result).expect("not negative");
         let done = self.done + count;
         if done == self.len {
@@ -130,13 +130,13 @@ impl Request {
         None
     }
 
-    /// A failed read gave nothing. A failed write may have happened, or may yet.
+    /// A failed read has no effect. A failed write may have landed, or may still land.
     fn error(&self, why: &str) -> IoError {
         let Request { at, len, .. } = self;
-        match self.work {
-            Work::Read { .. } => IoError::Failed(format!("read of {len} bytes at {at}: {why}")),
-            Work::Write { .. } => IoError::InDoubt(format!("write of {len} bytes at {at}: {why}")),
-            Work::Flush { .. } => IoError::Unflushed(why.to_owned()),
+        match self.op {
+            Op::Read { .. } => IoError::Failed(format!("read of {len} bytes at {at}: {why}")),
+            Op::Write { .. } => IoError::InDoubt(format!("write of {len} bytes at {at}: {why}")),
+            Op::Flush { .. } => IoError::Unflushed(why.to_owned()),
         }
     }
 }

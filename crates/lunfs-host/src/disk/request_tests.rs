@@ -1,25 +1,25 @@
-//! What becomes of a request, without a kernel.
+//! State transitions of a request, without real I/O.
 
 use super::*;
 
-fn request(work: Work, len: usize) -> Request {
-    Request { work, buffer: AlignedBuffer::new(len), at: 8192, len, done: 0, attempts: 0 }
+fn request(op: Op, len: usize) -> Request {
+    Request { op, buffer: AlignedBuffer::new(len), at: 8192, len, done: 0, attempts: 0 }
 }
 
 fn read(len: usize) -> Request {
-    request(Work::Read { answer: oneshot::channel().0 }, len)
+    request(Op::Read { reply: oneshot::channel().0 }, len)
 }
 
 fn write(len: usize, until: Instant) -> Request {
-    request(Work::Write { fua: false, until, answer: oneshot::channel().0 }, len)
+    request(Op::Write { fua: false, until, reply: oneshot::channel().0 }, len)
 }
 
 fn durable_write(len: usize, until: Instant) -> Request {
-    request(Work::Write { fua: true, until, answer: oneshot::channel().0 }, len)
+    request(Op::Write { fua: true, until, reply: oneshot::channel().0 }, len)
 }
 
 #[test]
-fn a_short_transfer_goes_on_at_a_whole_block() {
+fn a_short_write_resumes_at_a_block_boundary() {
     let mut request = write(4096, Instant::FAR);
     assert_eq!(request.advance(1000, 512), None);
     assert_eq!(request.done, 512, "the torn block is written again");
@@ -37,21 +37,21 @@ fn a_device_error_leaves_writes_in_doubt_reads_failed_and_flushes_unflushed() {
     assert!(matches!(read(512).advance(-libc::EIO, 512), Some(Err(IoError::Failed(_)))));
     let mut doubtful = write(512, Instant::FAR);
     assert!(matches!(doubtful.advance(-libc::EIO, 512), Some(Err(IoError::InDoubt(_)))));
-    let mut flush = request(Work::Flush { answer: oneshot::channel().0 }, 0);
+    let mut flush = request(Op::Flush { reply: oneshot::channel().0 }, 0);
     assert!(matches!(flush.advance(-libc::EIO, 512), Some(Err(IoError::Unflushed(_)))));
     let mut durable = durable_write(512, Instant::FAR);
     assert!(matches!(durable.advance(-libc::EIO, 512), Some(Err(IoError::Unflushed(_)))));
 }
 
 #[test]
-fn what_was_not_submitted_says_nothing_of_the_cache() {
+fn an_expired_fua_write_is_not_a_flush_failure() {
     let mut begun = durable_write(4096, Instant(1));
     assert_eq!(begun.advance(512, 512), None);
-    assert!(matches!(begun.refusal(), Some(IoError::InDoubt(_))));
+    assert!(matches!(begun.deadline_error(), Some(IoError::InDoubt(_))));
 }
 
 #[test]
-fn try_again_is_bounded() {
+fn retries_after_eagain_are_bounded() {
     let mut request = read(512);
     let again = (0..).take_while(|_| request.advance(-libc::EAGAIN, 512).is_none()).count();
     assert_eq!(again, ATTEMPTS_MAX as usize);
@@ -60,12 +60,12 @@ fn try_again_is_bounded() {
 #[test]
 fn a_late_write_was_never_submitted_but_its_late_rest_is_in_doubt() {
     let late = write(4096, Instant(1));
-    assert_eq!(late.refusal(), Some(IoError::TooLate));
+    assert_eq!(late.deadline_error(), Some(IoError::TooLate));
     let mut begun = write(4096, Instant(1));
     assert_eq!(begun.advance(512, 512), None);
-    assert!(matches!(begun.refusal(), Some(IoError::InDoubt(_))));
+    assert!(matches!(begun.deadline_error(), Some(IoError::InDoubt(_))));
     let mut tried = write(4096, Instant(1));
     assert_eq!(tried.advance(-libc::EINTR, 512), None);
-    assert!(matches!(tried.refusal(), Some(IoError::InDoubt(_))));
-    assert_eq!(read(4096).refusal(), None, "reads need no lease");
+    assert!(matches!(tried.deadline_error(), Some(IoError::InDoubt(_))));
+    assert_eq!(read(4096).deadline_error(), None, "reads need no lease");
 }

@@ -1,4 +1,4 @@
-//! Opening a source: is it something whose hosts can all meet, and what does it say of itself.
+//! Opens a source, checks that all its hosts can see each other's locks, and probes its geometry.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -17,16 +17,16 @@ use super::unit::{self, Units, Window};
 use crate::error::{HostError, Result};
 use crate::{mount_table, ofd};
 
-/// What a source may be used for.
+/// The access mode of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// For tools that look; no marks, no writes.
+    /// For inspection: no exclusive locks and no writes.
     ReadOnly,
     /// For mounts and format.
     ReadWrite,
 }
 
-/// What a source is.
+/// The type of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceKind {
     /// A file on a local file system: no other machine can reach it.
@@ -35,8 +35,8 @@ pub enum SourceKind {
     BlockDevice,
 }
 
-/// Tells an open file or device node from all others of this machine. Block devices are always
-/// opened by the kernel's own node, so one device has one key.
+/// Identifies a file or device node on this machine. Block devices are always opened through their
+/// devtmpfs node, so one device has one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileKey {
     device: u64,
@@ -44,7 +44,7 @@ pub struct FileKey {
 }
 
 impl FileKey {
-    /// By the numbers that `stat` shows.
+    /// Builds a key from `st_dev` and `st_ino`.
     pub fn of(device: u64, inode: u64) -> FileKey {
         FileKey { device, inode }
     }
@@ -67,10 +67,10 @@ impl FromStr for FileKey {
     }
 }
 
-/// What a flush is answered with.
-pub(super) type Flushed = std::result::Result<(), IoError>;
+/// The result of a flush.
+pub(super) type FlushResult = std::result::Result<(), IoError>;
 
-/// An open source: the one open file description that carries all I/O and marks of a program.
+/// An open source: the one open file description that carries all I/O and OFD locks of a process.
 #[derive(Debug)]
 pub struct Source {
     file: File,
@@ -78,28 +78,28 @@ pub struct Source {
     kind: SourceKind,
     units: Units,
     size: u64,
-    /// What the first flush that failed was answered with.
+    /// The error of the first failed flush.
     unflushed: OnceLock<IoError>,
 }
 
 impl Source {
-    /// Opens an image file or block device for direct I/O, or says why it cannot be a source.
+    /// Opens an image file or block device for direct I/O, refusing unsuitable ones.
     pub fn open(path: &Path, access: Access) -> Result<Source> {
         let name = name_of(path);
         let shown = name.display();
-        let about =
+        let metadata =
             fs::metadata(path).map_err(|e| HostError::io(format!("cannot find {shown}"), e))?;
-        if about.file_type().is_block_device() {
-            open_device(&name, about.rdev(), access)
-        } else if about.is_file() {
+        if metadata.file_type().is_block_device() {
+            open_device(&name, metadata.rdev(), access)
+        } else if metadata.is_file() {
             open_image(path, access)
         } else {
             Err(HostError::new(format!("{shown} is neither an image file nor a block device")))
         }
     }
 
-    /// The same, where `path` must lead to the file that was `file` when it was open before. Its
-    /// name may have been given to another one since, such as a restored copy.
+    /// Like `open`, but fails unless `path` still refers to `file`. It may have been replaced, for
+    /// example by a restored copy.
     pub fn open_same(path: &Path, file: FileKey, access: Access) -> Result<Source> {
         let source = Source::open(path, access)?;
         if source.file_key()? == file {
@@ -111,15 +111,15 @@ impl Source {
         )))
     }
 
-    /// Which file or device node is open.
+    /// The key of the open file or device node.
     pub fn file_key(&self) -> Result<FileKey> {
         let shown = self.path.display();
-        let about = self.file.metadata();
-        let about = about.map_err(|e| HostError::io(format!("cannot stat {shown}"), e))?;
-        Ok(FileKey::of(about.dev(), about.ino()))
+        let metadata = self.file.metadata();
+        let metadata = metadata.map_err(|e| HostError::io(format!("cannot stat {shown}"), e))?;
+        Ok(FileKey::of(metadata.dev(), metadata.ino()))
     }
 
-    /// What it is.
+    /// Whether it is an image file or a block device.
     pub fn kind(&self) -> SourceKind {
         self.kind
     }
@@ -139,8 +139,7 @@ impl Source {
         self.units.preferred
     }
 
-    /// The unit of direct writes by now. An image gets larger ones when it is copied with shared
-    /// extents while it is in use.
+    /// The current unit of direct writes. A reflink copy can enlarge it while an image is in use.
     pub(super) fn write_unit(&self) -> usize {
         let now = match self.kind {
             SourceKind::Image => unit::reported(&self.file).unwrap_or(0).min(unit::LARGE),
@@ -149,15 +148,15 @@ impl Source {
         now.max(self.units.direct) as usize
     }
 
-    /// Does another program hold the mark of the unit that a write of the record at `at` takes?
-    pub fn is_unit_marked(&self, at: u64) -> io::Result<bool> {
+    /// Whether another process holds the write lock of the unit that contains the sector at `at`.
+    pub fn is_unit_locked(&self, at: u64) -> io::Result<bool> {
         let window = Window::around(at, unit::SMALL as usize, self.write_unit());
         let held = ofd::held_elsewhere(self, ofd::CAW_BASE + window.start, window.len as u64)?;
         Ok(held.is_some())
     }
 
-    /// An image that has another size by now, through the same open file description: marks that
-    /// are held stay those of all that is written.
+    /// Re-reads the size of an image. The result shares the open file description, so locks already
+    /// held still cover all writes.
     pub fn with_its_size(&self) -> Result<Source> {
         let shown = self.path.display();
         let file = self.file.try_clone();
@@ -165,12 +164,12 @@ impl Source {
         image(file, &self.path)
     }
 
-    /// What a direct request for these bytes has to take.
+    /// The aligned range that direct I/O to these bytes must cover.
     pub(super) fn window(&self, at: u64, len: usize) -> Window {
         Window::around(at, len, self.units.direct as usize)
     }
 
-    /// Reads and waits.
+    /// Reads synchronously.
     pub fn read_now(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
         let window = self.window(at, len);
         let mut buffer = AlignedBuffer::new(window.len);
@@ -178,8 +177,8 @@ impl Source {
         Ok(buffer.bytes()[window.inner(at, len)].to_vec())
     }
 
-    /// Opens the device once more, for this program alone. `None`: somebody has it so: a mount,
-    /// swap, another layer of the kernel, or another host.
+    /// Reopens the device with `O_EXCL`. Returns `None` if a mount, swap, a stacked device or
+    /// another host holds it.
     pub fn open_exclusively(&self) -> io::Result<Option<File>> {
         let same = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let mut options = OpenOptions::new();
@@ -189,25 +188,24 @@ impl Source {
         }
     }
 
-    /// Flushes and waits.
-    pub(super) fn flush_now(&self) -> Flushed {
-        let ended = rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file));
-        self.flushed(ended.map_err(|e| IoError::Unflushed(e.to_string())))
+    /// Flushes synchronously.
+    pub(super) fn flush_blocking(&self) -> FlushResult {
+        let result = rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file));
+        self.latch_flush(result.map_err(|e| IoError::Unflushed(e.to_string())))
     }
 
-    /// What a flush that `ended` so is answered with, whoever asked for it. An error is told once,
-    /// to one flush of this description: once one has failed, later ones say nothing about what was
-    /// written before.
-    pub(super) fn flushed(&self, ended: Flushed) -> Flushed {
-        if let Err(e) = ended {
-            // The first reason stays.
+    /// Latches a flush error and returns the result to report. The kernel reports an error only
+    /// once per description, so a later successful flush proves nothing about earlier writes.
+    pub(super) fn latch_flush(&self, result: FlushResult) -> FlushResult {
+        if let Err(e) = result {
+            // Keep the first error.
             drop(self.unflushed.set(e));
         }
-        self.is_flushable()
+        self.ensure_no_flush_error()
     }
 
-    /// Has no flush failed so far?
-    pub(super) fn is_flushable(&self) -> Flushed {
+    /// Fails if any flush has failed.
+    pub(super) fn ensure_no_flush_error(&self) -> FlushResult {
         self.unflushed.get().map_or(Ok(()), |e| Err(e.clone()))
     }
 
@@ -232,7 +230,7 @@ impl AsFd for Source {
     }
 }
 
-/// The name for people of what may be given by a descriptor of this process.
+/// Resolves a `/proc/self/fd` path for use in messages.
 fn name_of(path: &Path) -> PathBuf {
     let name = path.starts_with("/proc/self/fd").then(|| fs::read_link(path).ok()).flatten();
     name.unwrap_or_else(|| path.to_owned())
@@ -243,7 +241,9 @@ fn open_direct(path: &Path, access: Access) -> Result<File> {
     options.read(true).write(access == Access::ReadWrite).custom_flags(libc::O_DIRECT);
     options.open(path).map_err(|e| {
         let hint = match e.raw_os_error() {
-            Some(libc::EINVAL) => " for direct I/O; its file system may have none, use another one",
+            Some(libc::EINVAL) => {
+                " for direct I/O; its file system may not support it, use another one"
+            }
             _ => "",
         };
         HostError::io(format!("cannot open {}{hint}", name_of(path).display()), e)
@@ -258,28 +258,26 @@ fn open_image(path: &Path, access: Access) -> Result<Source> {
 
 fn image(file: File, path: &Path) -> Result<Source> {
     let shown = path.display();
-    let about = file.metadata().map_err(|e| HostError::io(format!("cannot stat {shown}"), e))?;
-    if !about.is_file() {
-        return Err(HostError::new(format!(
-            "{shown} was exchanged while it was opened; try again"
-        )));
+    let metadata = file.metadata().map_err(|e| HostError::io(format!("cannot stat {shown}"), e))?;
+    if !metadata.is_file() {
+        return Err(HostError::new(format!("{shown} was replaced while it was opened; try again")));
     }
     let found = rustix::fs::fstatfs(&file)
-        .map_err(|e| HostError::io(format!("cannot tell the file system of {shown}"), e))?;
+        .map_err(|e| HostError::io(format!("cannot identify the file system of {shown}"), e))?;
     if let Some(name) = remote_file_system(found.f_type as u64 & 0xffff_ffff) {
         return Err(HostError::new(format!(
-            "{shown} lies on {name}, whose locks do not prove that a host of another machine is \
+            "{shown} is on {name}, whose locks do not prove that a host of another machine is \
              gone; put the image on a local file system, or use a block device"
         )));
     }
     let units = Units::of_image(&file, path)?;
-    // The volume has whole blocks of 4 KiB only, and a direct read may not end in between.
-    let size = about.len() / u64::from(unit::LARGE) * u64::from(unit::LARGE);
+    // A volume uses whole 4 KiB blocks, and a direct read cannot end inside one.
+    let size = metadata.len() / u64::from(unit::LARGE) * u64::from(unit::LARGE);
     let path = path.to_owned();
     Ok(Source { file, path, kind: SourceKind::Image, units, size, unflushed: OnceLock::new() })
 }
 
-/// Names the file systems that other machines can reach, or of which that cannot be told.
+/// Names file systems that other machines can, or might, access.
 fn remote_file_system(magic: u64) -> Option<&'static str> {
     Some(match magic {
         0x6969 => "NFS",
@@ -307,19 +305,19 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
     let node = kernel_node(path, number)?;
     let file = open_direct(&node, access)?;
     let shown = node.display();
-    let about = file.metadata().map_err(|e| HostError::io(format!("cannot stat {shown}"), e))?;
-    if about.rdev() != number {
+    let metadata = file.metadata().map_err(|e| HostError::io(format!("cannot stat {shown}"), e))?;
+    if metadata.rdev() != number {
         return Err(HostError::new(format!("{shown} is another device than {}", path.display())));
     }
-    if !lies_on_devtmpfs(about.dev())? {
+    if !is_on_devtmpfs(metadata.dev())? {
         return Err(HostError::new(format!(
-            "{shown} does not lie on the kernel's devtmpfs, so other programs of this machine may \
-             not see the marks of this one; mount where /dev is the kernel's own"
+            "{shown} is not on the kernel's devtmpfs, so other processes on this machine may \
+             not see its locks; mount where /dev is the kernel's own"
         )));
     }
     let units = Units::of_device(&file, &node)?;
     let size = rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0))
-        .map_err(|e| HostError::io(format!("{shown} does not tell its size"), e))?;
+        .map_err(|e| HostError::io(format!("cannot get the size of {shown}"), e))?;
     let path = path.to_owned();
     Ok(Source {
         file,
@@ -331,21 +329,21 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
     })
 }
 
-/// The node that the kernel itself made for this device. Marks belong to the node, and a device
-/// may have several: all hosts must use the same one.
+/// The devtmpfs node of a device. Locks belong to the node, and a device may have several, so all
+/// hosts must use the same one.
 fn kernel_node(path: &Path, number: u64) -> Result<PathBuf> {
     let (major, minor) = (libc::major(number), libc::minor(number));
-    let about = format!("/sys/dev/block/{major}:{minor}/uevent");
-    let text = fs::read_to_string(&about)
-        .map_err(|e| HostError::io(format!("{}: cannot read {about}", path.display()), e))?;
+    let uevent = format!("/sys/dev/block/{major}:{minor}/uevent");
+    let text = fs::read_to_string(&uevent)
+        .map_err(|e| HostError::io(format!("{}: cannot read {uevent}", path.display()), e))?;
     let name = text.lines().find_map(|line| line.strip_prefix("DEVNAME="));
     let name = name.ok_or_else(|| {
-        HostError::new(format!("{}: {about} does not name the device", path.display()))
+        HostError::new(format!("{}: {uevent} does not name the device", path.display()))
     })?;
     Ok(Path::new("/dev").join(name))
 }
 
-fn lies_on_devtmpfs(device: u64) -> Result<bool> {
+fn is_on_devtmpfs(device: u64) -> Result<bool> {
     let wanted = (libc::major(device), libc::minor(device));
     let mounts = mount_table::mounts()?;
     Ok(mounts.iter().any(|mount| mount.kind == "devtmpfs" && mount.device == wanted))
@@ -357,7 +355,7 @@ mod tests {
     use crate::scratch::{LoopDevice, Scratch};
 
     #[test]
-    fn an_image_tells_its_size_in_whole_blocks() {
+    fn the_size_of_an_image_is_rounded_down_to_blocks() {
         let scratch = Scratch::image("size", (1 << 20) + 100);
         let source = Source::open(scratch.path(), Access::ReadWrite).unwrap();
         assert_eq!(source.kind(), SourceKind::Image);
@@ -374,7 +372,7 @@ mod tests {
         assert_eq!(source.kind(), SourceKind::BlockDevice);
         assert_eq!(source.capabilities(), Capabilities { logical_block: 512, size: 1 << 20 });
 
-        // Another node for the same device, on another file system: still the same marks.
+        // A second node for the device, on another file system, must yield the same locks.
         let alias = scratch.path().with_extension("node");
         let number = fs::metadata(&device.node).unwrap().rdev();
         rustix::fs::mknodat(
@@ -392,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_disk_is_refused_with_a_reason() {
+    fn unsuitable_paths_are_refused_with_a_reason() {
         let refused = |path: &str| Source::open(Path::new(path), Access::ReadOnly).unwrap_err();
         assert!(refused("/dev/null").to_string().contains("neither"));
         assert!(refused("/tmp").to_string().contains("neither"));

@@ -1,8 +1,8 @@
-//! Reads, writes and flushes by plain system calls on a few threads, where the kernel gives no
-//! io_uring: `kernel.io_uring_disabled`, the filters of containers, or Linux before 5.6.
+//! A thread pool for blocking I/O where io_uring is unavailable: `kernel.io_uring_disabled`,
+//! seccomp filters of containers, or Linux before 5.6.
 //!
-//! The promises are those of the driver: the clock is looked at right before each submission, and
-//! a system call under way keeps the open file description, with all marks, until it has ended.
+//! It gives the same guarantees as the io_uring driver: the deadline is checked right before each
+//! submission, and a system call in flight pins the open file description and its locks.
 
 use std::io::{self, IoSlice};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -13,14 +13,14 @@ use rustix::io::ReadWriteFlags;
 
 use super::buffer::AlignedBuffer;
 use super::driver::AbortOnPanic;
-use super::request::{Command, Request, Work};
+use super::request::{Command, Op, Request};
 use super::source::Source;
 use super::uring::spawn;
 
-/// Requests under way; more wait.
+/// The number of threads, and so the queue depth.
 const THREADS: usize = 32;
 
-/// Starts the threads. They end when the sender is gone and everything is answered.
+/// Starts the threads. They exit once the channel is closed and drained.
 pub fn start(source: &Arc<Source>) -> io::Result<Sender<Command>> {
     let (commands, queue) = channel();
     let queue = Arc::new(Mutex::new(queue));
@@ -33,20 +33,20 @@ pub fn start(source: &Arc<Source>) -> io::Result<Sender<Command>> {
 
 fn serve(source: &Source, queue: &Mutex<Receiver<Command>>) {
     let _guard = AbortOnPanic;
-    // One thread waits for a command, the others for their turn to wait.
+    // One thread waits for a command, the others for the mutex.
     let next = || queue.lock().expect("a panic ends the process").recv();
     while let Ok(command) = next() {
         let mut request = Request::new(command, AlignedBuffer::new);
-        let outcome = carry_out(source, &mut request);
-        request.answer(source, outcome);
+        let outcome = execute(source, &mut request);
+        request.complete(source, outcome);
     }
 }
 
-fn carry_out(source: &Source, request: &mut Request) -> Result<(), IoError> {
+fn execute(source: &Source, request: &mut Request) -> Result<(), IoError> {
     let unit = source.capabilities().logical_block as usize;
-    // Ends: each round moves a block, or is one of the attempts that are counted.
+    // Terminates: each round completes a block or uses up a retry.
     loop {
-        if let Some(late) = request.refusal() {
+        if let Some(late) = request.deadline_error() {
             return Err(late);
         }
         let result = submit(source, request);
@@ -56,16 +56,16 @@ fn carry_out(source: &Source, request: &mut Request) -> Result<(), IoError> {
     }
 }
 
-/// What the kernel answers, as an io_uring says it: bytes, or an error below zero.
+/// Returns the result in io_uring's convention: a byte count or a negative errno.
 fn submit(source: &Source, request: &mut Request) -> i32 {
-    let (work, at, rest) = request.rest();
-    let done = match work {
-        Work::Read { .. } => rustix::io::pread(source, rest, at),
-        Work::Write { fua, .. } => {
+    let (op, at, rest) = request.rest();
+    let done = match op {
+        Op::Read { .. } => rustix::io::pread(source, rest, at),
+        Op::Write { fua, .. } => {
             let flags = if *fua { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
             rustix::io::pwritev2(source, &[IoSlice::new(rest)], at, flags)
         }
-        Work::Flush { .. } => rustix::fs::fdatasync(source).map(|()| 0),
+        Op::Flush { .. } => rustix::fs::fdatasync(source).map(|()| 0),
     };
     match done {
         Ok(count) => i32::try_from(count).expect("the kernel moves less than 2 GiB at once"),

@@ -1,16 +1,16 @@
-//! Units of direct I/O: what the storage below takes in one request.
+//! The unit of direct I/O: the smallest request that the storage accepts.
 //!
-//! The logical block of a volume is a fact of the volume: its records lie 512 or 4096 bytes apart,
-//! wherever its bytes are copied. The unit of the storage is another number and may change when the
-//! volume moves. Requests that are no multiple of it are widened to a [`Window`]:
+//! The logical block size is fixed when a volume is formatted: its sectors are 512 or 4096 bytes
+//! apart wherever it is copied. The storage's unit is independent of that and may change when the
+//! volume moves. Unaligned requests are widened to a [`Window`]:
 //!
 //! ```text
-//!  volume      | heartbeat | bell  | bell  | bell  | bell  | bell  | bell  | bell  |   512 bytes each
-//!  storage     |<------------------------ one window ------------------------->|   4096 bytes
+//!  volume      | heartbeat | doorbell | doorbell |  ...  | doorbell |   512 bytes each
+//!  storage     |<------------------- one window ------------------->|   4096 bytes
 //! ```
 //!
-//! A read drops what it did not ask for. A write must not drop it: it holds the marks of the whole
-//! window while it reads, changes and writes it (caw.rs).
+//! A read discards the extra bytes. A write must preserve them, so it locks the whole window for a
+//! read-modify-write (caw.rs).
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -38,15 +38,15 @@ pub struct Units {
 }
 
 impl Units {
-    /// Asks the file system of an image.
+    /// Queries the file system of an image.
     pub fn of_image(file: &File, path: &Path) -> Result<Units> {
         let Some(reported) = reported(file) else {
-            let below = if takes_reads(file, SMALL) { device_below(file) } else { Some(LARGE) };
+            let below = if accepts_reads(file, SMALL) { device_below(file) } else { Some(LARGE) };
             return Ok(Units::unreported(below, is_on_xfs(file)));
         };
-        // XFS with large blocks reports these for an image that shares extents with a copy, and
-        // takes smaller writes to it through its page cache, which all hosts of an image share.
-        let is_larger = reported > LARGE && takes_reads(file, LARGE);
+        // XFS with large blocks reports their size for a reflinked image, but accepts smaller
+        // writes through the page cache, which all hosts of an image share.
+        let is_larger = reported > LARGE && accepts_reads(file, LARGE);
         let unit = supported(if is_larger { LARGE } else { reported }).map_err(|why| {
             let shown = path.display();
             HostError::new(format!("{shown} {why}; put the image on another file system"))
@@ -54,16 +54,16 @@ impl Units {
         Ok(Units { direct: unit, preferred: unit })
     }
 
-    /// Linux before 6.1, or a file system that reports nothing; `below` is the logical block of the
-    /// disk that it lies on. Whole blocks of 4 KiB are right everywhere, but a host that is stopped
-    /// while it writes one keeps others from the records in it. XFS takes smaller writes to an
-    /// image that was copied with shared extents through its page cache, without saying so.
+    /// The fallback for Linux before 6.1 and file systems that report no unit; `below` is the
+    /// logical block size of the underlying device. 4 KiB is always correct, but a host stopped
+    /// during such a write locks others out of the neighbouring sectors. XFS silently buffers
+    /// smaller writes to a reflinked image.
     fn unreported(below: Option<u32>, is_on_xfs: bool) -> Units {
         let direct = below.filter(|_| !is_on_xfs).unwrap_or(LARGE);
         Units { direct, preferred: below.unwrap_or(SMALL) }
     }
 
-    /// Asks a block device.
+    /// Queries a block device.
     pub fn of_device(file: &File, node: &Path) -> Result<Units> {
         let shown = node.display();
         let direct = rustix::fs::ioctl_blksszget(file)
@@ -71,31 +71,31 @@ impl Units {
         let direct = supported(direct).map_err(|why| {
             HostError::new(format!("{shown} {why}; present it with sectors of 512 or 4096 bytes"))
         })?;
-        // A disk that emulates sectors of 512 bytes rewrites neighbours by itself, and a power
-        // failure may take them along.
+        // A 512e device rewrites neighbouring sectors internally, and a power failure may damage
+        // them.
         let physical = rustix::fs::ioctl_blkpbszget(file).unwrap_or(direct);
         let preferred = if physical >= LARGE { LARGE } else { direct };
         Ok(Units { direct, preferred })
     }
 }
 
-/// The unit that a file system reports for direct writes to this file. `None`: it does not tell.
+/// The direct I/O alignment that the file system reports for this file, if any.
 pub fn reported(file: &File) -> Option<u32> {
-    let told = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
-    (told.stx_mask & StatxFlags::DIOALIGN.bits() != 0).then_some(told.stx_dio_offset_align)
+    let stat = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
+    (stat.stx_mask & StatxFlags::DIOALIGN.bits() != 0).then_some(stat.stx_dio_offset_align)
 }
 
 fn supported(reported: u32) -> std::result::Result<u32, String> {
     match reported {
-        0 => Err("takes no direct I/O".into()),
+        0 => Err("supports no direct I/O".into()),
         1..=SMALL => Ok(SMALL),
         513..=LARGE => Ok(LARGE),
-        more => Err(format!("takes direct I/O in units of {more} bytes, and {LARGE} is the most")),
+        more => Err(format!("needs direct I/O in units of {more} bytes; the limit is {LARGE}")),
     }
 }
 
 /// A read of a hole succeeds in any unit, so `true` alone proves nothing.
-fn takes_reads(file: &File, unit: u32) -> bool {
+fn accepts_reads(file: &File, unit: u32) -> bool {
     let mut page = AlignedBuffer::new(unit as usize);
     let at = u64::from(unit);
     rustix::io::pread(file, &mut page.bytes_mut()[..unit as usize], at) != Err(Errno::INVAL)
@@ -103,16 +103,16 @@ fn takes_reads(file: &File, unit: u32) -> bool {
 
 fn is_on_xfs(file: &File) -> bool {
     const XFS: u64 = 0x5846_5342;
-    // One that does not say what it is counts as one.
+    // Assume XFS if the type is unknown.
     rustix::fs::fstatfs(file).map_or(true, |found| found.f_type as u64 == XFS)
 }
 
-/// The logical block of the disk that a file system lies on, where it lies on one.
+/// The logical block size of the device under a file system, if there is one.
 fn device_below(file: &File) -> Option<u32> {
     let number = file.metadata().ok()?.dev();
     let device = format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number));
     let read = |queue: &str| fs::read_to_string(format!("{device}/{queue}/logical_block_size"));
-    // A partition has the queue of its disk.
+    // A partition uses the queue of its parent device.
     let size = read("queue").or_else(|_| read("../queue")).ok()?;
     supported(size.trim().parse().ok()?).ok()
 }
@@ -127,20 +127,19 @@ pub struct Window {
 }
 
 impl Window {
-    /// The smallest window that has `len` bytes from `at`.
+    /// The smallest window that contains `len` bytes at `at`.
     pub fn around(at: u64, len: usize, unit: usize) -> Window {
         let start = at / unit as u64 * unit as u64;
         let skipped = usize::try_from(at - start).expect("less than a unit");
         Window { start, len: (skipped + len).next_multiple_of(unit) }
     }
 
-    /// Where `len` bytes from `at` lie in it.
+    /// The position of `len` bytes at `at` within the window.
     pub fn inner(&self, at: u64, len: usize) -> Range<usize> {
         let skipped = usize::try_from(at - self.start).expect("it lies in the window");
         skipped..skipped + len
     }
 
-    /// Do they share a byte?
     pub fn overlaps(&self, other: &Window) -> bool {
         let end = |window: &Window| window.start + window.len as u64;
         self.start < end(other) && other.start < end(self)
@@ -169,10 +168,10 @@ mod tests {
         assert!(!a.overlaps(&b) && a.overlaps(&Window { start: 3584, len: 512 }));
     }
 
-    /// Every image on Linux before 6.1 was written in whole blocks of 4 KiB: a host that was
-    /// stopped while it rang another one kept that from its heartbeat, too.
+    /// Before Linux 6.1 every image was written in 4 KiB units, so a host stopped while ringing a
+    /// doorbell also blocked the other host's heartbeat.
     #[test]
-    fn an_unreported_unit_is_that_of_the_disk_below() {
+    fn an_unreported_unit_falls_back_to_the_underlying_device() {
         let units = |direct, preferred| Units { direct, preferred };
         for (below, is_on_xfs, found) in [
             (Some(512), false, units(512, 512)),
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn units_that_no_volume_has_are_refused() {
+    fn unsupported_units_are_refused() {
         assert_eq!([1, 512, 1024, 4096].map(|n| supported(n).unwrap()), [512, 512, 4096, 4096]);
         assert!(supported(0).unwrap_err().contains("no direct I/O"));
         assert!(supported(16384).unwrap_err().contains("16384"));

@@ -1,5 +1,5 @@
-//! Telling the device that a range is not in use. Slow, and never needed for correctness: done on
-//! a thread of its own, in chunks, each only while the lease is open.
+//! Discards unused ranges. This is slow and never needed for correctness, so it runs on its own
+//! thread, in chunks, with a lease check before each.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::mpsc::Receiver;
@@ -12,17 +12,17 @@ use tokio::sync::oneshot;
 use super::source::{Source, SourceKind};
 use crate::clock::boottime;
 
-/// Bytes handed to the kernel at once: what may still be on its way when the lease ends.
+/// Bytes per system call, which bounds what is still in flight when the lease expires.
 const CHUNK: u64 = 64 << 20;
 /// `_IO(0x12, 119)` of linux/fs.h.
 const BLKDISCARD: libc::Ioctl = 0x1277;
 
-/// One range to unmap and who waits for it.
+/// A range to unmap, with its reply channel.
 pub struct Request {
     pub at: u64,
     pub len: u64,
     pub until: Instant,
-    pub answer: oneshot::Sender<Result<(), IoError>>,
+    pub reply: oneshot::Sender<Result<(), IoError>>,
 }
 
 /// Serves requests until their senders are gone.
@@ -30,43 +30,43 @@ pub fn serve(source: &Source, requests: &Receiver<Request>) {
     let mut supported = true;
     while let Ok(request) = requests.recv() {
         let outcome = if supported { unmap(source, &request) } else { Ok(()) };
-        if outcome == Err(Refused::Unsupported) {
+        if outcome == Err(UnmapError::Unsupported) {
             supported = false;
         }
         let outcome = match outcome {
-            Ok(()) | Err(Refused::Unsupported) => Ok(()),
-            Err(Refused::TooLate) => Err(IoError::TooLate),
-            Err(Refused::Device(why)) => Err(IoError::InDoubt(why)),
+            Ok(()) | Err(UnmapError::Unsupported) => Ok(()),
+            Err(UnmapError::TooLate) => Err(IoError::TooLate),
+            Err(UnmapError::Device(why)) => Err(IoError::InDoubt(why)),
         };
-        // Nobody may be waiting any more.
-        drop(request.answer.send(outcome));
+        // The caller may have stopped waiting.
+        drop(request.reply.send(outcome));
     }
 }
 
 #[derive(PartialEq)]
-enum Refused {
+enum UnmapError {
     Unsupported,
     TooLate,
     Device(String),
 }
 
-fn unmap(source: &Source, request: &Request) -> Result<(), Refused> {
+fn unmap(source: &Source, request: &Request) -> Result<(), UnmapError> {
     let end = request.at + request.len;
     let mut at = request.at;
     while at < end {
         let len = CHUNK.min(end - at);
         if boottime() >= request.until {
             let part =
-                || Refused::Device(format!("the lease ended after {} bytes", at - request.at));
-            return Err(if at == request.at { Refused::TooLate } else { part() });
+                || UnmapError::Device(format!("the lease expired after {} bytes", at - request.at));
+            return Err(if at == request.at { UnmapError::TooLate } else { part() });
         }
         match discard(source, at, len) {
             Ok(()) => at += len,
             Err(Errno::INTR) => {}
             Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::INVAL) => {
-                return Err(Refused::Unsupported);
+                return Err(UnmapError::Unsupported);
             }
-            Err(e) => return Err(Refused::Device(format!("unmap of {len} bytes at {at}: {e}"))),
+            Err(e) => return Err(UnmapError::Device(format!("unmap of {len} bytes at {at}: {e}"))),
         }
     }
     Ok(())
@@ -85,8 +85,8 @@ fn discard(source: &Source, at: u64, len: u64) -> Result<(), Errno> {
 fn discard_device(source: &Source, at: u64, len: u64) -> Result<(), Errno> {
     let range = [at, len];
     // SAFETY: BLKDISCARD reads two u64 from the pointer, which is valid for the whole call.
-    let answer = unsafe { libc::ioctl(source.as_fd().as_raw_fd(), BLKDISCARD, range.as_ptr()) };
-    if answer == 0 {
+    let status = unsafe { libc::ioctl(source.as_fd().as_raw_fd(), BLKDISCARD, range.as_ptr()) };
+    if status == 0 {
         return Ok(());
     }
     let why = std::io::Error::last_os_error();

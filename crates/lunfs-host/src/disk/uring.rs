@@ -1,4 +1,4 @@
-//! `UringLun`: the face of the three threads towards the core.
+//! `UringLun`: the core's `Lun` trait, implemented by the three I/O threads.
 
 use std::io;
 use std::path::Path;
@@ -19,10 +19,10 @@ use super::{threads, unmap};
 use crate::bell::Bell;
 use crate::error::{HostError, Result};
 
-/// How often a part of a block is written anew because the rest of it has changed.
+/// Attempts at a read-modify-write while neighbouring sectors keep changing.
 const PART_ATTEMPTS_MAX: u32 = 100;
 
-/// What carries reads, writes and flushes to the kernel.
+/// How reads, writes and flushes are submitted to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Carrier {
     /// One thread and its io_uring.
@@ -32,7 +32,7 @@ pub enum Carrier {
 }
 
 impl Carrier {
-    /// For people and scripts.
+    /// The name shown by `lunfs info`.
     pub fn name(self) -> &'static str {
         match self {
             Carrier::IoUring => "io_uring",
@@ -41,20 +41,20 @@ impl Carrier {
     }
 }
 
-/// An image file or block device as the core's disk.
+/// An image file or block device as the core's LUN.
 ///
-/// Its threads end when it and all its answers are dropped; what is in flight then still completes.
+/// Its threads exit once it and all its futures are dropped. I/O in flight still completes.
 #[derive(Clone)]
 pub struct UringLun {
     source: Arc<Source>,
     carrier: Carrier,
-    lines: Rc<Lines>,
+    channels: Rc<Channels>,
 }
 
-struct Lines {
+struct Channels {
     commands: Option<Sender<Command>>,
     /// Wakes a driver that sleeps in its io_uring.
-    bell: Option<Arc<Bell>>,
+    wakeup: Option<Arc<Bell>>,
     exchanges: Sender<caw::Request>,
     unmaps: Sender<unmap::Request>,
 }
@@ -68,7 +68,9 @@ impl UringLun {
     /// Starts the threads on an open source, without io_uring where the kernel refuses it.
     pub fn start(source: Arc<Source>) -> Result<UringLun> {
         match start_driver(&source) {
-            Ok((commands, bell)) => UringLun::new(source, Carrier::IoUring, commands, Some(bell)),
+            Ok((commands, wakeup)) => {
+                UringLun::new(source, Carrier::IoUring, commands, Some(wakeup))
+            }
             Err(error) => {
                 tracing::warn!(
                     event = "no_io_uring",
@@ -81,7 +83,7 @@ impl UringLun {
         }
     }
 
-    /// The same without io_uring.
+    /// Like `start`, but never uses io_uring.
     pub fn start_on_threads(source: Arc<Source>) -> Result<UringLun> {
         let commands = threads::start(&source).map_err(|e| cannot_start(&source, e))?;
         UringLun::new(source, Carrier::Threads, commands, None)
@@ -91,7 +93,7 @@ impl UringLun {
         source: Arc<Source>,
         carrier: Carrier,
         commands: Sender<Command>,
-        bell: Option<Arc<Bell>>,
+        wakeup: Option<Arc<Bell>>,
     ) -> Result<UringLun> {
         let (exchanges, queue) = channel();
         let shared = Arc::clone(&source);
@@ -101,31 +103,31 @@ impl UringLun {
         let shared = Arc::clone(&source);
         spawn("lunfs-unmap", move || unmap::serve(&shared, &queue))
             .map_err(|e| cannot_start(&source, e))?;
-        let lines = Lines { commands: Some(commands), bell, exchanges, unmaps };
-        Ok(UringLun { source, carrier, lines: Rc::new(lines) })
+        let channels = Channels { commands: Some(commands), wakeup, exchanges, unmaps };
+        Ok(UringLun { source, carrier, channels: Rc::new(channels) })
     }
 
-    /// What carries its reads and writes.
+    /// The I/O engine in use.
     pub fn carrier(&self) -> Carrier {
         self.carrier
     }
 
-    /// The source beneath, for the fence: its marks must be on the description that carries the
+    /// The underlying source. The fence must take its locks on the description that carries the
     /// I/O.
     pub fn source(&self) -> Arc<Source> {
         Arc::clone(&self.source)
     }
 
-    /// Writes a part of what the storage takes at once. The rest are records of others, which may
-    /// change at any time: so all of it is compared with what was read, and written.
+    /// Writes part of a storage unit. The other sectors belong to other hosts and may change at any
+    /// time, so the whole unit is updated by compare-and-write.
     fn write_part(&self, at: u64, data: Vec<u8>, until: Instant) -> IoFuture<Result<(), IoError>> {
-        let (disk, window) = (self.clone(), self.source.window(at, data.len()));
+        let (lun, window) = (self.clone(), self.source.window(at, data.len()));
         Box::pin(async move {
             for _ in 0..PART_ATTEMPTS_MAX {
-                let old = disk.read(window.start, window.len).await?;
+                let old = lun.read(window.start, window.len).await?;
                 let mut new = old.clone();
                 new[window.inner(at, data.len())].copy_from_slice(&data);
-                match disk.compare_and_write(window.start, old, new, until).await {
+                match lun.compare_and_write(window.start, old, new, until).await {
                     Ok(Compared::Written) => return Ok(()),
                     Ok(Compared::Miscompare) => {}
                     Err(IoError::Stray(why) | IoError::StrayUnit(why)) => {
@@ -134,79 +136,79 @@ impl UringLun {
                     Err(e) => return Err(e),
                 }
             }
-            let why = format!("write at {at}: other records of its block change all the time");
+            let why = format!("write at {at}: neighbouring sectors keep changing");
             Err(IoError::Failed(why))
         })
     }
 
-    /// Sends a request when the answer is first awaited, then waits for it.
-    fn ask<T: 'static>(
+    /// Returns a future that sends the request when first polled, then waits for the reply.
+    fn submit<T: 'static>(
         &self,
         at: u64,
         len: u64,
-        send: impl FnOnce(&Lines, oneshot::Sender<Result<T, IoError>>) + 'static,
+        send: impl FnOnce(&Channels, oneshot::Sender<Result<T, IoError>>) + 'static,
     ) -> IoFuture<Result<T, IoError>> {
         let size = self.source.capabilities().size;
-        let record = RECORD as u64;
+        let sector = RECORD as u64;
         assert!(
-            at.is_multiple_of(record) && len.is_multiple_of(record),
-            "{at}+{len} is not in records"
+            at.is_multiple_of(sector) && len.is_multiple_of(sector),
+            "{at}+{len} is not sector-aligned"
         );
         if len > size || at > size - len {
-            // A corrupt address, perhaps; direct I/O there would make an image grow.
-            let why = format!("{len} bytes at {at} end behind the disk of {size} bytes");
+            // The address may be corrupt, and a write there would extend an image.
+            let why = format!("{len} bytes at {at} extend beyond the LUN of {size} bytes");
             return Box::pin(std::future::ready(Err(IoError::Failed(why))));
         }
-        let lines = Rc::clone(&self.lines);
+        let channels = Rc::clone(&self.channels);
         Box::pin(async move {
-            let (answer, answered) = oneshot::channel();
-            send(&lines, answer);
-            answered.await.unwrap_or_else(|_| Err(IoError::InDoubt("the disk thread ended".into())))
+            let (reply, replied) = oneshot::channel();
+            send(&channels, reply);
+            replied.await.unwrap_or_else(|_| Err(IoError::InDoubt("the I/O thread exited".into())))
         })
     }
 }
 
 fn start_driver(source: &Arc<Source>) -> io::Result<(Sender<Command>, Arc<Bell>)> {
-    let bell = Arc::new(Bell::new()?);
+    let wakeup = Arc::new(Bell::new()?);
     let (commands, queue) = channel();
     let (started, outcome) = channel();
-    let (source, shared) = (Arc::clone(source), Arc::clone(&bell));
+    let (source, shared) = (Arc::clone(source), Arc::clone(&wakeup));
     spawn("lunfs-disk", move || match Driver::new(source, shared, queue) {
         Ok(driver) => {
-            // The opener waits for this.
+            // `start_driver` waits for this.
             drop(started.send(Ok(())));
             driver.run();
         }
         Err(e) => drop(started.send(Err(e))),
     })?;
-    outcome.recv().map_err(|_| io::Error::other("the disk thread ended at once"))??;
-    Ok((commands, bell))
+    outcome.recv().map_err(|_| io::Error::other("the I/O thread exited at once"))??;
+    Ok((commands, wakeup))
 }
 
 fn cannot_start(source: &Source, e: io::Error) -> HostError {
-    HostError::io(format!("cannot start the disk threads of {}", source.path().display()), e)
+    HostError::io(format!("cannot start the I/O threads of {}", source.path().display()), e)
 }
 
 pub(super) fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new().name(name.to_owned()).spawn(body).map(drop)
 }
 
-impl Lines {
+impl Channels {
     fn command(&self, command: Command) {
-        let line = self.commands.as_ref().expect("open until dropped");
-        // A driver that is gone drops the answer's other end, which the asker notices.
-        drop(line.send(command));
+        let sender = self.commands.as_ref().expect("open until dropped");
+        // If the driver has exited, the reply channel is dropped, which the caller notices.
+        drop(sender.send(command));
         self.ring();
     }
 
     fn ring(&self) {
-        if let Some(bell) = &self.bell {
-            bell.ring();
+        if let Some(wakeup) = &self.wakeup {
+            wakeup.ring();
         }
     }
 }
 
-impl Drop for Lines {
+impl Drop for Channels {
     fn drop(&mut self) {
         // The driver must find the channel closed when it wakes.
         self.commands = None;
@@ -221,8 +223,8 @@ impl Lun for UringLun {
 
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let window = self.source.window(at, len);
-        let wide = self.ask(window.start, window.len as u64, move |lines, answer| {
-            lines.command(Command::Read { at: window.start, len: window.len, answer });
+        let wide = self.submit(window.start, window.len as u64, move |channels, reply| {
+            channels.command(Command::Read { at: window.start, len: window.len, reply });
         });
         if window.len == len {
             return wide;
@@ -240,13 +242,13 @@ impl Lun for UringLun {
         if self.source.window(at, data.len()).len > data.len() {
             return self.write_part(at, data, until);
         }
-        self.ask(at, data.len() as u64, move |lines, answer| {
-            lines.command(Command::Write { at, data, fua, until, answer });
+        self.submit(at, data.len() as u64, move |channels, reply| {
+            channels.command(Command::Write { at, data, fua, until, reply });
         })
     }
 
     fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        self.ask(0, 0, |lines, answer| lines.command(Command::Flush { answer }))
+        self.submit(0, 0, |channels, reply| channels.command(Command::Flush { reply }))
     }
 
     fn compare_and_write(
@@ -259,16 +261,16 @@ impl Lun for UringLun {
         let block = expect.len();
         let is_one = matches!(block, RECORD | BLOCK) && at.is_multiple_of(block as u64);
         assert!(is_one && new.len() == block, "compare-and-write takes one logical block");
-        self.ask(at, block as u64, move |lines, answer| {
+        self.submit(at, block as u64, move |channels, reply| {
             let exchange = Exchange { at, expect, new, until };
-            // A thread that is gone drops the answer's other end, which the asker notices.
-            drop(lines.exchanges.send(caw::Request { exchange, answer }));
+            // If the thread has exited, the reply channel is dropped, which the caller notices.
+            drop(channels.exchanges.send(caw::Request { exchange, reply }));
         })
     }
 
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
-        self.ask(at, len, move |lines, answer| {
-            drop(lines.unmaps.send(unmap::Request { at, len, until, answer }));
+        self.submit(at, len, move |channels, reply| {
+            drop(channels.unmaps.send(unmap::Request { at, len, until, reply }));
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The disk on real files: what is written is read, races have one winner, late writes stay away.
+//! `UringLun` on real files and loop devices: data integrity, races and deadlines.
 
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +11,8 @@ use super::*;
 use crate::clock::boottime;
 use crate::ofd;
 use crate::scratch::{
-    LoopDevice, Scratch, block_on, child_argument, fail_flushes, hear, refuse, say, spawn_child,
+    LoopDevice, Scratch, block_on, child_argument, fail_flushes, fail_syscall, signal_parent,
+    spawn_child, wait_for_child,
 };
 
 const SIZE: u64 = 64 << 20;
@@ -26,42 +27,47 @@ fn open_on_threads(path: &Path) -> UringLun {
 }
 
 /// With an io_uring, and without.
-const WAYS: [fn(&Path) -> UringLun; 2] = [open, open_on_threads];
+const ENGINES: [fn(&Path) -> UringLun; 2] = [open, open_on_threads];
+
+fn test_path(test: &str) -> String {
+    let (_crate, module) = module_path!().split_once("::").unwrap();
+    format!("{module}::{test}")
+}
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     (0..len as u64).map(|i| (i.wrapping_mul(31) ^ (i >> 9) ^ seed) as u8).collect()
 }
 
 #[test]
-fn what_is_written_is_read() {
-    for open in WAYS {
+fn reads_return_the_written_data() {
+    for open in ENGINES {
         let scratch = Scratch::image("io", SIZE);
         block_on(async {
-            let disk = open(scratch.path());
-            let block = disk.capabilities().logical_block as usize;
+            let lun = open(scratch.path());
+            let block = lun.capabilities().logical_block as usize;
             for (at, len) in
                 [(0, block), (8192, 4096), (1 << 20, 1 << 20), (8 << 20, (3 << 20) + block)]
             {
                 let data = pattern(at, len);
-                disk.write(at, data.clone(), at == 0, Instant::FAR).await.unwrap();
-                disk.flush().await.unwrap();
-                assert_eq!(disk.read(at, len).await.unwrap(), data, "{len} bytes at {at}");
+                lun.write(at, data.clone(), at == 0, Instant::FAR).await.unwrap();
+                lun.flush().await.unwrap();
+                assert_eq!(lun.read(at, len).await.unwrap(), data, "{len} bytes at {at}");
             }
-            assert_eq!(disk.read(4096, 4096).await.unwrap(), vec![0; 4096], "untouched");
+            assert_eq!(lun.read(4096, 4096).await.unwrap(), vec![0; 4096], "untouched");
         });
     }
 }
 
 #[test]
-fn a_thousand_requests_at_once_are_answered() {
-    for open in WAYS {
+fn a_thousand_concurrent_requests_complete() {
+    for open in ENGINES {
         let scratch = Scratch::image("many", SIZE);
         block_on(async {
-            let disk = open(scratch.path());
+            let lun = open(scratch.path());
             let writes =
-                (0..1000).map(|i| disk.write(i * 4096, pattern(i, 4096), false, Instant::FAR));
+                (0..1000).map(|i| lun.write(i * 4096, pattern(i, 4096), false, Instant::FAR));
             assert!(join_all(writes).await.iter().all(Result::is_ok));
-            let reads = join_all((0..1000).map(|i| disk.read(i * 4096, 4096))).await;
+            let reads = join_all((0..1000).map(|i| lun.read(i * 4096, 4096))).await;
             for (i, found) in reads.into_iter().enumerate() {
                 assert_eq!(found.unwrap(), pattern(i as u64, 4096));
             }
@@ -70,45 +76,45 @@ fn a_thousand_requests_at_once_are_answered() {
 }
 
 #[test]
-fn a_write_behind_its_time_never_lands() {
-    for open in WAYS {
+fn a_write_after_its_deadline_never_lands() {
+    for open in ENGINES {
         let scratch = Scratch::image("late", SIZE);
         block_on(async {
-            let disk = open(scratch.path());
-            let block = disk.capabilities().logical_block as usize;
+            let lun = open(scratch.path());
+            let block = lun.capabilities().logical_block as usize;
             let past = boottime();
-            let late = disk.write(4096, pattern(1, 4096), false, past).await;
+            let late = lun.write(4096, pattern(1, 4096), false, past).await;
             assert_eq!(late, Err(IoError::TooLate));
-            let late = disk.compare_and_write(4096, vec![0; block], vec![1; block], past).await;
+            let late = lun.compare_and_write(4096, vec![0; block], vec![1; block], past).await;
             assert_eq!(late, Err(IoError::TooLate));
-            assert_eq!(disk.unmap(0, SIZE, past).await, Err(IoError::TooLate));
-            assert_eq!(disk.read(4096, 4096).await.unwrap(), vec![0; 4096]);
+            assert_eq!(lun.unmap(0, SIZE, past).await, Err(IoError::TooLate));
+            assert_eq!(lun.read(4096, 4096).await.unwrap(), vec![0; 4096]);
         });
     }
 }
 
 #[test]
 fn a_write_is_not_submitted_before_it_is_awaited() {
-    for open in WAYS {
+    for open in ENGINES {
         let scratch = Scratch::image("lazy", SIZE);
         block_on(async {
-            let disk = open(scratch.path());
-            drop(disk.write(0, pattern(1, 4096), false, Instant::FAR));
+            let lun = open(scratch.path());
+            drop(lun.write(0, pattern(1, 4096), false, Instant::FAR));
             tokio::time::sleep(Duration::from_millis(20)).await;
-            assert_eq!(disk.read(0, 4096).await.unwrap(), vec![0; 4096]);
+            assert_eq!(lun.read(0, 4096).await.unwrap(), vec![0; 4096]);
         });
     }
 }
 
 #[test]
-fn an_address_behind_the_end_is_an_error_and_nothing_grows() {
-    for open in WAYS {
+fn io_beyond_the_end_fails_without_growing_the_image() {
+    for open in ENGINES {
         let scratch = Scratch::image("end", SIZE);
         block_on(async {
-            let disk = open(scratch.path());
+            let lun = open(scratch.path());
             for at in [SIZE, u64::MAX - 4095] {
-                assert!(matches!(disk.read(at, 4096).await, Err(IoError::Failed(_))));
-                let write = disk.write(at, vec![1; 4096], false, Instant::FAR).await;
+                assert!(matches!(lun.read(at, 4096).await, Err(IoError::Failed(_))));
+                let write = lun.write(at, vec![1; 4096], false, Instant::FAR).await;
                 assert!(matches!(write, Err(IoError::Failed(_))));
             }
             assert_eq!(scratch.open().metadata().unwrap().len(), SIZE);
@@ -117,53 +123,53 @@ fn an_address_behind_the_end_is_an_error_and_nothing_grows() {
 }
 
 #[test]
-fn unmap_gives_space_back() {
+fn an_unmapped_range_reads_as_zeroes() {
     let scratch = Scratch::image("unmap", SIZE);
     block_on(async {
-        let disk = open(scratch.path());
-        disk.write(0, pattern(3, 1 << 20), true, Instant::FAR).await.unwrap();
-        disk.unmap(0, 1 << 20, Instant::FAR).await.unwrap();
-        assert_eq!(disk.read(0, 1 << 20).await.unwrap(), vec![0; 1 << 20]);
+        let lun = open(scratch.path());
+        lun.write(0, pattern(3, 1 << 20), true, Instant::FAR).await.unwrap();
+        lun.unmap(0, 1 << 20, Instant::FAR).await.unwrap();
+        assert_eq!(lun.read(0, 1 << 20).await.unwrap(), vec![0; 1 << 20]);
     });
 }
 
 #[test]
-fn compare_and_write_changes_only_what_is_as_expected() {
+fn compare_and_write_writes_only_on_a_match() {
     let scratch = Scratch::image("caw", SIZE);
     block_on(async {
-        let disk = open(scratch.path());
-        let block = disk.capabilities().logical_block as usize;
+        let lun = open(scratch.path());
+        let block = lun.capabilities().logical_block as usize;
         let image = |n: u8| vec![n; block];
         let caw =
-            |old: u8, new: u8| disk.compare_and_write(4096, image(old), image(new), Instant::FAR);
+            |old: u8, new: u8| lun.compare_and_write(4096, image(old), image(new), Instant::FAR);
         assert_eq!(caw(0, 1).await, Ok(Compared::Written));
         assert_eq!(caw(0, 2).await, Ok(Compared::Miscompare));
-        assert_eq!(disk.read(4096, block).await.unwrap(), image(1));
-        // All at once, for one block and for many: exactly one wins the one block.
+        assert_eq!(lun.read(4096, block).await.unwrap(), image(1));
+        // Concurrent requests for one block have exactly one winner; those for distinct blocks all
+        // win.
         let race = join_all((10..74).map(|new| caw(1, new))).await;
         assert_eq!(race.iter().filter(|o| **o == Ok(Compared::Written)).count(), 1);
-        let many = (0..200).map(|i| {
-            disk.compare_and_write((4 << 20) + i * 4096, image(0), image(9), Instant::FAR)
-        });
+        let many = (0..200)
+            .map(|i| lun.compare_and_write((4 << 20) + i * 4096, image(0), image(9), Instant::FAR));
         assert!(join_all(many).await.iter().all(|o| *o == Ok(Compared::Written)));
     });
 }
 
 #[test]
-fn a_mark_held_by_another_program_is_waited_for_but_not_for_ever() {
+fn a_contended_window_lock_is_awaited_with_a_timeout() {
     let scratch = Scratch::image("stuck", SIZE);
     let other = scratch.open();
     assert!(ofd::try_lock(&other, ofd::CAW_BASE + 4096).unwrap());
     block_on(async {
-        let disk = open(scratch.path());
-        let block = disk.capabilities().logical_block as usize;
-        let caw = |at| disk.compare_and_write(at, vec![0; block], vec![1; block], Instant::FAR);
+        let lun = open(scratch.path());
+        let block = lun.capabilities().logical_block as usize;
+        let caw = |at| lun.compare_and_write(at, vec![0; block], vec![1; block], Instant::FAR);
         let (stuck, free) = futures_util::future::join(caw(4096), caw(8192)).await;
         assert!(
-            matches!(&stuck, Err(IoError::Held(why)) if why.contains("lock byte")),
+            matches!(&stuck, Err(IoError::Held(why)) if why.contains("write lock")),
             "{stuck:?}"
         );
-        assert_eq!(free, Ok(Compared::Written), "others go on meanwhile");
+        assert_eq!(free, Ok(Compared::Written), "other blocks are not held up");
         let (passed, ()) = futures_util::future::join(caw(4096), async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             ofd::unlock(&other, ofd::CAW_BASE + 4096).unwrap();
@@ -173,92 +179,92 @@ fn a_mark_held_by_another_program_is_waited_for_but_not_for_ever() {
     });
 }
 
-/// The flush beneath a compare-and-write failed; the program was told "in doubt" and flushed
-/// again. That flush succeeded, since an error is told once, and what the program then believed to
-/// be durable was gone at the next power loss.
+/// The flush of a compare-and-write failed. The host got "in doubt" and flushed again, which
+/// succeeded because the kernel reports an error only once. Data that it then considered durable
+/// was lost at the next power failure.
 #[test]
-fn after_a_flush_that_failed_nothing_is_durable_any_more() {
+fn a_failed_flush_fails_all_later_flushes() {
     let scratch = Scratch::image("unflushed", SIZE);
     if !fail_flushes() {
         return;
     }
     block_on(async {
-        let disk = open(scratch.path());
-        let block = disk.capabilities().logical_block as usize;
+        let lun = open(scratch.path());
+        let block = lun.capabilities().logical_block as usize;
         let image = |n: u8| vec![n; block];
-        disk.flush().await.expect("the cache works");
-        let caw = |at, n| disk.compare_and_write(at, image(0), image(n), Instant::FAR);
-        let differs = disk.compare_and_write(4096, image(9), image(1), Instant::FAR).await;
+        lun.flush().await.expect("the cache works");
+        let caw = |at, n| lun.compare_and_write(at, image(0), image(n), Instant::FAR);
+        let differs = lun.compare_and_write(4096, image(9), image(1), Instant::FAR).await;
         assert_eq!(differs, Ok(Compared::Miscompare), "nothing was written or flushed");
         for (at, what) in [(4096, "the first that fails"), (8192, "one after it")] {
-            let told = caw(at, 1).await;
-            assert!(matches!(told, Err(IoError::Unflushed(_))), "{what}: {told:?}");
+            let result = caw(at, 1).await;
+            assert!(matches!(result, Err(IoError::Unflushed(_))), "{what}: {result:?}");
         }
-        assert_eq!(disk.read(4096, block).await.unwrap(), image(1), "it was done");
-        assert_eq!(disk.read(8192, block).await.unwrap(), image(0), "it was not begun");
-        let flushed = disk.flush().await;
+        assert_eq!(lun.read(4096, block).await.unwrap(), image(1), "it was done");
+        assert_eq!(lun.read(8192, block).await.unwrap(), image(0), "it was not begun");
+        let flushed = lun.flush().await;
         assert!(matches!(flushed, Err(IoError::Unflushed(_))), "{flushed:?}");
         let now = Exchange { at: 8192, expect: image(0), new: image(1), until: Instant::FAR };
-        let told = caw::compare_and_write_now(&disk.source(), &now);
-        assert!(matches!(told, Err(IoError::Unflushed(_))), "{told:?}");
+        let result = caw::compare_and_write_blocking(&lun.source(), &now);
+        assert!(matches!(result, Err(IoError::Unflushed(_))), "{result:?}");
     });
 }
 
-/// A journal's record is flushed by the kernel as it is written. That flush failed, and only the
-/// record was told: a guest's next one succeeded, over writes of its that had been in the cache.
+/// The flush within a journal record's FUA write failed, and only that write saw the error. A
+/// guest's next flush succeeded although its cached writes were lost.
 #[test]
-fn a_flush_that_failed_beneath_a_write_is_remembered() {
+fn a_failed_fua_write_fails_all_later_flushes() {
     let scratch = Scratch::image("record", SIZE);
     for start in [UringLun::start, UringLun::start_on_threads] {
         block_on(async {
-            // What is open for reading only refuses every write.
+            // A read-only source fails every write.
             let source = Source::open(scratch.path(), Access::ReadOnly).unwrap();
-            let disk = start(Arc::new(source)).unwrap();
-            let write = |durable| disk.write(4096, pattern(1, 4096), durable, Instant::FAR);
+            let lun = start(Arc::new(source)).unwrap();
+            let write = |durable| lun.write(4096, pattern(1, 4096), durable, Instant::FAR);
             assert!(matches!(write(false).await, Err(IoError::InDoubt(_))));
-            disk.flush().await.expect("no flush has failed");
+            lun.flush().await.expect("no flush has failed");
             assert!(matches!(write(true).await, Err(IoError::Unflushed(_))));
-            let flushed = disk.flush().await;
+            let flushed = lun.flush().await;
             assert!(matches!(flushed, Err(IoError::Unflushed(_))), "{flushed:?}");
         });
     }
 }
 
 /// Adds one to the number in the block at `at` `count` times, by compare-and-write.
-async fn count_up(disk: &UringLun, (at, block): (u64, usize), count: u32) {
+async fn count_up(lun: &UringLun, (at, block): (u64, usize), count: u32) {
     let mut done = 0;
     while done < count {
-        let old = disk.read(at, block).await.unwrap();
+        let old = lun.read(at, block).await.unwrap();
         let mut new = old.clone();
         let number = u64::from_le_bytes(*old.first_chunk().unwrap());
         new[..8].copy_from_slice(&(number + 1).to_le_bytes());
-        if disk.compare_and_write(at, old, new, Instant::FAR).await.unwrap() == Compared::Written {
+        if lun.compare_and_write(at, old, new, Instant::FAR).await.unwrap() == Compared::Written {
             done += 1;
         }
     }
 }
 
-async fn counted(disk: &UringLun, at: u64) -> u64 {
-    u64::from_le_bytes(*disk.read(at, RECORD).await.unwrap().first_chunk().unwrap())
+async fn counted(lun: &UringLun, at: u64) -> u64 {
+    u64::from_le_bytes(*lun.read(at, RECORD).await.unwrap().first_chunk().unwrap())
 }
 
 #[test]
 fn four_opens_that_race_lose_no_update() {
     let scratch = Scratch::image("opens", SIZE);
     block_on(async {
-        let disks: Vec<UringLun> = (0..4).map(|_| open(scratch.path())).collect();
-        join_all(disks.iter().map(|disk| count_up(disk, (4096, RECORD), 25))).await;
-        assert_eq!(counted(&disks[0], 4096).await, 100);
+        let luns: Vec<UringLun> = (0..4).map(|_| open(scratch.path())).collect();
+        join_all(luns.iter().map(|lun| count_up(lun, (4096, RECORD), 25))).await;
+        assert_eq!(counted(&luns[0], 4096).await, 100);
     });
 }
 
 #[test]
 fn four_processes_that_race_lose_no_update() {
-    let name = "disk::uring::tests::four_processes_that_race_lose_no_update";
+    let name = &test_path("four_processes_that_race_lose_no_update");
     if let Some(path) = child_argument() {
         return block_on(async {
-            let disk = open(Path::new(&path));
-            join_all([4096, 8192].map(|at| count_up(&disk, (at, RECORD), 40))).await;
+            let lun = open(Path::new(&path));
+            join_all([4096, 8192].map(|at| count_up(&lun, (at, RECORD), 40))).await;
         });
     }
     let scratch = Scratch::image("processes", SIZE);
@@ -267,9 +273,9 @@ fn four_processes_that_race_lose_no_update() {
     for child in children {
         assert!(child.wait_with_output().unwrap().status.success());
     }
-    let disk = open(scratch.path());
-    assert_eq!(block_on(counted(&disk, 4096)), 160);
-    assert_eq!(block_on(counted(&disk, 8192)), 160);
+    let lun = open(scratch.path());
+    assert_eq!(block_on(counted(&lun, 4096)), 160);
+    assert_eq!(block_on(counted(&lun, 8192)), 160);
 }
 
 #[test]
@@ -278,64 +284,64 @@ fn block_devices_of_both_block_sizes_work_like_images() {
         let scratch = Scratch::image("device", SIZE);
         let Some(device) = LoopDevice::attach(scratch.path(), logical_block) else { return };
         block_on(async {
-            let disks = [open(&device.node), open(&device.node)];
-            assert_eq!(disks[0].capabilities(), Capabilities { logical_block, size: SIZE });
+            let luns = [open(&device.node), open(&device.node)];
+            assert_eq!(luns[0].capabilities(), Capabilities { logical_block, size: SIZE });
             let data = pattern(1, 1 << 20);
-            disks[0].write(1 << 20, data.clone(), true, Instant::FAR).await.unwrap();
-            assert!(disks[1].read(1 << 20, 1 << 20).await.unwrap() == data);
-            join_all(disks.iter().map(|disk| count_up(disk, (4096, RECORD), 20))).await;
-            assert_eq!(counted(&disks[0], 4096).await, 40);
-            disks[0].unmap(1 << 20, 1 << 20, Instant::FAR).await.unwrap();
-            disks[0].flush().await.unwrap();
+            luns[0].write(1 << 20, data.clone(), true, Instant::FAR).await.unwrap();
+            assert!(luns[1].read(1 << 20, 1 << 20).await.unwrap() == data);
+            join_all(luns.iter().map(|lun| count_up(lun, (4096, RECORD), 20))).await;
+            assert_eq!(counted(&luns[0], 4096).await, 40);
+            luns[0].unmap(1 << 20, 1 << 20, Instant::FAR).await.unwrap();
+            luns[0].flush().await.unwrap();
         });
     }
 }
 
-/// A volume with logical blocks of 512 bytes was refused on a disk with sectors of 4096: eight
-/// records of several hosts lie in one such sector.
+/// A volume with 512-byte logical blocks was refused on a 4Kn device, where eight sectors of
+/// several hosts share one unit.
 #[test]
 fn neighbours_in_one_sector_lose_no_update() {
     let scratch = Scratch::image("neighbours", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 4096) else { return };
     block_on(async {
-        let disks: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
-        let records = || (0..8).map(|index| 4096 + index * 512);
-        let own = records().zip(disks.iter().cycle());
-        let own = own.map(|(at, disk)| count_up(disk, (at, RECORD), 10));
-        let shared = disks.iter().map(|disk| count_up(disk, (8192 + 512, RECORD), 10));
+        let luns: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
+        let sectors = || (0..8).map(|index| 4096 + index * 512);
+        let own = sectors().zip(luns.iter().cycle());
+        let own = own.map(|(at, lun)| count_up(lun, (at, RECORD), 10));
+        let shared = luns.iter().map(|lun| count_up(lun, (8192 + 512, RECORD), 10));
         join_all(own.chain(shared)).await;
-        for at in records() {
-            assert_eq!(counted(&disks[0], at).await, 10, "the record at {at}");
+        for at in sectors() {
+            assert_eq!(counted(&luns[0], at).await, 10, "the sector at {at}");
         }
-        assert_eq!(counted(&disks[0], 8192 + 512).await, 40);
-        assert_eq!(counted(&disks[0], 8192).await, 0, "nobody wrote it");
-        // `check --repair` writes single records.
-        disks[1].write(4096 + 1024, vec![7; 512], true, Instant::FAR).await.unwrap();
-        assert_eq!(disks[0].read(4096 + 1024, 512).await.unwrap(), vec![7; 512]);
-        assert_eq!(counted(&disks[0], 4096 + 1536).await, 10);
+        assert_eq!(counted(&luns[0], 8192 + 512).await, 40);
+        assert_eq!(counted(&luns[0], 8192).await, 0, "never written");
+        // `check --repair` writes single sectors.
+        luns[1].write(4096 + 1024, vec![7; 512], true, Instant::FAR).await.unwrap();
+        assert_eq!(luns[0].read(4096 + 1024, 512).await.unwrap(), vec![7; 512]);
+        assert_eq!(counted(&luns[0], 4096 + 1536).await, 10);
     });
 }
 
-/// The write of a sector failed, and may land later. It would put back what its other records were,
-/// so nobody may change them before this program has ended.
+/// A failed write of a unit may land later and revert the neighbouring sectors, so they must stay
+/// locked until this process exits.
 #[test]
-fn a_write_that_failed_keeps_the_records_beside_it() {
-    let scratch = Scratch::image("beside", SIZE);
+fn a_failed_write_keeps_neighbouring_sectors_locked() {
+    let scratch = Scratch::image("adjacent", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 4096) else { return };
     block_on(async {
-        let caw = |disk: &UringLun, at, old: u8, new: u8| {
-            disk.compare_and_write(at, vec![old; 512], vec![new; 512], Instant::FAR)
+        let caw = |lun: &UringLun, at, old: u8, new: u8| {
+            lun.compare_and_write(at, vec![old; 512], vec![new; 512], Instant::FAR)
         };
         let other = open(&device.node);
         assert_eq!(caw(&other, 4096, 0, 1).await, Ok(Compared::Written));
-        if !refuse(libc::SYS_pwrite64, libc::EIO) {
+        if !fail_syscall(libc::SYS_pwrite64, libc::EIO) {
             return;
         }
         let failing = open(&device.node);
         let alone = caw(&failing, 8192, 0, 1).await;
-        assert!(matches!(alone, Err(IoError::Stray(_))), "nothing lies beside it: {alone:?}");
-        let beside = caw(&failing, 4096 + 512, 0, 1).await;
-        assert!(matches!(beside, Err(IoError::StrayUnit(_))), "{beside:?}");
+        assert!(matches!(alone, Err(IoError::Stray(_))), "it has no neighbours: {alone:?}");
+        let adjacent = caw(&failing, 4096 + 512, 0, 1).await;
+        assert!(matches!(adjacent, Err(IoError::StrayUnit(_))), "{adjacent:?}");
         assert_eq!(caw(&other, 8192, 0, 2).await, Ok(Compared::Written));
         let held = caw(&other, 4096, 1, 2).await;
         assert!(matches!(held, Err(IoError::Held(_))), "{held:?}");
@@ -351,70 +357,73 @@ fn a_block_of_several_sectors_is_compared_and_written_whole() {
     let scratch = Scratch::image("sectors", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     block_on(async {
-        let disks: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
-        join_all(disks.iter().map(|disk| count_up(disk, (4096, BLOCK), 10))).await;
-        assert_eq!(counted(&disks[0], 4096).await, 40);
+        let luns: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
+        join_all(luns.iter().map(|lun| count_up(lun, (4096, BLOCK), 10))).await;
+        assert_eq!(counted(&luns[0], 4096).await, 40);
     });
 }
 
-/// What the kernel answers where `kernel.io_uring_disabled` is set, and in containers.
+/// EPERM is the result with `kernel.io_uring_disabled`, and in containers.
 #[test]
 fn a_kernel_without_io_uring_is_served_through_threads() {
     let scratch = Scratch::image("refused", SIZE);
-    if !refuse(libc::SYS_io_uring_setup, libc::EPERM) {
+    if !fail_syscall(libc::SYS_io_uring_setup, libc::EPERM) {
         return;
     }
     block_on(async {
-        let disk = open(scratch.path());
-        assert_eq!(disk.carrier(), Carrier::Threads);
-        disk.write(4096, pattern(1, 4096), true, Instant::FAR).await.unwrap();
-        assert_eq!(disk.read(4096, 4096).await.unwrap(), pattern(1, 4096));
+        let lun = open(scratch.path());
+        assert_eq!(lun.carrier(), Carrier::Threads);
+        lun.write(4096, pattern(1, 4096), true, Instant::FAR).await.unwrap();
+        assert_eq!(lun.read(4096, 4096).await.unwrap(), pattern(1, 4096));
     });
 }
 
 #[test]
-fn a_dropped_disk_lets_its_marks_go() {
-    for open in WAYS {
+fn dropping_the_lun_releases_its_locks() {
+    for open in ENGINES {
         let scratch = Scratch::image("dropped", SIZE);
         let watcher = scratch.open();
         let held = || ofd::held_elsewhere(&watcher, ofd::LIVENESS_BASE, 1).unwrap().is_some();
         block_on(async {
-            let disk = open(scratch.path());
-            assert!(ofd::try_lock(&*disk.source(), ofd::LIVENESS_BASE).unwrap());
-            disk.flush().await.unwrap();
+            let lun = open(scratch.path());
+            assert!(ofd::try_lock(&*lun.source(), ofd::LIVENESS_BASE).unwrap());
+            lun.flush().await.unwrap();
             assert!(held());
         });
-        let began = boottime();
+        let started = boottime();
         while held() {
-            assert!(boottime().since(began) < Duration::from_secs(120), "its threads live on");
+            assert!(
+                boottime().since(started) < Duration::from_secs(120),
+                "its threads did not exit"
+            );
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// A program is killed while hundreds of its writes are in flight. Once its liveness lock is free, none
-/// of them may land any more: whoever replays its journal relies on that (R4).
+/// A process is killed with hundreds of writes in flight. None may land once its liveness lock is
+/// free: journal replay relies on that (R4).
 #[test]
-fn a_life_mark_outlives_every_write_in_flight() {
-    kill_a_writer("a_life_mark_outlives_every_write_in_flight", open);
+fn a_liveness_lock_outlives_every_write_in_flight() {
+    kill_a_writer("a_liveness_lock_outlives_every_write_in_flight", open);
 }
 
 #[test]
-fn a_life_mark_outlives_every_write_of_threads() {
-    kill_a_writer("a_life_mark_outlives_every_write_of_threads", open_on_threads);
+fn a_liveness_lock_outlives_every_write_of_threads() {
+    kill_a_writer("a_liveness_lock_outlives_every_write_of_threads", open_on_threads);
 }
 
 fn kill_a_writer(test: &str, open: fn(&Path) -> UringLun) {
-    let name = &format!("disk::uring::tests::{test}");
+    let name = &test_path(test);
     if let Some(path) = child_argument() {
         return block_on(write_for_ever(&open(Path::new(&path))));
     }
-    let scratch = Scratch::image("life", SIZE);
-    let brake = Brake::new(scratch.path(), 32 << 20);
+    let scratch = Scratch::image("liveness", SIZE);
+    let throttle = Throttle::new(scratch.path(), 32 << 20);
     let mut child = spawn_child(name, scratch.path().to_str().unwrap());
-    hear(&mut child, "writing");
-    if let Some(brake) = &brake {
-        brake.apply(child.id());
+    wait_for_child(&mut child, "writing");
+    if let Some(throttle) = &throttle {
+        throttle.apply(child.id());
     }
     std::thread::sleep(Duration::from_millis(300));
     let watcher = Source::open(scratch.path(), Access::ReadOnly).unwrap();
@@ -425,7 +434,7 @@ fn kill_a_writer(test: &str, open: fn(&Path) -> UringLun) {
     while held() {
         std::thread::sleep(Duration::from_micros(100));
     }
-    eprintln!("the mark was free {:?} after the kill", boottime().since(killed));
+    eprintln!("the lock was free {:?} after the kill", boottime().since(killed));
     let first = watcher.read_now(0, SIZE as usize).unwrap();
     std::thread::sleep(Duration::from_millis(300));
     assert!(first == watcher.read_now(0, SIZE as usize).unwrap(), "a write landed afterwards");
@@ -434,24 +443,24 @@ fn kill_a_writer(test: &str, open: fn(&Path) -> UringLun) {
 
 /// Slows a process's writes down, so that many are in flight for a long time. Needs root and the
 /// blkio controller of cgroup 1; without it the test still runs, but proves less.
-struct Brake {
+struct Throttle {
     group: PathBuf,
 }
 
-impl Brake {
-    fn new(image: &Path, bytes_per_second: u64) -> Option<Brake> {
+impl Throttle {
+    fn new(image: &Path, bytes_per_second: u64) -> Option<Throttle> {
         let number = std::fs::metadata(image).unwrap().dev();
         let (major, minor) = (libc::major(number), libc::minor(number));
         let name = image.file_stem().unwrap().display();
         let group = format!("/sys/fs/cgroup/blkio/{name}");
-        let brake = Brake { group: group.into() };
+        let throttle = Throttle { group: group.into() };
         let limit = format!("{major}:{minor} {bytes_per_second}");
-        let made = std::fs::create_dir(&brake.group)
-            .and_then(|()| brake.set("blkio.throttle.write_bps_device", &limit));
+        let made = std::fs::create_dir(&throttle.group)
+            .and_then(|()| throttle.set("blkio.throttle.write_bps_device", &limit));
         if let Err(e) = &made {
             eprintln!("skipped in part: writes cannot be slowed down here: {e}");
         }
-        made.is_ok().then_some(brake)
+        made.is_ok().then_some(throttle)
     }
 
     fn set(&self, file: &str, value: &str) -> io::Result<()> {
@@ -466,22 +475,22 @@ impl Brake {
     }
 }
 
-impl Drop for Brake {
+impl Drop for Throttle {
     fn drop(&mut self) {
         if let Err(e) = std::fs::remove_dir(&self.group) {
-            eprintln!("{} stays behind: {e}", self.group.display());
+            eprintln!("cannot remove {}: {e}", self.group.display());
         }
     }
 }
 
-async fn write_for_ever(disk: &UringLun) {
-    assert!(ofd::try_lock(&*disk.source(), ofd::LIVENESS_BASE).unwrap());
-    let one = |place: u64| async move {
+async fn write_for_ever(lun: &UringLun) {
+    assert!(ofd::try_lock(&*lun.source(), ofd::LIVENESS_BASE).unwrap());
+    let one = |index: u64| async move {
         for round in 0.. {
             let data = pattern(round, 256 << 10);
-            disk.write(place * (256 << 10), data, false, Instant::FAR).await.unwrap();
-            if place == 0 && round == 1 {
-                say("writing");
+            lun.write(index * (256 << 10), data, false, Instant::FAR).await.unwrap();
+            if index == 0 && round == 1 {
+                signal_parent("writing");
             }
         }
     };

@@ -1,14 +1,13 @@
-//! Requests in flight for the contents of one open file: which must wait for which, and the gate in
-//! front of reads that fill the page cache.
+//! Ordering of the in-flight I/O of one open file, and the gate that blocks page cache fills.
 //!
-//! | write | waits for earlier ones of the same bytes |
+//! | write | waits for earlier overlapping |
 //! |---|---|
-//! | write-back | all |
-//! | through the page cache | write-backs |
+//! | write-back | writes of any kind |
+//! | cached | write-backs |
 //! | direct | write-backs |
 //!
-//! A write is in flight until its bytes are in the file and noted (page_ranges.rs), not until pages
-//! are dropped because of it: that causes write-backs, which would wait for it.
+//! A write is in flight until its data is in the file and tracked (page_ranges.rs). The following
+//! invalidation is not included: it causes write-backs, which would wait for the write.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -19,18 +18,18 @@ use super::page_ranges::{overlap, without};
 
 /// How a write reaches the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// From pages that a program changed through a shared mapping.
+pub enum WritePath {
+    /// From pages dirtied through a shared mapping.
     WriteBack,
     /// Through the page cache, which has the bytes already.
     Cached,
-    /// Past the page cache.
+    /// Bypassing the page cache.
     Direct,
 }
 
 struct Write {
     id: u64,
-    route: Route,
+    path: WritePath,
     bytes: Range<u64>,
 }
 
@@ -42,7 +41,7 @@ pub struct InFlight {
     fills: Cell<u32>,
     /// Fills that wait at the gate. The kernel keeps their pages locked.
     waiting: RefCell<Vec<(u64, Range<u64>)>>,
-    /// How many keep the gate closed.
+    /// The number of holders that keep the gate closed.
     closed: Cell<u32>,
     changed: Notify,
 }
@@ -62,41 +61,41 @@ impl InFlight {
         self.last_id.get()
     }
 
-    /// Returns when the write may begin.
-    pub async fn write(&self, route: Route, bytes: Range<u64>) -> WriteGuard<'_> {
+    /// Waits until the write may start.
+    pub async fn write(&self, path: WritePath, bytes: Range<u64>) -> WriteGuard<'_> {
         let id = self.next_id();
-        let write = Write { id, route, bytes: bytes.clone() };
+        let write = Write { id, path, bytes: bytes.clone() };
         self.writes.borrow_mut().push(write);
         let guard = WriteGuard { all: self, id };
-        let goes_first = |other: &Write| {
-            let is_ordered = route == Route::WriteBack || other.route == Route::WriteBack;
+        let precedes = |other: &Write| {
+            let is_ordered = path == WritePath::WriteBack || other.path == WritePath::WriteBack;
             other.id < id && is_ordered && overlap(&other.bytes, &bytes)
         };
         loop {
             let changed = self.changed.notified();
-            if !self.writes.borrow().iter().any(goes_first) {
+            if !self.writes.borrow().iter().any(precedes) {
                 return guard;
             }
             changed.await;
         }
     }
 
-    /// Returns when the direct writes of these bytes have ended that are in flight now.
-    pub async fn written_directly(&self, bytes: Range<u64>) {
+    /// Waits for the overlapping direct writes that are in flight at the time of the call.
+    pub async fn wait_for_direct_writes(&self, bytes: Range<u64>) {
         let last = self.last_id.get();
-        let is_one = |write: &Write| {
-            write.id <= last && write.route == Route::Direct && overlap(&write.bytes, &bytes)
+        let is_pending = |write: &Write| {
+            write.id <= last && write.path == WritePath::Direct && overlap(&write.bytes, &bytes)
         };
         loop {
             let changed = self.changed.notified();
-            if !self.writes.borrow().iter().any(is_one) {
+            if !self.writes.borrow().iter().any(is_pending) {
                 return;
             }
             changed.await;
         }
     }
 
-    /// Returns when the page cache may be filled.
+    /// Waits at the gate, then registers a fill.
     pub async fn fill(&self, bytes: Range<u64>) -> FillGuard<'_> {
         if self.closed.get() > 0 {
             let id = self.next_id();
@@ -117,8 +116,8 @@ impl InFlight {
         self.fills.get() > 0
     }
 
-    /// Returns when no fill is in flight.
-    pub async fn filled(&self) {
+    /// Waits until no fill is in flight.
+    pub async fn wait_for_fills(&self) {
         loop {
             let changed = self.changed.notified();
             if !self.is_filling() {
@@ -129,11 +128,11 @@ impl InFlight {
     }
 
     pub fn is_writing_back(&self) -> bool {
-        self.writes.borrow().iter().any(|write| write.route == Route::WriteBack)
+        self.writes.borrow().iter().any(|write| write.path == WritePath::WriteBack)
     }
 
-    /// Returns when no write-back is in flight.
-    pub async fn written_back(&self) {
+    /// Waits until no write-back is in flight.
+    pub async fn wait_for_write_backs(&self) {
         loop {
             let changed = self.changed.notified();
             if !self.is_writing_back() {
@@ -143,7 +142,7 @@ impl InFlight {
         }
     }
 
-    /// From now on fills wait.
+    /// Blocks new fills.
     pub fn close_gate(&self) {
         self.closed.set(self.closed.get() + 1);
     }
@@ -155,13 +154,13 @@ impl InFlight {
         }
     }
 
-    /// Lets fills of these bytes pass that wait at the gate.
+    /// Lets waiting fills that overlap `bytes` pass the gate.
     pub fn admit(&self, bytes: &Range<u64>) {
         self.waiting.borrow_mut().retain(|(_, waiting)| !overlap(waiting, bytes));
         self.changed.notify_waiters();
     }
 
-    /// The parts of some ranges whose pages are not locked by fills that wait at the gate.
+    /// Removes from `ranges` the pages locked by fills that wait at the gate.
     pub fn without_waiting(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
         let waiting = self.waiting.borrow();
         waiting.iter().fold(ranges, |rest, (_, locked)| without(rest, locked))
@@ -191,11 +190,15 @@ mod tests {
     #[test]
     fn a_write_back_waits_for_an_earlier_write_of_its_pages() {
         let all = InFlight::default();
-        let write = all.write(Route::Cached, 0..10).now_or_never().expect("it is alone");
-        let mut back = Box::pin(all.write(Route::WriteBack, 0..4096));
+        let write =
+            all.write(WritePath::Cached, 0..10).now_or_never().expect("nothing is in flight");
+        let mut back = Box::pin(all.write(WritePath::WriteBack, 0..4096));
         assert!(back.as_mut().now_or_never().is_none());
-        assert!(all.write(Route::WriteBack, 4096..8192).now_or_never().is_some());
-        assert!(all.write(Route::Direct, 0..10).now_or_never().is_none(), "a write-back is before");
+        assert!(all.write(WritePath::WriteBack, 4096..8192).now_or_never().is_some());
+        assert!(
+            all.write(WritePath::Direct, 0..10).now_or_never().is_none(),
+            "it follows a write-back"
+        );
         drop(write);
         assert!(back.now_or_never().is_some());
     }
@@ -203,12 +206,13 @@ mod tests {
     #[test]
     fn only_direct_writes_that_are_in_flight_already_are_waited_for() {
         let all = InFlight::default();
-        let first = all.write(Route::Direct, 0..10).now_or_never().expect("it is alone");
-        let _cached = all.write(Route::Cached, 0..10).now_or_never().expect("none is before");
-        let mut ended = Box::pin(all.written_directly(5..6));
+        let first =
+            all.write(WritePath::Direct, 0..10).now_or_never().expect("nothing is in flight");
+        let _cached = all.write(WritePath::Cached, 0..10).now_or_never().expect("no write-back");
+        let mut ended = Box::pin(all.wait_for_direct_writes(5..6));
         assert!(ended.as_mut().now_or_never().is_none());
-        assert!(all.written_directly(10..20).now_or_never().is_some());
-        let _later = all.write(Route::Direct, 0..10).now_or_never().expect("they may overlap");
+        assert!(all.wait_for_direct_writes(10..20).now_or_never().is_some());
+        let _later = all.write(WritePath::Direct, 0..10).now_or_never().expect("they may overlap");
         drop(first);
         assert!(ended.now_or_never().is_some());
     }
@@ -218,12 +222,12 @@ mod tests {
         let all = InFlight::default();
         let before = all.fill(0..9).now_or_never().expect("the gate is open");
         all.close_gate();
-        assert!(all.filled().now_or_never().is_none());
+        assert!(all.wait_for_fills().now_or_never().is_none());
         let [mut first, mut second] = [10..20, 30..40].map(|bytes| Box::pin(all.fill(bytes)));
         assert!(first.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
         drop(before);
-        assert!(all.filled().now_or_never().is_some());
+        assert!(all.wait_for_fills().now_or_never().is_some());
         assert_eq!(all.without_waiting(vec![0..15, 18..50]), [0..10, 20..30, 40..50]);
         all.admit(&(19..25));
         assert!(first.now_or_never().is_some());

@@ -1,13 +1,13 @@
-//! Signals to programs that wait for an answer.
+//! FUSE_INTERRUPT: signals to processes that wait for a reply.
 //!
-//! The kernel tells once that a program has a signal, whichever that is, and lets it go only when
-//! it has its answer. Programs do not expect that a call on a file is interrupted by a timer or by
-//! the end of a child. So what is pending decides:
+//! The kernel sends one interrupt for any signal, and the process stays blocked until we reply.
+//! Applications do not expect EINTR from file I/O because of a timer or SIGCHLD, so the pending
+//! signals decide:
 //!
 //! ```text
-//!  any signal that ends the program         the operation gives up at once
-//!  INT, TERM, HUP or QUIT, with a handler   the same, once it has taken longer than PATIENCE
-//!  any other                                it goes on
+//!  any fatal signal                         abort the operation at once
+//!  INT, TERM, HUP or QUIT, with a handler   abort it once it has run for GRACE_PERIOD
+//!  any other                                continue
 //! ```
 
 use std::cell::RefCell;
@@ -23,97 +23,97 @@ use tokio::sync::oneshot;
 
 use super::device::Reply;
 use super::request::Operation;
-use super::server::{Answer, Server};
+use super::server::{FuseResult, Server};
 
-/// How long a program that handles signals waits before one interrupts it.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How often the signals of a program are looked at that had one.
-const LOOK: Duration = Duration::from_millis(100);
+/// How long an operation runs before a handled signal may interrupt it.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Interval for polling the pending signals after an interrupt.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Requests under way, by the kernel's names for them: whom to tell of a signal.
+/// The interrupt channels of in-flight requests, by request id.
 #[derive(Default)]
 pub struct Interrupts(RefCell<BTreeMap<u64, oneshot::Sender<()>>>);
 
 impl Interrupts {
-    /// The program that waits for this request has a signal.
-    pub fn tell(&self, unique: u64) {
+    /// Reports that the caller of this request has received a signal.
+    pub fn notify(&self, unique: u64) {
         if let Some(waiting) = self.0.borrow_mut().remove(&unique) {
-            // It may be being answered just now.
+            // The request may be completing concurrently.
             let _ = waiting.send(());
         }
     }
 }
 
-/// Who waits for the answer to a request.
+/// The caller of a request.
 #[derive(Clone, Copy)]
-pub struct Waiting {
-    /// The kernel's name for it.
+pub struct Caller {
+    /// The request id.
     pub unique: u64,
-    /// The thread; 0: it cannot be seen from here.
+    /// The thread id; 0 if it is outside our pid namespace.
     pub thread: u32,
 }
 
 impl Server {
-    /// Answers a request when `work` is done, or when its program is to wait no longer.
-    pub async fn answer(
+    /// Runs `work` and replies when it completes or is interrupted.
+    pub async fn run_interruptible(
         &self,
-        who: Waiting,
+        caller: Caller,
         effect: Effect,
-        work: impl Future<Output = Answer<Vec<u8>>>,
+        work: impl Future<Output = FuseResult<Vec<u8>>>,
         reply: Reply,
     ) {
         let interrupt = Rc::new(Interrupt::default());
-        let (told, is_told) = oneshot::channel();
-        self.interrupts.0.borrow_mut().insert(who.unique, told);
+        let (sender, signalled) = oneshot::channel();
+        self.interrupts.0.borrow_mut().insert(caller.unique, sender);
         let work = async {
             if effect == Effect::Changes && self.volume.is_lease_expired() {
-                // Nothing has begun yet.
+                // Nothing has started yet, so this wait can be interrupted safely.
                 self.volume.ready(&interrupt).await.map_err(|e| super::translate::errno(&e))?;
             }
             work.await
         };
         let mut work = pin!(self.volume.interruptible(&interrupt, work));
-        let done = match select(&mut work, pin!(until_given_up(who.thread, is_told))).await {
+        let done = match select(&mut work, pin!(until_aborted(caller.thread, signalled))).await {
             Either::Left((done, _)) => Some(done),
             Either::Right(_) => None,
         };
-        self.interrupts.0.borrow_mut().remove(&who.unique);
+        self.interrupts.0.borrow_mut().remove(&caller.unique);
         if let Some(done) = done {
-            return reply.give(done);
+            return reply.send(done);
         }
         interrupt.raise();
         if matches!(effect, Effect::Changes | Effect::Handles) {
-            // What it does must not come later than its answer.
-            return reply.give(work.await);
+            // Its effects must not follow its reply.
+            return reply.send(work.await);
         }
-        reply.give(Err(Errno::INTR));
-        // Not dropped: it may be recovering a host.
+        reply.send(Err(Errno::INTR));
+        // Run it to completion: it may be recovering a host.
         let late = work.await;
-        if let (Effect::Names, Ok(entry)) = (effect, late) {
-            // The kernel does not know that it has this number, which comes first.
+        if let (Effect::LookupCount, Ok(entry)) = (effect, late) {
+            // The kernel never saw this lookup, so undo it. The reply starts with the node id.
             let node = entry.first_chunk().map_or(0, |node| u64::from_le_bytes(*node));
             self.forget(node, 1);
         }
     }
 }
 
-/// What an operation leaves behind.
+/// The side effects of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing.
+    /// No side effect.
     None,
-    /// Nothing on the volume, but the kernel remembers a number.
-    Names,
-    /// What this host knows of its open files, which needs no lease.
+    /// It raises the lookup count of a node.
+    LookupCount,
+    /// It changes the local open-file state, which needs no lease.
     Handles,
-    /// It changes something on the volume.
+    /// It modifies the volume.
     Changes,
 }
 
 impl Effect {
     pub fn of(operation: &Operation) -> Effect {
         match operation {
-            Operation::Lookup { .. } => Effect::Names,
+            Operation::Lookup { .. } => Effect::LookupCount,
             Operation::Getattr { .. }
             | Operation::Readlink
             | Operation::Getxattr { .. }
@@ -132,19 +132,19 @@ impl Effect {
     }
 }
 
-/// Ends when the program has a signal that asks for its end.
-async fn until_given_up(thread: u32, is_told: oneshot::Receiver<()>) {
-    let began = tokio::time::Instant::now();
-    if is_told.await.is_err() {
-        // Nobody will tell: the request is answered.
+/// Resolves when a pending signal should abort the request.
+async fn until_aborted(thread: u32, signalled: oneshot::Receiver<()>) {
+    let started = tokio::time::Instant::now();
+    if signalled.await.is_err() {
+        // The request has completed.
         return std::future::pending().await;
     }
-    while !gives_up(pending(thread), began.elapsed()) {
-        tokio::time::sleep(LOOK).await;
+    while !should_abort(pending(thread), started.elapsed()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The signals that wait for a thread, as bits; `None`: they cannot be seen.
+/// The mask of a thread's pending signals; `None` if it cannot be read.
 fn pending(thread: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let bits = |name: &str| {
@@ -154,12 +154,12 @@ fn pending(thread: u32) -> Option<u64> {
     Some(bits("SigPnd:")? | bits("ShdPnd:")?)
 }
 
-fn gives_up(pending: Option<u64>, waited: Duration) -> bool {
+fn should_abort(pending: Option<u64>, waited: Duration) -> bool {
     let has = |signal: i32| pending.is_none_or(|bits| bits & (1 << (signal - 1)) != 0);
-    // The kernel adds SIGKILL where a signal ends the program.
-    let is_over = pending.is_some() && has(libc::SIGKILL);
-    let asks = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT];
-    is_over || waited >= PATIENCE && asks.into_iter().any(has)
+    // The kernel adds SIGKILL for any fatal signal.
+    let is_fatal = pending.is_some() && has(libc::SIGKILL);
+    let terminating = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT];
+    is_fatal || waited >= GRACE_PERIOD && terminating.into_iter().any(has)
 }
 
 #[cfg(test)]
@@ -167,13 +167,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_signals_that_ask_for_an_end_interrupt_a_program() {
+    fn only_terminating_signals_abort_a_request() {
         let bit = |signal: i32| Some(1 << (signal - 1));
-        let (soon, late) = (Duration::ZERO, PATIENCE);
-        assert!(gives_up(bit(libc::SIGKILL), soon));
-        assert!(!gives_up(bit(libc::SIGINT), soon) && gives_up(bit(libc::SIGINT), late));
-        assert!(!gives_up(bit(libc::SIGALRM), late) && !gives_up(bit(libc::SIGCHLD), late));
-        assert!(!gives_up(None, soon) && gives_up(None, late), "a program of another namespace");
+        let (soon, late) = (Duration::ZERO, GRACE_PERIOD);
+        assert!(should_abort(bit(libc::SIGKILL), soon));
+        assert!(!should_abort(bit(libc::SIGINT), soon) && should_abort(bit(libc::SIGINT), late));
+        assert!(!should_abort(bit(libc::SIGALRM), late) && !should_abort(bit(libc::SIGCHLD), late));
+        assert!(!should_abort(None, soon) && should_abort(None, late), "another pid namespace");
         assert!(pending(std::process::id()).is_some());
     }
 }

@@ -1,7 +1,8 @@
-//! Locks of programs, as the kernel tells of them.
+//! FUSE requests for `fcntl` and `flock` locks.
 //!
-//! It gives each process and each open file a number, which it uses again, and does not say which
-//! of them a number is. It tells when a process closes a file, and later when an open file is gone.
+//! The kernel gives each process and each open file description a reusable lock owner id, without
+//! indicating which kind it is. It sends FLUSH when a process closes a file, and RELEASE later when
+//! the description is gone.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -12,79 +13,81 @@ use lunfs_format::RangeMode;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-use super::answer::Found;
 use super::device::Reply;
+use super::encode::LockConflict;
 use super::request::Lock;
-use super::server::{Answer, Server};
+use super::server::{FuseResult, Server};
 use super::translate::OrErrno;
 
-/// A request that its program may give up.
-pub struct Asking {
-    turn: Rc<Turn>,
-    given_up: oneshot::Sender<()>,
+/// A lock request that a signal may cancel.
+pub struct PendingLock {
+    waiter: Rc<Turn>,
+    cancel: oneshot::Sender<()>,
 }
 
-fn wish(lock: &Lock) -> RangeRequest {
+fn range_request(lock: &Lock) -> RangeRequest {
     let Lock { handle, lock_owner, first, last, mode, pid, call } = *lock;
-    // Whoever unlocks a range does not care.
+    // The mode is irrelevant for an unlock.
     let mode = mode.unwrap_or(RangeMode::Write);
     RangeRequest { first, last, id: lock_owner, handle, pid, call, mode }
 }
 
 impl Server {
-    /// Locks or unlocks a range. A program that gives up is told so at once, whatever the volume
-    /// waits for.
+    /// Locks or unlocks a range. An interrupted caller gets EINTR at once, whatever the volume is
+    /// waiting for.
     pub async fn set_lock(&self, unique: u64, lock: Lock, waits: bool, reply: Reply) {
         let file = match self.file_of(0, Some(lock.handle)) {
             Ok(file) => file,
-            Err(error) => return reply.give(Err(error)),
+            Err(error) => return reply.send(Err(error)),
         };
-        let wish = wish(&lock);
-        let nothing = |()| Vec::new();
+        let request = range_request(&lock);
+        let empty = |()| Vec::new();
         if lock.mode.is_none() {
-            let done = self.volume.unlock_range(file, &wish).await.or_errno();
-            return reply.give(done.map(nothing));
+            let done = self.volume.unlock_range(file, &request).await.or_errno();
+            return reply.send(done.map(empty));
         }
-        let turn = Turn::new(waits);
-        let (given_up, gives_up) = oneshot::channel();
-        self.asking.borrow_mut().insert(unique, Asking { turn: Rc::clone(&turn), given_up });
-        let mut locking = pin!(self.volume.lock_range(file, &wish, &turn));
-        match select(&mut locking, gives_up).await {
+        let waiter = Turn::new(waits);
+        let (cancel, cancelled) = oneshot::channel();
+        self.pending_locks
+            .borrow_mut()
+            .insert(unique, PendingLock { waiter: Rc::clone(&waiter), cancel });
+        let mut locking = pin!(self.volume.lock_range(file, &request, &waiter));
+        match select(&mut locking, cancelled).await {
             Either::Left((done, _)) => {
-                self.asking.borrow_mut().remove(&unique);
-                reply.give(done.or_errno().map(nothing));
+                self.pending_locks.borrow_mut().remove(&unique);
+                reply.send(done.or_errno().map(empty));
             }
             Either::Right(_) => {
-                reply.give(Err(Errno::INTR));
-                // It takes its request back.
+                reply.send(Err(Errno::INTR));
+                // Let it withdraw the queued request.
                 drop(locking.await);
             }
         }
     }
 
-    /// The program that waits for the answer to another request has a signal.
+    /// Handles FUSE_INTERRUPT for the request `unique`.
     pub fn interrupt(&self, unique: u64) {
-        self.interrupts.tell(unique);
-        let mut asking = self.asking.borrow_mut();
-        if asking.get(&unique).is_some_and(|asking| asking.turn.give_up())
-            && let Some(asking) = asking.remove(&unique)
+        self.interrupts.notify(unique);
+        let mut pending_locks = self.pending_locks.borrow_mut();
+        if pending_locks.get(&unique).is_some_and(|pending_locks| pending_locks.waiter.give_up())
+            && let Some(pending_locks) = pending_locks.remove(&unique)
         {
-            // Nobody listens if it is being answered just now.
-            let _ = asking.given_up.send(());
+            // The request may be completing concurrently.
+            let _ = pending_locks.cancel.send(());
         }
     }
 
-    /// What would keep a program from locking a range.
-    pub async fn find_lock(&self, lock: Lock) -> Answer<Option<Found>> {
+    /// Finds a lock that conflicts with `lock`.
+    pub async fn find_lock(&self, lock: Lock) -> FuseResult<Option<LockConflict>> {
         let file = self.file_of(0, Some(lock.handle))?;
-        let found = self.volume.find_range_lock(file, &wish(&lock)).await.or_errno()?;
-        let is_here = |host| host == self.volume.me();
-        Ok(found.map(|found| Found {
+        let found = self.volume.find_range_lock(file, &range_request(&lock)).await.or_errno()?;
+        let is_local = |host| host == self.volume.me();
+        Ok(found.map(|found| LockConflict {
             first: found.first,
             last: found.last,
             mode: found.mode,
-            // Elsewhere the number is another process.
-            pid: if is_here(found.lock_owner.host) { found.pid } else { 0 },
+            // The pid of another host is meaningless here.
+            pid: if is_local(found.lock_owner.host) { found.pid } else { 0 },
         }))
     }
 }

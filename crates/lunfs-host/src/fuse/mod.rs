@@ -1,27 +1,28 @@
-//! FUSE: the POSIX face of a volume. It translates, it never decides.
+//! The FUSE front end: translates POSIX operations into calls of the core.
 //!
 //! ```text
-//!  one thread       device     reads requests in order, writes answers
-//!                   request    bytes to an operation
-//!                     |  unbounded channel; the kernel bounds what is outstanding
-//!  core's thread    adapter    one local task for each request
-//!                   server     node -> FileId, calls the volume
-//!                   answer     values to bytes
+//!  reader thread    device     reads requests in order
+//!                   request    decodes them
+//!                     |  unbounded channel; the kernel bounds outstanding requests
+//!  core thread      dispatch   one local task per request
+//!                   server     node id -> FileId, calls the volume
+//!                   encode     encodes the reply
 //! ```
 //!
-//! - A node number is the address of the file's descriptor, 1 for the root; the generation tells
-//!   it from other files at that address, and cannot be guessed.
-//! - The kernel caches names and attributes for no time (time-outs zero), and asks for attributes
-//!   before it answers a read from its pages: what another host changed is seen at once, and after
-//!   the lease nothing is answered. page_cache.rs says what keeps the pages right.
-//! - Permissions are checked by the kernel (`default_permissions`).
-//! - Locks of programs are asked for here, so that they hold between hosts (locks.rs).
+//! - A node id is the address of the inode, or 1 for the root. An unguessable generation
+//!   distinguishes files that reuse an address.
+//! - Entry and attribute timeouts are zero, and the kernel sends GETATTR before each cached read.
+//!   So changes by other hosts are visible at once, and nothing is served while the lease is
+//!   expired. page_cache.rs describes cache coherence.
+//! - The kernel checks permissions (`default_permissions`).
+//! - `fcntl` and `flock` locks are passed to the core, which makes them cluster-wide (locks.rs).
 //!
-//! What callers may rely on: docs/guarantees.md.
+//! Guarantees to applications: docs/guarantees.md.
 
-mod adapter;
-mod answer;
+mod codec;
 mod device;
+mod dispatch;
+mod encode;
 mod in_flight;
 mod interrupts;
 mod locks;
@@ -34,7 +35,6 @@ mod page_ranges;
 mod request;
 mod server;
 mod translate;
-mod words;
 mod xattr_request;
 mod xattrs;
 

@@ -1,6 +1,6 @@
-//! Mounting: /dev/fuse, mount(2), and the loop that runs requests on the core's thread.
+//! Mounting: /dev/fuse, mount(2), and the loop that runs requests on the core thread.
 //!
-//! Nothing unmounts when it is dropped: a stopped host must leave a mount that says ENOTCONN.
+//! Dropping does not unmount: a self-fenced host must leave a mount that returns ENOTCONN.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
@@ -15,8 +15,8 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task;
 
-use super::adapter::perform;
 use super::device::{self, Job};
+use super::dispatch::dispatch;
 use super::notify::Notifier;
 use super::server::Server;
 use crate::error::{HostError, Result};
@@ -31,7 +31,7 @@ pub(crate) const FILE_SYSTEM: &str = "fuse.lunfs";
 pub struct FuseOptions {
     /// An empty directory.
     pub mountpoint: PathBuf,
-    /// What the mount table shows as the source.
+    /// The source shown in the mount table.
     pub source: String,
     /// Flags of mount(2): `nosuid`, `nodev`, ...
     pub flags: MountFlags,
@@ -43,19 +43,19 @@ pub struct FuseOptions {
 #[derive(Debug)]
 pub struct FuseMount {
     mount: Mount,
-    /// `None`: it was told.
+    /// `None` once the end was reported.
     ended: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
 impl FuseMount {
-    /// Mounts and starts serving; must be called inside a `LocalSet` of the core's thread.
+    /// Mounts and starts serving; must be called inside a `LocalSet` of the core thread.
     pub fn start(volume: &Rc<Volume>, options: &FuseOptions) -> Result<FuseMount> {
         let point = free_mount_point(&options.mountpoint)?;
         let device = mount(&point, options)?;
         match serve(volume, device, &point) {
             Ok(ended) => Ok(FuseMount { mount: entry(&point)?, ended: Some(ended) }),
             Err(e) => {
-                // Nobody would ever answer there.
+                // Do not leave a mount without a daemon.
                 let _ = rustix::mount::unmount(&point, UnmountFlags::DETACH);
                 Err(e)
             }
@@ -67,10 +67,10 @@ impl FuseMount {
         &self.mount
     }
 
-    /// Ends when the kernel has unmounted it.
+    /// Waits until the kernel has unmounted the file system.
     pub async fn ended(&mut self) -> io::Result<()> {
         if let Some(ended) = &mut self.ended {
-            let lost = |_| Err(io::Error::other("the FUSE threads ended"));
+            let lost = |_| Err(io::Error::other("the FUSE thread exited"));
             let outcome = ended.await.unwrap_or_else(lost);
             self.ended = None;
             return outcome;
@@ -84,7 +84,7 @@ fn free_mount_point(wanted: &Path) -> Result<PathBuf> {
     let point = fs::canonicalize(wanted).map_err(|e| {
         let hint = match e.raw_os_error() {
             Some(libc::ENOTCONN) => {
-                format!("; a mount without a server is there, `lunfs unmount {shown}` removes it")
+                format!("; a dead mount is there, `lunfs unmount {shown}` removes it")
             }
             _ => String::new(),
         };
@@ -105,7 +105,7 @@ fn mount(point: &Path, options: &FuseOptions) -> Result<File> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/fuse").map_err(|e| {
         HostError::io("cannot open /dev/fuse; is the kernel module `fuse` loaded?", e)
     })?;
-    // The kernel's own uid and gid count for nothing beside allow_other.
+    // user_id and group_id have no effect with allow_other.
     let mut data = format!(
         "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other",
         device.as_raw_fd()
@@ -134,10 +134,10 @@ fn serve(
     Ok(ended)
 }
 
-/// One local task per request: none waits for another but inside the volume.
+/// Spawns one local task per request. Requests serialise only inside the volume.
 async fn run_jobs(server: Rc<Server>, mut queue: mpsc::UnboundedReceiver<Job>) {
     while let Some((request, reply)) = queue.recv().await {
-        task::spawn_local(perform(Rc::clone(&server), request, reply));
+        task::spawn_local(dispatch(Rc::clone(&server), request, reply));
     }
 }
 

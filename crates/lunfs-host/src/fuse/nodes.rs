@@ -1,21 +1,20 @@
-//! What the kernel remembers of us: nodes with their lookup counts, and open handles.
+//! The kernel's references: nodes with their lookup counts, and open handles.
 
 use std::collections::HashMap;
 
 use lunfs_core::{Access, FileId};
 use rustix::io::Errno;
 
-use super::page_cache::{Counted, IoMode};
+use super::page_cache::{HandleMode, IoMode};
 
 /// The root's node number.
 pub const ROOT_NODE: u64 = 1;
 
-/// Nodes the kernel knows.
+/// The nodes known to the kernel.
 ///
-/// A node number is a descriptor's address, which may be used again for another file while the
-/// kernel still holds the old one. The kernel sees the other generation in the next reply and
-/// drops the old node; the lookups of both are given back under the same number, so they share
-/// one count.
+/// A node id is an inode address, which may be reused while the kernel still holds the old node.
+/// The kernel sees the new generation in the next reply and drops the old node. It forgets the
+/// lookups of both under the same id, so they share one count.
 pub struct Nodes {
     root: FileId,
     known: HashMap<u64, Node>,
@@ -24,23 +23,23 @@ pub struct Nodes {
 struct Node {
     file: FileId,
     lookups: u64,
-    /// Bytes that the kernel believes it to have.
+    /// The file size as the kernel knows it.
     size: u64,
     is_disk: bool,
 }
 
 impl Nodes {
-    /// Knows the root only, which is never forgotten.
+    /// Starts with the root only, which is never forgotten.
     pub fn new(root: FileId) -> Nodes {
         Nodes { root, known: HashMap::new() }
     }
 
-    /// The number under which the kernel knows `file`.
+    /// The node id of `file`.
     pub fn number(&self, file: FileId) -> u64 {
         if file == self.root { ROOT_NODE } else { file.addr.0 }
     }
 
-    /// The file behind a node number.
+    /// The file with this node id.
     pub fn file(&self, number: u64) -> Result<FileId, Errno> {
         if number == ROOT_NODE {
             return Ok(self.root);
@@ -48,7 +47,7 @@ impl Nodes {
         self.known.get(&number).map(|node| node.file).ok_or(Errno::STALE)
     }
 
-    /// The kernel is told about `file` once more; returns its number.
+    /// Counts a lookup of `file` and returns its node id.
     pub fn remember(&mut self, file: FileId) -> u64 {
         let number = self.number(file);
         if number != ROOT_NODE {
@@ -64,19 +63,19 @@ impl Nodes {
         number
     }
 
-    /// How long the kernel believes a file to be.
+    /// The file size as the kernel knows it.
     pub fn size(&self, number: u64) -> Option<u64> {
         self.known.get(&number).map(|node| node.size)
     }
 
-    /// The kernel hears of a size, or makes it longer itself by a write.
+    /// Tracks a size that is reported to the kernel, or that results from its write.
     pub fn note_size(&mut self, number: u64, size: impl FnOnce(u64) -> u64) {
         if let Some(node) = self.known.get_mut(&number) {
             node.size = size(node.size);
         }
     }
 
-    /// Whether a file was a disk when it was last looked at.
+    /// Whether the last reported attributes showed a disk.
     pub fn is_disk(&self, number: u64) -> bool {
         self.known.get(&number).is_some_and(|node| node.is_disk)
     }
@@ -87,7 +86,7 @@ impl Nodes {
         }
     }
 
-    /// The kernel forgets `lookups` of what it was told.
+    /// Handles FORGET.
     pub fn forget(&mut self, number: u64, lookups: u64) {
         let Some(node) = self.known.get_mut(&number) else { return };
         node.lookups = node.lookups.saturating_sub(lookups);
@@ -99,23 +98,23 @@ impl Nodes {
 
 /// An open file or directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Opened {
+pub struct OpenHandle {
     pub file: FileId,
     pub access: Access,
-    /// Of a file: how the page cache counts it.
-    pub counted: Option<Counted>,
+    /// The page cache mode; `None` for a directory.
+    pub handle_mode: Option<HandleMode>,
 }
 
 /// Open files and directories.
 #[derive(Default)]
 pub struct Handles {
-    open: HashMap<u64, Opened>,
+    open: HashMap<u64, OpenHandle>,
     last: u64,
 }
 
 impl Handles {
     /// A new handle; never zero, never used before.
-    pub fn add(&mut self, opened: Opened) -> u64 {
+    pub fn add(&mut self, opened: OpenHandle) -> u64 {
         self.last += 1;
         self.open.insert(self.last, opened);
         self.last
@@ -128,12 +127,11 @@ impl Handles {
 
     /// Whether its reads and writes go through the page cache.
     pub fn is_cached(&self, handle: u64) -> bool {
-        let counted = self.open.get(&handle).and_then(|opened| opened.counted);
-        counted.is_some_and(|counted| counted.mode == IoMode::Cached)
+        let handle_mode = self.open.get(&handle).and_then(|opened| opened.handle_mode);
+        handle_mode.is_some_and(|handle_mode| handle_mode.mode == IoMode::Cached)
     }
 
-    /// Ends a handle.
-    pub fn remove(&mut self, handle: u64) -> Option<Opened> {
+    pub fn remove(&mut self, handle: u64) -> Option<OpenHandle> {
         self.open.remove(&handle)
     }
 }
@@ -177,7 +175,7 @@ mod tests {
     #[test]
     fn handles_are_not_used_twice() {
         let mut handles = Handles::default();
-        let opened = Opened { file: file(7000, 2), access: Access::Read, counted: None };
+        let opened = OpenHandle { file: file(7000, 2), access: Access::Read, handle_mode: None };
         let first = handles.add(opened);
         assert_eq!(handles.file(first), Ok(file(7000, 2)));
         assert_eq!(handles.remove(first).map(|opened| opened.file), Some(file(7000, 2)));

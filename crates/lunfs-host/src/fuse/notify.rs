@@ -1,14 +1,14 @@
-//! Notifications to the kernel: which pages to drop, and how long a file is.
+//! Notifications to the kernel: page invalidation and size updates.
 //!
-//! Invariant: each notification has a thread of its own. The kernel ends it only when it has the
-//! locks of all pages in the range, and a page may be locked by a request that waits for this
-//! daemon. So no thread that answers requests sends one. There are at most as many as there are
-//! requests under way and locks to release.
+//! Invariant: each notification runs on its own thread. The kernel must lock every page in the
+//! range, and a page may be locked by a request that waits for this daemon, so no thread that
+//! serves requests may send one. Their number is bounded by the requests in flight and the locks
+//! being released.
 //!
-//! The kernel waits for those pages without minding signals, so such a thread can outlive a daemon
-//! that is killed: the one that had to answer is dead. It therefore has no file descriptors but the
-//! device (`send`), and the locks on the source, which others wait for, are released without it.
-//! The parent then aborts the connection (parent.rs), which ends the thread.
+//! The wait for a page lock is uninterruptible, so such a thread can outlive a killed daemon. It
+//! therefore holds no file descriptor except /dev/fuse (`send`), and does not pin the locks on the
+//! source that other hosts wait for. The parent then aborts the connection (parent.rs), which lets
+//! the thread exit.
 
 use std::fs::File;
 use std::io;
@@ -22,47 +22,46 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-use super::words::Out;
+use super::codec::Encoder;
 
 const INVAL_INODE: u32 = 2;
 const STORE: u32 = 4;
-/// How often a thread is looked at that may wait for the lock of a page.
-const LOOK: Duration = Duration::from_micros(50);
-/// How long the kernel may need until it waits, where threads cannot be looked at.
-const UNSEEN_MAX: Duration = Duration::from_millis(100);
+/// Interval for checking whether a notification thread is blocked on a page lock.
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
+/// The time after which it is assumed to be blocked if `/proc` does not show its state.
+const ASSUME_BLOCKED_AFTER: Duration = Duration::from_millis(100);
 
-/// The way to the kernel.
+/// Sends notifications through /dev/fuse.
 #[derive(Clone)]
 pub struct Notifier(pub Arc<File>);
 
 impl Notifier {
-    /// Has the kernel write back and drop all pages that have bytes of this range; an end of
-    /// `u64::MAX` means all that follows. Returns when it has done so.
+    /// Makes the kernel write back and drop all pages that overlap `bytes`, and waits for that. An
+    /// end of `u64::MAX` means the rest of the file.
     pub async fn drop_pages(&self, node: u64, bytes: Range<u64>) -> io::Result<()> {
         if bytes.is_empty() {
             return Ok(());
         }
-        // No length at all would mean the rest of the file.
+        // A length of zero means the rest of the file.
         let len = if bytes.end == u64::MAX { 0 } else { bytes.end - bytes.start };
-        let body = Out::default().u64(node).u64(bytes.start).u64(len).0;
-        self.send(Sent::Done, move |device| {
+        let body = Encoder::default().u64(node).u64(bytes.start).u64(len).0;
+        self.send(Until::Done, move |device| {
             let message = message(INVAL_INODE, &body, 0);
             rustix::io::write(device, &message).map(drop)
         })
         .await
     }
 
-    /// Has the kernel know that a file has at least `size` bytes, and returns when it does. It
-    /// ignores the size in an answer when it has changed the file itself since it asked.
+    /// Raises the kernel's `i_size` to at least `size`, and waits for that. A size in a reply is
+    /// not enough: the kernel ignores it if it has changed the file since the request.
     ///
-    /// There is no notification for that. But the kernel raises the size before it copies the bytes
-    /// of a notification that stores some (of the Linux kernel: `fuse_notify_store`), so a last
-    /// byte that cannot be read raises the size and changes nothing else. In between it waits for
-    /// the lock of the page, which a request may have that waits for this.
+    /// There is no notification for this. But `fuse_notify_store` raises the size before it copies
+    /// the data, so storing a last byte from an unreadable address changes only the size. Between
+    /// the two steps it waits for the page lock, which the request waiting for us may hold.
     pub async fn raise_size(&self, node: u64, size: u64) -> io::Result<()> {
         let Some(last) = size.checked_sub(1) else { return Ok(()) };
-        let body = Out::default().u64(node).u64(last).u32(1).u32(0).0;
-        self.send(Sent::Waits, move |device| {
+        let body = Encoder::default().u64(node).u64(last).u32(1).u32(0).0;
+        self.send(Until::Blocked, move |device| {
             let message = message(STORE, &body, 1);
             match write_with_unreadable_byte(device, &message) {
                 Err(Errno::FAULT) => Ok(()),
@@ -74,85 +73,85 @@ impl Notifier {
 
     async fn send(
         &self,
-        is_sent: Sent,
+        until: Until,
         send: impl FnOnce(BorrowedFd<'_>) -> Result<(), Errno> + Send + 'static,
     ) -> io::Result<()> {
         let (device, (end, ended)) = (Arc::clone(&self.0), oneshot::channel());
-        // Waking the runtime takes descriptors, so a second thread waits for the one without.
+        // Waking the runtime needs descriptors, so a second thread joins the one that has none.
         let wait = move || {
             let number = device.as_raw_fd();
             let id = Arc::new(AtomicI32::new(0));
             let own_id = Arc::clone(&id);
-            let alone = move || {
+            let isolated = move || {
                 own_id.store(rustix::thread::gettid().as_raw_nonzero().get(), Ordering::Relaxed);
                 close_all_but(number);
                 // SAFETY: `wait` keeps the device open until this thread has ended.
                 send(unsafe { BorrowedFd::borrow_raw(number) })
             };
-            // Nobody listens any more if the mount is gone.
-            let tell = |sent| drop(end.send(sent));
-            match thread::Builder::new().name("lunfs-notify".into()).spawn(alone) {
-                Ok(thread) if is_sent == Sent::Waits && comes_to_wait(&thread, &id) => {
-                    tell(Ok(Ok(())));
+            // The receiver is gone after an unmount.
+            let report = |sent| drop(end.send(sent));
+            match thread::Builder::new().name("lunfs-notify".into()).spawn(isolated) {
+                Ok(thread) if until == Until::Blocked && wait_until_blocked(&thread, &id) => {
+                    report(Ok(Ok(())));
                     let _ = thread.join();
                 }
-                Ok(thread) => tell(Ok(thread.join().unwrap_or(Err(Errno::IO)))),
-                Err(error) => tell(Err(error)),
+                Ok(thread) => report(Ok(thread.join().unwrap_or(Err(Errno::IO)))),
+                Err(error) => report(Err(error)),
             }
         };
         thread::Builder::new().name("lunfs-notifier".into()).spawn(wait)?;
         match ended.await {
-            // It does not know the file any more, or the mount is gone: then there are no pages.
+            // The inode or the mount is gone, and so are its pages.
             Ok(Ok(Ok(()) | Err(Errno::NOENT | Errno::NODEV | Errno::NOTCONN | Errno::PERM))) => {
                 Ok(())
             }
             Ok(Ok(Err(e))) => Err(e.into()),
             Ok(Err(e)) => Err(e),
-            Err(_) => Err(io::Error::other("the notification ended")),
+            Err(_) => Err(io::Error::other("the notification thread exited")),
         }
     }
 }
 
-/// When a notification has done what it is for.
+/// The point at which a notification has taken effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Sent {
-    /// When the kernel has done it.
+enum Until {
+    /// The system call has returned.
     Done,
-    /// When the kernel waits for the lock of a page, too.
-    Waits,
+    /// The system call has returned, or is blocked on a page lock.
+    Blocked,
 }
 
-/// Returns when a thread has ended (`false`), or waits inside `writev`. The kernel waits for
-/// nothing there before it comes to the lock of the page: the message was written just now, and a
-/// request for the file is under way, so both are in memory.
-fn comes_to_wait(thread: &JoinHandle<Result<(), Errno>>, id: &AtomicI32) -> bool {
+/// Waits until the thread has exited (`false`) or sleeps in `writev` (`true`). Nothing sleeps there
+/// before the page lock: the message was just written and a request for the file is in flight, so
+/// both are in memory.
+fn wait_until_blocked(thread: &JoinHandle<Result<(), Errno>>, id: &AtomicI32) -> bool {
     while !thread.is_finished() {
         let id = id.load(Ordering::Relaxed);
         if id != 0 {
             match std::fs::read_to_string(format!("/proc/self/task/{id}/syscall")) {
-                // It shows the number of a call only while the thread sleeps.
+                // The system call number is shown only while the thread sleeps.
                 Ok(call) if call.split(' ').next() == Some(&libc::SYS_writev.to_string()) => {
                     return true;
                 }
                 Ok(_) => {}
                 Err(_) if thread.is_finished() => return false,
                 Err(_) => {
-                    thread::sleep(UNSEEN_MAX);
+                    thread::sleep(ASSUME_BLOCKED_AFTER);
                     return !thread.is_finished();
                 }
             }
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
     false
 }
 
-/// Gives this thread a table of file descriptors of its own, which has only `kept`.
+/// Gives this thread a private descriptor table that contains only `kept`.
 fn close_all_but(kept: RawFd) {
     let close = |first: RawFd, last: RawFd, flags: libc::c_uint| {
         let [first, last] = [first, last].map(i32::cast_unsigned);
-        // SAFETY: the descriptors that are closed are copies in a table that only this thread has.
-        // Where there is no such call nothing is closed.
+        // SAFETY: the closed descriptors are copies in this thread's private table. Without
+        // close_range(2), nothing is closed.
         unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) }
     };
     let is_own = close(kept + 1, RawFd::MAX, libc::CLOSE_RANGE_UNSHARE) == 0;
@@ -161,20 +160,19 @@ fn close_all_but(kept: RawFd) {
     }
 }
 
-/// `more`: bytes that follow.
+/// `more` is the length of the payload that follows `body`.
 fn message(code: u32, body: &[u8], more: usize) -> Vec<u8> {
     let len = u32::try_from(16 + body.len() + more).expect("a few bytes");
-    Out::default().u32(len).u32(code).u64(0).bytes(body).0
+    Encoder::default().u32(len).u32(code).u64(0).bytes(body).0
 }
 
 fn write_with_unreadable_byte(device: BorrowedFd<'_>, message: &[u8]) -> Result<(), Errno> {
-    let nowhere = std::ptr::null_mut();
+    let null = std::ptr::null_mut();
     let parts = [
         libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() },
-        libc::iovec { iov_base: nowhere, iov_len: 1 },
+        libc::iovec { iov_base: null, iov_len: 1 },
     ];
-    // SAFETY: the kernel only reads, from `message` and from address zero, where it finds no memory
-    // and says so.
+    // SAFETY: the kernel only reads, from `message` and from address zero, which yields EFAULT.
     let written = unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) };
     match written {
         0.. => Ok(()),

@@ -1,6 +1,6 @@
-//! An open file: the records of its pages (page_ranges.rs), and what the kernel is told of them.
+//! Page cache state of one open file (page_ranges.rs), and the notifications that maintain it.
 //!
-//! The rules are those of page_cache.rs.
+//! See page_cache.rs for the rules.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,42 +17,41 @@ use super::in_flight::InFlight;
 use super::notify::Notifier;
 use super::page_ranges::{PageRanges, STALE, pages_of};
 
-/// How long dropping pages may take while a request that waits for it may have them locked.
-pub const STUCK: Duration = Duration::from_millis(50);
-/// How long a write-back may need from the kernel to this program.
-const ON_THE_WAY: Duration = Duration::from_millis(1);
-/// Sizes that are remembered which the kernel was told before the last one.
+/// Timeout of an invalidation whose pages may be locked by a request that waits for it.
+pub const LOCKED_PAGE_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long a write-back may take to get from the kernel to this process.
+const WRITE_BACK_LATENCY: Duration = Duration::from_millis(1);
+/// The number of previously reported sizes to remember.
 const OLDER_SIZES: usize = 1000;
 /// All bytes of a file.
 pub const ALL: Range<u64> = 0..u64::MAX;
 
-/// A file that programs of this host have open.
+/// A file that processes on this host have open.
 pub struct OpenFile {
-    /// Its number in the kernel.
+    /// Its node id.
     pub node: u64,
     pub handles: Cell<u32>,
     pub mappable: Cell<u32>,
     pub parallel: Cell<u32>,
     pub pages: RefCell<PageRanges>,
     pub in_flight: InFlight,
-    /// Held by whoever drops all pages.
+    /// Held while all pages are being dropped.
     pub dropping: Mutex<()>,
     /// Held while the size is changed, or raised for the kernel.
     pub resizing: Mutex<()>,
-    /// How long the kernel believes the file to be, as far as is known.
+    /// Our best estimate of the kernel's `i_size`.
     pub size: Cell<u64>,
-    /// The same before, as far as it may not have read the newer one yet.
+    /// Earlier values, which the kernel may still be using.
     older_sizes: RefCell<VecDeque<u64>>,
-    /// How long it believes it to be at least, for certain.
+    /// A guaranteed lower bound of the kernel's `i_size`.
     confirmed_size: Cell<u64>,
-    /// Where writes through the page cache have ended. The kernel knows that before it reads any
-    /// size in an answer.
+    /// The highest end of a cached write. The kernel applies it before any size in a reply.
     written_until: Cell<u64>,
-    /// Count of changes by other hosts at the last revalidation.
+    /// The remote change count at the last revalidation.
     pub validated: Cell<u64>,
     /// A write through the page cache has failed, and its pages are not dropped yet.
     pub has_failed: Cell<bool>,
-    /// Write-backs that have arrived.
+    /// The number of write-backs received.
     pub write_backs: Cell<u64>,
 }
 
@@ -73,7 +72,8 @@ impl Drop for ClosedGate {
     fn drop(&mut self) {
         self.open.in_flight.open_gate();
         if !self.open.pages.borrow().is_empty() {
-            // Whole pages that a program wrote meanwhile: another host may have changed them since.
+            // Drop whole pages written while the gate was closed: another host may have changed
+            // them.
             let (open, notifier) = (Rc::clone(&self.open), self.notifier.clone());
             task::spawn_local(async move { open.drop_pages(&notifier, ALL).await });
         }
@@ -101,40 +101,40 @@ impl OpenFile {
         }
     }
 
-    /// Bytes were written past the page cache.
-    pub fn miss(&self, at: u64, len: u64) {
+    /// Tracks a write that bypassed the page cache.
+    pub fn add_missing(&self, at: u64, len: u64) {
         if self.mappable.get() > 0 {
-            self.pages.borrow_mut().miss(at..at.saturating_add(len));
+            self.pages.borrow_mut().add_missing(at..at.saturating_add(len));
         }
     }
 
-    /// A write-back ends here. Inside a page that is where the file ends as the kernel knows it.
+    /// Tracks the end of a write-back. An end inside a page is the kernel's EOF.
     pub fn note_end(self: &Rc<Self>, notifier: &Notifier, end: u64) {
         let page = rustix::param::page_size() as u64;
         if end.is_multiple_of(page) {
             return;
         }
-        self.pages.borrow_mut().miss(end..end.next_multiple_of(page));
+        self.pages.borrow_mut().add_missing(end..end.next_multiple_of(page));
         let size = self.size.get();
         self.note_size(end);
         if end < size {
-            // The file may be longer, and programs may know it. The page is dropped as soon as this
-            // write-back is answered.
+            // The file may be longer, and processes may know that. The page is dropped as soon as
+            // this write-back completes.
             let (open, notifier) = (Rc::clone(self), notifier.clone());
-            task::spawn_local(async move { open.complete(&notifier, size).await });
+            task::spawn_local(async move { open.drop_incomplete(&notifier, size).await });
         }
     }
 
-    /// Returns when it is known which pages lack bytes of a file of this size. A write that makes
-    /// it longer shows its size before it has ended.
-    pub async fn known_until(&self, size: u64) {
+    /// Waits until the missing ranges below `size` are tracked. An extending write makes its size
+    /// visible before it completes.
+    pub async fn wait_for_extending_writes(&self, size: u64) {
         if self.mappable.get() > 0 && size > self.size.get() {
-            self.in_flight.written_directly(self.size.get()..size).await;
+            self.in_flight.wait_for_direct_writes(self.size.get()..size).await;
         }
     }
 
-    /// Drops pages that lack bytes of a file of this size. `false`: there was none.
-    pub async fn complete(&self, notifier: &Notifier, size: u64) -> bool {
+    /// Drops pages that lack data below `size`. Returns whether any were dropped.
+    pub async fn drop_incomplete(&self, notifier: &Notifier, size: u64) -> bool {
         let incomplete = self.pages.borrow().incomplete(size);
         match incomplete {
             Some(pages) => self.drop_pages(notifier, pages).await,
@@ -142,11 +142,11 @@ impl OpenFile {
         }
     }
 
-    /// Drops the page in which the file ends, if a change from `from` on makes the file longer and
-    /// does not touch that page. A write-back that ends there may be on its way: what programs
-    /// store behind the old end before it has arrived would count as missing, and be left out.
-    /// `false`: there was none.
-    pub async fn drop_end(&self, notifier: &Notifier, from: u64) -> bool {
+    /// Drops the EOF page if a change starting at `from` extends the file without touching that
+    /// page. A write-back that ends at the old EOF may be in flight, and stores beyond that EOF
+    /// before it arrives would count as missing and be skipped. Returns whether the page was
+    /// dropped.
+    pub async fn drop_eof_page(&self, notifier: &Notifier, from: u64) -> bool {
         let page = rustix::param::page_size() as u64;
         let end = self.size.get();
         let last = end - end % page..end.next_multiple_of(page);
@@ -157,7 +157,7 @@ impl OpenFile {
         self.drop_pages(notifier, last).await
     }
 
-    /// The kernel hears how long the file is. It may ignore that, but not if the file is shorter.
+    /// Tracks a size reported to the kernel, which may ignore growth but not shrinking.
     pub fn note_size(&self, size: u64) {
         let before = self.size.replace(size);
         if before != size {
@@ -169,27 +169,27 @@ impl OpenFile {
         self.written_until.set(self.written_until.get().min(size));
     }
 
-    pub fn was_told(&self, size: u64) -> bool {
+    pub fn was_reported(&self, size: u64) -> bool {
         self.size.get() == size || self.older_sizes.borrow().contains(&size)
     }
 
-    /// A write through the page cache has ended here.
+    /// Tracks the end of a cached write.
     pub fn written_until(&self, end: u64) {
         self.written_until.set(self.written_until.get().max(end));
     }
 
-    /// Whether an answer with this size could have the kernel cut its pages.
-    pub fn may_cut_pages(&self, size: u64) -> bool {
+    /// Whether a reply with this size could make the kernel truncate its page cache.
+    pub fn may_truncate_pages(&self, size: u64) -> bool {
         let has_pages = self.mappable.get() > 0 || !self.pages.borrow().is_empty();
         has_pages && size > self.written_until.get() && self.may_be_shorter_to_kernel(size)
     }
 
-    /// Whether the kernel may believe that the file has fewer bytes.
+    /// Whether the kernel's `i_size` may be below `size`.
     pub fn may_be_shorter_to_kernel(&self, size: u64) -> bool {
         size > self.confirmed_size.get()
     }
 
-    /// Returns when the kernel knows that the file has at least `size` bytes.
+    /// Raises the kernel's `i_size` to at least `size`.
     pub async fn raise_size(&self, notifier: &Notifier, size: u64) {
         if let Err(error) = notifier.raise_size(self.node, size).await {
             let inode = self.node;
@@ -200,7 +200,7 @@ impl OpenFile {
         self.confirmed_size.set(self.confirmed_size.get().max(size));
     }
 
-    /// Has the kernel write back and drop pages. `false`: it could not be told.
+    /// Makes the kernel write back and drop pages. Returns `false` if the notification failed.
     pub async fn drop_pages(&self, notifier: &Notifier, bytes: Range<u64>) -> bool {
         let until = self.pages.borrow().last_event();
         match notifier.drop_pages(self.node, bytes.clone()).await {
@@ -215,20 +215,20 @@ impl OpenFile {
         }
     }
 
-    /// Drops the pages beside a direct write.
+    /// Drops the pages affected by a direct write.
     pub async fn drop_changed(&self, notifier: &Notifier, at: u64, len: u64) {
         let bytes = pages_of(at, len);
         let may_have = self.in_flight.is_filling() || self.pages.borrow().has(&bytes);
         if may_have && !self.drop_pages(notifier, bytes.clone()).await {
-            // What programs store there from now on is refused, not left out without a word.
+            // Later stores to these pages must fail rather than be skipped silently.
             self.pages.borrow_mut().add(bytes, STALE, u64::MAX);
         }
-        self.drop_end(notifier, at).await;
-        self.complete(notifier, at.saturating_add(len)).await;
+        self.drop_eof_page(notifier, at).await;
+        self.drop_incomplete(notifier, at.saturating_add(len)).await;
     }
 
-    /// Drops all pages: most of them with the gate open, the rest with the gate closed. `None`: the
-    /// kernel could not be told.
+    /// Drops all pages: most with the gate open, the rest with it closed. Returns `None` if a
+    /// notification failed.
     pub async fn drop_all(self: &Rc<Self>, notifier: &Notifier) -> Option<ClosedGate> {
         if !self.drop_pages(notifier, ALL).await {
             return None;
@@ -236,7 +236,7 @@ impl OpenFile {
         let gate = ClosedGate::new(self, notifier);
         let mut arrived = None;
         loop {
-            self.in_flight.filled().await;
+            self.in_flight.wait_for_fills().await;
             let all = self.pages.borrow().all();
             let unlocked = self.in_flight.without_waiting(all);
             if unlocked.is_empty() {
@@ -244,17 +244,18 @@ impl OpenFile {
                     self.pages.borrow_mut().dropped(&ALL, u64::MAX);
                     return Some(gate);
                 }
-                // Before Linux 6.16 a page is dropped while its write-back is on the way to us. The
-                // kernel sends the next one when it has an answer, so none is left after a pause.
+                // Before Linux 6.16 a page can be dropped while its write-back is still queued. The
+                // kernel sends the next one after each reply, so a quiet interval means none is
+                // left.
                 arrived = Some(self.write_backs.get());
-                sleep(ON_THE_WAY).await;
-                self.in_flight.written_back().await;
+                sleep(WRITE_BACK_LATENCY).await;
+                self.in_flight.wait_for_write_backs().await;
             }
             for bytes in unlocked {
                 arrived = None;
                 let mut dropping = pin!(self.drop_pages(notifier, bytes.clone()));
                 let is_dropped = loop {
-                    match timeout(STUCK, &mut dropping).await {
+                    match timeout(LOCKED_PAGE_TIMEOUT, &mut dropping).await {
                         Ok(is_dropped) => break is_dropped,
                         Err(_) => self.in_flight.admit(&bytes),
                     }
@@ -277,9 +278,9 @@ mod tests {
     use super::super::page_ranges::PAGE;
     use super::*;
 
-    /// The host tried again and again, without a pause, until it was taken for dead.
+    /// The host retried in a busy loop until it was declared dead.
     #[tokio::test]
-    async fn a_release_ends_where_the_kernel_cannot_be_told() {
+    async fn a_release_terminates_if_notifications_fail() {
         let open = Rc::new(OpenFile::new(5, 0, 0));
         open.pages.borrow_mut().add(0..PAGE, 0, 0);
         let to = |path: &str| {
@@ -296,17 +297,17 @@ mod tests {
             .await;
     }
 
-    /// The file ended with a page. All that followed was dropped, too, which had to wait for the
-    /// write that made the file longer: each took 10 s.
+    /// For a page-aligned EOF, everything beyond it was invalidated. That had to wait for the
+    /// extending write itself, so each such write took 10 s.
     #[tokio::test]
-    async fn a_file_that_ends_with_a_page_has_no_last_page_to_drop() {
+    async fn a_page_aligned_file_has_no_eof_page_to_drop() {
         let open = OpenFile::new(5, PAGE, 0);
         open.mappable.set(1);
         open.pages.borrow_mut().add(0..2 * PAGE, 0, 0);
         let device = File::options().write(true).open("/dev/null").expect("it is always there");
         let notifier = Notifier(Arc::new(device));
-        assert!(!open.drop_end(&notifier, PAGE).await);
+        assert!(!open.drop_eof_page(&notifier, PAGE).await);
         open.size.set(PAGE - 1);
-        assert!(open.drop_end(&notifier, PAGE).await);
+        assert!(open.drop_eof_page(&notifier, PAGE).await);
     }
 }

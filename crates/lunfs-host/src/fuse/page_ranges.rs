@@ -1,22 +1,22 @@
-//! What is known of the pages that the kernel may have cached of one file. Pure.
+//! Tracks the pages of one file that the kernel may have cached. Pure.
 //!
 //! - *Filled*: the pages were read, or written whole, at this count of changes by other hosts. The
-//!   next fill of a page replaces its record.
-//! - *Missing*: the file has newer bytes here than the pages. A fill that began later ends that.
+//!   next fill of a page replaces its entry.
+//! - *Missing*: the file has newer data here than the pages. A fill that starts later clears this.
 //!
-//! The kernel fills a page only when it has an answer to each earlier write-back of that page. So
-//! the records of the last fill tell what a write-back may write, however late it comes. For that
-//! reason the record of a page stays when the page is dropped.
+//! The kernel refills a page only after all its earlier write-backs have completed. So the entry of
+//! the last fill determines what a write-back may write, however late it arrives, and must be
+//! retained when the page is dropped.
 
 use std::ops::Range;
 
 /// Smallest page of any kernel; larger ones only make the superset larger.
 pub const PAGE: u64 = 4096;
-/// Ranges of filled pages that are kept apart.
+/// Most filled ranges that are tracked separately.
 const FILLED_MAX: usize = 256;
-/// The same of missing bytes. A write-back comes sooner than that many direct writes beside it.
+/// Most missing ranges. A write-back arrives before that many direct writes overtake it.
 const MISSING_MAX: usize = 1024;
-/// Count of pages that may differ from the file at any time.
+/// The change count of pages that may differ from the file at any time.
 pub const STALE: u64 = lunfs_core::CHANGING;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ struct Filled {
     changes: u64,
     /// The kernel may still have the pages.
     is_cached: bool,
-    /// Number of the last fill.
+    /// Sequence number of the last fill.
     event: u64,
 }
 
@@ -35,7 +35,7 @@ struct Missing {
     event: u64,
 }
 
-/// The records of one file.
+/// The tracked ranges of one file.
 pub struct PageRanges {
     filled: Vec<Filled>,
     missing: Vec<Missing>,
@@ -48,12 +48,12 @@ pub fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
     a.start < b.end && b.start < a.end
 }
 
-/// Some ranges without the bytes of another one.
+/// Subtracts `cut` from each range.
 pub fn without(ranges: Vec<Range<u64>>, cut: &Range<u64>) -> Vec<Range<u64>> {
     let around = |part: Range<u64>| {
         let before = part.start..part.end.min(cut.start);
-        let behind = part.start.max(cut.end)..part.end;
-        [before, behind].into_iter().filter(|part| part.start < part.end)
+        let after = part.start.max(cut.end)..part.end;
+        [before, after].into_iter().filter(|part| part.start < part.end)
     };
     ranges.into_iter().flat_map(around).collect()
 }
@@ -82,30 +82,30 @@ impl PageRanges {
         PageRanges { filled: Vec::new(), missing: Vec::new(), first: changes, last_event: 0 }
     }
 
-    /// Number of the last event, to tell what came before something that takes time.
+    /// The current sequence number, for ordering events against a slow operation.
     pub fn last_event(&self) -> u64 {
         self.last_event
     }
 
-    /// The kernel has these pages from now on, as the file was at `changes`. `began`: the last
-    /// event before they were read or written.
-    pub fn add(&mut self, bytes: Range<u64>, changes: u64, began: u64) {
+    /// Tracks pages filled at change count `changes`. `started` is the last event before their I/O
+    /// started.
+    pub fn add(&mut self, bytes: Range<u64>, changes: u64, started: u64) {
         if bytes.is_empty() {
             return;
         }
-        self.found(&bytes, began);
+        self.clear_missing(&bytes, started);
         let is_replaced = |old: &mut Filled| overlap(&old.bytes, &bytes);
         let replaced: Vec<Filled> = self.filled.extract_if(.., is_replaced).collect();
         self.filled.extend(replaced.into_iter().flat_map(|old| old.without(&bytes)));
         self.last_event += 1;
-        self.put(Filled { bytes, changes, is_cached: true, event: self.last_event });
+        self.insert(Filled { bytes, changes, is_cached: true, event: self.last_event });
     }
 
-    /// Joins a record with those beside it that say the same.
-    fn put(&mut self, mut new: Filled) {
+    /// Inserts an entry and merges it with adjacent ones in the same state.
+    fn insert(&mut self, mut new: Filled) {
         self.filled.retain(|old| {
-            let says_the_same = (old.changes, old.is_cached) == (new.changes, new.is_cached);
-            let joins = says_the_same
+            let is_same_state = (old.changes, old.is_cached) == (new.changes, new.is_cached);
+            let joins = is_same_state
                 && old.bytes.start <= new.bytes.end
                 && new.bytes.start <= old.bytes.end;
             if joins {
@@ -117,25 +117,25 @@ impl PageRanges {
         self.filled.push(new);
         if self.filled.len() > FILLED_MAX {
             match self.filled.iter().position(|old| !old.is_cached) {
-                // No write-back is on the way for so long.
+                // No write-back stays in flight that long.
                 Some(oldest) => drop(self.filled.remove(oldest)),
-                None => self.filled = self.filled.drain(..).reduce(around).into_iter().collect(),
+                None => self.filled = self.filled.drain(..).reduce(merge).into_iter().collect(),
             }
         }
     }
 
-    /// The file has newer bytes here than the pages.
-    pub fn miss(&mut self, bytes: Range<u64>) {
+    /// Tracks a range in which the file is newer than the pages.
+    pub fn add_missing(&mut self, bytes: Range<u64>) {
         if bytes.is_empty() {
             return;
         }
-        self.found(&bytes, u64::MAX);
+        self.clear_missing(&bytes, u64::MAX);
         self.last_event += 1;
         self.missing.push(Missing { bytes, event: self.last_event });
     }
 
-    /// Ends records of missing bytes that were made until the event `until`.
-    fn found(&mut self, bytes: &Range<u64>, until: u64) {
+    /// Clears missing ranges that were added up to event `until`.
+    fn clear_missing(&mut self, bytes: &Range<u64>, until: u64) {
         let is_found = |old: &mut Missing| old.event <= until && overlap(&old.bytes, bytes);
         let found: Vec<Missing> = self.missing.extract_if(.., is_found).collect();
         for Missing { bytes: old, event } in found {
@@ -164,7 +164,7 @@ impl PageRanges {
         self.cached().map(|old| old.bytes.clone()).collect()
     }
 
-    /// The kernel has dropped these pages, as far as they were filled until the event `until`.
+    /// Marks pages as dropped if they were filled up to event `until`.
     pub fn dropped(&mut self, bytes: &Range<u64>, until: u64) {
         let is_dropped =
             |old: &Filled| old.is_cached && old.event <= until && overlap(&old.bytes, bytes);
@@ -172,8 +172,8 @@ impl PageRanges {
         self.filled = kept;
         for old in dropped {
             let inside = old.bytes.start.max(bytes.start)..old.bytes.end.min(bytes.end);
-            self.put(Filled { bytes: inside, is_cached: false, ..old.clone() });
-            old.without(bytes).for_each(|rest| self.put(rest));
+            self.insert(Filled { bytes: inside, is_cached: false, ..old.clone() });
+            old.without(bytes).for_each(|rest| self.insert(rest));
         }
     }
 
@@ -182,8 +182,7 @@ impl PageRanges {
         self.cached().any(|old| old.changes != changes || changes == STALE)
     }
 
-    /// Pages that the kernel may have and that lack bytes of a file of this size, with those
-    /// between them.
+    /// The smallest range that covers all cached pages with missing bytes below `size`.
     pub fn incomplete(&self, size: u64) -> Option<Range<u64>> {
         let missing = self.missing.iter().filter(|missing| missing.bytes.start < size);
         let pages = missing.map(|missing| {
@@ -194,8 +193,8 @@ impl PageRanges {
         found.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
     }
 
-    /// What of a write-back may be written, page by page, if the file still has that count of
-    /// changes.
+    /// The writable parts of a write-back, each with the change count that the file must still
+    /// have.
     pub fn to_write(&self, bytes: &Range<u64>) -> Vec<(Range<u64>, u64)> {
         let missing = self.missing.iter().filter(|missing| overlap(&missing.bytes, bytes));
         let rest = missing.fold(vec![bytes.clone()], |rest, missing| without(rest, &missing.bytes));
@@ -222,8 +221,8 @@ impl PageRanges {
     }
 }
 
-/// A range that has both, and is stale unless both have the same count.
-fn around(a: Filled, b: Filled) -> Filled {
+/// A range that covers both, and is stale unless their counts are equal.
+fn merge(a: Filled, b: Filled) -> Filled {
     Filled {
         bytes: a.bytes.start.min(b.bytes.start)..a.bytes.end.max(b.bytes.end),
         changes: if a.changes == b.changes { a.changes } else { STALE },
@@ -270,8 +269,8 @@ mod tests {
         assert!(pages.is_empty() && !pages.has_stale(2));
     }
 
-    /// A program had read the file before another host changed it. What a second program then
-    /// stored through a new mapping was refused, with all that was written back together with it.
+    /// A process had read the file before another host changed it. A second process's stores
+    /// through a new mapping were then refused, along with the rest of that write-back.
     #[test]
     fn the_last_fill_of_each_page_counts() {
         let mut pages = PageRanges::new(0);
@@ -285,8 +284,8 @@ mod tests {
         assert!(!pages.has_stale(2));
     }
 
-    /// Before Linux 6.16 a page is dropped while its write-back waits in the kernel. It was written
-    /// as if the page had just been read, over what another host had written since.
+    /// Before Linux 6.16 a page can be dropped while its write-back is queued. It was treated as
+    /// freshly read, and overwrote newer data from another host.
     #[test]
     fn a_late_write_back_has_the_count_of_its_dropped_page() {
         let mut pages = PageRanges::new(1);
@@ -299,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn a_write_back_leaves_out_what_the_file_has_newer() {
+    fn a_write_back_skips_missing_bytes() {
         let mut pages = PageRanges::new(0);
         fill(&mut pages, 0..PAGE, 0);
-        let began = pages.last_event();
-        pages.miss(10..20);
-        pages.miss(15..40);
+        let started = pages.last_event();
+        pages.add_missing(10..20);
+        pages.add_missing(15..40);
         assert_eq!(pages.to_write(&(0..PAGE)), [(0..10, 0), (40..PAGE, 0)]);
-        pages.add(0..PAGE, 0, began);
+        pages.add(0..PAGE, 0, started);
         assert_eq!(pages.to_write(&(0..30)), [(0..10, 0)], "it may have been read before");
         fill(&mut pages, 0..PAGE, 0);
         assert_eq!(pages.to_write(&(0..30)), [(0..30, 0)]);
@@ -316,7 +315,7 @@ mod tests {
     fn a_page_is_incomplete_if_it_lacks_bytes_below_the_end() {
         let mut pages = PageRanges::new(0);
         fill(&mut pages, 0..2 * PAGE, 0);
-        pages.miss(PAGE + 100..2 * PAGE);
+        pages.add_missing(PAGE + 100..2 * PAGE);
         assert_eq!(pages.incomplete(PAGE + 100), None);
         assert_eq!(pages.incomplete(PAGE + 101), Some(PAGE..2 * PAGE));
         assert_eq!(pages.incomplete(u64::MAX), Some(PAGE..2 * PAGE));
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn very_many_ranges_become_one_around_them_all() {
+    fn too_many_ranges_are_merged_into_one() {
         let mut pages = PageRanges::new(0);
         fill(&mut pages, 5000 * PAGE..5001 * PAGE, 6);
         pages.dropped(&ALL, pages.last_event());
@@ -334,12 +333,12 @@ mod tests {
         }
         assert_eq!(pages.all().len(), 1);
         assert_eq!(pages.to_write(&(PAGE..2 * PAGE)), [(PAGE..2 * PAGE, 7)]);
-        (0..=MISSING_MAX as u64).for_each(|index| pages.miss(index * 9..index * 9 + 1));
+        (0..=MISSING_MAX as u64).for_each(|index| pages.add_missing(index * 9..index * 9 + 1));
         assert_eq!(pages.missing.len(), MISSING_MAX);
     }
 
     #[test]
-    fn a_part_of_a_page_is_no_whole_page() {
+    fn ranges_are_rounded_to_whole_pages() {
         assert!(pages_in(1, PAGE).is_empty() && pages_in(5, 10).is_empty());
         assert_eq!(pages_in(1, 3 * PAGE), PAGE..3 * PAGE);
         assert_eq!(pages_of(1, PAGE), 0..2 * PAGE);

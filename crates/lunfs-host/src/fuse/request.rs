@@ -1,17 +1,17 @@
-//! What the kernel asks for: bytes from /dev/fuse to an operation. Pure.
+//! Decodes FUSE requests. Pure.
 //!
-//! The layouts are those of linux/fuse.h. What a later kernel appends to a structure is only sent
-//! where it was asked for at the start (device.rs).
+//! The layouts are those of linux/fuse.h. Newer kernels send extended structures only if INIT
+//! negotiated them (device.rs).
 
 use lunfs_core::{Fallocate, FileKind, RenameMode, Seek, SetAttr, Writer, XattrMode};
 use lunfs_format::{LockCall, RangeMode, Timestamp};
 use rustix::io::Errno;
 
+use super::codec::Decoder;
 use super::translate::{MODE_BITS, fallocate_mode, kind_of_mode, rename_mode, seek_mode};
-use super::words::Words;
 use super::xattr_request::xattr;
 
-/// Numbers of operations.
+/// Opcodes.
 pub(super) mod op {
     pub const LOOKUP: u32 = 1;
     pub const FORGET: u32 = 2;
@@ -55,7 +55,7 @@ pub(super) mod op {
     pub const TMPFILE: u32 = 51;
 }
 
-/// Which fields of a change of attributes count.
+/// The `FATTR_*` bits of SETATTR.
 mod valid {
     pub const MODE: u32 = 1 << 0;
     pub const UID: u32 = 1 << 1;
@@ -79,40 +79,40 @@ const LOCK_FLOCK: u32 = 1 << 0;
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The kernel's name for it.
+    /// The request id.
     pub unique: u64,
     /// The file or directory.
     pub node: u64,
-    /// Who asks.
+    /// The caller's credentials.
     pub uid: u32,
     pub gid: u32,
-    /// The thread that waits for the answer; 0: it cannot be seen from here.
+    /// The calling thread; 0 if it is outside our pid namespace.
     pub thread: u32,
-    /// `Err`: what to answer at once.
+    /// An error is returned to the kernel at once.
     pub operation: Result<Operation, Errno>,
 }
 
-/// A moment that a program sets.
+/// A timestamp to set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum SetTime {
     Now,
     At(Timestamp),
 }
 
-/// What a write carries besides its data.
+/// The flags of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteKind {
     /// It bypasses the page cache.
     pub is_direct: bool,
-    /// The file is open for appending: the kernel's idea of the end may be old.
+    /// O_APPEND: the offset from the kernel may be a stale EOF.
     pub append: bool,
-    /// For what the file loses by it. `None`: the kernel writes back what was stored into a map.
+    /// Decides which privileges the write clears. `None` for a write-back of mapped pages.
     pub writer: Option<Writer>,
-    /// It survives any crash once it is answered.
+    /// It must be durable before the reply.
     pub durable: bool,
 }
 
-/// A range lock that is asked for, or about.
+/// The arguments of a byte-range lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lock {
     pub handle: u64,
@@ -125,7 +125,7 @@ pub struct Lock {
     pub call: LockCall,
 }
 
-/// What is asked for.
+/// A decoded operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     Lookup {
@@ -140,8 +140,8 @@ pub enum Operation {
     Setattr {
         handle: Option<u64>,
         set: SetAttr,
-        atime: Option<Moment>,
-        mtime: Option<Moment>,
+        atime: Option<SetTime>,
+        mtime: Option<SetTime>,
     },
     Readlink,
     Symlink {
@@ -190,7 +190,7 @@ pub enum Operation {
         name: Vec<u8>,
     },
     Open {
-        /// Those of open(2).
+        /// Flags of open(2).
         flags: i32,
     },
     Opendir,
@@ -221,9 +221,9 @@ pub enum Operation {
     Lseek {
         handle: u64,
         at: u64,
-        what: Seek,
+        whence: Seek,
     },
-    /// From a place of one open file to one of another.
+    /// `from` and `to` are pairs of handle and offset.
     Copy {
         from: (u64, u64),
         to: (u64, u64),
@@ -250,7 +250,7 @@ pub enum Operation {
         name: Vec<u8>,
         value: Vec<u8>,
         mode: XattrMode,
-        /// Of an access control list: who sets it may leave the set-group-id bit.
+        /// For an ACL: whether the caller may retain the set-group-id bit.
         keeps_set_gid: bool,
     },
     Removexattr {
@@ -262,7 +262,7 @@ pub enum Operation {
         lock: Lock,
         waits: bool,
     },
-    /// The program of another request gives up.
+    /// The caller of another request has received a signal.
     Interrupt {
         unique: u64,
     },
@@ -276,50 +276,50 @@ pub enum Operation {
 }
 
 impl Request {
-    /// `None`: that is no request at all.
+    /// Returns `None` if the header is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Request> {
-        let mut words = Words(bytes);
-        let (len, opcode, unique) = (words.u32()?, words.u32()?, words.u64()?);
-        let (node, uid, gid) = (words.u64()?, words.u32()?, words.u32()?);
-        let thread = words.u32()?;
-        // The length of extensions that nobody asked for.
-        words.bytes(4)?;
+        let mut decoder = Decoder(bytes);
+        let (len, opcode, unique) = (decoder.u32()?, decoder.u32()?, decoder.u64()?);
+        let (node, uid, gid) = (decoder.u64()?, decoder.u32()?, decoder.u32()?);
+        let thread = decoder.u32()?;
+        // Skip the length of extensions; none was negotiated.
+        decoder.bytes(4)?;
         if usize::try_from(len).ok()? != bytes.len() {
             return None;
         }
-        // What is shorter than it must be comes from a kernel that nobody knows.
-        let operation = operation(opcode, node, gid, words).unwrap_or(Err(Errno::INVAL));
+        // No known kernel sends truncated arguments.
+        let operation = operation(opcode, node, gid, decoder).unwrap_or(Err(Errno::INVAL));
         Some(Request { unique, node, uid, gid, thread, operation })
     }
 
-    /// Does the kernel wait for an answer?
-    pub fn is_answered(&self) -> bool {
+    /// Whether the kernel waits for a reply.
+    pub fn expects_reply(&self) -> bool {
         !matches!(self.operation, Ok(Operation::Forget { .. } | Operation::Interrupt { .. }))
     }
 }
 
-/// `None`: a part is missing.
+/// Returns `None` if the arguments are truncated.
 fn operation(
     opcode: u32,
     node: u64,
     gid: u32,
-    mut words: Words<'_>,
+    mut decoder: Decoder<'_>,
 ) -> Option<Result<Operation, Errno>> {
-    let w = &mut words;
+    let d = &mut decoder;
     Some(Ok(match opcode {
-        op::LOOKUP => Operation::Lookup { name: w.text()? },
-        op::FORGET => Operation::Forget { nodes: vec![(node, w.u64()?)] },
-        op::BATCH_FORGET => return forgotten(w).map(Ok),
+        op::LOOKUP => Operation::Lookup { name: d.c_string()? },
+        op::FORGET => Operation::Forget { nodes: vec![(node, d.u64()?)] },
+        op::BATCH_FORGET => return batch_forget(d).map(Ok),
         op::GETATTR => {
-            let (flags, _, handle) = (w.u32()?, w.u32()?, w.u64()?);
+            let (flags, _, handle) = (d.u32()?, d.u32()?, d.u64()?);
             Operation::Getattr { handle: (flags & GETATTR_HANDLE != 0).then_some(handle) }
         }
-        op::SETATTR => return setattr(w).map(Ok),
+        op::SETATTR => return setattr(d).map(Ok),
         op::READLINK => Operation::Readlink,
-        op::SYMLINK => Operation::Symlink { name: w.text()?, target: w.text()? },
+        op::SYMLINK => Operation::Symlink { name: d.c_string()?, target: d.c_string()? },
         op::MKNOD => {
-            let (mode, rdev, umask, _) = (w.u32()?, w.u32()?, w.u32()?, w.u32()?);
-            let name = w.text()?;
+            let (mode, rdev, umask, _) = (d.u32()?, d.u32()?, d.u32()?, d.u32()?);
+            let name = d.c_string()?;
             return Some(kind_of_mode(mode).map(|kind| Operation::Mknod {
                 name,
                 kind,
@@ -329,100 +329,104 @@ fn operation(
             }));
         }
         op::MKDIR => {
-            let (mode, umask) = (w.u32()?, w.u32()?);
-            Operation::Mkdir { name: w.text()?, mode, umask }
+            let (mode, umask) = (d.u32()?, d.u32()?);
+            Operation::Mkdir { name: d.c_string()?, mode, umask }
         }
         op::CREATE => {
-            let (flags, mode, umask, _) = (w.u32()?, w.u32()?, w.u32()?, w.u32()?);
+            let (flags, mode, umask, _) = (d.u32()?, d.u32()?, d.u32()?, d.u32()?);
             let is_exclusive = flags & bits(libc::O_EXCL) != 0;
             let flags = flags.cast_signed();
-            Operation::Create { name: w.text()?, mode, umask, is_exclusive, flags }
+            Operation::Create { name: d.c_string()?, mode, umask, is_exclusive, flags }
         }
         op::TMPFILE => {
-            let (flags, mode, umask) = (w.u32()?, w.u32()?, w.u32()?);
+            let (flags, mode, umask) = (d.u32()?, d.u32()?, d.u32()?);
             Operation::Tmpfile { mode, umask, flags: flags.cast_signed() }
         }
-        op::UNLINK => Operation::Unlink { name: w.text()? },
-        op::RMDIR => Operation::Rmdir { name: w.text()? },
-        op::RENAME | op::RENAME2 => return rename(opcode, w),
-        op::LINK => Operation::Link { from: w.u64()?, name: w.text()? },
-        op::OPEN => Operation::Open { flags: w.u32()?.cast_signed() },
+        op::UNLINK => Operation::Unlink { name: d.c_string()? },
+        op::RMDIR => Operation::Rmdir { name: d.c_string()? },
+        op::RENAME | op::RENAME2 => return rename(opcode, d),
+        op::LINK => Operation::Link { from: d.u64()?, name: d.c_string()? },
+        op::OPEN => Operation::Open { flags: d.u32()?.cast_signed() },
         op::OPENDIR => Operation::Opendir,
         op::STATFS => Operation::Statfs,
-        op::INTERRUPT => Operation::Interrupt { unique: w.u64()? },
+        op::INTERRUPT => Operation::Interrupt { unique: d.u64()? },
         op::DESTROY => Operation::Destroy,
         op::INIT => {
-            let (major, minor, readahead, low) = (w.u32()?, w.u32()?, w.u32()?, w.u32()?);
-            // Old kernels have no second half.
-            let flags = u64::from(low) | u64::from(w.u32().unwrap_or(0)) << 32;
+            let (major, minor, readahead, low) = (d.u32()?, d.u32()?, d.u32()?, d.u32()?);
+            // Old kernels send no `flags2`.
+            let flags = u64::from(low) | u64::from(d.u32().unwrap_or(0)) << 32;
             Operation::Init { major, minor, readahead, flags }
         }
-        op::SETXATTR | op::GETXATTR | op::LISTXATTR | op::REMOVEXATTR => return xattr(opcode, w),
-        _ => return of_handle(opcode, gid, w),
+        op::SETXATTR | op::GETXATTR | op::LISTXATTR | op::REMOVEXATTR => return xattr(opcode, d),
+        _ => return handle_operation(opcode, gid, d),
     }))
 }
 
-/// What is asked of an open file.
-fn of_handle(opcode: u32, gid: u32, w: &mut Words<'_>) -> Option<Result<Operation, Errno>> {
-    let mut handle = || w.u64();
+/// Decodes the operations on an open handle.
+fn handle_operation(
+    opcode: u32,
+    gid: u32,
+    d: &mut Decoder<'_>,
+) -> Option<Result<Operation, Errno>> {
+    let mut handle = || d.u64();
     Some(Ok(match opcode {
         op::READ | op::READDIR => {
-            let (handle, at, len) = (handle()?, w.u64()?, w.u32()?);
+            let (handle, at, len) = (handle()?, d.u64()?, d.u32()?);
             match opcode {
                 op::READ => {
-                    let fills_pages = w.u32()? & READ_LOCKOWNER == 0;
+                    let fills_pages = d.u32()? & READ_LOCKOWNER == 0;
                     Operation::Read { handle, at, len, fills_pages }
                 }
                 _ => Operation::Readdir { handle, after: at, len },
             }
         }
-        op::WRITE => return write(w, gid).map(Ok),
+        op::WRITE => return write(d, gid).map(Ok),
         op::FALLOCATE => {
-            let (handle, at, len, mode) = (handle()?, w.u64()?, w.u64()?, w.u32()?);
+            let (handle, at, len, mode) = (handle()?, d.u64()?, d.u64()?, d.u32()?);
             let mode = fallocate_mode(mode);
             return Some(mode.map(|mode| Operation::Fallocate { handle, at, len, mode }));
         }
         op::LSEEK => {
-            let (handle, at, what) = (handle()?, w.u64()?, w.u32()?);
-            return Some(seek_mode(what).map(|what| Operation::Lseek { handle, at, what }));
+            let (handle, at, whence) = (handle()?, d.u64()?, d.u32()?);
+            return Some(seek_mode(whence).map(|whence| Operation::Lseek { handle, at, whence }));
         }
         op::COPY_FILE_RANGE => {
-            let (from, _node, to) = ((handle()?, w.u64()?), w.u64()?, (w.u64()?, w.u64()?));
-            Operation::Copy { from, to, len: w.u64()? }
+            let (from, _node, to) = ((handle()?, d.u64()?), d.u64()?, (d.u64()?, d.u64()?));
+            Operation::Copy { from, to, len: d.u64()? }
         }
         op::FSYNC | op::FSYNCDIR => Operation::Fsync { handle: handle()? },
         op::RELEASE | op::RELEASEDIR => Operation::Release { handle: handle()? },
         op::FLUSH => {
-            let (handle, _, lock_owner) = (handle()?, w.u64()?, w.u64()?);
+            let (handle, _, lock_owner) = (handle()?, d.u64()?, d.u64()?);
             Operation::Flush { handle, lock_owner }
         }
-        op::GETLK => return Some(lock(w)?.map(Operation::Getlk)),
+        op::GETLK => return Some(lock(d)?.map(Operation::Getlk)),
         op::SETLK | op::SETLKW => {
             let waits = opcode == op::SETLKW;
-            return Some(lock(w)?.map(|lock| Operation::Setlk { lock, waits }));
+            return Some(lock(d)?.map(|lock| Operation::Setlk { lock, waits }));
         }
-        // The kernel then goes without, and does not ask again.
+        // The kernel falls back and does not send this opcode again.
         _ => return Some(Err(Errno::NOSYS)),
     }))
 }
 
-fn forgotten(w: &mut Words<'_>) -> Option<Operation> {
-    let (count, _) = (w.u32()?, w.u32()?);
-    let nodes = (0..count).map(|_| Some((w.u64()?, w.u64()?))).collect::<Option<_>>()?;
+fn batch_forget(d: &mut Decoder<'_>) -> Option<Operation> {
+    let (count, _) = (d.u32()?, d.u32()?);
+    let nodes = (0..count).map(|_| Some((d.u64()?, d.u64()?))).collect::<Option<_>>()?;
     Some(Operation::Forget { nodes })
 }
 
-fn setattr(w: &mut Words<'_>) -> Option<Operation> {
-    let (which, _, handle, size, _) = (w.u32()?, w.u32()?, w.u64()?, w.u64()?, w.u64()?);
-    let seconds = [w.u64()?, w.u64()?, w.u64()?];
-    let nanos = [w.u32()?, w.u32()?, w.u32()?];
-    let (mode, _, uid, gid) = (w.u32()?, w.u32()?, w.u32()?, w.u32()?);
+fn setattr(d: &mut Decoder<'_>) -> Option<Operation> {
+    let (which, _, handle, size, _) = (d.u32()?, d.u32()?, d.u64()?, d.u64()?, d.u64()?);
+    let seconds = [d.u64()?, d.u64()?, d.u64()?];
+    let nanos = [d.u32()?, d.u32()?, d.u32()?];
+    let (mode, _, uid, gid) = (d.u32()?, d.u32()?, d.u32()?, d.u32()?);
     let [atime, mtime, ctime] =
         [0, 1, 2].map(|i| Timestamp { seconds: seconds[i].cast_signed(), nanos: nanos[i] });
     let has = |bit: u32| which & bit != 0;
-    let moment = |at, is_set, is_now| match (has(is_now), has(is_set)) {
-        (true, _) => Some(Moment::Now),
-        (false, true) => Some(Moment::At(at)),
+    let time = |at, is_set, is_now| match (has(is_now), has(is_set)) {
+        (true, _) => Some(SetTime::Now),
+        (false, true) => Some(SetTime::At(at)),
         (false, false) => None,
     };
     let set = SetAttr {
@@ -436,23 +440,23 @@ fn setattr(w: &mut Words<'_>) -> Option<Operation> {
     Some(Operation::Setattr {
         handle: has(valid::HANDLE).then_some(handle),
         set,
-        atime: moment(atime, valid::ATIME, valid::ATIME_NOW),
-        mtime: moment(mtime, valid::MTIME, valid::MTIME_NOW),
+        atime: time(atime, valid::ATIME, valid::ATIME_NOW),
+        mtime: time(mtime, valid::MTIME, valid::MTIME_NOW),
     })
 }
 
-fn rename(opcode: u32, w: &mut Words<'_>) -> Option<Result<Operation, Errno>> {
-    let to = w.u64()?;
-    let flags = if opcode == op::RENAME2 { (w.u32()?, w.u32()?).0 } else { 0 };
-    let (name, to_name) = (w.text()?, w.text()?);
+fn rename(opcode: u32, d: &mut Decoder<'_>) -> Option<Result<Operation, Errno>> {
+    let to = d.u64()?;
+    let flags = if opcode == op::RENAME2 { (d.u32()?, d.u32()?).0 } else { 0 };
+    let (name, to_name) = (d.c_string()?, d.c_string()?);
     Some(rename_mode(flags).map(|mode| Operation::Rename { name, to, to_name, mode }))
 }
 
-fn write(w: &mut Words<'_>, gid: u32) -> Option<Operation> {
-    let (handle, at, size, write_flags) = (w.u64()?, w.u64()?, w.u32()?, w.u32()?);
-    let (_, flags, _) = (w.u64()?, w.u32()?, w.u32()?);
-    let data = w.bytes(usize::try_from(size).ok()?)?.to_vec();
-    // A page that mmap made dirty has its place, whoever wrote it.
+fn write(d: &mut Decoder<'_>, gid: u32) -> Option<Operation> {
+    let (handle, at, size, write_flags) = (d.u64()?, d.u64()?, d.u32()?, d.u32()?);
+    let (_, flags, _) = (d.u64()?, d.u32()?, d.u32()?);
+    let data = d.bytes(usize::try_from(size).ok()?)?.to_vec();
+    // A write-back has a fixed offset, whatever the flags of its handle.
     let from_cache = write_flags & WRITE_CACHE != 0;
     let kind = WriteKind {
         is_direct: write_flags & WRITE_LOCKOWNER != 0,
@@ -465,9 +469,9 @@ fn write(w: &mut Words<'_>, gid: u32) -> Option<Operation> {
     Some(Operation::Write { handle, at, data, kind })
 }
 
-fn lock(w: &mut Words<'_>) -> Option<Result<Lock, Errno>> {
-    let (handle, lock_owner, first, last) = (w.u64()?, w.u64()?, w.u64()?, w.u64()?);
-    let (kind, pid, flags) = (w.u32()?, w.u32()?, w.u32()?);
+fn lock(d: &mut Decoder<'_>) -> Option<Result<Lock, Errno>> {
+    let (handle, lock_owner, first, last) = (d.u64()?, d.u64()?, d.u64()?, d.u64()?);
+    let (kind, pid, flags) = (d.u32()?, d.u32()?, d.u32()?);
     let call = if flags & LOCK_FLOCK != 0 { LockCall::Flock } else { LockCall::Fcntl };
     let mode = match i32::try_from(kind) {
         Ok(libc::F_RDLCK) => Some(RangeMode::Read),
@@ -485,28 +489,28 @@ fn bits(flags: i32) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::words::Out;
+    use super::super::codec::Encoder;
     use super::*;
 
     /// A request as the kernel sends it.
-    fn sent(opcode: u32, arguments: &[u8]) -> Vec<u8> {
+    fn encoded(opcode: u32, arguments: &[u8]) -> Vec<u8> {
         let len = u32::try_from(40 + arguments.len()).unwrap();
-        let head = Out::default().u32(len).u32(opcode).u64(9).u64(7000).u32(1).u32(2).u64(0);
+        let head = Encoder::default().u32(len).u32(opcode).u64(9).u64(7000).u32(1).u32(2).u64(0);
         head.bytes(arguments).0
     }
 
-    fn decoded(opcode: u32, arguments: Out) -> Result<Operation, Errno> {
-        let request = Request::decode(&sent(opcode, &arguments.0)).unwrap();
+    fn decoded(opcode: u32, arguments: Encoder) -> Result<Operation, Errno> {
+        let request = Request::decode(&encoded(opcode, &arguments.0)).unwrap();
         assert_eq!((request.unique, request.node, request.uid, request.gid), (9, 7000, 1, 2));
         request.operation
     }
 
-    fn out() -> Out {
-        Out::default()
+    fn out() -> Encoder {
+        Encoder::default()
     }
 
     #[test]
-    fn flock_is_told_from_fcntl() {
+    fn flock_and_fcntl_are_distinguished() {
         let lock = |kind: i32, flags: u32| {
             let out = out().u64(3).u64(77).u64(100).u64(199).u32(kind.cast_unsigned());
             out.u32(4711).u32(flags).u32(0)
@@ -531,10 +535,10 @@ mod tests {
     }
 
     #[test]
-    fn a_write_has_all_its_data() {
+    fn a_truncated_write_is_rejected() {
         let flags = bits(libc::O_APPEND | libc::O_DSYNC);
         let write = out().u64(3).u64(1 << 40).u32(5).u32(4).u64(0).u32(flags).u32(0);
-        let short = decoded(16, Out(write.0.clone()).bytes(b"four"));
+        let short = decoded(16, Encoder(write.0.clone()).bytes(b"four"));
         assert_eq!(short, Err(Errno::INVAL));
         let writer = Some(Writer { keeps_set_ids: false, gid: 2 });
         let kind = WriteKind { is_direct: false, append: true, writer, durable: true };
@@ -549,14 +553,14 @@ mod tests {
         let before = (-2i64).cast_unsigned();
         let times = out().u32(which).u32(0).u64(0).u64(5).u64(0).u64(before).u64(0).u64(0);
         let rest = times.u32(800_000_000).u32(0).u32(0).u32(0o100_640).u32(0).u32(8).u32(9).u32(0);
-        let atime = Some(Moment::At(Timestamp { seconds: -2, nanos: 800_000_000 }));
+        let atime = Some(SetTime::At(Timestamp { seconds: -2, nanos: 800_000_000 }));
         let set = SetAttr { mode: Some(0o640), ..SetAttr::default() };
-        let mtime = Some(Moment::Now);
+        let mtime = Some(SetTime::Now);
         assert_eq!(decoded(4, rest), Ok(Operation::Setattr { handle: None, set, atime, mtime }));
     }
 
     #[test]
-    fn names_come_one_after_the_other() {
+    fn variable_length_arguments_are_decoded() {
         let rename = out().u64(8000).u32(libc::RENAME_EXCHANGE).u32(0).bytes(b"old\0new\0");
         let (name, to_name) = (b"old".to_vec(), b"new".to_vec());
         let mode = RenameMode::Exchange;
@@ -577,17 +581,17 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_are_a_request_or_none() {
+    fn decoding_arbitrary_bytes_never_panics() {
         let mut seed = 1u64;
         let mut next = move || {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) as u8
         };
         for opcode in 0..64 {
-            assert_eq!(Request::decode(&sent(opcode, &[])[..39]), None);
+            assert_eq!(Request::decode(&encoded(opcode, &[])[..39]), None);
             for len in 0..130 {
                 let arguments: Vec<u8> = (0..len).map(|_| next() & next()).collect();
-                Request::decode(&sent(opcode, &arguments)).unwrap();
+                Request::decode(&encoded(opcode, &arguments)).unwrap();
             }
         }
         assert_eq!(decoded(63, out()), Err(Errno::NOSYS));

@@ -1,4 +1,4 @@
-//! The operations, on the core's thread: node to file, call the volume, translate the answer.
+//! The FUSE operations, on the core thread: resolve the node, call the volume, map the result.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,27 +16,27 @@ use lunfs_format::BlockNo;
 use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::answer::Entry;
+use super::encode::Entry;
 use super::interrupts::Interrupts;
-use super::locks::Asking;
-use super::nodes::{Handles, Nodes, Opened};
+use super::locks::PendingLock;
+use super::nodes::{Handles, Nodes, OpenHandle};
 use super::notify::Notifier;
-use super::page_cache::{IoMode, OpenFiles, Opening};
+use super::page_cache::{IoMode, OpenContext, OpenFiles};
 use super::request::WriteKind;
 use super::translate::{MODE_BITS, OrErrno};
 use crate::clock::{HostClock, boottime};
 
-/// Bytes of one read or write of a copy, and those after which one request for it is answered.
-const PIECE: u64 = 1 << 20;
+/// The chunk size of a copy, and the most data that one request copies.
+const COPY_CHUNK: u64 = 1 << 20;
 const COPIED_MAX: u64 = 32 << 20;
-/// Copies that are answered in part end at a multiple of this.
+/// A short copy ends at a multiple of this.
 const BLOCK: u32 = 4096;
-/// How long after a failed write its file may be cut for it. The kernel does so at once: it lets
-/// nobody of this host change the file in between.
-const CUT_MAX: Duration = Duration::from_secs(5);
+/// How long after a failed write the kernel's truncate is expected. The kernel sends it at once,
+/// and allows no local change of the file in between.
+const TRUNCATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Result of an operation.
-pub type Answer<T> = Result<T, Errno>;
+pub type FuseResult<T> = Result<T, Errno>;
 
 /// One mounted volume as the kernel sees it.
 pub struct Server {
@@ -44,18 +44,18 @@ pub struct Server {
     nodes: RefCell<Nodes>,
     handles: RefCell<Handles>,
     open_files: Rc<OpenFiles>,
-    /// Files of which a write behind their end was the last change here, and has failed.
-    cuts: RefCell<BTreeMap<FileId, Cut>>,
-    /// Whose turn it is to append, by the handle.
+    /// Files whose last local change was a failed extending write.
+    truncates: RefCell<BTreeMap<FileId, ImplicitTruncate>>,
+    /// Serialises the appends of each handle.
     appends: RefCell<BTreeMap<u64, Arc<Mutex<()>>>>,
-    /// Requests that their programs may give up, by the kernel's names for them.
-    pub(super) asking: RefCell<BTreeMap<u64, Asking>>,
+    /// Interruptible lock requests, by request id.
+    pub(super) pending_locks: RefCell<BTreeMap<u64, PendingLock>>,
     pub(super) interrupts: Interrupts,
 }
 
-/// What the kernel may do about a write that failed, and nobody has asked for.
-struct Cut {
-    /// Of the open file.
+/// A truncate that the kernel may issue by itself after a failed write.
+struct ImplicitTruncate {
+    /// The handle of that write.
     handle: u64,
     until: Instant,
 }
@@ -64,16 +64,16 @@ impl Server {
     pub fn new(volume: Rc<Volume>, notifier: Notifier) -> Server {
         let open_files = OpenFiles::new(Rc::clone(&volume), notifier);
         let nodes = RefCell::new(Nodes::new(volume.root()));
-        let (handles, cuts, appends, asking, interrupts) = Default::default();
-        Server { volume, nodes, handles, open_files, cuts, appends, asking, interrupts }
+        let (handles, truncates, appends, pending_locks, interrupts) = Default::default();
+        Server { volume, nodes, handles, open_files, truncates, appends, pending_locks, interrupts }
     }
 
-    pub(super) fn file(&self, node: u64) -> Answer<FileId> {
+    pub(super) fn file(&self, node: u64) -> FuseResult<FileId> {
         self.nodes.borrow().file(node)
     }
 
-    /// An open file is known by its handle, also when the name is gone.
-    pub(super) fn file_of(&self, node: u64, handle: Option<u64>) -> Answer<FileId> {
+    /// Prefers the handle, which stays valid after an unlink.
+    pub(super) fn file_of(&self, node: u64, handle: Option<u64>) -> FuseResult<FileId> {
         match handle {
             Some(handle) => self.handles.borrow().file(handle),
             None => self.file(node),
@@ -96,23 +96,23 @@ impl Server {
 
     // ---- names -------------------------------------------------------------------------------
 
-    pub async fn lookup(&self, dir: u64, name: Vec<u8>) -> Answer<Entry> {
-        // These two are asked for by whoever has a handle only, as NFS servers do.
+    pub async fn lookup(&self, dir: u64, name: Vec<u8>) -> FuseResult<Entry> {
+        // "." and ".." are looked up only to resolve file handles, as for NFS.
         let attr = match name.as_slice() {
-            b"." => self.by_number(dir).await?,
+            b"." => self.attr_by_node(dir).await?,
             b".." => {
-                let parent = self.by_number(dir).await?.parent;
+                let parent = self.attr_by_node(dir).await?.parent;
                 self.volume.getattr(parent).await.or_errno()?
             }
             name => self.volume.lookup(self.file(dir)?, name).await.or_errno()?,
         };
-        self.open_files.show_size(attr.id, attr.size).await;
+        self.open_files.prepare_size_report(attr.id, attr.size).await;
         Ok(self.entry(attr))
     }
 
-    /// A file that the kernel may have forgotten, or another mount has told it of. The kernel
-    /// compares the generation in the answer with that of the handle.
-    async fn by_number(&self, node: u64) -> Answer<Attr> {
+    /// Finds a file by a node id that the kernel has forgotten, or that came from another mount.
+    /// The kernel compares the generation in the reply with that of the file handle.
+    async fn attr_by_node(&self, node: u64) -> FuseResult<Attr> {
         if let Ok(file) = self.file(node) {
             match self.volume.getattr(file).await {
                 Err(error) if error.kind == Kind::Stale => {}
@@ -126,29 +126,29 @@ impl Server {
         self.nodes.borrow_mut().forget(node, lookups);
     }
 
-    /// Makes a file of any kind.
-    pub async fn make(&self, dir: u64, name: Vec<u8>, new: New) -> Answer<Entry> {
-        let (dir, new) = self.owned(dir, new).await?;
+    /// Creates a file of any type.
+    pub async fn create_node(&self, dir: u64, name: Vec<u8>, new: New) -> FuseResult<Entry> {
+        let (dir, new) = self.inherit_group(dir, new).await?;
         let attr = self.volume.create(dir, &name, new).await.or_errno()?;
         Ok(self.entry(attr))
     }
 
-    /// Makes and opens a regular file without a name.
-    pub async fn make_unnamed(
+    /// Creates and opens an `O_TMPFILE`.
+    pub async fn create_tmpfile(
         &self,
         dir: u64,
         new: New,
         flags: i32,
-    ) -> Answer<(Entry, (u64, IoMode))> {
-        let (dir, new) = self.owned(dir, new).await?;
+    ) -> FuseResult<(Entry, (u64, IoMode))> {
+        let (dir, new) = self.inherit_group(dir, new).await?;
         let attr = self.volume.create_unnamed(dir, new).await.or_errno()?;
         let (file, entry) = (attr.id, self.entry(attr));
         let opened = self.opened((file, entry.node), Access::Write, flags, Sharing::Alone);
         Ok((entry, opened))
     }
 
-    /// In a set-group-id directory the group is the directory's.
-    async fn owned(&self, dir: u64, mut new: New) -> Answer<(FileId, New)> {
+    /// Inherits the group from a set-group-id directory.
+    async fn inherit_group(&self, dir: u64, mut new: New) -> FuseResult<(FileId, New)> {
         let dir = self.file(dir)?;
         let parent = self.volume.getattr(dir).await.or_errno()?;
         new.mode &= MODE_BITS;
@@ -161,18 +161,18 @@ impl Server {
         Ok((dir, new))
     }
 
-    /// Makes and opens a regular file.
+    /// Creates and opens a regular file.
     ///
-    /// If another host made the name since the kernel looked, the kernel must not open that file
-    /// unchecked: ESTALE makes it walk the path again, find the file, and ask for permission.
+    /// If another host has created the name since the lookup, the kernel must not open that file
+    /// unchecked. ESTALE makes it repeat the path walk and check permissions.
     pub async fn create(
         &self,
         dir: u64,
         name: Vec<u8>,
         new: New,
         (exclusive, flags): (bool, i32),
-    ) -> Answer<(Entry, (u64, IoMode))> {
-        let entry = self.make(dir, name, new).await.map_err(|error| match error {
+    ) -> FuseResult<(Entry, (u64, IoMode))> {
+        let entry = self.create_node(dir, name, new).await.map_err(|error| match error {
             Errno::EXIST if !exclusive => Errno::STALE,
             error => error,
         })?;
@@ -180,18 +180,18 @@ impl Server {
         Ok((entry, opened))
     }
 
-    pub async fn link(&self, node: u64, dir: u64, name: Vec<u8>) -> Answer<Entry> {
+    pub async fn link(&self, node: u64, dir: u64, name: Vec<u8>) -> FuseResult<Entry> {
         let (file, dir) = (self.file(node)?, self.file(dir)?);
         let attr = self.volume.link(file, dir, &name).await.or_errno()?;
-        self.open_files.show_size(attr.id, attr.size).await;
+        self.open_files.prepare_size_report(attr.id, attr.size).await;
         Ok(self.entry(attr))
     }
 
-    pub async fn unlink(&self, dir: u64, name: Vec<u8>) -> Answer<()> {
+    pub async fn unlink(&self, dir: u64, name: Vec<u8>) -> FuseResult<()> {
         self.volume.unlink(self.file(dir)?, &name).await.or_errno()
     }
 
-    pub async fn rmdir(&self, dir: u64, name: Vec<u8>) -> Answer<()> {
+    pub async fn rmdir(&self, dir: u64, name: Vec<u8>) -> FuseResult<()> {
         self.volume.rmdir(self.file(dir)?, &name).await.or_errno()
     }
 
@@ -200,50 +200,51 @@ impl Server {
         from: (u64, Vec<u8>),
         to: (u64, Vec<u8>),
         mode: RenameMode,
-    ) -> Answer<()> {
+    ) -> FuseResult<()> {
         let (dir, to_dir) = (self.file(from.0)?, self.file(to.0)?);
         self.volume.rename(dir, &from.1, to_dir, &to.1, mode).await.or_errno()
     }
 
-    pub async fn readlink(&self, node: u64) -> Answer<Vec<u8>> {
+    pub async fn readlink(&self, node: u64) -> FuseResult<Vec<u8>> {
         self.volume.readlink(self.file(node)?).await.or_errno()
     }
 
     // ---- attributes --------------------------------------------------------------------------
 
-    pub async fn getattr(&self, node: u64, handle: Option<u64>) -> Answer<Entry> {
+    pub async fn getattr(&self, node: u64, handle: Option<u64>) -> FuseResult<Entry> {
         let file = self.file_of(node, handle)?;
         let attr = self.volume.getattr(file).await.or_errno()?;
-        // The kernel names a handle only before it reads from the page cache.
+        // The kernel passes a handle only before it reads from the page cache.
         if handle.is_some() {
             self.open_files.revalidate(file, attr.size).await;
         }
-        self.open_files.show_size(file, attr.size).await;
+        self.open_files.prepare_size_report(file, attr.size).await;
         Ok(self.attr(attr))
     }
 
-    /// Where an asynchronous write behind the end of a file fails, the kernel cuts the file to the
-    /// end that it knows (of the Linux kernel: `fuse_do_truncate`; until 6.16 only of a direct
-    /// one). Nothing of such a write is there, but what another host has appended may be.
+    /// After a failed asynchronous extending write, the kernel truncates the file to the size it
+    /// knows (`fuse_do_truncate`; before Linux 6.16 only for direct writes). That truncate is
+    /// ignored: the write left nothing to remove, but another host may have appended data.
     pub async fn setattr(
         &self,
         node: u64,
         handle: Option<u64>,
         mut set: SetAttr,
         writer: Writer,
-    ) -> Answer<Entry> {
+    ) -> FuseResult<Entry> {
         let file = self.file_of(node, handle)?;
-        let cut = set.size.and_then(|_| self.cuts.borrow_mut().remove(&file));
-        let was_told = set.size.is_some_and(|size| self.open_files.was_told(file, size));
-        let is_meant = |cut: Cut| Some(cut.handle) == handle && was_told;
-        if cut.filter(|cut| boottime() < cut.until).is_some_and(is_meant) {
+        let truncate = set.size.and_then(|_| self.truncates.borrow_mut().remove(&file));
+        let was_reported = set.size.is_some_and(|size| self.open_files.was_reported(file, size));
+        let is_implicit =
+            |truncate: ImplicitTruncate| Some(truncate.handle) == handle && was_reported;
+        if truncate.filter(|truncate| boottime() < truncate.until).is_some_and(is_implicit) {
             // Pages cannot be dropped while the kernel waits for this (page_cache.rs).
             return self.volume.getattr(file).await.or_errno().map(|attr| self.attr(attr));
         }
         let has_size = set.size.is_some();
         if has_size {
             self.volume.clear_privileges(file, writer).await.or_errno()?;
-            // The kernel sends a mode along that lacks most of what is lost.
+            // The kernel also sends a mode, but has not cleared every bit that must go.
             let gid = self.volume.getattr(file).await.or_errno()?.gid;
             set.mode = set.mode.map(|mode| writer.leaves(mode, gid));
         }
@@ -253,14 +254,14 @@ impl Server {
             return Ok(self.attr(attr));
         }
         let attr = change.await.or_errno()?;
-        self.open_files.show_size(file, attr.size).await;
+        self.open_files.prepare_size_report(file, attr.size).await;
         Ok(self.attr(attr))
     }
 
     // ---- open files --------------------------------------------------------------------------
 
-    /// `flags`: those of open(2).
-    pub async fn open(&self, node: u64, flags: i32) -> Answer<(u64, IoMode)> {
+    /// `flags` are those of open(2).
+    pub async fn open(&self, node: u64, flags: i32) -> FuseResult<(u64, IoMode)> {
         let file = self.file(node)?;
         let is_read = flags & libc::O_ACCMODE == libc::O_RDONLY;
         let access = if is_read { Access::Read } else { Access::Write };
@@ -268,7 +269,7 @@ impl Server {
         Ok(self.opened((file, node), access, flags, sharing))
     }
 
-    /// A handle for a file that the volume counts as open.
+    /// Creates a handle for a file that is already open in the volume.
     fn opened(
         &self,
         (file, node): (FileId, u64),
@@ -276,48 +277,53 @@ impl Server {
         flags: i32,
         sharing: Sharing,
     ) -> (u64, IoMode) {
-        let opening = Opening {
+        let context = OpenContext {
             flags,
             is_disk: self.nodes.borrow().is_disk(node),
             is_shared: sharing != Sharing::Alone,
             is_exported: self.volume.changes_elsewhere(file) == CHANGING,
             size: self.nodes.borrow().size(node).unwrap_or(0),
         };
-        let counted = self.open_files.open(file, node, opening);
-        let opened = Opened { file, access, counted: Some(counted) };
-        (self.handles.borrow_mut().add(opened), counted.mode)
+        let handle_mode = self.open_files.open(file, node, context);
+        let opened = OpenHandle { file, access, handle_mode: Some(handle_mode) };
+        (self.handles.borrow_mut().add(opened), handle_mode.mode)
     }
 
-    pub async fn open_directory(&self, node: u64) -> Answer<u64> {
+    pub async fn open_directory(&self, node: u64) -> FuseResult<u64> {
         let (file, access) = (self.file(node)?, Access::Read);
         self.volume.open(file, access).await.or_errno()?;
-        Ok(self.handles.borrow_mut().add(Opened { file, access, counted: None }))
+        Ok(self.handles.borrow_mut().add(OpenHandle { file, access, handle_mode: None }))
     }
 
     pub async fn close(&self, handle: u64) {
         let opened = self.handles.borrow_mut().remove(handle);
-        self.cuts.borrow_mut().retain(|_, cut| cut.handle != handle);
+        self.truncates.borrow_mut().retain(|_, truncate| truncate.handle != handle);
         self.appends.borrow_mut().remove(&handle);
-        if let Some(Opened { file, access, counted }) = opened {
-            if let Some(counted) = counted {
-                self.open_files.close(file, counted);
+        if let Some(OpenHandle { file, access, handle_mode }) = opened {
+            if let Some(handle_mode) = handle_mode {
+                self.open_files.close(file, handle_mode);
             }
             self.volume.close(file, access);
             self.volume.leave_ranges(file, Gone::Handle(handle)).await;
         }
     }
 
-    /// A process closes the file, which ends its locks. close(2) says it if nothing can be made
-    /// durable any more.
-    pub async fn flush(&self, handle: u64, lock_owner: u64) -> Answer<()> {
-        // Whichever handle it locked through.
+    /// Handles close(2): releases the locks of the process, and fails if the host has self-fenced.
+    pub async fn flush(&self, handle: u64, lock_owner: u64) -> FuseResult<()> {
+        // This includes locks acquired through other handles.
         if let Ok(file) = self.file_of(0, Some(handle)) {
             self.volume.leave_ranges(file, Gone::Process(lock_owner)).await;
         }
         if self.volume.stopped().is_some() { Err(Errno::IO) } else { Ok(()) }
     }
 
-    pub async fn read(&self, handle: u64, at: u64, len: u32, fills_pages: bool) -> Answer<Vec<u8>> {
+    pub async fn read(
+        &self,
+        handle: u64,
+        at: u64,
+        len: u32,
+        fills_pages: bool,
+    ) -> FuseResult<Vec<u8>> {
         let file = self.file_of(0, Some(handle))?;
         if fills_pages {
             return self.open_files.fill(file, at, len).await.or_errno();
@@ -326,15 +332,21 @@ impl Server {
         self.volume.read(file, at, len as usize).await.or_errno()
     }
 
-    pub async fn write(&self, handle: u64, at: u64, data: Vec<u8>, kind: WriteKind) -> Answer<u32> {
+    pub async fn write(
+        &self,
+        handle: u64,
+        at: u64,
+        data: Vec<u8>,
+        kind: WriteKind,
+    ) -> FuseResult<u32> {
         let file = self.file_of(0, Some(handle))?;
         let len = u32::try_from(data.len()).map_err(|_| Errno::INVAL)?;
         if kind.writer.is_none() {
             return self.open_files.write_back(file, at, data).await.map(|()| len);
         }
-        // The kernel sends a large write in pieces, all at once. One that has to look for space
+        // The kernel splits a large write into concurrent requests. One that waits for allocation
         // must not be overtaken by the next.
-        let _turn = if kind.append { Some(self.turn_to_append(handle).await) } else { None };
+        let _guard = if kind.append { Some(self.lock_appends(handle).await) } else { None };
         let is_direct = kind.is_direct || !self.handles.borrow().is_cached(handle);
         let (range, write) = ((at, u64::from(len)), self.write_to(file, at, data, kind));
         let written = match (is_direct, kind.append) {
@@ -350,37 +362,37 @@ impl Server {
             written => written.map(drop),
         };
         let end = at.saturating_add(len.into());
-        let believed = self.changed(file, if written.is_ok() { end } else { 0 });
-        if written.is_err() && believed.is_some_and(|size| end > size) {
-            let cut = Cut { handle, until: boottime() + CUT_MAX };
-            self.cuts.borrow_mut().insert(file, cut);
+        let kernel_size = self.note_change(file, if written.is_ok() { end } else { 0 });
+        if written.is_err() && kernel_size.is_some_and(|size| end > size) {
+            let truncate = ImplicitTruncate { handle, until: boottime() + TRUNCATE_WINDOW };
+            self.truncates.borrow_mut().insert(file, truncate);
         }
         written.map(|_| len)
     }
 
-    async fn turn_to_append(&self, handle: u64) -> OwnedMutexGuard<()> {
-        let turns = Arc::clone(self.appends.borrow_mut().entry(handle).or_default());
-        turns.lock_owned().await
+    async fn lock_appends(&self, handle: u64) -> OwnedMutexGuard<()> {
+        let mutex = Arc::clone(self.appends.borrow_mut().entry(handle).or_default());
+        mutex.lock_owned().await
     }
 
-    /// A file was changed, up to `end` at least. Returns how long the kernel believes it to be.
-    fn changed(&self, file: FileId, end: u64) -> Option<u64> {
+    /// Tracks a change up to at least `end`. Returns the file size as the kernel knows it.
+    fn note_change(&self, file: FileId, end: u64) -> Option<u64> {
         let open_size = self.open_files.note_size(file, |size| size.max(end));
-        self.cuts.borrow_mut().remove(&file);
+        self.truncates.borrow_mut().remove(&file);
         let mut nodes = self.nodes.borrow_mut();
         let node = nodes.number(file);
         nodes.note_size(node, |size| open_size.unwrap_or(size.max(end)));
         nodes.size(node)
     }
 
-    /// Returns where it went.
+    /// Returns the offset at which the data was written.
     async fn write_to(
         &self,
         file: FileId,
         mut at: u64,
         data: Vec<u8>,
         kind: WriteKind,
-    ) -> Answer<u64> {
+    ) -> FuseResult<u64> {
         if let Some(writer) = kind.writer {
             self.volume.clear_privileges(file, writer).await.or_errno()?;
         }
@@ -392,7 +404,7 @@ impl Server {
         Ok(at)
     }
 
-    pub async fn fsync(&self, handle: u64) -> Answer<()> {
+    pub async fn fsync(&self, handle: u64) -> FuseResult<()> {
         let file = self.file_of(0, Some(handle))?;
         self.volume.fsync(file).await.or_errno()
     }
@@ -403,7 +415,7 @@ impl Server {
         (at, len): (u64, u64),
         mode: Fallocate,
         writer: Writer,
-    ) -> Answer<()> {
+    ) -> FuseResult<()> {
         let file = self.file_of(0, Some(handle))?;
         self.volume.clear_privileges(file, writer).await.or_errno()?;
         let change = async { self.volume.fallocate(file, at, len, mode).await.or_errno() };
@@ -418,34 +430,34 @@ impl Server {
         | Fallocate::ZeroRange { keep_size: false } = mode
         {
             let end = at.saturating_add(len);
-            self.open_files.lengthened(file, end).await;
-            self.open_files.show_size(file, end).await;
-            self.changed(file, end);
+            self.open_files.note_growth(file, end).await;
+            self.open_files.prepare_size_report(file, end).await;
+            self.note_change(file, end);
         }
         Ok(())
     }
 
-    pub async fn seek(&self, handle: u64, at: u64, what: Seek) -> Answer<u64> {
+    pub async fn seek(&self, handle: u64, at: u64, whence: Seek) -> FuseResult<u64> {
         let file = self.file_of(0, Some(handle))?;
-        // The kernel sends what a program gave it, below zero, too.
+        // The kernel passes negative offsets through.
         let at = at.cast_signed().try_into().map_err(|_| Errno::NXIO)?;
-        match self.volume.seek(file, at, what).await {
-            // Behind the end, or no data until there.
+        match self.volume.seek(file, at, whence).await {
+            // The offset is beyond EOF, or no data follows it.
             Err(error) if error.kind == Kind::NotFound => Err(Errno::NXIO),
             found => found.or_errno(),
         }
     }
 
-    /// Copies from a place of one open file to one of another, and keeps what is a hole: at most up
-    /// to the end of the first, and less of much data, so that programs can be ended meanwhile.
-    /// Returns how many bytes that were.
+    /// Copies between two (handle, offset) positions, preserving holes, and returns the byte count.
+    /// It stops at the source's EOF, or after `COPIED_MAX` bytes of data so that the caller stays
+    /// killable.
     pub async fn copy(
         &self,
         from: (u64, u64),
         to: (u64, u64),
         len: u64,
         writer: Writer,
-    ) -> Answer<u32> {
+    ) -> FuseResult<u32> {
         let source = self.file_of(0, Some(from.0))?;
         let target = self.file_of(0, Some(to.0))?;
         let size = self.volume.getattr(source).await.or_errno()?.size;
@@ -459,7 +471,7 @@ impl Server {
         let range = (to.1, len.min(size.saturating_sub(from.1)));
         let copying = self.copy_direct((source, from.1), (target, to.1), len);
         let copied = self.open_files.write_direct(target, range, copying).await?;
-        Ok(u32::try_from(copied).expect("no more than was asked for"))
+        Ok(u32::try_from(copied).expect("the length is capped"))
     }
 
     async fn copy_direct(
@@ -467,7 +479,7 @@ impl Server {
         (source, from): (FileId, u64),
         (target, to): (FileId, u64),
         len: u64,
-    ) -> Answer<u64> {
+    ) -> FuseResult<u64> {
         let size = self.volume.getattr(source).await.or_errno()?.size;
         let len = len.min(size.saturating_sub(from)).min(u64::from(u32::MAX / BLOCK * BLOCK));
         let (mut done, mut moved) = (0, 0);
@@ -484,14 +496,14 @@ impl Server {
                 done += hole;
                 continue;
             }
-            let piece = (at, at + rest.min(PIECE));
-            let end = match self.volume.seek_before(source, piece, Seek::Hole).await {
-                // Somebody has just cut the file.
+            let chunk = (at, at + rest.min(COPY_CHUNK));
+            let end = match self.volume.seek_before(source, chunk, Seek::Hole).await {
+                // The file was truncated concurrently.
                 Err(error) if error.kind == Kind::NotFound => break,
                 found => found.or_errno()?,
             };
-            let piece = rest.min(end - at).min(PIECE);
-            let bytes = self.volume.read(source, at, piece as usize).await.or_errno()?;
+            let chunk = rest.min(end - at).min(COPY_CHUNK);
+            let bytes = self.volume.read(source, at, chunk as usize).await.or_errno()?;
             if bytes.is_empty() {
                 break;
             }
@@ -501,38 +513,38 @@ impl Server {
         }
         let end = to + done;
         if done > 0 && self.volume.getattr(target).await.or_errno()?.size < end {
-            // It ends with a hole. Setting the size could cut what another host appends.
+            // The copy ends in a hole. Setting the size could truncate another host's append.
             self.volume.write(target, end - 1, vec![0]).await.or_errno()?;
         }
-        self.changed(target, end);
+        self.note_change(target, end);
         Ok(done)
     }
 
     // ---- directories and the volume ----------------------------------------------------------
 
-    /// The numbers of "." and "..".
-    pub async fn dots(&self, handle: u64) -> Answer<(u64, u64)> {
+    /// The node ids of "." and "..".
+    pub async fn dots(&self, handle: u64) -> FuseResult<(u64, u64)> {
         let dir = self.file_of(0, Some(handle))?;
         let attr = self.volume.getattr(dir).await.or_errno()?;
         let nodes = self.nodes.borrow();
         Ok((nodes.number(dir), nodes.number(attr.parent)))
     }
 
-    /// Some entries behind the cookie `after`, with their numbers; none: the end.
-    pub async fn readdir(&self, handle: u64, after: u64) -> Answer<Vec<(u64, DirEntry)>> {
+    /// A batch of entries after the cookie `after`, with their node ids; empty at the end.
+    pub async fn readdir(&self, handle: u64, after: u64) -> FuseResult<Vec<(u64, DirEntry)>> {
         /// About as many as fit the kernel's usual buffer of one page.
-        const AT_ONCE: usize = 100;
+        const BATCH: usize = 100;
         let dir = self.file_of(0, Some(handle))?;
-        let entries = self.volume.readdir(dir, after, AT_ONCE).await.or_errno()?;
+        let entries = self.volume.readdir(dir, after, BATCH).await.or_errno()?;
         let nodes = self.nodes.borrow();
         Ok(entries.into_iter().map(|entry| (nodes.number(entry.id), entry)).collect())
     }
 
-    pub async fn space(&self) -> Answer<Space> {
+    pub async fn space(&self) -> FuseResult<Space> {
         self.volume.space().await.or_errno()
     }
 
-    /// Does something for a user without privileges.
+    /// Runs an operation for an unprivileged user.
     pub async fn for_user<T>(&self, operation: impl Future<Output = T>) -> T {
         self.volume.for_user(operation).await
     }

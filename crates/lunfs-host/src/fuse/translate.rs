@@ -1,4 +1,4 @@
-//! Values of the core as FUSE says them, and back. No state, no decisions.
+//! Stateless conversions between values of the core and of FUSE.
 
 use lunfs_core::{AclKind, Error, Fallocate, FileKind, Kind, RenameMode, Seek, XattrMode};
 use rustix::io::Errno;
@@ -9,7 +9,7 @@ pub const MODE_BITS: u32 = 0o7777;
 /// Longest name in bytes.
 pub const NAME_MAX: u32 = 255;
 
-/// The one place where errors of the core become numbers.
+/// The only mapping from errors of the core to errno values.
 pub fn errno(error: &Error) -> Errno {
     match error.kind {
         Kind::NotFound => Errno::NOENT,
@@ -31,13 +31,13 @@ pub fn errno(error: &Error) -> Errno {
         Kind::NoLocks => Errno::NOLCK,
         Kind::Deadlock => Errno::DEADLK,
         Kind::Interrupted => Errno::INTR,
-        // "Structure needs cleaning", as ext4 and XFS say it.
+        // "Structure needs cleaning", as in ext4 and XFS.
         Kind::Corrupt => Errno::UCLEAN,
         Kind::Io | Kind::Stopped => Errno::IO,
     }
 }
 
-/// Results of the core as results of FUSE; what an operator should hear of is logged.
+/// Converts a result of the core for FUSE, and logs corruption and I/O errors.
 pub trait OrErrno<T> {
     fn or_errno(self) -> Result<T, Errno>;
 }
@@ -53,7 +53,7 @@ impl<T> OrErrno<T> for lunfs_core::Result<T> {
     }
 }
 
-/// The bits of a mode that say the kind.
+/// The `S_IFMT` bits of a file type.
 pub fn file_type(kind: FileKind) -> u32 {
     match kind {
         FileKind::File => libc::S_IFREG,
@@ -66,7 +66,7 @@ pub fn file_type(kind: FileKind) -> u32 {
     }
 }
 
-/// The kind that `mknod` asks for.
+/// The file type in the mode of `mknod`.
 pub fn kind_of_mode(mode: u32) -> Result<FileKind, Errno> {
     Ok(match mode & libc::S_IFMT {
         0 | libc::S_IFREG => FileKind::File,
@@ -78,7 +78,7 @@ pub fn kind_of_mode(mode: u32) -> Result<FileKind, Errno> {
     })
 }
 
-/// What `rename` shall do with an existing target.
+/// Decodes the flags of `renameat2`.
 pub fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
     match flags {
         0 => Ok(RenameMode::Replace),
@@ -86,14 +86,14 @@ pub fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
         libc::RENAME_EXCHANGE => Ok(RenameMode::Exchange),
         _ if flags & !libc::RENAME_NOREPLACE == libc::RENAME_WHITEOUT => {
             let replaces = flags & libc::RENAME_NOREPLACE == 0;
-            // Its owner is who asks.
+            // The dispatcher fills in the caller as owner.
             Ok(RenameMode::Whiteout { replaces, uid: 0, gid: 0 })
         }
         _ => Err(Errno::INVAL),
     }
 }
 
-/// What `fallocate` shall do.
+/// Decodes the mode of `fallocate`.
 pub fn fallocate_mode(mode: u32) -> Result<Fallocate, Errno> {
     let mode = mode.cast_signed();
     let keep_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
@@ -105,7 +105,7 @@ pub fn fallocate_mode(mode: u32) -> Result<Fallocate, Errno> {
     }
 }
 
-/// What `lseek` looks for.
+/// Decodes the `whence` of `lseek`.
 pub fn seek_mode(whence: u32) -> Result<Seek, Errno> {
     match whence.cast_signed() {
         libc::SEEK_DATA => Ok(Seek::Data),
@@ -114,7 +114,7 @@ pub fn seek_mode(whence: u32) -> Result<Seek, Errno> {
     }
 }
 
-/// What `setxattr` shall do with an existing attribute.
+/// Decodes the flags of `setxattr`.
 pub fn xattr_mode(flags: u32) -> Result<XattrMode, Errno> {
     match flags.cast_signed() {
         0 => Ok(XattrMode::Any),
@@ -124,7 +124,7 @@ pub fn xattr_mode(flags: u32) -> Result<XattrMode, Errno> {
     }
 }
 
-/// Access control lists come and go as extended attributes.
+/// The ACL that an extended attribute name stands for, if any.
 pub fn acl_kind(name: &[u8]) -> Option<AclKind> {
     match name {
         b"system.posix_acl_access" => Some(AclKind::Access),
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_that_make_no_sense_are_refused() {
+    fn invalid_flags_are_refused() {
         let both = libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE;
         assert!(rename_mode(both).is_err());
         assert!(rename_mode(libc::RENAME_WHITEOUT | libc::RENAME_EXCHANGE).is_err());

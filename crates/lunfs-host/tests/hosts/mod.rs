@@ -19,18 +19,18 @@ use lunfs_host::{Ending, HostClock, HostRng, ImageFence, identity, random_bytes,
 use rustix::mount::MountFlags;
 use serde_json::Value;
 
-/// Asks the program that serves the mount at or around a path.
-pub fn ask(path: &Path, request: &Request) -> lunfs_host::Result<Value> {
+/// Sends a request to the daemon of the mount that contains `path`.
+pub fn send_request(path: &Path, request: &Request) -> lunfs_host::Result<Value> {
     call(&find_mount(path)?, request)
 }
 
-/// A directory of its own for one test: an image and mount points.
-pub struct Place {
+/// A temporary directory with a formatted image and mount points.
+pub struct TestVolume {
     pub dir: PathBuf,
 }
 
-impl Place {
-    pub fn new() -> Option<Place> {
+impl TestVolume {
+    pub fn new() -> Option<TestVolume> {
         let fuse = OpenOptions::new().read(true).write(true).open("/dev/fuse");
         if !rustix::process::geteuid().is_root() || fuse.is_err() {
             eprintln!("skipped: root and /dev/fuse are needed");
@@ -39,11 +39,11 @@ impl Place {
         let unique = u64::from_le_bytes(random_bytes());
         let dir = std::env::temp_dir().join(format!("lunfs-mounted-{unique:016x}"));
         fs::create_dir(&dir).unwrap();
-        let place = Place { dir };
-        File::create(place.image()).unwrap().set_len(1 << 30).unwrap();
-        let image = place.image();
+        let fixture = TestVolume { dir };
+        File::create(fixture.image()).unwrap().set_len(1 << 30).unwrap();
+        let image = fixture.image();
         on_core_thread(async move {
-            let (env, ..) = doors(&image);
+            let (env, ..) = open_env(&image);
             let options = FormatOptions {
                 label: "test".into(),
                 timing: Timing::FAST,
@@ -51,7 +51,7 @@ impl Place {
             };
             format_volume(&env, &options).await.unwrap();
         });
-        Some(place)
+        Some(fixture)
     }
 
     pub fn image(&self) -> PathBuf {
@@ -65,10 +65,10 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TestVolume {
     fn drop(&mut self) {
         if let Err(e) = fs::remove_dir_all(&self.dir) {
-            eprintln!("{} stays behind: {e}", self.dir.display());
+            eprintln!("cannot remove {}: {e}", self.dir.display());
         }
     }
 }
@@ -78,13 +78,13 @@ pub fn on_core_thread<T>(future: impl Future<Output = T>) -> T {
     tokio::task::LocalSet::new().block_on(&runtime, future)
 }
 
-pub fn doors(image: &Path) -> (Env, lunfs_core::Identity, Arc<Source>) {
+pub fn open_env(image: &Path) -> (Env, lunfs_core::Identity, Arc<Source>) {
     let disk = UringLun::open(image, Access::ReadWrite).unwrap();
-    let who = identity(false).unwrap();
+    let process = identity(false).unwrap();
     let source = disk.source();
-    let fence = Rc::new(ImageFence::new(Arc::clone(&source), who.clone(), Vec::new()));
+    let fence = Rc::new(ImageFence::new(Arc::clone(&source), process.clone(), Vec::new()));
     let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
-    (Env { lun: Rc::new(disk), fence, clock, rng }, who, source)
+    (Env { lun: Rc::new(disk), fence, clock, rng }, process, source)
 }
 
 /// One mount, served by a thread.
@@ -99,7 +99,7 @@ impl Host {
         let (ready, is_ready) = mpsc::channel();
         let body = move || {
             on_core_thread(async move {
-                let (env, identity, disk) = doors(&image);
+                let (env, identity, disk) = open_env(&image);
                 let fence = env.fence.method();
                 let options = MountOptions { name: name.clone(), read_only: false, identity };
                 let volume = Volume::mount(env, options).await.unwrap();
@@ -122,7 +122,7 @@ impl Host {
 
     pub fn unmount(mut self) -> Ending {
         let request = Request::Unmount { force: false, deadline_ms: 0 };
-        ask(&self.point, &request).unwrap();
+        send_request(&self.point, &request).unwrap();
         self.thread.take().expect("unmounted once").join().unwrap()
     }
 }
@@ -132,7 +132,7 @@ impl Drop for Host {
         if self.thread.is_some() {
             // A failed test: do not leave a mount behind.
             let force = Request::Unmount { force: true, deadline_ms: 0 };
-            if ask(&self.point, &force).is_err() {
+            if send_request(&self.point, &force).is_err() {
                 let _ = rustix::mount::unmount(&self.point, rustix::mount::UnmountFlags::DETACH);
             }
         }
@@ -146,13 +146,13 @@ pub struct HostProcess {
 }
 
 impl HostProcess {
-    /// Runs the calling test again, which must call `be_host_if_asked` first.
-    pub fn start(place: &Place, test: &str, name: &str) -> HostProcess {
-        let point = place.dir.join(name);
+    /// Runs the calling test again, which must call `run_if_child` first.
+    pub fn start(fixture: &TestVolume, test: &str, name: &str) -> HostProcess {
+        let point = fixture.dir.join(name);
         fs::create_dir_all(&point).unwrap();
         let mut command = std::process::Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", test, "--nocapture"]).env("LUNFS_HOST", name);
-        command.env("LUNFS_IMAGE", place.image()).env("LUNFS_POINT", &point);
+        command.env("LUNFS_IMAGE", fixture.image()).env("LUNFS_POINT", &point);
         let process = command.stdout(std::process::Stdio::null()).spawn().unwrap();
         while !fs::read_to_string("/proc/self/mountinfo").unwrap().contains(point.to_str().unwrap())
         {
@@ -161,7 +161,7 @@ impl HostProcess {
         HostProcess { point, process }
     }
 
-    pub fn be_host_if_asked() {
+    pub fn run_if_child() {
         if let Ok(name) = std::env::var("LUNFS_HOST") {
             let path = |key| PathBuf::from(std::env::var_os(key).unwrap());
             let mut host = Host::start(&path("LUNFS_IMAGE"), &name, path("LUNFS_POINT"));

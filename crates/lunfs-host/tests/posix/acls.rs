@@ -1,4 +1,4 @@
-//! Access control lists: what they grant, and how they and the mode follow each other.
+//! ACLs: the access they grant, and their interaction with the mode.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -9,22 +9,22 @@ use rustix::fs::{
     setxattr,
 };
 
-use super::reference::{Caller, Case, OTHER, OWNER, ROOT, case, ended};
+use super::reference::{Caller, Case, OTHER, OWNER, ROOT, case, outcome};
 
 const ACCESS: &str = "system.posix_acl_access";
 const DEFAULT: &str = "system.posix_acl_default";
 
-/// `u::rw,u:1001:rw,g::-,m::rw,o::-`: a secret that is shown to one user.
+/// `u::rw,u:1001:rw,g::-,m::rw,o::-`: private, but shared with one user.
 pub const SHARED: [u8; 44] =
     list([(1, 6, NONE), (2, 6, 1001), (4, 0, NONE), (16, 6, NONE), (32, 0, NONE)]);
 /// `u::rwx,u:1001:rwx,g::rx,m::rwx,o::rx`
 const OPEN: [u8; 44] =
     list([(1, 7, NONE), (2, 7, 1001), (4, 5, NONE), (16, 7, NONE), (32, 5, NONE)]);
-/// `u::rwx,g::rx,o::-`: as permission bits can say it, too.
+/// `u::rwx,g::rx,o::-`: equivalent to plain permission bits.
 const SHORT: [u8; 28] = list([(1, 7, NONE), (4, 5, NONE), (32, 0, NONE)]);
 const NONE: u32 = u32::MAX;
 
-/// As `setxattr` takes it: tag, permissions, user or group.
+/// Encodes entries of tag, permissions and id for `setxattr`.
 const fn list<const COUNT: usize, const LEN: usize>(entries: [(u8, u8, u32); COUNT]) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     bytes[0] = 2;
@@ -48,35 +48,35 @@ type Step = (&'static str, fn(&Path) -> String);
 const STEPS: &[Step] = &[
     ("a list makes the mode", |d| {
         set(&d.join("file"), ACCESS, &SHARED);
-        seen(&d.join("file"))
+        permissions_of(&d.join("file"))
     }),
     ("a short list is the mode", |d| {
         set(&d.join("file"), ACCESS, &SHARED);
         set(&d.join("file"), ACCESS, &SHORT);
-        seen(&d.join("file"))
+        permissions_of(&d.join("file"))
     }),
     ("a list that is removed leaves the mode", |d| {
         set(&d.join("file"), ACCESS, &SHARED);
-        let removed = ended(removexattr(d.join("file"), ACCESS));
-        format!("{removed}, {}", seen(&d.join("file")))
+        let removed = outcome(removexattr(d.join("file"), ACCESS));
+        format!("{removed}, {}", permissions_of(&d.join("file")))
     }),
-    ("no list can be removed", |d| ended(removexattr(d.join("file"), ACCESS))),
+    ("no list can be removed", |d| outcome(removexattr(d.join("file"), ACCESS))),
     ("chmod changes the mask", |d| {
         set(&d.join("file"), ACCESS, &OPEN);
-        let seen = [0o4755, 0o640, 0o1607].map(|mode| {
+        let results = [0o4755, 0o640, 0o1607].map(|mode| {
             fs::set_permissions(d.join("file"), fs::Permissions::from_mode(mode)).unwrap();
-            seen(&d.join("file"))
+            permissions_of(&d.join("file"))
         });
-        seen.join(" ")
+        results.join(" ")
     }),
-    ("a list grants what it says", |d| {
+    ("a list grants access", |d| {
         set(&d.join("file"), ACCESS, &SHARED);
-        who(&d.join("file"))
+        access_of(&d.join("file"))
     }),
     ("a mask takes it away", |d| {
         set(&d.join("file"), ACCESS, &SHARED);
         fs::set_permissions(d.join("file"), fs::Permissions::from_mode(0o600)).unwrap();
-        who(&d.join("file"))
+        access_of(&d.join("file"))
     }),
     ("writing and changes of owner leave the list", |d| {
         let file = d.join("file");
@@ -84,37 +84,37 @@ const STEPS: &[Step] = &[
         fs::set_permissions(&file, fs::Permissions::from_mode(0o6775)).unwrap();
         OTHER.run(|| fs::write(&file, b"new")).unwrap();
         chown(&file, Some(1001), Some(1001)).unwrap();
-        seen(&file)
+        permissions_of(&file)
     }),
     ("the owner may set one, and loses the bit of another group", |d| {
         let file = d.join("file");
         chown(&file, Some(1000), Some(7)).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o2755)).unwrap();
-        let set = OWNER.run(|| ended(setxattr(&file, ACCESS, &OPEN, XattrFlags::empty())));
-        format!("{set}, {}", seen(&file))
+        let set = OWNER.run(|| outcome(setxattr(&file, ACCESS, &OPEN, XattrFlags::empty())));
+        format!("{set}, {}", permissions_of(&file))
     }),
-    ("a default is handed down", |d| {
+    ("a default is inherited", |d| {
         set(&d.join("dir"), DEFAULT, &OPEN);
-        made_in(&d.join("dir"))
+        inherited_in(&d.join("dir"))
     }),
-    ("a short default is handed down", |d| {
+    ("a short default is inherited", |d| {
         set(&d.join("dir"), DEFAULT, &SHORT);
-        made_in(&d.join("dir"))
+        inherited_in(&d.join("dir"))
     }),
     ("a default without rights for others", |d| {
         set(&d.join("dir"), DEFAULT, &SHARED);
-        made_in(&d.join("dir"))
+        inherited_in(&d.join("dir"))
     }),
-    ("without a default the umask counts", |d| made_in(&d.join("dir"))),
+    ("without a default the umask counts", |d| inherited_in(&d.join("dir"))),
     ("a default that was removed", |d| {
         set(&d.join("dir"), DEFAULT, &OPEN);
         removexattr(d.join("dir"), DEFAULT).unwrap();
-        made_in(&d.join("dir"))
+        inherited_in(&d.join("dir"))
     }),
     ("both lists of a directory", |d| {
         set(&d.join("dir"), DEFAULT, &OPEN);
         set(&d.join("dir"), ACCESS, &SHARED);
-        seen(&d.join("dir"))
+        permissions_of(&d.join("dir"))
     }),
     ("a list of many entries", |d| {
         let users = (0..300_u32).flat_map(|id| [&[2, 0, 4, 0][..], &id.to_le_bytes()].concat());
@@ -122,7 +122,7 @@ const STEPS: &[Step] = &[
         let long = [&long, &SHARED[20..]].concat();
         set(&d.join("dir"), DEFAULT, &long);
         File::create(d.join("dir/new")).unwrap();
-        seen(&d.join("dir/new"))
+        permissions_of(&d.join("dir/new"))
     }),
 ];
 
@@ -145,8 +145,8 @@ fn set(path: &Path, name: &str, list: &[u8]) {
     setxattr(path, name, list, XattrFlags::empty()).unwrap();
 }
 
-/// Mode and lists, as programs see them.
-fn seen(path: &Path) -> String {
+/// The mode and ACLs of a file.
+fn permissions_of(path: &Path) -> String {
     let lists = [ACCESS, DEFAULT].map(|name| {
         let mut list = [0; 4096];
         let len = getxattr(path, name, &mut list);
@@ -160,18 +160,18 @@ fn seen(path: &Path) -> String {
     format!("{:o} {} {names}", fs::metadata(path).unwrap().mode(), lists.join(" "))
 }
 
-/// Who may read and write it.
-fn who(path: &Path) -> String {
+/// The read and write access of each test user.
+fn access_of(path: &Path) -> String {
     // In the group of the file, and nothing else.
     let member = Caller { uid: 1002, gid: 1000 };
     let stranger = Caller { uid: 1002, gid: 1002 };
     let tried = [ROOT, OWNER, OTHER, member, stranger]
-        .map(|caller| caller.run(|| ended(OpenOptions::new().read(true).write(true).open(path))));
+        .map(|caller| caller.run(|| outcome(OpenOptions::new().read(true).write(true).open(path))));
     tried.join(" ")
 }
 
-/// What files of each kind get in a directory.
-fn made_in(dir: &Path) -> String {
+/// The mode and ACLs that each file type inherits in a directory.
+fn inherited_in(dir: &Path) -> String {
     OpenOptions::new().write(true).create_new(true).open(dir.join("file")).unwrap();
     let flags = OFlags::RDWR | OFlags::CREATE;
     open(dir.join("private"), flags, Mode::from_raw_mode(0o600)).unwrap();
@@ -181,6 +181,7 @@ fn made_in(dir: &Path) -> String {
     std::os::unix::fs::symlink("file", dir.join("link")).unwrap();
     let unnamed = open(dir, OFlags::RDWR | OFlags::TMPFILE, Mode::from_raw_mode(0o666)).unwrap();
     let unnamed = rustix::fs::fstat(&unnamed).unwrap().st_mode;
-    let made = ["file", "private", "dir", "dir/below", "pipe"].map(|name| seen(&dir.join(name)));
+    let made =
+        ["file", "private", "dir", "dir/below", "pipe"].map(|name| permissions_of(&dir.join(name)));
     format!("{} {unnamed:o}", made.join(" "))
 }

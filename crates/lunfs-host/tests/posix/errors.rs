@@ -1,4 +1,4 @@
-//! Calls that fail, and some beside them that must not.
+//! Calls that must fail, and similar ones that must succeed.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
@@ -13,14 +13,14 @@ use rustix::fs::{
     readlinkat, removexattr, renameat, renameat_with, seek, setxattr, unlinkat,
 };
 
-use super::reference::{Case, OTHER, OWNER, case, ended};
+use super::reference::{Case, OTHER, OWNER, case, outcome};
 
-/// Behind the end of the largest file of any file system.
+/// An offset beyond the maximum file size.
 const FAR: u64 = 1 << 62;
 const RW: OFlags = OFlags::RDWR;
 
-/// Directories, files and links to try things on.
-fn furnish(dir: &Path) {
+/// Creates the directories, files and links that the cases use.
+fn populate(dir: &Path) {
     for sub in ["dir", "full", "full/dir", "closed", "sticky", "sgid"] {
         fs::create_dir(dir.join(sub)).unwrap();
     }
@@ -50,57 +50,57 @@ fn furnish(dir: &Path) {
 
 type Step = (&'static str, fn(&Path) -> String);
 
-/// What root tries.
+/// Cases run as root.
 const BY_ROOT: &[Step] = &[
     // Sizes.
-    ("write behind the largest size", |d| ended(rw(d, "file").write_at(b"x", FAR))),
-    ("write over the last offset", |d| ended(rw(d, "file").write_at(b"xx", i64::MAX as u64))),
-    ("write at a negative offset", |d| ended(rw(d, "file").write_at(b"x", u64::MAX))),
-    ("truncate to more than the largest size", |d| ended(ftruncate(rw(d, "file"), FAR))),
-    ("truncate to a negative size", |d| ended(ftruncate(rw(d, "file"), u64::MAX))),
-    ("truncate what is open for reading", |d| ended(ftruncate(ro(d, "file"), 0))),
-    ("truncate a directory", |d| ended(truncate(d, "dir"))),
-    ("truncate a pipe", |d| ended(truncate(d, "pipe"))),
-    ("truncate a device", |d| ended(truncate(d, "null"))),
-    ("allocate behind the largest size", |d| allocate(d, FallocateFlags::empty(), FAR, 4096)),
+    ("write beyond the maximum size", |d| outcome(rw(d, "file").write_at(b"x", FAR))),
+    ("write over the last offset", |d| outcome(rw(d, "file").write_at(b"xx", i64::MAX as u64))),
+    ("write at a negative offset", |d| outcome(rw(d, "file").write_at(b"x", u64::MAX))),
+    ("truncate to more than the largest size", |d| outcome(ftruncate(rw(d, "file"), FAR))),
+    ("truncate to a negative size", |d| outcome(ftruncate(rw(d, "file"), u64::MAX))),
+    ("truncate what is open for reading", |d| outcome(ftruncate(ro(d, "file"), 0))),
+    ("truncate a directory", |d| outcome(truncate(d, "dir"))),
+    ("truncate a pipe", |d| outcome(truncate(d, "pipe"))),
+    ("truncate a device", |d| outcome(truncate(d, "null"))),
+    ("allocate beyond the maximum size", |d| allocate(d, FallocateFlags::empty(), FAR, 4096)),
     ("allocate nothing", |d| allocate(d, FallocateFlags::empty(), 0, 0)),
     ("allocate at a negative offset", |d| allocate(d, FallocateFlags::empty(), u64::MAX, 1)),
     ("allocate what is open for reading", |d| {
-        ended(fallocate(ro(d, "file"), FallocateFlags::empty(), 0, 1))
+        outcome(fallocate(ro(d, "file"), FallocateFlags::empty(), 0, 1))
     }),
     ("punch a hole and grow", |d| allocate(d, FallocateFlags::PUNCH_HOLE, 0, 4096)),
-    ("read a directory", |d| ended(ro(d, "dir").read_at(&mut [0; 1], 0))),
+    ("read a directory", |d| outcome(ro(d, "dir").read_at(&mut [0; 1], 0))),
     ("read what is open for writing", |d| {
-        ended(OpenOptions::new().write(true).open(d.join("file")).unwrap().read_at(&mut [0], 0))
+        outcome(OpenOptions::new().write(true).open(d.join("file")).unwrap().read_at(&mut [0], 0))
     }),
-    ("write what is open for reading", |d| ended(ro(d, "file").write_at(b"x", 0))),
-    ("look for data behind the end", |d| ended(seek(ro(d, "file"), SeekFrom::Data(9)))),
-    ("look for a hole behind the end", |d| ended(seek(ro(d, "file"), SeekFrom::Hole(9)))),
-    ("look for a hole at the end", |d| ended(seek(ro(d, "file"), SeekFrom::Hole(8)))),
-    ("look for a hole", |d| format!("{:?}", seek(ro(d, "file"), SeekFrom::Hole(0)))),
-    ("seek before the start", |d| ended(seek(ro(d, "file"), SeekFrom::Current(-1)))),
+    ("write what is open for reading", |d| outcome(ro(d, "file").write_at(b"x", 0))),
+    ("seek to data beyond EOF", |d| outcome(seek(ro(d, "file"), SeekFrom::Data(9)))),
+    ("seek to a hole beyond EOF", |d| outcome(seek(ro(d, "file"), SeekFrom::Hole(9)))),
+    ("seek to a hole at the end", |d| outcome(seek(ro(d, "file"), SeekFrom::Hole(8)))),
+    ("seek to a hole", |d| format!("{:?}", seek(ro(d, "file"), SeekFrom::Hole(0)))),
+    ("seek before the start", |d| outcome(seek(ro(d, "file"), SeekFrom::Current(-1)))),
     ("copy into the same range", |d| {
         let file = rw(d, "file");
-        ended(copy_file_range(&file, Some(&mut 0), &file, Some(&mut 4), 8))
+        outcome(copy_file_range(&file, Some(&mut 0), &file, Some(&mut 4), 8))
     }),
     ("copy to a file that is open for appending", |d| {
         let to = OpenOptions::new().append(true).open(d.join("other")).unwrap();
-        ended(copy_file_range(ro(d, "file"), None, to, None, 8))
+        outcome(copy_file_range(ro(d, "file"), None, to, None, 8))
     }),
-    ("copy from behind the end", |d| {
+    ("copy from beyond EOF", |d| {
         format!("{:?}", copy_file_range(ro(d, "file"), Some(&mut 99), rw(d, "other"), None, 8))
     }),
-    ("copy behind the largest size", |d| {
+    ("copy beyond the maximum size", |d| {
         let (to, mut at) = (rw(d, "other"), FAR);
-        ended(copy_file_range(ro(d, "file"), None, to, Some(&mut at), 8))
+        outcome(copy_file_range(ro(d, "file"), None, to, Some(&mut at), 8))
     }),
     ("copy from a directory", |d| {
-        ended(copy_file_range(ro(d, "dir"), None, rw(d, "other"), None, 8))
+        outcome(copy_file_range(ro(d, "dir"), None, rw(d, "other"), None, 8))
     }),
     // Opening.
     ("open a directory for writing", |d| opens(d, "dir", RW)),
     ("open a file as a directory", |d| opens(d, "file", OFlags::DIRECTORY)),
-    ("open a file with a slash behind it", |d| opens(d, "file/", OFlags::RDONLY)),
+    ("open a file with a trailing slash", |d| opens(d, "file/", OFlags::RDONLY)),
     ("open below a file", |d| opens(d, "file/below", OFlags::RDONLY)),
     ("open a link that must not be followed", |d| opens(d, "link", OFlags::NOFOLLOW)),
     ("open a loop of links", |d| opens(d, "loop", OFlags::RDONLY)),
@@ -109,60 +109,62 @@ const BY_ROOT: &[Step] = &[
     ("create what a link names", |d| opens(d, "dangling", RW | OFlags::CREATE | OFlags::EXCL)),
     ("create what is there", |d| opens(d, "file", RW | OFlags::CREATE | OFlags::EXCL)),
     ("create a directory by opening it", |d| opens(d, "dir", RW | OFlags::CREATE)),
-    ("create with a slash behind the name", |d| opens(d, "new/", RW | OFlags::CREATE)),
+    ("create with a trailing slash", |d| opens(d, "new/", RW | OFlags::CREATE)),
     ("create where no directory is", |d| opens(d, "none/new", RW | OFlags::CREATE)),
     ("open nothing", |d| opens(d, "none", OFlags::RDONLY)),
     ("open a socket", |d| opens(d, "socket", RW)),
-    ("write to a pipe that nobody reads", |d| opens(d, "pipe", OFlags::WRONLY | OFlags::NONBLOCK)),
+    ("write to a pipe without a reader", |d| opens(d, "pipe", OFlags::WRONLY | OFlags::NONBLOCK)),
     ("open a device", |d| opens(d, "null", RW)),
     // Long names.
-    ("a name of 255 bytes", |d| ended(File::create(d.join("n".repeat(255))))),
-    ("a name of 256 bytes", |d| ended(File::create(d.join("n".repeat(256))))),
-    ("a directory with a name of 256 bytes", |d| ended(fs::create_dir(d.join("n".repeat(256))))),
-    ("look up a name of 256 bytes", |d| ended(fs::metadata(d.join("n".repeat(256))))),
-    ("remove a name of 256 bytes", |d| ended(fs::remove_file(d.join("n".repeat(256))))),
+    ("a name of 255 bytes", |d| outcome(File::create(d.join("n".repeat(255))))),
+    ("a name of 256 bytes", |d| outcome(File::create(d.join("n".repeat(256))))),
+    ("a directory with a name of 256 bytes", |d| outcome(fs::create_dir(d.join("n".repeat(256))))),
+    ("look up a name of 256 bytes", |d| outcome(fs::metadata(d.join("n".repeat(256))))),
+    ("remove a name of 256 bytes", |d| outcome(fs::remove_file(d.join("n".repeat(256))))),
     ("rename to a name of 256 bytes", |d| {
-        ended(fs::rename(d.join("file"), d.join("n".repeat(256))))
+        outcome(fs::rename(d.join("file"), d.join("n".repeat(256))))
     }),
     ("link as a name of 256 bytes", |d| {
-        ended(fs::hard_link(d.join("file"), d.join("n".repeat(256))))
+        outcome(fs::hard_link(d.join("file"), d.join("n".repeat(256))))
     }),
-    ("a link with a name of 256 bytes", |d| ended(symlink("x", d.join("n".repeat(256))))),
+    ("a link with a name of 256 bytes", |d| outcome(symlink("x", d.join("n".repeat(256))))),
     // Symbolic links.
-    ("a link to nothing at all", |d| ended(symlink("", d.join("new")))),
+    ("a link to nothing at all", |d| outcome(symlink("", d.join("new")))),
     ("links with long targets", long_targets),
-    ("a link with a target of 4096 bytes", |d| ended(symlink("t".repeat(4096), d.join("new")))),
-    ("a link where a name is", |d| ended(symlink("x", d.join("file")))),
-    ("where a file points", |d| ended(readlinkat(CWD, d.join("file"), Vec::new()))),
+    ("a link with a target of 4096 bytes", |d| outcome(symlink("t".repeat(4096), d.join("new")))),
+    ("a link where a name is", |d| outcome(symlink("x", d.join("file")))),
+    ("where a file points", |d| outcome(readlinkat(CWD, d.join("file"), Vec::new()))),
     // Directories.
-    ("make a directory that is there", |d| ended(fs::create_dir(d.join("dir")))),
-    ("make a directory where a link is", |d| ended(fs::create_dir(d.join("dangling")))),
-    ("make a directory called .", |d| ended(mkdirat(CWD, d.join("dir/."), 0o700.into()))),
-    ("make a directory called ..", |d| ended(mkdirat(CWD, d.join("dir/.."), 0o700.into()))),
-    ("remove a directory that is not empty", |d| ended(fs::remove_dir(d.join("full")))),
-    ("remove a file as a directory", |d| ended(fs::remove_dir(d.join("file")))),
-    ("remove a link as a directory", |d| ended(fs::remove_dir(d.join("link")))),
-    ("remove the directory .", |d| ended(unlinkat(CWD, d.join("dir/."), AtFlags::REMOVEDIR))),
+    ("make a directory that is there", |d| outcome(fs::create_dir(d.join("dir")))),
+    ("make a directory where a link is", |d| outcome(fs::create_dir(d.join("dangling")))),
+    ("make a directory called .", |d| outcome(mkdirat(CWD, d.join("dir/."), 0o700.into()))),
+    ("make a directory called ..", |d| outcome(mkdirat(CWD, d.join("dir/.."), 0o700.into()))),
+    ("remove a directory that is not empty", |d| outcome(fs::remove_dir(d.join("full")))),
+    ("remove a file as a directory", |d| outcome(fs::remove_dir(d.join("file")))),
+    ("remove a link as a directory", |d| outcome(fs::remove_dir(d.join("link")))),
+    ("remove the directory .", |d| outcome(unlinkat(CWD, d.join("dir/."), AtFlags::REMOVEDIR))),
     ("remove the directory ..", |d| {
-        ended(unlinkat(CWD, d.join("full/dir/.."), AtFlags::REMOVEDIR))
+        outcome(unlinkat(CWD, d.join("full/dir/.."), AtFlags::REMOVEDIR))
     }),
-    ("remove no directory", |d| ended(fs::remove_dir(d.join("none")))),
-    ("unlink a directory", |d| ended(unlinkat(CWD, d.join("dir"), AtFlags::empty()))),
-    ("unlink nothing", |d| ended(fs::remove_file(d.join("none")))),
-    ("unlink below a file", |d| ended(fs::remove_file(d.join("file/x")))),
+    ("remove no directory", |d| outcome(fs::remove_dir(d.join("none")))),
+    ("unlink a directory", |d| outcome(unlinkat(CWD, d.join("dir"), AtFlags::empty()))),
+    ("unlink nothing", |d| outcome(fs::remove_file(d.join("none")))),
+    ("unlink below a file", |d| outcome(fs::remove_file(d.join("file/x")))),
     ("create in a directory that was removed", |d| {
-        in_removed(d, |at| ended(rustix::fs::openat(at, "new", RW | OFlags::CREATE, 0o600.into())))
+        in_removed(d, |at| {
+            outcome(rustix::fs::openat(at, "new", RW | OFlags::CREATE, 0o600.into()))
+        })
     }),
     ("make a directory in one that was removed", |d| {
-        in_removed(d, |at| ended(mkdirat(at, "new", 0o700.into())))
+        in_removed(d, |at| outcome(mkdirat(at, "new", 0o700.into())))
     }),
     ("link into a directory that was removed", |d| {
         let file = d.join("file");
-        in_removed(d, move |at| ended(linkat(CWD, &file, at, "new", AtFlags::empty())))
+        in_removed(d, move |at| outcome(linkat(CWD, &file, at, "new", AtFlags::empty())))
     }),
     ("rename into a directory that was removed", |d| {
         let file = d.join("file");
-        in_removed(d, move |at| ended(renameat(CWD, &file, at, "new")))
+        in_removed(d, move |at| outcome(renameat(CWD, &file, at, "new")))
     }),
     ("list a directory that was removed", |d| {
         in_removed(d, |at| rustix::fs::Dir::read_from(at).unwrap().count().to_string())
@@ -180,7 +182,7 @@ const BY_ROOT: &[Step] = &[
         let file = ro(d, "other");
         fs::remove_file(d.join("other")).unwrap();
         let name = format!("/proc/self/fd/{}", file.as_raw_fd());
-        ended(linkat(CWD, name, CWD, d.join("new"), AtFlags::SYMLINK_FOLLOW))
+        outcome(linkat(CWD, name, CWD, d.join("new"), AtFlags::SYMLINK_FOLLOW))
     }),
     ("rename nothing", |d| renames(d, "none", "new", RenameFlags::empty())),
     ("rename a file to a directory", |d| renames(d, "file", "dir", RenameFlags::empty())),
@@ -204,16 +206,18 @@ const BY_ROOT: &[Step] = &[
         renames(d, "file", "other", RenameFlags::EXCHANGE | RenameFlags::NOREPLACE)
     }),
     ("rename .", |d| renames(d, "dir/.", "new", RenameFlags::empty())),
-    ("rename with a slash behind a new file", |d| renames(d, "file", "new/", RenameFlags::empty())),
+    ("rename a file to a trailing slash", |d| renames(d, "file", "new/", RenameFlags::empty())),
     // Extended attributes.
-    ("an attribute that is not there", |d| ended(getxattr(d.join("file"), "user.a", &mut [0; 9]))),
+    ("an attribute that is not there", |d| {
+        outcome(getxattr(d.join("file"), "user.a", &mut [0; 9]))
+    }),
     ("an attribute for too small a buffer", |d| {
         set(d, "file", "user.a", b"value", XattrFlags::empty());
-        ended(getxattr(d.join("file"), "user.a", &mut [0; 2]))
+        outcome(getxattr(d.join("file"), "user.a", &mut [0; 2]))
     }),
     ("names of attributes for too small a buffer", |d| {
         set(d, "file", "user.a", b"value", XattrFlags::empty());
-        ended(listxattr(d.join("file"), &mut [0; 2]))
+        outcome(listxattr(d.join("file"), &mut [0; 2]))
     }),
     ("an attribute without a name", |d| set(d, "file", "", b"", XattrFlags::empty())),
     ("an attribute of a namespace without a name", |d| {
@@ -234,13 +238,13 @@ const BY_ROOT: &[Step] = &[
     ("replace an attribute that is not there", |d| {
         set(d, "file", "user.a", b"", XattrFlags::REPLACE)
     }),
-    ("remove an attribute that is not there", |d| ended(removexattr(d.join("file"), "user.a"))),
+    ("remove an attribute that is not there", |d| outcome(removexattr(d.join("file"), "user.a"))),
     ("a user's attribute of a pipe", |d| set(d, "pipe", "user.a", b"", XattrFlags::empty())),
     ("a user's attribute of a link", |d| {
         let name = d.join("dangling");
-        ended(rustix::fs::lsetxattr(name, "user.a", b"", XattrFlags::empty()))
+        outcome(rustix::fs::lsetxattr(name, "user.a", b"", XattrFlags::empty()))
     }),
-    ("an ACL that makes no sense", |d| {
+    ("an invalid ACL", |d| {
         set(d, "file", "system.posix_acl_access", b"nonsense", XattrFlags::empty())
     }),
     ("a default ACL of a file", |d| {
@@ -249,20 +253,20 @@ const BY_ROOT: &[Step] = &[
     ("an ACL of a link", |d| {
         let name = d.join("dangling");
         let acl = super::acls::SHARED;
-        ended(rustix::fs::lsetxattr(name, "system.posix_acl_access", &acl, XattrFlags::empty()))
+        outcome(rustix::fs::lsetxattr(name, "system.posix_acl_access", &acl, XattrFlags::empty()))
     }),
-    ("no ACL", |d| ended(getxattr(d.join("file"), "system.posix_acl_access", &mut [0; 99]))),
+    ("no ACL", |d| outcome(getxattr(d.join("file"), "system.posix_acl_access", &mut [0; 99]))),
 ];
 
-/// What somebody else tries than the owner.
+/// Cases run as a user other than the owner.
 const BY_OTHERS: &[Step] = &[
     ("open what is private", |d| opens(d, "private", OFlags::RDONLY)),
     ("open in a closed directory", |d| opens(d, "closed/file", OFlags::RDONLY)),
     ("write what may be read", |d| opens(d, "other", RW)),
-    ("create in somebody's directory", |d| opens(d, "dir/new", RW | OFlags::CREATE)),
-    ("make a directory in somebody's", |d| ended(fs::create_dir(d.join("dir/new")))),
-    ("remove from somebody's directory", |d| ended(fs::remove_file(d.join("full/file")))),
-    ("remove from a sticky directory", |d| ended(fs::remove_file(d.join("sticky/file")))),
+    ("create in a foreign directory", |d| opens(d, "dir/new", RW | OFlags::CREATE)),
+    ("make a directory in a foreign one", |d| outcome(fs::create_dir(d.join("dir/new")))),
+    ("remove from a foreign directory", |d| outcome(fs::remove_file(d.join("full/file")))),
+    ("remove from a sticky directory", |d| outcome(fs::remove_file(d.join("sticky/file")))),
     ("rename in a sticky directory", |d| {
         renames(d, "sticky/file", "sticky/new", RenameFlags::empty())
     }),
@@ -271,11 +275,11 @@ const BY_OTHERS: &[Step] = &[
         renames(d, "sticky/mine", "sticky/file", RenameFlags::empty())
     }),
     ("change a mode", |d| {
-        ended(fs::set_permissions(d.join("file"), fs::Permissions::from_mode(0o777)))
+        outcome(fs::set_permissions(d.join("file"), fs::Permissions::from_mode(0o777)))
     }),
-    ("change an owner", |d| ended(chown(d.join("file"), Some(1001), None))),
-    ("change a group", |d| ended(chown(d.join("file"), None, Some(1001)))),
-    ("set times to a moment", |d| ended(rw(d, "file").set_modified(std::time::UNIX_EPOCH))),
+    ("change an owner", |d| outcome(chown(d.join("file"), Some(1001), None))),
+    ("change a group", |d| outcome(chown(d.join("file"), None, Some(1001)))),
+    ("set times to a moment", |d| outcome(rw(d, "file").set_modified(std::time::UNIX_EPOCH))),
     ("set an attribute of what may be read", |d| {
         set(d, "other", "user.a", b"", XattrFlags::empty())
     }),
@@ -286,7 +290,7 @@ const BY_OTHERS: &[Step] = &[
     }),
     ("make a device", |d| {
         let (kind, mode) = (FileType::CharacterDevice, Mode::from_raw_mode(0o666));
-        ended(mknodat(CWD, d.join("sticky/new"), kind, mode, rustix::fs::makedev(1, 3)))
+        outcome(mknodat(CWD, d.join("sticky/new"), kind, mode, rustix::fs::makedev(1, 3)))
     }),
     ("make files in a directory that hands its group down", |d| {
         let made = |name: &str| {
@@ -303,7 +307,7 @@ const BY_OTHERS: &[Step] = &[
     ("set the group's bit of a file of another group", |d| {
         let name = d.join("sgid/new");
         fs::write(&name, b"").unwrap();
-        let set = ended(fs::set_permissions(&name, fs::Permissions::from_mode(0o2775)));
+        let set = outcome(fs::set_permissions(&name, fs::Permissions::from_mode(0o2775)));
         format!("{set}, {:o}", fs::metadata(&name).unwrap().permissions().mode())
     }),
 ];
@@ -311,14 +315,14 @@ const BY_OTHERS: &[Step] = &[
 pub fn cases() -> Vec<Case> {
     let by_root = BY_ROOT.iter().map(|(name, step)| {
         case(*name, move |dir| {
-            furnish(dir);
+            populate(dir);
             step(dir)
         })
     });
     let by_others = BY_OTHERS.iter().flat_map(|(name, step)| {
         [OWNER, OTHER].map(|caller| {
             case(format!("{name}, as {}", caller.uid), move |dir| {
-                furnish(dir);
+                populate(dir);
                 caller.run(|| step(dir))
             })
         })
@@ -335,9 +339,9 @@ fn ro(dir: &Path, name: &str) -> File {
 }
 
 fn opens(dir: &Path, name: &str, flags: OFlags) -> String {
-    // As a shell would say it: with what follows the name.
+    // Preserve a trailing slash or dot, as a shell would.
     let path = format!("{}/{name}", dir.display());
-    ended(open(path, flags, Mode::from_raw_mode(0o600)))
+    outcome(open(path, flags, Mode::from_raw_mode(0o600)))
 }
 
 fn truncate(dir: &Path, name: &str) -> Result<(), std::io::Error> {
@@ -348,20 +352,20 @@ fn truncate(dir: &Path, name: &str) -> Result<(), std::io::Error> {
 }
 
 fn allocate(dir: &Path, flags: FallocateFlags, at: u64, len: u64) -> String {
-    ended(fallocate(rw(dir, "file"), flags, at, len))
+    outcome(fallocate(rw(dir, "file"), flags, at, len))
 }
 
 fn links(dir: &Path, from: &str, to: &str) -> String {
-    ended(linkat(CWD, dir.join(from), CWD, dir.join(to), AtFlags::empty()))
+    outcome(linkat(CWD, dir.join(from), CWD, dir.join(to), AtFlags::empty()))
 }
 
 fn renames(dir: &Path, from: &str, to: &str, flags: RenameFlags) -> String {
     let [from, to] = [from, to].map(|name| format!("{}/{name}", dir.display()));
-    ended(renameat_with(CWD, from, CWD, to, flags))
+    outcome(renameat_with(CWD, from, CWD, to, flags))
 }
 
 fn set(dir: &Path, name: &str, attribute: &str, value: &[u8], flags: XattrFlags) -> String {
-    ended(setxattr(dir.join(name), attribute, value, flags))
+    outcome(setxattr(dir.join(name), attribute, value, flags))
 }
 
 fn in_removed(dir: &Path, step: impl Fn(&File) -> String) -> String {
@@ -370,12 +374,12 @@ fn in_removed(dir: &Path, step: impl Fn(&File) -> String) -> String {
     step(&at)
 }
 
-/// Each comes back whole, and says its length.
+/// Each link target must be read back intact, with the right size.
 fn long_targets(dir: &Path) -> String {
     let tried = [1, 59, 60, 1024, 2600, 2601, 3000, 3840, 4000, 4095].map(|len| {
         let (name, target) = (dir.join(format!("long{len}")), "t/".repeat(len)[..len].to_owned());
         if let Err(error) = symlink(&target, &name) {
-            return ended::<(), _>(Err(error));
+            return outcome::<(), _>(Err(error));
         }
         let size = fs::symlink_metadata(&name).unwrap().len();
         let is_whole = fs::read_link(&name).unwrap() == Path::new(&target);

@@ -6,12 +6,12 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use super::hosts::{Host, Place};
+use super::hosts::{Host, TestVolume};
 
-/// Bytes that the handle of a file may have.
+/// Maximum size of a file handle.
 const LEN: usize = 128;
 
-/// `struct file_handle` with room behind it.
+/// `struct file_handle` with its trailing buffer.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Handle {
@@ -25,7 +25,7 @@ fn handle_of(path: &Path) -> Handle {
     let mut handle = Handle { len: LEN as u32, kind: 0, bytes: [0; LEN] };
     let mut mount = 0;
     let at = (&raw mut handle).cast::<libc::file_handle>();
-    // SAFETY: the name ends with a zero byte, and the handle has the room that it says.
+    // SAFETY: the name is NUL-terminated, and the handle's buffer has the declared size.
     let done = unsafe { libc::name_to_handle_at(libc::AT_FDCWD, name.as_ptr(), at, &mut mount, 0) };
     assert_eq!(done, 0, "{}", io::Error::last_os_error());
     handle
@@ -34,12 +34,12 @@ fn handle_of(path: &Path) -> Handle {
 fn open(host: &Host, mut handle: Handle) -> io::Result<File> {
     let mount = File::open(&host.point)?;
     let at = (&raw mut handle).cast::<libc::file_handle>();
-    // SAFETY: the handle has as many bytes as it says.
+    // SAFETY: the handle's buffer has at least the declared size.
     let file = unsafe { libc::open_by_handle_at(mount.as_raw_fd(), at, libc::O_RDONLY) };
     if file < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the descriptor is new and nobody else's.
+    // SAFETY: the descriptor is new and has no other owner.
     Ok(unsafe { File::from_raw_fd(file) })
 }
 
@@ -52,19 +52,19 @@ fn contents(host: &Host, handle: Handle) -> String {
 /// An NFS client got ESTALE for files that exist, as soon as its server had forgotten them.
 #[test]
 fn a_handle_finds_its_file_after_a_remount_and_on_another_host() {
-    let Some(place) = Place::new() else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let host = fixture.mount("a");
     fs::create_dir_all(host.path("dir/below")).unwrap();
     fs::write(host.path("dir/below/file"), "contents").unwrap();
     let [file, dir] = ["dir/below/file", "dir/below"].map(|name| handle_of(&host.path(name)));
     assert_eq!(contents(&host, file), "contents");
-    let other = place.mount("b");
+    let other = fixture.mount("b");
     assert_eq!(contents(&other, file), "contents");
     host.unmount();
 
-    let host = place.mount("a");
+    let host = fixture.mount("a");
     assert_eq!(contents(&host, file), "contents");
-    // The kernel looks for the way up to the root, too.
+    // For a directory, the kernel also reconnects the path to the root.
     let below = open(&host, dir).unwrap();
     let at = format!("/proc/self/fd/{}", below.as_raw_fd());
     assert_eq!(fs::read_link(&at).unwrap(), host.path("dir/below"));

@@ -1,7 +1,6 @@
-//! The same system calls on a volume and on ext4, case by case: both must end alike.
+//! Differential tests: the same system calls must give the same results on lunfs and on ext4.
 //!
-//! Needs root, /dev/fuse, loop devices and `mkfs.ext4`; without them each test says that it was
-//! skipped.
+//! Needs root, /dev/fuse, loop devices and `mkfs.ext4`; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -28,11 +27,11 @@ fn calls_fail_with_the_errors_of_ext4() {
 }
 
 #[test]
-fn access_control_lists_do_what_they_do_on_ext4() {
+fn acls_behave_as_on_ext4() {
     compare(&acls::cases());
 }
 
 #[test]
-fn files_without_a_name_and_whiteouts_are_those_of_ext4() {
+fn tmpfiles_and_whiteouts_behave_as_on_ext4() {
     compare(&unnamed::cases());
 }

@@ -1,4 +1,4 @@
-//! An ext4 file system beside a volume, and cases that run on both.
+//! Runs cases on both a volume and a reference ext4 file system.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use super::hosts::Place;
+use super::hosts::TestVolume;
 
 /// One step that is tried on both file systems, in an empty directory of its own.
 pub struct Case {
     pub name: String,
-    /// Says how it ended.
+    /// Returns a description of the outcome.
     pub run: Box<dyn Fn(&Path) -> String>,
 }
 
@@ -21,11 +21,11 @@ pub fn case(name: impl Into<String>, run: impl Fn(&Path) -> String + 'static) ->
     Case { name: name.into(), run: Box::new(run) }
 }
 
-/// Runs all cases on both file systems. Panics with those that end differently.
+/// Runs all cases on both file systems, and panics with those whose outcomes differ.
 pub fn compare(cases: &[Case]) {
-    let Some(place) = Place::new() else { return };
-    let Some(ext4) = Ext4::new(&place) else { return };
-    let host = place.mount("a");
+    let Some(fixture) = TestVolume::new() else { return };
+    let Some(ext4) = Ext4::new(&fixture) else { return };
+    let host = fixture.mount("a");
     let mut different = Vec::new();
     for (number, case) in cases.iter().enumerate() {
         let [here, there] = [&host.point, &ext4.0].map(|root| {
@@ -51,18 +51,18 @@ pub fn compare(cases: &[Case]) {
 struct Ext4(PathBuf);
 
 impl Ext4 {
-    /// `None`: there can be none here.
-    fn new(place: &Place) -> Option<Ext4> {
-        let (image, point) = (place.dir.join("ext4.img"), place.dir.join("ext4"));
+    /// Returns `None` if ext4 or loop devices are unavailable.
+    fn new(fixture: &TestVolume) -> Option<Ext4> {
+        let (image, point) = (fixture.dir.join("ext4.img"), fixture.dir.join("ext4"));
         File::create(&image).unwrap().set_len(256 << 20).unwrap();
         fs::create_dir(&point).unwrap();
         let run = |program: &str, arguments: &[&str], last: &[&Path]| {
             let status = Command::new(program).args(arguments).args(last).status();
             status.is_ok_and(|status| status.success())
         };
-        let is_there = run("mkfs.ext4", &["-q", "-b", "4096"], &[&image])
+        let is_mounted = run("mkfs.ext4", &["-q", "-b", "4096"], &[&image])
             && run("mount", &["-o", "loop"], &[&image, &point]);
-        if !is_there {
+        if !is_mounted {
             eprintln!("skipped: mkfs.ext4 and loop devices are needed");
             return None;
         }
@@ -76,7 +76,7 @@ impl Drop for Ext4 {
     }
 }
 
-/// Who makes a call.
+/// The credentials for a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub uid: u32,
@@ -85,7 +85,7 @@ pub struct Caller {
 
 pub const ROOT: Caller = Caller { uid: 0, gid: 0 };
 pub const OWNER: Caller = Caller { uid: 1000, gid: 1000 };
-/// In no group of the owner's.
+/// Shares no group with the owner.
 pub const OTHER: Caller = Caller { uid: 1001, gid: 1001 };
 
 impl Caller {
@@ -104,8 +104,8 @@ impl Caller {
     }
 }
 
-/// How a call ended.
-pub fn ended<T, E: Into<std::io::Error>>(result: Result<T, E>) -> String {
+/// Describes the result of a call.
+pub fn outcome<T, E: Into<std::io::Error>>(result: Result<T, E>) -> String {
     match result {
         Ok(_) => "done".into(),
         Err(error) => {

@@ -1,4 +1,4 @@
-//! Files that are made without a name, and names that are removed for an overlay.
+//! `O_TMPFILE` and `RENAME_WHITEOUT`.
 
 use std::fs::{self, File};
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, linkat, open, renameat_with};
 use rustix::io::Result;
 
-use super::reference::{Case, case, ended};
+use super::reference::{Case, case, outcome};
 
 type Step = (&'static str, fn(&Path) -> String);
 
@@ -17,34 +17,34 @@ const STEPS: &[Step] = &[
         let file = File::from(unnamed(d, OFlags::empty()).unwrap());
         file.write_all_at(b"whole", 0).unwrap();
         let before = (file.metadata().unwrap().nlink(), fs::read_dir(d).unwrap().count());
-        let linked = [publish(&file, &d.join("a")), publish(&file, &d.join("b"))].map(ended);
+        let linked = [publish(&file, &d.join("a")), publish(&file, &d.join("b"))].map(outcome);
         let after = file.metadata().unwrap().nlink();
         drop(file);
         let read = fs::read_to_string(d.join("a")).unwrap();
         format!("{before:?} {linked:?} {after} {read}")
     }),
     ("a file that shall stay without a name", |d| {
-        ended(publish(&unnamed(d, OFlags::EXCL).unwrap(), &d.join("a")))
+        outcome(publish(&unnamed(d, OFlags::EXCL).unwrap(), &d.join("a")))
     }),
     ("a name that is there", |d| {
         fs::write(d.join("a"), b"old").unwrap();
         let file = unnamed(d, OFlags::empty()).unwrap();
-        let linked = [publish(&file, &d.join("a")), publish(&file, &d.join("b"))].map(ended);
+        let linked = [publish(&file, &d.join("a")), publish(&file, &d.join("b"))].map(outcome);
         format!("{linked:?}")
     }),
     ("a published file that is removed again", |d| {
         let file = unnamed(d, OFlags::empty()).unwrap();
         publish(&file, &d.join("a")).unwrap();
         fs::remove_file(d.join("a")).unwrap();
-        ended(publish(&file, &d.join("b")))
+        outcome(publish(&file, &d.join("b")))
     }),
     ("only for reading", |d| {
         let flags = OFlags::TMPFILE | OFlags::RDONLY;
-        ended(open(d, flags, Mode::from_raw_mode(0o600)))
+        outcome(open(d, flags, Mode::from_raw_mode(0o600)))
     }),
     ("in a file", |d| {
         fs::write(d.join("a"), b"").unwrap();
-        ended(unnamed(&d.join("a"), OFlags::empty()))
+        outcome(unnamed(&d.join("a"), OFlags::empty()))
     }),
     ("a rename leaves a whiteout", |d| {
         fs::write(d.join("a"), b"new").unwrap();
@@ -85,7 +85,7 @@ fn publish(file: &impl std::os::fd::AsFd, name: &Path) -> Result<()> {
 }
 
 fn whiteout(dir: &Path, flags: RenameFlags) -> String {
-    let renamed = ended(renameat_with(CWD, dir.join("a"), CWD, dir.join("b"), flags));
+    let renamed = outcome(renameat_with(CWD, dir.join("a"), CWD, dir.join("b"), flags));
     let left = fs::symlink_metadata(dir.join("a")).unwrap();
     let kind = left.file_type();
     let is_node = kind.is_char_device();

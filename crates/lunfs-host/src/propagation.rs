@@ -1,14 +1,14 @@
-//! Other mounts of the same file system: bind mounts, and copies in other mount namespaces.
+//! Mount propagation: which other mounts of a file system survive when ours is unmounted.
 //!
-//! The kernel keeps the file system, and asks its server, until the last of them is gone. An
-//! unmount of ours takes some along: those that lie at the same place of a parent which repeats
-//! what happens to our parent. The others stay, and whoever uses them needs the server.
+//! The kernel keeps the file system, and needs its daemon, until the last bind mount or copy in
+//! another namespace is gone. An unmount propagates to mounts at the same location on a peer or
+//! slave of our parent mount. All others survive.
 //!
 //! ```text
-//!  parent shared:1 --+-- shared:1                 taken along: a peer
-//!                    +-- master:1                 taken along: a slave (systemd's services)
-//!                    +-- master:1 shared:7 ------ master:7       taken along: a slave's slave
-//!  parent without a group, or at another place    stays (unshare -m, bind mounts)
+//!  parent shared:1 --+-- shared:1                 unmounted: a peer
+//!                    +-- master:1                 unmounted: a slave (systemd's services)
+//!                    +-- master:1 shared:7 ------ master:7       unmounted: a slave's slave
+//!  private parent, or another location            survives (unshare -m, bind mounts)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,58 +17,58 @@ use std::path::{Path, PathBuf};
 use crate::mount_table::{Mount, mounts, mounts_in};
 use crate::users::processes;
 
-/// A mount of some namespace.
+/// A mount in any namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
-    /// The mount, by the names its namespace has.
+pub struct VisibleMount {
+    /// The mount, with the paths of its own namespace.
     pub mount: Mount,
-    /// A process that sees it; `None`: we do.
+    /// A process that sees it; `None` for this process.
     pub by: Option<u32>,
-    /// `None`: its parent is not seen.
-    place: Option<Place>,
+    /// `None` if its parent mount is not visible.
+    location: Option<Location>,
 }
 
-/// Where something is mounted, said without the names of a namespace.
+/// A mount point, expressed independently of any namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct Location {
     device: (u32, u32),
     path: PathBuf,
     shared: Option<u64>,
     master: Option<u64>,
 }
 
-/// The mounts of all namespaces in which a process lives, as far as this program may see them.
-pub fn mounts_everywhere() -> Vec<Seen> {
+/// The mounts in the namespaces of all visible processes.
+pub fn all_mounts() -> Vec<VisibleMount> {
     let mut all = BTreeMap::new();
     add(&mut all, None, mounts().unwrap_or_default());
     let namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-    // Who has another root sees other mounts of the same namespace.
-    let mut seen = BTreeSet::from([(namespace("self"), Some(PathBuf::from("/")))]);
+    // A process with another root sees other mounts of the same namespace.
+    let mut visible = BTreeSet::from([(namespace("self"), Some(PathBuf::from("/")))]);
     for pid in processes() {
         let root = std::fs::read_link(format!("/proc/{pid}/root")).ok();
-        if seen.insert((namespace(&pid.to_string()), root)) {
+        if visible.insert((namespace(&pid.to_string()), root)) {
             let table = PathBuf::from(format!("/proc/{pid}/mountinfo"));
-            // It may have ended since.
+            // The process may have exited.
             add(&mut all, Some(pid), mounts_in(&table).unwrap_or_default());
         }
     }
     all.into_values().collect()
 }
 
-fn add(all: &mut BTreeMap<u64, Seen>, by: Option<u32>, table: Vec<Mount>) {
+fn add(all: &mut BTreeMap<u64, VisibleMount>, by: Option<u32>, table: Vec<Mount>) {
     let by_id: BTreeMap<u64, &Mount> = table.iter().map(|mount| (mount.id, mount)).collect();
     for mount in &table {
-        let place = by_id.get(&mount.parent).and_then(|parent| place(mount, parent));
-        let is_news = all.get(&mount.id).is_none_or(|known| known.place.is_none());
-        if is_news && (place.is_some() || !all.contains_key(&mount.id)) {
-            all.insert(mount.id, Seen { mount: mount.clone(), by, place });
+        let location = by_id.get(&mount.parent).and_then(|parent| location(mount, parent));
+        let is_new = all.get(&mount.id).is_none_or(|known| known.location.is_none());
+        if is_new && (location.is_some() || !all.contains_key(&mount.id)) {
+            all.insert(mount.id, VisibleMount { mount: mount.clone(), by, location });
         }
     }
 }
 
-fn place(mount: &Mount, parent: &Mount) -> Option<Place> {
+fn location(mount: &Mount, parent: &Mount) -> Option<Location> {
     let below: &Path = mount.point.strip_prefix(&parent.point).ok()?;
-    Some(Place {
+    Some(Location {
         device: parent.device,
         path: parent.root.join(below),
         shared: parent.shared,
@@ -77,29 +77,31 @@ fn place(mount: &Mount, parent: &Mount) -> Option<Place> {
 }
 
 /// The mounts of the file system that stay when `ours` is unmounted.
-pub fn staying<'a>(ours: &Mount, all: &'a [Seen]) -> Vec<&'a Seen> {
-    let place = all.iter().find(|seen| seen.mount.id == ours.id).and_then(|us| us.place.clone());
-    let groups = place.as_ref().map(|place| repeating(place, all)).unwrap_or_default();
+pub fn surviving<'a>(ours: &Mount, all: &'a [VisibleMount]) -> Vec<&'a VisibleMount> {
+    let location =
+        all.iter().find(|visible| visible.mount.id == ours.id).and_then(|us| us.location.clone());
+    let groups =
+        location.as_ref().map(|location| receiving_groups(location, all)).unwrap_or_default();
     let is_in = |group: Option<u64>| group.is_some_and(|group| groups.contains(&group));
-    let goes_along = |seen: &Seen| match (&seen.place, &place) {
-        (Some(theirs), Some(place)) => {
-            (theirs.device, &theirs.path) == (place.device, &place.path)
+    let is_propagated = |visible: &VisibleMount| match (&visible.location, &location) {
+        (Some(theirs), Some(location)) => {
+            (theirs.device, &theirs.path) == (location.device, &location.path)
                 && (is_in(theirs.shared) || is_in(theirs.master))
         }
         _ => false,
     };
-    let others = all.iter().filter(|seen| seen.mount.device == ours.device);
-    others.filter(|seen| seen.mount.id != ours.id && !goes_along(seen)).collect()
+    let others = all.iter().filter(|visible| visible.mount.device == ours.device);
+    others.filter(|visible| visible.mount.id != ours.id && !is_propagated(visible)).collect()
 }
 
-/// The peer groups in which an unmount at `place` is repeated: its own, and those of its slaves.
-fn repeating(place: &Place, all: &[Seen]) -> BTreeSet<u64> {
-    let mut groups: BTreeSet<u64> = place.shared.into_iter().collect();
+/// The peer groups to which an unmount at `location` propagates: its own and those of its slaves.
+fn receiving_groups(location: &Location, all: &[VisibleMount]) -> BTreeSet<u64> {
+    let mut groups: BTreeSet<u64> = location.shared.into_iter().collect();
     // Each round adds a group or is the last.
     loop {
         let known = groups.len();
         let slaves = all.iter().filter(|s| s.mount.master.is_some_and(|g| groups.contains(&g)));
-        let more: Vec<u64> = slaves.filter_map(|seen| seen.mount.shared).collect();
+        let more: Vec<u64> = slaves.filter_map(|visible| visible.mount.shared).collect();
         groups.extend(more);
         if groups.len() == known {
             return groups;
@@ -141,14 +143,14 @@ mod tests {
         add(&mut all, Some(8), vec![between]);
         let root = Mount { shared: other.0, master: other.1, ..mount(10, 0, ROOT, "/") };
         add(&mut all, Some(9), vec![root, mount(11, 10, OURS, point)]);
-        let all: Vec<Seen> = all.into_values().collect();
-        let staying = staying(&ours, &all);
-        assert!(staying.iter().all(|seen| seen.mount.id == 11 && seen.by == Some(9)));
-        !staying.is_empty()
+        let all: Vec<VisibleMount> = all.into_values().collect();
+        let surviving = surviving(&ours, &all);
+        assert!(surviving.iter().all(|visible| visible.mount.id == 11 && visible.by == Some(9)));
+        !surviving.is_empty()
     }
 
     #[test]
-    fn a_copy_stays_where_unmounts_are_not_repeated() {
+    fn a_mount_survives_unless_the_unmount_propagates() {
         assert!(stays(None, (None, None), "/mnt/a"), "unshare -m");
         assert!(stays(Some(1), (None, None), "/mnt/a"), "unshare -m on a shared root");
         assert!(stays(Some(1), (Some(2), None), "/mnt/a"), "a group of its own");
@@ -161,9 +163,9 @@ mod tests {
 
     #[test]
     fn our_own_mounts_are_seen_once() {
-        let all = mounts_everywhere();
-        let ids: BTreeSet<u64> = all.iter().map(|seen| seen.mount.id).collect();
+        let all = all_mounts();
+        let ids: BTreeSet<u64> = all.iter().map(|visible| visible.mount.id).collect();
         assert_eq!(ids.len(), all.len());
-        assert!(all.iter().any(|seen| seen.by.is_none() && seen.mount.kind == "proc"));
+        assert!(all.iter().any(|visible| visible.by.is_none() && visible.mount.kind == "proc"));
     }
 }

@@ -1,67 +1,66 @@
-//! What the kernel is told: values of the core to bytes for /dev/fuse. Pure.
+//! Encodes values of the core as FUSE replies. Pure.
 
 use lunfs_core::{Attr, FileKind, Space};
 use lunfs_format::{LOCK_LAST, RangeMode};
 
+use super::codec::Encoder;
 use super::page_cache::IoMode;
 use super::translate::{NAME_MAX, file_type};
-use super::words::Out;
 
-/// Unit of `Space`, and what programs are told to read at once.
+/// The unit of `Space`, and the reported `st_blksize`.
 const BLOCK: u32 = 4096;
 /// The page cache is bypassed.
 const OPEN_DIRECT_IO: u32 = 1 << 0;
-/// Writes within a file do not wait for each other, since Linux 6.2. Who opens the file for the
-/// page cache waits for them, and no signal ends that.
+/// Allows concurrent writes within the file size (Linux 6.2). A cached open waits for them
+/// uninterruptibly.
 const OPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-/// Bytes of a name's entry in front of the name.
+/// Size of a directory entry without its name.
 const DIRENT: usize = 24;
 
-/// A file that the kernel is told about.
+/// A file as reported to the kernel.
 pub struct Entry {
-    /// Its number.
+    /// The node id.
     pub node: u64,
-    /// Tells it from other files that had or will have that number.
+    /// Distinguishes files that reuse the node id.
     pub generation: u32,
     pub attr: Attr,
 }
 
-/// A range lock that is in somebody's way.
-pub struct Found {
+/// A conflicting byte-range lock.
+pub struct LockConflict {
     pub first: u64,
     pub last: u64,
     pub mode: RangeMode,
-    /// Its process, if that is one of this host.
+    /// The holder's pid if it runs on this host, else 0.
     pub pid: u32,
 }
 
-fn attr(out: Out, Entry { node, attr, .. }: &Entry) -> Out {
+fn attr(out: Encoder, Entry { node, attr, .. }: &Entry) -> Encoder {
     let times = [attr.atime, attr.mtime, attr.ctime];
-    // A damaged count is shown as it is, as far as it can be.
+    // A corrupt block count saturates.
     let out = out.u64(*node).u64(attr.size).u64(attr.blocks.saturating_mul(8));
     let out = times.iter().fold(out, |out, time| out.u64(time.seconds.cast_unsigned()));
     let out = times.iter().fold(out, |out, time| out.u32(time.nanos));
     let out = out.u32(file_type(attr.kind) | attr.mode).u32(attr.nlink).u32(attr.uid).u32(attr.gid);
-    // The kernel's 32-bit coding of device numbers, kept as it came.
+    // Device numbers are stored in the kernel's 32-bit encoding.
     out.u32(u32::try_from(attr.rdev).unwrap_or(0)).u32(BLOCK).u32(0)
 }
 
-/// Nothing may be answered from the kernel's caches, another host may have changed it: names and
-/// attributes are valid for no time.
-fn named(entry: &Entry) -> Out {
-    let out = Out::default().u64(entry.node).u64(entry.generation.into());
+/// Entry and attribute timeouts are zero, since another host may change either at any time.
+fn entry_out(entry: &Entry) -> Encoder {
+    let out = Encoder::default().u64(entry.node).u64(entry.generation.into());
     attr(out.u64(0).u64(0).u32(0).u32(0), entry)
 }
 
 pub fn entry(entry: &Entry) -> Vec<u8> {
-    named(entry).0
+    entry_out(entry).0
 }
 
 pub fn attributes(entry: &Entry) -> Vec<u8> {
-    attr(Out::default().u64(0).u32(0).u32(0), entry).0
+    attr(Encoder::default().u64(0).u32(0).u32(0), entry).0
 }
 
-/// The kernel drops the pages that it has of the file.
+/// FOPEN_KEEP_CACHE is never set, so the kernel drops its cached pages on open.
 fn open_flags(mode: IoMode) -> u32 {
     match mode {
         IoMode::Cached => 0,
@@ -71,34 +70,34 @@ fn open_flags(mode: IoMode) -> u32 {
 }
 
 pub fn created(entry: &Entry, (handle, mode): (u64, IoMode)) -> Vec<u8> {
-    named(entry).u64(handle).u32(open_flags(mode)).u32(0).0
+    entry_out(entry).u64(handle).u32(open_flags(mode)).u32(0).0
 }
 
 pub fn opened((handle, mode): (u64, IoMode)) -> Vec<u8> {
-    Out::default().u64(handle).u32(open_flags(mode)).u32(0).0
+    Encoder::default().u64(handle).u32(open_flags(mode)).u32(0).0
 }
 
 pub fn opened_directory(handle: u64) -> Vec<u8> {
-    Out::default().u64(handle).u32(0).u32(0).0
+    Encoder::default().u64(handle).u32(0).u32(0).0
 }
 
-/// How many bytes were written, or an extended attribute has.
+/// The number of bytes written, or the size of an extended attribute.
 pub fn size(size: u32) -> Vec<u8> {
-    Out::default().u32(size).u32(0).0
+    Encoder::default().u32(size).u32(0).0
 }
 
-pub fn place(at: u64) -> Vec<u8> {
-    Out::default().u64(at).0
+pub fn offset(at: u64) -> Vec<u8> {
+    Encoder::default().u64(at).0
 }
 
-/// Files have no number of their own to run out of.
+/// The inode counts are zero: there is no separate inode limit.
 pub fn space(space: &Space) -> Vec<u8> {
-    let out = Out::default().u64(space.total).u64(space.available_to_root).u64(space.available);
+    let out = Encoder::default().u64(space.total).u64(space.available_to_root).u64(space.available);
     out.u64(0).u64(0).u32(BLOCK).u32(NAME_MAX).u32(BLOCK).u32(0).bytes(&[0; 24]).0
 }
 
-/// `None`: nothing is in the way.
-pub fn lock(found: Option<&Found>) -> Vec<u8> {
+/// `None` means no conflict.
+pub fn lock(found: Option<&LockConflict>) -> Vec<u8> {
     let kind = match found.map(|found| found.mode) {
         Some(RangeMode::Read) => libc::F_RDLCK,
         Some(RangeMode::Write) => libc::F_WRLCK,
@@ -106,21 +105,21 @@ pub fn lock(found: Option<&Found>) -> Vec<u8> {
     };
     let (first, last) = found.map_or((0, LOCK_LAST), |found| (found.first, found.last));
     let pid = found.map_or(0, |found| found.pid);
-    Out::default().u64(first).u64(last).u32(kind.cast_unsigned()).u32(pid).0
+    Encoder::default().u64(first).u64(last).u32(kind.cast_unsigned()).u32(pid).0
 }
 
-/// Names of a directory, as many as fit.
-pub struct Names {
-    out: Out,
+/// A READDIR reply of bounded size.
+pub struct DirBuffer {
+    out: Encoder,
     max: usize,
 }
 
-impl Names {
-    pub fn new(max: u32) -> Names {
-        Names { out: Out::default(), max: usize::try_from(max).unwrap_or(usize::MAX) }
+impl DirBuffer {
+    pub fn new(max: u32) -> DirBuffer {
+        DirBuffer { out: Encoder::default(), max: usize::try_from(max).unwrap_or(usize::MAX) }
     }
 
-    /// `false`: there is no room for it. `cookie`: where to go on after it.
+    /// Returns `false` if the entry does not fit. `cookie` is the position after it.
     pub fn add(&mut self, node: u64, cookie: u64, kind: FileKind, name: &[u8]) -> bool {
         let len = (DIRENT + name.len()).next_multiple_of(8);
         if self.out.0.len() + len > self.max {
@@ -133,7 +132,7 @@ impl Names {
         true
     }
 
-    pub fn end(self) -> Vec<u8> {
+    pub fn finish(self) -> Vec<u8> {
         self.out.0
     }
 }

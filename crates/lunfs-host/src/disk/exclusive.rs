@@ -1,9 +1,8 @@
-//! A block device that is kept from other uses while a host is mounted from it.
+//! Holds a block device open with `O_EXCL` while a volume on it is mounted.
 //!
-//! `mkfs`, `mount`, LVM, RAID and device mapper ask the kernel for a device for themselves alone,
-//! and are told that it is busy while somebody has it so. The device may be a partition: then its
-//! whole disk is busy, too. Of several hosts on one device one has it, and when that one ends, the
-//! next.
+//! `mkfs`, `mount`, LVM, RAID and device mapper open devices exclusively and so get EBUSY. For a
+//! partition, the whole device is busy too. Of several hosts on one device, one holds it, and
+//! another takes over when that host exits.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -15,34 +14,34 @@ use tokio::task::{self, JoinHandle};
 
 use super::{Source, SourceKind};
 
-/// Pause before a device is asked for again that somebody else has.
+/// Delay before a busy device is retried.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps a device until it is dropped. Must be made inside a `LocalSet`.
-pub struct Kept {
+/// Holds a device exclusively until dropped. Must be created inside a `LocalSet`.
+pub struct ExclusiveOpen {
     device: Rc<RefCell<Option<File>>>,
-    taking: JoinHandle<()>,
+    opening: JoinHandle<()>,
 }
 
-impl Kept {
-    /// An image needs no keeping: nobody takes a file for a disk that is free.
-    pub fn keep(disk: Arc<Source>) -> Kept {
+impl ExclusiveOpen {
+    /// Does nothing for an image file, which cannot be mistaken for an unused device.
+    pub fn start(lun: Arc<Source>) -> ExclusiveOpen {
         let device = Rc::default();
-        let taking = task::spawn_local(take(disk, Rc::clone(&device)));
-        Kept { device, taking }
+        let opening = task::spawn_local(take(lun, Rc::clone(&device)));
+        ExclusiveOpen { device, opening }
     }
 }
 
-impl Drop for Kept {
+impl Drop for ExclusiveOpen {
     fn drop(&mut self) {
-        self.taking.abort();
+        self.opening.abort();
         self.device.take();
     }
 }
 
-async fn take(disk: Arc<Source>, device: Rc<RefCell<Option<File>>>) {
-    while disk.kind() == SourceKind::BlockDevice {
-        let source = Arc::clone(&disk);
+async fn take(lun: Arc<Source>, device: Rc<RefCell<Option<File>>>) {
+    while lun.kind() == SourceKind::BlockDevice {
+        let source = Arc::clone(&lun);
         match task::spawn_blocking(move || source.open_exclusively()).await {
             Ok(Ok(None)) => tokio::time::sleep(PAUSE).await,
             Ok(Ok(taken)) => {
@@ -50,8 +49,8 @@ async fn take(disk: Arc<Source>, device: Rc<RefCell<Option<File>>>) {
                 return;
             }
             Ok(Err(e)) => {
-                let path = disk.path().display();
-                tracing::warn!(event = "kept", "{path} is not kept from other uses: {e}");
+                let path = lun.path().display();
+                tracing::warn!(event = "kept", "cannot open {path} exclusively: {e}");
                 return;
             }
             Err(_) => return,
@@ -69,9 +68,9 @@ mod tests {
     use crate::ofd;
     use crate::scratch::{LoopDevice, Scratch, block_on};
 
-    /// `mkfs` took the device of a mounted volume for a free one.
+    /// `mkfs` treated the device of a mounted volume as unused.
     #[test]
-    fn nobody_formats_a_device_that_a_host_keeps() {
+    fn mkfs_refuses_the_device_of_a_mounted_volume() {
         let scratch = Scratch::image("kept", 64 << 20);
         let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
         let open = || Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
@@ -81,15 +80,15 @@ mod tests {
         };
         block_on(task::LocalSet::new().run_until(async {
             let (one, two) = (open(), open());
-            let first = Kept::keep(Arc::clone(&one));
+            let first = ExclusiveOpen::start(Arc::clone(&one));
             while first.device.borrow().is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            let second = Kept::keep(two);
+            let second = ExclusiveOpen::start(two);
             if Command::new("mkfs.ext4").arg("-V").output().is_ok() {
                 assert!(!mkfs(), "it is busy");
             }
-            // Of a host it is seen that it is one.
+            // The liveness lock distinguishes a host from a foreign user.
             assert!(in_use(&device.node).unwrap().unwrap().contains("something else uses"));
             assert!(ofd::try_lock(&*one, ofd::LIVENESS_BASE).unwrap());
             assert_eq!(foreign_user(&device.node).unwrap(), None);
