@@ -1,21 +1,18 @@
-//! Explores every state of a model: safety with stateright, goals over the whole graph.
+//! Exhaustive exploration: safety with stateright, goals on the full state graph.
 //!
-//! Safety is an invariant, and stateright finds the shortest way to a state that breaks it. For
-//! goals its `eventually` is of no use here: it looks at paths that end, overlooks cycles, and may
-//! miss a path that joins one seen before. So the goals are checked as *possibility from
-//! everywhere*: no state can be reached from which the goal cannot be reached any more without a
-//! further fault. That is what a deadlock, a lost lock or a slot that nobody can free would break;
-//! that hosts which can do something do it in the end is assumed, not shown.
+//! stateright finds the shortest path to a violated invariant. Its `eventually` is unsuitable for
+//! goals: it considers only terminating paths, ignores cycles, and may miss a path that joins a
+//! visited one. Instead, every goal must be *reachable from every state* without a further fault. A
+//! deadlock, a lost lock or an unrecoverable slot violates this. Fairness is assumed, not shown.
 //!
-//! A model may give one state for all that differ in names only (`hosts::turn`). Both searches see
-//! what it gives, so both count the same. A goal names a slot and a lock, so the walk remembers at
-//! each step how the names changed (`Goals::step`), and asks for each goal under the name that it
-//! has then: that is exact, not another abstraction.
+//! A model may apply symmetry reduction (`hosts::symmetry`). Both searches see the reduced states,
+//! so their counts agree. Goals refer to a slot and a lock, so each edge records its renaming
+//! (`Goals::step`) and goals are mapped through it. This is exact.
 //!
-//! States are told apart by hash: 128 bits here, 64 in stateright. Of n states two fall together
-//! with a chance of about n^2 / 2^129 here, less than 10^-22 for a hundred million, and of n^2 /
-//! 2^65 in stateright: one in 370,000 for ten million, one in 3,700 for a hundred million. What the
-//! one had missed so the other would most likely count: both check that nothing is broken.
+//! States are identified by hash: 128 bits here, 64 in stateright. Among n states the probability
+//! of a collision is about n^2 / 2^129 here, below 10^-22 for a hundred million, and n^2 / 2^65 in
+//! stateright: 1 in 370,000 for ten million, 1 in 3,700 for a hundred million. Both searches check
+//! the invariants, so one very likely covers a state that the other misses.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, DefaultHasher, Hash, Hasher};
@@ -23,54 +20,53 @@ use std::time::{Duration, Instant};
 
 use stateright::{Checker, Expectation, HasDiscoveries, Model, Property};
 
-/// Something that must stay possible: its name, and where it is reached.
+/// A named predicate that must stay reachable.
 pub type Goal<S> = (String, Box<dyn Fn(&S) -> bool>);
 
 /// A model whose goals can be checked.
 pub trait Goals: Model {
-    /// Is this something that may happen, but need not?
+    /// Whether the action is a fault, on which progress must not depend.
     fn is_fault(&self, action: &Self::Action) -> bool;
-    /// What must stay possible without a further fault: fifteen goals at most.
+    /// The goals, at most fifteen.
     fn goals(&self) -> Vec<Goal<Self::State>>;
-    /// The state that follows, and by which renaming it stands for what has really followed.
+    /// The canonical successor state and the renaming that produced it.
     fn step(&self, last: &Self::State, action: Self::Action) -> Option<(Self::State, u8)> {
         self.next_state(last, action).map(|state| (state, 0))
     }
-    /// How many renamings there are, sixteen at most. The first renames nothing.
+    /// The number of renamings, at most sixteen. The first is the identity.
     fn renamings(&self) -> u8 {
         1
     }
-    /// The name of a goal after a renaming.
+    /// The index of a goal after a renaming.
     fn renamed(&self, goal: usize, renaming: u8) -> usize {
         debug_assert_eq!(renaming, 0, "it renames nothing");
         goal
     }
 }
 
-/// What an exploration found.
+/// The result of an exploration.
 #[derive(Debug)]
 pub struct Report {
-    /// Different states.
+    /// Distinct states.
     pub states: usize,
-    /// Longest of the shortest ways to a state.
+    /// The greatest distance from an initial state.
     pub depth: usize,
     /// How long it took.
     pub took: Duration,
-    /// The first thing that is wrong, and the way to it.
+    /// The first counterexample.
     pub finding: Option<Finding>,
 }
 
 /// A counterexample.
 #[derive(Debug)]
 pub struct Finding {
-    /// What is wrong.
+    /// The violated property.
     pub what: String,
     /// The actions that lead there.
-    pub way: Vec<String>,
+    pub path: Vec<String>,
 }
 
-/// Explores all of a model. Every property must hold, and everything that must occur somewhere
-/// must.
+/// Checks the `always` and `sometimes` properties of a model.
 pub fn safety<M>(model: M) -> Report
 where
     M: Model + Send + Sync + 'static,
@@ -84,9 +80,9 @@ where
         let found = checker.discovery(property.name);
         let is_wrong = found.is_some() == property.expectation.discovery_is_failure();
         if is_wrong && (finding.is_none() || found.is_some()) {
-            let way = found.map(stateright::Path::into_actions).unwrap_or_default();
-            let way = way.iter().map(|action| format!("{action:?}")).collect();
-            finding = Some(Finding { what: property.name.into(), way });
+            let path = found.map(stateright::Path::into_actions).unwrap_or_default();
+            let path = path.iter().map(|action| format!("{action:?}")).collect();
+            finding = Some(Finding { what: property.name.into(), path });
         }
     }
     Report {
@@ -99,24 +95,24 @@ where
 
 /// The graph of all states, as far as goals need it.
 struct Graph<S> {
-    /// For each state, the goals that are reached in it, one bit each.
-    able: Vec<u16>,
-    /// Where the steps of each state that are no faults begin in `steps`.
+    /// For each state, a bit mask of the goals known to be reachable.
+    reachable: Vec<u16>,
+    /// For each state, the offset of its fault-free edges in `steps`.
     first: Vec<u32>,
-    /// Where they lead, and in the uppermost bits the renaming.
+    /// Edges: the target state, with the renaming in the top bits.
     steps: Vec<u32>,
     /// The state from which each was first reached, and by which action.
     from: Vec<(u32, u16)>,
     depth: u32,
     start: Vec<S>,
-    /// The first state in which something is broken.
-    broken: Option<u32>,
+    /// The first state that violates an invariant.
+    violation: Option<u32>,
 }
 
-/// Bits of a step that say where it leads.
-const TO: u32 = 28;
+/// Bits of an edge that hold its target.
+const TARGET_BITS: u32 = 28;
 
-/// Checks that no goal is ever out of reach, and once more that nothing is broken.
+/// Checks that every goal stays reachable, and rechecks the invariants.
 pub fn goals<M: Goals>(model: &M) -> Report
 where
     M::State: Clone + Hash,
@@ -125,13 +121,15 @@ where
     let began = Instant::now();
     let mut graph = walk(model);
     let goals = model.goals();
-    backwards(&mut graph, &renamed(model, goals.len()));
+    propagate_goals(&mut graph, &renamed(model, goals.len()));
     let stuck = goals.iter().enumerate().find_map(|(goal, (name, _))| {
-        let at = graph.able.iter().position(|able| able & (1 << goal) == 0)?;
-        Some((format!("out of reach: {name}"), at as u32))
+        let at = graph.reachable.iter().position(|reachable| reachable & (1 << goal) == 0)?;
+        Some((format!("unreachable: {name}"), at as u32))
     });
-    let broken = graph.broken.map(|at| ("broken, and stateright has missed it".into(), at));
-    let finding = broken.or(stuck).map(|(what, at)| Finding { what, way: way(model, &graph, at) });
+    let violation =
+        graph.violation.map(|at| ("invariant violation missed by stateright".into(), at));
+    let finding =
+        violation.or(stuck).map(|(what, at)| Finding { what, path: path(model, &graph, at) });
     let (states, depth) = (graph.from.len(), graph.depth as usize);
     Report { states, depth, took: began.elapsed(), finding }
 }
@@ -139,14 +137,14 @@ where
 /// For each renaming and each set of goals that can be reached after it, those before it.
 fn renamed<M: Goals>(model: &M, goals: usize) -> Vec<Vec<u16>> {
     let before = |renaming: u8, after: u16| {
-        let is_able = |goal: &usize| after & (1 << model.renamed(*goal, renaming)) != 0;
-        (0..goals).filter(is_able).fold(0, |able, goal| able | 1 << goal)
+        let is_reachable = |goal: &usize| after & (1 << model.renamed(*goal, renaming)) != 0;
+        (0..goals).filter(is_reachable).fold(0, |reachable, goal| reachable | 1 << goal)
     };
     let all = |renaming| (0..1u16 << goals).map(|after| before(renaming, after)).collect();
     (0..model.renamings()).map(all).collect()
 }
 
-/// The bytes that `Hash` gives away; numbers and lengths of a state fit into one each.
+/// Collects the bytes fed to a hasher. Discriminants and lengths take one byte each.
 #[derive(Default)]
 pub struct Bytes(Vec<u8>);
 
@@ -166,7 +164,7 @@ impl Hasher for Bytes {
 }
 
 impl Bytes {
-    /// 128 bits by which a state is told apart.
+    /// The 128-bit hash of a state.
     pub fn fingerprint(&mut self, state: &impl Hash) -> u128 {
         self.0.clear();
         state.hash(self);
@@ -186,33 +184,33 @@ where
 {
     let goals = model.goals();
     let mut bytes = Bytes::default();
-    // Looked up only, never walked: its order does not matter.
-    let mut numbers: HashMap<u128, u32, BuildHasherDefault<Folded>> = HashMap::default();
+    // Never iterated, so its order does not matter.
+    let mut numbers: HashMap<u128, u32, BuildHasherDefault<IdentityHasher>> = HashMap::default();
     let mut graph = Graph {
-        able: Vec::new(),
+        reachable: Vec::new(),
         first: vec![0],
         steps: Vec::new(),
         from: Vec::new(),
         depth: 0,
         start: model.init_states(),
-        broken: None,
+        violation: None,
     };
-    let mut ahead = VecDeque::new();
+    let mut queue = VecDeque::new();
     for state in graph.start.clone() {
         let number = graph.from.len() as u32;
         numbers.insert(bytes.fingerprint(&state), number);
         graph.from.push((number, 0));
-        ahead.push_back((number, 0, state));
+        queue.push_back((number, 0, state));
     }
     let properties = model.properties();
     let mut actions = Vec::new();
-    while let Some((number, depth, state)) = ahead.pop_front() {
+    while let Some((number, depth, state)) = queue.pop_front() {
         graph.depth = graph.depth.max(depth);
         let is_reached = |goal: &usize| goals[*goal].1(&state);
         let reached = (0..goals.len()).filter(is_reached);
-        graph.able.push(reached.fold(0, |able, goal| able | 1 << goal));
-        if properties.iter().any(|p| is_missed(p, model, &state)) {
-            graph.broken.get_or_insert(number);
+        graph.reachable.push(reached.fold(0, |reachable, goal| reachable | 1 << goal));
+        if properties.iter().any(|p| is_violated(p, model, &state)) {
+            graph.violation.get_or_insert(number);
         }
         actions.clear();
         model.actions(&state, &mut actions);
@@ -222,12 +220,12 @@ where
             let fresh = graph.from.len() as u32;
             let to = *numbers.entry(bytes.fingerprint(&next)).or_insert(fresh);
             if to == fresh {
-                assert!(fresh < 1 << TO, "more states than a step can name");
+                assert!(fresh < 1 << TARGET_BITS, "more states than a step can name");
                 graph.from.push((number, index as u16));
-                ahead.push_back((fresh, depth + 1, next));
+                queue.push_back((fresh, depth + 1, next));
             }
             if !is_fault {
-                graph.steps.push(to | u32::from(renaming) << TO);
+                graph.steps.push(to | u32::from(renaming) << TARGET_BITS);
             }
         }
         graph.first.push(u32::try_from(graph.steps.len()).expect("fewer than 2^32 steps"));
@@ -235,16 +233,16 @@ where
     graph
 }
 
-/// Does a state miss what must always hold?
-fn is_missed<M: Model>(property: &Property<M>, model: &M, state: &M::State) -> bool {
+/// Whether a state violates an invariant.
+fn is_violated<M: Model>(property: &Property<M>, model: &M, state: &M::State) -> bool {
     property.expectation == Expectation::Always && !(property.condition)(model, state)
 }
 
 /// A fingerprint is a hash already.
 #[derive(Default)]
-struct Folded(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for Folded {
+impl Hasher for IdentityHasher {
     fn write(&mut self, _: &[u8]) {
         unreachable!("fingerprints are numbers")
     }
@@ -256,33 +254,33 @@ impl Hasher for Folded {
     }
 }
 
-/// From which states goals can be reached: whatever a step leads to can be reached before it. Goes
-/// over all steps until nothing new is found; last states first, since most steps lead on.
-fn backwards<S>(graph: &mut Graph<S>, renamed: &[Vec<u16>]) {
+/// Propagates reachable goals backwards to a fixed point. Visits later states first, since most
+/// edges point forward.
+fn propagate_goals<S>(graph: &mut Graph<S>, renamed: &[Vec<u16>]) {
     let all = renamed[0].len() as u16 - 1;
     let mut is_done = false;
     while !is_done {
         is_done = true;
-        for state in (0..graph.able.len()).rev() {
-            let before = graph.able[state];
+        for state in (0..graph.reachable.len()).rev() {
+            let before = graph.reachable[state];
             if before == all {
                 continue;
             }
             let steps = &graph.steps[graph.first[state] as usize..graph.first[state + 1] as usize];
             let after = |step: &u32| {
-                let able = graph.able[(step & ((1 << TO) - 1)) as usize];
-                renamed[(step >> TO) as usize][able as usize]
+                let reachable = graph.reachable[(step & ((1 << TARGET_BITS) - 1)) as usize];
+                renamed[(step >> TARGET_BITS) as usize][reachable as usize]
             };
-            let able = steps.iter().fold(before, |able, step| able | after(step));
-            if able != before {
-                graph.able[state] = able;
+            let reachable = steps.iter().fold(before, |reachable, step| reachable | after(step));
+            if reachable != before {
+                graph.reachable[state] = reachable;
                 is_done = false;
             }
         }
     }
 }
 
-fn way<M: Goals>(model: &M, graph: &Graph<M::State>, to: u32) -> Vec<String>
+fn path<M: Goals>(model: &M, graph: &Graph<M::State>, to: u32) -> Vec<String>
 where
     M::State: Clone,
     M::Action: std::fmt::Debug,
@@ -294,13 +292,13 @@ where
         at = graph.from[at as usize].0;
     }
     let mut state = graph.start[at as usize].clone();
-    let mut told = Vec::new();
+    let mut trace = Vec::new();
     for step in steps.into_iter().rev() {
         let mut actions = Vec::new();
         model.actions(&state, &mut actions);
         let action = actions.swap_remove(step as usize);
-        told.push(format!("{action:?}"));
+        trace.push(format!("{action:?}"));
         state = model.next_state(&state, action).expect("it was taken before");
     }
-    told
+    trace
 }

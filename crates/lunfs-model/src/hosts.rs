@@ -1,62 +1,58 @@
-//! Hosts that share locks, die, and are taken over: the shipped rules without any clock.
+//! An untimed model of hosts that share locks, die and are taken over.
 //!
-//! What the guards are, the core decides: `lock::judge`, `acquired`, `released`, `RELEASE`;
-//! `claim::decide_takeover`, `claimed`, `freed`, `handed_back`, `STEPS`, `end`, `leaving`, `is_due`;
-//! `settle::classify_completion`, `classify_read_back`; `replay::decide`; `Liveness::attempt`, `found`; `exit_record`.
+//! The guards are the core's own decision functions, from `lock`, `claim`, `settle`, `liveness`,
+//! `exit_record` and `journal::replay`.
 //!
-//! What is abstracted, and why nothing is lost by it:
+//! The abstractions, and why they are sound:
 //!
-//! - **No clock.** A host may be suspected at any time, a write may be under way for any time, and
-//!   a host may do its next step at any time: a pause of any length, also between gate and
-//!   submission, is a step that comes late. The gate of the lease never closes here, so every order
-//!   of events that a lease allows is among those explored, and many that it forbids. What this
-//!   model shows holds whatever the clocks do. (What the lease itself promises is `timing`'s to
-//!   check.)
-//! - **Writes under way** land in any order at any time, before or after the death of their author,
-//!   or never, until a fence is confirmed. Answers may be lost, may say "failed" or may come from a
-//!   second try of what was done (doubled).
-//! - **Every step of a task is a step of the model** where another host could see or do something
-//!   in between. A commit is one step: a record that lands late is one whose author was slow. A
-//!   read is one step, and so is what is decided from it.
-//! - **Doorbells** are left out: a holder may give up a lock at any time, to anybody.
-//! - **Records of a journal**: of each block the newest image is kept, also after its lock has
-//!   moved on. Torn records and revokes are the simulator's.
-//! - **Numbers** that only grow are renumbered (`numbers.rs`), so runs have no bound. Faults
-//!   (deaths, suspicions of the living, answers that are not plain, failed writes) have one, by
-//!   parameter.
+//! - **No clock.** A host may be suspected at any time, a write may stay in flight indefinitely,
+//!   and a host may pause anywhere, including between lease check and submission. The lease never
+//!   expires, so the model covers a superset of the orders that a lease allows, and its results
+//!   hold for any clocks. `timing` checks the lease itself.
+//! - **Writes in flight** land in any order, before or after their author's death, or never, until
+//!   a fence is confirmed. Completions may be lost, report failure, or come from a duplicate.
+//! - **Steps** are split wherever another host could observe or act in between. A commit is one
+//!   step: a late record is equivalent to a slow author. A read and its decision are one step.
+//! - **Doorbells** are omitted: a holder may release or transfer a lock at any time.
+//! - **Journals** keep the newest image of each block, even after its lock was released. The
+//!   simulator covers torn records and revokes.
+//! - **Counters** are renumbered (`numbers.rs`), so runs are unbounded. A parameter bounds
+//!   the faults: deaths, false suspicions, abnormal completions and failed writes.
 //!
-//! What is left out and would matter: bodies of many blocks, torn blocks, damaged slots.
+//! Relevant but not modelled: locks that protect several blocks, torn blocks, damaged slots.
 
-mod answer;
 mod claim_task;
 mod compare;
+mod completion;
 mod land;
 mod lock_task;
 mod merged;
 mod numbers;
 mod slot_task;
 mod state;
-mod turn;
+mod symmetry;
 
 use lunfs_core::claim::Verdict;
 use stateright::{Model, Property};
 
-pub use answer::How;
-pub use compare::{Compared, compare};
-pub use merged::{Grain, OfClaim, OfLock, Sent};
-use state::{Author, Body, ClaimTask, Flight, Journal, LOCKS, LockTask, Op, Program, SLOTS, Stage};
-pub use state::{Broken, State};
-use turn::{Turn, smallest, turns};
+pub use compare::{Comparison, compare};
+pub use completion::Delivery;
+pub use merged::{ClaimWrite, Granularity, LockWrite, Sent};
+use state::{
+    Author, ClaimTask, Flight, Journal, LOCKS, LockTask, Op, Process, ProtectedBlock, SLOTS, Stage,
+};
+pub use state::{State, Violation};
+use symmetry::{Permutation, permutations, smallest};
 
 use crate::explore::{Goal, Goals};
-use crate::image::{Life, LockImage, Says, SlotImage};
+use crate::image::{HostId, LockImage, SlotImage, SlotState};
 
-/// How a host is kept from writing.
+/// The fencing method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
-    /// A mark that the kernel keeps until the last write has landed; a kill.
-    Mark,
-    /// The device refuses the victim from the fence on, and aborts what it has.
+    /// A kill, confirmed by a lock that the kernel holds until the last write has landed.
+    LivenessLock,
+    /// The LUN aborts the victim's queued requests and rejects new ones.
     Reservation,
 }
 
@@ -65,122 +61,122 @@ pub enum Fence {
 pub struct Hosts {
     /// Hosts, each with its slot.
     pub hosts: u8,
-    /// Slots. In those beyond the hosts somebody mounts only when no host is left.
+    /// Slots. Spare slots are used only when no host is left.
     pub slots: u8,
     /// Locks.
     pub locks: u8,
     /// How many faults may happen; 255: any number.
     pub faults: u8,
-    /// How a host is kept from writing.
+    /// The fencing method.
     pub fence: Fence,
-    /// Programs have parents that speak for them.
+    /// Processes have parents that write exit records.
     pub parents: bool,
-    /// A mark that is free has not been so for the time that a parent has.
-    pub impatient: bool,
-    /// Answers are lost, doubled and wrong; otherwise they only come late.
-    pub answers: bool,
+    /// The grace period for an exit record never elapses.
+    pub within_grace: bool,
+    /// Completions may be lost, duplicated or failed, not just late.
+    pub completion_faults: bool,
     /// Blocks that cannot be read or written while a compare-and-write or a claim ends.
     pub blocks_fail: bool,
     /// All power may fail.
     pub power: bool,
-    /// Hosts leave of their own will.
+    /// Hosts may unmount.
     pub leaves: bool,
-    /// Hosts heartbeat; otherwise only slots change that somebody takes over.
+    /// Hosts send heartbeats; otherwise a used slot changes only in a takeover.
     pub heartbeats: bool,
-    /// Which steps are taken by themselves.
-    pub grain: Grain,
-    /// In merged steps: a lock given to a host may reach it after its giver took that host over.
-    pub late_gifts: bool,
+    /// The granularity of steps.
+    pub granularity: Granularity,
+    /// With merged steps: a lock transfer may land after its sender has taken over the recipient.
+    pub late_transfers: bool,
 }
 
-/// Of which task a compare-and-write is answered.
+/// The task that awaits a compare-and-write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Task {
-    /// The one with locks.
+    /// Acquiring or releasing a lock.
     Lock,
-    /// The one with a dead slot.
+    /// Taking over a slot.
     Claim,
-    /// The one that leaves.
+    /// Unmounting.
     Leave,
 }
 
-/// What may happen.
+/// A transition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// A write reaches its block.
     Land(Flight),
-    /// A write of a dead program never does.
-    Vanish(Flight),
-    /// A lock is read, and taken if it may be.
-    Take(Life, u8),
-    /// What is under a held lock changes in memory.
-    Change(Life, u8),
-    /// It is committed.
-    Commit(Life, u8),
-    /// It is written in place.
-    Place(Life, u8),
-    /// What is in place is flushed.
-    Flush(Life, u8),
-    /// A lock is to be given up.
-    Release(Life, u8, Option<Life>),
-    /// What is under a lock changes, and it is to be given up at once.
-    ChangeAndRelease(Life, u8, Option<Life>),
-    /// It is given to another, and the author does not wait.
-    SendRelease(Life, u8, Option<Life>),
-    /// The release goes on.
-    GoOn(Life),
+    /// A write of a dead process is dropped.
+    Discard(Flight),
+    /// A lock is read and, if available, acquired.
+    Acquire(HostId, u8),
+    /// A protected block changes in memory.
+    Change(HostId, u8),
+    /// The change is committed.
+    Commit(HostId, u8),
+    /// The change is checkpointed.
+    Checkpoint(HostId, u8),
+    /// The checkpoint is flushed.
+    Flush(HostId, u8),
+    /// A release or transfer begins.
+    Release(HostId, u8, Option<HostId>),
+    /// A change, immediately followed by a release.
+    ChangeAndRelease(HostId, u8, Option<HostId>),
+    /// A transfer is submitted and stays in flight.
+    SendRelease(HostId, u8, Option<HostId>),
+    /// A release continues.
+    ContinueRelease(HostId),
     /// A heartbeat is sent.
-    Heartbeat(Life),
-    /// The own slot is looked at.
-    LookAtOwn(Life),
-    /// Another's slot is looked at, and claimed.
-    Claim(Life, u8),
-    /// It is suspected; `is_alive`: wrongly.
+    Heartbeat(HostId),
+    /// A host reads its own slot.
+    ReadOwnSlot(HostId),
+    /// A host reads another slot and claims it.
+    Claim(HostId, u8),
+    /// A host considers another one silent.
     Suspect {
-        /// Who suspects.
-        by: Life,
+        /// The observer.
+        by: HostId,
         /// Which slot.
         slot: u8,
-        /// Does its program run?
+        /// Whether the suspicion is false.
         is_alive: bool,
     },
     /// The fence before the claim is confirmed.
-    Fenced(Life),
-    /// Or it is not.
-    Unfenced(Life),
-    /// One image of a dead journal is decided upon.
-    Apply(Life, u8),
-    /// A takeover goes on.
-    Step(Life),
-    /// A takeover fails, but for its writes.
-    GiveUp(Life),
-    /// A write of a replay fails, and may land. Its author may end.
-    FailWrite(Life, Sent),
-    /// A compare-and-write is answered.
-    Answer {
-        /// Who is answered.
-        to: Life,
+    Fenced(HostId),
+    /// That fence is not confirmed.
+    Unfenced(HostId),
+    /// Replay processes one image.
+    Apply(HostId, u8),
+    /// A takeover performs its next step.
+    Step(HostId),
+    /// A takeover fails for a reason other than a write.
+    FailTakeover(HostId),
+    /// A replay write fails and may still land. Its author may self-fence.
+    FailWrite(HostId, Sent),
+    /// A compare-and-write completes.
+    Complete {
+        /// The submitter.
+        to: HostId,
         /// For which task.
         task: Task,
-        /// What the device says.
-        how: How,
+        /// The completion status.
+        delivery: Delivery,
         /// Can the block be read afterwards?
-        sees: bool,
+        is_readable: bool,
     },
-    /// A program dies.
-    Die(Life, Sent),
-    /// A parent speaks.
-    Speak(Life),
+    /// A process dies.
+    Die(HostId, Sent),
+    /// A parent writes an exit record.
+    WriteExitRecord(HostId),
     /// A host leaves.
-    Leave(Life),
-    /// A host comes.
+    Leave(HostId),
+    /// A host joins.
     Join(u8),
-    /// All power fails; of the blocks named, what was not flushed is lost.
+    /// All power fails; the selected blocks lose their unflushed writes.
     PowerLoss([bool; LOCKS]),
 }
 
 impl Hosts {
-    /// All faults, one lock; parents off.
+    /// A volume with all faults except power loss, and without parents.
     pub fn new(hosts: u8, locks: u8, faults: u8, fence: Fence) -> Hosts {
         Hosts {
             hosts,
@@ -189,43 +185,43 @@ impl Hosts {
             faults,
             fence,
             parents: false,
-            impatient: false,
-            answers: true,
+            within_grace: false,
+            completion_faults: true,
             blocks_fail: true,
             power: false,
             leaves: true,
             heartbeats: true,
-            grain: Grain::Every,
-            late_gifts: true,
+            granularity: Granularity::Single,
+            late_transfers: true,
         }
     }
 
     fn start(&self) -> State {
         let slots: [SlotImage; SLOTS] = std::array::from_fn(|slot| SlotImage {
             slot: slot as u8,
-            life: 0,
-            says: if slot < self.hosts as usize { Says::Live } else { Says::Free },
+            incarnation: 0,
+            status: if slot < self.hosts as usize { SlotState::Live } else { SlotState::Free },
             has_parent: self.parents && slot < self.hosts as usize,
             nonce: 0,
         });
-        let programs = slots[..self.hosts as usize].iter().map(|s| Program::joined(*s)).collect();
+        let processes = slots[..self.hosts as usize].iter().map(|s| Process::joined(*s)).collect();
         State {
             slots,
             locks: [LockImage::default(); LOCKS],
-            bodies: [Body::default(); LOCKS],
+            blocks: [ProtectedBlock::default(); LOCKS],
             journals: [Journal::default(); SLOTS],
-            programs,
+            processes,
             flights: Vec::new(),
             faults: self.faults,
-            broken: None,
+            violation: None,
         }
     }
 
-    /// The renamings after which a state stands for the same.
-    fn turns(&self) -> Vec<Turn> {
-        match self.grain {
-            Grain::Every => turns(0, 0),
-            Grain::Merged => turns(self.hosts, self.locks),
+    /// The symmetries of the model.
+    fn permutations(&self) -> Vec<Permutation> {
+        match self.granularity {
+            Granularity::Single => permutations(0, 0),
+            Granularity::Merged => permutations(self.hosts, self.locks),
         }
     }
 
@@ -234,69 +230,69 @@ impl Hosts {
     }
 
     fn actions_of(&self, state: &State, at: usize, actions: &mut Vec<Action>) {
-        let program = &state.programs[at];
-        let me = program.me;
-        if !program.is_running {
-            if program.has_parent && !state.flies(me) {
-                actions.push(Action::Speak(me));
+        let process = &state.processes[at];
+        let me = process.me;
+        if !process.is_running {
+            if process.has_parent && !state.has_in_flight(me) {
+                actions.push(Action::WriteExitRecord(me));
             }
             return;
         }
-        if self.heartbeats || state.slots[me.slot as usize] != program.confirmed {
-            actions.push(Action::LookAtOwn(me));
+        if self.heartbeats || state.slots[me.slot as usize] != process.confirmed {
+            actions.push(Action::ReadOwnSlot(me));
         }
         if state.faults > 0 {
             let all = self.may_have_sent(state, at);
             actions.extend(all.into_iter().map(|sent| Action::Die(me, sent)));
         }
-        if !program.is_admitted {
+        if !process.is_admitted {
             return;
         }
-        if let Some(op) = &program.leaving {
-            self.answers(state, me, Task::Leave, op, actions);
+        if let Some(op) = &process.leaving {
+            self.completion_actions(state, me, Task::Leave, op, actions);
             return;
         }
-        if self.heartbeats && program.doubt.is_none() {
+        if self.heartbeats && process.doubt.is_none() {
             actions.push(Action::Heartbeat(me));
         }
-        // Whoever keeps a claim is unmounted once the storage is well.
-        if self.leaves || program.kept.is_some() || me.slot >= self.hosts {
+        // A host that keeps a claim is unmounted once the storage is repaired.
+        if self.leaves || process.kept_claim.is_some() || me.slot >= self.hosts {
             actions.push(Action::Leave(me));
         }
-        self.lock_actions(state, program, actions);
+        self.lock_actions(state, process, actions);
         self.claim_actions(state, at, actions);
     }
 
-    fn lock_actions(&self, state: &State, program: &Program, actions: &mut Vec<Action>) {
-        let me = program.me;
+    fn lock_actions(&self, state: &State, process: &Process, actions: &mut Vec<Action>) {
+        let me = process.me;
         let merges = self.merges(state);
-        match &program.lock_task {
-            LockTask::Taking { op, .. } | LockTask::Releasing { op: Some(op), .. } => {
-                self.answers(state, me, Task::Lock, op, actions);
+        match &process.lock_task {
+            LockTask::Acquiring { op, .. } | LockTask::Releasing { op: Some(op), .. } => {
+                self.completion_actions(state, me, Task::Lock, op, actions);
             }
-            LockTask::Releasing { op: None, .. } => actions.push(Action::GoOn(me)),
+            LockTask::Releasing { op: None, .. } => actions.push(Action::ContinueRelease(me)),
             LockTask::Idle => {
                 for lock in self.locks() {
-                    let Some(held) = program.holds[lock as usize] else {
-                        actions.push(Action::Take(me, lock));
+                    let Some(held) = process.holds[lock as usize] else {
+                        actions.push(Action::Acquire(me, lock));
                         continue;
                     };
                     let begin = match held.stage {
                         Stage::Clean if merges => Action::Commit(me, lock),
                         Stage::Clean => Action::Change(me, lock),
                         Stage::Pending | Stage::Running => Action::Commit(me, lock),
-                        Stage::Committed => Action::Place(me, lock),
-                        Stage::Placing => continue,
-                        Stage::Placed => Action::Flush(me, lock),
+                        Stage::Committed => Action::Checkpoint(me, lock),
+                        Stage::Checkpointing => continue,
+                        Stage::Checkpointed => Action::Flush(me, lock),
                     };
                     actions.push(begin);
-                    for to in state.takers(me) {
+                    for to in state.recipients(me) {
                         if !merges || held.stage != Stage::Committed {
                             actions.push(Action::Release(me, lock, to));
                         }
                         if merges && held.stage == Stage::Clean {
                             actions.push(Action::ChangeAndRelease(me, lock, to));
-                            if to.is_some() && self.late_gifts && state.faults >= 2 {
+                            if to.is_some() && self.late_transfers && state.faults >= 2 {
                                 actions.push(Action::SendRelease(me, lock, to));
                             }
                         }
@@ -307,11 +303,11 @@ impl Hosts {
     }
 
     fn claim_actions(&self, state: &State, at: usize, actions: &mut Vec<Action>) {
-        let program = &state.programs[at];
-        let me = program.me;
-        match &program.claim_task {
+        let process = &state.processes[at];
+        let me = process.me;
+        match &process.claim_task {
             ClaimTask::Claiming { op, .. } | ClaimTask::Ending { op, .. } => {
-                self.answers(state, me, Task::Claim, op, actions);
+                self.completion_actions(state, me, Task::Claim, op, actions);
             }
             ClaimTask::Fencing { .. } => {
                 actions.push(Action::Fenced(me));
@@ -322,7 +318,7 @@ impl Hosts {
                 actions.extend(images.map(|lock| Action::Apply(me, lock)));
                 actions.push(Action::Step(me));
                 if self.blocks_fail && state.faults > 0 {
-                    actions.push(Action::GiveUp(me));
+                    actions.push(Action::FailTakeover(me));
                     let all = self.may_have_sent(state, at);
                     actions.extend(all.into_iter().map(|sent| Action::FailWrite(me, sent)));
                 }
@@ -333,10 +329,10 @@ impl Hosts {
                         Verdict::Ignore => {}
                         Verdict::Claim => actions.push(Action::Claim(me, slot)),
                         Verdict::FenceThenClaim => {
-                            let victim = state.slots[slot as usize].of_life();
+                            let victim = state.slots[slot as usize].host();
                             let is_alive = state.at(victim).is_some();
-                            // With a mark that would be a death, and a claim once it is free.
-                            let is_merged = self.fence == Fence::Mark && self.merges(state);
+                            // With a liveness lock this equals a death followed by a claim.
+                            let is_merged = self.fence == Fence::LivenessLock && self.merges(state);
                             if !is_merged && (!is_alive || state.faults > 0) {
                                 actions.push(Action::Suspect { by: me, slot, is_alive });
                             }
@@ -347,22 +343,31 @@ impl Hosts {
         }
     }
 
-    fn answers(&self, state: &State, to: Life, task: Task, op: &Op, actions: &mut Vec<Action>) {
-        let mut push = |how, sees| actions.push(Action::Answer { to, task, how, sees });
+    fn completion_actions(
+        &self,
+        state: &State,
+        to: HostId,
+        task: Task,
+        op: &Op,
+        actions: &mut Vec<Action>,
+    ) {
+        let mut push = |delivery, is_readable| {
+            actions.push(Action::Complete { to, task, delivery, is_readable })
+        };
         if op.landed.is_some() {
-            push(How::Plain, true);
+            push(Delivery::Normal, true);
         }
         if state.faults == 0 {
             return;
         }
         if self.blocks_fail && op.landed == Some(false) {
-            push(How::Plain, false);
+            push(Delivery::Normal, false);
         }
-        if self.answers {
-            for how in [How::Doubled, How::Lost, How::Failed] {
-                push(how, true);
+        if self.completion_faults {
+            for delivery in [Delivery::Duplicated, Delivery::Lost, Delivery::Failed] {
+                push(delivery, true);
                 if self.blocks_fail {
-                    push(how, false);
+                    push(delivery, false);
                 }
             }
         }
@@ -371,42 +376,44 @@ impl Hosts {
     fn apply(&self, state: &mut State, action: &Action) -> Option<()> {
         match *action {
             Action::Land(flight) => state.land(flight),
-            Action::Vanish(flight) => state.flights.retain(|f| *f != flight),
-            Action::Take(me, lock) => state.take(state.at(me)?, lock as usize)?,
+            Action::Discard(flight) => state.flights.retain(|f| *f != flight),
+            Action::Acquire(me, lock) => state.acquire(state.at(me)?, lock as usize)?,
             Action::Change(me, lock) => state.change(state.at(me)?, lock as usize)?,
             Action::Commit(me, lock) => state.commit(state.at(me)?, lock as usize)?,
-            Action::Place(me, lock) => state.place(state.at(me)?, lock as usize)?,
-            Action::Flush(me, lock) => state.flush_placed(state.at(me)?, lock as usize)?,
+            Action::Checkpoint(me, lock) => state.checkpoint(state.at(me)?, lock as usize)?,
+            Action::Flush(me, lock) => state.flush_checkpoint(state.at(me)?, lock as usize)?,
             Action::Release(me, lock, to) => state.release(state.at(me)?, lock as usize, to)?,
             Action::SendRelease(me, lock, to) => state.release(state.at(me)?, lock as usize, to)?,
             Action::ChangeAndRelease(..) => unreachable!("that is two steps"),
-            Action::GoOn(me) => state.go_on(state.at(me)?)?,
+            Action::ContinueRelease(me) => state.continue_release(state.at(me)?)?,
             Action::Heartbeat(me) => state.heartbeat(state.at(me)?)?,
-            Action::LookAtOwn(me) => state.look_at_own(state.at(me)?)?,
+            Action::ReadOwnSlot(me) => state.read_own_slot(state.at(me)?)?,
             Action::Claim(me, slot) => state.claim(state.at(me)?, state.slots[slot as usize]),
             Action::Suspect { by, slot, .. } => {
                 let seen = state.slots[slot as usize];
-                state.fence(seen.of_life(), self);
+                state.fence(seen.host(), self);
                 let at = state.at(by)?;
-                state.programs[at].claim_task = ClaimTask::Fencing { seen };
+                state.processes[at].claim_task = ClaimTask::Fencing { seen };
             }
             Action::Fenced(me) => state.fenced_before(state.at(me)?, self)?,
             Action::Unfenced(me) => state.unfenced(state.at(me)?)?,
             Action::Apply(me, lock) => state.apply(state.at(me)?, lock as usize)?,
             Action::Step(me) => state.step(state.at(me)?, self)?,
-            Action::GiveUp(me) => state.give_up(state.at(me)?)?,
+            Action::FailTakeover(me) => state.fail_takeover(state.at(me)?)?,
             Action::FailWrite(me, _) => state.fail_write(state.at(me)?)?,
-            Action::Answer { to, task, how, sees } => self.answer(state, to, task, how, sees)?,
+            Action::Complete { to, task, delivery, is_readable } => {
+                self.complete(state, to, task, delivery, is_readable)?
+            }
             Action::Die(me, sent) => self.send_and_stop(state, me, sent)?,
-            Action::Speak(me) => state.speak(me)?,
+            Action::WriteExitRecord(me) => state.write_exit_record(me)?,
             Action::Leave(me) => state.leave(state.at(me)?)?,
             Action::Join(slot) => state.join(slot, self)?,
             Action::PowerLoss(lost) => {
                 state.flights.clear();
-                state.programs.clear();
-                for (body, lost) in state.bodies.iter_mut().zip(lost) {
+                state.processes.clear();
+                for (block, lost) in state.blocks.iter_mut().zip(lost) {
                     if lost {
-                        body.now = body.durable;
+                        block.now = block.durable;
                     }
                 }
                 state.flush();
@@ -415,21 +422,28 @@ impl Hosts {
         Some(())
     }
 
-    fn answer(&self, state: &mut State, to: Life, task: Task, how: How, sees: bool) -> Option<()> {
+    fn complete(
+        &self,
+        state: &mut State,
+        to: HostId,
+        task: Task,
+        delivery: Delivery,
+        is_readable: bool,
+    ) -> Option<()> {
         let at = state.at(to)?;
-        let program = state.programs[at];
-        let op = match (task, program.lock_task, program.claim_task) {
-            (Task::Lock, LockTask::Taking { op, .. }, _)
+        let process = state.processes[at];
+        let op = match (task, process.lock_task, process.claim_task) {
+            (Task::Lock, LockTask::Acquiring { op, .. }, _)
             | (Task::Lock, LockTask::Releasing { op: Some(op), .. }, _)
             | (Task::Claim, _, ClaimTask::Claiming { op, .. } | ClaimTask::Ending { op, .. }) => op,
-            (Task::Leave, ..) => program.leaving?,
+            (Task::Leave, ..) => process.leaving?,
             (Task::Lock | Task::Claim, ..) => return None,
         };
-        let told = state.told(to, op, how, sees)?;
+        let outcome = state.settle(to, op, delivery, is_readable)?;
         match task {
-            Task::Lock => state.lock_told(at, told),
-            Task::Claim => state.claim_told(at, told),
-            Task::Leave => state.leave_told(at, told),
+            Task::Lock => state.on_lock_outcome(at, outcome),
+            Task::Claim => state.on_claim_outcome(at, outcome),
+            Task::Leave => state.on_leave_outcome(at, outcome),
         }
         Some(())
     }
@@ -444,24 +458,24 @@ impl Model for Hosts {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.broken.is_some() {
+        if state.violation.is_some() {
             return;
         }
         for flight in &state.flights {
             actions.push(Action::Land(*flight));
-            let author = flight.program().and_then(|by| state.at(by));
+            let author = flight.process().and_then(|by| state.at(by));
             if author.is_none() {
-                actions.push(Action::Vanish(*flight));
+                actions.push(Action::Discard(*flight));
             }
         }
-        for at in 0..state.programs.len() {
+        for at in 0..state.processes.len() {
             self.actions_of(state, at, actions);
         }
-        let running = state.programs.iter().filter(|p| p.is_running && p.is_admitted).count();
+        let running = state.processes.iter().filter(|p| p.is_running && p.is_admitted).count();
         let is_deserted = running == 0;
         for slot in 0..self.slots {
-            let may_come = is_deserted || (slot < self.hosts && running < self.hosts as usize);
-            if may_come && state.slots[slot as usize].says == Says::Free {
+            let may_join = is_deserted || (slot < self.hosts && running < self.hosts as usize);
+            if may_join && state.slots[slot as usize].status == SlotState::Free {
                 actions.push(Action::Join(slot));
             }
         }
@@ -479,29 +493,29 @@ impl Model for Hosts {
         vec![
             Property::always(
                 "no write under a lock lands after a later holder took it",
-                |_, state: &State| state.broken != Some(Broken::LateWrite),
+                |_, state: &State| state.violation != Some(Violation::LateWrite),
             ),
             Property::always(
                 "no image is replayed over a later holder's work",
-                |_, state: &State| state.broken != Some(Broken::LateReplay),
+                |_, state: &State| state.violation != Some(Violation::LateReplay),
             ),
-            Property::always("nothing of a life lands once it is over", |_, state: &State| {
-                state.broken != Some(Broken::PastLife)
+            Property::always("no write lands after its incarnation ended", |_, state: &State| {
+                state.violation != Some(Violation::EndedIncarnation)
             }),
-            Property::always("no two hosts replay one life", |_, state: &State| {
-                state.broken != Some(Broken::DoubleClaim)
+            Property::always("no two hosts replay one incarnation", |_, state: &State| {
+                state.violation != Some(Violation::DoubleClaim)
             }),
-            Property::always("who believes to hold a lock holds it", |_, state: &State| {
-                state.broken != Some(Broken::FalseBelief)
+            Property::always("a lock held in memory is held on disk", |_, state: &State| {
+                state.violation != Some(Violation::LockNotHeld)
             }),
-            Property::always("a holder finds what was last promised", |_, state: &State| {
-                state.broken != Some(Broken::LostWork)
+            Property::always("a holder finds the last acknowledged version", |_, state: &State| {
+                state.violation != Some(Violation::LostWork)
             }),
             Property::always("every change of a lock raises its generation", |_, state: &State| {
-                state.broken != Some(Broken::SameGeneration)
+                state.violation != Some(Violation::SameGeneration)
             }),
-            Property::always("a slot becomes free with a new life", |_, state: &State| {
-                state.broken != Some(Broken::SameLife)
+            Property::always("a slot becomes free with a new incarnation", |_, state: &State| {
+                state.violation != Some(Violation::SameIncarnation)
             }),
         ]
     }
@@ -511,10 +525,13 @@ impl Goals for Hosts {
     fn is_fault(&self, action: &Action) -> bool {
         match action {
             Action::Suspect { is_alive, .. } => *is_alive,
-            Action::GiveUp(_) | Action::FailWrite(..) | Action::Die(..) | Action::PowerLoss(_) => {
-                true
+            Action::FailTakeover(_)
+            | Action::FailWrite(..)
+            | Action::Die(..)
+            | Action::PowerLoss(_) => true,
+            Action::Complete { delivery, is_readable, .. } => {
+                *delivery != Delivery::Normal || !is_readable
             }
-            Action::Answer { how, sees, .. } => *how != How::Plain || !sees,
             _ => false,
         }
     }
@@ -530,29 +547,29 @@ impl Goals for Hosts {
             state.faults -= 1;
         }
         if !self.power {
-            // Nobody can tell what is durable from what is there.
+            // Without power loss, durability is unobservable.
             state.flush();
-            state.settle_placed();
+            state.settle_checkpoints();
         }
         if self.merges(&state) {
-            self.pass(&mut state);
+            self.skip_no_ops(&mut state);
         }
-        state.look_for_breaks();
-        let state = state.normal();
-        let (state, renaming) = smallest(state, &self.turns());
+        state.check_invariants();
+        let state = state.canonical();
+        let (state, renaming) = smallest(state, &self.permutations());
         (state != *last).then_some((state, renaming))
     }
 
     fn renamings(&self) -> u8 {
-        self.turns().len() as u8
+        self.permutations().len() as u8
     }
 
     fn renamed(&self, goal: usize, renaming: u8) -> usize {
-        let turn = self.turns()[renaming as usize];
+        let permutation = self.permutations()[renaming as usize];
         let of_slot = self.locks as usize + 1;
         let (slot, what) = (goal / of_slot, goal % of_slot);
-        let what = if what < self.locks as usize { turn.locks[what] as usize } else { what };
-        turn.slots[slot] as usize * of_slot + what
+        let what = if what < self.locks as usize { permutation.locks[what] as usize } else { what };
+        permutation.slots[slot] as usize * of_slot + what
     }
 
     fn goals(&self) -> Vec<Goal<State>> {
@@ -560,18 +577,22 @@ impl Goals for Hosts {
         for slot in 0..self.hosts {
             for lock in self.locks() {
                 let holds = move |state: &State| {
-                    let mut programs = state.programs.iter().filter(|p| p.me.slot == slot);
-                    programs
+                    let mut processes = state.processes.iter().filter(|p| p.me.slot == slot);
+                    processes
                         .any(|p| p.is_running && p.is_admitted && p.holds[lock as usize].is_some())
                 };
                 goals.push((format!("a host in slot {slot} has lock {lock}"), Box::new(holds)));
             }
-            let is_well = move |state: &State| {
-                let there = state.slots[slot as usize];
-                let lives = there.says == Says::Live && state.at(there.of_life()).is_some();
-                there.says == Says::Free || lives
+            let is_healthy = move |state: &State| {
+                let on_disk = state.slots[slot as usize];
+                let is_live =
+                    on_disk.status == SlotState::Live && state.at(on_disk.host()).is_some();
+                on_disk.status == SlotState::Free || is_live
             };
-            goals.push((format!("slot {slot} is free, or a host lives in it"), Box::new(is_well)));
+            goals.push((
+                format!("slot {slot} is free, or a host lives in it"),
+                Box::new(is_healthy),
+            ));
         }
         goals
     }

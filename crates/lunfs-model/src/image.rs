@@ -1,51 +1,51 @@
-//! Small images of slots and locks, and what they stand for.
+//! Compact images of slots and locks.
 //!
-//! The decisions of the core take and give `Heartbeat` and `Lock`. A state of a model keeps of them
-//! only what a decision looks at; `heartbeat` and `lock` make the whole again.
+//! Model states keep only the fields that decisions use. `heartbeat` and `lock` expand them to the
+//! core's types.
 
 use lunfs_format::{
     BlockNo, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, LockMode, LockObject, Lvb,
     SlotNo, Timing, Version,
 };
 
-/// One life of one slot; a program and the life that it lives are one.
+/// Identifies a host process by slot and incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
-pub struct Life {
+pub struct HostId {
     /// Its slot.
     pub slot: u8,
     /// Its incarnation.
-    pub life: u8,
+    pub incarnation: u8,
 }
 
-impl Life {
-    /// As the core names it.
+impl HostId {
+    /// Converts to the core's type.
     pub fn holder(self) -> Holder {
         Holder {
             slot: SlotNo(u32::from(self.slot)),
-            incarnation: Incarnation(u64::from(self.life)),
+            incarnation: Incarnation(u64::from(self.incarnation)),
         }
     }
 
-    /// From what the core names.
-    pub fn of(holder: Holder) -> Life {
-        Life { slot: holder.slot.0 as u8, life: holder.incarnation.0 as u8 }
+    /// Converts from the core's type.
+    pub fn of(holder: Holder) -> HostId {
+        HostId { slot: holder.slot.0 as u8, incarnation: holder.incarnation.0 as u8 }
     }
 
-    /// The run of its program. Two programs never share a life, so a life gives the run away.
+    /// The run id, derived from the incarnation, which no two processes share.
     pub fn run(self) -> [u8; 16] {
-        [self.life + 1; 16]
+        [self.incarnation + 1; 16]
     }
 }
 
-/// What a slot says.
+/// The state of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Says {
-    /// Nobody uses it.
+pub enum SlotState {
+    /// Unused.
     Free,
-    /// A host uses it. Joining is not told apart: recovery treats both the same.
+    /// Joining or live; recovery treats both alike.
     Live,
     /// Another host takes over.
-    Claimed(Life),
+    Claimed(HostId),
     /// Its host is gone.
     Dead,
 }
@@ -55,67 +55,67 @@ pub enum Says {
 pub struct SlotImage {
     /// Which slot.
     pub slot: u8,
-    /// Number of its current life.
-    pub life: u8,
-    /// What it says.
-    pub says: Says,
-    /// Does a parent watch its program?
+    /// Its incarnation.
+    pub incarnation: u8,
+    /// Its state.
+    pub status: SlotState,
+    /// Whether a parent supervises its process.
     pub has_parent: bool,
-    /// Tells images apart that say the same: counter and nonce of the heartbeat.
+    /// Distinguishes otherwise equal images; stands for the heartbeat's counter and nonce.
     pub nonce: u8,
 }
 
 impl SlotImage {
-    /// The life that it is about.
-    pub fn of_life(self) -> Life {
-        Life { slot: self.slot, life: self.life }
+    /// The host in this slot.
+    pub fn host(self) -> HostId {
+        HostId { slot: self.slot, incarnation: self.incarnation }
     }
 
     /// The heartbeat that this stands for.
     pub fn heartbeat(self) -> Heartbeat {
-        let incarnation = Incarnation(u64::from(self.life));
+        let incarnation = Incarnation(u64::from(self.incarnation));
         let nonce = u64::from(self.nonce);
         let mut heartbeat = Heartbeat::free(SlotNo(u32::from(self.slot)), incarnation, nonce);
         heartbeat.timing = Timing::FAST;
-        heartbeat.run = self.of_life().run();
+        heartbeat.run = self.host().run();
         heartbeat.has_parent = self.has_parent;
-        heartbeat.state = match self.says {
-            Says::Free => HeartbeatState::Free,
-            Says::Live => HeartbeatState::Live,
-            Says::Claimed(by) => {
+        heartbeat.state = match self.status {
+            SlotState::Free => HeartbeatState::Free,
+            SlotState::Live => HeartbeatState::Live,
+            SlotState::Claimed(by) => {
                 heartbeat.claimer = Some(by.holder());
                 HeartbeatState::Claimed
             }
-            Says::Dead => HeartbeatState::Dead,
+            SlotState::Dead => HeartbeatState::Dead,
         };
         heartbeat
     }
 
-    /// What remains of a heartbeat; `nonce` of the heartbeat must be small.
+    /// Compacts a heartbeat, whose nonce must fit in a byte.
     pub fn of(heartbeat: &Heartbeat) -> SlotImage {
-        let says = match (heartbeat.state, heartbeat.claimer) {
-            (HeartbeatState::Free, _) => Says::Free,
-            (HeartbeatState::Joining | HeartbeatState::Live, _) => Says::Live,
-            (HeartbeatState::Claimed, Some(by)) => Says::Claimed(Life::of(by)),
+        let status = match (heartbeat.state, heartbeat.claimer) {
+            (HeartbeatState::Free, _) => SlotState::Free,
+            (HeartbeatState::Joining | HeartbeatState::Live, _) => SlotState::Live,
+            (HeartbeatState::Claimed, Some(by)) => SlotState::Claimed(HostId::of(by)),
             (HeartbeatState::Claimed, None) => unreachable!("no claim without claimer"),
-            (HeartbeatState::Dead, _) => Says::Dead,
+            (HeartbeatState::Dead, _) => SlotState::Dead,
         };
         SlotImage {
             slot: heartbeat.slot.0 as u8,
-            life: heartbeat.incarnation.0 as u8,
-            says,
+            incarnation: heartbeat.incarnation.0 as u8,
+            status,
             has_parent: heartbeat.has_parent,
             nonce: heartbeat.nonce as u8,
         }
     }
 }
 
-/// The image of a lock. Its nonce is not kept: two images of one generation differ in who made
-/// them, or one of them was never written.
+/// The image of a lock. The nonce is omitted: two images of one generation have different authors,
+/// or one was never written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct LockImage {
-    /// Who has it exclusively.
-    pub holder: Option<Life>,
+    /// The exclusive holder.
+    pub holder: Option<HostId>,
     /// Rises at each change.
     pub generation: u8,
 }
@@ -131,7 +131,7 @@ impl LockImage {
         Lock {
             mode: if self.holder.is_some() { LockMode::Exclusive } else { LockMode::Free },
             object: LockObject::Inode,
-            holder: self.holder.map(Life::holder),
+            holder: self.holder.map(HostId::holder),
             generation: version(self.generation),
             nonce: 0,
             lvb: Lvb::default(),
@@ -140,10 +140,10 @@ impl LockImage {
         }
     }
 
-    /// What remains of a lock.
+    /// Compacts a lock.
     pub fn of(lock: &Lock) -> LockImage {
         let generation = lock.generation.count as u8;
-        LockImage { holder: lock.holder.map(Life::of), generation }
+        LockImage { holder: lock.holder.map(HostId::of), generation }
     }
 }
 
@@ -157,10 +157,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_of_an_image_makes_it_again() {
-        let by = Life { slot: 2, life: 3 };
-        for says in [Says::Free, Says::Live, Says::Claimed(by), Says::Dead] {
-            let image = SlotImage { slot: 1, life: 4, says, has_parent: true, nonce: 9 };
+    fn images_round_trip_through_the_core_types() {
+        let by = HostId { slot: 2, incarnation: 3 };
+        for status in [SlotState::Free, SlotState::Live, SlotState::Claimed(by), SlotState::Dead] {
+            let image = SlotImage { slot: 1, incarnation: 4, status, has_parent: true, nonce: 9 };
             assert_eq!(SlotImage::of(&image.heartbeat()), image);
         }
         for holder in [None, Some(by)] {

@@ -1,19 +1,17 @@
-//! The protocol of lunfs, explored whole: every order of events of small volumes.
+//! Exhaustive model checking of the lunfs protocol on small volumes.
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | `image` | small images of slots and locks, and the core's values that they stand for |
-//! | `explore` | every state: safety by stateright, goals over the whole graph |
-//! | `hosts` | locks, takeovers, replay, exit records, kept claims; no clock |
-//! | `timing` | leases, silence, and what each fence needs |
-//! | `ballot` | a sketch: claims on a device without compare-and-write |
-//! | `cases` | what is explored, and what must come of it |
+//! | `image` | compact images of slots and locks |
+//! | `explore` | the search: safety with stateright, goals on the full state graph |
+//! | `hosts` | locks, takeovers, replay, exit records, kept claims; untimed |
+//! | `timing` | leases, silence, and the assumptions of each fencing method |
+//! | `cases` | the configurations and their expected results |
 //!
-//! The guards are the decisions that ship (lunfs-core: `claim`, `settle`, `lock`, `liveness`,
-//! `journal::replay`). What the models abstract, and why nothing is lost by it, stands above each.
+//! The guards are the shipped decision functions of lunfs-core. Each model documents its
+//! abstractions.
 #![forbid(unsafe_code)]
 
-pub mod ballot;
 pub mod cases;
 pub mod explore;
 pub mod hosts;

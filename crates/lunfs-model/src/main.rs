@@ -1,18 +1,18 @@
-//! Explores the protocol and prints what it counted.
+//! Runs the model checker and prints a table of results.
 
 use clap::Parser;
 use lunfs_model::cases::{Case, Expect, cases};
 
-/// Explores the protocol whole: every order of events of small volumes
+/// Explores every order of events of the protocol on small volumes
 #[derive(Parser)]
 struct Options {
-    /// Also what takes minutes
+    /// Include the cases that take minutes
     #[arg(long)]
     whole: bool,
-    /// Only those whose names contain this
+    /// Run only the cases whose names contain this text
     #[arg(long)]
     only: Option<String>,
-    /// Tell the ways to what is expected to break
+    /// Print the counterexamples of expected violations
     #[arg(long)]
     tell: bool,
 }
@@ -30,20 +30,20 @@ fn main() -> anyhow::Result<()> {
         let took = safety.took + goals.as_ref().map_or_else(Default::default, |g| g.took);
         let outcome = match case.expect {
             Expect::Holds => "holds",
-            Expect::Breaks(_) => "breaks, as it must",
+            Expect::Violates(_) => "violated, as expected",
         };
-        let complaint = case.judge(&safety, goals.as_ref());
-        let outcome = if complaint.is_some() { "**wrong**" } else { outcome };
+        let mismatch = case.mismatch(&safety, goals.as_ref());
+        let outcome = if mismatch.is_some() { "**wrong**" } else { outcome };
         let seconds = took.as_secs_f64();
         println!(
             "| {} | {outcome} | {} | {} | {seconds:.1} |",
             case.name, safety.states, safety.depth
         );
-        if let Some(complaint) = complaint {
+        if let Some(mismatch) = mismatch {
             wrong += 1;
-            println!("  {complaint}");
+            println!("  {mismatch}");
         } else if let (true, Some(finding)) = (options.tell, &safety.finding) {
-            println!("  {}\n    {}", finding.what, finding.way.join("\n    "));
+            println!("  {}\n    {}", finding.what, finding.path.join("\n    "));
         }
     }
     println!("{explored} cases, {states} states, {wrong} wrong");

@@ -1,21 +1,19 @@
-//! One host that heartbeats and writes, one that watches it: what the lease and the wait promise.
+//! A timed model of one writing host and one observer: checks the lease and the silence timeout.
 //!
-//! Guards: `Liveness::attempt`, `written`, `found`; `lease_is_open`, `extended`; `Observation`;
-//! `claim::decide_takeover`. Time passes in ticks of one heartbeat interval; everything else happens between two
-//! ticks in any order, as often as it likes. Clocks that run at different speeds are left out: they
-//! stretch the wait by a factor (docs/protocol.md), and do not change what follows what.
+//! The guards come from the core's `liveness` and `claim`. Time advances in ticks of one heartbeat
+//! interval; between ticks, any number of other events occur in any order. Clock drift is omitted:
+//! it scales the timeout (docs/protocol.md) but does not change the order of events.
 //!
-//! Heartbeats land and are answered at any time, also long after they were sent, or never. The writer
-//! looks at the gate, then pauses, then submits; then the write is under way. What a fence needs is
-//! a bound on one or the other:
+//! Heartbeats land and complete after any delay, or never. The writer checks its lease, pauses, and
+//! submits; the write is then in flight. The fencing methods need these bounds:
 //!
-//! | fence | a pause after the gate | a write under way |
+//! | fence | pause after the lease check | time in flight |
 //! |---|---|---|
-//! | mark, reservation | any | any |
+//! | liveness lock, reservation | any | any |
 //! | watchdog | ends when it fires | `late` |
 //! | time alone | `pause` | `late` |
 //!
-//! Ages are kept up to the point from which on they change nothing.
+//! Ages saturate once they no longer affect any decision.
 
 use std::time::Duration;
 
@@ -26,29 +24,29 @@ use lunfs_format::{Heartbeat, Timing as Declared};
 use stateright::{Model, Property};
 
 use crate::explore::{Goal, Goals};
-use crate::image::{Says, SlotImage};
+use crate::image::{SlotImage, SlotState};
 
 /// Milliseconds of a tick.
 const TICK: u32 = 1000;
-/// The moment at which every state is looked at: ages count back from here.
+/// The current tick of every state; ages count back from it.
 const NOW: u64 = 1000;
 /// Ticks without a gap that end an observation.
 const TAIL: u8 = 3;
 
-/// What keeps the watched host from writing.
+/// The fencing method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
-    /// A kill, and a mark that is free once everything has landed.
-    Mark,
-    /// The device refuses.
+    /// A kill, confirmed by a lock that is free once all writes have landed.
+    LivenessLock,
+    /// The LUN rejects the victim's requests.
     Reservation,
-    /// The machine is reset that many ticks after its last good heartbeat was answered.
+    /// The machine is reset this many ticks after its last successful heartbeat completed.
     Watchdog(u8),
-    /// Nothing.
+    /// No fence: the timeout alone.
     Time,
 }
 
-/// A volume's timing, and what is assumed of the world.
+/// A volume's timing and the assumed bounds.
 #[derive(Clone, Debug)]
 pub struct Timing {
     /// Ticks of a lease.
@@ -59,24 +57,24 @@ pub struct Timing {
     pub fence: Fence,
     /// Longest time between the gate and the submission; none: any.
     pub pause: Option<u8>,
-    /// Longest time that a write is under way; none: any.
+    /// Longest time that a write is in flight; none: any.
     pub late: Option<u8>,
-    /// Heartbeats under way at once.
+    /// Heartbeats in flight at once.
     pub heartbeats: u8,
     /// The device may once show an older image of the slot.
-    pub goes_back: bool,
+    pub rolls_back: bool,
     /// Time may pass while the other host reads the slot.
-    pub slow_looks: bool,
+    pub slow_reads: bool,
 }
 
-/// A heartbeat under way.
+/// A heartbeat in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Flight {
-    /// What it replaces.
+    /// The nonce of the compared image.
     expect: u8,
-    /// What it writes.
+    /// The nonce of the new image.
     nonce: u8,
-    /// It has landed and is not answered.
+    /// It has landed but not completed.
     has_landed: bool,
 }
 
@@ -91,20 +89,20 @@ pub enum Write {
     Submitted(u8),
 }
 
-/// What the other host knows and does.
+/// The phase of the observer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Other {
-    /// It watches.
-    Watches,
-    /// It kills before it claims.
-    Kills,
+pub enum Observer {
+    /// Monitoring the slot.
+    Monitoring,
+    /// Killing the victim before the claim.
+    Killing,
     /// It has claimed, and its fence is not confirmed.
     Claimed,
     /// It has begun to replay: nothing of the victim may land any more.
     TookOver,
 }
 
-/// What an observer has seen of silence, in ticks.
+/// The observed silence, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Watch {
     seen: u8,
@@ -113,18 +111,18 @@ pub struct Watch {
     age: u8,
 }
 
-/// What went wrong.
+/// A violated invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Broken {
+pub enum Violation {
     /// A write landed after the takeover.
     LateWrite,
     /// The lease is open while the other host may claim, or has claimed.
-    Outlived,
-    /// The device went back in time, the host looked, and goes on.
-    Unnoticed,
+    LeaseOverlap,
+    /// The host read a rolled-back slot and continued.
+    MissedRollback,
 }
 
-/// One moment.
+/// A state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     /// The image in the slot; none: claimed.
@@ -132,24 +130,24 @@ pub struct State {
     confirmed: u8,
     /// A confirmed image before that one.
     before: Option<u8>,
-    went_back: bool,
+    rolled_back: bool,
     /// Attempts in doubt: which, and how long ago they began.
     doubts: Vec<(u8, u8)>,
     flights: Vec<Flight>,
     /// Ticks until the lease ends.
     lease: u8,
     /// Ticks until the watchdog fires.
-    fed: u8,
+    watchdog: u8,
     is_over: bool,
     write: Write,
     watch: Option<Watch>,
-    /// A look under way: what it sees, and how long ago it began.
-    look: Option<(Option<u8>, u8)>,
-    other: Other,
-    broken: Option<Broken>,
+    /// The observer's read in flight: its result and its age.
+    read: Option<(Option<u8>, u8)>,
+    observer: Observer,
+    violation: Option<Violation>,
 }
 
-/// What may happen.
+/// A transition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Time passes.
@@ -158,33 +156,33 @@ pub enum Action {
     Heartbeat,
     /// One lands.
     Land(Flight),
-    /// One is answered "written".
+    /// One completes successfully.
     Written(Flight),
     /// One is lost, before or after it has landed.
     Lose(Flight),
-    /// The host looks at its own slot.
-    LookAtOwn,
+    /// The host reads its own slot.
+    ReadOwnSlot,
     /// A write passes the gate.
-    Pass,
+    PassGate,
     /// It is submitted.
     Submit,
     /// It lands.
     LandWrite,
-    /// It never does.
+    /// It is dropped.
     LoseWrite,
     /// The other host begins to read the slot.
-    Look,
-    /// The read is answered; `well`: its own heartbeats went well.
-    Seen {
-        /// Did they?
-        well: bool,
+    BeginRead,
+    /// The read completes.
+    EndRead {
+        /// Whether the observer's own heartbeats were timely.
+        timely: bool,
     },
-    /// It acts upon silence.
+    /// The observer acts on the silence.
     Claim,
     /// Its fence is confirmed.
     Confirm,
     /// The device shows an older image.
-    GoBack,
+    RollBack,
 }
 
 fn ticks(age: u8) -> Duration {
@@ -201,15 +199,21 @@ fn in_ticks(time: Duration) -> u8 {
 
 impl Timing {
     fn heartbeat(&self, nonce: u8) -> Heartbeat {
-        let mut heartbeat =
-            SlotImage { slot: 0, life: 1, says: Says::Live, has_parent: false, nonce }.heartbeat();
+        let mut heartbeat = SlotImage {
+            slot: 0,
+            incarnation: 1,
+            status: SlotState::Live,
+            has_parent: false,
+            nonce,
+        }
+        .heartbeat();
         let (lease, wait) = (u32::from(self.lease), u32::from(self.wait));
         heartbeat.timing =
             Declared { heartbeat_ms: TICK, lease_ms: lease * TICK, claim_ms: wait * TICK };
         heartbeat
     }
 
-    /// What the host knows of its heartbeats, as the core keeps it, and the images in doubt.
+    /// Rebuilds the core's heartbeat state; also returns the images in doubt.
     fn liveness(&self, state: &State) -> (Liveness, Vec<Heartbeat>) {
         let mut liveness = Liveness::new(self.heartbeat(state.confirmed));
         let images = state
@@ -220,19 +224,19 @@ impl Timing {
         (liveness, images)
     }
 
-    /// What the observer has seen, as the core keeps it: the looks that lead there, made again.
+    /// Rebuilds the core's observation by repeating the reads that lead to it.
     fn observation(&self, watch: Watch) -> Observation {
         let seen = self.heartbeat(watch.seen);
         let at = |good: u8| ago(watch.age + (watch.good - good));
-        let mut made = Observation::first(seen.clone(), at(0));
+        let mut observation = Observation::first(seen.clone(), at(0));
         let gap = watch.good - watch.tail;
         for good in 1..=watch.good {
-            made.look(&seen, at(good), at(good), true);
+            observation.look(&seen, at(good), at(good), true);
             if good == gap {
-                made.look(&seen, at(good), at(good), false);
+                observation.look(&seen, at(good), at(good), false);
             }
         }
-        made
+        observation
     }
 
     fn is_claimable(&self, state: &State) -> bool {
@@ -253,13 +257,13 @@ impl Timing {
         if lease_is_open(now, until)
             && let Fence::Watchdog(fires) = self.fence
         {
-            state.fed = fires;
+            state.watchdog = fires;
         }
         state.lease = in_ticks(lease.since(now));
     }
 
     fn tick(&self, state: &mut State) -> Option<()> {
-        if state.look.is_some() && !self.slow_looks {
+        if state.read.is_some() && !self.slow_reads {
             return None;
         }
         let is_timed = matches!(self.fence, Fence::Watchdog(_) | Fence::Time);
@@ -272,11 +276,11 @@ impl Timing {
             Write::Passed(_) | Write::Submitted(_) => {}
         }
         if is_timed && let Fence::Watchdog(_) = self.fence {
-            if state.fed == 0 {
+            if state.watchdog == 0 {
                 // It fires now, at the latest.
                 self.end(state);
             }
-            state.fed = state.fed.saturating_sub(1);
+            state.watchdog = state.watchdog.saturating_sub(1);
         }
         state.lease = state.lease.saturating_sub(1);
         state.doubts.iter_mut().for_each(|(_, age)| *age = (*age + 1).min(self.lease));
@@ -284,13 +288,13 @@ impl Timing {
         if let Some(watch) = &mut state.watch {
             watch.age = (watch.age + 1).min(slow);
         }
-        if let Some((_, age)) = &mut state.look {
+        if let Some((_, age)) = &mut state.read {
             *age = (*age + 1).min(slow);
         }
         Some(())
     }
 
-    /// The watched program ends. What it has submitted may still land.
+    /// Ends the writer's process. Submitted writes may still land.
     fn end(&self, state: &mut State) {
         state.is_over = true;
         state.lease = 0;
@@ -299,7 +303,7 @@ impl Timing {
         }
     }
 
-    fn look_at_own(&self, state: &mut State) -> Option<()> {
+    fn read_own_slot(&self, state: &mut State) -> Option<()> {
         let seen = state.slot;
         if seen == Some(state.confirmed) {
             return None;
@@ -314,22 +318,24 @@ impl Timing {
         };
         match liveness.found(&image) {
             Found::Ours(until) => self.good_heartbeat(state, seen.expect("ours"), until),
-            Found::Unchanged if state.went_back => state.broken = Some(Broken::Unnoticed),
+            Found::Unchanged if state.rolled_back => {
+                state.violation = Some(Violation::MissedRollback)
+            }
             Found::Unchanged => {}
             Found::Foreign(_) | Found::BackInTime => self.end(state),
         }
         Some(())
     }
 
-    fn seen(&self, state: &mut State, well: bool) -> Option<()> {
-        let (seen, age) = state.look.take()?;
+    fn seen(&self, state: &mut State, timely: bool) -> Option<()> {
+        let (seen, age) = state.read.take()?;
         let Some(nonce) = seen else { return Some(()) };
         let Some(watch) = state.watch else {
             state.watch = Some(Watch { seen: nonce, good: 0, tail: 0, age: 0 });
             return Some(());
         };
         let mut observation = self.observation(watch);
-        observation.look(&self.heartbeat(nonce), ago(age), ago(0), well);
+        observation.look(&self.heartbeat(nonce), ago(age), ago(0), timely);
         let is_new = nonce != watch.seen;
         state.watch = Some(Watch {
             seen: nonce,
@@ -341,15 +347,15 @@ impl Timing {
     }
 
     fn claim(&self, state: &mut State) -> Option<()> {
-        let there = self.heartbeat(state.slot?);
+        let on_disk = self.heartbeat(state.slot?);
         let silent = self.is_claimable(state);
         let evidence = Evidence { gone: None, silent, claimer_over: false };
-        if decide_takeover(&there, evidence) == Verdict::Ignore {
+        if decide_takeover(&on_disk, evidence) == Verdict::Ignore {
             return None;
         }
-        if self.fence == Fence::Mark {
+        if self.fence == Fence::LivenessLock {
             self.end(state);
-            state.other = Other::Kills;
+            state.observer = Observer::Killing;
         } else {
             self.win(state);
         }
@@ -359,23 +365,25 @@ impl Timing {
     fn win(&self, state: &mut State) {
         state.slot = None;
         state.watch = None;
-        state.look = None;
-        state.other = match self.fence {
-            Fence::Mark | Fence::Reservation => Other::Claimed,
+        state.read = None;
+        state.observer = match self.fence {
+            Fence::LivenessLock | Fence::Reservation => Observer::Claimed,
             // There is nothing to confirm.
-            Fence::Watchdog(_) | Fence::Time => Other::TookOver,
+            Fence::Watchdog(_) | Fence::Time => Observer::TookOver,
         };
     }
 
     fn confirm(&self, state: &mut State) -> Option<()> {
         let is_drained = state.write == Write::None && state.flights.iter().all(|f| f.has_landed);
-        match (self.fence, state.other) {
-            (Fence::Mark, Other::Kills) if is_drained => self.win(state),
-            (Fence::Mark, Other::Claimed) if is_drained => state.other = Other::TookOver,
-            (Fence::Reservation, Other::Claimed) => {
+        match (self.fence, state.observer) {
+            (Fence::LivenessLock, Observer::Killing) if is_drained => self.win(state),
+            (Fence::LivenessLock, Observer::Claimed) if is_drained => {
+                state.observer = Observer::TookOver
+            }
+            (Fence::Reservation, Observer::Claimed) => {
                 state.write = Write::None;
                 state.flights.clear();
-                state.other = Other::TookOver;
+                state.observer = Observer::TookOver;
             }
             _ => return None,
         }
@@ -392,9 +400,9 @@ impl Timing {
                 state.flights.push(Flight { expect, nonce, has_landed: false });
             }
             Action::Land(flight) => {
-                let there = state.slot;
+                let on_disk = state.slot;
                 let flown = state.flights.iter_mut().find(|f| *f == flight)?;
-                if there != Some(flight.expect) {
+                if on_disk != Some(flight.expect) {
                     return None;
                 }
                 flown.has_landed = true;
@@ -408,8 +416,8 @@ impl Timing {
                 self.good_heartbeat(state, flight.nonce, until);
             }
             Action::Lose(flight) => state.flights.retain(|f| f != flight),
-            Action::LookAtOwn => self.look_at_own(state)?,
-            Action::Pass => {
+            Action::ReadOwnSlot => self.read_own_slot(state)?,
+            Action::PassGate => {
                 if !lease_is_open(ago(0), ago(0) + ticks(state.lease)) {
                     return None;
                 }
@@ -418,18 +426,18 @@ impl Timing {
             Action::Submit => state.write = Write::Submitted(0),
             Action::LandWrite => {
                 state.write = Write::None;
-                if state.other == Other::TookOver {
-                    state.broken = Some(Broken::LateWrite);
+                if state.observer == Observer::TookOver {
+                    state.violation = Some(Violation::LateWrite);
                 }
             }
             Action::LoseWrite => state.write = Write::None,
-            Action::Look => state.look = Some((state.slot, 0)),
-            Action::Seen { well } => self.seen(state, *well)?,
+            Action::BeginRead => state.read = Some((state.slot, 0)),
+            Action::EndRead { timely } => self.seen(state, *timely)?,
             Action::Claim => self.claim(state)?,
             Action::Confirm => self.confirm(state)?,
-            Action::GoBack => {
+            Action::RollBack => {
                 state.slot = state.before;
-                state.went_back = true;
+                state.rolled_back = true;
             }
         }
         Some(())
@@ -437,7 +445,7 @@ impl Timing {
 }
 
 fn claimed(mut heartbeat: Heartbeat) -> Heartbeat {
-    let by = crate::image::Life { slot: 1, life: 1 };
+    let by = crate::image::HostId { slot: 1, incarnation: 1 };
     heartbeat.state = lunfs_format::HeartbeatState::Claimed;
     heartbeat.claimer = Some(by.holder());
     heartbeat
@@ -453,7 +461,7 @@ impl State {
             all.extend([&mut flight.expect, &mut flight.nonce]);
         }
         all.extend(self.watch.iter_mut().map(|watch| &mut watch.seen));
-        all.extend(self.look.iter_mut().filter_map(|(seen, _)| seen.as_mut()));
+        all.extend(self.read.iter_mut().filter_map(|(seen, _)| seen.as_mut()));
         all
     }
 
@@ -461,22 +469,22 @@ impl State {
         self.nonces().into_iter().map(|nonce| *nonce).max().unwrap_or_default() + 1
     }
 
-    /// Numbers nonces as they are met, and drops heartbeats that can only miscompare, and answers to
-    /// what is not in doubt any more.
-    fn normal(mut self) -> State {
-        let (there, doubts) = (self.slot, self.doubts.clone());
+    /// Renumbers nonces by first occurrence. Drops heartbeats that can only miscompare, and
+    /// completions of attempts that are no longer in doubt.
+    fn canonical(mut self) -> State {
+        let (on_disk, doubts) = (self.slot, self.doubts.clone());
         self.flights.retain(|f| {
             let is_awaited = doubts.iter().any(|(nonce, _)| *nonce == f.nonce);
-            if f.has_landed { is_awaited } else { there == Some(f.expect) }
+            if f.has_landed { is_awaited } else { on_disk == Some(f.expect) }
         });
         self.flights.sort_unstable();
-        let mut met = Vec::new();
+        let mut visited = Vec::new();
         for nonce in self.nonces() {
-            let place = met.iter().position(|n| n == nonce).unwrap_or_else(|| {
-                met.push(*nonce);
-                met.len() - 1
+            let index = visited.iter().position(|n| n == nonce).unwrap_or_else(|| {
+                visited.push(*nonce);
+                visited.len() - 1
             });
-            *nonce = place as u8;
+            *nonce = index as u8;
         }
         self
     }
@@ -491,22 +499,22 @@ impl Model for Timing {
             slot: Some(0),
             confirmed: 0,
             before: None,
-            went_back: false,
+            rolled_back: false,
             doubts: Vec::new(),
             flights: Vec::new(),
             lease: self.lease,
-            fed: if let Fence::Watchdog(fires) = self.fence { fires } else { 0 },
+            watchdog: if let Fence::Watchdog(fires) = self.fence { fires } else { 0 },
             is_over: false,
             write: Write::None,
             watch: None,
-            look: None,
-            other: Other::Watches,
-            broken: None,
+            read: None,
+            observer: Observer::Monitoring,
+            violation: None,
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.broken.is_some() {
+        if state.violation.is_some() {
             return;
         }
         actions.push(Action::Tick);
@@ -522,25 +530,25 @@ impl Model for Timing {
             if state.doubts.len() < self.heartbeats as usize {
                 actions.push(Action::Heartbeat);
             }
-            actions.push(Action::LookAtOwn);
-            if self.goes_back && !state.went_back && state.before.is_some() {
-                actions.push(Action::GoBack);
+            actions.push(Action::ReadOwnSlot);
+            if self.rolls_back && !state.rolled_back && state.before.is_some() {
+                actions.push(Action::RollBack);
             }
         }
         match state.write {
-            Write::None if !state.is_over => actions.push(Action::Pass),
+            Write::None if !state.is_over => actions.push(Action::PassGate),
             Write::None => {}
             Write::Passed(_) => actions.extend([Action::Submit, Action::LoseWrite]),
             Write::Submitted(_) => actions.extend([Action::LandWrite, Action::LoseWrite]),
         }
-        match state.other {
-            Other::Watches if state.look.is_some() => {
-                actions.extend([true, false].map(|well| Action::Seen { well }));
+        match state.observer {
+            Observer::Monitoring if state.read.is_some() => {
+                actions.extend([true, false].map(|timely| Action::EndRead { timely }));
                 actions.push(Action::Claim);
             }
-            Other::Watches => actions.extend([Action::Look, Action::Claim]),
-            Other::Kills | Other::Claimed => actions.push(Action::Confirm),
-            Other::TookOver => {}
+            Observer::Monitoring => actions.extend([Action::BeginRead, Action::Claim]),
+            Observer::Killing | Observer::Claimed => actions.push(Action::Confirm),
+            Observer::TookOver => {}
         }
     }
 
@@ -549,26 +557,27 @@ impl Model for Timing {
         self.apply(&mut state, &action)?;
         let is_open = !state.is_over && lease_is_open(ago(0), ago(0) + ticks(state.lease));
         let may_claim = state.slot.is_none() || self.is_claimable(&state);
-        if is_open && may_claim && !state.went_back {
-            state.broken.get_or_insert(Broken::Outlived);
+        if is_open && may_claim && !state.rolled_back {
+            state.violation.get_or_insert(Violation::LeaseOverlap);
         }
-        let state = state.normal();
+        let state = state.canonical();
         (state != *last).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Timing>> {
         vec![
             Property::always("no write lands after the takeover", |_, state: &State| {
-                state.broken != Some(Broken::LateWrite)
+                state.violation != Some(Violation::LateWrite)
             }),
-            Property::always("no lease outlives what others believe", |_, state: &State| {
-                state.broken != Some(Broken::Outlived)
-            }),
-            Property::always("who sees the past stops", |_, state: &State| {
-                state.broken != Some(Broken::Unnoticed)
+            Property::always(
+                "no lease is open when its slot can be claimed",
+                |_, state: &State| state.violation != Some(Violation::LeaseOverlap),
+            ),
+            Property::always("a host self-fences after a rollback", |_, state: &State| {
+                state.violation != Some(Violation::MissedRollback)
             }),
             Property::sometimes("a silent host is taken over", |_, state: &State| {
-                state.other == Other::TookOver
+                state.observer == Observer::TookOver
             }),
         ]
     }
@@ -576,14 +585,16 @@ impl Model for Timing {
 
 impl Goals for Timing {
     fn is_fault(&self, action: &Action) -> bool {
-        matches!(action, Action::GoBack | Action::Lose(_) | Action::Seen { well: false })
+        matches!(action, Action::RollBack | Action::Lose(_) | Action::EndRead { timely: false })
     }
 
     fn goals(&self) -> Vec<Goal<State>> {
-        // A host that lives gets its lease back, or somebody takes over.
-        let goes_on = |state: &State| {
-            state.other == Other::TookOver || state.went_back || (!state.is_over && state.lease > 0)
+        // The host regains its lease or is taken over.
+        let makes_progress = |state: &State| {
+            state.observer == Observer::TookOver
+                || state.rolled_back
+                || (!state.is_over && state.lease > 0)
         };
-        vec![("the host has its lease, or is taken over".into(), Box::new(goes_on))]
+        vec![("the host has its lease, or is taken over".into(), Box::new(makes_progress))]
     }
 }

@@ -1,44 +1,39 @@
-//! A slice of the explorations that fits into every test run.
+//! The explorations that are fast enough for every test run.
 
 use lunfs_model::cases::{Case, Protocol, cases};
 use lunfs_model::explore::safety;
 
-fn explore(is_meant: impl Fn(&Case) -> bool) {
-    let meant: Vec<Case> = cases().into_iter().filter(is_meant).collect();
-    assert!(!meant.is_empty());
-    for case in meant {
+fn explore(is_selected: impl Fn(&Case) -> bool) {
+    let selected: Vec<Case> = cases().into_iter().filter(is_selected).collect();
+    assert!(!selected.is_empty());
+    for case in selected {
         let (safety, goals) = case.run();
-        if let Some(complaint) = case.judge(&safety, goals.as_ref()) {
-            panic!("{}: {complaint}", case.name);
+        if let Some(mismatch) = case.mismatch(&safety, goals.as_ref()) {
+            panic!("{}: {mismatch}", case.name);
         }
     }
 }
 
 #[test]
 fn every_order_of_events_keeps_the_rules() {
-    let names = ["locks", "deaths", "answers", "three hosts", "three hosts with a reservation"];
+    let names = ["locks", "deaths", "completions", "three hosts", "three hosts with a reservation"];
     explore(|case| names.contains(&case.name));
 }
 
-/// Safety only: for its goals there is `cargo xtask prove model-whole`.
+/// Safety only; `cargo xtask prove model-whole` also checks the goals.
 #[test]
-fn a_claim_whose_replay_may_land_is_nobody_elses() {
-    let mut meant = cases().into_iter().filter(|case| case.name == "kept claims");
-    let Some(Protocol::Hosts(model)) = meant.next().map(|case| case.protocol) else {
+fn a_kept_claim_excludes_other_replays() {
+    let mut selected = cases().into_iter().filter(|case| case.name == "kept claims");
+    let Some(Protocol::Hosts(model)) = selected.next().map(|case| case.protocol) else {
         panic!("it is a case of hosts");
     };
     if let Some(finding) = safety(model).finding {
-        panic!("{}\n    {}", finding.what, finding.way.join("\n    "));
+        panic!("{}\n    {}", finding.what, finding.path.join("\n    "));
     }
 }
 
 #[test]
-fn no_lease_outlives_what_others_believe() {
-    let names = ["mark", "watchdog without late", "time alone, one tick too soon"];
+fn a_lease_expires_before_its_slot_can_be_claimed() {
+    let names = ["liveness lock", "watchdog without late", "time alone, one tick too soon"];
     explore(|case| names.contains(&case.name));
-}
-
-#[test]
-fn no_two_claims_are_decided_without_compare_and_write() {
-    explore(|case| matches!(case.protocol, Protocol::Ballot(_)));
 }

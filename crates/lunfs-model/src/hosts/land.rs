@@ -1,45 +1,45 @@
-//! What happens when a write reaches its block, and what must never happen then.
+//! The effects of writes, and the invariants checked when they land.
 
 use lunfs_core::claim::{STEPS, Step};
 
 use super::state::{
-    Author, Broken, ClaimTask, Flight, Journal, LOCKS, LockTask, Stage, State, Swap,
+    Author, ClaimTask, Flight, Journal, LOCKS, LockTask, Stage, State, Swap, Violation,
 };
-use crate::image::{Life, LockImage, Says, SlotImage};
+use crate::image::{HostId, LockImage, SlotImage, SlotState};
 
 impl State {
-    /// A write under way reaches its block.
+    /// Lands a write in flight.
     pub fn land(&mut self, flight: Flight) {
         self.flights.retain(|f| *f != flight);
         match flight {
             Flight::Swap { by, swap } => {
                 let was_written = self.compare_and_write(by, swap);
-                if let Author::Program(by) = by {
+                if let Author::Process(by) = by {
                     self.landed(by, swap, was_written);
                 }
             }
-            Flight::Place { by, lock, generation, version } => {
-                self.must_live(by);
+            Flight::Checkpoint { by, lock, generation, version } => {
+                self.check_incarnation(by);
                 if self.locks[lock as usize] != (LockImage { holder: Some(by), generation }) {
-                    self.note(Broken::LateWrite);
+                    self.note(Violation::LateWrite);
                 }
-                self.bodies[lock as usize].now = version;
-                self.placed(by, lock as usize);
+                self.blocks[lock as usize].now = version;
+                self.checkpoint_landed(by, lock as usize);
             }
             Flight::Replay { by, dead, lock, generation, version } => {
-                self.must_live(by);
+                self.check_incarnation(by);
                 if self.locks[lock as usize] != (LockImage { holder: Some(dead), generation }) {
-                    self.note(Broken::LateReplay);
+                    self.note(Violation::LateReplay);
                 }
-                self.bodies[lock as usize].now = version;
+                self.blocks[lock as usize].now = version;
             }
         }
     }
 
-    /// A life is over when its slot has a later one.
-    fn must_live(&mut self, by: Life) {
-        if self.slots[by.slot as usize].life > by.life {
-            self.note(Broken::PastLife);
+    /// Reports a write from an incarnation that has ended.
+    fn check_incarnation(&mut self, by: HostId) {
+        if self.slots[by.slot as usize].incarnation > by.incarnation {
+            self.note(Violation::EndedIncarnation);
         }
     }
 
@@ -51,14 +51,14 @@ impl State {
         if !is_there {
             return false;
         }
-        if let Author::Program(by) = by {
-            self.must_live(by);
+        if let Author::Process(by) = by {
+            self.check_incarnation(by);
         }
         match swap {
             Swap::Slot { expect, new } => self.change_slot(expect, new),
             Swap::Lock { lock, expect, new } => {
                 if new.generation <= expect.generation {
-                    self.note(Broken::SameGeneration);
+                    self.note(Violation::SameGeneration);
                 }
                 self.locks[lock as usize] = new;
             }
@@ -67,92 +67,98 @@ impl State {
     }
 
     fn change_slot(&mut self, expect: SlotImage, new: SlotImage) {
-        let is_freed = new.says == Says::Free && expect.says != Says::Free;
-        if new.life < expect.life || (is_freed && new.life == expect.life) {
-            self.note(Broken::SameLife);
+        let is_freed = new.status == SlotState::Free && expect.status != SlotState::Free;
+        if new.incarnation < expect.incarnation
+            || (is_freed && new.incarnation == expect.incarnation)
+        {
+            self.note(Violation::SameIncarnation);
         }
         self.slots[new.slot as usize] = new;
         if is_freed {
-            // The next life begins an empty journal, and nobody replays that of a free slot.
-            self.journals[new.slot as usize] = Journal { life: new.life, images: [None; LOCKS] };
+            // The next incarnation starts an empty journal, and a free slot is never replayed.
+            self.journals[new.slot as usize] =
+                Journal { incarnation: new.incarnation, images: [None; LOCKS] };
         }
     }
 
-    /// Tells a program that waits for it that its compare-and-write has reached the block.
-    fn landed(&mut self, by: Life, swap: Swap, was_written: bool) {
+    /// Records the outcome of a compare-and-write in the task that awaits it.
+    fn landed(&mut self, by: HostId, swap: Swap, was_written: bool) {
         let Some(at) = self.at(by) else { return };
-        let program = &mut self.programs[at];
-        let of_lock = match &mut program.lock_task {
-            LockTask::Taking { op, .. } | LockTask::Releasing { op: Some(op), .. } => Some(op),
+        let process = &mut self.processes[at];
+        let of_lock = match &mut process.lock_task {
+            LockTask::Acquiring { op, .. } | LockTask::Releasing { op: Some(op), .. } => Some(op),
             LockTask::Idle | LockTask::Releasing { op: None, .. } => None,
         };
-        let of_claim = match &mut program.claim_task {
+        let of_claim = match &mut process.claim_task {
             ClaimTask::Claiming { op, .. } | ClaimTask::Ending { op, .. } => Some(op),
             ClaimTask::Idle | ClaimTask::Fencing { .. } | ClaimTask::Working { .. } => None,
         };
-        for op in of_lock.into_iter().chain(of_claim).chain(program.leaving.as_mut()) {
+        for op in of_lock.into_iter().chain(of_claim).chain(process.leaving.as_mut()) {
             if op.swap == swap && op.landed.is_none() {
                 op.landed = Some(was_written);
             }
         }
     }
 
-    fn placed(&mut self, by: Life, lock: usize) {
+    fn checkpoint_landed(&mut self, by: HostId, lock: usize) {
         let Some(at) = self.at(by) else { return };
-        if let Some(held) = &mut self.programs[at].holds[lock]
-            && held.stage == Stage::Placing
+        if let Some(held) = &mut self.processes[at].holds[lock]
+            && held.stage == Stage::Checkpointing
         {
-            held.stage = Stage::Placed;
+            held.stage = Stage::Checkpointed;
         }
     }
 
-    /// What is in place is durable at once.
-    pub fn settle_placed(&mut self) {
-        let holds = self.programs.iter_mut().flat_map(|program| program.holds.iter_mut().flatten());
-        holds.filter(|held| held.stage == Stage::Placed).for_each(|held| held.stage = Stage::Clean);
+    /// Treats completed checkpoint writes as flushed.
+    pub fn settle_checkpoints(&mut self) {
+        let holds =
+            self.processes.iter_mut().flat_map(|process| process.holds.iter_mut().flatten());
+        holds
+            .filter(|held| held.stage == Stage::Checkpointed)
+            .for_each(|held| held.stage = Stage::Clean);
     }
 
-    /// Everything that is in place is durable.
+    /// Makes all landed writes durable.
     pub fn flush(&mut self) {
-        self.bodies.iter_mut().for_each(|body| body.durable = body.now);
+        self.blocks.iter_mut().for_each(|block| block.durable = block.now);
     }
 
-    /// Looks at what must hold in every state.
-    pub fn look_for_breaks(&mut self) {
-        self.look_at_beliefs();
-        self.look_at_claims();
+    /// Checks the state invariants.
+    pub fn check_invariants(&mut self) {
+        self.check_held_locks();
+        self.check_single_replayer();
     }
 
-    /// Whoever may write and believes to hold a lock holds it.
-    fn look_at_beliefs(&mut self) {
-        for at in 0..self.programs.len() {
-            let program = self.programs[at];
-            if !program.is_running || !program.is_admitted || program.leaving.is_some() {
+    /// Every lock that an unfenced process holds in memory is held by it on disk.
+    fn check_held_locks(&mut self) {
+        for at in 0..self.processes.len() {
+            let process = self.processes[at];
+            if !process.is_running || !process.is_admitted || process.leaving.is_some() {
                 continue;
             }
-            for (lock, held) in program.holds.iter().enumerate() {
-                let gives_it = matches!(
-                    program.lock_task,
+            for (lock, held) in process.holds.iter().enumerate() {
+                let is_releasing = matches!(
+                    process.lock_task,
                     LockTask::Releasing { lock: given, op: Some(_), .. } if given as usize == lock
                 );
-                let Some(held) = held.filter(|_| !gives_it) else { continue };
-                let ours = LockImage { holder: Some(program.me), generation: held.generation };
+                let Some(held) = held.filter(|_| !is_releasing) else { continue };
+                let ours = LockImage { holder: Some(process.me), generation: held.generation };
                 if self.locks[lock] != ours {
-                    self.note(Broken::FalseBelief);
+                    self.note(Violation::LockNotHeld);
                 }
             }
         }
     }
 
-    /// No two replay one life: neither do both work on it, nor does a write of one fly while
-    /// another works.
-    fn look_at_claims(&mut self) {
-        let mut replaying: Vec<(Life, Life)> = Vec::new();
-        for program in self.programs.iter().filter(|p| p.is_running && p.is_admitted) {
-            if let ClaimTask::Working { claim, step, .. } = program.claim_task
+    /// While a host replays an incarnation, no other host replays it or has replay writes in
+    /// flight.
+    fn check_single_replayer(&mut self) {
+        let mut replaying: Vec<(HostId, HostId)> = Vec::new();
+        for process in self.processes.iter().filter(|p| p.is_running && p.is_admitted) {
+            if let ClaimTask::Working { claim, step, .. } = process.claim_task
                 && STEPS[usize::from(step)] != Step::Fence
             {
-                replaying.push((claim.of_life(), program.me));
+                replaying.push((claim.host(), process.me));
             }
         }
         let working = replaying.clone();
@@ -161,11 +167,11 @@ impl State {
                 replaying.push((*dead, *by));
             }
         }
-        let is_double = working
-            .iter()
-            .any(|(dead, by)| replaying.iter().any(|(other, who)| other == dead && who != by));
+        let is_double = working.iter().any(|(dead, by)| {
+            replaying.iter().any(|(other, author)| other == dead && author != by)
+        });
         if is_double {
-            self.note(Broken::DoubleClaim);
+            self.note(Violation::DoubleClaim);
         }
     }
 }

@@ -1,45 +1,45 @@
-//! What a program does with locks: take, change, commit, put in place, give up.
+//! The lock task: acquire, change, commit, checkpoint, release.
 
 use lunfs_core::lock::{Judged, RELEASE, ReleaseStep, acquired, is_given_on, judge, released};
 use lunfs_format::{Lvb, SlotNo};
 
-use super::answer::Told;
-use super::state::{Broken, Flight, Held, LockTask, Stage, State, Swap};
-use crate::image::{Life, LockImage};
+use super::completion::Outcome;
+use super::state::{Flight, Held, LockTask, Stage, State, Swap, Violation};
+use crate::image::{HostId, LockImage};
 
 impl State {
-    /// Reads a lock and takes it, if that allows it.
-    pub fn take(&mut self, at: usize, lock: usize) -> Option<()> {
-        let me = self.programs[at].me;
-        let there = self.locks[lock];
+    /// Reads a lock and acquires it if it is available.
+    pub fn acquire(&mut self, at: usize, lock: usize) -> Option<()> {
+        let me = self.processes[at].me;
+        let on_disk = self.locks[lock];
         let slots = self.slots;
-        let known = |slot: SlotNo| Some(u64::from(slots[slot.0 as usize].life));
-        match judge(&there.lock(), me.holder(), known) {
-            // One that names us already too: what is seen may not be durable.
+        let known = |slot: SlotNo| Some(u64::from(slots[slot.0 as usize].incarnation));
+        match judge(&on_disk.lock(), me.holder(), known) {
+            // Even if it already names us: a readable image may not be durable.
             Judged::Free | Judged::Stale(_) | Judged::Ours => {
-                let new = LockImage::of(&acquired(&there.lock(), me.holder(), 0));
-                let swap = Swap::Lock { lock: lock as u8, expect: there, new };
+                let new = LockImage::of(&acquired(&on_disk.lock(), me.holder(), 0));
+                let swap = Swap::Lock { lock: lock as u8, expect: on_disk, new };
                 let op = self.swap(me, swap, false);
-                self.programs[at].lock_task = LockTask::Taking { lock: lock as u8, op };
+                self.processes[at].lock_task = LockTask::Acquiring { lock: lock as u8, op };
             }
             Judged::Held(_) | Judged::Gone | Judged::Unsupported => return None,
         }
         Some(())
     }
 
-    /// The lock is ours: reads the block under it.
+    /// Reads the protected block of a newly acquired lock.
     fn install(&mut self, at: usize, lock: usize, generation: u8) {
-        let body = self.bodies[lock];
-        if body.now != body.promised {
-            self.note(Broken::LostWork);
+        let block = self.blocks[lock];
+        if block.now != block.acknowledged {
+            self.note(Violation::LostWork);
         }
-        let held = Held { generation, version: body.now, stage: Stage::Clean };
-        self.programs[at].holds[lock] = Some(held);
+        let held = Held { generation, version: block.now, stage: Stage::Clean };
+        self.processes[at].holds[lock] = Some(held);
     }
 
-    /// Changes what is under a held lock, in memory.
+    /// Changes a protected block in memory.
     pub fn change(&mut self, at: usize, lock: usize) -> Option<()> {
-        let held = self.programs[at].holds[lock].as_mut()?;
+        let held = self.processes[at].holds[lock].as_mut()?;
         if held.stage != Stage::Clean {
             return None;
         }
@@ -48,43 +48,43 @@ impl State {
         Some(())
     }
 
-    /// Commits what has changed under a lock.
+    /// Commits the change to a protected block.
     pub fn commit(&mut self, at: usize, lock: usize) -> Option<()> {
-        let me = self.programs[at].me;
-        let held = self.programs[at].holds[lock].as_mut()?;
+        let me = self.processes[at].me;
+        let held = self.processes[at].holds[lock].as_mut()?;
         if !matches!(held.stage, Stage::Pending | Stage::Running) {
             return None;
         }
         held.stage = Stage::Committed;
         let Held { generation, version, .. } = *held;
         let journal = &mut self.journals[me.slot as usize];
-        if journal.life != me.life {
-            self.note(Broken::PastLife);
+        if journal.incarnation != me.incarnation {
+            self.note(Violation::EndedIncarnation);
             return Some(());
         }
         journal.images[lock] = Some((generation, version));
-        let promised = &mut self.bodies[lock].promised;
-        *promised = version.max(*promised);
+        let acknowledged = &mut self.blocks[lock].acknowledged;
+        *acknowledged = version.max(*acknowledged);
         Some(())
     }
 
-    /// Puts in place what is committed.
-    pub fn place(&mut self, at: usize, lock: usize) -> Option<()> {
-        let by = self.programs[at].me;
-        let held = self.programs[at].holds[lock].as_mut()?;
+    /// Submits the checkpoint write of a committed change.
+    pub fn checkpoint(&mut self, at: usize, lock: usize) -> Option<()> {
+        let by = self.processes[at].me;
+        let held = self.processes[at].holds[lock].as_mut()?;
         if held.stage != Stage::Committed {
             return None;
         }
-        held.stage = Stage::Placing;
+        held.stage = Stage::Checkpointing;
         let Held { generation, version, .. } = *held;
-        self.send(Flight::Place { by, lock: lock as u8, generation, version });
+        self.send(Flight::Checkpoint { by, lock: lock as u8, generation, version });
         Some(())
     }
 
-    /// What was put in place becomes durable.
-    pub fn flush_placed(&mut self, at: usize, lock: usize) -> Option<()> {
-        let held = self.programs[at].holds[lock].as_mut()?;
-        if held.stage != Stage::Placed {
+    /// Flushes a completed checkpoint write.
+    pub fn flush_checkpoint(&mut self, at: usize, lock: usize) -> Option<()> {
+        let held = self.processes[at].holds[lock].as_mut()?;
+        if held.stage != Stage::Checkpointed {
             return None;
         }
         held.stage = Stage::Clean;
@@ -92,57 +92,57 @@ impl State {
         Some(())
     }
 
-    /// Begins to give a lock up.
-    pub fn release(&mut self, at: usize, lock: usize, to: Option<Life>) -> Option<()> {
-        self.programs[at].holds[lock]?;
-        self.programs[at].lock_task =
+    /// Begins to release or transfer a lock.
+    pub fn release(&mut self, at: usize, lock: usize, to: Option<HostId>) -> Option<()> {
+        self.processes[at].holds[lock]?;
+        self.processes[at].lock_task =
             LockTask::Releasing { lock: lock as u8, to, step: 0, op: None };
-        self.go_on(at).or(Some(()))
+        self.continue_release(at).or(Some(()))
     }
 
-    /// Works off the steps of a release until one has to wait.
-    pub fn go_on(&mut self, at: usize) -> Option<()> {
+    /// Runs the steps of a release until one has to wait.
+    pub fn continue_release(&mut self, at: usize) -> Option<()> {
         let mut moved = None;
-        while let LockTask::Releasing { lock, to, step, op: None } = self.programs[at].lock_task {
-            let place = lock as usize;
+        while let LockTask::Releasing { lock, to, step, op: None } = self.processes[at].lock_task {
+            let index = lock as usize;
             let is_done = match RELEASE.get(step as usize) {
-                Some(ReleaseStep::WriteBack) => self.write_back(at, place),
+                Some(ReleaseStep::WriteBack) => self.write_back(at, index),
                 Some(ReleaseStep::Commit) => {
-                    if self.stage(at, place) == Stage::Running {
-                        self.commit(at, place);
+                    if self.stage(at, index) == Stage::Running {
+                        self.commit(at, index);
                     }
                     true
                 }
-                Some(ReleaseStep::Place) => match self.stage(at, place) {
+                Some(ReleaseStep::Place) => match self.stage(at, index) {
                     Stage::Committed => {
-                        self.place(at, place);
+                        self.checkpoint(at, index);
                         return Some(());
                     }
-                    Stage::Placing => return moved,
-                    Stage::Placed => self.flush_placed(at, place).is_some(),
+                    Stage::Checkpointing => return moved,
+                    Stage::Checkpointed => self.flush_checkpoint(at, index).is_some(),
                     Stage::Clean | Stage::Pending | Stage::Running => true,
                 },
                 Some(ReleaseStep::Give) => {
-                    self.give(at, place, to);
+                    self.submit_release(at, index, to);
                     return Some(());
                 }
-                // Without a last step nobody ever gets the lock.
+                // Without a final step the lock is never released.
                 None => return moved,
             };
             assert!(is_done, "every other case has returned");
             moved = Some(());
             let op = None;
-            self.programs[at].lock_task = LockTask::Releasing { lock, to, step: step + 1, op };
+            self.processes[at].lock_task = LockTask::Releasing { lock, to, step: step + 1, op };
         }
         moved
     }
 
     fn stage(&self, at: usize, lock: usize) -> Stage {
-        self.programs[at].holds[lock].map_or(Stage::Clean, |held| held.stage)
+        self.processes[at].holds[lock].map_or(Stage::Clean, |held| held.stage)
     }
 
     fn write_back(&mut self, at: usize, lock: usize) -> bool {
-        if let Some(held) = &mut self.programs[at].holds[lock]
+        if let Some(held) = &mut self.processes[at].holds[lock]
             && held.stage == Stage::Pending
         {
             held.stage = Stage::Running;
@@ -150,59 +150,62 @@ impl State {
         true
     }
 
-    fn give(&mut self, at: usize, lock: usize, to: Option<Life>) {
-        let me = self.programs[at].me;
-        let held = self.programs[at].holds[lock].expect("only what is held is given up");
-        // What it shows to the next holder is promised from here on.
-        let promised = &mut self.bodies[lock].promised;
-        *promised = held.version.max(*promised);
+    fn submit_release(&mut self, at: usize, lock: usize, to: Option<HostId>) {
+        let me = self.processes[at].me;
+        let held = self.processes[at].holds[lock].expect("a released lock is held");
+        // The version passed to the next holder counts as acknowledged.
+        let acknowledged = &mut self.blocks[lock].acknowledged;
+        *acknowledged = held.version.max(*acknowledged);
         let expect = LockImage { holder: Some(me), generation: held.generation };
         let slot = SlotNo(u32::from(me.slot));
-        let new = released(&expect.lock(), slot, to.map(Life::holder), Lvb::default(), 0);
+        let new = released(&expect.lock(), slot, to.map(HostId::holder), Lvb::default(), 0);
         let swap = Swap::Lock { lock: lock as u8, expect, new: LockImage::of(&new) };
         let op = self.swap(me, swap, false);
         let step = RELEASE.len() as u8 - 1;
-        self.programs[at].lock_task =
+        self.processes[at].lock_task =
             LockTask::Releasing { lock: lock as u8, to, step, op: Some(op) };
     }
 
-    /// A compare-and-write of a lock has ended, or has not.
-    pub fn lock_told(&mut self, at: usize, told: Told) {
-        let task = self.programs[at].lock_task;
-        match (task, told) {
-            (_, Told::Stop) => self.stop(at),
-            (LockTask::Taking { lock, .. }, Told::Again(op)) => {
-                self.programs[at].lock_task = LockTask::Taking { lock, op };
+    /// Handles the result of a compare-and-write of a lock.
+    pub fn on_lock_outcome(&mut self, at: usize, outcome: Outcome) {
+        let task = self.processes[at].lock_task;
+        match (task, outcome) {
+            (_, Outcome::SelfFence) => self.stop(at),
+            (LockTask::Acquiring { lock, .. }, Outcome::Again(op)) => {
+                self.processes[at].lock_task = LockTask::Acquiring { lock, op };
             }
-            (LockTask::Releasing { lock, to, step, .. }, Told::Again(op)) => {
-                self.programs[at].lock_task = LockTask::Releasing { lock, to, step, op: Some(op) };
+            (LockTask::Releasing { lock, to, step, .. }, Outcome::Again(op)) => {
+                self.processes[at].lock_task = LockTask::Releasing { lock, to, step, op: Some(op) };
             }
-            (LockTask::Taking { lock, op }, Told::Won) => {
-                let Swap::Lock { new, .. } = op.swap else { unreachable!("a lock's") };
-                self.programs[at].lock_task = LockTask::Idle;
+            (LockTask::Acquiring { lock, op }, Outcome::Won) => {
+                let Swap::Lock { new, .. } = op.swap else { unreachable!("not a lock") };
+                self.processes[at].lock_task = LockTask::Idle;
                 self.install(at, lock as usize, new.generation);
             }
-            (LockTask::Releasing { lock, .. }, Told::Won) => {
-                self.programs[at].lock_task = LockTask::Idle;
-                self.programs[at].holds[lock as usize] = None;
+            (LockTask::Releasing { lock, .. }, Outcome::Won) => {
+                self.processes[at].lock_task = LockTask::Idle;
+                self.processes[at].holds[lock as usize] = None;
             }
-            // `swap_held`: who got it may have changed it already. If not, it changed under its
+            // The recipient may already have changed the lock. Otherwise it changed under its
             // holder.
-            (LockTask::Releasing { lock, op: Some(op), .. }, Told::Lost) => {
-                let Swap::Lock { new, .. } = op.swap else { unreachable!("a lock's") };
-                let (me, now) = (self.programs[at].me.holder(), self.locks[lock as usize]);
+            (LockTask::Releasing { lock, op: Some(op), .. }, Outcome::Lost) => {
+                let Swap::Lock { new, .. } = op.swap else { unreachable!("not a lock") };
+                let (me, now) = (self.processes[at].me.holder(), self.locks[lock as usize]);
                 if is_given_on(&new.lock(), me, &now.lock()) {
-                    self.programs[at].lock_task = LockTask::Idle;
-                    self.programs[at].holds[lock as usize] = None;
+                    self.processes[at].lock_task = LockTask::Idle;
+                    self.processes[at].holds[lock as usize] = None;
                 } else {
                     self.stop(at);
                 }
             }
-            // The caller gets an error, and what is held stays so in memory.
-            (LockTask::Taking { .. } | LockTask::Releasing { .. }, Told::Lost | Told::Error) => {
-                self.programs[at].lock_task = LockTask::Idle;
+            // The caller gets an error; the locks held in memory are unchanged.
+            (
+                LockTask::Acquiring { .. } | LockTask::Releasing { .. },
+                Outcome::Lost | Outcome::Error,
+            ) => {
+                self.processes[at].lock_task = LockTask::Idle;
             }
-            (LockTask::Idle, _) => unreachable!("it waits for nothing"),
+            (LockTask::Idle, _) => unreachable!("no compare-and-write is pending"),
         }
     }
 }

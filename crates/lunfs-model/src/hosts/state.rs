@@ -1,28 +1,28 @@
-//! What one moment of a volume and its hosts is.
+//! The state of a volume and its hosts.
 
-use crate::image::{Life, LockImage, SlotImage};
+use crate::image::{HostId, LockImage, SlotImage};
 
 /// Slots of the largest volume that is modelled.
 pub const SLOTS: usize = 4;
 /// Locks of the largest volume that is modelled.
 pub const LOCKS: usize = 2;
 
-/// The block under a lock.
+/// The block protected by a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
-pub struct Body {
-    /// Its version as everybody reads it.
+pub struct ProtectedBlock {
+    /// The version that reads return.
     pub now: u8,
-    /// Its version after a power loss at worst.
+    /// The oldest version that a power loss can leave.
     pub durable: u8,
-    /// The last version that somebody was promised: committed, or shown to a later holder.
-    pub promised: u8,
+    /// The last version that was committed or passed to another holder.
+    pub acknowledged: u8,
 }
 
-/// A host's journal: of each block the newest image.
+/// A host's journal: the newest image of each block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Journal {
-    /// The life that writes it.
-    pub life: u8,
+    /// The incarnation that writes it.
+    pub incarnation: u8,
     /// By lock: generation of the lock, and version.
     pub images: [Option<(u8, u8)>; LOCKS],
 }
@@ -36,32 +36,32 @@ pub enum Swap {
     Lock { lock: u8, expect: LockImage, new: LockImage },
 }
 
-/// Who sent a write.
+/// The submitter of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Author {
-    /// A program.
-    Program(Life),
-    /// The parent of one: its writes are not covered by the program's liveness lock.
-    Parent(Life),
+    /// A host process.
+    Process(HostId),
+    /// Its parent, whose writes the liveness lock does not cover.
+    Parent(HostId),
 }
 
-/// A write under way: it may land at any time.
+/// A write in flight, which may land at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Flight {
     /// A compare-and-write.
     Swap { by: Author, swap: Swap },
-    /// A holder puts the block under its lock in place.
-    Place { by: Life, lock: u8, generation: u8, version: u8 },
-    /// A claimer replays an image of a dead life.
-    Replay { by: Life, dead: Life, lock: u8, generation: u8, version: u8 },
+    /// A holder checkpoints a protected block.
+    Checkpoint { by: HostId, lock: u8, generation: u8, version: u8 },
+    /// A claimer replays an image of a dead host.
+    Replay { by: HostId, dead: HostId, lock: u8, generation: u8, version: u8 },
 }
 
 impl Flight {
-    /// The program whose liveness lock covers it.
-    pub fn program(self) -> Option<Life> {
+    /// The process whose liveness lock covers the write.
+    pub fn process(self) -> Option<HostId> {
         match self {
-            Flight::Swap { by: Author::Program(by), .. }
-            | Flight::Place { by, .. }
+            Flight::Swap { by: Author::Process(by), .. }
+            | Flight::Checkpoint { by, .. }
             | Flight::Replay { by, .. } => Some(by),
             Flight::Swap { by: Author::Parent(_), .. } => None,
         }
@@ -71,7 +71,7 @@ impl Flight {
 /// A compare-and-write that its author waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Op {
-    /// What is to be done.
+    /// The request.
     pub swap: Swap,
     /// Is an attempt in doubt?
     pub doubt: bool,
@@ -79,89 +79,89 @@ pub struct Op {
     pub landed: Option<bool>,
 }
 
-/// What a holder has not yet done with its changes.
+/// The progress of a change towards its home block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Stage {
-    /// In place and flushed.
+    /// Checkpointed and flushed.
     Clean,
     /// In memory.
     Pending,
-    /// In a transaction that is in no record yet.
+    /// In the running transaction.
     Running,
     /// In a durable record.
     Committed,
-    /// On its way to its place.
-    Placing,
-    /// In place, not flushed.
-    Placed,
+    /// The checkpoint write is in flight.
+    Checkpointing,
+    /// Checkpointed, not flushed.
+    Checkpointed,
 }
 
-/// A lock that a program believes to hold.
+/// A lock held in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Held {
-    /// The lock as it was taken.
+    /// The generation at acquisition.
     pub generation: u8,
     /// Version of the block in memory.
     pub version: u8,
-    /// What has happened to that version.
+    /// The progress of that version.
     pub stage: Stage,
 }
 
-/// What a program does with locks; one thing at a time.
+/// The current lock operation of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum LockTask {
     /// Nothing.
     Idle,
-    /// Takes one.
-    Taking { lock: u8, op: Op },
-    /// Works off `lock::RELEASE`; `op` in its last step.
-    Releasing { lock: u8, to: Option<Life>, step: u8, op: Option<Op> },
+    /// Acquires a lock.
+    Acquiring { lock: u8, op: Op },
+    /// Runs `lock::RELEASE`; `op` is set in the last step.
+    Releasing { lock: u8, to: Option<HostId>, step: u8, op: Option<Op> },
 }
 
-/// What a program does with a dead slot; one at a time.
+/// The current takeover of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ClaimTask {
     /// Nothing.
     Idle,
-    /// Stops a silent host before it claims the image that it has seen.
+    /// Fences a silent host before claiming the image `seen`.
     Fencing { seen: SlotImage },
     /// Claims.
     Claiming { claim: SlotImage, inherited: bool, op: Op },
-    /// Works off `claim::STEPS`; `left` says by lock which images are not decided upon yet.
+    /// Runs `claim::STEPS`; `left` marks the unprocessed images, by lock.
     Working { claim: SlotImage, inherited: bool, step: u8, left: [bool; LOCKS] },
     /// Frees the slot, or hands the claim back.
     Ending { claim: SlotImage, op: Op },
 }
 
-/// One program in one life of a slot.
+/// The process of one incarnation of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Program {
-    /// Slot and life.
-    pub me: Life,
-    /// It runs. Otherwise it only has writes under way, and perhaps a parent.
+pub struct Process {
+    /// Slot and incarnation.
+    pub me: HostId,
+    /// If `false`, only its writes in flight and its parent remain.
     pub is_running: bool,
-    /// The device takes writes from it: its key is registered.
+    /// Its reservation key is registered, so the LUN accepts its writes.
     pub is_admitted: bool,
-    /// Its parent has not spoken yet.
+    /// Its parent has yet to write an exit record.
     pub has_parent: bool,
     /// Its last image known to be in its slot.
     pub confirmed: SlotImage,
     /// A heartbeat in doubt.
     pub doubt: Option<SlotImage>,
-    /// The locks that it believes to hold.
+    /// The locks that it holds in memory.
     pub holds: [Option<Held>; LOCKS],
-    /// What it does with locks.
+    /// Its lock operation.
     pub lock_task: LockTask,
-    /// What it does with dead slots.
+    /// Its takeover.
     pub claim_task: ClaimTask,
-    /// The dead life whose claim it keeps.
-    pub kept: Option<Life>,
+    /// The dead host whose claim it keeps.
+    pub kept_claim: Option<HostId>,
     /// It leaves: the swap that frees its slot.
     pub leaving: Option<Op>,
 }
 
-impl Program {
-    /// Is nothing to be done before it may leave?
+impl Process {
+    /// Whether the process is idle and fully checkpointed.
     pub fn is_leavable(&self) -> bool {
         self.holds.iter().flatten().all(|held| held.stage == Stage::Clean)
             && self.lock_task == LockTask::Idle
@@ -169,89 +169,88 @@ impl Program {
     }
 }
 
-/// What went wrong.
+/// A violated invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Broken {
-    /// A write under a lock landed after the lock was another's.
+pub enum Violation {
+    /// A checkpoint write landed after its lock had changed.
     LateWrite,
-    /// An image was replayed under a lock that the dead life does not hold any more.
+    /// An image was replayed under a lock that the dead host no longer holds.
     LateReplay,
-    /// A program's write changed something although its life was over.
-    PastLife,
-    /// Two programs replay one life.
+    /// A write took effect after its incarnation had ended.
+    EndedIncarnation,
+    /// Two processes replay one incarnation.
     DoubleClaim,
-    /// A program believes to hold a lock that the disk gives to nobody or to another.
-    FalseBelief,
-    /// A holder found another version than the last one that was promised.
+    /// A process holds a lock in memory but not on disk.
+    LockNotHeld,
+    /// A holder did not find the last acknowledged version.
     LostWork,
     /// A lock changed and its generation did not rise.
     SameGeneration,
-    /// A slot became free without a new life, or its life fell.
-    SameLife,
+    /// A slot was freed without a new incarnation, or its incarnation fell.
+    SameIncarnation,
 }
 
-/// One moment.
+/// A state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct State {
-    /// What the slots say.
+    /// The slots on disk.
     pub slots: [SlotImage; SLOTS],
-    /// What the locks say.
+    /// The locks on disk.
     pub locks: [LockImage; LOCKS],
-    /// The blocks under them.
-    pub bodies: [Body; LOCKS],
+    /// The protected blocks.
+    pub blocks: [ProtectedBlock; LOCKS],
     /// The journals of the slots.
     pub journals: [Journal; SLOTS],
-    /// All programs that can still do something, in order.
-    pub programs: Vec<Program>,
-    /// All writes that may still land, in order, none twice.
+    /// All processes that can still have an effect, sorted.
+    pub processes: Vec<Process>,
+    /// All writes in flight, sorted and without duplicates.
     pub flights: Vec<Flight>,
     /// Faults that may still happen.
     pub faults: u8,
-    /// What went wrong.
-    pub broken: Option<Broken>,
+    /// The first violated invariant.
+    pub violation: Option<Violation>,
 }
 
 impl State {
-    /// A program by its life.
-    pub fn program(&self, me: Life) -> Option<&Program> {
-        self.programs.iter().find(|p| p.me == me)
+    /// The process of a host.
+    pub fn process(&self, me: HostId) -> Option<&Process> {
+        self.processes.iter().find(|p| p.me == me)
     }
 
-    /// The place of a program that runs.
-    pub fn at(&self, me: Life) -> Option<usize> {
-        self.programs.iter().position(|p| p.me == me && p.is_running)
+    /// The index of a running process.
+    pub fn at(&self, me: HostId) -> Option<usize> {
+        self.processes.iter().position(|p| p.me == me && p.is_running)
     }
 
-    /// Sends a write. The same write is under way once only: whichever lands first takes from all
-    /// others the image they compare with.
+    /// Submits a write. Duplicates are dropped: the first to land makes the others miscompare.
     pub fn send(&mut self, flight: Flight) {
         if !self.flights.contains(&flight) {
             self.flights.push(flight);
         }
     }
 
-    /// Sends a compare-and-write of a program, which will wait for it.
-    pub fn swap(&mut self, by: Life, swap: Swap, doubt: bool) -> Op {
-        self.send(Flight::Swap { by: Author::Program(by), swap });
+    /// Submits a compare-and-write that the process awaits.
+    pub fn swap(&mut self, by: HostId, swap: Swap, doubt: bool) -> Op {
+        self.send(Flight::Swap { by: Author::Process(by), swap });
         Op { swap, doubt, landed: None }
     }
 
-    /// Is a write of this program under way?
-    pub fn flies(&self, by: Life) -> bool {
-        self.flights.iter().any(|f| f.program() == Some(by))
+    /// Whether the process has a write in flight.
+    pub fn has_in_flight(&self, by: HostId) -> bool {
+        self.flights.iter().any(|f| f.process() == Some(by))
     }
 
-    /// Is the liveness lock of this slot free: does no program that had it run or have writes under
-    /// way?
-    pub fn mark_is_free(&self, slot: u8) -> bool {
-        let runs = self.programs.iter().any(|p| p.me.slot == slot && p.is_running);
-        let flies = self.flights.iter().any(|f| f.program().is_some_and(|by| by.slot == slot));
-        !runs && !flies
+    /// Whether no process of this slot is running or has writes in flight.
+    pub fn is_liveness_lock_free(&self, slot: u8) -> bool {
+        let runs = self.processes.iter().any(|p| p.me.slot == slot && p.is_running);
+        let has_in_flight =
+            self.flights.iter().any(|f| f.process().is_some_and(|by| by.slot == slot));
+        !runs && !has_in_flight
     }
 
-    /// Notes that something went wrong; the first thing stays.
-    pub fn note(&mut self, broken: Broken) {
-        self.broken.get_or_insert(broken);
+    /// Records a violation, unless there is an earlier one.
+    pub fn note(&mut self, violation: Violation) {
+        self.violation.get_or_insert(violation);
     }
 
     /// A nonce that no image of this slot has.
