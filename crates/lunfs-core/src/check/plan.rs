@@ -74,7 +74,7 @@ pub(super) fn plan(
 /// Plans a new bitmap for a group of `blocks` blocks, unless the current one is correct.
 fn space(found: GroupBitmaps, is_intact: bool, blocks: u32) -> Option<Repair> {
     let GroupBitmaps { group, stored, expected } = found;
-    let rebuilt = match &stored {
+    let is = match &stored {
         _ if is_intact => expected,
         // Damage may hide references, so nothing is freed.
         Some(stored) => stored.union(&expected),
@@ -84,7 +84,7 @@ fn space(found: GroupBitmaps, is_intact: bool, blocks: u32) -> Option<Repair> {
             all
         }
     };
-    (stored.as_ref() != Some(&rebuilt)).then_some(Repair::Space { group, stored, rebuilt })
+    (stored.as_ref() != Some(&is)).then_some(Repair::Space { group, stored, is })
 }
 
 /// Plans a bitmap that keeps every allocated or referenced block. `is_old`: the header is outdated
@@ -95,8 +95,7 @@ pub(super) fn space_without_freeing(
     blocks: u32,
 ) -> Option<Repair> {
     let (group, stored) = (found.group, found.stored.clone());
-    let unchanged =
-        |rebuilt: Bitmap| Repair::Space { group, stored: Some(rebuilt.clone()), rebuilt };
+    let unchanged = |is: Bitmap| Repair::Space { group, stored: Some(is.clone()), is };
     space(found, false, blocks).or_else(|| stored.filter(|_| is_old).map(unchanged))
 }
 

@@ -93,18 +93,13 @@ impl Repairer<'_> {
                 let at = geometry.doorbell_offset(*slot, *entry);
                 self.write(at, self.padded(&bell[..])).await
             }
-            Repair::Space { group, stored, rebuilt } => {
-                self.rebuild_group(*group, stored.as_ref(), rebuilt).await
+            Repair::Space { group, stored, is } => {
+                self.rebuild_group(*group, stored.as_ref(), is).await
             }
         }
     }
 
-    async fn rebuild_group(
-        &self,
-        group: u64,
-        stored: Option<&Bitmap>,
-        rebuilt: &Bitmap,
-    ) -> Result<()> {
+    async fn rebuild_group(&self, group: u64, stored: Option<&Bitmap>, is: &Bitmap) -> Result<()> {
         let (volume, at) = (self.media.volume(), self.media.geometry.group_start(group));
         let pair = self.media.pair(at).await?;
         let header = Group::decode(&pair.protected, volume, at.plus(1)).ok();
@@ -120,7 +115,7 @@ impl Repairer<'_> {
         let header = Group {
             version: version_beyond(seen.max(in_lvb), at)?,
             owner: at,
-            bitmap: rebuilt.clone(),
+            bitmap: is.clone(),
             ..Group::new(group, self.media.geometry.group_blocks)
         };
         let protected = header.encode(volume, at.plus(1));

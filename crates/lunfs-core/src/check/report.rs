@@ -149,7 +149,7 @@ pub enum Repair {
         /// The bitmap on disk. `None`: the header or lock is damaged.
         stored: Option<Bitmap>,
         /// The new bitmap.
-        rebuilt: Bitmap,
+        is: Bitmap,
     },
 }
 
@@ -172,16 +172,12 @@ impl fmt::Display for Repair {
             }
             Repair::Heartbeat { slot, .. } => write!(f, "the heartbeat of slot {slot}: it is free"),
             Repair::Doorbell { slot, entry } => write!(f, "doorbell entry {entry} of slot {slot}"),
-            Repair::Space { group, stored: Some(stored), rebuilt } => {
-                let (before, after) = (stored.count_free(), rebuilt.count_free());
+            Repair::Space { group, stored: Some(stored), is } => {
+                let (before, after) = (stored.count_free(), is.count_free());
                 write!(f, "the bitmap of group {group}: {after} blocks are free, not {before}")
             }
-            Repair::Space { group, stored: None, rebuilt } => {
-                write!(
-                    f,
-                    "header and lock of group {group}: {} blocks are free",
-                    rebuilt.count_free()
-                )
+            Repair::Space { group, stored: None, is } => {
+                write!(f, "header and lock of group {group}: {} blocks are free", is.count_free())
             }
         }
     }

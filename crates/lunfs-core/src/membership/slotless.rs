@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - Nothing is written until this process holds all liveness locks, every slot's process has
-//!   exited, and no slot has changed for the silence timeout. No host can then write, claim or join,
+//!   exited, and no slot has changed for the silence timeout. No host can write, claim or join,
 //!   so neither claim nor lease is needed (docs/protocol.md#joining).
 //! - The liveness locks are released only if all writes succeeded, otherwise at process exit.
 //! - A crash at any step leaves the slot dead: replay is idempotent (R8).
@@ -47,7 +47,8 @@ impl Membership {
         }
         for heartbeat in &dead {
             if let Err(e) = liveness_locks.ended(heartbeat).await {
-                tracing::warn!(event = "alone", slot = heartbeat.slot.0, error = %e, "the process has not exited");
+                let slot = heartbeat.slot.0;
+                tracing::warn!(event = "alone", slot, error = %e, "the process may still run");
                 return Ok(false);
             }
         }
