@@ -11,6 +11,7 @@
 
 mod lease;
 mod one_writer;
+mod order;
 pub mod progress;
 pub mod walker;
 
@@ -31,6 +32,7 @@ use crate::story::heartbeat;
 use crate::trace::Trace;
 use lease::Leases;
 use one_writer::By;
+pub use order::CrashPoint;
 
 /// What is known of the volume.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +67,10 @@ pub struct Checkers {
     disk: RefCell<Weak<SharedLun>>,
     known: Cell<Option<Known>>,
     leases: Leases,
+    order: RefCell<order::Order>,
+    /// The crash point that the schedule waits for, and the process that has reached it.
+    awaited: Cell<Option<CrashPoint>>,
+    reached_by: Cell<Option<Owner>>,
     writer: one_writer::OneWriter,
     on_claim: RefCell<Option<OnClaim>>,
     is_alone: RefCell<Option<IsAlone>>,
@@ -79,6 +85,9 @@ impl Checkers {
             disk: RefCell::default(),
             known: Cell::default(),
             leases: Leases::default(),
+            order: RefCell::default(),
+            awaited: Cell::default(),
+            reached_by: Cell::default(),
             writer: one_writer::OneWriter::default(),
             on_claim: RefCell::default(),
             is_alone: RefCell::default(),
@@ -133,6 +142,43 @@ impl Checkers {
     /// The disk lost power: what it shows may be older than what was seen.
     pub fn power_lost(&self) {
         self.writer.forget();
+    }
+
+    /// Drops the state of a process that has exited.
+    pub fn exited(&self, owner: Owner) {
+        self.order.borrow_mut().exited(owner);
+    }
+
+    /// Records that the write tagged `(file, write)` was acknowledged to a worker at `tick`.
+    pub fn acknowledged(&self, owner: Owner, tag: (u64, u64), tick: u64) {
+        self.order.borrow_mut().acknowledged(owner, tag, tick);
+    }
+
+    /// Checks that the data of `file` (`None`: all files) acknowledged before `tick` is durable.
+    pub fn check_synced(&self, owner: Owner, file: Option<u64>, tick: u64) {
+        let result = self.order.borrow().check_synced(owner, file, tick);
+        self.report_order(owner, result.map(|()| Some(CrashPoint::Synced)));
+    }
+
+    /// Starts watching for a process to reach `point`.
+    pub fn await_point(&self, point: CrashPoint) {
+        self.awaited.set(Some(point));
+        self.reached_by.set(None);
+    }
+
+    /// The process that has reached the awaited crash point.
+    pub fn reached_by(&self) -> Option<Owner> {
+        self.reached_by.get()
+    }
+
+    fn report_order(&self, owner: Owner, result: Result<Option<CrashPoint>, String>) {
+        match result {
+            Ok(Some(point)) if self.awaited.get() == Some(point) => {
+                self.reached_by.set(Some(owner))
+            }
+            Ok(_) => {}
+            Err(what) => self.add(owner, format!("write order: {what}")),
+        }
     }
 
     fn add(&self, by: Owner, what: String) {
@@ -232,6 +278,19 @@ impl Watch for Checkers {
         if let Err(what) = self.leases.submitted(submission, &known, is_alone) {
             self.add(submission.owner, what);
         }
+        if submission.request != Request::Read
+            && let Some(me) = self.leases.holder(submission.owner)
+            && let Some(disk) = self.disk.borrow().upgrade()
+        {
+            let (view, lock_of) = (View::new(known, disk), |file| self.writer.lock_of(file));
+            let result = self.order.borrow_mut().submitted(submission, me, &view, &lock_of);
+            self.report_order(submission.owner, result);
+        }
+    }
+
+    fn completed(&self, owner: Owner, number: u64, request: Request) {
+        let point = self.order.borrow_mut().completed(owner, number, request);
+        self.report_order(owner, Ok(point));
     }
 
     fn landed(&self, landings: &[Landing<'_>]) {

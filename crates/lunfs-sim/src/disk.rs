@@ -11,6 +11,7 @@
 //! - A request outlives the program that made it by at most the drain time, in the state in which
 //!   the program's death found it: done, half done, or not done.
 
+mod degraded;
 pub mod faults;
 mod handle;
 mod lies;
@@ -30,7 +31,7 @@ use std::rc::Rc;
 use std::slice::from_ref;
 
 use lunfs_core::env::{Compared, Instant, IoError};
-use lunfs_format::RECORD;
+use lunfs_format::{RECORD, kind, kind_of};
 
 use crate::chance::Chance;
 use crate::executor::{Due, Executor, Owner};
@@ -44,6 +45,7 @@ use reply::{Wait, reply};
 use spoiled::Spoiled;
 use watch::{Landing, Submission, Watch};
 
+pub use degraded::DegradedPath;
 pub use handle::HostLun;
 
 /// Longest time for which requests of a dead program still land.
@@ -61,6 +63,7 @@ struct Inner {
     stalled_until: BTreeMap<Owner, u64>,
     triggers: BTreeMap<Owner, Trigger>,
     spoiled: Option<Spoiled>,
+    degraded: Option<DegradedPath>,
     /// Rises at every call and every answer.
     order: u64,
 }
@@ -140,6 +143,7 @@ impl SharedLun {
                 stalled_until: BTreeMap::new(),
                 triggers: BTreeMap::new(),
                 spoiled: None,
+                degraded: None,
                 order: 0,
             }),
             requests: Cell::new(0),
@@ -187,6 +191,7 @@ impl SharedLun {
         inner.rates = rates;
         if rates == Rates::NONE {
             inner.spoiled = None;
+            inner.degraded = None;
         }
     }
 
@@ -254,7 +259,10 @@ impl SharedLun {
         }
         let watch = self.watch.borrow().clone();
         if let Some(watch) = watch {
+            let number = self.inner.borrow().next_op;
             watch.submitted(&Submission {
+                number,
+                fua: wanted.fua,
                 time: self.executor.now(),
                 owner,
                 request,
@@ -336,7 +344,8 @@ impl SharedLun {
     fn release(self: &Rc<Self>, number: u64) {
         {
             let mut inner = self.inner.borrow_mut();
-            let Inner { ops, rates, latency, stalled_until, spoiled, .. } = &mut *inner;
+            let Inner { ops, rates, latency, stalled_until, spoiled, degraded, medium, .. } =
+                &mut *inner;
             let Some(op) = ops.get_mut(&number).filter(|op| op.held) else { return };
             op.held = false;
             let (request, fua) = (op.wanted.request, op.wanted.fua);
@@ -347,10 +356,15 @@ impl SharedLun {
                 false => request.fate(rates, &self.chance),
             };
             let now = self.executor.now();
+            let fate =
+                degraded.and_then(|path| path.fate(op, medium, now, &self.chance)).unwrap_or(fate);
             let stall = |owner| stalled_until.get(&owner).copied().unwrap_or(0);
             let start = now.max(stall(op.owner)).max(stall(Owner::WORLD));
             let writes = if request == Request::Read { 0 } else { self.writes_stalled_until.get() };
-            let start = start.max(writes);
+            let is_node = !fua && kind_of(&op.wanted.data) == Some(kind::NODE);
+            let is_late = is_node && self.chance.hits(rates.slow_node);
+            let delay = if is_late { self.chance.below(256 * MILLISECOND) } else { 0 };
+            let start = start.max(writes) + delay;
             let timing = plan::Timing { now, start, latency: *latency, rates: *rates };
             let count = if request == Request::Compare { 1 } else { op.count };
             op.steps = plan::plan(request, count, fua, fate, timing, &self.chance);
@@ -495,9 +509,14 @@ impl SharedLun {
             op.answered.set(order);
         }
         let (owner, at, len) = (op.owner, op.wanted.at, op.wanted.len);
-        let reply = op.reply.take();
+        let (reply, request) = (op.reply.take(), op.wanted.request);
         drop(inner);
         self.trace(owner, "answer", at, len, said);
+        if answer.is_ok()
+            && let Some(watch) = self.watch.borrow().as_ref()
+        {
+            watch.completed(owner, number, request);
+        }
         if let Some(reply) = reply {
             reply.give(answer);
         }

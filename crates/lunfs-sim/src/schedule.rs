@@ -6,6 +6,7 @@
 //! ```
 
 pub mod parameters;
+mod short;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,15 +15,18 @@ use lunfs_core::{Counters, FormatOptions, format_volume};
 use lunfs_format::{Sizes, Timing};
 
 use crate::chance::Chance;
+use crate::checkers::CrashPoint;
 use crate::checkers::walker::walk;
+use crate::disk::DegradedPath;
 use crate::disk::faults::{MILLISECOND, Rates, Request, SECOND};
 use crate::executor::Owner;
 use crate::finding::Finding;
 use crate::host::{Keeping, keep, session};
 use crate::met::Met;
 use crate::story::numbers_behind;
-use crate::workload::audit;
+use crate::workload::kinds::Kind;
 use crate::workload::setup::set_up;
+use crate::workload::{Pace, audit};
 use crate::world::{Death, World};
 use parameters::{Event, Tempo};
 pub use parameters::{Mode, Parameters};
@@ -155,11 +159,18 @@ impl Run<'_> {
         let end = world.executor.now() + parameters.duration;
         world.disk.set_rates(parameters.rates);
         let mut events = 0;
-        while world.executor.now() < end && !self.is_over() {
-            let pause = chance.around(parameters.event_every).max(MILLISECOND);
-            world.run((world.executor.now() + pause).min(end), || false);
-            let goes_on = world.executor.now() < end && !self.is_over();
-            if goes_on && events < parameters.events_max {
+        let is_running = || world.executor.now() < end && !self.is_over();
+        while is_running() && world.operations() < parameters.operations_max {
+            let gap = chance.around(parameters.event_every);
+            if parameters.tempo == Tempo::Short {
+                let due = (world.operations() + gap.max(1)).min(parameters.operations_max);
+                world.run((world.executor.now() + 15 * SECOND).min(end), || {
+                    world.operations() >= due
+                });
+            } else {
+                world.run((world.executor.now() + gap.max(MILLISECOND)).min(end), || false);
+            }
+            if is_running() && events < parameters.events_max {
                 events += 1;
                 self.happen(&chance, keeping);
             }
@@ -175,7 +186,7 @@ impl Run<'_> {
         self.world.checkers.on_claim(move |claimer| {
             let Some(world) = weak.upgrade() else { return };
             if chance.percent(spoil) {
-                world.disk.spoil(claimer, u32::try_from(chance.between(1, 6)).unwrap_or(1));
+                disturb_replay(&world, claimer, &chance);
             }
             let is_next = chain.get() > 0;
             if is_spared.get()
@@ -221,6 +232,11 @@ impl Run<'_> {
             Event::Leave => world.program(victim).leave.raise(),
             Event::PowerLoss => self.lose_power(chance, keeping),
             Event::Crash => crash(world, victim),
+            Event::AimedCrash => crash(world, self.run_to_crash_point(chance, victim)),
+            Event::AimedPowerLoss => {
+                self.run_to_crash_point(chance, victim);
+                self.lose_power(chance, keeping);
+            }
             Event::CrashChain => {
                 self.chain.set(3);
                 crash(world, victim);
@@ -244,6 +260,56 @@ impl Run<'_> {
             2 if self.parameters.tempo == Tempo::Sparse => chance.between(60, 600) * SECOND,
             _ => chance.between(1, 30) * SECOND,
         }
+    }
+
+    /// Runs until a process reaches a random crash point and returns it, or `victim` on timeout.
+    fn run_to_crash_point(&self, chance: &Chance, victim: Owner) -> Owner {
+        let world = &self.world;
+        if self.parameters.kinds.contains(&Kind::Merger) && chance.percent(60) {
+            self.run_to_merge(victim);
+            if chance.percent(40) {
+                return victim;
+            }
+        }
+        let point = *chance.pick(&[
+            CrashPoint::DataWritten,
+            CrashPoint::DataWritten,
+            CrashPoint::Committed,
+            CrashPoint::CommittedBeforeFlush,
+            CrashPoint::CommittedBeforeFlush,
+            CrashPoint::Checkpointed,
+            CrashPoint::TailAdvanced,
+            CrashPoint::Releasing,
+            CrashPoint::Replayed,
+            CrashPoint::Synced,
+            CrashPoint::Synced,
+        ]);
+        if point == CrashPoint::Replayed {
+            crash(world, victim);
+        }
+        world.checkers.await_point(point);
+        let limit = world.operations() + 100;
+        world.run(world.executor.now() + 3 * SECOND, || {
+            world.checkers.reached_by().is_some() || world.operations() > limit
+        });
+        if chance.percent(30) {
+            world.run(world.executor.now() + chance.below(MILLISECOND), || false);
+        }
+        world.checkers.reached_by().unwrap_or(victim)
+    }
+
+    /// Runs until `owner` has copied blocks for a merge or finished one, or until a timeout.
+    fn run_to_merge(&self, owner: Owner) {
+        let world = &self.world;
+        let program = world.program(owner);
+        let steps = || {
+            let counters = program.volume.borrow().as_ref()?.counters();
+            Some(counters.merges_copied + counters.layers_merged)
+        };
+        let (before, limit) = (steps(), world.operations() + 100);
+        world.run(world.executor.now() + 6 * SECOND, || {
+            steps() != before || world.operations() > limit
+        });
     }
 
     fn arm(&self, chance: &Chance, event: Event, victim: Owner) {
@@ -332,7 +398,7 @@ impl Run<'_> {
         let world = &self.world;
         keeping.is_on.set(false);
         world.lose_power();
-        if chance.percent(60) {
+        if chance.percent(if self.parameters.tempo == Tempo::Short { 10 } else { 60 }) {
             let rates = world.disk.rates();
             world.disk.set_rates(Rates::NONE);
             self.is_spared.set(true);
@@ -352,14 +418,16 @@ impl Run<'_> {
     fn calm(&self, keeping: &Rc<Keeping>) {
         let world = &self.world;
         world.disk.disarm();
+        let is_short = self.parameters.tempo == Tempo::Short;
+        world.is_idle.set(is_short);
         // Who waits for a stalled disk waits for as long as it is stalled.
         world.run(world.trouble_until.get(), || false);
         let begin = world.executor.now();
         keeping.pause_max.set(SECOND);
         world.progress.set_quiet(true);
-        self.watch_until(begin + SETTLED, begin);
-        world.is_quiet.set(true);
-        self.watch_until(begin + SETTLED + 60 * SECOND, begin);
+        if !is_short {
+            self.work_without_faults(begin);
+        }
         keeping.is_on.set(false);
         world.is_idle.set(true);
         for owner in world.alive() {
@@ -377,7 +445,11 @@ impl Run<'_> {
             let what = format!("R14: not all hosts unmount: {:?}", world.progress.list());
             world.findings.add(Owner::WORLD, what);
         }
-        let is_left = world.counters().claims_kept > 0 || self.parameters.tempo == Tempo::Sparse;
+        if is_short {
+            world.run(world.executor.now() + 2 * SECOND, || false);
+            world.is_quiet.set(true);
+        }
+        let is_left = world.counters().claims_kept > 0 || self.parameters.tempo != Tempo::Dense;
         if is_left && !self.is_over() {
             // The last one to keep a claim does not leave by itself, and hosts that stay away for
             // minutes may have left a dead one to nobody.
@@ -394,6 +466,18 @@ impl Run<'_> {
                 crash(&self.world, owner);
             }
         }
+    }
+
+    /// Lets the effects of faults die down, then treats every error as a finding. Most of this time
+    /// only serves timeouts, so workers run at full speed for just a part of it.
+    fn work_without_faults(&self, begin: u64) {
+        let (world, pace) = (&self.world, self.parameters.pace);
+        world.pace.set(Pace { think: pace.think.max(SECOND), ..pace });
+        self.watch_until(begin + SETTLED, begin);
+        world.is_quiet.set(true);
+        self.watch_until(begin + SETTLED + 45 * SECOND, begin);
+        world.pace.set(pace);
+        self.watch_until(begin + SETTLED + 60 * SECOND, begin);
     }
 
     fn watch_until(&self, end: u64, quiet_since: u64) {
@@ -476,6 +560,20 @@ pub fn recover_alone(world: &Rc<World>, host: usize) {
             }
             inside.executor.sleep(SECOND).await;
         }
+    });
+}
+
+/// Makes blocks fail during the replay that `claimer` is about to start.
+fn disturb_replay(world: &World, claimer: Owner, chance: &Chance) {
+    if chance.percent(30) {
+        return world.disk.spoil(claimer, u32::try_from(chance.between(1, 6)).unwrap_or(1));
+    }
+    world.disk.degrade(DegradedPath {
+        owner: claimer,
+        until: world.executor.now() + chance.between(200, 1_500) * MILLISECOND,
+        salt: chance.next(),
+        unreadable: *chance.pick(&[15, 30]),
+        unwritable: *chance.pick(&[0, 30, 60]),
     });
 }
 

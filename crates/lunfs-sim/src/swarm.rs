@@ -173,6 +173,7 @@ mod tests {
             "",
             "--from 7 --minutes 3 --twice --keep-going",
             "--seeds 9 --virtual-minutes 2",
+            "--short --seeds 9",
             "--minutes 1 --virtual-seconds 5 --twice --jobs 2",
             "--hosts 2 --workers 1 --events 7 --without crashes,power-losses,failures",
         ] {

@@ -10,7 +10,7 @@ use crate::executor::Owner;
 use crate::story::Story;
 
 /// Events kept for the report of a finding.
-const RECENT_MAX: usize = 4_000;
+const RECENT_MAX: usize = 40;
 const FNV_OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
 
@@ -104,16 +104,12 @@ impl Trace {
 
     /// Takes up bytes that were written or read.
     pub fn bytes(&self, data: &[u8]) {
-        // Eight sums side by side: one after the other they would wait for each other.
-        let mut sums = [FNV_OFFSET; 8];
-        for line in data.chunks_exact(64) {
-            for (sum, word) in sums.iter_mut().zip(line.chunks_exact(8)) {
-                let mut bytes = [0; 8];
-                bytes.copy_from_slice(word);
-                *sum = (*sum ^ u64::from_le_bytes(bytes)).wrapping_mul(FNV_PRIME).rotate_left(17);
+        // The start of a sector identifies it: it holds a checksum or a tag.
+        for sector in data.as_chunks::<512>().0 {
+            for word in &sector.as_chunks::<8>().0[..4] {
+                self.add(u64::from_le_bytes(*word));
             }
         }
-        sums.into_iter().for_each(|sum| self.add(sum));
     }
 
     /// A line for people, built only if somebody reads it.

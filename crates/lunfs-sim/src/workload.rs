@@ -15,6 +15,7 @@ mod naming;
 mod pairs;
 mod ranges;
 pub mod setup;
+mod stress;
 mod transfers;
 
 use std::pin::pin;
@@ -32,7 +33,7 @@ use crate::model::{PendingNames, shared_prefix};
 use crate::world::{Program, World};
 
 /// Names of a worker that it does not exceed.
-const NAMES_MAX: usize = 36;
+pub const NAMES_MAX: usize = 36;
 /// Largest file.
 const SIZE_MAX: u64 = 1 << 20;
 /// Changes of names after which a worker makes everything durable.
@@ -60,6 +61,8 @@ pub struct Pace {
     pub think: u64,
     /// Percent of operations on what other hosts use too.
     pub across: u32,
+    /// The number of names at which a worker stops creating more.
+    pub names: usize,
 }
 
 /// A new file of this kind, with the usual permission bits.
@@ -109,7 +112,7 @@ impl Worker {
             if let Next::Stop = self.step().await {
                 return self.stopped().await;
             }
-            let think = self.world.executor.sleep(self.chance.around(self.pace.think));
+            let think = self.world.executor.sleep(self.chance.around(self.world.pace.get().think));
             // Who thinks for minutes still leaves when asked.
             select(pin!(think), pin!(self.program.leave.wait())).await;
         }
@@ -279,6 +282,8 @@ impl Worker {
             Ok(_) => {
                 self.say(|| format!("worker {worker} did {what} {write} of file {number}"));
                 self.world.model.acknowledge_bytes(number, &pending);
+                let tick = self.world.model.tick();
+                self.world.checkers.acknowledged(self.owner, (number, write), tick);
                 self.done()
             }
             Err(error) => {
@@ -286,6 +291,12 @@ impl Worker {
                 self.trouble(what, &error)
             }
         }
+    }
+
+    /// Records and checks the promise that data acknowledged before `tick` is durable.
+    fn file_synced(&self, number: u64, tick: u64) {
+        self.world.model.harden_bytes(number, self.owner, tick);
+        self.world.checkers.check_synced(self.owner, Some(number), tick);
     }
 
     async fn sync(&self) -> Next {
@@ -296,6 +307,7 @@ impl Worker {
                 self.say(|| format!("worker {} did sync", self.index));
                 let workers = self.world.workers_of(self.program.host);
                 self.world.model.synced(self.owner, tick, &workers);
+                self.world.checkers.check_synced(self.owner, None, tick);
                 self.done()
             }
             Err(error) => self.trouble("sync", &error),

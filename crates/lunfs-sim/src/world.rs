@@ -22,7 +22,7 @@ use crate::model::Model;
 use crate::signal::Signal;
 use crate::trace::{Event, Trace};
 use crate::workload::kinds::Kind;
-use crate::workload::{Pace, Places};
+use crate::workload::{NAMES_MAX, Pace, Places};
 
 /// How a program ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub struct World {
     clocks: Vec<HostClock>,
     programs: RefCell<BTreeMap<Owner, Rc<Program>>>,
     marks: RefCell<BTreeMap<SlotNo, Owner>>,
-    met: Cell<Met>,
+    met: RefCell<Met>,
     counters: Cell<Counters>,
     /// What is under way.
     pub progress: Rc<Progress>,
@@ -164,11 +164,11 @@ impl World {
             chance,
             programs: RefCell::default(),
             marks: RefCell::default(),
-            met: Cell::default(),
+            met: RefCell::default(),
             counters: Cell::default(),
             progress,
             places: RefCell::default(),
-            pace: Cell::new(Pace { think: 10_000_000, across: 40 }),
+            pace: Cell::new(Pace { think: 10_000_000, across: 40, names: NAMES_MAX }),
             kinds: RefCell::default(),
             has_lies: Cell::new(false),
             trouble_until: Cell::new(0),
@@ -190,14 +190,18 @@ impl World {
 
     /// Counts something.
     pub fn meet(&self, change: impl FnOnce(&mut Met)) {
-        let mut met = self.met.get();
-        change(&mut met);
-        self.met.set(met);
+        change(&mut self.met.borrow_mut());
+    }
+
+    /// The number of operations that workers have finished, successfully or not.
+    pub fn operations(&self) -> u64 {
+        let met = self.met.borrow();
+        met.operations + met.refusals + met.doubts
     }
 
     /// What was met so far.
     pub fn met(&self) -> Met {
-        let mut met = self.met.get();
+        let mut met = *self.met.borrow();
         met.bytes_checked = self.model.bytes_checked();
         met.reads_that_lied = self.disk.lies();
         met.failed_flushes = self.disk.unflushed();
@@ -242,7 +246,7 @@ impl World {
         let program = Rc::new(Program {
             host,
             run,
-            boot: (1 + u128::from(self.met.get().power_losses)).to_le_bytes(),
+            boot: (1 + u128::from(self.met.borrow().power_losses)).to_le_bytes(),
             volume: RefCell::new(None),
             me: Cell::new(None),
             leave: Signal::default(),
@@ -324,6 +328,7 @@ impl World {
             self.counters.set(sum);
         }
         self.executor.kill(owner);
+        self.checkers.exited(owner);
         if death == Death::PowerLoss {
             self.marks.borrow_mut().retain(|_, marked| *marked != owner);
         } else {

@@ -60,7 +60,7 @@ impl Leases {
         is_alone: impl Fn() -> bool,
     ) -> Result<(), String> {
         // What replaces a block by itself changes nothing, whenever it lands.
-        if !submission.request.changes() || submission.expect == Some(submission.data) {
+        if !submission.request.changes() || submission.expect == Some(&submission.data[..]) {
             return Ok(());
         }
         let mut lives = self.lives.borrow_mut();

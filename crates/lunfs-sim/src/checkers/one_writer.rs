@@ -52,6 +52,10 @@ impl OneWriter {
         *self.lock_of.borrow_mut() = Some(Box::new(lock_of));
     }
 
+    pub fn lock_of(&self, file: u64) -> Option<BlockNo> {
+        self.lock_of.borrow().as_ref().and_then(|lock_of| lock_of(file))
+    }
+
     pub fn forget(&self) {
         self.generations.borrow_mut().clear();
         self.headers.borrow_mut().clear();
@@ -108,8 +112,7 @@ impl OneWriter {
         if starts_block && let Ok(header) = peek_header_of(landing.after, view) {
             return covered(block, header, me, view);
         }
-        let lock = tagged_file(landing.after)
-            .and_then(|file| self.lock_of.borrow().as_ref().and_then(|lock_of| lock_of(file)));
+        let lock = tagged_file(landing.after).and_then(|file| self.lock_of(file));
         match lock {
             Some(lock) => covered(block, lock, me, view)
                 .map_err(|what| format!("{what}; it holds {}", describe(landing.after))),

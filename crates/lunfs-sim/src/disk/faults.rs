@@ -36,6 +36,14 @@ impl Latency {
 pub struct Rates {
     /// A request stalls for 0.1 to 6 s.
     pub stall: u32,
+    /// A read takes up to 256 ms longer.
+    pub slow_read: u32,
+    /// A plain write takes up to 256 ms longer, so that later requests overtake it.
+    pub slow_write: u32,
+    /// A flush takes up to 256 ms longer, so that it overlaps later writes and flushes.
+    pub slow_flush: u32,
+    /// A checkpoint or replay write of a tree node starts up to 256 ms late.
+    pub slow_node: u32,
     /// A request was done at once but is answered only after 4 to 20 s.
     pub late_answer: u32,
     /// A read fails.
@@ -67,6 +75,10 @@ impl Rates {
     /// Nothing ever goes wrong.
     pub const NONE: Rates = Rates {
         stall: 0,
+        slow_read: 0,
+        slow_write: 0,
+        slow_flush: 0,
+        slow_node: 0,
         late_answer: 0,
         read_failed: 0,
         read_scattered: 0,
@@ -104,6 +116,19 @@ impl Rates {
             fence_failed: one(200_000),
             life_unknown: one(200_000),
             compare_unflushed: one(150),
+            ..Rates::NONE
+        }
+    }
+
+    /// Adds slow reads, writes and flushes, at rates that scale with `max`.
+    pub fn with_slow_requests(self, chance: &Chance, max: u32) -> Rates {
+        let one = || *chance.pick(&[0, max / 8, max, max]);
+        Rates {
+            slow_read: one() / 4,
+            slow_write: one(),
+            slow_flush: 3 * one(),
+            slow_node: 4 * one(),
+            ..self
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::chance::{Chance, mix};
 /// Bytes of a page.
 const PAGE: usize = 4096;
 /// Bytes that are looked at together for zeroes.
-const LINE: usize = 64;
+const LINE: usize = 512;
 /// Pages that share one place in the table.
 const CHUNK: usize = 256;
 /// Different pages of what somebody else once stored; a prime, so that they do not line up with
@@ -56,7 +56,7 @@ impl Page {
 
 /// How many bytes there are before the zeroes at the end, to the next 64.
 fn used(bytes: &[u8]) -> usize {
-    let is_used = |line: &[u8]| line.iter().fold(0, |all, byte| all | byte) != 0;
+    let is_used = |line: &[u8]| *line != ZEROES[..line.len()];
     bytes.chunks(LINE).rposition(is_used).map_or(0, |last| (last + 1) * LINE)
 }
 

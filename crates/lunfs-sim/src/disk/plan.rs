@@ -15,6 +15,8 @@ const PIECES_MAX: u32 = 64;
 const LARGE: u32 = 256;
 /// How long after an answer in doubt a request may still be done.
 const LATE_MAX: u64 = 8 * SECOND;
+/// Some failed plain writes land this late: after any retry of a takeover.
+const WRITE_LATE_MAX: u64 = 90 * SECOND;
 
 /// What the answer says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,7 +146,11 @@ pub fn plan(
     chance: &Chance,
 ) -> Steps {
     let Timing { now, start, latency, rates } = timing;
-    let stall = if chance.hits(rates.stall) { chance.between(SECOND / 10, 6 * SECOND) } else { 0 };
+    let stall = if chance.hits(rates.stall) {
+        chance.between(SECOND / 10, 6 * SECOND)
+    } else {
+        slowdown(request, &rates, chance)
+    };
     // Of a stalled request the stall comes before it is done, or between that and its answer.
     let (before, after) = if chance.percent(50) { (stall, 0) } else { (0, stall) };
     let from = start + before;
@@ -173,7 +179,9 @@ pub fn plan(
         }
         Fate::InDoubt(Truth::Late) => {
             let some = some_of(0..count, chance);
-            let late = Window { from: answer, to: answer + chance.below(LATE_MAX), portions };
+            let is_very_late = request == Request::Write && chance.percent(30);
+            let delay = chance.below(if is_very_late { WRITE_LATE_MAX } else { LATE_MAX });
+            let late = Window { from: answer, to: answer + delay, portions };
             touches(&mut steps, count, Some(&some), late, chance);
         }
         Fate::Failed | Fate::InDoubt(Truth::Never) => {}
@@ -192,6 +200,17 @@ pub fn plan(
     // Steps of one moment happen in the order in which they are scheduled: touch, harden, answer.
     steps.sort_by_key(|&(at, _)| at);
     steps
+}
+
+/// The extra latency of a slow request, spread evenly over the orders of magnitude.
+fn slowdown(request: Request, rates: &Rates, chance: &Chance) -> u64 {
+    let rate = match request {
+        Request::Read => rates.slow_read,
+        Request::Write | Request::Unmap => rates.slow_write,
+        Request::Flush => rates.slow_flush,
+        Request::Compare => 0,
+    };
+    if chance.hits(rate) { chance.below(MILLISECOND << chance.below(9)) } else { 0 }
 }
 
 fn some_of(units: impl Iterator<Item = u32>, chance: &Chance) -> Vec<u32> {

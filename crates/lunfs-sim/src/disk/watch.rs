@@ -3,11 +3,16 @@
 use lunfs_core::env::Instant;
 
 use super::faults::Request;
+use super::medium::Bytes;
 use crate::executor::Owner;
 
 /// A request that passed its look at the clock.
 #[derive(Debug)]
 pub struct Submission<'a> {
+    /// Identifies the request; rises with each submission.
+    pub number: u64,
+    /// Whether a write is durable on completion.
+    pub fua: bool,
     /// World time.
     pub time: u64,
     /// Whose.
@@ -19,7 +24,7 @@ pub struct Submission<'a> {
     /// How much, in bytes.
     pub len: u64,
     /// What is to be written.
-    pub data: &'a [u8],
+    pub data: &'a Bytes,
     /// What a compare-and-write expects.
     pub expect: Option<&'a [u8]>,
     /// The moment after which it must not be submitted.
@@ -51,4 +56,6 @@ pub trait Watch {
     fn submitted(&self, submission: &Submission<'_>);
     /// Blocks of one request changed, all in this moment.
     fn landed(&self, landings: &[Landing<'_>]);
+    /// A request completed successfully.
+    fn completed(&self, owner: Owner, number: u64, request: Request);
 }

@@ -85,6 +85,12 @@ pub fn tagged_file(bytes: &[u8]) -> Option<u64> {
     (word(0)? == MAGIC && *first == sector(file, number, write)).then_some(file)
 }
 
+/// The file and write number at the start of a tagged sector, which may be torn.
+pub fn tag(bytes: &[u8]) -> Option<(u64, u64)> {
+    let [magic, file, _, write, ..] = bytes.as_chunks::<8>().0 else { return None };
+    (*magic == MAGIC.to_le_bytes()).then(|| (u64::from_le_bytes(*file), u64::from_le_bytes(*write)))
+}
+
 /// Are these zeroes? Most of what is looked at is a hole: compared block by block, that is fast.
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK).all(|part| *part == [0; BLOCK][..part.len()])

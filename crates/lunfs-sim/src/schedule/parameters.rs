@@ -9,15 +9,17 @@ use crate::chance::Chance;
 use crate::disk::Model as DiskModel;
 use crate::disk::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::disk::medium::Before;
-use crate::workload::Pace;
 use crate::workload::kinds::Kind;
 use crate::workload::setup::SetupOptions;
+use crate::workload::{NAMES_MAX, Pace};
 use crate::world::WorldOptions;
 
 /// Most hosts of a world.
 pub const HOSTS_MAX: u64 = 8;
 /// Bytes of a group on simulated volumes.
-const GROUP: u64 = 4 << 20;
+pub(super) const GROUP: u64 = 4 << 20;
+/// One of this many seeds is a long run; the others are short.
+pub const LONG_RUN_EVERY: u64 = 10;
 
 /// What one run is like.
 #[derive(Clone, Debug)]
@@ -36,6 +38,8 @@ pub struct Parameters {
     pub rates: Rates,
     /// Virtual time with faults.
     pub duration: u64,
+    /// Faults end early after this many operations.
+    pub operations_max: u64,
     /// How busy workers are.
     pub pace: Pace,
     /// What each worker does.
@@ -80,6 +84,8 @@ pub enum Tempo {
     Dense,
     /// Hours, with pauses of seconds between operations and of minutes between faults.
     Sparse,
+    /// A few hundred operations, with faults aimed at the protocol.
+    Short,
 }
 
 /// What the schedule does to the world.
@@ -105,11 +111,15 @@ pub enum Event {
     CrashChain,
     /// A program dies, and its host mounts and unmounts again and again.
     Flap,
+    /// A process crashes at a crash point.
+    AimedCrash,
+    /// Power fails when a process reaches a crash point.
+    AimedPowerLoss,
 }
 
 impl Event {
     /// All of them.
-    pub const ALL: [Event; 10] = [
+    pub const ALL: [Event; 12] = [
         Event::Crash,
         Event::CrashAtSubmission,
         Event::Pause,
@@ -120,17 +130,21 @@ impl Event {
         Event::PowerLoss,
         Event::CrashChain,
         Event::Flap,
+        Event::AimedCrash,
+        Event::AimedPowerLoss,
     ];
 
     fn fault(self) -> Fault {
         match self {
-            Event::Crash | Event::CrashAtSubmission | Event::CrashChain | Event::Flap => {
-                Fault::Crashes
-            }
+            Event::Crash
+            | Event::CrashAtSubmission
+            | Event::CrashChain
+            | Event::AimedCrash
+            | Event::Flap => Fault::Crashes,
             Event::Pause | Event::PauseAtSubmission => Fault::Pauses,
             Event::Stall | Event::StallHost => Fault::Stalls,
             Event::Leave => Fault::Unmounts,
-            Event::PowerLoss => Fault::PowerLosses,
+            Event::AimedPowerLoss | Event::PowerLoss => Fault::PowerLosses,
         }
     }
 }
@@ -148,6 +162,8 @@ pub enum Fault {
     Pauses,
     /// Stalls of disk and paths.
     Stalls,
+    /// Slow reads, writes and flushes.
+    SlowRequests,
     /// Unmounts.
     Unmounts,
     /// Losses of power.
@@ -167,6 +183,9 @@ pub enum Fault {
 /// What of the drawn parameters is replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Reduction {
+    /// Run only short, intense worlds.
+    #[arg(long)]
+    pub short: bool,
     /// So many hosts at most.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub hosts: Option<u64>,
@@ -190,7 +209,7 @@ pub struct Reduction {
 impl Reduction {
     /// As arguments of the command line, each with a blank before it.
     pub fn arguments(&self) -> String {
-        let mut line = String::new();
+        let mut line = String::from(if self.short { " --short" } else { "" });
         let numbers = [
             ("hosts", self.hosts),
             ("workers", self.workers),
@@ -222,6 +241,9 @@ impl Reduction {
 
     /// Takes from `parameters` what is not wanted.
     pub fn apply(&self, parameters: &mut Parameters) {
+        if self.short {
+            *parameters = Parameters::draw_short(parameters.world.seed);
+        }
         let fewer = |drawn: usize, most: Option<u64>| {
             most.and_then(|most| usize::try_from(most).ok()).map_or(drawn, |most| drawn.min(most))
         };
@@ -239,13 +261,18 @@ impl Reduction {
 impl Parameters {
     /// Draws a run from its seed.
     pub fn draw(seed: u64) -> Parameters {
+        let is_long = seed % LONG_RUN_EVERY == LONG_RUN_EVERY - 1;
+        if is_long { Parameters::draw_long(seed) } else { Parameters::draw_short(seed) }
+    }
+
+    pub(super) fn draw_long(seed: u64) -> Parameters {
         let chance = Chance::stream(seed, "parameters");
         let tempo = if chance.percent(75) { Tempo::Dense } else { Tempo::Sparse };
         let mode = draw_mode(&chance);
         // Whoever joins reads all slots: most volumes have few, so that joining is cheap.
         let slots = *chance.pick(&[64, 64, 64, 64, 256, 1024]);
         let hosts = match tempo {
-            Tempo::Dense => *chance.pick(&[1, 2, 2, 3, 3, 4, 5, 6, 8]),
+            Tempo::Dense | Tempo::Short => *chance.pick(&[1, 2, 2, 3, 3, 4, 5, 6, 8]),
             Tempo::Sparse => chance.between(1, 4),
         };
         let workers = if tempo == Tempo::Sparse { 1 } else { *chance.pick(&[1, 1, 2, 3]) };
@@ -267,22 +294,28 @@ impl Parameters {
             rates: draw_rates(&chance, tempo, mode),
             duration: match (tempo, chance.below(10)) {
                 (Tempo::Dense, 0) => chance.between(120, 240) * SECOND,
-                (Tempo::Dense, _) => chance.between(30, 90) * SECOND,
+                (Tempo::Dense | Tempo::Short, _) => chance.between(30, 90) * SECOND,
                 (Tempo::Sparse, _) => chance.between(20, 180) * 60 * SECOND,
             },
             pace: Pace {
                 think: match tempo {
-                    Tempo::Dense => *chance.pick(&[5, 20, 20, 60]) * busy * MILLISECOND,
+                    Tempo::Dense | Tempo::Short => {
+                        *chance.pick(&[5, 20, 20, 60]) * busy * MILLISECOND
+                    }
                     Tempo::Sparse => *chance.pick(&[5, 20, 60]) * SECOND,
                 },
                 across: u32::try_from(*chance.pick(&[10, 40, 40, 90])).unwrap_or(40),
+                names: NAMES_MAX,
             },
             kinds,
             event_every: match tempo {
-                Tempo::Dense => *chance.pick(&[500, 1_000, 2_000, 6_000]) * MILLISECOND,
+                Tempo::Dense | Tempo::Short => {
+                    *chance.pick(&[500, 1_000, 2_000, 6_000]) * MILLISECOND
+                }
                 Tempo::Sparse => *chance.pick(&[60, 300, 900]) * SECOND,
             },
             events_max: u64::MAX,
+            operations_max: u64::MAX,
             weights: draw_weights(&chance),
             kill_claimers: *chance.pick(&[0, 0, 20, 50]),
             spoil_claims: *chance.pick(&[0, 0, 10, 40]),
@@ -323,6 +356,10 @@ impl Parameters {
             Fault::SpoiledBlocks => self.spoil_claims = 0,
             Fault::Parents => self.parents = 0,
             Fault::Stalls => rates.stall = 0,
+            Fault::SlowRequests => {
+                (rates.slow_read, rates.slow_write, rates.slow_flush, rates.slow_node) =
+                    (0, 0, 0, 0)
+            }
             Fault::Failures => {
                 let (late_answer, doubled) = (rates.late_answer, rates.doubled);
                 let (stall, read_scattered) = (rates.stall, rates.read_scattered);
@@ -335,6 +372,10 @@ impl Parameters {
                     fence_failed,
                     life_unknown,
                     read_lies: rates.read_lies,
+                    slow_read: rates.slow_read,
+                    slow_write: rates.slow_write,
+                    slow_flush: rates.slow_flush,
+                    slow_node: rates.slow_node,
                     ..none
                 };
             }
@@ -385,7 +426,11 @@ fn draw_disk(chance: &Chance, seed: u64, hosts: u64, slots: u32) -> DiskModel {
 }
 
 fn draw_rates(chance: &Chance, tempo: Tempo, mode: Mode) -> Rates {
-    let mut rates = if chance.percent(25) { Rates::NONE } else { Rates::draw(chance) };
+    let mut rates = if chance.percent(25) {
+        Rates::NONE
+    } else {
+        Rates::draw(chance).with_slow_requests(chance, 40_000)
+    };
     if tempo == Tempo::Sparse {
         // Hours of it: what ends a host must stay an event.
         rates.write_in_doubt /= 20;
@@ -405,7 +450,12 @@ fn draw_weights(chance: &Chance) -> [u64; Event::ALL.len()] {
         let weight = *chance.pick(&[0, 1, 1, 4]);
         match event {
             Event::Crash | Event::CrashAtSubmission => weight.max(1),
-            Event::PowerLoss | Event::CrashChain | Event::Flap | Event::Stall => weight.min(1),
+            Event::PowerLoss
+            | Event::CrashChain
+            | Event::Flap
+            | Event::AimedCrash
+            | Event::AimedPowerLoss
+            | Event::Stall => weight.min(1),
             Event::Pause | Event::PauseAtSubmission | Event::StallHost | Event::Leave => weight,
         }
     })
@@ -436,7 +486,7 @@ mod tests {
 
     #[test]
     fn the_seeds_cover_hosts_disks_modes_and_kinds() {
-        let all: Vec<Parameters> = (0..2_000).map(Parameters::draw).collect();
+        let all: Vec<Parameters> = (0..2_000).map(Parameters::draw_long).collect();
         let count = |wanted: &dyn Fn(&Parameters) -> bool| all.iter().filter(|p| wanted(p)).count();
         for mode in [Mode::Sound, Mode::Lying, Mode::Forgetful, Mode::BackInTime] {
             assert!(count(&|p| p.mode == mode) > 20, "{mode:?}");

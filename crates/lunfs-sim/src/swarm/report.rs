@@ -6,12 +6,13 @@ use std::time::Duration;
 use lunfs_core::Counters;
 use lunfs_sim::met::Met;
 use lunfs_sim::schedule::Outcome;
+use lunfs_sim::schedule::parameters::LONG_RUN_EVERY;
 use lunfs_sim::trace::seconds;
 
 use super::{Arguments, Run};
 
 /// Seeds from which on everything must have been met.
-const SEEDS_FOR_ALL: u64 = 200;
+const SEEDS_FOR_ALL: u64 = 200 * LONG_RUN_EVERY;
 
 /// Sums over all seeds.
 #[derive(Default)]
@@ -118,7 +119,7 @@ impl Totals {
             println!("{number:>12}  {}", name.replace('_', " "));
         }
         let missing = self.missing();
-        let is_poor = seeds >= SEEDS_FOR_ALL && !missing.is_empty();
+        let is_poor = seeds >= SEEDS_FOR_ALL && !arguments.reduction.short && !missing.is_empty();
         if !self.broken.is_empty() {
             println!("{} seeds break a rule", self.broken.len());
         } else if is_poor {

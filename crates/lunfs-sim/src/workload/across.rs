@@ -78,7 +78,7 @@ impl Worker {
         match self.volume.fsync(id).await {
             Ok(()) => {
                 self.say(|| format!("worker {} did fsync of file {number}", self.index));
-                self.world.model.harden_bytes(number, self.owner, tick);
+                self.file_synced(number, tick);
                 self.done()
             }
             Err(error) => self.trouble("fsync", &error),

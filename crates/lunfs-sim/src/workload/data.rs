@@ -52,7 +52,12 @@ impl Worker {
         self.write_range(number, id, range).await
     }
 
-    async fn write_range(&self, number: u64, id: FileId, range: std::ops::Range<u64>) -> Next {
+    pub(super) async fn write_range(
+        &self,
+        number: u64,
+        id: FileId,
+        range: std::ops::Range<u64>,
+    ) -> Next {
         let change = Change::Write(range.clone());
         self.bytes("write", number, &change, async |write| {
             let len = usize::try_from(range.end - range.start).unwrap_or(0);
@@ -207,7 +212,7 @@ impl Worker {
         match self.volume.fsync(id).await {
             Ok(()) => {
                 self.say(|| format!("worker {} did fsync of file {number}", self.index));
-                self.world.model.harden_bytes(number, self.owner, tick);
+                self.file_synced(number, tick);
                 self.world.model.harden_mode(number, self.owner, tick);
                 self.world.model.harden_names(self.index, number, self.owner);
                 self.done()
@@ -223,6 +228,10 @@ impl Worker {
             1 => (old + self.chance.below(128 * 1024)).min(SIZE_MAX),
             _ => self.chance.below(old + 1),
         };
+        self.resize(number, id, size).await
+    }
+
+    pub(super) async fn resize(&self, number: u64, id: FileId, size: u64) -> Next {
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
         self.bytes("truncate", number, &Change::Resize(size), async |_| {
             self.volume.setattr(id, set).await

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use lunfs_core::FileId;
 
-use super::{NAMES_MAX, Next, Worker, naming};
+use super::{Next, Worker, naming};
 use crate::model::names::{Node, NodeKind};
 use crate::model::snapshots::Frozen;
 
@@ -35,7 +35,7 @@ impl Worker {
             return next;
         }
         let there = self.world.model.with_snapshots(|all| all.sure(number));
-        let has_room = self.tree().nodes.len() < NAMES_MAX;
+        let has_room = self.tree().nodes.len() < self.pace.names;
         match self.chance.below(100) {
             0..25 if there.len() < SNAPSHOTS_MAX => self.make_snapshot(number, id).await,
             0..35 if !there.is_empty() => self.delete_snapshot(number, id, &there).await,
@@ -48,6 +48,22 @@ impl Worker {
             75..85 if !there.is_empty() => self.compare_moments(number, id, &there).await,
             _ if !there.is_empty() => self.read_snapshot(number, id, &there).await,
             _ => self.read_whole(number, id).await,
+        }
+    }
+
+    /// Takes a snapshot, or deletes one, which starts a merge.
+    pub(super) async fn cycle_snapshot(&self, number: u64, id: FileId) -> Next {
+        if !self.world.model.with_file(number, |file| file.is_disk) {
+            return self.remove().await;
+        }
+        if let Err(next) = self.list_snapshots(number, id).await {
+            return next;
+        }
+        let there = self.world.model.with_snapshots(|all| all.sure(number));
+        if there.len() > self.chance.index(2) {
+            self.delete_snapshot(number, id, &there).await
+        } else {
+            self.make_snapshot(number, id).await
         }
     }
 
@@ -82,7 +98,7 @@ impl Worker {
                 self.say(|| format!("worker {} did snapshot {name}", self.index));
                 self.world.model.with_snapshots(|all| all.made(number, &name));
                 // What is in it is durable, and it is all there was.
-                self.world.model.harden_bytes(number, self.owner, tick);
+                self.file_synced(number, tick);
                 self.world.meet(|met| met.snapshots += 1);
                 self.done()
             }
@@ -120,7 +136,7 @@ impl Worker {
                 self.world.model.acknowledge_bytes(number, &pending);
                 // It is durable, with all that is there now.
                 let tick = self.world.model.tick();
-                self.world.model.harden_bytes(number, self.owner, tick);
+                self.file_synced(number, tick);
                 self.world.meet(|met| met.rollbacks += 1);
                 self.done()
             }

@@ -26,6 +26,11 @@ pub(super) enum Act {
     Allocate,
     Fsync,
     ReadWhole,
+    WriteAndSync,
+    WriteHot,
+    ResizeHot,
+    RecycleNodes,
+    CycleSnapshot,
     Leave,
     /// Something with the snapshots of a disk.
     Snapshots,
@@ -62,11 +67,17 @@ pub enum Kind {
     LockOwner,
     /// Works a little, then its host unmounts and mounts again.
     Visitor,
+    /// Concurrent small writes, each followed by `fsync`.
+    Database,
+    /// Frees tree nodes and reuses their blocks for data.
+    Recycler,
+    /// Writes and resizes disks while their snapshots are merged.
+    Merger,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 12] = [
+    pub const ALL: [Kind; 15] = [
         Kind::Mixed,
         Kind::NameStorm,
         Kind::BigFiles,
@@ -79,7 +90,19 @@ impl Kind {
         Kind::Guest,
         Kind::LockOwner,
         Kind::Visitor,
+        Kind::Database,
+        Kind::Recycler,
+        Kind::Merger,
     ];
+
+    /// The percentage of new files that are disks.
+    pub(super) fn disk_percent(self) -> u32 {
+        match self {
+            Kind::Merger => 100,
+            Kind::Recycler => 0,
+            _ => 30,
+        }
+    }
 
     fn weights(self) -> &'static [(u64, Act)] {
         match self {
@@ -120,6 +143,22 @@ impl Kind {
                 (10, Act::Names),
             ],
             Kind::LockOwner => &[(85, Act::Ranges), (10, Act::Data), (5, Act::Names)],
+            Kind::Database => &[
+                (45, Act::WriteAndSync),
+                (15, Act::WriteHot),
+                (15, Act::ResizeHot),
+                (15, Act::Data),
+                (10, Act::Names),
+            ],
+            Kind::Recycler => &[(75, Act::RecycleNodes), (15, Act::Reuse), (10, Act::Names)],
+            Kind::Merger => &[
+                (25, Act::CycleSnapshot),
+                (40, Act::WriteHot),
+                (10, Act::ResizeHot),
+                (12, Act::Fsync),
+                (8, Act::Snapshots),
+                (5, Act::Allocate),
+            ],
             Kind::Visitor => &[(3, Act::Leave), (57, Act::Data), (40, Act::Names)],
         }
     }
@@ -131,8 +170,7 @@ impl Worker {
         if self.chance.percent(self.pace.across) {
             return self.perform(Act::Across).await;
         }
-        let kind = self.world.kinds.borrow().get(self.index).copied().unwrap_or(Kind::Mixed);
-        let weights = kind.weights();
+        let weights = self.kind().weights();
         let mut draw = self.chance.below(weights.iter().map(|(weight, _)| weight).sum());
         for &(weight, act) in weights {
             if draw < weight {
@@ -141,6 +179,10 @@ impl Worker {
             draw -= weight;
         }
         Next::Go
+    }
+
+    pub(super) fn kind(&self) -> Kind {
+        self.world.kinds.borrow().get(self.index).copied().unwrap_or(Kind::Mixed)
     }
 
     async fn perform(&self, act: Act) -> Next {
@@ -160,6 +202,11 @@ impl Worker {
             | Act::Cut
             | Act::Allocate
             | Act::Fsync
+            | Act::WriteAndSync
+            | Act::WriteHot
+            | Act::ResizeHot
+            | Act::RecycleNodes
+            | Act::CycleSnapshot
             | Act::ReadWhole => self.change_file(act).await,
             Act::Snapshots => self.use_snapshots().await,
             Act::Ranges => self.use_ranges().await,
@@ -176,7 +223,7 @@ impl Worker {
     /// Something with the bytes of one file, which is looked at first if it is in doubt.
     async fn change_file(&self, act: Act) -> Next {
         let Some((_, number, id)) = self.pick_file() else {
-            return self.change_names().await;
+            return self.create_private().await;
         };
         if self.world.model.with_file(number, |file| file.in_doubt) {
             return self.read_whole(number, id).await;
@@ -187,6 +234,11 @@ impl Worker {
             Act::Cut => self.truncate(number, id).await,
             Act::Allocate => self.allocate(number, id).await,
             Act::Fsync => self.fsync(number, id).await,
+            Act::WriteAndSync => self.write_and_sync(number, id).await,
+            Act::WriteHot => self.write_hot(number, id).await,
+            Act::ResizeHot => self.resize_hot(number, id).await,
+            Act::RecycleNodes => self.recycle_nodes(number, id).await,
+            Act::CycleSnapshot => self.cycle_snapshot(number, id).await,
             _ => self.read_whole(number, id).await,
         }
     }

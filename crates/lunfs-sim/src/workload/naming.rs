@@ -2,7 +2,7 @@
 
 use lunfs_core::{Access, FileId, FileKind, Kind, New, RenameMode, SetAttr, XattrMode};
 
-use super::{NAMES_MAX, Next, Worker};
+use super::{Next, Worker};
 use crate::model::content::fill;
 use crate::model::file::Change;
 use crate::model::names::{Node, NodeKind, Tree, name, parent};
@@ -29,7 +29,7 @@ pub fn new(kind: FileKind, target: &[u8]) -> New {
 
 impl Worker {
     pub(super) async fn change_names(&self) -> Next {
-        let full = self.tree().nodes.len() >= NAMES_MAX;
+        let full = self.tree().nodes.len() >= self.pace.names;
         match self.chance.below(100) {
             0..28 if !full => self.create().await,
             0..45 => self.remove().await,
@@ -46,7 +46,7 @@ impl Worker {
 
     /// Creates something, or removes if there is enough.
     pub(super) async fn create_if_room(&self) -> Next {
-        let full = self.tree().nodes.len() >= NAMES_MAX;
+        let full = self.tree().nodes.len() >= self.pace.names;
         if full { self.remove().await } else { self.create().await }
     }
 
@@ -71,7 +71,7 @@ impl Worker {
         let directories = tree.nodes.iter().filter(|(_, node)| node.kind == NodeKind::Directory);
         let deepest = directories.map(|(path, _)| path.clone()).max_by_key(|path| depth(path));
         let deepest = deepest.unwrap_or_else(|| "p".to_owned());
-        if depth(&deepest) >= DEPTH_MAX || tree.nodes.len() >= NAMES_MAX {
+        if depth(&deepest) >= DEPTH_MAX || tree.nodes.len() >= self.pace.names {
             return self.remove().await;
         }
         let name = self.pick_name(&deepest);
@@ -94,7 +94,7 @@ impl Worker {
         self.create_as(parent(&path), name(&path), kind).await
     }
 
-    async fn create_as(&self, directory: &str, name: &str, node_kind: NodeKind) -> Next {
+    pub(super) async fn create_as(&self, directory: &str, name: &str, node_kind: NodeKind) -> Next {
         let Some(dir) = self.id_at(directory) else { return Next::Go };
         let path = format!("{directory}/{name}");
         let kind = match node_kind {
@@ -106,7 +106,8 @@ impl Worker {
             NodeKind::Symlink(target) => target.clone(),
             NodeKind::File | NodeKind::Directory => Vec::new(),
         };
-        let disk = self.draw_disk(if kind == FileKind::File { 30 } else { 0 });
+        let disk =
+            self.draw_disk(if kind == FileKind::File { self.kind().disk_percent() } else { 0 });
         let creating = async {
             match disk {
                 Some(size) => {

@@ -1,0 +1,107 @@
+//! Sequences that provoke races around flushes, reuse of freed space and merges.
+
+use futures_util::future::{join, join_all};
+use lunfs_core::{FileId, FileKind, Kind, XattrMode};
+
+use super::{Next, Worker, new_file};
+use crate::model::content;
+use crate::model::names::NodeKind;
+
+const BLOCK: u64 = content::BLOCK as u64;
+
+impl Worker {
+    /// Creates a file or a disk in the private directory.
+    pub(super) async fn create_private(&self) -> Next {
+        self.create_as("p", &self.pick_name("p"), NodeKind::File).await
+    }
+
+    /// Runs staggered pairs of write and `fsync`, so that writes straddle flushes.
+    pub(super) async fn write_and_sync(&self, number: u64, id: FileId) -> Next {
+        let blocks = self.world.model.size(number) / BLOCK;
+        if blocks < 4 {
+            return self.resize(number, id, self.chance.between(4, 160) * BLOCK).await;
+        }
+        let first = self.chance.below(blocks - 3);
+        let jobs = (first..first + self.chance.between(1, 4)).map(async |block| {
+            self.rest().await;
+            match self.write_range(number, id, block * BLOCK..(block + 1) * BLOCK).await {
+                Next::Go => self.fsync(number, id).await,
+                Next::Stop => Next::Stop,
+            }
+        });
+        let (written, deleted) = join(join_all(jobs), self.delete_scratch_file()).await;
+        written
+            .into_iter()
+            .chain([deleted])
+            .find(|next| matches!(next, Next::Stop))
+            .unwrap_or(Next::Go)
+    }
+
+    /// Sometimes creates and deletes a file. The journal then issues flushes of its own, which are
+    /// not serialised with those of `fsync`.
+    async fn delete_scratch_file(&self) -> Next {
+        let Some(&directory) = self.places.arena.get(self.program.host) else { return Next::Go };
+        if self.chance.percent(40) {
+            return Next::Go;
+        }
+        let name = format!("scratch{}", self.world.model.tick());
+        let _step = self.world.progress.begin(self.owner, "scratch file");
+        let result = async {
+            self.volume.create(directory, name.as_bytes(), new_file(FileKind::File)).await?;
+            self.volume.unlink(directory, name.as_bytes()).await
+        };
+        match result.await {
+            Ok(()) => self.done(),
+            Err(error) => self.trouble("scratch file", &error),
+        }
+    }
+
+    /// Writes into the first blocks, so that the layers of a disk share extents and blocks.
+    pub(super) async fn write_hot(&self, number: u64, id: FileId) -> Next {
+        let at = (self.chance.pick(&[0, 0, 64]) + self.chance.below(8)) * BLOCK;
+        self.write_range(number, id, at..at + self.chance.between(1, 3) * BLOCK).await
+    }
+
+    /// Moves the end of the file within the blocks that `write_hot` fills.
+    pub(super) async fn resize_hot(&self, number: u64, id: FileId) -> Next {
+        let size = self.chance.pick(&[0, 64 * BLOCK]) + self.chance.below(10 * BLOCK);
+        self.resize(number, id, size).await
+    }
+
+    /// Frees tree nodes, allocates a short run of data in their place, and grows the tree again.
+    pub(super) async fn recycle_nodes(&self, number: u64, id: FileId) -> Next {
+        if let Next::Stop = self.resize(number, id, 0).await {
+            return Next::Stop;
+        }
+        if let Next::Stop = self.set_ballast(false).await {
+            return Next::Stop;
+        }
+        if !self.world.model.with_file(number, |file| file.in_doubt)
+            && let Next::Stop =
+                self.write_range(number, id, 0..self.chance.between(1, 4) * BLOCK).await
+        {
+            return Next::Stop;
+        }
+        self.set_ballast(true).await
+    }
+
+    /// Sets or removes an attribute of the private directory that is too large for its inode.
+    async fn set_ballast(&self, is_present: bool) -> Next {
+        const KEY: &[u8] = b"user.ballast";
+        let Some(directory) = self.id_at("p") else { return Next::Go };
+        let _step = self.world.progress.begin(self.owner, "ballast");
+        let mut result = if is_present {
+            let value = vec![b'b'; 3_000 + self.chance.index(9_000)];
+            self.volume.set_xattr(directory, KEY, &value, XattrMode::Any).await
+        } else {
+            self.volume.remove_xattr(directory, KEY).await
+        };
+        if result.is_ok() && self.chance.percent(85) {
+            result = self.volume.fsync(directory).await;
+        }
+        match result {
+            Err(error) if error.kind != Kind::NoAttribute => self.trouble("ballast", &error),
+            _ => self.done(),
+        }
+    }
+}
