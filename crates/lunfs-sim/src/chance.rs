@@ -1,13 +1,13 @@
-//! Chance that comes from the seed and from nowhere else.
+//! Deterministic random numbers.
 //!
-//! Every part of the world draws from a stream of its own, so that a change in one part leaves
-//! the draws of the others alone.
+//! Each component draws from its own stream, so a change in one does not shift the draws of the
+//! others.
 
 use std::cell::Cell;
 
 use lunfs_core::env::Rng;
 
-/// Steps of SplitMix64.
+/// The increment of SplitMix64.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Scrambles 64 bits; equal inputs give equal outputs.
@@ -28,7 +28,7 @@ impl Chance {
         Chance(Cell::new(mix(seed)))
     }
 
-    /// A stream of its own for the part of the world called `label`, drawn from a seed.
+    /// Derives the stream of the component `label` from a seed.
     pub fn stream(seed: u64, label: &str) -> Chance {
         let named = label.bytes().fold(seed, |sum, byte| mix(sum ^ u64::from(byte)));
         Chance::new(named)
@@ -98,7 +98,6 @@ impl Chance {
     }
 }
 
-/// What a host draws.
 impl Rng for Chance {
     fn next(&self) -> u64 {
         Chance::next(self)
@@ -118,19 +117,19 @@ mod tests {
 
     #[test]
     fn numbers_stay_in_bounds() {
-        let chance = Chance::new(1);
+        let rng = Chance::new(1);
         for _ in 0..10_000 {
-            assert!(chance.below(10) < 10);
-            assert!((5..=9).contains(&chance.between(5, 9)));
+            assert!(rng.below(10) < 10);
+            assert!((5..=9).contains(&rng.between(5, 9)));
         }
-        assert_eq!(chance.below(0), 0);
-        assert_eq!(chance.between(4, 4), 4);
+        assert_eq!(rng.below(0), 0);
+        assert_eq!(rng.between(4, 4), 4);
     }
 
     #[test]
     fn exponential_durations_have_about_their_mean() {
-        let chance = Chance::new(2);
-        let sum: u64 = (0..10_000).map(|_| chance.around(1_000)).sum();
+        let rng = Chance::new(2);
+        let sum: u64 = (0..10_000).map(|_| rng.around(1_000)).sum();
         assert!((900_000 * 10..1_150_000 * 10).contains(&sum), "mean {}", sum / 10_000);
     }
 

@@ -1,19 +1,20 @@
-//! Rules that are checked while the world runs, from what reaches the disk.
+//! Checkers that verify the protocol's rules while the simulation runs.
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `lease` | R1: nothing is submitted after the lease, R4: nothing lands after recovery |
-//! | `one_writer` | R5: locks change as they may, and only their holder writes what they cover |
-//! | `progress` | R14: every operation ends |
-//! | `walker` | R6, R8, R12: the volume is sound when it is at rest |
+//! | `lease` | R1: nothing is submitted after the lease; R4: nothing lands after recovery |
+//! | `one_writer` | R5: lock transitions are legal, and only the holder writes under a lock |
+//! | `order` | R4, R6, R7, R9 to R11: no request depends on a write that is not durable |
+//! | `progress` | R14: every operation completes |
+//! | `offline` | R6, R8, R12: the unmounted volume is consistent |
 //!
-//! They decode what lies on the disk by themselves and ask no host what it believes.
+//! They decode the bytes on the LUN and never consult a host's memory.
 
 mod lease;
+pub mod offline;
 mod one_writer;
 mod order;
 pub mod progress;
-pub mod walker;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -23,27 +24,27 @@ use lunfs_format::{
     Superblock, VolumeId,
 };
 
-use crate::disk::SharedLun;
-use crate::disk::faults::Request;
-use crate::disk::watch::{Landing, Submission, Watch};
 use crate::executor::Owner;
 use crate::finding::Findings;
+use crate::lun::SharedLun;
+use crate::lun::faults::Request;
+use crate::lun::observer::{Landing, Observer, Submission};
 use crate::story::heartbeat;
 use crate::trace::Trace;
 use lease::Leases;
-use one_writer::By;
+use one_writer::Author;
 pub use order::CrashPoint;
 
-/// What is known of the volume.
+/// Identity and geometry of the volume.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Known {
+pub(crate) struct Layout {
     pub volume: VolumeId,
     pub geometry: Geometry,
 }
 
-/// What lies at an address.
+/// The structure that an address belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Region {
     /// A superblock or nothing.
     Outside,
     /// The heartbeat of a slot.
@@ -54,18 +55,18 @@ pub(crate) enum Place {
     Block(BlockNo),
 }
 
-/// What is told of each claim.
+/// Called with the claimer whenever a claim lands.
 type OnClaim = Box<dyn Fn(Owner)>;
 
-/// Does a program keep everybody else out?
+/// Returns whether a process holds all liveness locks.
 type IsAlone = Box<dyn Fn(Owner) -> bool>;
 
-/// All that watch the disk.
+/// All checkers that observe the LUN.
 pub struct Checkers {
     findings: Rc<Findings>,
     trace: Rc<Trace>,
-    disk: RefCell<Weak<SharedLun>>,
-    known: Cell<Option<Known>>,
+    lun: RefCell<Weak<SharedLun>>,
+    layout: Cell<Option<Layout>>,
     leases: Leases,
     order: RefCell<order::Order>,
     /// The crash point that the schedule waits for, and the process that has reached it.
@@ -77,13 +78,13 @@ pub struct Checkers {
 }
 
 impl Checkers {
-    /// Checkers of a disk without a volume: they rest until [`Checkers::begin`].
+    /// Creates the checkers. They are inactive until [`Checkers::begin`].
     pub fn new(findings: &Rc<Findings>, trace: &Rc<Trace>) -> Rc<Checkers> {
         Rc::new(Checkers {
             findings: Rc::clone(findings),
             trace: Rc::clone(trace),
-            disk: RefCell::default(),
-            known: Cell::default(),
+            lun: RefCell::default(),
+            layout: Cell::default(),
             leases: Leases::default(),
             order: RefCell::default(),
             awaited: Cell::default(),
@@ -94,34 +95,35 @@ impl Checkers {
         })
     }
 
-    /// Which file a number in a tag belongs to: the address of its lock.
-    pub fn know_files(&self, lock_of: impl Fn(u64) -> Option<BlockNo> + 'static) {
-        self.writer.know_files(lock_of);
+    /// Sets the function that maps the file number in a tag to the address of its lock.
+    pub fn set_lock_of(&self, lock_of: impl Fn(u64) -> Option<BlockNo> + 'static) {
+        self.writer.set_lock_of(lock_of);
     }
 
-    /// A volume was made: from now on the rules hold.
+    /// Activates the checkers on a freshly formatted volume.
     ///
     /// # Panics
     /// If there is no superblock.
-    pub fn begin(&self, disk: &Rc<SharedLun>) {
-        let block = disk.peek(0, BLOCK);
+    pub fn begin(&self, lun: &Rc<SharedLun>) {
+        let block = lun.peek(0, BLOCK);
         let superblock = Superblock::decode(&block, BlockNo(0)).expect("format wrote a superblock");
-        *self.disk.borrow_mut() = Rc::downgrade(disk);
-        self.known.set(Some(Known { volume: superblock.volume, geometry: superblock.geometry() }));
+        *self.lun.borrow_mut() = Rc::downgrade(lun);
+        self.layout
+            .set(Some(Layout { volume: superblock.volume, geometry: superblock.geometry() }));
     }
 
     /// Identity and layout of the volume.
     pub fn volume(&self) -> Option<(VolumeId, Geometry)> {
-        self.known.get().map(|known| (known.volume, known.geometry))
+        self.layout.get().map(|layout| (layout.volume, layout.geometry))
     }
 
-    /// What to do when a program has claimed another's slot.
+    /// Sets the callback for a claim of a dead host's slot.
     pub fn on_claim(&self, act: impl Fn(Owner) + 'static) {
         *self.on_claim.borrow_mut() = Some(Box::new(act));
     }
 
-    /// Who holds so many liveness locks that nobody else can have the volume.
-    pub fn know_marks(&self, is_alone: impl Fn(Owner) -> bool + 'static) {
+    /// Sets the test for whether a process holds all liveness locks.
+    pub fn set_is_alone(&self, is_alone: impl Fn(Owner) -> bool + 'static) {
         *self.is_alone.borrow_mut() = Some(Box::new(is_alone));
     }
 
@@ -129,17 +131,17 @@ impl Checkers {
         self.is_alone.borrow().as_ref().is_some_and(|is_alone| is_alone(owner))
     }
 
-    /// Has it come to a slot?
+    /// Whether the process has acquired a slot.
     pub fn has_slot(&self, owner: Owner) -> bool {
         self.leases.holder(owner).is_some()
     }
 
-    /// A program started.
-    pub fn born(&self, owner: Owner, run: [u8; 16]) {
-        self.leases.born(owner, run);
+    /// Registers a new process.
+    pub fn started(&self, owner: Owner, run: [u8; 16]) {
+        self.leases.started(owner, run);
     }
 
-    /// The disk lost power: what it shows may be older than what was seen.
+    /// Forgets cached state after a power loss: the LUN may have reverted to older contents.
     pub fn power_lost(&self) {
         self.writer.forget();
     }
@@ -186,43 +188,43 @@ impl Checkers {
     }
 }
 
-impl Known {
-    fn place(&self, at: u64) -> Place {
+impl Layout {
+    fn region(&self, at: u64) -> Region {
         let start = self.geometry.slot_offset(SlotNo(0));
         let end = self.geometry.groups_start.offset();
         if (start..end).contains(&at) {
             let len = self.geometry.slot_len() as u64;
             let slot = SlotNo(u32::try_from((at - start) / len).unwrap_or(u32::MAX));
             let is_heartbeat = (at - start).is_multiple_of(len);
-            return if is_heartbeat { Place::Heartbeat(slot) } else { Place::Doorbell(slot) };
+            return if is_heartbeat { Region::Heartbeat(slot) } else { Region::Doorbell(slot) };
         }
         let block = BlockNo(at / BLOCK as u64);
-        if block.0 == 0 || block.0 == 256 { Place::Outside } else { Place::Block(block) }
+        if block.0 == 0 || block.0 == 256 { Region::Outside } else { Region::Block(block) }
     }
 }
 
-/// What a slot says of its life.
+/// The incarnation and claimer of a slot.
 #[derive(Clone, Copy)]
-pub(crate) struct Life {
+pub(crate) struct SlotState {
     incarnation: Incarnation,
     pub claimer: Option<Holder>,
 }
 
-/// The disk in one moment as the checkers see it; what was decoded once is remembered.
+/// The LUN at one instant, with a cache of decoded sectors.
 pub(crate) struct View {
-    pub known: Known,
-    disk: Rc<SharedLun>,
-    lives: RefCell<Vec<(SlotNo, Option<Life>)>>,
+    pub layout: Layout,
+    lun: Rc<SharedLun>,
+    slots: RefCell<Vec<(SlotNo, Option<SlotState>)>>,
     locks: RefCell<Vec<(BlockNo, Option<Lock>)>>,
 }
 
-/// What is found in `memory`, or made and kept there.
-fn remembered<K: Copy + PartialEq, V: Clone>(
+/// Looks `key` up in `memory`, computing and inserting it if absent.
+fn cached<K: Copy + PartialEq, V: Clone>(
     memory: &RefCell<Vec<(K, V)>>,
     key: K,
     make: impl FnOnce() -> V,
 ) -> V {
-    let found = memory.borrow().iter().find(|(known, _)| *known == key).map(|(_, v)| v.clone());
+    let found = memory.borrow().iter().find(|(layout, _)| *layout == key).map(|(_, v)| v.clone());
     found.unwrap_or_else(|| {
         let made = make();
         memory.borrow_mut().push((key, made.clone()));
@@ -231,58 +233,60 @@ fn remembered<K: Copy + PartialEq, V: Clone>(
 }
 
 impl View {
-    fn new(known: Known, disk: Rc<SharedLun>) -> View {
-        View { known, disk, lives: RefCell::default(), locks: RefCell::default() }
+    fn new(layout: Layout, lun: Rc<SharedLun>) -> View {
+        View { layout, lun, slots: RefCell::default(), locks: RefCell::default() }
     }
 
-    /// What a slot says now.
-    pub fn life(&self, slot: SlotNo) -> Option<Life> {
-        if slot.0 >= self.known.geometry.slot_count {
+    /// The current state of a slot.
+    pub fn slot_state(&self, slot: SlotNo) -> Option<SlotState> {
+        if slot.0 >= self.layout.geometry.slot_count {
             return None;
         }
-        remembered(&self.lives, slot, || {
-            let at = self.known.geometry.slot_offset(slot);
+        cached(&self.slots, slot, || {
+            let at = self.layout.geometry.slot_offset(slot);
             let decode =
-                |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], self.known.volume, slot);
-            let heartbeat = self.disk.look(at, decode).ok()?;
-            Some(Life { incarnation: heartbeat.incarnation, claimer: heartbeat.claimer })
+                |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], self.layout.volume, slot);
+            let heartbeat = self.lun.inspect(at, decode).ok()?;
+            Some(SlotState { incarnation: heartbeat.incarnation, claimer: heartbeat.claimer })
         })
     }
 
     pub fn lock(&self, at: BlockNo) -> Option<Lock> {
-        if at.offset() >= self.disk.size() {
+        if at.offset() >= self.lun.size() {
             return None;
         }
-        remembered(&self.locks, at, || {
-            let decode = |bytes: &[u8]| Lock::decode(&bytes[..RECORD], self.known.volume, at);
-            self.disk.look(at.offset(), decode).ok()
+        cached(&self.locks, at, || {
+            let decode = |bytes: &[u8]| Lock::decode(&bytes[..RECORD], self.layout.volume, at);
+            self.lun.inspect(at.offset(), decode).ok()
         })
     }
 
-    /// Is this life of a slot over and recovered?
+    /// Whether this incarnation has ended and been recovered.
     pub fn is_stale(&self, holder: Holder) -> bool {
-        self.life(holder.slot).is_some_and(|life| life.incarnation > holder.incarnation)
+        self.slot_state(holder.slot)
+            .is_some_and(|slot_state| slot_state.incarnation > holder.incarnation)
     }
 
-    /// Does `by` take over what the dead `victim` left?
+    /// Whether `by` has claimed the slot of `victim`.
     pub fn recovers(&self, by: Holder, victim: Holder) -> bool {
-        self.life(victim.slot)
-            .is_some_and(|life| life.incarnation == victim.incarnation && life.claimer == Some(by))
+        self.slot_state(victim.slot).is_some_and(|slot_state| {
+            slot_state.incarnation == victim.incarnation && slot_state.claimer == Some(by)
+        })
     }
 }
 
-impl Watch for Checkers {
+impl Observer for Checkers {
     fn submitted(&self, submission: &Submission<'_>) {
-        let Some(known) = self.known.get() else { return };
+        let Some(layout) = self.layout.get() else { return };
         let is_alone = || self.is_alone(submission.owner);
-        if let Err(what) = self.leases.submitted(submission, &known, is_alone) {
+        if let Err(what) = self.leases.submitted(submission, &layout, is_alone) {
             self.add(submission.owner, what);
         }
         if submission.request != Request::Read
             && let Some(me) = self.leases.holder(submission.owner)
-            && let Some(disk) = self.disk.borrow().upgrade()
+            && let Some(lun) = self.lun.borrow().upgrade()
         {
-            let (view, lock_of) = (View::new(known, disk), |file| self.writer.lock_of(file));
+            let (view, lock_of) = (View::new(layout, lun), |file| self.writer.lock_of(file));
             let result = self.order.borrow_mut().submitted(submission, me, &view, &lock_of);
             self.report_order(submission.owner, result);
         }
@@ -294,9 +298,9 @@ impl Watch for Checkers {
     }
 
     fn landed(&self, landings: &[Landing<'_>]) {
-        let Some(known) = self.known.get() else { return };
-        let Some(disk) = self.disk.borrow().upgrade() else { return };
-        let view = View::new(known, disk);
+        let Some(layout) = self.layout.get() else { return };
+        let Some(lun) = self.lun.borrow().upgrade() else { return };
+        let view = View::new(layout, lun);
         for landing in landings {
             self.landed_one(landing, &view);
         }
@@ -304,33 +308,33 @@ impl Watch for Checkers {
 }
 
 impl Checkers {
-    fn tell(&self, landing: &Landing<'_>, known: &Known) {
+    fn add_to_story(&self, landing: &Landing<'_>, layout: &Layout) {
         let (time, owner) = (landing.time, landing.owner);
-        match known.place(landing.at) {
-            Place::Heartbeat(slot) => {
-                let decode = |bytes| heartbeat(bytes, known.volume, slot);
+        match layout.region(landing.at) {
+            Region::Heartbeat(slot) => {
+                let decode = |bytes| heartbeat(bytes, layout.volume, slot);
                 if let Some(after) = decode(landing.after) {
                     let before = landing.before.and_then(decode);
                     self.trace.story.slot(time, owner, (before.as_ref(), &after));
                 }
             }
-            Place::Block(_) => {
-                self.trace.story.block((time, owner), landing.at, landing.after, known.volume);
+            Region::Block(_) => {
+                self.trace.story.block((time, owner), landing.at, landing.after, layout.volume);
             }
-            Place::Doorbell(_) | Place::Outside => {}
+            Region::Doorbell(_) | Region::Outside => {}
         }
     }
 
     fn landed_one(&self, landing: &Landing<'_>, view: &View) {
-        let known = &view.known;
-        if self.trace.story.is_wanted() {
-            self.tell(landing, known);
+        let layout = &view.layout;
+        if self.trace.story.is_enabled() {
+            self.add_to_story(landing, layout);
         }
         if landing.request == Request::Compare
-            && let Place::Heartbeat(slot) = known.place(landing.at)
+            && let Region::Heartbeat(slot) = layout.region(landing.at)
         {
-            self.leases.heartbeat_landed(landing, slot, known);
-            let heartbeat = Heartbeat::decode(&landing.after[..RECORD], known.volume, slot);
+            self.leases.heartbeat_landed(landing, slot, layout);
+            let heartbeat = Heartbeat::decode(&landing.after[..RECORD], layout.volume, slot);
             if heartbeat.is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Claimed)
                 && let Some(act) = self.on_claim.borrow().as_ref()
             {
@@ -342,9 +346,9 @@ impl Checkers {
             self.add(landing.owner, what);
         }
         let by = match me {
-            Some(me) => By::Host(me),
-            None if self.is_alone(landing.owner) => By::Alone,
-            None => By::Nobody,
+            Some(me) => Author::Host(me),
+            None if self.is_alone(landing.owner) => Author::Alone,
+            None => Author::Slotless,
         };
         if let Err(what) = self.writer.landed(landing, by, view) {
             self.add(landing.owner, what);

@@ -1,4 +1,4 @@
-//! Clocks that drift: each host counts from a moment of its own, a little too fast or too slow.
+//! Drifting clocks: each host has its own origin and rate.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,23 +18,23 @@ const DRIFT_MAX: u64 = 200;
 #[derive(Clone)]
 pub struct HostClock {
     executor: Rc<Executor>,
-    /// What it shows when the world begins.
+    /// The reading at world time zero.
     offset: u64,
     /// Its nanoseconds per billion nanoseconds of the world.
     rate: u64,
-    /// What time of day it believes the world began at, in seconds.
+    /// The wall-clock time at world time zero, in seconds.
     epoch: i64,
 }
 
 impl HostClock {
     /// Draws a clock.
-    pub fn draw(executor: &Rc<Executor>, chance: &Chance) -> HostClock {
-        let drift = chance.between(0, 2 * DRIFT_MAX);
+    pub fn draw(executor: &Rc<Executor>, rng: &Chance) -> HostClock {
+        let drift = rng.between(0, 2 * DRIFT_MAX);
         HostClock {
             executor: Rc::clone(executor),
-            offset: chance.between(BILLION, 1_000_000 * BILLION),
+            offset: rng.between(BILLION, 1_000_000 * BILLION),
             rate: BILLION - DRIFT_MAX * 1_000 + drift * 1_000,
-            epoch: 1_700_000_000 + i64::try_from(chance.below(10_000)).unwrap_or(0),
+            epoch: 1_700_000_000 + i64::try_from(rng.below(10_000)).unwrap_or(0),
         }
     }
 
@@ -43,7 +43,7 @@ impl HostClock {
         HostClock { executor: Rc::clone(executor), offset: 0, rate: BILLION, epoch: 1_700_000_000 }
     }
 
-    /// What it shows at world time `world`.
+    /// The reading at world time `world`.
     pub fn at(&self, world: u64) -> Instant {
         // Second by second, so that nothing overflows: a rate is below two billion.
         let (seconds, rest) = (world / BILLION, world % BILLION);
@@ -51,7 +51,7 @@ impl HostClock {
         Instant(self.offset.saturating_add(own))
     }
 
-    /// The first moment of world time at which it shows `at` or later.
+    /// The earliest world time at which the clock reads at least `at`.
     pub fn world(&self, at: Instant) -> u64 {
         let own = at.0.saturating_sub(self.offset);
         let (seconds, rest) = (own / self.rate, own % self.rate);
@@ -84,10 +84,10 @@ mod tests {
     #[test]
     fn a_sleep_never_ends_early() {
         let executor = Executor::new(Chance::new(1));
-        let chance = Chance::new(2);
+        let rng = Chance::new(2);
         for _ in 0..1_000 {
-            let clock = HostClock::draw(&executor, &chance);
-            let at = Instant(clock.offset + chance.below(1_000_000 * BILLION));
+            let clock = HostClock::draw(&executor, &rng);
+            let at = Instant(clock.offset + rng.below(1_000_000 * BILLION));
             let world = clock.world(at);
             assert!(clock.at(world) >= at);
             assert!(world == 0 || clock.at(world - 1) < at);
@@ -97,9 +97,9 @@ mod tests {
     #[test]
     fn clocks_drift_within_bounds() {
         let executor = Executor::new(Chance::new(1));
-        let chance = Chance::new(3);
+        let rng = Chance::new(3);
         for _ in 0..1_000 {
-            let clock = HostClock::draw(&executor, &chance);
+            let clock = HostClock::draw(&executor, &rng);
             let passed = clock.at(1_000 * BILLION).since(clock.at(0));
             let off = passed.as_nanos().abs_diff(1_000_000_000_000);
             assert!(off <= 200_000_000, "{off} ns in 1000 s");

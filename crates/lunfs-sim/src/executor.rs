@@ -25,10 +25,10 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::chance::Chance;
 
-/// Polls at one moment after which the world is said to turn in circles.
+/// Polls without time advancing that count as a livelock.
 const POLLS_AT_ONCE_MAX: u64 = 2_000_000;
 
-/// Whose task it is: the world's, or that of one process (every start of a host is a new one).
+/// The owner of a task: the world, or a process. Each start of a host is a new process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner(pub u32);
 
@@ -46,10 +46,10 @@ impl std::fmt::Display for Owner {
     }
 }
 
-/// Why `run` came back.
+/// Why `run` returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// What was waited for has happened.
+    /// The awaited condition holds.
     Done,
     /// The time limit came first.
     TimeLimit,
@@ -57,8 +57,8 @@ pub enum Ended {
     Idle,
     /// A task panicked: the message.
     Panicked(Owner, String),
-    /// Tasks keep each other awake without time passing.
-    Circles,
+    /// Tasks keep waking each other without time advancing.
+    Livelock,
 }
 
 struct Ready {
@@ -86,10 +86,10 @@ struct Task {
     waker: Arc<TaskWaker>,
 }
 
-/// Something that has an appointment.
+/// The target of a timer that needs no allocation.
 pub trait Due {
-    /// The moment has come; `what` is what was said when it was made.
-    fn due(self: Rc<Self>, what: (u64, u32));
+    /// Called when the timer fires, with the token that it was set with.
+    fn due(self: Rc<Self>, token: (u64, u32));
 }
 
 enum Event {
@@ -127,7 +127,7 @@ impl Ord for Timer {
 
 #[derive(Default)]
 struct State {
-    /// By number; a number is never used again, so a waker of a dead task wakes nobody.
+    /// Indexed by number. Numbers are never reused, so waking a dead task has no effect.
     tasks: Vec<Option<Task>>,
     runnable: Vec<u64>,
     timers: BinaryHeap<Timer>,
@@ -150,18 +150,18 @@ impl State {
 pub struct Executor {
     now: Cell<u64>,
     polls: Cell<u64>,
-    chance: Chance,
+    rng: Chance,
     ready: Arc<Ready>,
     state: RefCell<State>,
 }
 
 impl Executor {
-    /// An executor at time zero; `chance` decides the order of ready tasks.
-    pub fn new(chance: Chance) -> Rc<Executor> {
+    /// An executor at time zero; `rng` decides the order of ready tasks.
+    pub fn new(rng: Chance) -> Rc<Executor> {
         Rc::new(Executor {
             now: Cell::new(0),
             polls: Cell::new(0),
-            chance,
+            rng,
             ready: Arc::new(Ready { queue: Mutex::new(Vec::new()) }),
             state: RefCell::new(State::default()),
         })
@@ -195,9 +195,9 @@ impl Executor {
         self.push_timer(at, Event::Call(Box::new(event)));
     }
 
-    /// Tells `whom` of `what` at world time `at`, whatever is paused or killed by then.
-    pub fn due(&self, at: u64, whom: Rc<dyn Due>, what: (u64, u32)) {
-        self.push_timer(at, Event::Due(whom, what));
+    /// Passes `token` to `target` at world time `at`, regardless of pauses and kills.
+    pub fn due(&self, at: u64, target: Rc<dyn Due>, token: (u64, u32)) {
+        self.push_timer(at, Event::Due(target, token));
     }
 
     fn push_timer(&self, at: u64, event: Event) {
@@ -231,7 +231,7 @@ impl Executor {
         drop(killed);
     }
 
-    /// Drops all tasks and timers: they may hold what holds the executor.
+    /// Drops all tasks and timers, which may hold references to the executor.
     pub fn clear(&self) {
         let tasks = std::mem::take(&mut self.state.borrow_mut().tasks);
         drop(tasks);
@@ -261,17 +261,17 @@ impl Executor {
         }
     }
 
-    /// Is `owner` paused?
+    /// Whether `owner` is paused.
     pub fn is_paused(&self, owner: Owner) -> bool {
         self.state.borrow().paused.contains_key(&owner)
     }
 
-    /// Are there tasks of `owner`?
+    /// Whether `owner` has tasks.
     pub fn has_tasks(&self, owner: Owner) -> bool {
         self.state.borrow().tasks.iter().flatten().any(|task| task.owner == owner)
     }
 
-    /// Runs until `done` says so, but not beyond world time `limit`.
+    /// Runs until `done` returns true, but not beyond world time `limit`.
     pub fn run(&self, limit: u64, mut done: impl FnMut() -> bool) -> Ended {
         let mut polls_here = 0_u64;
         loop {
@@ -284,7 +284,7 @@ impl Executor {
                 }
                 polls_here += 1;
                 if polls_here > POLLS_AT_ONCE_MAX {
-                    return Ended::Circles;
+                    return Ended::Livelock;
                 }
                 continue;
             }
@@ -308,7 +308,7 @@ impl Executor {
         match timer.map(|timer| timer.event) {
             Some(Event::Wake(waker)) => waker.wake(),
             Some(Event::Call(call)) => call(),
-            Some(Event::Due(whom, what)) => whom.due(what),
+            Some(Event::Due(target, token)) => target.due(token),
             None => {}
         }
     }
@@ -320,7 +320,7 @@ impl Executor {
         state.runnable.append(&mut woken);
         drop(woken);
         while !state.runnable.is_empty() {
-            let index = self.chance.index(state.runnable.len());
+            let index = self.rng.index(state.runnable.len());
             let number = state.runnable.swap_remove(index);
             let Some(owner) = state.task(number).map(|task| task.owner) else { continue };
             if state.paused.contains_key(&owner) {

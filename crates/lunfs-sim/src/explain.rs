@@ -1,12 +1,12 @@
-//! `explain`: the story of one seed, up to its finding.
+//! `explain`: prints the events that lead to a seed's finding.
 
 use std::process::ExitCode;
 
 use lunfs_sim::schedule::parameters::Reduction;
-use lunfs_sim::schedule::{Parameters, tell};
+use lunfs_sim::schedule::{Parameters, explain};
 use lunfs_sim::trace::seconds;
 
-/// Which seed.
+/// The run to explain.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
@@ -15,25 +15,25 @@ pub struct Arguments {
     seed: u64,
     #[command(flatten)]
     reduction: Reduction,
-    /// Tell of this, as if a finding named it: "block 12", "file 7", "worker 2"; may be repeated.
+    /// Also show events about this: "block 12", "file 7", "worker 2"; may be repeated.
     #[arg(long)]
     about: Vec<String>,
 }
 
-/// Tells it.
+/// Runs the seed and prints its events.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let mut parameters = Parameters::draw(arguments.seed);
     arguments.reduction.apply(&mut parameters);
     println!("seed {}:", arguments.seed);
     let Parameters { world, mode, tempo, kinds, .. } = &parameters;
-    let disk = &world.disk;
-    let cache = if disk.writes_through { "no cache" } else { "a volatile cache" };
+    let lun = &world.lun;
+    let cache = if lun.writes_through { "no cache" } else { "a volatile cache" };
     println!("  {mode:?} device, {tempo:?}, {} hosts with {} workers", world.hosts, world.workers);
-    println!("  {} MiB in blocks of {} bytes, {cache}", disk.size >> 20, disk.unit);
+    println!("  {} MiB in blocks of {} bytes, {cache}", lun.size >> 20, lun.unit);
     println!("  workers: {kinds:?}");
     println!("  rates in a million: {:?}", parameters.rates);
     println!();
-    let (outcome, lines) = tell(&parameters, &arguments.about);
+    let (outcome, lines) = explain(&parameters, &arguments.about);
     for line in lines {
         println!("{line}");
     }

@@ -1,7 +1,7 @@
-//! The fence of image files: a liveness lock per slot, and a kill that cannot miss.
+//! The fence of image files: a liveness lock per slot, and a reliable kill.
 //!
-//! The real one holds a lock on the open file through which all its I/O goes, so the mark is free
-//! exactly when the program is dead and its I/O drained.
+//! The real lock belongs to the open file that carries all I/O, so it is free exactly when the
+//! process is dead and its I/O has drained.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -10,11 +10,11 @@ use futures_util::future::LocalBoxFuture;
 use lunfs_core::env::{Fence, FenceError, ProcessState};
 use lunfs_format::{Heartbeat, SlotNo};
 
-use crate::disk::faults::MILLISECOND;
 use crate::executor::Owner;
+use crate::lun::faults::MILLISECOND;
 use crate::world::{Death, World};
 
-/// The fence as one program sees it.
+/// The fence as one process sees it.
 pub struct HostFence {
     world: Rc<World>,
     owner: Owner,
@@ -26,8 +26,8 @@ impl HostFence {
         HostFence { world: Rc::clone(world), owner }
     }
 
-    fn fails(&self) -> Result<(), FenceError> {
-        if self.world.chance.hits(self.world.disk.rates().fence_failed) {
+    fn maybe_fail(&self) -> Result<(), FenceError> {
+        if self.world.rng.hits(self.world.lun.rates().fence_failed) {
             return Err(FenceError("the simulated fence failed".to_owned()));
         }
         Ok(())
@@ -36,7 +36,7 @@ impl HostFence {
 
 impl Fence for HostFence {
     fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
-        self.fails()?;
+        self.maybe_fail()?;
         Ok(self.world.enter(slot, self.owner))
     }
 
@@ -45,10 +45,10 @@ impl Fence for HostFence {
     }
 
     fn process_state(&self, slot: SlotNo) -> ProcessState {
-        if self.world.chance.hits(self.world.disk.rates().life_unknown) {
+        if self.world.rng.hits(self.world.lun.rates().state_unknown) {
             return ProcessState::Unknown;
         }
-        match self.world.program_of(slot) {
+        match self.world.process_of(slot) {
             None => ProcessState::Gone,
             Some(_) => ProcessState::Present,
         }
@@ -57,21 +57,21 @@ impl Fence for HostFence {
     fn fence(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
         let (world, by) = (Rc::clone(&self.world), self.owner);
         let (slot, run) = (victim.slot, victim.run);
-        let fails = self.fails();
+        let maybe_fail = self.maybe_fail();
         Box::pin(async move {
-            world.executor.sleep(world.chance.between(MILLISECOND, 20 * MILLISECOND)).await;
-            fails?;
-            let Some(program) = world.program_of(slot) else { return Ok(()) };
-            if world.run_of(program) != run {
-                world.meet(|met| met.fences_refused += 1);
-                return Err(FenceError(format!("another program runs slot {slot}")));
+            world.executor.sleep(world.rng.between(MILLISECOND, 20 * MILLISECOND)).await;
+            maybe_fail?;
+            let Some(process) = world.process_of(slot) else { return Ok(()) };
+            if world.run_of(process) != run {
+                world.count(|stats| stats.fences_refused += 1);
+                return Err(FenceError(format!("another process runs slot {slot}")));
             }
-            if world.is_alive(program) {
-                world.meet(|met| met.fence_kills += 1);
-                world.say(by, || format!("fences {program} of slot {slot}"));
-                world.kill(program, Death::Fenced);
+            if world.is_alive(process) {
+                world.count(|stats| stats.fence_kills += 1);
+                world.log(by, || format!("fences {process} of slot {slot}"));
+                world.kill(process, Death::Fenced);
             }
-            while !world.disk.is_drained(program) {
+            while !world.lun.is_drained(process) {
                 world.executor.sleep(MILLISECOND).await;
             }
             Ok(())
@@ -79,16 +79,17 @@ impl Fence for HostFence {
     }
 
     fn ended(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
-        let marked = self.world.program_of(victim.slot);
-        let proven = self.fails().and_then(|()| match marked.is_none_or(|by| by == self.owner) {
-            true => Ok(()),
-            false => Err(FenceError(format!("another program runs slot {}", victim.slot))),
-        });
+        let holder = self.world.process_of(victim.slot);
+        let proven =
+            self.maybe_fail().and_then(|()| match holder.is_none_or(|by| by == self.owner) {
+                true => Ok(()),
+                false => Err(FenceError(format!("another process runs slot {}", victim.slot))),
+            });
         Box::pin(async { proven })
     }
 
     fn is_blocked(&self, victim: &Heartbeat, at: u64, slots: Range<u64>) -> bool {
-        self.world.disk.is_blocked(self.world.program_of(victim.slot), at, &slots)
+        self.world.lun.is_blocked(self.world.process_of(victim.slot), at, &slots)
     }
 
     fn method(&self) -> &'static str {

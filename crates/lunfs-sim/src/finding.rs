@@ -1,4 +1,4 @@
-//! What must not be: reported once, with the moment at which it was seen.
+//! Rule violations found during a run.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -6,14 +6,14 @@ use std::rc::Rc;
 use crate::executor::{Executor, Owner};
 use crate::trace::seconds;
 
-/// Something that breaks a rule.
+/// A violation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// World time in nanoseconds.
     pub time: u64,
-    /// Who met it.
+    /// The process that encountered it.
     pub by: Owner,
-    /// What it is.
+    /// The description.
     pub what: String,
 }
 
@@ -27,12 +27,12 @@ impl std::fmt::Display for Finding {
 pub struct Findings {
     executor: Rc<Executor>,
     list: RefCell<Vec<Finding>>,
-    /// How findings begin that still count; `None`: all do.
+    /// Prefixes of the findings that are still reported; `None`: all.
     only: Cell<Option<&'static [&'static str]>>,
 }
 
 impl Findings {
-    /// None yet.
+    /// Creates an empty list.
     pub fn new(executor: &Rc<Executor>) -> Rc<Findings> {
         Rc::new(Findings {
             executor: Rc::clone(executor),
@@ -41,7 +41,7 @@ impl Findings {
         })
     }
 
-    /// Reports one.
+    /// Reports a finding.
     pub fn add(&self, by: Owner, what: impl Into<String>) {
         let what = what.into();
         let counts = |only: &[&str]| only.iter().any(|start| what.starts_with(start));
@@ -52,13 +52,13 @@ impl Findings {
         self.list.borrow_mut().push(finding);
     }
 
-    /// From now on only what begins so is a finding: the device broke a promise, and less can be
-    /// asked of the volume.
+    /// Reports only findings with these prefixes from now on: the LUN has broken its contract, so
+    /// fewer guarantees hold.
     pub fn only(&self, starts: &'static [&'static str]) {
         self.only.set(Some(starts));
     }
 
-    /// Is there one?
+    /// Whether there is a finding.
     pub fn any(&self) -> bool {
         !self.list.borrow().is_empty()
     }

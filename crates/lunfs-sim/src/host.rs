@@ -1,4 +1,4 @@
-//! A host: starts its program again whenever it ended, and speaks for it when it cannot.
+//! A host: restarts its daemon whenever it exits, and writes its exit record.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -8,38 +8,38 @@ use lunfs_core::exit_record::{ExitRecord, Say};
 use lunfs_core::{Identity, MountOptions, StopReason, Volume, WriteBackLimits};
 use lunfs_format::{Heartbeat, RECORD};
 
-use crate::disk::HostLun;
-use crate::disk::faults::{MILLISECOND, SECOND};
 use crate::executor::Owner;
+use crate::lun::HostLun;
+use crate::lun::faults::{MILLISECOND, SECOND};
 use crate::workload;
-use crate::world::{Death, Program, World};
+use crate::world::{Death, Process, World};
 
 /// Owners above this number are parents; they have no slot of their own.
 const PARENTS: u32 = 1_000_000;
 /// Attempts of a parent to write its exit record.
 const EXIT_RECORD_ATTEMPTS: u32 = 5;
 
-/// What the keeper of a host shall do.
+/// Settings of the hosts' supervisors.
 #[derive(Debug, Default)]
-pub struct Keeping {
-    /// Start the program whenever it is not running.
+pub struct Supervision {
+    /// Start the process whenever it is not running.
     pub is_on: Cell<bool>,
     /// Run workers in it.
     pub with_workers: Cell<bool>,
     /// Longest time before it is started again, in nanoseconds.
     pub pause_max: Cell<u64>,
-    /// So many of the next mounts end right after they began, and the next one follows at once: a
-    /// slot changes hands faster than others look at it.
+    /// This many of the next mounts unmount at once and restart without a pause, so a slot changes
+    /// hands faster than other hosts poll it.
     pub visits: Cell<u32>,
-    /// In a hundred cases, how often a parent outlives the program.
+    /// Percentage of processes with a parent that outlives them.
     pub parents: Cell<u32>,
 }
 
-/// Who runs a program of `host`.
-pub fn identity(program: &Program, owner: Owner, has_parent: bool) -> Identity {
+/// The identity of a process.
+pub fn identity(process: &Process, owner: Owner, has_parent: bool) -> Identity {
     Identity {
-        run: program.run,
-        boot: program.boot,
+        run: process.run,
+        boot: process.boot,
         machine: [2; 16],
         machine_id: [0; 16],
         pid: 1_000 + owner.0,
@@ -50,126 +50,132 @@ pub fn identity(program: &Program, owner: Owner, has_parent: bool) -> Identity {
 }
 
 /// Keeps a host running: a task of the world.
-pub async fn keep(world: Rc<World>, host: usize, keeping: Rc<Keeping>) {
+pub async fn supervise(world: Rc<World>, host: usize, supervision: Rc<Supervision>) {
     loop {
-        while !keeping.is_on.get() {
+        while !supervision.is_on.get() {
             world.executor.sleep(20 * MILLISECOND).await;
         }
-        let has_parent = world.chance.percent(keeping.parents.get());
-        let (owner, program) = world.new_program(host);
-        let living =
-            live(Rc::clone(&world), owner, Rc::clone(&program), has_parent, Rc::clone(&keeping));
-        world.executor.spawn(owner, living);
-        program.ended.wait().await;
-        let death = program.death.get();
+        let has_parent = world.rng.percent(supervision.parents.get());
+        let (owner, process) = world.new_process(host);
+        let running = run_process(
+            Rc::clone(&world),
+            owner,
+            Rc::clone(&process),
+            has_parent,
+            Rc::clone(&supervision),
+        );
+        world.executor.spawn(owner, running);
+        process.ended.wait().await;
+        let death = process.death.get();
         if has_parent && matches!(death, Some(Death::Crashed | Death::Fenced | Death::Stopped)) {
-            speak(&world, host, owner, &program).await;
+            write_exit_record(&world, host, owner, &process).await;
         }
-        if keeping.visits.get() == 0 {
-            let pause = world.chance.below(keeping.pause_max.get().max(MILLISECOND));
+        if supervision.visits.get() == 0 {
+            let pause = world.rng.below(supervision.pause_max.get().max(MILLISECOND));
             world.executor.sleep(pause).await;
         }
     }
 }
 
-/// The life of one program.
-async fn live(
+/// Runs one process from mount to unmount.
+async fn run_process(
     world: Rc<World>,
     owner: Owner,
-    program: Rc<Program>,
+    process: Rc<Process>,
     has_parent: bool,
-    keeping: Rc<Keeping>,
+    supervision: Rc<Supervision>,
 ) {
-    let Some(volume) = mount(&world, owner, &program, has_parent).await else { return };
-    if keeping.with_workers.get() {
-        for worker in world.workers_of(program.host) {
-            program.working.set(program.working.get() + 1);
+    let Some(volume) = mount(&world, owner, &process, has_parent).await else { return };
+    if supervision.with_workers.get() {
+        for worker in world.workers_of(process.host) {
+            process.working.set(process.working.get() + 1);
             let work = workload::work(Rc::clone(&world), owner, Rc::clone(&volume), worker);
             world.executor.spawn(owner, work);
         }
     }
-    if keeping.visits.get() > 0 {
-        keeping.visits.set(keeping.visits.get() - 1);
-        world.executor.sleep(world.chance.below(SECOND)).await;
-        program.leave.raise();
+    if supervision.visits.get() > 0 {
+        supervision.visits.set(supervision.visits.get() - 1);
+        world.executor.sleep(world.rng.below(SECOND)).await;
+        process.leave.raise();
     }
-    program.leave.wait().await;
-    while program.working.get() > 0 {
+    process.leave.wait().await;
+    while process.working.get() > 0 {
         world.executor.sleep(5 * MILLISECOND).await;
     }
-    unmount(&world, owner, &program, &volume).await;
-    // From here on `serve` decides.
+    unmount(&world, owner, &process, &volume).await;
+    // `serve` ends the process.
     std::future::pending::<()>().await;
 }
 
-/// Mounts the volume and serves it; a refusal ends the program.
+/// Mounts the volume and serves it; a refusal ends the process.
 pub async fn mount(
     world: &Rc<World>,
     owner: Owner,
-    program: &Rc<Program>,
+    process: &Rc<Process>,
     has_parent: bool,
 ) -> Option<Rc<Volume>> {
     let options = MountOptions {
-        name: format!("host{}", program.host),
+        name: format!("host{}", process.host),
         read_only: false,
-        identity: identity(program, owner, has_parent),
+        identity: identity(process, owner, has_parent),
     };
     let _step = world.progress.begin(owner, "mount");
     match Volume::mount(world.env(owner), options).await {
         Ok(volume) => {
-            if world.chance.percent(50) {
-                // What a large disk does with the usual ones, a small file does with these.
-                let (pending, together) = (world.chance.index(12), 1 + world.chance.index(6));
-                let apart = world.chance.percent(50);
+            if world.rng.percent(50) {
+                // With these limits, small files exercise the paths that otherwise need large
+                // disks.
+                let (pending, together) = (world.rng.index(12), 1 + world.rng.index(6));
+                let apart = world.rng.percent(50);
                 volume.limit_write_back(WriteBackLimits { pending, together, apart });
                 volume.limit_nodes(pending / 4);
             }
-            world.mounted(program.host);
-            world.say(owner, || format!("mounted as slot {}", volume.slot()));
-            program.me.set(Some(volume.me()));
-            *program.volume.borrow_mut() = Some(Rc::clone(&volume));
-            let (world, program) = (Rc::clone(world), Rc::clone(program));
-            let serving = serve(Rc::clone(&world), owner, program, Rc::clone(&volume));
+            world.mounted(process.host);
+            world.log(owner, || format!("mounted as slot {}", volume.slot()));
+            process.me.set(Some(volume.me()));
+            *process.volume.borrow_mut() = Some(Rc::clone(&volume));
+            let (world, process) = (Rc::clone(world), Rc::clone(process));
+            let serving = serve(Rc::clone(&world), owner, process, Rc::clone(&volume));
             world.executor.spawn(owner, serving);
             Some(volume)
         }
         Err(error) => {
-            world.meet(|met| met.mounts_refused += 1);
-            world.say(owner, || format!("cannot mount: {error}"));
-            world.refused(program.host, &error.to_string());
+            world.count(|stats| stats.mounts_refused += 1);
+            world.log(owner, || format!("cannot mount: {error}"));
+            world.refused(process.host, &error.to_string());
             world.kill(owner, Death::Refused);
             None
         }
     }
 }
 
-/// Unmounts; all that the program did is then durable.
-pub async fn unmount(world: &Rc<World>, owner: Owner, program: &Program, volume: &Rc<Volume>) {
+/// Unmounts, which makes all changes of the process durable.
+pub async fn unmount(world: &Rc<World>, owner: Owner, process: &Process, volume: &Rc<Volume>) {
     let _step = world.progress.begin(owner, "unmount");
     let tick = world.model.tick();
     match volume.unmount().await {
-        Ok(()) => world.model.synced(owner, tick, &world.workers_of(program.host)),
+        Ok(()) => world.model.synced(owner, tick, &world.workers_of(process.host)),
         Err(error) => {
-            world.say(owner, || format!("unmount: {error}"));
-            program.has_lost.set(true);
+            world.log(owner, || format!("unmount: {error}"));
+            process.has_lost.set(true);
             if world.is_quiet.get() && volume.stopped().is_none() {
-                let text = format!("unmount fails although nothing is wrong: {error}");
+                let text = format!("unmount fails without a fault: {error}");
                 world.findings.add(owner, text);
             }
         }
     }
-    program.left.raise();
+    process.left.raise();
 }
 
-async fn serve(world: Rc<World>, owner: Owner, program: Rc<Program>, volume: Rc<Volume>) {
+async fn serve(world: Rc<World>, owner: Owner, process: Rc<Process>, volume: Rc<Volume>) {
     match volume.serve().await {
         StopReason::Unmounted => {
-            program.left.wait().await;
-            world.meet(|met| met.unmounts += 1);
+            process.left.wait().await;
+            world.count(|stats| stats.unmounts += 1);
             world.kill(owner, Death::Unmounted);
         }
         StopReason::Stopped(why) => {
-            world.meet(|met| met.stops += 1);
+            world.count(|stats| stats.self_fences += 1);
             world.stopped(owner, &why);
             world.kill(owner, Death::Stopped);
         }
@@ -184,21 +190,21 @@ pub fn session<T: 'static, F: Future<Output = T>>(
     bound: u64,
     work: impl FnOnce(Owner, Rc<Volume>) -> F + 'static,
 ) -> Option<T> {
-    let (owner, program) = world.new_program(host);
+    let (owner, process) = world.new_process(host);
     let result = Rc::new(RefCell::new(None));
-    let (own, to, inside) = (Rc::clone(world), Rc::clone(&result), Rc::clone(&program));
+    let (own, to, inside) = (Rc::clone(world), Rc::clone(&result), Rc::clone(&process));
     world.executor.spawn(owner, async move {
         let Some(volume) = mount(&own, owner, &inside, false).await else { return };
         let value = work(owner, Rc::clone(&volume)).await;
         *to.borrow_mut() = Some(value);
         unmount(&own, owner, &inside, &volume).await;
     });
-    world.run(world.executor.now() + bound, || program.ended.is_raised());
-    if program.death.get() != Some(Death::Unmounted) && !world.findings.any() {
+    world.run(world.executor.now() + bound, || process.ended.is_raised());
+    if process.death.get() != Some(Death::Unmounted) && !world.findings.any() {
         let why = world.locked_out(u64::MAX).map(|(_, why)| why);
         let text = format!(
-            "a session ends with {:?} instead of an unmount: {why:?}; under way: {:?}",
-            program.death.get(),
+            "a session ends with {:?} instead of an unmount: {why:?}; in flight: {:?}",
+            process.death.get(),
             world.progress.list()
         );
         world.findings.add(owner, text);
@@ -207,29 +213,29 @@ pub fn session<T: 'static, F: Future<Output = T>>(
     result.borrow_mut().take()
 }
 
-/// The parent of a dead program writes its exit record, once its I/O is drained.
-async fn speak(world: &Rc<World>, host: usize, owner: Owner, program: &Program) {
-    let Some(me) = program.me.get() else { return };
-    while !world.disk.is_drained(owner) {
+/// The parent of a dead process writes its exit record, once its I/O is drained.
+async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process: &Process) {
+    let Some(me) = process.me.get() else { return };
+    while !world.lun.is_drained(owner) {
         world.executor.sleep(MILLISECOND).await;
     }
-    world.executor.sleep(world.chance.below(SECOND / 5)).await;
+    world.executor.sleep(world.rng.below(SECOND / 5)).await;
     let parent = Owner(PARENTS + owner.0);
     let clock = world.clock(host);
-    let disk = HostLun::new(&world.disk, parent, clock);
+    let lun = HostLun::new(&world.lun, parent, clock);
     let Some((volume, geometry)) = world.checkers.volume() else { return };
     let at = geometry.slot_offset(me.slot);
-    let mut parent_of = ExitRecord::new(program.run, me.incarnation);
+    let mut parent_of = ExitRecord::new(process.run, me.incarnation);
     for _ in 0..EXIT_RECORD_ATTEMPTS {
-        let Ok(found) = disk.read(at, geometry.logical_block as usize).await else { continue };
+        let Ok(found) = lun.read(at, geometry.logical_block as usize).await else { continue };
         let Ok(heartbeat) = Heartbeat::decode(&found[..RECORD], volume, me.slot) else { return };
-        let Say::Word(word) = parent_of.look(&heartbeat, world.chance.next()) else { return };
+        let Say::Word(exit) = parent_of.look(&heartbeat, world.rng.next()) else { return };
         let mut new = found.clone();
-        new[..RECORD].copy_from_slice(&word.encode(volume)[..]);
-        match disk.compare_and_write(at, found, new, Instant::FAR).await {
+        new[..RECORD].copy_from_slice(&exit.encode(volume)[..]);
+        match lun.compare_and_write(at, found, new, Instant::FAR).await {
             Ok(Compared::Written) => {
-                world.meet(|met| met.exit_records += 1);
-                world.note(parent, "last word", u64::from(me.slot.0), "");
+                world.count(|stats| stats.exit_records += 1);
+                world.note(parent, "exit record", u64::from(me.slot.0), "");
                 return;
             }
             Ok(Compared::Miscompare)

@@ -1,37 +1,37 @@
-//! A world that can break on command.
+//! A deterministic simulator with fault injection.
 //!
-//! It runs the core of lunfs, exactly as it ships, on a disk that tears, delays and loses, with
-//! clocks that drift and hosts that crash, pause and come back, and checks every rule. Time is
-//! virtual; everything random comes from the seed; so a seed is a run.
+//! It runs the unmodified core on a LUN that tears, delays and loses writes, with drifting clocks
+//! and hosts that crash, pause and restart, and checks every rule. Time is virtual and all
+//! randomness comes from the seed, so a seed reproduces a run.
 //!
-//! | module | what it owns |
+//! | module | responsibility |
 //! |---|---|
 //! | `executor` | virtual time, tasks, timers |
-//! | `disk`, `clock`, `fence` | the doors of the core |
-//! | `world`, `host` | programs that come and go |
-//! | `model` | what may be seen |
+//! | `lun`, `clock`, `fence` | the core's environment traits |
+//! | `world`, `host` | starting and ending processes |
+//! | `model` | the results that reads may return |
 //! | `workload` | operations, each checked against the model |
-//! | `checkers` | rules that are checked on the disk itself |
-//! | `schedule` | one run: from a seed to a verdict |
-//! | `story` | what is told of a finding |
+//! | `checkers` | rules checked on the LUN's requests and contents |
+//! | `schedule` | one run, from seed to verdict |
+//! | `story` | the events behind a finding |
 //! | `script` | scripted runs for tests |
-//! | `enumerate` | every crash of every operation, in a world of its own |
+//! | `enumerate` | exhaustive crash testing of single operations |
 #![forbid(unsafe_code)]
 
 pub mod chance;
 pub mod checkers;
 pub mod clock;
-pub mod disk;
 pub mod enumerate;
 pub mod executor;
 pub mod fence;
 pub mod finding;
 pub mod host;
-pub mod met;
+pub mod lun;
 pub mod model;
 pub mod schedule;
 pub mod script;
 pub mod signal;
+pub mod stats;
 pub mod story;
 pub mod trace;
 pub mod workload;

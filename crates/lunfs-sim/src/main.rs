@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use lunfs_sim::enumerate;
 
-/// Runs lunfs in a world that breaks, and checks every rule.
+/// Runs lunfs under simulated faults and checks every rule.
 #[derive(Debug, Parser)]
 #[command(name = "lunfs-sim", version, args_conflicts_with_subcommands = true)]
 struct Arguments {
@@ -22,7 +22,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Tells the story of one seed, up to its finding.
+    /// Prints the events that lead to a seed's finding.
     Explain(explain::Arguments),
     /// Crashes every operation at every write, and its recovery, too.
     Enumerate(enumerate::command::Options),

@@ -1,7 +1,7 @@
-//! The reference: what anybody who looks at the volume may see.
+//! The reference model: the results that a read of the volume may return.
 //!
-//! It knows which operation was called when, which was acknowledged, and what was made durable. It
-//! knows nothing of blocks, locks or journals.
+//! It tracks when operations were called, acknowledged and made durable. It knows nothing of
+//! blocks, locks or journals.
 
 pub mod content;
 pub mod file;
@@ -20,54 +20,54 @@ use lunfs_core::FileId;
 use crate::executor::Owner;
 use crate::finding::Findings;
 use file::{Change, FileModel, Pending, Span};
-use linear::{Linear, Said};
+use linear::{Linear, NameReply};
 use names::{Names, Tree};
 use ranges::Ranges;
 use register::{ChangeNo, Deaths, Register};
 use snapshots::{Frozen, Snapshots};
 
-/// The dead, with the ticks of their deaths, and the looks that have not ended.
+/// Dead processes with their ticks of death, and the observations in progress.
 #[derive(Debug, Default)]
 struct Dead {
     died: RefCell<BTreeMap<Owner, u64>>,
-    looks: RefCell<BTreeSet<u64>>,
+    observations: RefCell<BTreeSet<u64>>,
 }
 
 impl Deaths for Dead {
-    fn died(&self, program: Owner) -> Option<u64> {
-        self.died.borrow().get(&program).copied()
+    fn died(&self, process: Owner) -> Option<u64> {
+        self.died.borrow().get(&process).copied()
     }
 
-    fn oldest_look(&self) -> u64 {
-        self.looks.borrow().first().copied().unwrap_or(u64::MAX)
+    fn oldest_observation(&self) -> u64 {
+        self.observations.borrow().first().copied().unwrap_or(u64::MAX)
     }
 }
 
-/// A look that has begun: over when dropped.
-pub struct Look {
+/// An observation (read, lookup, getattr) that is in progress until dropped.
+pub struct Observation {
     model: Rc<Model>,
     /// The tick at which it began.
     pub from: u64,
 }
 
-impl Drop for Look {
+impl Drop for Observation {
     fn drop(&mut self) {
-        self.model.dead.looks.borrow_mut().remove(&self.from);
+        self.model.dead.observations.borrow_mut().remove(&self.from);
     }
 }
 
-/// A change of names that was called.
+/// A namespace change in flight.
 #[derive(Clone, Debug)]
 pub struct PendingNames {
     worker: usize,
-    mark: u64,
+    sequence: u64,
     shared: Vec<(String, ChangeNo)>,
 }
 
 impl PendingNames {
-    /// Its place among its worker's operations.
-    pub fn mark(&self) -> u64 {
-        self.mark
+    /// Its sequence number among its worker's operations.
+    pub fn sequence(&self) -> u64 {
+        self.sequence
     }
 }
 
@@ -83,7 +83,7 @@ pub struct Model {
     /// Permission bits, which are not ordered with names: each file's are durable by themselves.
     modes: RefCell<BTreeMap<u64, Register<u32>>>,
     workers: RefCell<Vec<Names>>,
-    /// Names that everybody makes and removes.
+    /// Names that all workers create and remove.
     common_names: RefCell<BTreeMap<String, Linear>>,
     bytes_checked: Cell<u64>,
     snapshots: RefCell<Snapshots>,
@@ -113,17 +113,17 @@ impl Model {
         })
     }
 
-    /// The next tick; take one before each call and one after each answer.
+    /// The next tick. Take one before each call and one after each return.
     pub fn tick(&self) -> u64 {
         self.tick.set(self.tick.get() + 1);
         self.tick.get()
     }
 
-    /// Somebody begins to look at something.
-    pub fn look(self: &Rc<Self>) -> Look {
+    /// Begins an observation.
+    pub fn begin_observation(self: &Rc<Self>) -> Observation {
         let from = self.tick();
-        self.dead.looks.borrow_mut().insert(from);
-        Look { model: Rc::clone(self), from }
+        self.dead.observations.borrow_mut().insert(from);
+        Observation { model: Rc::clone(self), from }
     }
 
     /// Bytes that were compared so far.
@@ -141,51 +141,51 @@ impl Model {
         }
     }
 
-    // Programs.
+    // Processes.
 
-    /// A program died: what it had not made durable may be lost.
-    pub fn died(&self, program: Owner, workers: &[usize]) {
+    /// Records the death of a process; its volatile changes may be lost.
+    pub fn died(&self, process: Owner, workers: &[usize]) {
         let tick = self.tick();
-        self.dead.died.borrow_mut().insert(program, tick);
-        self.common_names.borrow_mut().values_mut().for_each(|name| name.died(program));
+        self.dead.died.borrow_mut().insert(process, tick);
+        self.common_names.borrow_mut().values_mut().for_each(|name| name.died(process));
         for &worker in workers {
             self.workers.borrow_mut()[worker].in_doubt = true;
         }
     }
 
-    /// A program made everything durable that it had acknowledged before `tick`.
-    pub fn synced(&self, program: Owner, tick: u64, workers: &[usize]) {
+    /// A process made everything durable that it had acknowledged before `tick`.
+    pub fn synced(&self, process: Owner, tick: u64, workers: &[usize]) {
         for file in self.files.borrow_mut().values_mut() {
-            file.harden(program, tick, &self.dead);
+            file.harden(process, tick, &self.dead);
         }
         for modes in self.modes.borrow_mut().values_mut() {
-            modes.harden(program, tick, &self.dead);
+            modes.harden(process, tick, &self.dead);
         }
         for &worker in workers {
-            let mark = {
+            let sequence = {
                 let names = &mut self.workers.borrow_mut()[worker];
-                // What an earlier program left and nobody has looked at yet may be lost already.
+                // Changes of an earlier process that have not been audited may already be lost.
                 if names.in_doubt { None } else { Some(names.harden_before(tick)) }
             };
-            if let Some(mark) = mark {
-                self.harden_shared(program, mark, worker);
+            if let Some(sequence) = sequence {
+                self.harden_shared(process, sequence, worker);
             }
         }
     }
 
-    fn harden_shared(&self, program: Owner, mark: u64, worker: usize) {
+    fn harden_shared(&self, process: Owner, sequence: u64, worker: usize) {
         let prefix = shared_prefix(worker);
         for (name, register) in self.shared.borrow_mut().range_mut(prefix.clone()..) {
             if !name.starts_with(&prefix) {
                 break;
             }
-            register.harden_mark(program, mark, &self.dead);
+            register.harden_up_to(process, sequence, &self.dead);
         }
     }
 
     // Bytes.
 
-    /// A number for something new.
+    /// Allocates a model number.
     pub fn new_number(&self) -> u64 {
         let number = self.next_number.get();
         self.next_number.set(number + 1);
@@ -212,25 +212,25 @@ impl Model {
         self.ids.borrow().get(&number).copied()
     }
 
-    /// Whose lock covers the bytes of a file. Of a disk they may be in any layer, and in those of
-    /// its clones: `None`.
+    /// The file whose lock covers the data. `None` for a disk, whose data may be in any layer,
+    /// including those of clones.
     pub fn holder_of_bytes(&self, number: u64) -> Option<FileId> {
         let is_disk = self.files.borrow().get(&number).is_some_and(|file| file.is_disk);
         self.id(number).filter(|_| !is_disk)
     }
 
-    /// Does something with a file of the model.
+    /// Calls `act` with the model of a file.
     pub fn with_file<T>(&self, number: u64, act: impl FnOnce(&mut FileModel) -> T) -> T {
         let mut files = self.files.borrow_mut();
         act(files.entry(number).or_insert_with(|| FileModel::new(number)))
     }
 
-    /// Size of a file after all that was called.
+    /// The size of a file after all calls so far.
     pub fn size(&self, number: u64) -> u64 {
         self.with_file(number, |file| file.size())
     }
 
-    /// A change of bytes is called. Returns the number of its tags too.
+    /// Begins a data change. Also returns the write number for its tags.
     pub fn begin_bytes(&self, number: u64, change: &Change, by: Owner) -> (Pending, u64) {
         let tick = self.tick();
         self.with_file(number, |file| {
@@ -239,33 +239,32 @@ impl Model {
         })
     }
 
-    /// `number` is to be again what it was.
+    /// Begins a rollback of file `number`.
     pub fn begin_rollback(&self, number: u64, to: &Frozen, by: Owner) -> Pending {
         let tick = self.tick();
         self.with_file(number, |file| file.begin_rollback(to, by, tick))
     }
 
-    /// It was acknowledged.
+    /// Records that a data change was acknowledged.
     pub fn acknowledge_bytes(&self, number: u64, pending: &Pending) {
         let tick = self.tick();
         self.with_file(number, |file| file.acknowledge(pending, tick, &self.dead));
     }
 
-    /// It ended with an error.
+    /// Records that a data change failed.
     pub fn doubt_bytes(&self, number: u64, pending: &Pending) {
         let tick = self.tick();
         self.with_file(number, |file| file.doubt(pending, tick));
     }
 
-    /// What `by` did to the permission bits of `number` before `tick` is durable.
+    /// Marks mode changes made by `by` before `tick` as durable.
     pub fn harden_mode(&self, number: u64, by: Owner, tick: u64) {
         if let Some(modes) = self.modes.borrow_mut().get_mut(&number) {
             modes.harden(by, tick, &self.dead);
         }
     }
 
-    /// Does something with the permission bits of `number`, which has had `usual` from its
-    /// creation.
+    /// Calls `act` with the mode of file `number`, which was created with mode `usual`.
     pub fn with_mode<T>(
         &self,
         number: u64,
@@ -277,7 +276,7 @@ impl Model {
         act(modes.entry(number).or_insert_with(|| Register::new(usual)), tick)
     }
 
-    /// A look that began at tick `from` found these permission bits.
+    /// Checks the mode returned by an observation that began at tick `from`.
     pub fn check_mode(
         &self,
         (number, usual): (u64, u32),
@@ -299,12 +298,12 @@ impl Model {
         self.report(by, result)
     }
 
-    /// What `by` did to the bytes of `number` before `tick` is durable.
+    /// Marks data changes made by `by` before `tick` as durable.
     pub fn harden_bytes(&self, number: u64, by: Owner, tick: u64) {
         self.with_file(number, |file| file.harden(by, tick, &self.dead));
     }
 
-    /// A look that began at tick `from` and ends now found these bytes.
+    /// Checks the data returned by a read that began at tick `from`.
     pub fn check_bytes(
         &self,
         number: u64,
@@ -320,7 +319,7 @@ impl Model {
         self.report(by, result)
     }
 
-    /// A look that began at tick `from` and ends now found this size.
+    /// Checks the size returned by an observation that began at tick `from`.
     pub fn check_size(&self, number: u64, found: u64, by: Owner, from: u64) -> bool {
         let span = (from, self.tick());
         let result = self.with_file(number, |file| file.check_size(found, by, span, &self.dead));
@@ -333,33 +332,33 @@ impl Model {
         self.with_file(number, |file| file.settle_end((size, tail), by, span, &self.dead));
     }
 
-    /// A file as everybody must see it now; `None`: there is more than one way.
+    /// The current contents of a file; `None` if they are ambiguous.
     pub fn freeze(&self, number: u64) -> Option<Rc<Frozen>> {
         let now = self.tick();
         self.with_file(number, |file| file.freeze(now, &self.dead)).map(Rc::new)
     }
 
-    /// Does something with the snapshots of all disks.
+    /// Calls `act` with the snapshots of all disks.
     pub fn with_snapshots<T>(&self, act: impl FnOnce(&mut Snapshots) -> T) -> T {
         act(&mut self.snapshots.borrow_mut())
     }
 
-    /// Does something with what programs have locked of files.
+    /// Calls `act` with all byte-range locks.
     pub fn with_ranges<T>(&self, act: impl FnOnce(&mut Ranges) -> T) -> T {
         act(&mut self.ranges.borrow_mut())
     }
 
-    /// The pair of a host has this number, durably.
+    /// Records that `number` is durable in both disks of a host's pair.
     pub fn count_pair(&self, host: usize, number: u64) {
         self.pairs.borrow_mut().insert(host, number);
     }
 
-    /// The last number that the pair of a host surely has.
+    /// The last number known to be durable in a host's pair.
     pub fn counted_pair(&self, host: usize) -> u64 {
         self.pairs.borrow().get(&host).copied().unwrap_or(0)
     }
 
-    /// A disk was found to have these snapshots.
+    /// Checks the listed snapshots of a disk.
     pub fn check_snapshots(&self, number: u64, found: &[String], by: Owner) -> bool {
         let result = self.with_snapshots(|all| all.check(number, found, &self.dead));
         self.report(by, result)
@@ -367,17 +366,17 @@ impl Model {
 
     // Names.
 
-    /// Does something with the names of a worker.
+    /// Calls `act` with the namespace of a worker.
     pub fn with_names<T>(&self, worker: usize, act: impl FnOnce(&mut Names) -> T) -> T {
         act(&mut self.workers.borrow_mut()[worker])
     }
 
-    /// The names of a worker after all that was called.
+    /// The namespace of a worker after all calls so far.
     pub fn tree(&self, worker: usize) -> Rc<Tree> {
         self.with_names(worker, |names| names.newest())
     }
 
-    /// A change of names is called that makes `tree` of them and concerns the files `touches`.
+    /// Begins a namespace change that results in `tree` and affects the files `touches`.
     pub fn begin_names(
         &self,
         worker: usize,
@@ -390,17 +389,17 @@ impl Model {
         let left = self.tree(worker).numbers();
         for gone in left.difference(&tree.numbers()) {
             if self.files.borrow().contains_key(gone) {
-                self.with_file(*gone, |file| file.is_going = true);
+                self.with_file(*gone, |file| file.is_unlinking = true);
             }
         }
-        let mark = self.with_names(worker, |names| names.begin(tree, touches));
+        let sequence = self.with_names(worker, |names| names.begin(tree, touches));
         let mut shared = self.shared.borrow_mut();
         let begun = changes.into_iter().map(|(name, value)| {
             let register = shared.entry(name.clone()).or_insert_with(|| Register::new(None));
-            let change = register.begin(value, by, tick, mark);
+            let change = register.begin(value, by, tick, sequence);
             (name, change)
         });
-        PendingNames { worker, mark, shared: begun.collect() }
+        PendingNames { worker, sequence, shared: begun.collect() }
     }
 
     fn each_shared(
@@ -416,30 +415,30 @@ impl Model {
         }
     }
 
-    /// It was acknowledged.
+    /// Records that a namespace change was acknowledged.
     pub fn acknowledge_names(&self, pending: &PendingNames) {
         let tick = self.tick();
-        self.with_names(pending.worker, |names| names.acknowledge(pending.mark, tick));
+        self.with_names(pending.worker, |names| names.acknowledge(pending.sequence, tick));
         self.each_shared(pending, |register, change| register.acknowledge(change, tick));
     }
 
-    /// It ended with an error.
+    /// Records that a namespace change failed.
     pub fn doubt_names(&self, pending: &PendingNames) {
         let tick = self.tick();
         self.each_shared(pending, |register, change| register.doubt(change, tick));
         self.with_names(pending.worker, |names| names.in_doubt = true);
     }
 
-    /// What a worker did to the names of `number` is durable.
+    /// Marks a worker's changes to the names of file `number` as durable.
     pub fn harden_names(&self, worker: usize, number: u64, by: Owner) {
-        let mark = self.with_names(worker, |names| names.harden(number));
-        self.harden_shared(by, mark, worker);
+        let sequence = self.with_names(worker, |names| names.harden(number));
+        self.harden_shared(by, sequence, worker);
     }
 
-    /// A look found that the names of a worker are those of version `mark`. Its shared names are
-    /// known again. `durable`: the program that made them is dead and recovered.
-    pub fn found_names(&self, worker: usize, mark: u64, by: Owner, durable: bool) {
-        self.with_names(worker, |names| names.found(mark, durable));
+    /// Records that an audit found version `sequence` of a worker's namespace, which also settles
+    /// its shared names. `durable`: the process that made it is dead and recovered.
+    pub fn found_names(&self, worker: usize, sequence: u64, by: Owner, durable: bool) {
+        self.with_names(worker, |names| names.found(sequence, durable));
         let tick = self.tick();
         let tree = self.tree(worker);
         let prefix = shared_prefix(worker);
@@ -455,19 +454,19 @@ impl Model {
         }
     }
 
-    /// Does something with a name that everybody makes and removes.
+    /// Calls `act` with the history of a contended name.
     pub fn with_common_name<T>(&self, name: &str, act: impl FnOnce(&mut Linear) -> T) -> T {
         act(self.common_names.borrow_mut().entry(name.to_owned()).or_default())
     }
 
-    /// A call with such a name was answered.
-    pub fn check_common_name(&self, name: &str, call: u64, said: Said, by: Owner) {
-        let result = self.with_common_name(name, |linear| linear.answer(call, said));
+    /// Checks the reply to a call on a contended name.
+    pub fn check_common_name(&self, name: &str, call: u64, reply: NameReply, by: Owner) {
+        let result = self.with_common_name(name, |linear| linear.answer(call, reply));
         self.report(by, result.map_err(|what| format!("the name {name:?}: {what}")));
     }
 
-    /// A look of `by` that began at tick `from` found that the shared `name` stands for `found`, or
-    /// for nothing. Returns the number in the model.
+    /// Checks a lookup of the shared `name` that began at tick `from`. Returns the model number of
+    /// the file found.
     pub fn check_shared(
         &self,
         name: &str,
@@ -497,28 +496,28 @@ impl Model {
             return None;
         }
         let number = values.iter().copied().find(|value| matches(value)).flatten();
-        let marks: Vec<(Owner, u64)> = register.marks(&number, from);
+        let sequences: Vec<(Owner, u64)> = register.sequences(&number, from);
         register.observe(&seen, by, span, &self.dead);
         drop(shared);
-        // What another host sees came through a release, and with it all that its author did
-        // before.
-        if let (Some(worker), [(author, mark)]) = (worker_of(name), marks.as_slice())
+        // A change visible on another host has passed a lock release, so it and all earlier changes
+        // of its author are durable.
+        if let (Some(worker), [(author, sequence)]) = (worker_of(name), sequences.as_slice())
             && *author != by
             && *author != Owner::WORLD
         {
-            let durable = self.with_names(worker, |names| names.harden_mark(*mark));
+            let durable = self.with_names(worker, |names| names.harden_up_to(*sequence));
             self.harden_shared(*author, durable, worker);
         }
         number
     }
 
-    /// All shared names that anybody ever used.
+    /// All shared names ever used.
     pub fn shared_names(&self) -> Vec<String> {
         self.shared.borrow().keys().cloned().collect()
     }
 }
 
-/// How the shared names of a worker begin.
+/// The prefix of a worker's shared names.
 pub fn shared_prefix(worker: usize) -> String {
     format!("w{worker}-")
 }

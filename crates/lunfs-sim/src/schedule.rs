@@ -1,8 +1,8 @@
-//! One run: from a seed to a verdict.
+//! One run, from seed to verdict.
 //!
 //! ```text
-//! format, set up | faults: crashes, pauses, stalls, power losses | quiet: everything must end
-//! | all unmount | walk | one host looks at everything | walk
+//! format, set up -> faults: crashes, pauses, stalls, power losses -> quiet: all must complete
+//!   -> unmount -> offline check -> one host audits all files -> offline check
 //! ```
 
 pub mod parameters;
@@ -16,14 +16,14 @@ use lunfs_format::{Sizes, Timing};
 
 use crate::chance::Chance;
 use crate::checkers::CrashPoint;
-use crate::checkers::walker::walk;
-use crate::disk::DegradedPath;
-use crate::disk::faults::{MILLISECOND, Rates, Request, SECOND};
+use crate::checkers::offline::check_offline;
 use crate::executor::Owner;
 use crate::finding::Finding;
-use crate::host::{Keeping, keep, session};
-use crate::met::Met;
-use crate::story::numbers_behind;
+use crate::host::{Supervision, session, supervise};
+use crate::lun::DegradedPath;
+use crate::lun::faults::{MILLISECOND, Rates, Request, SECOND};
+use crate::stats::Stats;
+use crate::story::numbers_after;
 use crate::workload::kinds::Kind;
 use crate::workload::setup::set_up;
 use crate::workload::{Pace, audit};
@@ -31,24 +31,24 @@ use crate::world::{Death, World};
 use parameters::{Event, Tempo};
 pub use parameters::{Mode, Parameters};
 
-/// Virtual time for anything that is done while nothing goes wrong.
+/// Virtual time allowed for a step in the absence of faults.
 const QUIET_BOUND: u64 = 150 * SECOND;
-/// Virtual time within which a host notices that its disk went back in time: pauses and stalls of
-/// up to ten minutes end first.
-const RETURN_BOUND: u64 = 660 * SECOND;
+/// Virtual time within which a host must detect a rollback of the LUN. Pauses and stalls of up to
+/// ten minutes end first.
+const ROLLBACK_BOUND: u64 = 660 * SECOND;
 /// After this time without faults no error can come from an earlier fault any more.
 const SETTLED: u64 = 45 * SECOND;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What must not be.
+    /// Rule violations.
     pub findings: Vec<Finding>,
-    /// What the world met.
-    pub met: Met,
-    /// What the programs met.
+    /// Event counts of the simulator.
+    pub stats: Stats,
+    /// Counters of the core, summed over all processes.
     pub counters: Counters,
-    /// The trace's number.
+    /// The hash of the trace.
     pub hash: u64,
     /// Events in the trace.
     pub events: u64,
@@ -63,37 +63,37 @@ pub fn run(parameters: &Parameters) -> Outcome {
     run_in(parameters, &World::new(parameters.world.clone()))
 }
 
-/// Runs one world and tells what belongs to its first finding, or to what is asked `about`.
-pub fn tell(parameters: &Parameters, about: &[String]) -> (Outcome, Vec<String>) {
+/// Runs one world and returns the events related to its first finding and to `about`.
+pub fn explain(parameters: &Parameters, about: &[String]) -> (Outcome, Vec<String>) {
     let world = World::new(parameters.world.clone());
-    world.trace.story.want();
+    world.trace.story.enable();
     let outcome = run_in(parameters, &world);
     let mut text = outcome.findings.first().map_or(String::new(), |found| found.what.clone());
     about.iter().for_each(|about| text.push_str(&format!("; {about}")));
-    let addresses: Vec<u64> = numbers_behind(&text, "file ")
+    let addresses: Vec<u64> = numbers_after(&text, "file ")
         .filter_map(|file| Some(world.model.id(file)?.addr.0))
         .collect();
-    let lines = world.trace.story.tell(&text, &addresses);
+    let lines = world.trace.story.explain(&text, &addresses);
     (outcome, lines)
 }
 
 fn run_in(parameters: &Parameters, world: &Rc<World>) -> Outcome {
-    world.disk.draw_units(parameters.world.seed);
+    world.lun.draw_units(parameters.world.seed);
     let run =
         Run { world: Rc::clone(world), parameters, chain: Rc::default(), is_spared: Rc::default() };
     if run.prepare() {
-        let keeping = Rc::new(Keeping::default());
-        run.turmoil(&keeping);
-        if parameters.mode == Mode::BackInTime {
-            run.go_back(&keeping);
+        let supervision = Rc::new(Supervision::default());
+        run.run_with_faults(&supervision);
+        if parameters.mode == Mode::RolledBack {
+            run.roll_lun_back(&supervision);
         } else {
-            run.calm(&keeping);
-            run.verdict();
+            run.quiesce(&supervision);
+            run.verify();
         }
     }
     let outcome = Outcome {
         findings: world.findings.all(),
-        met: world.met(),
+        stats: world.stats(),
         counters: world.counters(),
         hash: world.trace.hash(),
         events: world.trace.events(),
@@ -107,9 +107,9 @@ fn run_in(parameters: &Parameters, world: &Rc<World>) -> Outcome {
 struct Run<'a> {
     world: Rc<World>,
     parameters: &'a Parameters,
-    /// So many of the next claimers die.
+    /// This many of the next claimers crash.
     chain: Rc<Cell<u32>>,
-    /// No claimer dies while this is set: somebody looks at what a power loss left.
+    /// Claimers are spared while the state after a power loss is checked.
     is_spared: Rc<Cell<bool>>,
 }
 
@@ -118,50 +118,50 @@ impl Run<'_> {
         self.world.findings.any()
     }
 
-    /// An empty volume with the workload's places.
+    /// Formats the volume and creates the workload's files.
     fn prepare(&self) -> bool {
         let world = &self.world;
         world.pace.set(self.parameters.pace);
         world.kinds.borrow_mut().clone_from(&self.parameters.kinds);
-        world.has_lies.set(self.parameters.mode == Mode::Lying);
+        world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;
         }
         let options = self.parameters.setup;
         let inside = Rc::clone(world);
-        let places = session(world, 0, QUIET_BOUND, move |owner, volume| async move {
+        let fixture = session(world, 0, QUIET_BOUND, move |owner, volume| async move {
             set_up(&inside, owner, &volume, options).await
         });
-        match places {
-            Some(Ok(places)) => *world.places.borrow_mut() = places,
+        match fixture {
+            Some(Ok(fixture)) => *world.fixture.borrow_mut() = fixture,
             Some(Err(error)) => world.findings.add(Owner::WORLD, format!("set-up: {error}")),
             None => {}
         }
         let model = Rc::downgrade(&world.model);
-        world.checkers.know_files(move |file| Some(model.upgrade()?.holder_of_bytes(file)?.addr));
+        world.checkers.set_lock_of(move |file| Some(model.upgrade()?.holder_of_bytes(file)?.addr));
         !self.is_over()
     }
 
-    /// Everything goes wrong.
-    fn turmoil(&self, keeping: &Rc<Keeping>) {
+    /// Runs the workload under faults.
+    fn run_with_faults(&self, supervision: &Rc<Supervision>) {
         let world = &self.world;
         let parameters = self.parameters;
-        keeping.is_on.set(true);
-        keeping.with_workers.set(true);
-        keeping.pause_max.set(parameters.restart_max);
-        keeping.parents.set(parameters.parents);
+        supervision.is_on.set(true);
+        supervision.with_workers.set(true);
+        supervision.pause_max.set(parameters.restart_max);
+        supervision.parents.set(parameters.parents);
         for host in 0..parameters.world.hosts {
-            let keeper = keep(Rc::clone(world), host, Rc::clone(keeping));
-            world.executor.spawn(Owner::WORLD, keeper);
+            let supervisor = supervise(Rc::clone(world), host, Rc::clone(supervision));
+            world.executor.spawn(Owner::WORLD, supervisor);
         }
-        self.trouble_claimers();
-        let chance = Chance::stream(parameters.world.seed, "schedule");
+        self.target_claimers();
+        let rng = Chance::stream(parameters.world.seed, "schedule");
         let end = world.executor.now() + parameters.duration;
-        world.disk.set_rates(parameters.rates);
+        world.lun.set_rates(parameters.rates);
         let mut events = 0;
         let is_running = || world.executor.now() < end && !self.is_over();
         while is_running() && world.operations() < parameters.operations_max {
-            let gap = chance.around(parameters.event_every);
+            let gap = rng.around(parameters.event_every);
             if parameters.tempo == Tempo::Short {
                 let due = (world.operations() + gap.max(1)).min(parameters.operations_max);
                 world.run((world.executor.now() + 15 * SECOND).min(end), || {
@@ -172,48 +172,45 @@ impl Run<'_> {
             }
             if is_running() && events < parameters.events_max {
                 events += 1;
-                self.happen(&chance, keeping);
+                self.inject_event(&rng, supervision);
             }
         }
-        world.disk.set_rates(Rates::NONE);
+        world.lun.set_rates(Rates::NONE);
     }
 
-    fn trouble_claimers(&self) {
-        let (percent, spoil) = (self.parameters.kill_claimers, self.parameters.spoil_claims);
-        let chance = Chance::stream(self.parameters.world.seed, "spoiled claims");
+    fn target_claimers(&self) {
+        let (percent, disturb) = (self.parameters.kill_claimers, self.parameters.disturb_claims);
+        let rng = Chance::stream(self.parameters.world.seed, "spoiled claims");
         let weak = Rc::downgrade(&self.world);
         let (chain, is_spared) = (Rc::clone(&self.chain), Rc::clone(&self.is_spared));
         self.world.checkers.on_claim(move |claimer| {
             let Some(world) = weak.upgrade() else { return };
-            if chance.percent(spoil) {
-                disturb_replay(&world, claimer, &chance);
+            if rng.percent(disturb) {
+                disturb_replay(&world, claimer, &rng);
             }
             let is_next = chain.get() > 0;
-            if is_spared.get()
-                || world.is_quiet.get()
-                || !(world.chance.percent(percent) || is_next)
-            {
+            if is_spared.get() || world.is_quiet.get() || !(world.rng.percent(percent) || is_next) {
                 return;
             }
             if is_next {
                 chain.set(chain.get() - 1);
-                world.meet(|met| met.chained_deaths += 1);
+                world.count(|stats| stats.chained_deaths += 1);
             }
-            let at = world.executor.now() + world.chance.below(30 * MILLISECOND);
+            let at = world.executor.now() + world.rng.below(30 * MILLISECOND);
             let inside = Rc::clone(&world);
             world.executor.at(at, move || {
                 if inside.is_alive(claimer) && !inside.progress.is_quiet() {
-                    inside.meet(|met| met.recoverer_deaths += 1);
+                    inside.count(|stats| stats.recoverer_deaths += 1);
                     crash(&inside, claimer);
                 }
             });
         });
     }
 
-    /// Draws what happens, and to whom.
-    fn happen(&self, chance: &Chance, keeping: &Rc<Keeping>) {
+    /// Draws an event and its victim, and applies it.
+    fn inject_event(&self, rng: &Chance, supervision: &Rc<Supervision>) {
         let world = &self.world;
-        let mut draw = chance.below(self.parameters.weights.iter().sum());
+        let mut draw = rng.below(self.parameters.weights.iter().sum());
         let mut chosen = None;
         for (event, weight) in Event::ALL.into_iter().zip(self.parameters.weights) {
             if draw < weight {
@@ -222,56 +219,56 @@ impl Run<'_> {
             }
             draw -= weight;
         }
-        if self.parameters.mode == Mode::Forgetful && chance.percent(30) {
+        if self.parameters.mode == Mode::CacheLoss && rng.percent(30) {
             return self.lose_cache();
         }
         let alive = world.alive();
         let (Some(event), false) = (chosen, alive.is_empty()) else { return };
-        let victim = *chance.pick(&alive);
+        let victim = *rng.pick(&alive);
         match event {
-            Event::Leave => world.program(victim).leave.raise(),
-            Event::PowerLoss => self.lose_power(chance, keeping),
+            Event::Leave => world.process(victim).leave.raise(),
+            Event::PowerLoss => self.lose_power(rng, supervision),
             Event::Crash => crash(world, victim),
-            Event::AimedCrash => crash(world, self.run_to_crash_point(chance, victim)),
+            Event::AimedCrash => crash(world, self.run_to_crash_point(rng, victim)),
             Event::AimedPowerLoss => {
-                self.run_to_crash_point(chance, victim);
-                self.lose_power(chance, keeping);
+                self.run_to_crash_point(rng, victim);
+                self.lose_power(rng, supervision);
             }
             Event::CrashChain => {
                 self.chain.set(3);
                 crash(world, victim);
             }
             Event::Flap => {
-                keeping.visits.set(u32::try_from(chance.between(2, 6)).unwrap_or(2));
-                world.program(victim).leave.raise();
+                supervision.visits.set(u32::try_from(rng.between(2, 6)).unwrap_or(2));
+                world.process(victim).leave.raise();
             }
             Event::CrashAtSubmission | Event::PauseAtSubmission => {
-                self.arm(chance, event, victim);
+                self.arm(rng, event, victim);
             }
-            Event::Pause | Event::Stall | Event::StallHost => self.delay(chance, event, victim),
+            Event::Pause | Event::Stall | Event::StallHost => self.delay(rng, event, victim),
         }
     }
 
-    /// How long something does not answer: around the lease, or anything.
-    fn length(&self, chance: &Chance) -> u64 {
-        match chance.below(5) {
-            0 => chance.between(1, 4) * SECOND,
-            1 => chance.between(3_000, 6_000) * MILLISECOND,
-            2 if self.parameters.tempo == Tempo::Sparse => chance.between(60, 600) * SECOND,
-            _ => chance.between(1, 30) * SECOND,
+    /// Draws the length of a pause or stall, often close to the lease.
+    fn length(&self, rng: &Chance) -> u64 {
+        match rng.below(5) {
+            0 => rng.between(1, 4) * SECOND,
+            1 => rng.between(3_000, 6_000) * MILLISECOND,
+            2 if self.parameters.tempo == Tempo::Sparse => rng.between(60, 600) * SECOND,
+            _ => rng.between(1, 30) * SECOND,
         }
     }
 
     /// Runs until a process reaches a random crash point and returns it, or `victim` on timeout.
-    fn run_to_crash_point(&self, chance: &Chance, victim: Owner) -> Owner {
+    fn run_to_crash_point(&self, rng: &Chance, victim: Owner) -> Owner {
         let world = &self.world;
-        if self.parameters.kinds.contains(&Kind::Merger) && chance.percent(60) {
+        if self.parameters.kinds.contains(&Kind::Merger) && rng.percent(60) {
             self.run_to_merge(victim);
-            if chance.percent(40) {
+            if rng.percent(40) {
                 return victim;
             }
         }
-        let point = *chance.pick(&[
+        let point = *rng.pick(&[
             CrashPoint::DataWritten,
             CrashPoint::DataWritten,
             CrashPoint::Committed,
@@ -292,8 +289,8 @@ impl Run<'_> {
         world.run(world.executor.now() + 3 * SECOND, || {
             world.checkers.reached_by().is_some() || world.operations() > limit
         });
-        if chance.percent(30) {
-            world.run(world.executor.now() + chance.below(MILLISECOND), || false);
+        if rng.percent(30) {
+            world.run(world.executor.now() + rng.below(MILLISECOND), || false);
         }
         world.checkers.reached_by().unwrap_or(victim)
     }
@@ -301,9 +298,9 @@ impl Run<'_> {
     /// Runs until `owner` has copied blocks for a merge or finished one, or until a timeout.
     fn run_to_merge(&self, owner: Owner) {
         let world = &self.world;
-        let program = world.program(owner);
+        let process = world.process(owner);
         let steps = || {
-            let counters = program.volume.borrow().as_ref()?.counters();
+            let counters = process.volume.borrow().as_ref()?.counters();
             Some(counters.merges_copied + counters.layers_merged)
         };
         let (before, limit) = (steps(), world.operations() + 100);
@@ -312,15 +309,15 @@ impl Run<'_> {
         });
     }
 
-    fn arm(&self, chance: &Chance, event: Event, victim: Owner) {
-        let length = self.length(chance);
-        let countdown = u32::try_from(chance.between(1, 12)).unwrap_or(1);
-        let kind = *chance.pick(&[None, Some(Request::Compare), Some(Request::Write)]);
-        let delay = chance.below(MILLISECOND);
+    fn arm(&self, rng: &Chance, event: Event, victim: Owner) {
+        let length = self.length(rng);
+        let countdown = u32::try_from(rng.between(1, 12)).unwrap_or(1);
+        let kind = *rng.pick(&[None, Some(Request::Compare), Some(Request::Write)]);
+        let delay = rng.below(MILLISECOND);
         let inside = Rc::clone(&self.world);
-        self.world.disk.arm(victim, countdown, kind, move || {
+        self.world.lun.arm(victim, countdown, kind, move || {
             if event == Event::PauseAtSubmission {
-                inside.meet(|met| met.pauses_at_submission += 1);
+                inside.count(|stats| stats.pauses_at_submission += 1);
                 inside.pause(victim, length);
                 return;
             }
@@ -330,12 +327,12 @@ impl Run<'_> {
         });
     }
 
-    fn delay(&self, chance: &Chance, event: Event, victim: Owner) {
-        let (world, length) = (&self.world, self.length(chance));
+    fn delay(&self, rng: &Chance, event: Event, victim: Owner) {
+        let (world, length) = (&self.world, self.length(rng));
         match event {
             Event::Pause => world.pause(victim, length),
             Event::Stall => {
-                world.meet(|met| met.stalls += 1);
+                world.count(|stats| stats.stalls += 1);
                 world.note(Owner::WORLD, "stall", length, "");
                 world.stall(Owner::WORLD, length / 2);
             }
@@ -343,23 +340,23 @@ impl Run<'_> {
         }
     }
 
-    /// The disk forgets what was not durable, and tells nobody. From here on the volume need not
-    /// hold what it held; who may write what is asked as ever.
+    /// The LUN silently drops its volatile cache. Data may be lost from here on, but the lease and
+    /// fencing rules still apply.
     fn lose_cache(&self) {
-        let lost = self.world.disk.lose_cache();
-        self.world.meet(|met| met.cache_losses += u64::from(lost > 0));
-        self.world.findings.only(&["panic", "R1", "R4", "tasks keep"]);
+        let lost = self.world.lun.lose_cache();
+        self.world.count(|stats| stats.cache_losses += u64::from(lost > 0));
+        self.world.findings.only(&["panic", "R1", "R4", "livelock"]);
     }
 
-    /// The disk goes back to an earlier time under hosts that had pulsed since: each must stop.
-    fn go_back(&self, keeping: &Rc<Keeping>) {
+    /// Rolls the LUN back. Every host that has sent a heartbeat since must self-fence.
+    fn roll_lun_back(&self, supervision: &Rc<Supervision>) {
         let world = &self.world;
         if self.is_over() {
             return;
         }
         let heartbeats = |owner: &Owner| {
-            let program = world.program(*owner);
-            let volume = program.volume.borrow();
+            let process = world.process(*owner);
+            let volume = process.volume.borrow();
             volume.as_ref().map(|volume| volume.counters().pulses)
         };
         let then: Vec<(Owner, u64)> = world
@@ -367,78 +364,78 @@ impl Run<'_> {
             .into_iter()
             .filter_map(|owner| Some((owner, heartbeats(&owner)?)))
             .collect();
-        let snapshot = world.disk.snapshot();
-        let passed = world.chance.between(1, 60) * SECOND;
+        let snapshot = world.lun.snapshot();
+        let passed = world.rng.between(1, 60) * SECOND;
         world.run(world.executor.now() + passed, || false);
         if self.is_over() {
             return;
         }
-        keeping.is_on.set(false);
+        supervision.is_on.set(false);
         let bound: Vec<Owner> = then
             .iter()
             .filter(|(owner, before)| heartbeats(owner).is_some_and(|now| now > *before))
             .map(|&(owner, _)| owner)
             .collect();
-        world.meet(|met| met.returns_in_time += 1);
-        world.findings.only(&["panic", "it lives on", "tasks keep"]);
-        world.disk.roll_back(snapshot);
+        world.count(|stats| stats.lun_rollbacks += 1);
+        world.findings.only(&["panic", "a host survives", "livelock"]);
+        world.lun.roll_back(snapshot);
         let all_ended = || !bound.iter().any(|&owner| world.is_alive(owner));
-        world.run(world.executor.now() + RETURN_BOUND, all_ended);
+        world.run(world.executor.now() + ROLLBACK_BOUND, all_ended);
         for &owner in &bound {
             if world.is_alive(owner) {
-                world.findings.add(owner, "it lives on a disk that went back in time");
+                world.findings.add(owner, "a host survives a rollback of the LUN");
             }
         }
         let ended = bound.iter().filter(|&&owner| !world.is_alive(owner)).count() as u64;
-        world.meet(|met| met.stops_by_return += ended);
+        world.count(|stats| stats.self_fences_after_rollback += ended);
     }
 
-    /// The power fails; sometimes one host then recovers everything and the volume is walked.
-    fn lose_power(&self, chance: &Chance, keeping: &Rc<Keeping>) {
+    /// Cuts the power. Sometimes one host then recovers all others and the volume is checked.
+    fn lose_power(&self, rng: &Chance, supervision: &Rc<Supervision>) {
         let world = &self.world;
-        keeping.is_on.set(false);
+        supervision.is_on.set(false);
         world.lose_power();
-        if chance.percent(if self.parameters.tempo == Tempo::Short { 10 } else { 60 }) {
-            let rates = world.disk.rates();
-            world.disk.set_rates(Rates::NONE);
+        if rng.percent(if self.parameters.tempo == Tempo::Short { 10 } else { 60 }) {
+            let rates = world.lun.rates();
+            world.lun.set_rates(Rates::NONE);
             self.is_spared.set(true);
-            let host = chance.index(self.parameters.world.hosts);
+            let host = rng.index(self.parameters.world.hosts);
             world.run(world.executor.now() + SECOND, || false);
             recover_alone(world, host);
             if !self.is_over() {
-                walk(world, "after a power loss");
+                check_offline(world, "after a power loss");
             }
-            world.disk.set_rates(rates);
+            world.lun.set_rates(rates);
             self.is_spared.set(false);
         }
-        keeping.is_on.set(true);
+        supervision.is_on.set(true);
     }
 
-    /// Nothing goes wrong any more: everything must end.
-    fn calm(&self, keeping: &Rc<Keeping>) {
+    /// Stops all faults; every operation and unmount must complete.
+    fn quiesce(&self, supervision: &Rc<Supervision>) {
         let world = &self.world;
-        world.disk.disarm();
+        world.lun.disarm();
         let is_short = self.parameters.tempo == Tempo::Short;
         world.is_idle.set(is_short);
-        // Who waits for a stalled disk waits for as long as it is stalled.
-        world.run(world.trouble_until.get(), || false);
+        // The progress bound starts only after the last stall and pause.
+        world.run(world.delays_until.get(), || false);
         let begin = world.executor.now();
-        keeping.pause_max.set(SECOND);
+        supervision.pause_max.set(SECOND);
         world.progress.set_quiet(true);
         if !is_short {
             self.work_without_faults(begin);
         }
-        keeping.is_on.set(false);
+        supervision.is_on.set(false);
         world.is_idle.set(true);
         for owner in world.alive() {
-            world.program(owner).leave.raise();
+            world.process(owner).leave.raise();
         }
         let limit = world.executor.now() + QUIET_BOUND;
         while !world.alive().is_empty() && world.executor.now() < limit && !self.is_over() {
             self.watch_until(world.executor.now() + SECOND, begin);
-            // A mount that was under way has come up meanwhile.
+            // A mount may have completed in the meantime.
             for owner in world.alive() {
-                world.program(owner).leave.raise();
+                world.process(owner).leave.raise();
             }
         }
         if !world.alive().is_empty() && !self.is_over() {
@@ -451,17 +448,17 @@ impl Run<'_> {
         }
         let is_left = world.counters().claims_kept > 0 || self.parameters.tempo != Tempo::Dense;
         if is_left && !self.is_over() {
-            // The last one to keep a claim does not leave by itself, and hosts that stay away for
-            // minutes may have left a dead one to nobody.
+            // A host that keeps a claim does not free its slot, and in sparse or short runs a dead
+            // host may not have been recovered yet.
             recover_alone(world, 0);
         }
     }
 
-    /// The storage is mended: whoever keeps a claim has to end, so that others recover both.
+    /// The storage is repaired: kills hosts that keep a claim, so that others recover both slots.
     fn end_kept_claims(&self) {
         for owner in self.world.alive() {
-            let program = self.world.program(owner);
-            let volume = program.volume.borrow().clone();
+            let process = self.world.process(owner);
+            let volume = process.volume.borrow().clone();
             if volume.is_some_and(|volume| volume.counters().claims_kept > 0) {
                 crash(&self.world, owner);
             }
@@ -487,7 +484,7 @@ impl Run<'_> {
             self.end_kept_claims();
             if let Some((owner, what)) = world.progress.overdue() {
                 let all = world.progress.list();
-                world.findings.add(owner, format!("{what}; under way: {all:?}"));
+                world.findings.add(owner, format!("{what}; in flight: {all:?}"));
             }
             let bound = (quiet_since + QUIET_BOUND).min(world.executor.now());
             if world.executor.now() > quiet_since + QUIET_BOUND
@@ -499,17 +496,17 @@ impl Run<'_> {
         }
     }
 
-    /// The volume is at rest: it must be sound, and hold what it must.
-    fn verdict(&self) {
+    /// Checks the consistency and the contents of the unmounted volume.
+    fn verify(&self) {
         let world = &self.world;
         if self.is_over() {
             return;
         }
-        walk(world, "at the end");
+        check_offline(world, "at the end");
         if self.is_over() {
             return;
         }
-        let host = world.chance.index(self.parameters.world.hosts);
+        let host = world.rng.index(self.parameters.world.hosts);
         let (inside, workers) = (Rc::clone(world), world.options.hosts * world.options.workers);
         session(world, host, 4 * QUIET_BOUND, move |owner, volume| async move {
             for worker in 0..workers {
@@ -518,7 +515,7 @@ impl Run<'_> {
             }
         });
         if !self.is_over() {
-            walk(world, "after the last look");
+            check_offline(world, "after the final audit");
         }
         let too_large = world.counters().transactions_too_large;
         if too_large > 0 {
@@ -530,7 +527,7 @@ impl Run<'_> {
 
 /// Makes an empty volume; `false`: it failed, which is a finding.
 pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
-    let (owner, _) = world.new_program(0);
+    let (owner, _) = world.new_process(0);
     let env = world.env(owner);
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
     let options = FormatOptions { label: "simulated".to_owned(), timing, sizes };
@@ -538,7 +535,7 @@ pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
     let result = world.complete(owner, QUIET_BOUND, formatting);
     world.kill(owner, Death::Unmounted);
     match result {
-        Some(Ok(_)) => world.checkers.begin(&world.disk),
+        Some(Ok(_)) => world.checkers.begin(&world.lun),
         Some(Err(error)) => world.findings.add(owner, format!("format: {error}")),
         None => world.findings.add(owner, "format does not end"),
     }
@@ -564,22 +561,22 @@ pub fn recover_alone(world: &Rc<World>, host: usize) {
 }
 
 /// Makes blocks fail during the replay that `claimer` is about to start.
-fn disturb_replay(world: &World, claimer: Owner, chance: &Chance) {
-    if chance.percent(30) {
-        return world.disk.spoil(claimer, u32::try_from(chance.between(1, 6)).unwrap_or(1));
+fn disturb_replay(world: &World, claimer: Owner, rng: &Chance) {
+    if rng.percent(30) {
+        return world.lun.inject_bad_blocks(claimer, u32::try_from(rng.between(1, 6)).unwrap_or(1));
     }
-    world.disk.degrade(DegradedPath {
+    world.lun.degrade(DegradedPath {
         owner: claimer,
-        until: world.executor.now() + chance.between(200, 1_500) * MILLISECOND,
-        salt: chance.next(),
-        unreadable: *chance.pick(&[15, 30]),
-        unwritable: *chance.pick(&[0, 30, 60]),
+        until: world.executor.now() + rng.between(200, 1_500) * MILLISECOND,
+        salt: rng.next(),
+        unreadable: *rng.pick(&[15, 30]),
+        unwritable: *rng.pick(&[0, 30, 60]),
     });
 }
 
 fn crash(world: &Rc<World>, victim: Owner) {
     if world.is_alive(victim) {
-        world.meet(|met| met.crashes += 1);
+        world.count(|stats| stats.crashes += 1);
         world.kill(victim, Death::Crashed);
     }
 }

@@ -1,7 +1,7 @@
-//! Scripted runs: one property, step by step.
+//! Scripted runs that test one property step by step.
 //!
-//! Each step runs the world until it is done. A finding or a step that does not end is a panic that
-//! says how to see it again.
+//! Each step runs the world until it completes. A finding or a hang panics with the command that
+//! reproduces it.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -12,16 +12,16 @@ use lunfs_core::{FileId, FileKind, Result, Volume};
 use lunfs_format::Timing;
 
 use crate::chance::mix;
-use crate::checkers::walker::walk;
-use crate::disk::Model as DiskModel;
-use crate::disk::faults::{Latency, Rates, Request, SECOND};
-use crate::disk::medium::Before;
+use crate::checkers::offline::check_offline;
 use crate::executor::Owner;
 use crate::host::{mount, session};
+use crate::lun::LunModel;
+use crate::lun::faults::{Latency, Rates, Request, SECOND};
+use crate::lun::medium::InitialContents;
 use crate::schedule::{format, recover_alone};
 use crate::trace::seconds;
 use crate::workload::new_file;
-use crate::world::{Death, Program, World, WorldOptions};
+use crate::world::{Death, Process, World, WorldOptions};
 
 /// Hosts that a scripted world can have.
 const HOSTS_MAX: usize = 4;
@@ -38,7 +38,7 @@ pub struct Host(pub usize);
 pub struct Sim {
     name: String,
     seed: u64,
-    /// The world, for what has no step of its own.
+    /// The world, for actions without a method here.
     pub world: Rc<World>,
 }
 
@@ -52,39 +52,39 @@ impl Sim {
 
     /// A world with an empty volume, from a seed.
     pub fn with_seed(name: &str, seed: u64) -> Sim {
-        let disk = DiskModel {
+        let lun = LunModel {
             unit: if seed.is_multiple_of(3) { 4096 } else { 512 },
             size: 256 << 20,
             writes_through: false,
-            before: Before::Ghosts(seed),
+            before: InitialContents::Stale(seed),
             latency: Latency::USUAL,
         };
         let verbose = std::env::var_os("LUNFS_VERBOSE").is_some();
-        let world = World::new(WorldOptions { seed, hosts: HOSTS_MAX, workers: 1, disk, verbose });
+        let world = World::new(WorldOptions { seed, hosts: HOSTS_MAX, workers: 1, lun, verbose });
         let sim = Sim { name: name.to_owned(), seed, world };
         format(&sim.world, Timing::FAST, SLOTS);
         sim.assert_sound();
         sim
     }
 
-    /// The storage takes all records of a slot at once from now on, if they are smaller than its
-    /// units.
+    /// Makes compare-and-writes lock a whole slot, if logical blocks are smaller than the write
+    /// unit.
     pub fn share_units(&self) {
-        self.world.disk.share_units();
+        self.world.lun.share_units();
     }
 
-    /// A host takes the lock of the unit around the slot of another one, as if to ring it, and
-    /// gives it back after this time. `false`: each record has a unit of its own.
-    pub fn keep_unit(&self, host: Host, of: Host, nanoseconds: u64) -> bool {
-        let (owner, _) = self.program(host);
+    /// Makes `host` hold the unit of another host's slot for a time, as when ringing its doorbell.
+    /// Returns `false` if each sector has its own unit.
+    pub fn hold_unit(&self, host: Host, of: Host, nanoseconds: u64) -> bool {
+        let (owner, _) = self.process(host);
         let volume = self.volume(of);
         let at = volume.superblock().geometry().slot_offset(volume.slot());
         let world = Rc::clone(&self.world);
         let taken = Rc::new(Cell::new(None));
-        let told = Rc::clone(&taken);
+        let result = Rc::clone(&taken);
         self.world.executor.spawn(owner, async move {
-            let lock = world.disk.lock_unit(owner, at).await.expect("no host is stopped yet");
-            told.set(Some(lock.is_some()));
+            let lock = world.lun.lock_unit(owner, at).await.expect("no host is stopped yet");
+            result.set(Some(lock.is_some()));
             world.executor.sleep(nanoseconds).await;
             drop(lock);
         });
@@ -130,7 +130,7 @@ impl Sim {
         self.world.run(limit, || done(self));
         self.assert_sound();
         if !done(self) {
-            self.fail("what was waited for does not happen");
+            self.fail("timed out waiting for a condition");
         }
     }
 
@@ -141,34 +141,34 @@ impl Sim {
         value.unwrap_or_else(|| self.fail("a step does not end"))
     }
 
-    fn program(&self, host: Host) -> (Owner, Rc<Program>) {
+    fn process(&self, host: Host) -> (Owner, Rc<Process>) {
         match self.world.running(host.0) {
-            Some(owner) => (owner, self.world.program(owner)),
+            Some(owner) => (owner, self.world.process(owner)),
             None => self.fail(&format!("{host:?} is not running")),
         }
     }
 
     /// The mount of a host.
     pub fn volume(&self, host: Host) -> Rc<Volume> {
-        let (_, program) = self.program(host);
-        let volume = program.volume.borrow().clone();
+        let (_, process) = self.process(host);
+        let volume = process.volume.borrow().clone();
         volume.unwrap_or_else(|| self.fail(&format!("{host:?} has no mount")))
     }
 
-    /// The doors of a host.
+    /// The environment of a host.
     pub fn env(&self, host: Host) -> Env {
-        self.world.env(self.program(host).0)
+        self.world.env(self.process(host).0)
     }
 
-    /// Starts a host; it must be able to mount, if need be after others' deaths were noticed.
+    /// Starts a host, retrying until the mount succeeds.
     pub fn begin(&self, host: Host) {
         let limit = self.now() + STEP;
         while self.now() < limit {
-            let (owner, program) = self.world.new_program(host.0);
+            let (owner, process) = self.world.new_process(host.0);
             let mounted = Rc::new(RefCell::new(None));
             let (to, world) = (Rc::clone(&mounted), Rc::clone(&self.world));
             self.world.executor.spawn(owner, async move {
-                let volume = mount(&world, owner, &program, false).await;
+                let volume = mount(&world, owner, &process, false).await;
                 *to.borrow_mut() = Some(volume.is_some());
             });
             let until = self.now() + STEP;
@@ -184,8 +184,8 @@ impl Sim {
 
     /// Starts a host that dies as soon as it has a slot.
     pub fn die_joining(&self, host: Host) {
-        let (owner, program) = self.world.new_program(host.0);
-        let (inside, world) = (Rc::clone(&program), Rc::clone(&self.world));
+        let (owner, process) = self.world.new_process(host.0);
+        let (inside, world) = (Rc::clone(&process), Rc::clone(&self.world));
         self.world.executor.spawn(owner, async move {
             mount(&world, owner, &inside, false).await;
         });
@@ -197,17 +197,17 @@ impl Sim {
         self.run_for(SECOND);
     }
 
-    /// Does something with the mount of a host.
+    /// Runs `act` on the volume of a host.
     pub fn with<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         host: Host,
         act: impl FnOnce(Rc<Volume>) -> F,
     ) -> T {
-        let (owner, _) = self.program(host);
+        let (owner, _) = self.process(host);
         self.finish(owner, act(self.volume(host)))
     }
 
-    fn must<T>(&self, what: &str, result: Result<T>) -> T {
+    fn expect_ok<T>(&self, what: &str, result: Result<T>) -> T {
         result.unwrap_or_else(|error| self.fail(&format!("{what}: {error}")))
     }
 
@@ -217,7 +217,7 @@ impl Sim {
         let made = self.with(host, |volume| async move {
             volume.create(volume.root(), &bytes, new_file(FileKind::File)).await
         });
-        self.must("create", made).id
+        self.expect_ok("create", made).id
     }
 
     /// Looks a file up in the root directory.
@@ -232,7 +232,7 @@ impl Sim {
     pub fn write(&self, host: Host, file: FileId, at: u64, data: &[u8]) {
         let data = data.to_vec();
         let written = self.with(host, |volume| async move { volume.write(file, at, data).await });
-        self.must("write", written);
+        self.expect_ok("write", written);
     }
 
     /// Reads.
@@ -240,100 +240,99 @@ impl Sim {
         let len = usize::try_from(range.end - range.start).unwrap_or(0);
         let read =
             self.with(host, |volume| async move { volume.read(file, range.start, len).await });
-        self.must("read", read)
+        self.expect_ok("read", read)
     }
 
     /// Makes a file durable.
     pub fn sync(&self, host: Host, file: FileId) {
         let synced = self.with(host, |volume| async move { volume.fsync(file).await });
-        self.must("fsync", synced);
+        self.expect_ok("fsync", synced);
     }
 
-    /// Starts something that nobody waits for.
+    /// Starts an operation in the background.
     pub fn start<T: 'static, F: Future<Output = T> + 'static>(
         &self,
         host: Host,
         act: impl FnOnce(Rc<Volume>) -> F,
     ) {
         let doing = act(self.volume(host));
-        self.world.executor.spawn(self.program(host).0, async move {
+        self.world.executor.spawn(self.process(host).0, async move {
             doing.await;
         });
     }
 
-    /// Starts a write that nobody waits for.
+    /// Starts a write in the background.
     pub fn start_write(&self, host: Host, file: FileId, at: u64, data: &[u8]) {
         let data = data.to_vec();
         self.start(host, |volume| async move { volume.write(file, at, data).await });
     }
 
-    /// The disk does nothing of what is submitted from now on, for this time.
+    /// Stalls all new requests for this time.
     pub fn stall(&self, nanoseconds: u64) {
         self.world.stall(Owner::WORLD, nanoseconds);
     }
 
-    /// The disk writes nothing for this time, and goes on reading.
+    /// Stalls writes for this time; reads continue.
     pub fn stall_writes(&self, nanoseconds: u64) {
-        self.world.disk.stall_writes(self.now() + nanoseconds);
+        self.world.lun.stall_writes(self.now() + nanoseconds);
     }
 
-    /// Kills the program of a host; what it has in flight lands, lands in part, or not. Returns
-    /// when.
+    /// Kills a host's process and returns the time. Its writes in flight land fully, partly or not.
     pub fn crash(&self, host: Host) -> u64 {
-        self.world.kill(self.program(host).0, Death::Crashed);
+        self.world.kill(self.process(host).0, Death::Crashed);
         self.now()
     }
 
-    /// Stops a host for a time.
+    /// Pauses a host.
     pub fn pause(&self, host: Host, nanoseconds: u64) {
-        self.world.pause(self.program(host).0, nanoseconds);
+        self.world.pause(self.process(host).0, nanoseconds);
     }
 
-    /// Stops a host for a time at its next write, between its look at the clock and the device.
+    /// Pauses a host at its next write, between the lease check and the device.
     pub fn pause_at_write(&self, host: Host, nanoseconds: u64) {
-        let (owner, _) = self.program(host);
+        let (owner, _) = self.process(host);
         let world = Rc::downgrade(&self.world);
-        self.world.disk.arm(owner, 1, Some(Request::Write), move || {
+        self.world.lun.arm(owner, 1, Some(Request::Write), move || {
             if let Some(world) = world.upgrade() {
                 world.pause(owner, nanoseconds);
             }
         });
     }
 
-    /// Is the program of this host, as it was started last, still alive?
+    /// Whether the host's latest process is alive.
     pub fn is_alive(&self, host: Host) -> bool {
         self.world.running(host.0).is_some()
     }
 
-    /// The power of the disk and of all hosts fails.
+    /// The power of the LUN and of all hosts fails.
     pub fn lose_power(&self) {
         self.world.lose_power();
     }
 
-    /// How often requests go wrong from now on.
+    /// Sets the fault rates.
     pub fn set_rates(&self, rates: Rates) {
-        self.world.disk.set_rates(rates);
+        self.world.lun.set_rates(rates);
     }
 
-    /// Does this host hold the lock of a file?
+    /// Whether the host holds the lock of a file.
     pub fn holds_lock(&self, host: Host, file: FileId) -> bool {
         self.volume(host).locks().iter().any(|lock| lock.addr == file.addr)
     }
 
     /// Unmounts a host.
     pub fn unmount(&self, host: Host) {
-        let (owner, program) = self.program(host);
+        let (owner, process) = self.process(host);
         let volume = self.volume(host);
         let world = Rc::clone(&self.world);
-        let leaving = Rc::clone(&program);
+        let leaving = Rc::clone(&process);
         self.world.executor.spawn(owner, async move {
             crate::host::unmount(&world, owner, &leaving, &volume).await;
         });
-        self.run_until(|_| program.ended.is_raised());
-        assert_eq!(program.death.get(), Some(Death::Unmounted), "{host:?} does not unmount");
+        self.run_until(|_| process.ended.is_raised());
+        assert_eq!(process.death.get(), Some(Death::Unmounted), "{host:?} does not unmount");
     }
 
-    /// Unmounts all, lets one host recover the dead, and walks the volume.
+    /// Unmounts all hosts, recovers the dead ones, and runs the offline check.
     pub fn check(&self) {
         for host in 0..HOSTS_MAX {
             if self.is_alive(Host(host)) {
@@ -342,7 +341,7 @@ impl Sim {
         }
         recover_alone(&self.world, 0);
         self.assert_sound();
-        walk(&self.world, "check");
+        check_offline(&self.world, "check");
         self.assert_sound();
     }
 

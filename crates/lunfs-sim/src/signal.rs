@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// Raised once, for ever.
+/// A flag that stays raised.
 #[derive(Debug, Default)]
 pub struct Signal {
     raised: Cell<bool>,
@@ -20,12 +20,12 @@ impl Signal {
         }
     }
 
-    /// Was it raised?
+    /// Whether it has been raised.
     pub fn is_raised(&self) -> bool {
         self.raised.get()
     }
 
-    /// Ends when it is raised.
+    /// Waits until it is raised.
     pub async fn wait(&self) {
         poll_fn(|context| {
             if self.raised.get() {

@@ -13,7 +13,7 @@ use lunfs_sim::schedule::{Outcome, Parameters, run as run_world};
 
 use report::Totals;
 
-/// What to run.
+/// The seeds to run.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
@@ -23,13 +23,13 @@ pub struct Arguments {
     /// How many seeds to run.
     #[arg(long, default_value_t = 20)]
     seeds: u64,
-    /// The first of them.
+    /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Run seeds until so many minutes have passed on our own clock; a seed in progress ends.
+    /// Run seeds for this many minutes of real time; a seed in progress is finished.
     #[arg(long, conflicts_with = "seeds", value_parser = clap::value_parser!(u32).range(1..))]
     minutes: Option<u32>,
-    /// So many seeds at a time, each on a thread of its own.
+    /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     jobs: u32,
     #[command(flatten)]
@@ -37,25 +37,25 @@ pub struct Arguments {
     /// Run each seed twice and compare the traces.
     #[arg(long)]
     twice: bool,
-    /// Go on after a finding.
+    /// Continue after a finding.
     #[arg(long)]
     keep_going: bool,
-    /// Do not look for a smaller run that breaks the same rule.
+    /// Do not search for a smaller run that breaks the same rule.
     #[arg(long)]
     no_shrink: bool,
     /// Print every event.
     #[arg(long, conflicts_with = "jobs")]
     verbose: bool,
-    /// End with one line for machines.
+    /// Print a JSON summary as the last line.
     #[arg(long)]
     json: bool,
 }
 
-/// What came of one seed.
+/// The result of one seed.
 struct Run {
     seed: u64,
     outcome: Outcome,
-    /// What the second run had instead, if it differed.
+    /// Hash and event count of the second run, if they differ.
     differs: Option<(u64, u64)>,
 }
 
@@ -67,7 +67,7 @@ impl Arguments {
         parameters
     }
 
-    /// The first seed, and the one behind the last.
+    /// The half-open range of seeds.
     fn range(&self) -> (u64, u64) {
         let (first, count) = match (self.seed, self.minutes) {
             (Some(seed), _) => (seed, 1),
@@ -81,7 +81,7 @@ impl Arguments {
         self.minutes.map(|minutes| Duration::from_secs(60) * minutes)
     }
 
-    /// The command that shows the same again.
+    /// The command that reproduces a run.
     fn again(&self, seed: u64, reduction: &Reduction) -> String {
         let twice = if self.twice { " --twice" } else { "" };
         let arguments = reduction.arguments();
@@ -98,7 +98,7 @@ impl Arguments {
     }
 }
 
-/// Runs the seeds; the code says whether all were fine.
+/// Runs the seeds and returns success if all pass.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let begun = Instant::now();
     let mut totals = Totals::default();
@@ -116,7 +116,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
             let is_fine = totals.take(arguments, &run);
             if !is_fine && !arguments.keep_going {
                 is_over.store(true, Ordering::Relaxed);
-                shrink_and_tell(arguments, &run);
+                shrink_and_report(arguments, &run);
                 break;
             }
         }
@@ -124,7 +124,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     totals.end(arguments, begun.elapsed())
 }
 
-/// Takes one seed after the other, until there is none or somebody has seen enough.
+/// Runs seeds until they or the time run out, or the swarm is stopped.
 fn work(
     arguments: &Arguments,
     (next, end): (&AtomicU64, u64),
@@ -143,7 +143,7 @@ fn work(
     }
 }
 
-fn shrink_and_tell(arguments: &Arguments, run: &Run) {
+fn shrink_and_report(arguments: &Arguments, run: &Run) {
     let Some(finding) = run.outcome.findings.first() else { return };
     let mut reduction = arguments.reduction.clone();
     if !arguments.no_shrink {
@@ -179,7 +179,7 @@ mod tests {
         ] {
             let run = parsed(run);
             let again = run.again(4711, &run.reduction);
-            let (_, arguments) = again.split_once(" -- ").expect("arguments behind cargo's");
+            let (_, arguments) = again.split_once(" -- ").expect("arguments after cargo's");
             let repeated = parsed(arguments);
             assert_eq!(repeated.range(), (4711, 4712));
             assert_eq!(repeated.reduction, run.reduction);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_by_the_clock_begins_where_it_is_told() {
+    fn a_timed_run_starts_at_the_given_seed() {
         let run = parsed("--from 30 --minutes 60");
         assert_eq!(run.range(), (30, u64::MAX));
         assert_eq!(run.limit(), Some(Duration::from_secs(3_600)));

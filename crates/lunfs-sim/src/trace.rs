@@ -1,7 +1,7 @@
-//! What happened, as one number and, for people, as lines.
+//! The event trace of a run, and its hash.
 //!
-//! Two runs of one seed must end with the same number: every event of the disk, of the fences and
-//! of the hosts goes into it, with its time.
+//! Two runs of one seed must produce the same hash. It covers every LUN, fence and host event with
+//! its time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,15 +19,15 @@ const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
 pub struct Event {
     /// World time in nanoseconds.
     pub time: u64,
-    /// Whose.
+    /// The process concerned.
     pub owner: Owner,
-    /// What: `read`, `crash`, ...
+    /// The event name: `read`, `crash`, ...
     pub what: &'static str,
     /// Address in bytes, or another number that belongs to `what`.
     pub at: u64,
     /// Length in bytes, or another number.
     pub len: u64,
-    /// How it ended or what is remarkable.
+    /// The result, or a remark.
     pub outcome: &'static str,
 }
 
@@ -46,14 +46,13 @@ impl std::fmt::Display for Event {
     }
 }
 
-/// A short text as a number: its length and its first seven letters, which is enough to tell the
-/// few words of a trace apart.
+/// Packs a string's length and first seven bytes, which distinguish the few words of a trace.
 fn word(text: &str) -> u64 {
     let letters = text.bytes().take(7);
     letters.fold(text.len() as u64, |sum, byte| sum << 8 | u64::from(byte))
 }
 
-/// World time for people.
+/// Formats a world time.
 pub fn seconds(time: u64) -> String {
     format!("{:>4}.{:06}", time / 1_000_000_000, time / 1_000 % 1_000_000)
 }
@@ -64,7 +63,7 @@ pub struct Trace {
     events: Cell<u64>,
     verbose: bool,
     recent: RefCell<VecDeque<Event>>,
-    /// What is told of a finding.
+    /// The readable log for `explain`.
     pub story: Story,
 }
 
@@ -84,7 +83,7 @@ impl Trace {
         self.hash.set((self.hash.get() ^ value).wrapping_mul(FNV_PRIME).rotate_left(29));
     }
 
-    /// Takes up one event.
+    /// Records an event.
     pub fn event(&self, event: Event) {
         for value in [event.time, u64::from(event.owner.0), event.at, event.len] {
             self.add(value);
@@ -102,7 +101,7 @@ impl Trace {
         recent.push_back(event);
     }
 
-    /// Takes up bytes that were written or read.
+    /// Adds written data to the hash.
     pub fn bytes(&self, data: &[u8]) {
         // The start of a sector identifies it: it holds a checksum or a tag.
         for sector in data.as_chunks::<512>().0 {
@@ -112,16 +111,16 @@ impl Trace {
         }
     }
 
-    /// A line for people, built only if somebody reads it.
-    pub fn say(&self, time: u64, owner: Owner, line: impl FnOnce() -> String) {
-        if self.story.is_wanted() {
+    /// Logs a line, which is built only if logging is enabled.
+    pub fn log(&self, time: u64, owner: Owner, line: impl FnOnce() -> String) {
+        if self.story.is_enabled() {
             self.story.work(time, owner, line);
         } else if self.verbose {
             eprintln!("{} {:>5} -- {}", seconds(time), owner.to_string(), line());
         }
     }
 
-    /// The number of this run so far.
+    /// The hash so far.
     pub fn hash(&self) -> u64 {
         self.hash.get()
     }

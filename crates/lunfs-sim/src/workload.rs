@@ -1,9 +1,8 @@
-//! What programs do to the volume: random operations, each checked against the model.
+//! The workload: random operations, each checked against the model.
 //!
-//! A worker belongs to a host and goes on where it stopped when the host's program starts again. It
-//! changes only what is its own: its private directory, and names of its own in the directory
-//! that all share. It looks at everything in the shared directory, and writes whole blocks of the
-//! common files, which everybody writes.
+//! A worker belongs to a host and resumes when the host restarts. It changes only its private
+//! directory and its own names in the shared directory. It reads everything in the shared
+//! directory, and writes whole blocks of the common files, as all workers do.
 
 mod across;
 pub mod audit;
@@ -25,30 +24,30 @@ use futures_util::future::select;
 use lunfs_core::{Error, FileId, FileKind, Kind, New, Volume};
 
 use crate::chance::Chance;
-use crate::disk::faults::MILLISECOND;
 use crate::executor::Owner;
+use crate::lun::faults::MILLISECOND;
 use crate::model::file::Change;
 use crate::model::names::{Node, NodeKind, Tree};
 use crate::model::{PendingNames, shared_prefix};
-use crate::world::{Program, World};
+use crate::world::{Process, World};
 
-/// Names of a worker that it does not exceed.
+/// The usual limit on a worker's names.
 pub const NAMES_MAX: usize = 36;
 /// Largest file.
 const SIZE_MAX: u64 = 1 << 20;
 /// Changes of names after which a worker makes everything durable.
 const HISTORY_MAX: usize = 60;
 
-/// Where the workload lives on the volume.
+/// The files and directories that the workload starts with.
 #[derive(Clone, Debug, Default)]
-pub struct Places {
-    /// The directory that all share.
+pub struct Fixture {
+    /// The shared directory.
     pub shared: Option<FileId>,
     /// The private directory of each worker.
     pub private: Vec<FileId>,
-    /// Files that everybody writes, with their numbers in the model.
+    /// Files that all workers write, with their model numbers.
     pub common: Vec<(u64, FileId)>,
-    /// Directories in which everybody does anything.
+    /// Directories for unmodelled operations by all workers.
     pub arena: Vec<FileId>,
     /// Two disks of each host.
     pub pairs: Vec<pairs::Pair>,
@@ -59,7 +58,7 @@ pub struct Places {
 pub struct Pace {
     /// Mean pause between two operations in nanoseconds.
     pub think: u64,
-    /// Percent of operations on what other hosts use too.
+    /// Percentage of operations on objects shared with other hosts.
     pub across: u32,
     /// The number of names at which a worker stops creating more.
     pub names: usize,
@@ -70,34 +69,34 @@ pub fn new_file(kind: FileKind) -> New {
     naming::new(kind, &[])
 }
 
-/// What is left to do after an operation.
+/// Whether a worker continues after an operation.
 pub(crate) enum Next {
-    /// Go on.
-    Go,
-    /// The program stopped: nothing can be done any more.
+    /// It continues.
+    Continue,
+    /// The host has self-fenced.
     Stop,
 }
 
-/// One worker in one program.
+/// One worker in one process.
 pub(crate) struct Worker {
     world: Rc<World>,
     owner: Owner,
-    program: Rc<Program>,
+    process: Rc<Process>,
     volume: Rc<Volume>,
     /// Number among all workers of the world.
     index: usize,
-    chance: Chance,
-    places: Places,
+    rng: Chance,
+    fixture: Fixture,
     pace: Pace,
 }
 
-/// The life of a worker in one program.
+/// Runs a worker until its process unmounts or dies.
 pub async fn work(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
-    let program = world.program(owner);
-    let places = world.places.borrow().clone();
+    let process = world.process(owner);
+    let fixture = world.fixture.borrow().clone();
     let pace = world.pace.get();
-    let chance = world.chance.fork();
-    let worker = Worker { world, owner, program, volume, index, chance, places, pace };
+    let rng = world.rng.fork();
+    let worker = Worker { world, owner, process, volume, index, rng, fixture, pace };
     worker.run().await;
 }
 
@@ -108,20 +107,20 @@ impl Worker {
         {
             return self.stopped().await;
         }
-        while !self.program.leave.is_raised() && !self.world.is_idle.get() {
+        while !self.process.leave.is_raised() && !self.world.is_idle.get() {
             if let Next::Stop = self.step().await {
                 return self.stopped().await;
             }
-            let think = self.world.executor.sleep(self.chance.around(self.world.pace.get().think));
-            // Who thinks for minutes still leaves when asked.
-            select(pin!(think), pin!(self.program.leave.wait())).await;
+            let think = self.world.executor.sleep(self.rng.around(self.world.pace.get().think));
+            // An unmount request interrupts a long pause.
+            select(pin!(think), pin!(self.process.leave.wait())).await;
         }
-        self.program.working.set(self.program.working.get() - 1);
+        self.process.working.set(self.process.working.get() - 1);
     }
 
-    /// Waits for the end of a program that stopped itself; it must come.
+    /// Waits for the exit that must follow a self-fence.
     async fn stopped(&self) {
-        let _step = self.world.progress.begin(self.owner, "the end of a stopped program");
+        let _step = self.world.progress.begin(self.owner, "the exit after a self-fence");
         std::future::pending::<()>().await;
     }
 
@@ -135,7 +134,7 @@ impl Worker {
         self.act().await
     }
 
-    // What every operation needs.
+    // Helpers for all operations.
 
     fn tree(&self) -> Rc<Tree> {
         self.world.model.tree(self.index)
@@ -144,8 +143,8 @@ impl Worker {
     /// Identity of the directory or file at `path`.
     fn id_at(&self, path: &str) -> Option<FileId> {
         match path {
-            "p" => self.places.private.get(self.index).copied(),
-            "s" => self.places.shared,
+            "p" => self.fixture.private.get(self.index).copied(),
+            "s" => self.fixture.shared,
             _ => self.world.model.id(self.tree().nodes.get(path)?.number),
         }
     }
@@ -157,7 +156,7 @@ impl Worker {
         if nodes.is_empty() {
             return None;
         }
-        let (path, node) = *self.chance.pick(&nodes);
+        let (path, node) = *self.rng.pick(&nodes);
         Some((path.clone(), node.clone()))
     }
 
@@ -174,12 +173,12 @@ impl Worker {
         let is_directory = |node: &&Node| node.kind == NodeKind::Directory;
         let own = tree.nodes.iter().filter(|(_, node)| is_directory(node));
         paths.extend(own.map(|(path, _)| path.clone()));
-        self.chance.pick(&paths).clone()
+        self.rng.pick(&paths).clone()
     }
 
     /// A name in `directory` that may or may not exist.
     fn pick_name(&self, directory: &str) -> String {
-        let number = self.chance.below(24);
+        let number = self.rng.below(24);
         let mut name = format!("n{number}");
         if number.is_multiple_of(2) {
             // Long names make directories that need nodes, and give them up again.
@@ -189,15 +188,15 @@ impl Worker {
         if directory == "s" { format!("{}{name}", shared_prefix(self.index)) } else { name }
     }
 
-    /// Judges an error: is it one that faults explain?
-    fn trouble(&self, what: &str, error: &Error) -> Next {
-        self.world.meet(|met| met.doubts += 1);
-        self.world.say(self.owner, || format!("{what}: {:?}: {error}", error.kind));
+    /// Reports an error as a finding unless injected faults explain it.
+    fn check_error(&self, what: &str, error: &Error) -> Next {
+        self.world.count(|stats| stats.doubts += 1);
+        self.world.log(self.owner, || format!("{what}: {:?}: {error}", error.kind));
         let explained = match error.kind {
             Kind::Stopped => return Next::Stop,
             Kind::Io | Kind::Busy => !self.world.is_quiet.get(),
-            // The device shows wrong things: to say so is what is asked.
-            Kind::Corrupt => self.world.is_lied_to(),
+            // The core is expected to report corrupted reads.
+            Kind::Corrupt => self.world.may_read_corruption(),
             Kind::NoSpace => true,
             _ => false,
         };
@@ -205,16 +204,16 @@ impl Worker {
             let text = format!("{what} fails with {:?}: {error}", error.kind);
             self.world.findings.add(self.owner, text);
         }
-        Next::Go
+        Next::Continue
     }
 
-    fn say(&self, line: impl FnOnce() -> String) {
-        self.world.say(self.owner, line);
+    fn log(&self, line: impl FnOnce() -> String) {
+        self.world.log(self.owner, line);
     }
 
     fn done(&self) -> Next {
-        self.world.meet(|met| met.operations += 1);
-        Next::Go
+        self.world.count(|stats| stats.operations += 1);
+        Next::Continue
     }
 
     /// An operation that must be refused with `kind`.
@@ -227,14 +226,14 @@ impl Worker {
         let _step = self.world.progress.begin(self.owner, what);
         match operation.await {
             Err(error) if kinds.contains(&error.kind) => {
-                self.world.meet(|met| met.refusals += 1);
-                Next::Go
+                self.world.count(|stats| stats.refusals += 1);
+                Next::Continue
             }
-            Err(error) => self.trouble(what, &error),
+            Err(error) => self.check_error(what, &error),
             Ok(_) => {
                 let text = format!("{what} succeeds; expected: {kinds:?}");
                 self.world.findings.add(self.owner, text);
-                Next::Go
+                Next::Continue
             }
         }
     }
@@ -250,18 +249,18 @@ impl Worker {
         let change = self.tree().difference(&tree);
         let pending: PendingNames =
             self.world.model.begin_names(self.index, tree, touches, self.owner);
-        let (worker, mark) = (self.index, pending.mark());
-        self.say(|| format!("worker {worker} calls {what} {mark}: {change}"));
+        let (worker, sequence) = (self.index, pending.sequence());
+        self.log(|| format!("worker {worker} calls {what} {sequence}: {change}"));
         let _step = self.world.progress.begin(self.owner, what);
         match operation.await {
             Ok(value) => {
-                self.say(|| format!("worker {worker} did {what} {mark}"));
+                self.log(|| format!("worker {worker} did {what} {sequence}"));
                 self.world.model.acknowledge_names(&pending);
                 Ok(value)
             }
             Err(error) => {
                 self.world.model.doubt_names(&pending);
-                Err(self.trouble(what, &error))
+                Err(self.check_error(what, &error))
             }
         }
     }
@@ -276,11 +275,11 @@ impl Worker {
     ) -> Next {
         let (pending, write) = self.world.model.begin_bytes(number, change, self.owner);
         let worker = self.index;
-        self.say(|| format!("worker {worker} calls {what} {write} of file {number}: {change:?}"));
+        self.log(|| format!("worker {worker} calls {what} {write} of file {number}: {change:?}"));
         let _step = self.world.progress.begin(self.owner, what);
         match operation(write).await {
             Ok(_) => {
-                self.say(|| format!("worker {worker} did {what} {write} of file {number}"));
+                self.log(|| format!("worker {worker} did {what} {write} of file {number}"));
                 self.world.model.acknowledge_bytes(number, &pending);
                 let tick = self.world.model.tick();
                 self.world.checkers.acknowledged(self.owner, (number, write), tick);
@@ -288,7 +287,7 @@ impl Worker {
             }
             Err(error) => {
                 self.world.model.doubt_bytes(number, &pending);
-                self.trouble(what, &error)
+                self.check_error(what, &error)
             }
         }
     }
@@ -304,18 +303,18 @@ impl Worker {
         let _step = self.world.progress.begin(self.owner, "sync");
         match self.volume.sync().await {
             Ok(()) => {
-                self.say(|| format!("worker {} did sync", self.index));
-                let workers = self.world.workers_of(self.program.host);
+                self.log(|| format!("worker {} did sync", self.index));
+                let workers = self.world.workers_of(self.process.host);
                 self.world.model.synced(self.owner, tick, &workers);
                 self.world.checkers.check_synced(self.owner, None, tick);
                 self.done()
             }
-            Err(error) => self.trouble("sync", &error),
+            Err(error) => self.check_error("sync", &error),
         }
     }
 
-    /// A short rest inside of an operation that has several steps.
+    /// A short pause between the steps of an operation.
     async fn rest(&self) {
-        self.world.executor.sleep(self.chance.below(2 * MILLISECOND)).await;
+        self.world.executor.sleep(self.rng.below(2 * MILLISECOND)).await;
     }
 }

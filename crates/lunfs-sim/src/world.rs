@@ -1,4 +1,4 @@
-//! One world: a disk, a clock, and programs that come and go.
+//! A simulated world: the LUN, virtual time, and the processes of all hosts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,29 +13,29 @@ use crate::chance::Chance;
 use crate::checkers::Checkers;
 use crate::checkers::progress::Progress;
 use crate::clock::HostClock;
-use crate::disk::{HostLun, Model as DiskModel, SharedLun};
 use crate::executor::{Ended, Executor, Owner};
 use crate::fence::HostFence;
 use crate::finding::Findings;
-use crate::met::Met;
+use crate::lun::{HostLun, LunModel, SharedLun};
 use crate::model::Model;
 use crate::signal::Signal;
+use crate::stats::Stats;
 use crate::trace::{Event, Trace};
 use crate::workload::kinds::Kind;
-use crate::workload::{NAMES_MAX, Pace, Places};
+use crate::workload::{Fixture, NAMES_MAX, Pace};
 
-/// How a program ended.
+/// How a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Death {
     /// Killed at a random moment.
     Crashed,
     /// Killed by another host's fence.
     Fenced,
-    /// It stopped itself.
+    /// It self-fenced.
     Stopped,
     /// It never mounted.
     Refused,
-    /// It left cleanly.
+    /// It unmounted cleanly.
     Unmounted,
     /// The power failed.
     PowerLoss,
@@ -55,7 +55,7 @@ impl Death {
 }
 
 /// One start of one host.
-pub struct Program {
+pub struct Process {
     /// Its host.
     pub host: usize,
     /// Random, made when it started.
@@ -70,67 +70,67 @@ pub struct Program {
     pub leave: Signal,
     /// Raised when its unmount returned.
     pub left: Signal,
-    /// Its unmount said that not everything could be written.
+    /// Its unmount reported that not everything could be written.
     pub has_lost: Cell<bool>,
     /// Its workers that still run.
     pub working: Cell<usize>,
     /// How it ended.
     pub death: Cell<Option<Death>>,
-    /// Told when it ended.
+    /// Raised when it has exited.
     pub ended: Signal,
 }
 
-/// What a world is made of.
+/// The configuration of a world.
 #[derive(Clone, Debug)]
 pub struct WorldOptions {
-    /// Everything that is random comes from it.
+    /// The source of all randomness.
     pub seed: u64,
     /// Number of hosts.
     pub hosts: usize,
     /// Workers of each host.
     pub workers: usize,
-    /// The shared disk.
-    pub disk: DiskModel,
+    /// The shared LUN.
+    pub lun: LunModel,
     /// Print every event.
     pub verbose: bool,
 }
 
 /// One world.
 pub struct World {
-    /// What it is made of.
+    /// The configuration.
     pub options: WorldOptions,
     /// Time and tasks.
     pub executor: Rc<Executor>,
-    /// What happened.
+    /// The event trace.
     pub trace: Rc<Trace>,
-    /// The shared disk.
-    pub disk: Rc<SharedLun>,
-    /// What should be on it.
+    /// The shared LUN.
+    pub lun: Rc<SharedLun>,
+    /// The reference model.
     pub model: Rc<Model>,
-    /// What must not be.
+    /// Rule violations.
     pub findings: Rc<Findings>,
-    /// Who watches the disk.
+    /// The observers of the LUN.
     pub checkers: Rc<Checkers>,
-    /// Chance for all that has no stream of its own.
-    pub chance: Chance,
+    /// The RNG for components without their own stream.
+    pub rng: Chance,
     clocks: Vec<HostClock>,
-    programs: RefCell<BTreeMap<Owner, Rc<Program>>>,
-    marks: RefCell<BTreeMap<SlotNo, Owner>>,
-    met: RefCell<Met>,
+    processes: RefCell<BTreeMap<Owner, Rc<Process>>>,
+    liveness_locks: RefCell<BTreeMap<SlotNo, Owner>>,
+    stats: RefCell<Stats>,
     counters: Cell<Counters>,
-    /// What is under way.
+    /// Operations in flight.
     pub progress: Rc<Progress>,
-    /// Where the workload lives.
-    pub places: RefCell<Places>,
+    /// The workload's initial files and directories.
+    pub fixture: RefCell<Fixture>,
     /// How busy workers are.
     pub pace: Cell<Pace>,
-    /// What each worker does most.
+    /// The kind of each worker.
     pub kinds: RefCell<Vec<Kind>>,
-    /// The device may show wrong metadata.
-    pub has_lies: Cell<bool>,
+    /// The LUN may return corrupted metadata.
+    pub corrupts_reads: Cell<bool>,
     /// When the last stall and the last pause end.
-    pub trouble_until: Cell<u64>,
-    /// Nothing goes wrong any more: every error is a finding.
+    pub delays_until: Cell<u64>,
+    /// Faults have stopped: every error is a finding.
     pub is_quiet: Cell<bool>,
     /// Workers end after their current operation.
     pub is_idle: Cell<bool>,
@@ -144,34 +144,34 @@ impl World {
         let seed = options.seed;
         let executor = Executor::new(Chance::stream(seed, "executor"));
         let trace = Rc::new(Trace::new(options.verbose));
-        let disk = SharedLun::new(&executor, &trace, Chance::stream(seed, "disk"), options.disk);
+        let lun = SharedLun::new(&executor, &trace, Chance::stream(seed, "disk"), options.lun);
         let findings = Findings::new(&executor);
         let model = Model::new(&findings, options.hosts * options.workers);
-        let chance = Chance::stream(seed, "world");
-        let clock_chance = Chance::stream(seed, "clocks");
-        let clocks = (0..options.hosts).map(|_| HostClock::draw(&executor, &clock_chance));
+        let rng = Chance::stream(seed, "world");
+        let clock_rng = Chance::stream(seed, "clocks");
+        let clocks = (0..options.hosts).map(|_| HostClock::draw(&executor, &clock_rng));
         let checkers = Checkers::new(&findings, &trace);
         let progress = Progress::new(&executor);
-        disk.watch(Rc::clone(&checkers) as Rc<_>);
+        lun.set_observer(Rc::clone(&checkers) as Rc<_>);
         let world = Rc::new(World {
             clocks: clocks.collect(),
             executor,
             trace,
-            disk,
+            lun,
             model,
             findings,
             checkers,
-            chance,
-            programs: RefCell::default(),
-            marks: RefCell::default(),
-            met: RefCell::default(),
+            rng,
+            processes: RefCell::default(),
+            liveness_locks: RefCell::default(),
+            stats: RefCell::default(),
             counters: Cell::default(),
             progress,
-            places: RefCell::default(),
+            fixture: RefCell::default(),
             pace: Cell::new(Pace { think: 10_000_000, across: 40, names: NAMES_MAX }),
             kinds: RefCell::default(),
-            has_lies: Cell::new(false),
-            trouble_until: Cell::new(0),
+            corrupts_reads: Cell::new(false),
+            delays_until: Cell::new(0),
             is_quiet: Cell::new(false),
             is_idle: Cell::new(false),
             down: RefCell::default(),
@@ -179,74 +179,74 @@ impl World {
         });
         let weak = Rc::downgrade(&world);
         let is_alone = move |owner| weak.upgrade().is_some_and(|world| world.is_alone(owner));
-        world.checkers.know_marks(is_alone);
+        world.checkers.set_is_alone(is_alone);
         world
     }
 
-    /// Does the device show wrong metadata, so that an operation may call it corrupt?
-    pub fn is_lied_to(&self) -> bool {
-        self.has_lies.get() && !self.is_quiet.get()
+    /// Whether reads may be corrupted now, so that an operation may fail with "corrupt".
+    pub fn may_read_corruption(&self) -> bool {
+        self.corrupts_reads.get() && !self.is_quiet.get()
     }
 
-    /// Counts something.
-    pub fn meet(&self, change: impl FnOnce(&mut Met)) {
-        change(&mut self.met.borrow_mut());
+    /// Updates the event counts.
+    pub fn count(&self, change: impl FnOnce(&mut Stats)) {
+        change(&mut self.stats.borrow_mut());
     }
 
     /// The number of operations that workers have finished, successfully or not.
     pub fn operations(&self) -> u64 {
-        let met = self.met.borrow();
-        met.operations + met.refusals + met.doubts
+        let stats = self.stats.borrow();
+        stats.operations + stats.refusals + stats.doubts
     }
 
-    /// What was met so far.
-    pub fn met(&self) -> Met {
-        let mut met = *self.met.borrow();
-        met.bytes_checked = self.model.bytes_checked();
-        met.reads_that_lied = self.disk.lies();
-        met.failed_flushes = self.disk.unflushed();
-        met.requests = self.disk.requests();
-        met
+    /// The event counts so far.
+    pub fn stats(&self) -> Stats {
+        let mut stats = *self.stats.borrow();
+        stats.bytes_checked = self.model.bytes_checked();
+        stats.corrupted_reads = self.lun.corrupted_reads();
+        stats.failed_flushes = self.lun.unflushed();
+        stats.requests = self.lun.requests();
+        stats
     }
 
-    /// Counters of all programs that ended and of those that run.
+    /// Counters of all processes that ended and of those that run.
     pub fn counters(&self) -> Counters {
         let mut sum = self.counters.get();
-        for program in self.programs.borrow().values() {
-            if let Some(volume) = program.volume.borrow().as_ref() {
+        for process in self.processes.borrow().values() {
+            if let Some(volume) = process.volume.borrow().as_ref() {
                 sum.add(&volume.counters());
             }
         }
         sum
     }
 
-    /// A line for people.
-    pub fn say(&self, owner: Owner, line: impl FnOnce() -> String) {
-        self.trace.say(self.executor.now(), owner, line);
+    /// Logs a line.
+    pub fn log(&self, owner: Owner, line: impl FnOnce() -> String) {
+        self.trace.log(self.executor.now(), owner, line);
     }
 
-    /// An event of the world.
+    /// Records a lifecycle event.
     pub fn note(&self, owner: Owner, what: &'static str, number: u64, outcome: &'static str) {
         let time = self.executor.now();
-        self.trace.story.life(time, owner, || {
-            let host = self.programs.borrow().get(&owner).map(|program| program.host);
+        self.trace.story.lifecycle(time, owner, || {
+            let host = self.processes.borrow().get(&owner).map(|process| process.host);
             let host = host.map_or(String::new(), |host| format!(" (host {host})"));
             format!("{what} {outcome}{host} {number}")
         });
         self.trace.event(Event { time, owner, what, at: number, len: 0, outcome });
     }
 
-    /// Starts a program of `host`; it has no tasks yet.
-    pub fn new_program(&self, host: usize) -> (Owner, Rc<Program>) {
-        let mut programs = self.programs.borrow_mut();
-        let owner = Owner(u32::try_from(programs.len() + 1).unwrap_or(u32::MAX));
+    /// Starts a process of `host`; it has no tasks yet.
+    pub fn new_process(&self, host: usize) -> (Owner, Rc<Process>) {
+        let mut processes = self.processes.borrow_mut();
+        let owner = Owner(u32::try_from(processes.len() + 1).unwrap_or(u32::MAX));
         let mut run = [0; 16];
-        run[..8].copy_from_slice(&self.chance.next().to_le_bytes());
-        run[8..].copy_from_slice(&self.chance.next().to_le_bytes());
-        let program = Rc::new(Program {
+        run[..8].copy_from_slice(&self.rng.next().to_le_bytes());
+        run[8..].copy_from_slice(&self.rng.next().to_le_bytes());
+        let process = Rc::new(Process {
             host,
             run,
-            boot: (1 + u128::from(self.met.borrow().power_losses)).to_le_bytes(),
+            boot: (1 + u128::from(self.stats.borrow().power_losses)).to_le_bytes(),
             volume: RefCell::new(None),
             me: Cell::new(None),
             leave: Signal::default(),
@@ -256,23 +256,23 @@ impl World {
             death: Cell::new(None),
             ended: Signal::default(),
         });
-        programs.insert(owner, Rc::clone(&program));
-        drop(programs);
-        self.meet(|met| met.programs += 1);
-        self.checkers.born(owner, run);
+        processes.insert(owner, Rc::clone(&process));
+        drop(processes);
+        self.count(|stats| stats.processes += 1);
+        self.checkers.started(owner, run);
         self.note(owner, "starts", host as u64, "");
-        (owner, program)
+        (owner, process)
     }
 
-    /// The doors of a program.
+    /// The environment of a process.
     pub fn env(self: &Rc<Self>, owner: Owner) -> Env {
-        let host = self.program(owner).host;
+        let host = self.process(owner).host;
         let clock = self.clock(host);
         Env {
-            lun: Rc::new(HostLun::new(&self.disk, owner, clock)),
+            lun: Rc::new(HostLun::new(&self.lun, owner, clock)),
             fence: Rc::new(HostFence::new(self, owner)),
             clock: Rc::new(clock.clone()) as Rc<dyn Clock>,
-            rng: Rc::new(self.chance.fork()),
+            rng: Rc::new(self.rng.fork()),
         }
     }
 
@@ -281,32 +281,32 @@ impl World {
         &self.clocks[host]
     }
 
-    /// A program that was started.
-    pub fn program(&self, owner: Owner) -> Rc<Program> {
-        let programs = self.programs.borrow();
-        Rc::clone(programs.get(&owner).expect("every owner of an environment is a program"))
+    /// A process that was started.
+    pub fn process(&self, owner: Owner) -> Rc<Process> {
+        let processes = self.processes.borrow();
+        Rc::clone(processes.get(&owner).expect("every owner of an environment is a process"))
     }
 
-    /// The run of a program.
+    /// The run of a process.
     pub fn run_of(&self, owner: Owner) -> [u8; 16] {
-        self.program(owner).run
+        self.process(owner).run
     }
 
-    /// Does it still run?
+    /// Whether the process is running.
     pub fn is_alive(&self, owner: Owner) -> bool {
-        self.program(owner).death.get().is_none()
+        self.process(owner).death.get().is_none()
     }
 
-    /// Programs that run, in the order of their start.
+    /// Processes that run, in the order of their start.
     pub fn alive(&self) -> Vec<Owner> {
-        let programs = self.programs.borrow();
-        let alive = programs.iter().filter(|(_, program)| program.death.get().is_none());
+        let processes = self.processes.borrow();
+        let alive = processes.iter().filter(|(_, process)| process.death.get().is_none());
         alive.map(|(&owner, _)| owner).collect()
     }
 
-    /// The running program of a host.
+    /// The running process of a host.
     pub fn running(&self, host: usize) -> Option<Owner> {
-        self.alive().into_iter().find(|&owner| self.program(owner).host == host)
+        self.alive().into_iter().find(|&owner| self.process(owner).host == host)
     }
 
     /// Workers of a host.
@@ -314,15 +314,15 @@ impl World {
         (host * self.options.workers..(host + 1) * self.options.workers).collect()
     }
 
-    /// Ends a program, its tasks and, within the drain time, its I/O.
+    /// Ends a process, its tasks and, within the drain time, its I/O.
     pub fn kill(&self, owner: Owner, death: Death) {
-        let program = self.program(owner);
-        if program.death.get().is_some() {
+        let process = self.process(owner);
+        if process.death.get().is_some() {
             return;
         }
-        program.death.set(Some(death));
-        self.note(owner, "ends", program.host as u64, death.name());
-        if let Some(volume) = program.volume.borrow_mut().take() {
+        process.death.set(Some(death));
+        self.note(owner, "ends", process.host as u64, death.name());
+        if let Some(volume) = process.volume.borrow_mut().take() {
             let mut sum = self.counters.get();
             sum.add(&volume.counters());
             self.counters.set(sum);
@@ -330,18 +330,18 @@ impl World {
         self.executor.kill(owner);
         self.checkers.exited(owner);
         if death == Death::PowerLoss {
-            self.marks.borrow_mut().retain(|_, marked| *marked != owner);
+            self.liveness_locks.borrow_mut().retain(|_, holder| *holder != owner);
         } else {
-            self.disk.orphan(owner);
+            self.lun.orphan(owner);
         }
-        // What an unmount could not write is lost as by a death.
-        if death != Death::Unmounted || program.has_lost.get() {
-            self.model.died(owner, &self.workers_of(program.host));
+        // Changes that an unmount could not write are lost as in a crash.
+        if death != Death::Unmounted || process.has_lost.get() {
+            self.model.died(owner, &self.workers_of(process.host));
         }
-        program.ended.raise();
+        process.ended.raise();
     }
 
-    /// A host has its mount.
+    /// Records a successful mount.
     pub fn mounted(&self, host: usize) {
         self.down.borrow_mut().remove(&host);
     }
@@ -361,88 +361,88 @@ impl World {
         Some((*host, why.clone()))
     }
 
-    /// A program stopped itself.
+    /// Records a self-fence.
     pub fn stopped(&self, owner: Owner, why: &str) {
-        self.say(owner, || format!("stopped: {why}"));
+        self.log(owner, || format!("stopped: {why}"));
         if self.is_quiet.get() {
-            self.findings.add(owner, format!("a host stops although nothing is wrong: {why}"));
+            self.findings.add(owner, format!("a host self-fences without a fault: {why}"));
         }
     }
 
-    /// Stops polling a program for `length` nanoseconds.
+    /// Stops polling a process for `length` nanoseconds.
     pub fn pause(&self, owner: Owner, length: u64) {
         if !self.is_alive(owner) {
             return;
         }
-        self.meet(|met| met.pauses += 1);
+        self.count(|stats| stats.pauses += 1);
         self.note(owner, "pauses", length, "");
         let end = self.executor.now().saturating_add(length);
-        self.trouble_until.set(self.trouble_until.get().max(end));
-        let disk = Rc::clone(&self.disk);
+        self.delays_until.set(self.delays_until.get().max(end));
+        let lun = Rc::clone(&self.lun);
         self.executor.pause(owner, end);
-        self.executor.at(end, move || disk.resume(owner));
+        self.executor.at(end, move || lun.resume(owner));
     }
 
-    /// Nothing that `owner` asks of the disk is done for a while; the world owns all of it.
+    /// Stalls the requests of `owner`; `Owner::WORLD` stalls all.
     pub fn stall(&self, owner: Owner, length: u64) {
         let end = self.executor.now().saturating_add(length);
-        self.trouble_until.set(self.trouble_until.get().max(end));
-        self.disk.stall(owner, end);
+        self.delays_until.set(self.delays_until.get().max(end));
+        self.lun.stall(owner, end);
     }
 
-    /// The program that has the liveness lock of `slot`: alive, or dead with I/O in flight.
-    pub fn program_of(&self, slot: SlotNo) -> Option<Owner> {
-        let mut marks = self.marks.borrow_mut();
-        let owner = *marks.get(&slot)?;
-        if self.is_alive(owner) || !self.disk.is_drained(owner) {
+    /// The process that has the liveness lock of `slot`: alive, or dead with I/O in flight.
+    pub fn process_of(&self, slot: SlotNo) -> Option<Owner> {
+        let mut liveness_locks = self.liveness_locks.borrow_mut();
+        let owner = *liveness_locks.get(&slot)?;
+        if self.is_alive(owner) || !self.lun.is_drained(owner) {
             return Some(owner);
         }
-        marks.remove(&slot);
+        liveness_locks.remove(&slot);
         None
     }
 
-    /// `owner` takes the liveness lock of `slot`; `false`: another program has it.
+    /// `owner` takes the liveness lock of `slot`; `false`: another process has it.
     pub fn enter(&self, slot: SlotNo, owner: Owner) -> bool {
-        match self.program_of(slot) {
-            Some(marked) => marked == owner,
+        match self.process_of(slot) {
+            Some(holder) => holder == owner,
             None => {
-                self.marks.borrow_mut().insert(slot, owner);
+                self.liveness_locks.borrow_mut().insert(slot, owner);
                 true
             }
         }
     }
 
-    /// Does `owner` hold all liveness locks?
+    /// Whether `owner` holds all liveness locks.
     fn is_alone(&self, owner: Owner) -> bool {
         let Some((_, geometry)) = self.checkers.volume() else { return false };
-        let held = self.marks.borrow().values().filter(|&&marked| marked == owner).count();
+        let held = self.liveness_locks.borrow().values().filter(|&&holder| holder == owner).count();
         held >= geometry.slot_count as usize
     }
 
-    /// `owner` gives the liveness lock of `slot` back.
+    /// Releases the liveness lock of `slot`.
     pub fn leave(&self, slot: SlotNo, owner: Owner) {
-        self.marks.borrow_mut().retain(|marked, by| *marked != slot || *by != owner);
+        self.liveness_locks.borrow_mut().retain(|holder, by| *holder != slot || *by != owner);
     }
 
-    /// The power of disk and hosts fails.
+    /// The power of LUN and hosts fails.
     pub fn lose_power(&self) {
         for owner in self.alive() {
             self.kill(owner, Death::PowerLoss);
         }
-        let lost = self.disk.lose_power();
-        self.marks.borrow_mut().clear();
+        let lost = self.lun.lose_power();
+        self.liveness_locks.borrow_mut().clear();
         self.checkers.power_lost();
-        self.meet(|met| {
-            met.power_losses += 1;
-            met.blocks_lost += lost;
+        self.count(|stats| {
+            stats.power_losses += 1;
+            stats.blocks_lost += lost;
         });
     }
 
-    /// The end of the world: drops tasks, timers and volumes, which hold what holds them.
+    /// Drops tasks, timers and volumes to break reference cycles.
     pub fn close(&self) {
         self.executor.clear();
-        for program in self.programs.borrow().values() {
-            program.volume.borrow_mut().take();
+        for process in self.processes.borrow().values() {
+            process.volume.borrow_mut().take();
         }
     }
 
@@ -454,8 +454,8 @@ impl World {
             Ended::Panicked(owner, message) => {
                 self.findings.add(*owner, format!("panic: {message}"));
             }
-            Ended::Circles => {
-                self.findings.add(Owner::WORLD, "tasks keep each other awake for ever");
+            Ended::Livelock => {
+                self.findings.add(Owner::WORLD, "livelock: tasks run but time does not advance");
             }
             Ended::Done | Ended::TimeLimit | Ended::Idle => {}
         }

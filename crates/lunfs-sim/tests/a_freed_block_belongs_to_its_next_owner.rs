@@ -1,11 +1,11 @@
-//! What was freed and given to somebody else is not touched by what its first owner had logged.
+//! Journal images of a freed block are not replayed over its next owner's data.
 
 use lunfs_core::{FileId, FileKind, New};
 use lunfs_sim::script::Sim;
 
 /// Names that fill several nodes of a directory.
 const NAMES: usize = 60;
-/// Files of one grain each, which take the place of those nodes.
+/// One-block files that reuse those nodes.
 const FILES: usize = 40;
 
 fn new(kind: FileKind) -> New {
@@ -16,10 +16,9 @@ fn long_name(number: usize) -> Vec<u8> {
     format!("{number:0>200}").into_bytes()
 }
 
-/// A directory grows over several nodes and shrinks again; its nodes become contents of files,
-/// which are made durable; the host dies. The directory's lock never moved, so its generation
-/// proves nothing (R7), and what is in the place of a node is no valid node. Only the revokes keep
-/// replay from writing names over contents.
+/// A directory grows over several nodes and shrinks. The nodes are reused for synced file data, and
+/// the host dies. The directory's lock never moved, so R7 allows the replay, and the blocks hold no
+/// newer node. Only the revokes protect the data.
 #[test]
 fn a_node_that_became_a_file_stays_a_file() {
     let sim = Sim::named("a_node_that_became_a_file_stays_a_file");

@@ -1,4 +1,4 @@
-//! Every acknowledged write is seen by whoever looks next, on whichever host.
+//! A read on any host returns the last acknowledged write.
 
 use lunfs_sim::script::Sim;
 
@@ -20,8 +20,8 @@ fn a_handover_shows_the_newest_bytes() {
 }
 
 #[test]
-fn what_was_handed_over_survives_the_death_of_its_writer() {
-    let sim = Sim::named("what_was_handed_over_survives_the_death_of_its_writer");
+fn data_read_by_another_host_survives_a_crash_of_its_writer() {
+    let sim = Sim::named("data_read_by_another_host_survives_a_crash_of_its_writer");
     let [writer, reader] = sim.hosts();
     let file = sim.create(writer, "shared.log");
     sim.write(writer, file, 0, b"never synced");

@@ -1,10 +1,10 @@
-//! A host that stands still loses its slot, and with it every way to write.
+//! A paused host loses its slot and can no longer write.
 
-use lunfs_sim::disk::faults::{MILLISECOND, SECOND};
+use lunfs_sim::lun::faults::{MILLISECOND, SECOND};
 use lunfs_sim::script::Sim;
 
-/// Stopped between its look at the clock and the device (a SIGSTOP, a page fault, a hypervisor):
-/// the write that was about to be submitted must never land once somebody else owns the file.
+/// The host is paused between the lease check and the device (SIGSTOP, page fault, hypervisor). Its
+/// write must not land once another host owns the file.
 #[test]
 fn a_paused_host_is_killed_and_none_of_its_bytes_land_after_takeover() {
     let sim = Sim::named("a_paused_host_is_killed_and_none_of_its_bytes_land_after_takeover");
@@ -16,7 +16,7 @@ fn a_paused_host_is_killed_and_none_of_its_bytes_land_after_takeover() {
     sim.pause_at_write(sleeper, 60 * SECOND);
     sim.start_write(sleeper, file, 0, &[2; 32 * 1024]);
     sim.run_for(SECOND);
-    assert!(sim.is_alive(sleeper), "nobody is robbed within the lease");
+    assert!(sim.is_alive(sleeper), "no host is fenced within the lease");
 
     let found = sim.read(survivor, file, 0..32 * 1024);
     assert!(!sim.is_alive(sleeper), "its locks are taken only after it was killed");
@@ -30,7 +30,7 @@ fn a_paused_host_is_killed_and_none_of_its_bytes_land_after_takeover() {
     sim.check();
 }
 
-/// A pause shorter than the wait costs nothing: the host is suspended, heartbeats, and resumes.
+/// After a pause shorter than the silence limit, the host renews its expired lease and resumes.
 #[test]
 fn a_short_pause_costs_nothing() {
     let sim = Sim::named("a_short_pause_costs_nothing");
@@ -47,10 +47,10 @@ fn a_short_pause_costs_nothing() {
     sim.check();
 }
 
-/// The whole disk stands still for all: nobody may take anybody for dead.
+/// A stall of the whole LUN must not make any host appear dead.
 #[test]
-fn a_common_stall_kills_nobody() {
-    let sim = Sim::named("a_common_stall_kills_nobody");
+fn a_common_stall_fences_no_host() {
+    let sim = Sim::named("a_common_stall_fences_no_host");
     let hosts: [_; 3] = sim.hosts();
     let file = sim.create(hosts[0], "disk");
     sim.write(hosts[0], file, 0, &[1; 8192]);

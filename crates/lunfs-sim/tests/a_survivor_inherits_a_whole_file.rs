@@ -1,6 +1,6 @@
-//! What a crash may cost the other hosts: time, and nothing else.
+//! A crash delays the other hosts and has no other effect on them.
 
-use lunfs_sim::disk::faults::SECOND;
+use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::script::Sim;
 
 /// The owner of a disk image makes one write durable, starts a second, and dies. The survivor gets
@@ -20,20 +20,20 @@ fn a_survivor_inherits_a_whole_file() {
 
     assert_eq!(sim.find(survivor, "vm.img"), Some(image), "an fsynced file has its name");
     let found = sim.read(survivor, image, 0..64 * 1024);
-    assert!(sim.now() < died_at + 10 * SECOND, "the life mark is free: no need to wait");
+    assert!(sim.now() < died_at + 10 * SECOND, "the liveness lock is free: no need to wait");
     assert_eq!(found.len(), 64 * 1024);
     for block in found.chunks(512) {
         let is_whole = block.iter().all(|&byte| byte == block[0]);
         assert!(is_whole && matches!(block[0], b'd' | b'u'), "torn inside of a logical block");
     }
-    assert_eq!(sim.read(survivor, image, 0..64 * 1024), found, "what was read once stays");
+    assert_eq!(sim.read(survivor, image, 0..64 * 1024), found, "a second read is the same");
 
     sim.write(survivor, image, 4096, b"mine now");
     sim.sync(survivor, image);
     sim.check();
 }
 
-/// The owner dies at every stage of an fsync: what is then found is one of the two states.
+/// A crash at any stage of an fsync leaves the old or the new state.
 #[test]
 fn a_death_during_fsync_leaves_the_old_or_the_new() {
     for stage in 0..40 {
@@ -50,7 +50,7 @@ fn a_death_during_fsync_leaves_the_old_or_the_new() {
         let found = sim.read(survivor, file, 0..20_000);
         assert!(found.len() == 5000 || found.len() == 10_000, "{} bytes", found.len());
         assert!(found[..5000].iter().all(|&byte| byte == 1));
-        assert!(found[5000..].iter().all(|&byte| byte == 2), "what is in the file was written");
+        assert!(found[5000..].iter().all(|&byte| byte == 2), "the appended data is intact");
         sim.check();
     }
 }

@@ -1,13 +1,13 @@
-//! Where every slot has a dead host, whoever mounts next still can.
+//! A volume can be mounted even if every slot belongs to a dead host.
 
-use lunfs_sim::disk::faults::{Rates, SECOND};
+use lunfs_sim::lun::faults::{Rates, SECOND};
 use lunfs_sim::script::{Host, Sim};
 
 /// Slots of the scripted volume.
 const SLOTS: usize = 64;
 
-/// A host that dies as soon as it has a slot, again and again, each time in another one. The
-/// checkers watch what the next one does without a slot, on a disk that doubts and repeats.
+/// Hosts die right after acquiring a slot until none is free. The checkers observe the next host's
+/// recovery without a slot, on a LUN with doubled and in-doubt requests.
 #[test]
 fn every_slot_has_a_dead_host_and_the_next_one_mounts() {
     let sim = Sim::named("every_slot_has_a_dead_host_and_the_next_one_mounts");

@@ -1,8 +1,8 @@
-//! What an operation asks of the disk is bounded, whatever the volume holds: by its kind, when its
-//! host is alone and has what it needs in memory (warm), and when it has just been mounted (cold).
+//! Each operation needs a bounded number of LUN requests, regardless of the volume's contents, with
+//! a warm cache and right after a mount (cold).
 
 use lunfs_core::{Access, FileId, FileKind, RenameMode, SetAttr};
-use lunfs_sim::disk::faults::SECOND;
+use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::script::{Host, Sim};
 use lunfs_sim::workload::new_file;
 
@@ -12,9 +12,9 @@ const SERVICES: u64 = 4;
 /// How many requests an operation makes, its host's services included.
 fn cost(sim: &Sim, operation: impl FnOnce()) -> u64 {
     sim.run_for(10 * SECOND);
-    let before = sim.world.disk.requests();
+    let before = sim.world.lun.requests();
     operation();
-    sim.world.disk.requests() - before
+    sim.world.lun.requests() - before
 }
 
 fn assert_within(what: &str, cost: u64, bound: u64) {
@@ -83,9 +83,9 @@ fn each_operation_costs_few_requests() {
     let costs = [
         ("create", create, 6),
         ("mkdir", make, 6),
-        ("write of a new grain", write, 4),
+        ("write of a new block", write, 4),
         ("fsync", sync, 8),
-        ("write over a grain", over, 1),
+        ("write over a block", over, 1),
         ("read", read, 1),
         ("lookup", find, 4),
         ("lookup again", again, 4),
@@ -118,17 +118,17 @@ fn each_operation_on_a_disk_costs_few_requests() {
         sim.with(host, move |v| async move { v.snapshot(disk, name.as_bytes()).await })
             .expect("works");
     };
-    let place = |number: u64| number * (5 << 30);
+    let offset = |number: u64| number * (5 << 30);
     for number in 0..200 {
-        sim.write(host, disk, place(number), &[1; 4096]);
+        sim.write(host, disk, offset(number), &[1; 4096]);
         if number % 10 == 0 {
             freeze(host, format!("s{number}"));
         }
     }
     let measure = |when: &str, old: &'static [u8], bounds: [u64; 5]| {
-        let read = cost(&sim, || drop(sim.read(host, disk, place(0)..place(0) + 4096)));
+        let read = cost(&sim, || drop(sim.read(host, disk, offset(0)..offset(0) + 4096)));
         let snapshot = cost(&sim, || freeze(host, when.into()));
-        let write = cost(&sim, || sim.write(host, disk, place(1), &[2; 4096]));
+        let write = cost(&sim, || sim.write(host, disk, offset(1), &[2; 4096]));
         let clone = cost(&sim, || {
             let name = format!("clone {when}");
             let cloned = sim.with(host, move |v| async move {
@@ -156,8 +156,8 @@ fn each_operation_on_a_disk_costs_few_requests() {
 }
 
 #[test]
-fn what_is_not_in_memory_costs_few_requests_more() {
-    let sim = Sim::named("what_is_not_in_memory_costs_few_requests_more");
+fn a_cold_cache_costs_few_extra_requests() {
+    let sim = Sim::named("a_cold_cache_costs_few_extra_requests");
     let [host] = sim.hosts();
     for number in 0..150 {
         let file = sim.create(host, &format!("file{number}"));

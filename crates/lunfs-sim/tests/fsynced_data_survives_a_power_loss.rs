@@ -1,4 +1,4 @@
-//! What was promised to be durable is there after the array and all hosts lost power.
+//! Synced data survives a power loss of the array and all hosts.
 
 use lunfs_sim::script::{Host, Sim};
 
@@ -31,14 +31,14 @@ fn fsynced_data_survives_a_power_loss_of_the_array() {
         let found = sim.read(Host(2), yours, 0..10_000);
         assert!(found[..123].iter().all(|&byte| byte == 0), "never written");
         assert!(found[123..3123].iter().all(|&byte| byte == 2));
-        assert!(found[3123..].iter().all(|&byte| byte == 4), "never what was on the disk before");
+        assert!(found[3123..].iter().all(|&byte| byte == 4), "no stale data is exposed");
         sim.check();
     }
 }
 
 #[test]
-fn what_was_synced_has_its_name_in_every_directory() {
-    let sim = Sim::named("what_was_synced_has_its_name_in_every_directory");
+fn synced_names_survive_a_power_loss() {
+    let sim = Sim::named("synced_names_survive_a_power_loss");
     let [host] = sim.hosts();
     let files: Vec<_> =
         (0..60).map(|number| sim.create(host, &format!("file{number:060}"))).collect();

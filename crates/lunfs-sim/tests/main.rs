@@ -1,6 +1,6 @@
-//! Short scripts for the simulated group, each about one promise.
+//! Scripted simulations, each about one guarantee.
 //!
-//! One program for all of them: linking one for each file would take most of the time of a build.
+//! They share one binary, because linking one per file would dominate the build time.
 
 mod a_blocked_host_is_not_fenced;
 mod a_freed_block_belongs_to_its_next_owner;
@@ -9,5 +9,5 @@ mod a_stopped_host_is_out;
 mod a_survivor_inherits_a_whole_file;
 mod a_volume_of_dead_hosts_comes_back;
 mod each_operation_costs_few_requests;
+mod extending_a_file_exposes_only_zeroes;
 mod fsynced_data_survives_a_power_loss;
-mod what_lies_behind_the_end_never_shows;

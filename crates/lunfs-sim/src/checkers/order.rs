@@ -26,10 +26,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lunfs_format::{BlockNo, Heartbeat, HeartbeatState, Holder, Lock, RECORD, SlotNo};
 
-use super::{Place, View};
-use crate::disk::faults::Request;
-use crate::disk::watch::Submission;
+use super::{Region, View};
 use crate::executor::Owner;
+use crate::lun::faults::Request;
+use crate::lun::observer::Submission;
 use journal::Journal;
 use write::{Purpose, Write};
 
@@ -83,22 +83,22 @@ impl Order {
     ) -> Result<Option<CrashPoint>, String> {
         let writer = self.writers.entry(submission.owner).or_default();
         writer.last_request = submission.number;
-        match (submission.request, view.known.place(submission.at), submission.expect) {
-            (Request::Write, Place::Block(at), _) => {
+        match (submission.request, view.layout.region(submission.at), submission.expect) {
+            (Request::Write, Region::Block(at), _) => {
                 let write = Write::classify(submission, at, me, view);
                 writer.check_write(&write, me, view, &self.initialised)?;
                 writer.volatile.push(write);
             }
-            (_, Place::Heartbeat(slot), Some(old)) => {
+            (_, Region::Heartbeat(slot), Some(old)) => {
                 let decode =
-                    |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], view.known.volume, slot);
+                    |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], view.layout.volume, slot);
                 if let (Ok(old), Ok(new)) = (decode(old), decode(submission.data)) {
                     writer.check_slot(&old, &new, me)?;
                 }
             }
-            (_, Place::Block(at), Some(old)) => {
+            (_, Region::Block(at), Some(old)) => {
                 let is_held = |bytes: &[u8]| {
-                    let lock = Lock::decode(&bytes[..RECORD], view.known.volume, at);
+                    let lock = Lock::decode(&bytes[..RECORD], view.layout.volume, at);
                     lock.is_ok_and(|lock| lock.holder == Some(me))
                 };
                 if is_held(old) && !is_held(submission.data) {

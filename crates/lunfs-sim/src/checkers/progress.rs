@@ -4,10 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::disk::faults::SECOND;
 use crate::executor::{Executor, Owner};
+use crate::lun::faults::SECOND;
 
-/// Virtual time within which everything must end when nothing goes wrong.
+/// Virtual time within which every operation must complete in the absence of faults.
 pub const BOUND: u64 = 120 * SECOND;
 
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ struct Running {
     since: u64,
 }
 
-/// All operations that are under way.
+/// All operations in flight.
 pub struct Progress {
     executor: Rc<Executor>,
     running: RefCell<BTreeMap<u64, Running>>,
@@ -25,20 +25,20 @@ pub struct Progress {
     quiet_since: Cell<Option<u64>>,
 }
 
-/// One operation under way: over when dropped.
-pub struct Step {
+/// Tracks one operation until dropped.
+pub struct OperationGuard {
     progress: Rc<Progress>,
     number: u64,
 }
 
-impl Drop for Step {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
         self.progress.running.borrow_mut().remove(&self.number);
     }
 }
 
 impl Progress {
-    /// Nothing under way.
+    /// Creates an empty tracker.
     pub fn new(executor: &Rc<Executor>) -> Rc<Progress> {
         Rc::new(Progress {
             executor: Rc::clone(executor),
@@ -48,26 +48,26 @@ impl Progress {
         })
     }
 
-    /// An operation begins.
-    pub fn begin(self: &Rc<Self>, by: Owner, what: &'static str) -> Step {
+    /// Starts tracking an operation.
+    pub fn begin(self: &Rc<Self>, by: Owner, what: &'static str) -> OperationGuard {
         let number = self.next.get();
         self.next.set(number + 1);
         let since = self.executor.now();
         self.running.borrow_mut().insert(number, Running { by, what, since });
-        Step { progress: Rc::clone(self), number }
+        OperationGuard { progress: Rc::clone(self), number }
     }
 
-    /// Faults stop, or begin again.
+    /// Records that faults have stopped or resumed.
     pub fn set_quiet(&self, is_quiet: bool) {
         self.quiet_since.set(is_quiet.then(|| self.executor.now()));
     }
 
-    /// Have faults stopped?
+    /// Whether faults have stopped.
     pub fn is_quiet(&self) -> bool {
         self.quiet_since.get().is_some()
     }
 
-    /// An operation that has been under way for too long.
+    /// An operation that has exceeded the bound.
     pub fn overdue(&self) -> Option<(Owner, String)> {
         let quiet = self.quiet_since.get()?;
         let now = self.executor.now();
@@ -77,7 +77,7 @@ impl Progress {
         Some((late.by, format!("R14: {} has not ended for {seconds} s", late.what)))
     }
 
-    /// What is under way, for people.
+    /// Describes the operations in flight.
     pub fn list(&self) -> Vec<String> {
         let line = |step: &Running| {
             let since = crate::trace::seconds(step.since);

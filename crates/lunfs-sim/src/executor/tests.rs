@@ -93,7 +93,7 @@ fn a_paused_process_catches_up_afterwards() {
 }
 
 #[test]
-fn a_panic_is_an_answer() {
+fn a_panic_ends_the_run_with_its_message() {
     let executor = Executor::new(Chance::new(1));
     executor.spawn(Owner(4), async { panic!("broken invariant {}", 7) });
     let ended = executor.run(SECOND, || false);

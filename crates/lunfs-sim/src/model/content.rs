@@ -1,7 +1,7 @@
-//! Bytes that say what they are.
+//! Self-describing test data.
 //!
-//! A write fills each 512-byte sector of a file with its file, its place and its number, so that
-//! every sector that is read can be traced to the write that made it, or to none.
+//! A write tags each 512-byte sector with its file, position and write number, so any sector that
+//! is read can be traced to its write.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -10,12 +10,12 @@ use crate::chance::mix;
 
 /// The model's unit: the block of the file system.
 pub const BLOCK: usize = 4096;
-/// What every medium writes whole or not at all.
+/// The unit that every medium writes atomically.
 pub const SECTOR: usize = 512;
 
 const MAGIC: u64 = u64::from_be_bytes(*b"lunfstag");
 
-/// What one block of a file holds.
+/// The contents of one block of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// Zeroes.
@@ -67,12 +67,12 @@ fn each_sector(at: u64, len: usize, mut see: impl FnMut(u64, Range<usize>) -> bo
     true
 }
 
-/// Are these the bytes from `at` on as write `write` fills them?
+/// Whether `bytes` equal the data of write `write` at offset `at`.
 fn is_filled(file: u64, at: u64, bytes: &[u8], write: u64) -> bool {
     let mut rest = bytes;
     each_sector(at, bytes.len(), |number, range| {
-        let (part, behind) = rest.split_at(range.len());
-        rest = behind;
+        let (part, remainder) = rest.split_at(range.len());
+        rest = remainder;
         sector(file, number, write)[range] == *part
     })
 }
@@ -91,12 +91,12 @@ pub fn tag(bytes: &[u8]) -> Option<(u64, u64)> {
     (*magic == MAGIC.to_le_bytes()).then(|| (u64::from_le_bytes(*file), u64::from_le_bytes(*write)))
 }
 
-/// Are these zeroes? Most of what is looked at is a hole: compared block by block, that is fast.
+/// Whether all bytes are zero. Most reads hit holes, and comparing whole blocks is fast.
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK).all(|part| *part == [0; BLOCK][..part.len()])
 }
 
-/// What a sector that should not be there says of itself.
+/// Describes an unexpected sector.
 pub fn describe(bytes: &[u8]) -> String {
     if is_zero(bytes) {
         return "zeroes".to_owned();
@@ -127,7 +127,7 @@ impl Content {
         }
     }
 
-    /// Are these the bytes of `range` of block `block` of file `file`?
+    /// Whether `bytes` equal `range` of this content, as block `block` of file `file`.
     pub fn matches(&self, (file, block): (u64, u64), range: Range<usize>, bytes: &[u8]) -> bool {
         match self {
             Content::Zero => bytes.len() == range.len() && is_zero(bytes),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_tells_where_it_comes_from() {
+    fn a_sector_identifies_its_write() {
         let mut bytes = sector(3, 8, 9);
         assert_eq!(describe(&bytes), "write 9 of file 3 for sector 8");
         bytes[300] ^= 1;

@@ -1,4 +1,4 @@
-//! What the bytes of one file may be.
+//! The possible contents of one file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use super::register::{ChangeNo, Deaths, Register};
 use super::snapshots::Frozen;
 use crate::executor::Owner;
 
-/// What an operation does to the bytes of a file.
+/// The effect of an operation on a file's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Tagged bytes; the file grows if need be.
@@ -31,7 +31,7 @@ pub struct Pending {
     blocks: Vec<(u64, ChangeNo)>,
 }
 
-/// When a look began and ended.
+/// The ticks at which an observation began and ended.
 pub type Span = (u64, u64);
 
 /// The bytes of one file.
@@ -41,16 +41,15 @@ pub struct FileModel {
     pub number: u64,
     /// Its identity on the volume, once known.
     pub id: Option<FileId>,
-    /// Somebody called for its removal.
-    pub is_going: bool,
-    /// An operation on it ended in doubt: it must be looked at before its bytes are changed in
-    /// part.
+    /// Its removal has been requested.
+    pub is_unlinking: bool,
+    /// An operation ended in doubt: the file must be read before any partial change.
     pub in_doubt: bool,
     /// It can have snapshots.
     pub is_disk: bool,
     next_write: u64,
     /// All changes are durable: there is nothing to harden.
-    is_still: bool,
+    is_settled: bool,
     size: Register<u64>,
     blocks: BTreeMap<u64, Register<Content>>,
 }
@@ -72,17 +71,17 @@ impl FileModel {
         FileModel {
             number,
             id: None,
-            is_going: false,
+            is_unlinking: false,
             in_doubt: false,
             is_disk: false,
             next_write: 1,
-            is_still: true,
+            is_settled: true,
             size: Register::new(0),
             blocks: BTreeMap::new(),
         }
     }
 
-    /// It is born as a disk that holds this.
+    /// Initialises the file as a disk with these contents.
     pub fn begin_as(&mut self, frozen: &Frozen) {
         self.is_disk = true;
         self.size = Register::new(frozen.size);
@@ -92,7 +91,7 @@ impl FileModel {
         self.blocks = frozen.blocks.iter().map(mixed).collect();
     }
 
-    /// What it holds, if a look now could see one thing only.
+    /// The current contents, if they are unambiguous.
     pub fn freeze(&self, now: u64, deaths: &dyn Deaths) -> Option<Frozen> {
         let sizes = self.size.allowed(now, deaths);
         let size = *sizes.first()?.1;
@@ -117,7 +116,7 @@ impl FileModel {
         Some(Frozen { size, blocks })
     }
 
-    /// Size after all that was called.
+    /// The size after all calls so far.
     pub fn size(&self) -> u64 {
         *self.size.newest()
     }
@@ -128,9 +127,9 @@ impl FileModel {
         self.next_write
     }
 
-    /// A change is called; `write` is the number of its tags.
+    /// Begins a change; `write` is the number in its tags.
     pub fn begin(&mut self, change: &Change, write: u64, by: Owner, tick: u64) -> Pending {
-        self.is_still = false;
+        self.is_settled = false;
         let old_size = self.size();
         let mut pending = Pending { by, begun: tick, size: None, blocks: Vec::new() };
         let (range, tag) = match change {
@@ -162,9 +161,9 @@ impl FileModel {
         pending
     }
 
-    /// A rollback to what it once was is called.
+    /// Begins a rollback to `frozen`.
     pub fn begin_rollback(&mut self, frozen: &Frozen, by: Owner, tick: u64) -> Pending {
-        self.is_still = false;
+        self.is_settled = false;
         let size = Some(self.size.begin(frozen.size, by, tick, 0));
         for block in frozen.blocks.keys() {
             self.blocks.entry(*block).or_insert_with(|| Register::new(Content::Zero));
@@ -186,16 +185,16 @@ impl FileModel {
         }
     }
 
-    /// A change was acknowledged. What others did before it was called came through a handover.
+    /// Acknowledges a change. Earlier changes by other hosts have passed a lock transfer.
     pub fn acknowledge(&mut self, pending: &Pending, tick: u64, deaths: &dyn Deaths) {
         if let Some(change) = pending.size {
             self.size.acknowledge(change, tick);
         }
         self.each(pending, |register, change| register.acknowledge(change, tick));
         for register in self.blocks.values_mut() {
-            register.hand_over(pending.by, pending.begun, deaths);
+            register.lock_transferred(pending.by, pending.begun, deaths);
         }
-        self.size.hand_over(pending.by, pending.begun, deaths);
+        self.size.lock_transferred(pending.by, pending.begun, deaths);
     }
 
     /// A change ended with an error.
@@ -215,21 +214,21 @@ impl FileModel {
         self.each(pending, super::register::Register::cancel);
     }
 
-    /// What `by` had acknowledged before `tick` is durable.
+    /// Marks changes acknowledged to `by` before `tick` as durable.
     pub fn harden(&mut self, by: Owner, tick: u64, deaths: &dyn Deaths) {
-        if self.is_still {
+        if self.is_settled {
             return;
         }
         self.size.harden(by, tick, deaths);
-        let mut is_still = self.size.is_still();
+        let mut is_settled = self.size.is_settled();
         for register in self.blocks.values_mut() {
             register.harden(by, tick, deaths);
-            is_still &= register.is_still();
+            is_settled &= register.is_settled();
         }
-        self.is_still = is_still;
+        self.is_settled = is_settled;
     }
 
-    /// A look found this size.
+    /// Checks an observed size.
     pub fn check_size(
         &mut self,
         found: u64,
@@ -237,7 +236,7 @@ impl FileModel {
         span: Span,
         deaths: &dyn Deaths,
     ) -> Result<(), String> {
-        self.is_still = false;
+        self.is_settled = false;
         let allowed = self.size.allowed(span.0, deaths);
         let seen: Vec<ChangeNo> =
             allowed.iter().filter(|(_, size)| **size == found).map(|(change, _)| *change).collect();
@@ -247,8 +246,7 @@ impl FileModel {
         }
         let sizes: Vec<u64> = allowed.iter().map(|(_, size)| **size).collect();
         let (low, high) = (sizes.iter().min().copied(), sizes.iter().max().copied());
-        // A write that was cut short by a death, or is still going on, may have grown the file in
-        // part.
+        // An interrupted or running write may have extended the file partly.
         if sizes.len() > 1 && low.is_some_and(|low| found >= low) && high >= Some(found) {
             if self.size.is_quiet(span.0, deaths) {
                 self.size.settle(found, observer, (span.1, 0), deaths);
@@ -259,7 +257,7 @@ impl FileModel {
         Err(format!("file {} has {found} bytes; allowed: {sizes:?} of {history}", self.number))
     }
 
-    /// A look at `at..at + wanted` found these bytes.
+    /// Checks the result of a read of `at..at + wanted`.
     pub fn check_bytes(
         &mut self,
         (at, wanted): (u64, usize),
@@ -268,7 +266,7 @@ impl FileModel {
         span: Span,
         deaths: &dyn Deaths,
     ) -> Result<(), String> {
-        self.is_still = false;
+        self.is_settled = false;
         self.check_length(at, wanted, found.len(), span, deaths)?;
         let range = at..at + found.len() as u64;
         for block in blocks_of(&range) {
@@ -351,15 +349,14 @@ impl FileModel {
             }
             start = end;
         }
-        // Sectors of several changes: torn by a death, or by a change that goes on now.
+        // Sectors of several changes: torn by a crash or by a concurrent change.
         if whole && register.is_quiet(span.0, deaths) {
             register.settle(Content::Mixed(Rc::from(bytes)), observer, (span.1, 0), deaths);
         }
         Ok(())
     }
 
-    /// The whole file was looked at and checked: what lies behind its end is zero from now on,
-    /// and so is the rest of its last block.
+    /// Records, after the whole file was checked, that everything beyond its end is zero.
     pub fn settle_end(
         &mut self,
         (size, tail): (u64, &[u8]),
@@ -367,7 +364,7 @@ impl FileModel {
         span: Span,
         deaths: &dyn Deaths,
     ) {
-        self.is_still = false;
+        self.is_settled = false;
         let end = size / BLOCK as u64;
         for (&block, register) in self.blocks.range_mut(end..) {
             let is_sure = register.allowed(span.0, deaths).len() == 1;
@@ -396,8 +393,8 @@ fn zeroes_only(file: u64, block: u64, part: &Range<usize>, bytes: &[u8]) -> Resu
     if is_zero(bytes) {
         return Ok(());
     }
-    let place = bytes.iter().position(|&byte| byte != 0).unwrap_or(0);
-    let at = (part.start + place) / SECTOR * SECTOR;
+    let offset = bytes.iter().position(|&byte| byte != 0).unwrap_or(0);
+    let at = (part.start + offset) / SECTOR * SECTOR;
     let from = at.saturating_sub(part.start);
     let sector = &bytes[from..bytes.len().min(from + SECTOR)];
     Err(format!(

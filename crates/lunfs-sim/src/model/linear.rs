@@ -1,13 +1,12 @@
-//! Names that everybody makes and removes at the same time: is there an order of the operations in
-//! which each answer is right?
+//! Linearizability of concurrent creates, removes and lookups of one name.
 //!
-//! The search of Wing and Gong, done as the answers come: what is kept is every *state* that the
-//! calls and answers so far allow, each with the calls under way that have happened in it already.
-//! An answer leaves those states in which its call has happened and was answered so; if none is
-//! left there is no order, and the name is not linearizable.
+//! This is the search of Wing and Gong, run incrementally. It keeps every *state* that the history
+//! allows, each with the pending calls that have already taken effect in it. A reply keeps the
+//! states in which its call took effect with that result. If none remains, the history is not
+//! linearizable.
 //!
-//! A death may take back what was not durable, so it makes the name unknown, and calls under way
-//! then are not judged: of a history with deaths the parts between them are.
+//! A crash may revert volatile changes, so it makes the name unknown and exempts pending calls.
+//! Only the stretches between crashes are checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,61 +17,61 @@ use crate::executor::Owner;
 /// States above which a name becomes unknown instead: a bound on the search.
 const STATES_MAX: usize = 2_000;
 
-/// What is asked of a name.
+/// An operation on a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
-    /// Make a file.
-    Make,
-    /// Take it away.
+pub enum NameOp {
+    /// Create a file.
+    Create,
+    /// Unlink it.
     Remove,
-    /// Look.
-    Look,
+    /// Look it up.
+    Lookup,
 }
 
-/// What was answered.
+/// The reply to an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
-    /// This file was made.
-    Made(FileId),
-    /// There was one already.
+pub enum NameReply {
+    /// This file was created.
+    Created(FileId),
+    /// The name exists.
     Exists,
-    /// It was taken away.
+    /// The name was removed.
     Removed,
-    /// There was nothing.
+    /// The name does not exist.
     Missing,
     /// This one was found.
     Found(FileId),
 }
 
-/// A file under the name: known, or the one that a call made whose answer is not known yet.
+/// The file under the name: known, or created by a call that has not returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Thing {
+enum Target {
     Known(FileId),
     Unknown(u64),
 }
 
-/// What a call did in one state.
+/// The effect of a call in one state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Did {
-    Made(Thing),
+enum Effect {
+    Created(Target),
     Exists,
     Removed,
     Missing,
-    Found(Thing),
+    Found(Target),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
-    there: Option<Thing>,
-    did: BTreeMap<u64, Did>,
+    current: Option<Target>,
+    effects: BTreeMap<u64, Effect>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Call {
     by: Owner,
-    wish: Wish,
-    /// It was under way when somebody died: whatever it is answered may be right.
-    is_free: bool,
+    request: NameOp,
+    /// The call was pending during a crash, so any reply is accepted.
+    is_exempt: bool,
 }
 
 /// One name through time.
@@ -81,7 +80,7 @@ pub struct Linear {
     next: u64,
     calls: BTreeMap<u64, Call>,
     states: BTreeSet<State>,
-    /// The last calls and answers, for people.
+    /// Recent calls and replies, for the report.
     history: Vec<String>,
 }
 
@@ -93,47 +92,50 @@ impl Default for Linear {
 }
 
 impl State {
-    /// What becomes of this state when the call `number` happens in it.
-    fn after(&self, number: u64, wish: Wish) -> State {
-        let (there, did) = match (wish, self.there) {
-            (Wish::Make, None) => (Some(Thing::Unknown(number)), Did::Made(Thing::Unknown(number))),
-            (Wish::Make, there) => (there, Did::Exists),
-            (Wish::Remove, Some(_)) => (None, Did::Removed),
-            (Wish::Remove | Wish::Look, None) => (None, Did::Missing),
-            (Wish::Look, Some(thing)) => (Some(thing), Did::Found(thing)),
+    /// The state after call `number` takes effect.
+    fn after(&self, number: u64, request: NameOp) -> State {
+        let (current, effects) = match (request, self.current) {
+            (NameOp::Create, None) => {
+                (Some(Target::Unknown(number)), Effect::Created(Target::Unknown(number)))
+            }
+            (NameOp::Create, current) => (current, Effect::Exists),
+            (NameOp::Remove, Some(_)) => (None, Effect::Removed),
+            (NameOp::Remove | NameOp::Lookup, None) => (None, Effect::Missing),
+            (NameOp::Lookup, Some(target)) => (Some(target), Effect::Found(target)),
         };
-        let mut after = State { there, did: self.did.clone() };
-        after.did.insert(number, did);
+        let mut after = State { current, effects: self.effects.clone() };
+        after.effects.insert(number, effects);
         after
     }
 
-    /// The state if `number` was answered so; `None`: it was not.
-    fn answered(&self, number: u64, said: Said) -> Option<State> {
+    /// The state after call `number` returns `reply`; `None` if that contradicts this state.
+    fn answered(&self, number: u64, reply: NameReply) -> Option<State> {
         let mut after = self.clone();
-        let did = after.did.remove(&number)?;
-        match (did, said) {
-            (Did::Made(thing), Said::Made(id)) | (Did::Found(thing), Said::Found(id)) => {
-                after.is(thing, id).then_some(after)
+        let effects = after.effects.remove(&number)?;
+        match (effects, reply) {
+            (Effect::Created(target), NameReply::Created(id))
+            | (Effect::Found(target), NameReply::Found(id)) => {
+                after.bind(target, id).then_some(after)
             }
-            (Did::Exists, Said::Exists)
-            | (Did::Removed, Said::Removed)
-            | (Did::Missing, Said::Missing) => Some(after),
+            (Effect::Exists, NameReply::Exists)
+            | (Effect::Removed, NameReply::Removed)
+            | (Effect::Missing, NameReply::Missing) => Some(after),
             _ => None,
         }
     }
 
-    /// From now on `thing` is known to be `id`; `false`: it is another one.
-    fn is(&mut self, thing: Thing, id: FileId) -> bool {
-        let Thing::Unknown(_) = thing else { return thing == Thing::Known(id) };
-        let learn = |known: &mut Thing| {
-            if *known == thing {
-                *known = Thing::Known(id);
+    /// Binds `target` to `id`. Returns `false` if it is known to be another file.
+    fn bind(&mut self, target: Target, id: FileId) -> bool {
+        let Target::Unknown(_) = target else { return target == Target::Known(id) };
+        let learn = |known: &mut Target| {
+            if *known == target {
+                *known = Target::Known(id);
             }
         };
-        self.there.iter_mut().for_each(learn);
-        for did in self.did.values_mut() {
-            if let Did::Made(thing) | Did::Found(thing) = did {
-                learn(thing);
+        self.current.iter_mut().for_each(learn);
+        for effects in self.effects.values_mut() {
+            if let Effect::Created(target) | Effect::Found(target) = effects {
+                learn(target);
             }
         }
         true
@@ -141,12 +143,12 @@ impl State {
 }
 
 impl Linear {
-    /// Somebody calls.
-    pub fn call(&mut self, by: Owner, wish: Wish) -> u64 {
+    /// Registers a call.
+    pub fn call(&mut self, by: Owner, request: NameOp) -> u64 {
         let number = self.next;
         self.next += 1;
-        self.calls.insert(number, Call { by, wish, is_free: false });
-        self.note(format!("{number}: {by} calls {wish:?}"));
+        self.calls.insert(number, Call { by, request, is_exempt: false });
+        self.note(format!("{number}: {by} calls {request:?}"));
         number
     }
 
@@ -157,15 +159,15 @@ impl Linear {
         self.history.push(line);
     }
 
-    /// All states in which any of the calls under way have happened, in any order.
+    /// Adds all states reachable by applying pending calls in any order.
     fn unfold(&mut self) {
         let mut new: Vec<State> = self.states.iter().cloned().collect();
         while let Some(state) = new.pop() {
             for (&number, call) in &self.calls {
-                if call.is_free || state.did.contains_key(&number) {
+                if call.is_exempt || state.effects.contains_key(&number) {
                     continue;
                 }
-                let after = state.after(number, call.wish);
+                let after = state.after(number, call.request);
                 if self.states.insert(after.clone()) {
                     new.push(after);
                 }
@@ -177,32 +179,32 @@ impl Linear {
         }
     }
 
-    /// There may be anything under the name, and calls under way may be answered in any way.
+    /// Makes the name unknown and exempts all pending calls.
     fn forget(&mut self) {
         for call in self.calls.values_mut() {
-            call.is_free = true;
+            call.is_exempt = true;
         }
         self.anything();
     }
 
     fn anything(&mut self) {
-        let something = State { there: Some(Thing::Unknown(self.next)), ..State::default() };
+        let something = State { current: Some(Target::Unknown(self.next)), ..State::default() };
         self.next += 1;
         self.states = BTreeSet::from([State::default(), something]);
     }
 
-    /// A call is answered; an error: no order explains it.
-    pub fn answer(&mut self, number: u64, said: Said) -> Result<(), String> {
-        self.note(format!("{number}: {said:?}"));
+    /// Registers a reply. Fails if no order explains it.
+    pub fn answer(&mut self, number: u64, reply: NameReply) -> Result<(), String> {
+        self.note(format!("{number}: {reply:?}"));
         self.unfold();
         let Some(call) = self.calls.remove(&number) else { return Ok(()) };
-        if call.is_free {
+        if call.is_exempt {
             // It may have happened before the death or after it.
             self.forget();
             return Ok(());
         }
         let left: BTreeSet<State> =
-            self.states.iter().filter_map(|state| state.answered(number, said)).collect();
+            self.states.iter().filter_map(|state| state.answered(number, reply)).collect();
         if left.is_empty() {
             return Err(format!("no order of the operations explains {:?}", self.history));
         }
@@ -215,21 +217,21 @@ impl Linear {
         self.note(format!("{number}: an error"));
         self.unfold();
         let Some(call) = self.calls.remove(&number) else { return };
-        if call.is_free {
+        if call.is_exempt {
             return self.forget();
         }
         let without = |state: &State| {
             let mut state = state.clone();
-            state.did.remove(&number);
+            state.effects.remove(&number);
             state
         };
         self.states = self.states.iter().map(without).collect();
     }
 
-    /// A program died.
-    pub fn died(&mut self, program: Owner) {
-        self.note(format!("{program} dies"));
-        self.calls.retain(|_, call| call.by != program);
+    /// A process died.
+    pub fn died(&mut self, process: Owner) {
+        self.note(format!("{process} dies"));
+        self.calls.retain(|_, call| call.by != process);
         self.forget();
     }
 }
@@ -248,63 +250,66 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_must_be_as_it_says() {
+    fn sequential_calls_take_effect_in_order() {
         let mut name = Linear::default();
-        let make = name.call(A, Wish::Make);
-        name.answer(make, Said::Made(id(1))).unwrap();
-        let look = name.call(B, Wish::Look);
-        name.answer(look, Said::Found(id(1))).unwrap();
-        let remove = name.call(B, Wish::Remove);
-        name.answer(remove, Said::Removed).unwrap();
-        let look = name.call(A, Wish::Look);
-        assert!(name.answer(look, Said::Found(id(1))).is_err(), "it was gone before the look");
+        let make = name.call(A, NameOp::Create);
+        name.answer(make, NameReply::Created(id(1))).unwrap();
+        let lookup = name.call(B, NameOp::Lookup);
+        name.answer(lookup, NameReply::Found(id(1))).unwrap();
+        let remove = name.call(B, NameOp::Remove);
+        name.answer(remove, NameReply::Removed).unwrap();
+        let lookup = name.call(A, NameOp::Lookup);
+        assert!(
+            name.answer(lookup, NameReply::Found(id(1))).is_err(),
+            "it was gone before the lookup"
+        );
     }
 
     #[test]
     fn of_two_that_make_one_name_only_one_may_succeed() {
         let mut name = Linear::default();
-        let (a, b) = (name.call(A, Wish::Make), name.call(B, Wish::Make));
-        name.answer(a, Said::Made(id(1))).unwrap();
-        assert!(name.clone().answer(b, Said::Exists).is_ok());
-        assert!(name.answer(b, Said::Made(id(2))).is_err());
+        let (a, b) = (name.call(A, NameOp::Create), name.call(B, NameOp::Create));
+        name.answer(a, NameReply::Created(id(1))).unwrap();
+        assert!(name.clone().answer(b, NameReply::Exists).is_ok());
+        assert!(name.answer(b, NameReply::Created(id(2))).is_err());
     }
 
     #[test]
-    fn a_look_may_see_a_call_before_its_answer_and_then_everybody_must() {
+    fn a_pending_call_stays_visible_once_observed() {
         let mut name = Linear::default();
-        let make = name.call(A, Wish::Make);
-        let look = name.call(B, Wish::Look);
-        name.answer(look, Said::Found(id(1))).unwrap();
-        let again = name.call(B, Wish::Look);
-        assert!(name.clone().answer(again, Said::Missing).is_err());
-        name.answer(again, Said::Found(id(1))).unwrap();
-        assert!(name.clone().answer(make, Said::Made(id(2))).is_err());
-        name.answer(make, Said::Made(id(1))).unwrap();
+        let make = name.call(A, NameOp::Create);
+        let lookup = name.call(B, NameOp::Lookup);
+        name.answer(lookup, NameReply::Found(id(1))).unwrap();
+        let again = name.call(B, NameOp::Lookup);
+        assert!(name.clone().answer(again, NameReply::Missing).is_err());
+        name.answer(again, NameReply::Found(id(1))).unwrap();
+        assert!(name.clone().answer(make, NameReply::Created(id(2))).is_err());
+        name.answer(make, NameReply::Created(id(1))).unwrap();
     }
 
     #[test]
     fn an_error_may_have_happened() {
         let mut name = Linear::default();
-        let make = name.call(A, Wish::Make);
+        let make = name.call(A, NameOp::Create);
         name.fail(make);
-        for said in [Said::Missing, Said::Found(id(1))] {
+        for reply in [NameReply::Missing, NameReply::Found(id(1))] {
             let mut name = name.clone();
-            let look = name.call(B, Wish::Look);
-            name.answer(look, said).unwrap();
-            let again = name.call(B, Wish::Look);
-            name.answer(again, said).unwrap();
+            let lookup = name.call(B, NameOp::Lookup);
+            name.answer(lookup, reply).unwrap();
+            let again = name.call(B, NameOp::Lookup);
+            name.answer(again, reply).unwrap();
         }
     }
 
     #[test]
-    fn after_a_death_the_first_look_decides() {
+    fn the_first_lookup_after_a_crash_decides() {
         let mut name = Linear::default();
-        let make = name.call(A, Wish::Make);
-        name.answer(make, Said::Made(id(1))).unwrap();
+        let make = name.call(A, NameOp::Create);
+        name.answer(make, NameReply::Created(id(1))).unwrap();
         name.died(A);
-        let look = name.call(B, Wish::Look);
-        name.answer(look, Said::Missing).unwrap();
-        let look = name.call(B, Wish::Look);
-        assert!(name.answer(look, Said::Found(id(1))).is_err(), "it does not come back");
+        let lookup = name.call(B, NameOp::Lookup);
+        name.answer(lookup, NameReply::Missing).unwrap();
+        let lookup = name.call(B, NameOp::Lookup);
+        assert!(name.answer(lookup, NameReply::Found(id(1))).is_err(), "it does not come back");
     }
 }

@@ -1,13 +1,13 @@
-//! What the names of one worker may be.
+//! The possible states of one worker's namespace.
 //!
-//! A worker changes only names of its own, one operation after the other. A host's changes of names
-//! survive its death up to some point and not beyond it, so after a death the names must be as
-//! they were after one of the worker's operations, none of them older than what was made durable.
+//! A worker changes only its own names, sequentially. A crash preserves a prefix of those changes,
+//! so the namespace must equal the state after one of the operations, no older than the last
+//! durable one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// What a name stands for.
+/// The type of a named object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeKind {
     /// A regular file.
@@ -18,23 +18,22 @@ pub enum NodeKind {
     Symlink(Vec<u8>),
 }
 
-/// What a name stands for, with its number in the model: links share it.
+/// A named object. Hard links share its model number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// Number in the model.
     pub number: u64,
-    /// What it is.
+    /// Its type.
     pub kind: NodeKind,
 }
 
 /// Extended attributes of one file.
 pub type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// All names of one worker. Paths start with the name of one of its two places: `p` is its
-/// private directory, `s` the directory that all share.
+/// All names of one worker. Paths start with `p` (its private directory) or `s` (the shared one).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
-    /// Paths and what they stand for.
+    /// Objects by path.
     pub nodes: BTreeMap<String, Node>,
     /// Extended attributes by number.
     pub attributes: BTreeMap<u64, Attributes>,
@@ -81,7 +80,7 @@ impl Tree {
         self.forget_unnamed();
     }
 
-    /// Lets two names change places.
+    /// Exchanges two names.
     pub fn exchange(&mut self, one: &str, other: &str) {
         let aside = "\u{1}";
         self.rename(one, aside);
@@ -110,8 +109,7 @@ impl Tree {
         self.nodes.values().map(|node| node.number).collect()
     }
 
-    /// Names in the shared directory that differ between `self` and `other`: with what they
-    /// stand for in `other`.
+    /// The shared names that differ between `self` and `other`, with their targets in `other`.
     pub fn shared_changes(&self, other: &Tree) -> Vec<(String, Option<u64>)> {
         let shared = |tree: &Tree| -> BTreeMap<String, u64> {
             tree.children("s").map(|(path, node)| (name(path).to_owned(), node.number)).collect()
@@ -124,7 +122,7 @@ impl Tree {
             .collect()
     }
 
-    /// First difference to `other`, for people.
+    /// Describes the first difference from `other`.
     pub fn difference(&self, other: &Tree) -> String {
         for (path, node) in &self.nodes {
             match other.nodes.get(path) {
@@ -144,7 +142,7 @@ impl Tree {
 
 #[derive(Clone, Debug)]
 struct Version {
-    mark: u64,
+    sequence: u64,
     tree: Rc<Tree>,
     touches: Vec<u64>,
     acknowledged: Option<u64>,
@@ -153,10 +151,10 @@ struct Version {
 /// The names of one worker through time.
 #[derive(Clone, Debug)]
 pub struct Names {
-    /// The first is durable, the last is what all called operations make of it.
+    /// The first version is durable; the last reflects all calls so far.
     history: Vec<Version>,
-    next_mark: u64,
-    /// An operation ended in doubt, or the program died: the names must be looked at.
+    next_sequence: u64,
+    /// An operation ended in doubt or the process died: an audit is needed.
     pub in_doubt: bool,
 }
 
@@ -164,57 +162,58 @@ impl Default for Names {
     fn default() -> Names {
         Names {
             history: vec![Version {
-                mark: 0,
+                sequence: 0,
                 tree: Rc::default(),
                 touches: Vec::new(),
                 acknowledged: Some(0),
             }],
-            next_mark: 1,
+            next_sequence: 1,
             in_doubt: false,
         }
     }
 }
 
 impl Names {
-    /// The names after all that was called.
+    /// The namespace after all calls so far.
     pub fn newest(&self) -> Rc<Tree> {
         let last = self.history.last().expect("there is always a version");
         Rc::clone(&last.tree)
     }
 
-    /// An operation is called that makes `tree` of the names and concerns the files `touches`.
+    /// Begins an operation that results in `tree` and affects the files `touches`.
     pub fn begin(&mut self, tree: Tree, touches: Vec<u64>) -> u64 {
-        let mark = self.next_mark;
-        self.next_mark += 1;
-        self.history.push(Version { mark, tree: Rc::new(tree), touches, acknowledged: None });
-        mark
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.history.push(Version { sequence, tree: Rc::new(tree), touches, acknowledged: None });
+        sequence
     }
 
     /// An operation was acknowledged.
-    pub fn acknowledge(&mut self, mark: u64, tick: u64) {
-        for version in self.history.iter_mut().filter(|version| version.mark == mark) {
+    pub fn acknowledge(&mut self, sequence: u64, tick: u64) {
+        for version in self.history.iter_mut().filter(|version| version.sequence == sequence) {
             version.acknowledged = Some(tick);
         }
     }
 
     /// An operation was refused and surely changed nothing.
-    pub fn cancel(&mut self, mark: u64) {
-        self.history.retain(|version| version.mark != mark);
+    pub fn cancel(&mut self, sequence: u64) {
+        self.history.retain(|version| version.sequence != sequence);
     }
 
-    /// Everything that was done to `number` is durable. Returns the last mark that is.
+    /// Marks all changes to file `number` as durable. Returns the last durable sequence number.
     pub fn harden(&mut self, number: u64) -> u64 {
         let touching = self.history.iter().rposition(|version| version.touches.contains(&number));
         self.harden_to(touching.unwrap_or(0))
     }
 
-    /// Everything up to `mark` is durable.
-    pub fn harden_mark(&mut self, mark: u64) -> u64 {
-        let last = self.history.iter().rposition(|version| version.mark <= mark);
+    /// Everything up to `sequence` is durable.
+    pub fn harden_up_to(&mut self, sequence: u64) -> u64 {
+        let last = self.history.iter().rposition(|version| version.sequence <= sequence);
         self.harden_to(last.unwrap_or(0))
     }
 
-    /// Everything that was acknowledged before `tick` is durable. Returns the last mark that is.
+    /// Marks changes acknowledged before `tick` as durable. Returns the last durable sequence
+    /// number.
     pub fn harden_before(&mut self, tick: u64) -> u64 {
         let last = self
             .history
@@ -225,16 +224,16 @@ impl Names {
 
     fn harden_to(&mut self, index: usize) -> u64 {
         self.history.drain(..index);
-        self.history[0].mark
+        self.history[0].sequence
     }
 
-    /// The version that made of `path` what it is now. Whoever sees that has not seen what was done
-    /// to other names later.
+    /// The version that last changed `path`. Observing the path proves nothing about later
+    /// versions.
     pub fn since(&self, path: &str) -> u64 {
         let number = |version: &Version| version.tree.nodes.get(path).map(|node| node.number);
         let last = self.history.last().expect("there is always a version");
         let same = self.history.iter().rev().take_while(|version| number(version) == number(last));
-        same.last().map_or(last.mark, |version| version.mark)
+        same.last().map_or(last.sequence, |version| version.sequence)
     }
 
     /// Versions that could be lost, plus one.
@@ -242,18 +241,18 @@ impl Names {
         self.history.len()
     }
 
-    /// All that the names may be, newest first.
+    /// All possible versions, newest first.
     pub fn candidates(&self) -> Vec<(u64, Rc<Tree>)> {
         let newest_first = self.history.iter().rev();
-        newest_first.map(|version| (version.mark, Rc::clone(&version.tree))).collect()
+        newest_first.map(|version| (version.sequence, Rc::clone(&version.tree))).collect()
     }
 
-    /// A look found the version `mark`. What came after it did not happen. With `durable`, what
-    /// came before it can never come back.
-    pub fn found(&mut self, mark: u64, durable: bool) {
-        self.history.retain(|version| version.mark <= mark);
+    /// Records that version `sequence` was found, so later ones did not happen. With `durable`,
+    /// earlier ones cannot return.
+    pub fn found(&mut self, sequence: u64, durable: bool) {
+        self.history.retain(|version| version.sequence <= sequence);
         if durable {
-            self.harden_mark(mark);
+            self.harden_up_to(sequence);
         }
         self.in_doubt = false;
     }
@@ -301,21 +300,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_found_ends_all_doubt() {
+    fn an_audit_leaves_one_candidate() {
         let mut names = Names::default();
-        let mark = names.begin(tree(&[("p/a", 1)]), vec![1]);
+        let sequence = names.begin(tree(&[("p/a", 1)]), vec![1]);
         names.begin(tree(&[]), vec![1]);
         names.in_doubt = true;
-        names.found(mark, true);
+        names.found(sequence, true);
         assert_eq!(names.candidates().len(), 1);
         assert_eq!(*names.newest(), tree(&[("p/a", 1)]));
     }
 
-    /// A worker looked at its names after an operation in doubt, and had made one since its last
-    /// fsync. Another host saw a name that was older than that, and the model took the new one for
-    /// durable.
+    /// A worker audited its names after an operation in doubt, having created one since its last
+    /// fsync. Another host saw an older name, and the model wrongly took the new one for durable.
     #[test]
-    fn what_is_seen_is_as_old_as_its_last_change() {
+    fn an_observed_name_dates_from_its_last_change() {
         let mut names = Names::default();
         for paths in [&[("s/a", 1)][..], &[("s/a", 1), ("p/b", 2)], &[("s/a", 3), ("p/b", 2)]] {
             names.begin(tree(paths), Vec::new());

@@ -1,8 +1,8 @@
-//! What programs have locked of files: no two of them may have what excludes each other, unless the
-//! one who had it first died and was recovered.
+//! Byte-range locks: two owners never hold conflicting locks, unless the first has died and been
+//! recovered.
 //!
-//! What is in here is certain: a lock comes in when its program was told, and goes out before its
-//! program gives it up.
+//! The model holds only certain locks: one is added after it is granted and removed before it is
+//! unlocked.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ pub const UNITS: u64 = 8;
 /// Bytes of a part.
 const UNIT: u64 = 1 << 12;
 
-/// Who locks: a life of a host, and a number of its kernel's.
+/// A lock owner: a host incarnation and an id from its kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockOwner {
-    /// The life.
-    pub life: (u32, u64),
-    /// The number.
+    /// Slot and incarnation.
+    pub incarnation: (u32, u64),
+    /// The kernel's id.
     pub id: u64,
     /// `flock` instead of `fcntl`: the two do not see each other.
     pub is_flock: bool,
 }
 
-/// What one lock owner has of one file.
+/// The locks of one owner on one file.
 #[derive(Debug, Default)]
 struct Held {
     parts: [Option<RangeMode>; UNITS as usize],
@@ -42,79 +42,79 @@ pub fn bytes(first: u64, last: u64) -> (u64, u64) {
     (first * UNIT, if last + 1 == UNITS { LOCK_LAST } else { (last + 1) * UNIT - 1 })
 }
 
-fn parts(wish: &RangeRequest) -> std::ops::RangeInclusive<usize> {
+fn parts(request: &RangeRequest) -> std::ops::RangeInclusive<usize> {
     let part = |byte: u64| usize::try_from((byte / UNIT).min(UNITS - 1)).unwrap_or(0);
-    part(wish.first)..=part(wish.last)
+    part(request.first)..=part(request.last)
 }
 
 impl LockOwner {
-    /// Who asks for this on a host.
-    pub fn of(life: Holder, wish: &RangeRequest) -> LockOwner {
-        let life = (life.slot.0, life.incarnation.0);
-        LockOwner { life, id: wish.id, is_flock: wish.call == LockCall::Flock }
+    /// The owner of a request made on a host.
+    pub fn of(incarnation: Holder, request: &RangeRequest) -> LockOwner {
+        let incarnation = (incarnation.slot.0, incarnation.incarnation.0);
+        LockOwner { incarnation, id: request.id, is_flock: request.call == LockCall::Flock }
     }
 }
 
 impl Ranges {
-    /// A program asks for a lock. What it lowers by that may be somebody else's at once; `flock`
-    /// gives up what it changes.
-    pub fn ask(&mut self, file: u64, lock_owner: LockOwner, wish: &RangeRequest) {
+    /// Registers a request. A downgrade may take effect at once, and `flock` drops a lock that it
+    /// converts.
+    pub fn ask(&mut self, file: u64, lock_owner: LockOwner, request: &RangeRequest) {
         let Some(held) = self.0.get_mut(&(file, lock_owner)) else { return };
         held.changes += 1;
-        for part in &mut held.parts[parts(wish)] {
+        for part in &mut held.parts[parts(request)] {
             *part = match *part {
-                Some(mode) if lock_owner.is_flock && mode != wish.mode => None,
-                Some(_) if wish.mode == RangeMode::Read => Some(RangeMode::Read),
+                Some(mode) if lock_owner.is_flock && mode != request.mode => None,
+                Some(_) if request.mode == RangeMode::Read => Some(RangeMode::Read),
                 other => other,
             };
         }
     }
 
-    /// It was told that it has it. Returns how many lock owners that are dead had something there.
-    pub fn had(
+    /// Registers a grant. Returns the number of dead owners with conflicting locks.
+    pub fn granted(
         &mut self,
         file: u64,
         lock_owner: LockOwner,
-        wish: &RangeRequest,
+        request: &RangeRequest,
         is_over: impl Fn((u32, u64)) -> bool,
     ) -> Result<u64, String> {
-        let against = self.against(file, lock_owner, wish);
-        for (other, _) in &against {
-            if !is_over(other.life) {
+        let conflicts = self.conflicts(file, lock_owner, request);
+        for (other, _) in &conflicts {
+            if !is_over(other.incarnation) {
                 return Err(format!(
-                    "{other:?} has a part of file {file} that {lock_owner:?} was told it has: {wish:?}"
+                    "{other:?} holds a range of file {file} granted to {lock_owner:?}: {request:?}"
                 ));
             }
             self.0.remove(&(file, *other));
         }
         let held = self.0.entry((file, lock_owner)).or_default();
-        held.parts[parts(wish)].fill(Some(wish.mode));
+        held.parts[parts(request)].fill(Some(request.mode));
         held.changes += 1;
-        Ok(against.len() as u64)
+        Ok(conflicts.len() as u64)
     }
 
-    /// It begins to give up a range, or all.
-    pub fn unlock(&mut self, file: u64, lock_owner: LockOwner, wish: &RangeRequest) {
+    /// Registers the start of an unlock.
+    pub fn unlock(&mut self, file: u64, lock_owner: LockOwner, request: &RangeRequest) {
         if let Some(held) = self.0.get_mut(&(file, lock_owner)) {
-            held.parts[parts(wish)].fill(None);
+            held.parts[parts(request)].fill(None);
             held.changes += 1;
         }
     }
 
-    /// Who has something that excludes this, and how often what it has had changed.
-    pub fn against(
+    /// The owners of conflicting locks, each with its change count.
+    pub fn conflicts(
         &self,
         file: u64,
         lock_owner: LockOwner,
-        wish: &RangeRequest,
+        request: &RangeRequest,
     ) -> Vec<(LockOwner, u64)> {
         let excludes = |mode: &Option<RangeMode>| {
-            mode.is_some_and(|mode| (mode, wish.mode) != (RangeMode::Read, RangeMode::Read))
+            mode.is_some_and(|mode| (mode, request.mode) != (RangeMode::Read, RangeMode::Read))
         };
         let others = self.0.iter().filter(|((of, other), _)| {
             *of == file && other.is_flock == lock_owner.is_flock && *other != lock_owner
         });
-        let against = others.filter(|(_, held)| held.parts[parts(wish)].iter().any(excludes));
-        against.map(|((_, other), held)| (*other, held.changes)).collect()
+        let conflicts = others.filter(|(_, held)| held.parts[parts(request)].iter().any(excludes));
+        conflicts.map(|((_, other), held)| (*other, held.changes)).collect()
     }
 }

@@ -1,13 +1,13 @@
-//! One thing that changes: what may somebody who looks at it see?
+//! A register: one changing value, and the results that a read of it may return.
 //!
-//! Every change has a time span, from its call to its answer. Time is counted in ticks of the
-//! model, one per call and answer, so no two are equal. A look from tick `from` on may see any
-//! change that began, unless it is *superseded*: another change began after this one was over, was
-//! acknowledged before `from`, and cannot have been lost. A change can be lost if its program died
-//! before it was durable.
+//! A change spans the model ticks from its call to its return; no two ticks are equal. An
+//! observation that begins at tick `from` may see any change that has begun and is not
+//! *superseded*. A change is superseded by one that began after it ended, was acknowledged before
+//! `from`, and cannot have been lost. A change can be lost if its process died before it was
+//! durable.
 //!
-//! This is what "no acknowledged write is lost" and "no stale read after a handover" mean (R11,
-//! R13).
+//! This defines "no acknowledged write is lost" (R11) and "no stale read after a lock transfer"
+//! (R13).
 
 use crate::executor::Owner;
 
@@ -15,13 +15,13 @@ use crate::executor::Owner;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangeNo(u64);
 
-/// What a register must know of the world.
+/// The world state that a register depends on.
 pub trait Deaths {
-    /// The tick at which a program died without having made everything durable; `None`: it lives or
+    /// The tick at which a process died without having made everything durable; `None`: it lives or
     /// left cleanly.
-    fn died(&self, program: Owner) -> Option<u64>;
-    /// The tick at which the oldest look began that has not ended.
-    fn oldest_look(&self) -> u64;
+    fn died(&self, process: Owner) -> Option<u64>;
+    /// The tick at which the oldest running observation began.
+    fn oldest_observation(&self) -> u64;
 }
 
 #[derive(Clone, Debug)]
@@ -30,13 +30,13 @@ struct Change<V> {
     value: V,
     by: Owner,
     begun: u64,
-    /// When it was over, whatever came of it.
+    /// The tick at which it returned, successfully or not.
     over: Option<u64>,
     acknowledged: bool,
     durable: bool,
     /// Orders it among the operations of its author.
-    mark: u64,
-    /// Looks that begin at this tick or later cannot see it any more.
+    sequence: u64,
+    /// Observations that begin at or after this tick cannot see it.
     gone: Option<u64>,
 }
 
@@ -68,20 +68,20 @@ impl<V: Clone + PartialEq> Register<V> {
             over: Some(0),
             acknowledged: true,
             durable: true,
-            mark: 0,
+            sequence: 0,
             gone: None,
         };
         Register { next: 1, changes: vec![first] }
     }
 
-    /// What the newest change would make of it.
+    /// The value of the newest change.
     pub fn newest(&self) -> &V {
         let last = self.changes.iter().rev().find(|change| change.gone.is_none());
         &last.expect("a register has at least one change").value
     }
 
-    /// A change is called. `mark` orders it among the operations of its author.
-    pub fn begin(&mut self, value: V, by: Owner, tick: u64, mark: u64) -> ChangeNo {
+    /// Begins a change. `sequence` orders it among its author's operations.
+    pub fn begin(&mut self, value: V, by: Owner, tick: u64, sequence: u64) -> ChangeNo {
         let number = self.next;
         self.next += 1;
         self.changes.push(Change {
@@ -92,7 +92,7 @@ impl<V: Clone + PartialEq> Register<V> {
             over: None,
             acknowledged: false,
             durable: false,
-            mark,
+            sequence,
             gone: None,
         });
         ChangeNo(number)
@@ -122,16 +122,16 @@ impl<V: Clone + PartialEq> Register<V> {
         self.changes.retain(|known| known.number != change.0);
     }
 
-    /// What `by` had acknowledged before `tick` is durable.
+    /// Marks changes acknowledged to `by` before `tick` as durable.
     pub fn harden(&mut self, by: Owner, tick: u64, deaths: &dyn Deaths) {
         let counts =
             |change: &Change<V>| change.by == by && change.over.is_some_and(|over| over <= tick);
         self.harden_if(counts, deaths);
     }
 
-    /// What living programs other than `by` had acknowledged before `tick` is durable: the lock
-    /// went from them to `by`, and a lock is given up only when all under it is durable (R6).
-    pub fn hand_over(&mut self, by: Owner, tick: u64, deaths: &dyn Deaths) {
+    /// Marks changes acknowledged to other live processes before `tick` as durable: the lock has
+    /// moved to `by`, and a release makes everything under it durable (R6).
+    pub fn lock_transferred(&mut self, by: Owner, tick: u64, deaths: &dyn Deaths) {
         let counts = |change: &Change<V>| {
             change.by != by
                 && change.over.is_some_and(|over| over <= tick)
@@ -140,18 +140,18 @@ impl<V: Clone + PartialEq> Register<V> {
         self.harden_if(counts, deaths);
     }
 
-    /// What `by` did up to `mark` is durable.
-    pub fn harden_mark(&mut self, by: Owner, mark: u64, deaths: &dyn Deaths) {
-        self.harden_if(|change| change.by == by && change.mark <= mark, deaths);
+    /// Marks the changes of `by` up to `sequence` as durable.
+    pub fn harden_up_to(&mut self, by: Owner, sequence: u64, deaths: &dyn Deaths) {
+        self.harden_if(|change| change.by == by && change.sequence <= sequence, deaths);
     }
 
-    /// Is there one durable change and no other?
-    pub fn is_still(&self) -> bool {
+    /// Whether a single durable change remains.
+    pub fn is_settled(&self) -> bool {
         matches!(&self.changes[..], [only] if only.durable && only.gone.is_none())
     }
 
     fn harden_if(&mut self, counts: impl Fn(&Change<V>) -> bool, deaths: &dyn Deaths) {
-        if self.is_still() {
+        if self.is_settled() {
             return;
         }
         for change in &mut self.changes {
@@ -162,9 +162,9 @@ impl<V: Clone + PartialEq> Register<V> {
         self.prune(deaths);
     }
 
-    /// Forgets what no look can see any more.
+    /// Drops changes that no observation can see any more.
     fn prune(&mut self, deaths: &dyn Deaths) {
-        let oldest = deaths.oldest_look();
+        let oldest = deaths.oldest_observation();
         self.changes.retain(|change| change.gone.is_none_or(|gone| gone > oldest));
         let newest = self
             .changes
@@ -190,7 +190,7 @@ impl<V: Clone + PartialEq> Register<V> {
         })
     }
 
-    /// All that a look which began at tick `from` and ends now may see, newest last.
+    /// The changes visible to an observation from tick `from` until now, newest last.
     pub fn allowed(&self, from: u64, deaths: &dyn Deaths) -> Vec<(ChangeNo, &V)> {
         self.changes
             .iter()
@@ -200,18 +200,18 @@ impl<V: Clone + PartialEq> Register<V> {
             .collect()
     }
 
-    /// Marks of the changes that hold `value` and that a look from tick `from` on may have seen.
-    pub fn marks(&self, value: &V, from: u64) -> Vec<(Owner, u64)> {
+    /// Authors and sequence numbers of the changes to `value` that were visible from tick `from`.
+    pub fn sequences(&self, value: &V, from: u64) -> Vec<(Owner, u64)> {
         let holding = self
             .changes
             .iter()
             .filter(|change| change.value == *value && change.gone.is_none_or(|gone| gone > from));
-        holding.map(|change| (change.by, change.mark)).collect()
+        holding.map(|change| (change.by, change.sequence)).collect()
     }
 
-    /// A look of `observer` from tick `from` to tick `now` saw the changes `seen`. What another
-    /// program did is then durable: it came through a handover or a recovery. And if that is so,
-    /// what was not seen and was over before the look began will never be seen again.
+    /// Records that `observer` saw the changes `seen` between `from` and `now`. A change by another
+    /// process is then durable, having passed a lock transfer or a recovery. In that case, unseen
+    /// changes that ended before `from` can never reappear.
     pub fn observe(
         &mut self,
         seen: &[ChangeNo],
@@ -220,7 +220,7 @@ impl<V: Clone + PartialEq> Register<V> {
         deaths: &dyn Deaths,
     ) {
         let is_seen = |change: &Change<V>| seen.contains(&ChangeNo(change.number));
-        // Of several changes to the same value nobody knows which one was seen.
+        // With several changes to the same value, it is unknown which was seen.
         if seen.len() == 1 {
             for change in self.changes.iter_mut().filter(|change| is_seen(change)) {
                 change.over = change.over.or(Some(now));
@@ -228,7 +228,7 @@ impl<V: Clone + PartialEq> Register<V> {
                 change.durable |= change.by != observer;
             }
         }
-        // What ended in doubt and its own program does not see did not happen, and will not.
+        // A failed change that its own process does not see has not happened and never will.
         let failed = |change: &Change<V>| {
             !change.acknowledged
                 && change.by == observer
@@ -237,8 +237,8 @@ impl<V: Clone + PartialEq> Register<V> {
         for change in self.changes.iter_mut().filter(|change| !is_seen(change) && failed(change)) {
             change.gone = change.gone.or(Some(now));
         }
-        // What the observer itself has not made durable can still give way to what was before. Of
-        // what others did, and is over, one is there for good, whichever it is.
+        // The observer's own volatile changes can still revert. Of the finished changes by others,
+        // one is permanent, whichever it is.
         let is_past = |change: &Change<V>| {
             change.by != observer && change.over(deaths).is_some_and(|over| over <= from)
         };
@@ -253,13 +253,13 @@ impl<V: Clone + PartialEq> Register<V> {
         self.prune(deaths);
     }
 
-    /// `observer` saw `value`, which no single change explains, while nothing changed. It is
-    /// durable unless what it is made of is the observer's own and still can be lost.
+    /// Records a `value` that no single change explains, seen while no change was running. It is
+    /// durable unless it includes volatile changes by the observer.
     pub fn settle(
         &mut self,
         value: V,
         observer: Owner,
-        (tick, mark): (u64, u64),
+        (tick, sequence): (u64, u64),
         deaths: &dyn Deaths,
     ) {
         let can_be_lost = |change: &Change<V>| {
@@ -281,20 +281,20 @@ impl<V: Clone + PartialEq> Register<V> {
             over: Some(tick),
             acknowledged: true,
             durable,
-            mark,
+            sequence,
             gone: None,
         });
         self.prune(deaths);
     }
 
-    /// Was every change over before tick `from`?
+    /// Whether every change ended before tick `from`.
     pub fn is_quiet(&self, from: u64, deaths: &dyn Deaths) -> bool {
         self.changes.iter().all(|change| {
             change.gone.is_some() || change.over(deaths).is_some_and(|over| over <= from)
         })
     }
 
-    /// All changes that are remembered, for people.
+    /// Describes the remembered changes.
     pub fn history(&self) -> String
     where
         V: std::fmt::Debug,
@@ -327,26 +327,26 @@ mod tests {
     struct Dead(Option<(Owner, u64)>);
 
     impl Deaths for Dead {
-        fn died(&self, program: Owner) -> Option<u64> {
-            self.0.filter(|(dead, _)| *dead == program).map(|(_, tick)| tick)
+        fn died(&self, process: Owner) -> Option<u64> {
+            self.0.filter(|(dead, _)| *dead == process).map(|(_, tick)| tick)
         }
 
-        fn oldest_look(&self) -> u64 {
+        fn oldest_observation(&self) -> u64 {
             u64::MAX
         }
     }
 
-    const NOBODY: Dead = Dead(None);
+    const NO_DEATHS: Dead = Dead(None);
 
-    /// Nobody died, and somebody has looked since this tick.
-    struct LookSince(u64);
+    /// No deaths, and an observation running since this tick.
+    struct ObservedSince(u64);
 
-    impl Deaths for LookSince {
+    impl Deaths for ObservedSince {
         fn died(&self, _: Owner) -> Option<u64> {
             None
         }
 
-        fn oldest_look(&self) -> u64 {
+        fn oldest_observation(&self) -> u64 {
             self.0
         }
     }
@@ -355,23 +355,23 @@ mod tests {
         register.allowed(from, deaths).into_iter().map(|(_, value)| *value).collect()
     }
 
-    /// A look that took long began before a name was made, saw that it was missing, and was taken
-    /// for the proof that it had been removed.
+    /// A slow lookup began before a name was created and found it missing. The model wrongly took
+    /// that as proof of its removal.
     #[test]
-    fn a_long_look_may_have_seen_what_is_gone() {
+    fn a_slow_observation_may_see_a_superseded_value() {
         let mut register = Register::new(0);
         let made = register.begin(1, A, 20, 1);
         register.acknowledge(made, 21);
-        register.observe(&[made], B, (30, 31), &LookSince(10));
+        register.observe(&[made], B, (30, 31), &ObservedSince(10));
         register.begin(0, A, 40, 2);
-        assert_eq!(register.marks(&0, 50), [(A, 2)]);
-        assert_eq!(register.marks(&0, 10), [(Owner::WORLD, 0), (A, 2)]);
+        assert_eq!(register.sequences(&0, 50), [(A, 2)]);
+        assert_eq!(register.sequences(&0, 10), [(Owner::WORLD, 0), (A, 2)]);
     }
 
-    /// A hole, a cut that was lost and a write that was lost: the hole is what there is, and the
-    /// next write in part begins with it.
+    /// A hole, a lost truncate and a lost write: the hole remains, and the next partial write
+    /// starts from it.
     #[test]
-    fn a_value_that_two_changes_explain_ends_what_was_not_seen() {
+    fn an_ambiguous_observation_still_excludes_unseen_changes() {
         let mut register = Register::new(0);
         for value in [0, 7] {
             let change = register.begin(value, A, 10, 0);
@@ -390,85 +390,85 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_change_hides_what_was_before() {
+    fn an_acknowledged_change_supersedes_earlier_ones() {
         let mut register = Register::new(0);
         let change = register.begin(1, A, 10, 0);
-        assert_eq!(seen(&register, 11, &NOBODY), [0, 1]);
+        assert_eq!(seen(&register, 11, &NO_DEATHS), [0, 1]);
         register.acknowledge(change, 12);
-        assert_eq!(seen(&register, 11, &NOBODY), [0, 1]);
-        assert_eq!(seen(&register, 13, &NOBODY), [1]);
+        assert_eq!(seen(&register, 11, &NO_DEATHS), [0, 1]);
+        assert_eq!(seen(&register, 13, &NO_DEATHS), [1]);
     }
 
     #[test]
-    fn a_death_brings_back_what_was_durable_before() {
+    fn a_crash_may_revert_to_the_last_durable_change() {
         let mut register = Register::new(0);
         for value in 1..=3 {
             let tick = u64::from(value) * 10;
             let change = register.begin(value, A, tick, 0);
             register.acknowledge(change, tick + 1);
             if value == 1 {
-                register.harden(A, tick + 2, &NOBODY);
+                register.harden(A, tick + 2, &NO_DEATHS);
             }
         }
-        assert_eq!(seen(&register, 50, &NOBODY), [3]);
+        assert_eq!(seen(&register, 50, &NO_DEATHS), [3]);
         assert_eq!(seen(&register, 50, &Dead(Some((A, 40)))), [1, 2, 3]);
     }
 
     #[test]
-    fn what_another_program_saw_is_not_lost_by_a_death() {
+    fn a_change_seen_by_another_process_survives_a_crash() {
         let mut register = Register::new(0);
         let change = register.begin(1, A, 10, 0);
         register.acknowledge(change, 11);
-        register.observe(&[change], B, (12, 13), &NOBODY);
+        register.observe(&[change], B, (12, 13), &NO_DEATHS);
         assert_eq!(seen(&register, 50, &Dead(Some((A, 40)))), [1]);
     }
 
     #[test]
     fn a_value_that_two_changes_make_proves_neither() {
         let mut register = Register::new(0);
-        let look = 5;
+        let observation = 5;
         let one = register.begin(1, A, 10, 0);
         register.acknowledge(one, 11);
         let zero = register.begin(0, A, 12, 0);
         let seen_now: Vec<ChangeNo> = register
-            .allowed(look, &NOBODY)
+            .allowed(observation, &NO_DEATHS)
             .into_iter()
             .filter(|(_, value)| **value == 0)
             .map(|(change, _)| change)
             .collect();
         assert!(seen_now.len() == 2 && seen_now.contains(&zero));
-        register.observe(&seen_now, B, (look, 13), &NOBODY);
-        assert_eq!(seen(&register, 14, &NOBODY), [1, 0]);
+        register.observe(&seen_now, B, (observation, 13), &NO_DEATHS);
+        assert_eq!(seen(&register, 14, &NO_DEATHS), [1, 0]);
     }
 
-    /// A write found no space. Its program looked, saw what several earlier changes had made, and
-    /// cut the file: what remains is not what the failed write would have made.
+    /// A write failed for lack of space. Its process read a value that several earlier changes
+    /// explain, then truncated the file: the remainder must not include the failed write.
     #[test]
-    fn what_failed_and_is_not_seen_by_its_own_program_did_not_happen() {
+    fn a_failed_change_unseen_by_its_author_did_not_happen() {
         let mut register = Register::new(0);
         let cut = register.begin(0, A, 10, 0);
         register.acknowledge(cut, 11);
         let failed = register.begin(7, A, 12, 0);
         register.doubt(failed, 13);
         assert_eq!(*register.newest(), 7);
-        let zeroes = register.allowed(14, &NOBODY).into_iter().filter(|(_, value)| **value == 0);
+        let zeroes = register.allowed(14, &NO_DEATHS).into_iter().filter(|(_, value)| **value == 0);
         let zeroes: Vec<ChangeNo> = zeroes.map(|(change, _)| change).collect();
-        register.observe(&zeroes, A, (14, 15), &NOBODY);
+        register.observe(&zeroes, A, (14, 15), &NO_DEATHS);
         assert_eq!(*register.newest(), 0);
     }
 
     #[test]
-    fn what_a_program_saw_of_its_own_can_still_be_lost() {
+    fn a_change_seen_only_by_its_author_can_be_lost() {
         let mut register = Register::new(0);
         let change = register.begin(1, A, 10, 0);
         register.acknowledge(change, 11);
-        register.observe(&[change], A, (12, 13), &NOBODY);
-        assert_eq!(seen(&register, 14, &NOBODY), [1]);
+        register.observe(&[change], A, (12, 13), &NO_DEATHS);
+        assert_eq!(seen(&register, 14, &NO_DEATHS), [1]);
         assert_eq!(seen(&register, 50, &Dead(Some((A, 40)))), [0, 1]);
     }
 
     #[test]
-    fn what_was_seen_after_a_death_stays() {
+    fn a_value_seen_after_a_crash_is_permanent() {
         let mut register = Register::new(0);
         let one = register.begin(1, A, 10, 0);
         register.acknowledge(one, 11);
@@ -486,31 +486,31 @@ mod tests {
         let two = register.begin(2, B, 11, 0);
         register.acknowledge(one, 12);
         register.acknowledge(two, 13);
-        assert_eq!(seen(&register, 14, &NOBODY), [1, 2]);
-        register.observe(&[one], B, (15, 16), &NOBODY);
-        assert_eq!(seen(&register, 17, &NOBODY), [1]);
+        assert_eq!(seen(&register, 14, &NO_DEATHS), [1, 2]);
+        register.observe(&[one], B, (15, 16), &NO_DEATHS);
+        assert_eq!(seen(&register, 17, &NO_DEATHS), [1]);
     }
 
     #[test]
-    fn an_error_leaves_both_possible_until_somebody_looks() {
+    fn a_failed_change_is_ambiguous_until_observed() {
         let mut register = Register::new(0);
         let change = register.begin(1, A, 10, 0);
         register.doubt(change, 11);
-        let allowed = register.allowed(12, &NOBODY);
+        let allowed = register.allowed(12, &NO_DEATHS);
         let old = allowed[0].0;
         assert_eq!(allowed.len(), 2);
-        register.observe(&[old], A, (12, 13), &NOBODY);
-        assert_eq!(seen(&register, 14, &NOBODY), [0]);
+        register.observe(&[old], A, (12, 13), &NO_DEATHS);
+        assert_eq!(seen(&register, 14, &NO_DEATHS), [0]);
     }
 
     #[test]
-    fn a_handover_makes_the_older_change_durable() {
+    fn a_lock_transfer_makes_the_older_change_durable() {
         let mut register = Register::new(0);
         let one = register.begin(1, A, 10, 0);
         register.acknowledge(one, 11);
         let two = register.begin(2, B, 12, 0);
         register.acknowledge(two, 13);
-        register.hand_over(B, 12, &NOBODY);
+        register.lock_transferred(B, 12, &NO_DEATHS);
         assert_eq!(seen(&register, 50, &Dead(Some((B, 40)))), [1, 2]);
         assert_eq!(seen(&register, 50, &Dead(Some((A, 40)))), [2]);
     }

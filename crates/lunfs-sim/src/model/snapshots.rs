@@ -1,12 +1,12 @@
-//! What snapshots of disks must hold, and which there may be.
+//! The snapshots that may exist, and their contents.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::content::BLOCK;
 use super::register::Deaths;
-use crate::disk::index;
 use crate::executor::Owner;
+use crate::lun::index;
 
 /// A file as it was at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,75 +32,75 @@ impl Frozen {
     }
 }
 
-/// What is known of a snapshot.
+/// Whether a snapshot exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    /// It is there, and stays.
+enum State {
+    /// It exists durably.
     Sure,
     /// Making or deleting it ended in doubt.
     Doubt,
-    /// This program deleted it: that may be lost with it.
+    /// This process deleted it; the deletion may be lost if the process dies.
     Deleted(Owner),
 }
 
 /// All snapshots, by the number of the disk and their names.
 #[derive(Debug, Default)]
-pub struct Snapshots(BTreeMap<(u64, String), (Rc<Frozen>, Fate)>);
+pub struct Snapshots(BTreeMap<(u64, String), (Rc<Frozen>, State)>);
 
 impl Snapshots {
-    /// It is to be made; nobody knows yet whether it was.
+    /// Registers the start of a snapshot's creation.
     pub fn begin(&mut self, disk: u64, name: &str, frozen: &Rc<Frozen>) {
-        self.0.insert((disk, name.to_owned()), (frozen.clone(), Fate::Doubt));
+        self.0.insert((disk, name.to_owned()), (frozen.clone(), State::Doubt));
     }
 
-    /// It was made.
+    /// Registers a successful creation.
     pub fn made(&mut self, disk: u64, name: &str) {
-        self.set(disk, name, Fate::Sure);
+        self.set(disk, name, State::Sure);
     }
 
-    /// It is to be deleted.
+    /// Registers the start of a deletion.
     pub fn begin_deletion(&mut self, disk: u64, name: &str) {
-        self.set(disk, name, Fate::Doubt);
+        self.set(disk, name, State::Doubt);
     }
 
-    /// It was deleted.
+    /// Registers a successful deletion.
     pub fn deleted(&mut self, disk: u64, name: &str, by: Owner) {
-        self.set(disk, name, Fate::Deleted(by));
+        self.set(disk, name, State::Deleted(by));
     }
 
-    fn set(&mut self, disk: u64, name: &str, fate: Fate) {
+    fn set(&mut self, disk: u64, name: &str, state: State) {
         if let Some((_, known)) = self.0.get_mut(&(disk, name.to_owned())) {
-            *known = fate;
+            *known = state;
         }
     }
 
-    /// A disk was found to have these.
+    /// Checks the listed snapshots of a disk.
     pub fn check(&mut self, disk: u64, found: &[String], dead: &dyn Deaths) -> Result<(), String> {
         for name in found {
             match self.0.get_mut(&(disk, name.clone())) {
-                None => return Err(format!("disk {disk} has a snapshot {name} nobody made")),
-                Some((_, Fate::Deleted(by))) if dead.died(*by).is_none() => {
+                None => return Err(format!("disk {disk} has an unknown snapshot {name}")),
+                Some((_, State::Deleted(by))) if dead.died(*by).is_none() => {
                     return Err(format!("snapshot {name} of disk {disk} was deleted"));
                 }
-                Some((_, fate)) => *fate = Fate::Sure,
+                Some((_, state)) => *state = State::Sure,
             }
         }
         let mut lost = None;
-        self.0.retain(|(of, name), (_, fate)| {
+        self.0.retain(|(of, name), (_, state)| {
             let is_missing = *of == disk && !found.contains(name);
-            if is_missing && *fate == Fate::Sure {
+            if is_missing && *state == State::Sure {
                 lost = Some(name.clone());
             }
-            let may_return = matches!(fate, Fate::Deleted(by) if dead.died(*by).is_none());
+            let may_return = matches!(state, State::Deleted(by) if dead.died(*by).is_none());
             !is_missing || may_return
         });
         lost.map_or(Ok(()), |name| Err(format!("snapshot {name} of disk {disk} is lost")))
     }
 
-    /// Those that are surely there.
+    /// The snapshots that certainly exist.
     pub fn sure(&self, disk: u64) -> Vec<(String, Rc<Frozen>)> {
         let of_disk = self.0.range((disk, String::new())..(disk + 1, String::new()));
-        let sure = of_disk.filter(|(_, (_, fate))| *fate == Fate::Sure);
+        let sure = of_disk.filter(|(_, (_, state))| *state == State::Sure);
         sure.map(|((_, name), (frozen, _))| (name.clone(), frozen.clone())).collect()
     }
 }
@@ -109,29 +109,29 @@ impl Snapshots {
 mod tests {
     use super::*;
 
-    struct Nobody;
+    struct NoDeaths;
 
-    impl Deaths for Nobody {
+    impl Deaths for NoDeaths {
         fn died(&self, _: Owner) -> Option<u64> {
             None
         }
-        fn oldest_look(&self) -> u64 {
+        fn oldest_observation(&self) -> u64 {
             u64::MAX
         }
     }
 
     #[test]
-    fn what_was_made_must_be_there_and_what_nobody_made_must_not() {
+    fn exactly_the_created_snapshots_must_be_listed() {
         let mut snapshots = Snapshots::default();
         let found = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
         snapshots.begin(1, "a", &Rc::default());
-        assert!(snapshots.check(1, &found(&[]), &Nobody).is_ok(), "it was in doubt");
-        assert!(snapshots.check(1, &found(&["a"]), &Nobody).is_err(), "it was settled");
+        assert!(snapshots.check(1, &found(&[]), &NoDeaths).is_ok(), "it was in doubt");
+        assert!(snapshots.check(1, &found(&["a"]), &NoDeaths).is_err(), "it was settled");
         snapshots.begin(1, "a", &Rc::default());
         snapshots.made(1, "a");
-        assert!(snapshots.check(1, &found(&["a"]), &Nobody).is_ok());
-        assert!(snapshots.check(1, &found(&["a", "b"]), &Nobody).is_err());
-        assert!(snapshots.check(1, &found(&[]), &Nobody).is_err());
+        assert!(snapshots.check(1, &found(&["a"]), &NoDeaths).is_ok());
+        assert!(snapshots.check(1, &found(&["a", "b"]), &NoDeaths).is_err());
+        assert!(snapshots.check(1, &found(&[]), &NoDeaths).is_err());
     }
 
     #[test]

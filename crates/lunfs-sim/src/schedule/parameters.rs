@@ -1,14 +1,14 @@
-//! What one run is like: drawn from its seed, and reducible by hand.
+//! The parameters of a run, drawn from its seed.
 //!
-//! Everything is drawn first and taken away afterwards, so that a run with less of something is
-//! otherwise the run of its seed: that is how a failing seed is shrunk.
+//! Reductions apply after all draws, so a reduced run otherwise equals the run of its seed.
+//! Shrinking relies on that.
 
 use lunfs_format::Timing;
 
 use crate::chance::Chance;
-use crate::disk::Model as DiskModel;
-use crate::disk::faults::{Latency, MILLISECOND, Rates, SECOND};
-use crate::disk::medium::Before;
+use crate::lun::LunModel;
+use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
+use crate::lun::medium::InitialContents;
 use crate::workload::kinds::Kind;
 use crate::workload::setup::SetupOptions;
 use crate::workload::{NAMES_MAX, Pace};
@@ -21,20 +21,20 @@ pub(super) const GROUP: u64 = 4 << 20;
 /// One of this many seeds is a long run; the others are short.
 pub const LONG_RUN_EVERY: u64 = 10;
 
-/// What one run is like.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Parameters {
     /// The world.
     pub world: WorldOptions,
-    /// What the device promises, and so what may be asked of the volume.
+    /// The LUN's contract, which determines the guarantees that are checked.
     pub mode: Mode,
-    /// How much happens in what time.
+    /// The density of operations and faults.
     pub tempo: Tempo,
     /// Slots of the volume.
     pub slots: u32,
     /// How fast hosts notice a death.
     pub timing: Timing,
-    /// How often requests go wrong.
+    /// Fault rates.
     pub rates: Rates,
     /// Virtual time with faults.
     pub duration: u64,
@@ -42,42 +42,42 @@ pub struct Parameters {
     pub operations_max: u64,
     /// How busy workers are.
     pub pace: Pace,
-    /// What each worker does.
+    /// The kind of each worker.
     pub kinds: Vec<Kind>,
-    /// Mean time between two events that the schedule makes.
+    /// Mean gap between two events: nanoseconds, or operations in a short run.
     pub event_every: u64,
-    /// After so many events no more are made.
+    /// Maximum number of events.
     pub events_max: u64,
     /// Weights of the kinds of events.
     pub weights: [u64; Event::ALL.len()],
-    /// In a hundred cases, how often a claimer dies during its claim.
+    /// Percentage of claims during which the claimer crashes.
     pub kill_claimers: u32,
-    /// In a hundred cases, how often a claimer soon meets a block that nobody can write.
-    pub spoil_claims: u32,
-    /// In a hundred cases, how often a parent outlives its program.
+    /// Percentage of claims during which blocks become unwritable or unreadable.
+    pub disturb_claims: u32,
+    /// Percentage of processes with a parent that outlives them.
     pub parents: u32,
     /// Longest time before a host starts again.
     pub restart_max: u64,
-    /// The workload's places.
+    /// The files that the workload starts with.
     pub setup: SetupOptions,
 }
 
-/// What the device promises.
+/// How well the LUN keeps its contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// What lunfs needs of it. Everything is asked of the volume.
+    /// It keeps it. All guarantees are checked.
     Sound,
-    /// Some reads show metadata with a flipped bit or of another place. An operation may fail with
-    /// "corrupt" while that goes on; all else is asked as ever.
-    Lying,
-    /// It loses its cache under living hosts and tells nobody. Acknowledged work may be
-    /// gone; R1, R4 and the absence of panics and circles are still asked.
-    Forgetful,
-    /// It goes back to an earlier time under living hosts. All of them must stop.
-    BackInTime,
+    /// Some reads return corrupted metadata. Operations may fail with "corrupt" meanwhile; all else
+    /// is checked.
+    Corrupting,
+    /// It silently drops its cache under running hosts. Acknowledged data may be lost; R1, R4 and
+    /// the absence of panics and livelocks are still checked.
+    CacheLoss,
+    /// It is rolled back under running hosts, which must all self-fence.
+    RolledBack,
 }
 
-/// How much happens in what time.
+/// The density of operations and faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tempo {
     /// Operations all the time, faults every few seconds, for a minute or some.
@@ -88,28 +88,28 @@ pub enum Tempo {
     Short,
 }
 
-/// What the schedule does to the world.
+/// An event that the schedule injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A program dies.
+    /// A process dies.
     Crash,
-    /// A program dies at one of its next submissions, or right after it.
+    /// A process dies at one of its next submissions, or right after it.
     CrashAtSubmission,
-    /// A program is not run for a while.
+    /// A process is not run for a while.
     Pause,
-    /// The same, between its look at the clock and the device.
+    /// The same, between the lease check and the device.
     PauseAtSubmission,
-    /// The whole disk stalls.
+    /// The whole LUN stalls.
     Stall,
     /// One host's path stalls.
     StallHost,
-    /// A program unmounts.
+    /// A process unmounts.
     Leave,
-    /// The power of all fails.
+    /// The LUN and all hosts lose power.
     PowerLoss,
-    /// Several programs die one after the other, while they take each other over.
+    /// Several processes die one after the other, while they take each other over.
     CrashChain,
-    /// A program dies, and its host mounts and unmounts again and again.
+    /// A process dies, and its host mounts and unmounts again and again.
     Flap,
     /// A process crashes at a crash point.
     AimedCrash,
@@ -152,15 +152,15 @@ impl Event {
 /// Kinds of faults that can be left out of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Fault {
-    /// Deaths of programs at random moments.
+    /// Deaths of processes at random moments.
     Crashes,
     /// Deaths of claimers.
     ClaimerDeaths,
-    /// Blocks that a claimer cannot write.
+    /// Blocks that a claimer cannot write or read.
     SpoiledBlocks,
-    /// Pauses of programs.
+    /// Pauses of processes.
     Pauses,
-    /// Stalls of disk and paths.
+    /// Stalls of LUN and paths.
     Stalls,
     /// Slow reads, writes and flushes.
     SlowRequests,
@@ -170,26 +170,26 @@ pub enum Fault {
     PowerLosses,
     /// Requests that fail or stay in doubt.
     Failures,
-    /// Requests that are done twice or answered late.
+    /// Requests that execute twice or complete late.
     LateAnswers,
     /// Reads that are fetched block by block.
     ScatteredReads,
-    /// Fences that fail or know nothing.
+    /// Fences that fail or cannot determine a process's state.
     FenceFailures,
-    /// Parents that outlive their programs.
+    /// Parents that outlive their processes.
     Parents,
 }
 
-/// What of the drawn parameters is replaced.
+/// Overrides of the drawn parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Reduction {
     /// Run only short, intense worlds.
     #[arg(long)]
     pub short: bool,
-    /// So many hosts at most.
+    /// Maximum number of hosts.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub hosts: Option<u64>,
-    /// So many workers on each host at most.
+    /// Maximum number of workers per host.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub workers: Option<u64>,
     /// Virtual minutes with faults in each seed; drawn from the seed if not given.
@@ -198,7 +198,7 @@ pub struct Reduction {
     /// The same in seconds.
     #[arg(long, conflicts_with = "virtual_minutes")]
     pub virtual_seconds: Option<u64>,
-    /// So many events of the schedule at most.
+    /// Maximum number of injected events.
     #[arg(long)]
     pub events: Option<u64>,
     /// Leave these kinds of faults out.
@@ -207,7 +207,7 @@ pub struct Reduction {
 }
 
 impl Reduction {
-    /// As arguments of the command line, each with a blank before it.
+    /// Formats the overrides as command-line arguments, each preceded by a space.
     pub fn arguments(&self) -> String {
         let mut line = String::from(if self.short { " --short" } else { "" });
         let numbers = [
@@ -239,7 +239,7 @@ impl Reduction {
         seconds.map(|seconds| seconds * SECOND)
     }
 
-    /// Takes from `parameters` what is not wanted.
+    /// Applies the overrides to `parameters`.
     pub fn apply(&self, parameters: &mut Parameters) {
         if self.short {
             *parameters = Parameters::draw_short(parameters.world.seed);
@@ -266,17 +266,17 @@ impl Parameters {
     }
 
     pub(super) fn draw_long(seed: u64) -> Parameters {
-        let chance = Chance::stream(seed, "parameters");
-        let tempo = if chance.percent(75) { Tempo::Dense } else { Tempo::Sparse };
-        let mode = draw_mode(&chance);
-        // Whoever joins reads all slots: most volumes have few, so that joining is cheap.
-        let slots = *chance.pick(&[64, 64, 64, 64, 256, 1024]);
+        let rng = Chance::stream(seed, "parameters");
+        let tempo = if rng.percent(75) { Tempo::Dense } else { Tempo::Sparse };
+        let mode = draw_mode(&rng);
+        // A mount reads all slots, so most volumes have few.
+        let slots = *rng.pick(&[64, 64, 64, 64, 256, 1024]);
         let hosts = match tempo {
-            Tempo::Dense | Tempo::Short => *chance.pick(&[1, 2, 2, 3, 3, 4, 5, 6, 8]),
-            Tempo::Sparse => chance.between(1, 4),
+            Tempo::Dense | Tempo::Short => *rng.pick(&[1, 2, 2, 3, 3, 4, 5, 6, 8]),
+            Tempo::Sparse => rng.between(1, 4),
         };
-        let workers = if tempo == Tempo::Sparse { 1 } else { *chance.pick(&[1, 1, 2, 3]) };
-        let kinds = draw_kinds(&chance, hosts * workers);
+        let workers = if tempo == Tempo::Sparse { 1 } else { *rng.pick(&[1, 1, 2, 3]) };
+        let kinds = draw_kinds(&rng, hosts * workers);
         let dense = tempo == Tempo::Dense;
         let busy = hosts * workers;
         let drawn = Parameters {
@@ -284,60 +284,56 @@ impl Parameters {
                 seed,
                 hosts: usize::try_from(hosts).unwrap_or(1),
                 workers: usize::try_from(workers).unwrap_or(1),
-                disk: draw_disk(&chance, seed, hosts, slots),
+                lun: draw_lun(&rng, seed, hosts, slots),
                 verbose: false,
             },
             mode,
             tempo,
             slots,
-            timing: if chance.percent(70) { Timing::FAST } else { Timing::CALM },
-            rates: draw_rates(&chance, tempo, mode),
-            duration: match (tempo, chance.below(10)) {
-                (Tempo::Dense, 0) => chance.between(120, 240) * SECOND,
-                (Tempo::Dense | Tempo::Short, _) => chance.between(30, 90) * SECOND,
-                (Tempo::Sparse, _) => chance.between(20, 180) * 60 * SECOND,
+            timing: if rng.percent(70) { Timing::FAST } else { Timing::CALM },
+            rates: draw_rates(&rng, tempo, mode),
+            duration: match (tempo, rng.below(10)) {
+                (Tempo::Dense, 0) => rng.between(120, 240) * SECOND,
+                (Tempo::Dense | Tempo::Short, _) => rng.between(30, 90) * SECOND,
+                (Tempo::Sparse, _) => rng.between(20, 180) * 60 * SECOND,
             },
             pace: Pace {
                 think: match tempo {
-                    Tempo::Dense | Tempo::Short => {
-                        *chance.pick(&[5, 20, 20, 60]) * busy * MILLISECOND
-                    }
-                    Tempo::Sparse => *chance.pick(&[5, 20, 60]) * SECOND,
+                    Tempo::Dense | Tempo::Short => *rng.pick(&[5, 20, 20, 60]) * busy * MILLISECOND,
+                    Tempo::Sparse => *rng.pick(&[5, 20, 60]) * SECOND,
                 },
-                across: u32::try_from(*chance.pick(&[10, 40, 40, 90])).unwrap_or(40),
+                across: u32::try_from(*rng.pick(&[10, 40, 40, 90])).unwrap_or(40),
                 names: NAMES_MAX,
             },
             kinds,
             event_every: match tempo {
-                Tempo::Dense | Tempo::Short => {
-                    *chance.pick(&[500, 1_000, 2_000, 6_000]) * MILLISECOND
-                }
-                Tempo::Sparse => *chance.pick(&[60, 300, 900]) * SECOND,
+                Tempo::Dense | Tempo::Short => *rng.pick(&[500, 1_000, 2_000, 6_000]) * MILLISECOND,
+                Tempo::Sparse => *rng.pick(&[60, 300, 900]) * SECOND,
             },
             events_max: u64::MAX,
             operations_max: u64::MAX,
-            weights: draw_weights(&chance),
-            kill_claimers: *chance.pick(&[0, 0, 20, 50]),
-            spoil_claims: *chance.pick(&[0, 0, 10, 40]),
-            parents: *chance.pick(&[0, 50, 100]),
-            restart_max: *chance.pick(&[100, 1_000, if dense { 5_000 } else { 300_000 }])
+            weights: draw_weights(&rng),
+            kill_claimers: *rng.pick(&[0, 0, 20, 50]),
+            disturb_claims: *rng.pick(&[0, 0, 10, 40]),
+            parents: *rng.pick(&[0, 50, 100]),
+            restart_max: *rng.pick(&[100, 1_000, if dense { 5_000 } else { 300_000 }])
                 * MILLISECOND,
             setup: SetupOptions { common: 3, common_size: 128 * 1024, arena: 3 },
         };
-        drawn.of_its_mode()
+        drawn.restricted_to_mode()
     }
 
-    /// Events that a world of another mode cannot judge are left out.
-    fn of_its_mode(mut self) -> Parameters {
+    /// Removes the faults whose effects this mode cannot check.
+    fn restricted_to_mode(mut self) -> Parameters {
         match self.mode {
-            Mode::Sound | Mode::Lying => {}
-            Mode::Forgetful => {
+            Mode::Sound | Mode::Corrupting => {}
+            Mode::CacheLoss => {
                 self.rates = Rates::NONE;
-                self.world.disk.writes_through = false;
+                self.world.lun.writes_through = false;
             }
-            Mode::BackInTime => {
+            Mode::RolledBack => {
                 self.rates = Rates::NONE;
-                self.spoil_claims = 0;
+                self.disturb_claims = 0;
             }
         }
         self
@@ -353,7 +349,7 @@ impl Parameters {
         let (rates, none) = (&mut self.rates, Rates::NONE);
         match fault {
             Fault::ClaimerDeaths => self.kill_claimers = 0,
-            Fault::SpoiledBlocks => self.spoil_claims = 0,
+            Fault::SpoiledBlocks => self.disturb_claims = 0,
             Fault::Parents => self.parents = 0,
             Fault::Stalls => rates.stall = 0,
             Fault::SlowRequests => {
@@ -361,17 +357,17 @@ impl Parameters {
                     (0, 0, 0, 0)
             }
             Fault::Failures => {
-                let (late_answer, doubled) = (rates.late_answer, rates.doubled);
+                let (late_completion, doubled) = (rates.late_completion, rates.doubled);
                 let (stall, read_scattered) = (rates.stall, rates.read_scattered);
-                let (fence_failed, life_unknown) = (rates.fence_failed, rates.life_unknown);
+                let (fence_failed, state_unknown) = (rates.fence_failed, rates.state_unknown);
                 *rates = Rates {
-                    late_answer,
+                    late_completion,
                     doubled,
                     stall,
                     read_scattered,
                     fence_failed,
-                    life_unknown,
-                    read_lies: rates.read_lies,
+                    state_unknown,
+                    read_corrupted: rates.read_corrupted,
                     slow_read: rates.slow_read,
                     slow_write: rates.slow_write,
                     slow_flush: rates.slow_flush,
@@ -379,75 +375,79 @@ impl Parameters {
                     ..none
                 };
             }
-            Fault::LateAnswers => (rates.late_answer, rates.doubled) = (0, 0),
+            Fault::LateAnswers => (rates.late_completion, rates.doubled) = (0, 0),
             Fault::ScatteredReads => rates.read_scattered = 0,
-            Fault::FenceFailures => (rates.fence_failed, rates.life_unknown) = (0, 0),
+            Fault::FenceFailures => (rates.fence_failed, rates.state_unknown) = (0, 0),
             Fault::Crashes | Fault::Pauses | Fault::Unmounts | Fault::PowerLosses => {}
         }
     }
 }
 
-fn draw_mode(chance: &Chance) -> Mode {
-    match chance.below(100) {
+fn draw_mode(rng: &Chance) -> Mode {
+    match rng.below(100) {
         0..88 => Mode::Sound,
-        88..94 => Mode::Lying,
-        94..97 => Mode::Forgetful,
-        _ => Mode::BackInTime,
+        88..94 => Mode::Corrupting,
+        94..97 => Mode::CacheLoss,
+        _ => Mode::RolledBack,
     }
 }
 
-/// Mostly one kind for each worker; sometimes one for all, which is how storms begin.
-fn draw_kinds(chance: &Chance, workers: u64) -> Vec<Kind> {
-    let same = chance.percent(25).then(|| *chance.pick(&Kind::ALL));
+/// Usually draws a kind per worker; sometimes one for all, which causes contention.
+fn draw_kinds(rng: &Chance, workers: u64) -> Vec<Kind> {
+    let same = rng.percent(25).then(|| *rng.pick(&Kind::ALL));
     let draw = |_| match same {
         Some(kind) => kind,
-        None if chance.percent(50) => Kind::Mixed,
-        None => *chance.pick(&Kind::ALL),
+        None if rng.percent(50) => Kind::Mixed,
+        None => *rng.pick(&Kind::ALL),
     };
     (0..workers).map(draw).collect()
 }
 
-fn draw_disk(chance: &Chance, seed: u64, hosts: u64, slots: u32) -> DiskModel {
-    let unit = *chance.pick(&[512, 512, 512, 4096]);
-    let size = if chance.percent(15) {
+fn draw_lun(rng: &Chance, seed: u64, hosts: u64, slots: u32) -> LunModel {
+    let unit = *rng.pick(&[512, 512, 512, 4096]);
+    let size = if rng.percent(15) {
         // A tiny volume is full all the time: every host has a journal, little is left.
         let heads = ((4 << 20) + u64::from(slots) * 8 * u64::from(unit)).next_multiple_of(GROUP);
-        heads + (hosts + chance.between(3, 5)) * GROUP
+        heads + (hosts + rng.between(3, 5)) * GROUP
     } else {
-        *chance.pick(&[128, 256, 256, 512]) << 20
+        *rng.pick(&[128, 256, 256, 512]) << 20
     };
-    DiskModel {
+    LunModel {
         unit,
         size,
-        writes_through: chance.percent(25),
-        before: if chance.percent(70) { Before::Ghosts(seed) } else { Before::Zeroes },
-        latency: Latency::draw(chance),
+        writes_through: rng.percent(25),
+        before: if rng.percent(70) {
+            InitialContents::Stale(seed)
+        } else {
+            InitialContents::Zeroes
+        },
+        latency: Latency::draw(rng),
     }
 }
 
-fn draw_rates(chance: &Chance, tempo: Tempo, mode: Mode) -> Rates {
-    let mut rates = if chance.percent(25) {
+fn draw_rates(rng: &Chance, tempo: Tempo, mode: Mode) -> Rates {
+    let mut rates = if rng.percent(25) {
         Rates::NONE
     } else {
-        Rates::draw(chance).with_slow_requests(chance, 40_000)
+        Rates::draw(rng).with_slow_requests(rng, 40_000)
     };
     if tempo == Tempo::Sparse {
-        // Hours of it: what ends a host must stay an event.
+        // Over hours, faults that end a host must stay rare.
         rates.write_in_doubt /= 20;
         rates.flush_in_doubt /= 20;
         rates.compare_unflushed /= 20;
         rates.stall /= 10;
-        rates.late_answer /= 10;
+        rates.late_completion /= 10;
     }
-    let often = *chance.pick(&[100, 1_000, 10_000]);
-    rates.read_lies = if mode == Mode::Lying { often } else { 0 };
+    let often = *rng.pick(&[100, 1_000, 10_000]);
+    rates.read_corrupted = if mode == Mode::Corrupting { often } else { 0 };
     rates
 }
 
 /// Of each kind of event some runs see none, some see many.
-fn draw_weights(chance: &Chance) -> [u64; Event::ALL.len()] {
+fn draw_weights(rng: &Chance) -> [u64; Event::ALL.len()] {
     Event::ALL.map(|event| {
-        let weight = *chance.pick(&[0, 1, 1, 4]);
+        let weight = *rng.pick(&[0, 1, 1, 4]);
         match event {
             Event::Crash | Event::CrashAtSubmission => weight.max(1),
             Event::PowerLoss
@@ -466,7 +466,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_with_less_is_otherwise_the_run_of_its_seed() {
+    fn a_reduction_leaves_other_parameters_unchanged() {
         for seed in 0..200 {
             let drawn = Parameters::draw(seed);
             let mut reduced = drawn.clone();
@@ -488,14 +488,14 @@ mod tests {
     fn the_seeds_cover_hosts_disks_modes_and_kinds() {
         let all: Vec<Parameters> = (0..2_000).map(Parameters::draw_long).collect();
         let count = |wanted: &dyn Fn(&Parameters) -> bool| all.iter().filter(|p| wanted(p)).count();
-        for mode in [Mode::Sound, Mode::Lying, Mode::Forgetful, Mode::BackInTime] {
+        for mode in [Mode::Sound, Mode::Corrupting, Mode::CacheLoss, Mode::RolledBack] {
             assert!(count(&|p| p.mode == mode) > 20, "{mode:?}");
         }
         for kind in Kind::ALL {
             assert!(count(&|p| p.kinds.contains(&kind)) > 100, "{kind:?}");
         }
         assert!(count(&|p| p.world.hosts == 8) > 20);
-        assert!(count(&|p| p.world.disk.writes_through) > 200);
+        assert!(count(&|p| p.world.lun.writes_through) > 200);
         assert!(count(&|p| p.tempo == Tempo::Sparse) > 200);
     }
 }

@@ -7,7 +7,7 @@ use lunfs_format::Timing;
 
 use super::parameters::{Event, GROUP, Mode, Parameters, Tempo};
 use crate::chance::Chance;
-use crate::disk::faults::{Latency, MILLISECOND, Rates, SECOND};
+use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::workload::Pace;
 use crate::workload::kinds::Kind;
 
@@ -19,46 +19,46 @@ const KINDS: [Kind; 8] = [
     Kind::Merger,
     Kind::Merger,
     Kind::Merger,
-    Kind::Cutter,
+    Kind::Truncator,
 ];
 
 impl Parameters {
     /// Draws the short run of a seed.
     pub fn draw_short(seed: u64) -> Parameters {
-        let chance = Chance::stream(seed, "short");
+        let rng = Chance::stream(seed, "short");
         let mut long = Parameters::draw_long(seed);
-        let (hosts, workers) = *chance.pick(&[(1, 1), (1, 2), (1, 3), (2, 1), (2, 2), (3, 1)]);
+        let (hosts, workers) = *rng.pick(&[(1, 1), (1, 2), (1, 3), (2, 1), (2, 2), (3, 1)]);
         (long.world.hosts, long.world.workers) = (hosts, workers);
-        long.world.disk.size = (hosts as u64 + chance.pick(&[5, 8, 12])) * GROUP;
-        long.world.disk.unit = *chance.pick(&[512, 4096]);
-        long.world.disk.writes_through = false;
-        long.world.disk.latency = Latency::USUAL;
-        let main = *chance.pick(&KINDS);
-        let kind = |_| if chance.percent(70) { main } else { *chance.pick(&Kind::ALL) };
-        let rates = if chance.percent(25) { Rates::draw(&chance) } else { Rates::NONE };
+        long.world.lun.size = (hosts as u64 + rng.pick(&[5, 8, 12])) * GROUP;
+        long.world.lun.unit = *rng.pick(&[512, 4096]);
+        long.world.lun.writes_through = false;
+        long.world.lun.latency = Latency::USUAL;
+        let main = *rng.pick(&KINDS);
+        let kind = |_| if rng.percent(70) { main } else { *rng.pick(&Kind::ALL) };
+        let rates = if rng.percent(25) { Rates::draw(&rng) } else { Rates::NONE };
         Parameters {
             mode: Mode::Sound,
             tempo: Tempo::Short,
             slots: 64,
             timing: Timing::FAST,
-            rates: rates.with_slow_requests(&chance, 200_000),
+            rates: rates.with_slow_requests(&rng, 200_000),
             duration: 120 * SECOND,
-            operations_max: chance.between(150, 600),
+            operations_max: rng.between(150, 600),
             pace: Pace {
                 // Merges start from a timer, so virtual time has to pass.
-                think: if main == Kind::Merger { 60 } else { *chance.pick(&[1, 1, 4, 20]) }
+                think: if main == Kind::Merger { 60 } else { *rng.pick(&[1, 1, 4, 20]) }
                     * MILLISECOND,
-                across: *chance.pick(&[0, 0, 10, 40]),
-                names: *chance.pick(&[1, 2, 4, 12]),
+                across: *rng.pick(&[0, 0, 10, 40]),
+                names: *rng.pick(&[1, 2, 4, 12]),
             },
             kinds: (0..hosts * workers).map(kind).collect(),
-            event_every: *chance.pick(&[30, 60, 120, 400]),
+            event_every: *rng.pick(&[30, 60, 120, 400]),
             weights: Event::ALL.map(|event| match event {
-                Event::AimedCrash | Event::AimedPowerLoss => *chance.pick(&[2, 12]),
-                _ => *chance.pick(&[0, 0, 1]),
+                Event::AimedCrash | Event::AimedPowerLoss => *rng.pick(&[2, 12]),
+                _ => *rng.pick(&[0, 0, 1]),
             }),
-            kill_claimers: *chance.pick(&[0, 0, 20]),
-            spoil_claims: *chance.pick(&[0, 0, 0, 60]),
+            kill_claimers: *rng.pick(&[0, 0, 20]),
+            disturb_claims: *rng.pick(&[0, 0, 0, 60]),
             restart_max: 100 * MILLISECOND,
             ..long
         }

@@ -1,40 +1,40 @@
-//! What many seeds came to, for people and for machines.
+//! The summary of a swarm, as text and as JSON.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use lunfs_core::Counters;
-use lunfs_sim::met::Met;
 use lunfs_sim::schedule::Outcome;
 use lunfs_sim::schedule::parameters::LONG_RUN_EVERY;
+use lunfs_sim::stats::Stats;
 use lunfs_sim::trace::seconds;
 
 use super::{Arguments, Run};
 
-/// Seeds from which on everything must have been met.
+/// With at least this many seeds, every required event must have occurred.
 const SEEDS_FOR_ALL: u64 = 200 * LONG_RUN_EVERY;
 
 /// Sums over all seeds.
 #[derive(Default)]
 pub struct Totals {
-    met: Met,
+    stats: Stats,
     counters: Counters,
     seeds: u64,
     events: u64,
     time: u64,
-    /// Of all traces, whatever the order in which their seeds ended.
+    /// Hash of all traces, independent of their order.
     hash: u64,
     broken: Vec<u64>,
 }
 
 impl Totals {
-    /// Takes one seed in and tells what it broke; `false`: something.
+    /// Adds a run and prints its findings. Returns whether it passed.
     pub fn take(&mut self, arguments: &Arguments, run: &Run) -> bool {
         self.seeds += 1;
         self.add(&run.outcome);
         let is_fine = run.outcome.findings.is_empty();
         if !is_fine {
-            tell(arguments, run);
+            print_findings(arguments, run);
         }
         if let Some((hash, events)) = run.differs {
             println!(
@@ -51,7 +51,7 @@ impl Totals {
     }
 
     fn add(&mut self, outcome: &Outcome) {
-        self.met.add(&outcome.met);
+        self.stats.add(&outcome.stats);
         self.counters.add(&outcome.counters);
         self.events += outcome.events;
         self.time += outcome.time;
@@ -59,14 +59,14 @@ impl Totals {
     }
 
     fn lines(&self) -> Vec<(&'static str, u64)> {
-        let mut lines = self.met.list();
+        let mut lines = self.stats.list();
         lines.extend(self.counters.list());
         lines
     }
 
-    /// What a proof needs and this one did not meet.
+    /// The required events that never occurred.
     fn missing(&self) -> Vec<&'static str> {
-        let (met, counters) = (&self.met, &self.counters);
+        let (stats, counters) = (&self.stats, &self.counters);
         let needed = [
             ("takeovers", counters.takeovers),
             ("replays that applied images", counters.replays_with_images),
@@ -76,41 +76,41 @@ impl Totals {
             ("in-doubt compare-and-writes that had landed", counters.in_doubt_landed),
             ("in-doubt compare-and-writes that had not", counters.in_doubt_not_landed),
             ("in-doubt compare-and-writes replaced by others", counters.in_doubt_lost),
-            ("resumes after suspension", counters.resumes),
-            ("handovers", counters.handovers),
+            ("resumes after an expired lease", counters.resumes),
+            ("lock transfers", counters.handovers),
             ("claims of dead claimers", counters.claims_after_claimer),
             ("claims handed back", counters.claims_handed_back),
             ("claims kept", counters.claims_kept),
-            ("recoverer deaths", met.recoverer_deaths),
-            ("deaths in a chain of takeovers", met.chained_deaths),
-            ("crashes", met.crashes),
-            ("fence kills", met.fence_kills),
-            ("pauses at submission", met.pauses_at_submission),
-            ("power losses", met.power_losses),
-            ("blocks lost by power losses", met.blocks_lost),
-            ("cache losses under living hosts", met.cache_losses),
-            ("hosts stopped by a disk that went back in time", met.stops_by_return),
-            ("reads that lied", met.reads_that_lied),
-            ("compare-and-writes whose flush failed", met.failed_flushes),
-            ("last words", met.exit_records),
-            ("audits with loss", met.audits_with_loss),
-            ("snapshots", met.snapshots),
-            ("rollbacks", met.rollbacks),
-            ("snapshots of two disks at one instant", met.instants),
-            ("clones", met.clones),
-            ("snapshots read", met.snapshots_read),
-            ("moments compared", met.moments_compared),
-            ("transfers", met.transfers),
-            ("ranges locked", met.ranges_locked),
-            ("locks of ranges that the dead had", met.ranges_of_the_dead),
-            ("nodes forgotten to make room", counters.nodes_forgotten),
+            ("recoverer deaths", stats.recoverer_deaths),
+            ("deaths in a chain of takeovers", stats.chained_deaths),
+            ("crashes", stats.crashes),
+            ("fence kills", stats.fence_kills),
+            ("pauses at submission", stats.pauses_at_submission),
+            ("power losses", stats.power_losses),
+            ("blocks lost by power losses", stats.blocks_lost),
+            ("cache losses under live hosts", stats.cache_losses),
+            ("self-fences after a rollback of the LUN", stats.self_fences_after_rollback),
+            ("corrupted reads", stats.corrupted_reads),
+            ("compare-and-writes whose flush failed", stats.failed_flushes),
+            ("exit records", stats.exit_records),
+            ("audits with loss", stats.audits_with_loss),
+            ("snapshots", stats.snapshots),
+            ("rollbacks", stats.rollbacks),
+            ("snapshots of two disks at one instant", stats.joint_snapshots),
+            ("clones", stats.clones),
+            ("snapshots read", stats.snapshots_read),
+            ("diffs checked", stats.diffs_checked),
+            ("direct writes", stats.direct_writes),
+            ("ranges locked", stats.ranges_locked),
+            ("byte-range locks of dead hosts", stats.stale_range_locks),
+            ("nodes evicted", counters.nodes_forgotten),
             ("layers merged", counters.layers_merged),
-            ("file blocks of which a merge copied some", counters.merges_copied),
+            ("extents copied by merges", counters.merges_copied),
         ];
         needed.into_iter().filter(|(_, number)| *number == 0).map(|(name, _)| name).collect()
     }
 
-    /// Tells the sums; the code says whether all seeds were fine and met what they must.
+    /// Prints the totals. Returns success if all seeds passed and all required events occurred.
     pub fn end(&self, arguments: &Arguments, elapsed: Duration) -> ExitCode {
         let time = seconds(self.time);
         let (seeds, events) = (self.seeds, self.events);
@@ -123,7 +123,7 @@ impl Totals {
         if !self.broken.is_empty() {
             println!("{} seeds break a rule", self.broken.len());
         } else if is_poor {
-            println!("never met: {}", missing.join(", "));
+            println!("never occurred: {}", missing.join(", "));
         }
         if arguments.json {
             println!("{}", self.json(elapsed));
@@ -139,9 +139,9 @@ impl Totals {
             self.seeds,
             self.time / 1_000_000_000,
             self.events,
-            self.met.crashes + self.met.fence_kills,
+            self.stats.crashes + self.stats.fence_kills,
             self.counters.takeovers,
-            self.met.power_losses,
+            self.stats.power_losses,
             elapsed.as_secs_f64(),
             self.hash,
             self.broken.len(),
@@ -150,7 +150,7 @@ impl Totals {
     }
 }
 
-fn tell(arguments: &Arguments, run: &Run) {
+fn print_findings(arguments: &Arguments, run: &Run) {
     println!("seed {} breaks a rule:", run.seed);
     for finding in &run.outcome.findings {
         println!("  {finding}");

@@ -1,15 +1,15 @@
-//! A failing seed with as little as possible in it that still fails in the same way.
+//! Reduces a failing run while it keeps failing in the same way.
 
 use clap::ValueEnum;
-use lunfs_sim::disk::faults::SECOND;
 use lunfs_sim::finding::Finding;
+use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::schedule::parameters::{Fault, Reduction};
 use lunfs_sim::schedule::{Parameters, run};
 
-/// Runs after which the smallest one so far must do.
+/// Maximum number of attempts.
 const RUNS_MAX: u32 = 80;
 
-/// What was found.
+/// The smallest failing run found.
 pub struct Smaller {
     pub reduction: Reduction,
     pub finding: String,
@@ -24,14 +24,14 @@ struct Shrinking {
     time: u64,
 }
 
-/// What kind of finding a text is: the words before the first number or quotation.
+/// The class of a finding: its rule, or the words before the first number or quotation mark.
 fn kind(finding: &str) -> String {
     let end = finding.find(|c: char| c.is_ascii_digit() && !finding.starts_with('R') || c == '"');
     let end = if finding.starts_with('R') { finding.find(':') } else { end };
     finding[..end.unwrap_or(finding.len())].to_owned()
 }
 
-/// Looks for a smaller run of `seed` that ends like `finding`.
+/// Searches for a smaller run of `seed` with the same class of finding.
 pub fn shrink(seed: u64, from: &Reduction, finding: &Finding) -> Smaller {
     let best = Smaller { reduction: from.clone(), finding: finding.to_string(), runs: 0 };
     let mut shrinking = Shrinking { seed, best, kind: kind(&finding.what), time: finding.time };
@@ -45,7 +45,7 @@ pub fn shrink(seed: u64, from: &Reduction, finding: &Finding) -> Smaller {
 }
 
 impl Shrinking {
-    /// Is the same found in a run with this? Then it is the best so far.
+    /// Tries a further reduction, and keeps it if the finding persists.
     fn try_with(&mut self, change: impl FnOnce(&mut Reduction)) -> bool {
         if self.best.runs >= RUNS_MAX {
             return false;

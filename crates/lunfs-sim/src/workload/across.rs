@@ -1,4 +1,4 @@
-//! Operations on what other hosts use too.
+//! Operations on objects shared with other hosts.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,15 @@ use super::naming::new;
 use super::{Next, Worker};
 use crate::model::content::{BLOCK, fill};
 use crate::model::file::Change;
-use crate::model::linear::{Said, Wish};
+use crate::model::linear::{NameOp, NameReply};
 use crate::model::names::{NodeKind, name};
 use crate::model::shared_prefix;
 
-/// Entries asked for at once.
+/// Entries per `readdir` call.
 const PAGE: usize = 40;
-/// Names that everybody makes and removes.
+/// Number of contended names.
 const COMMON_NAMES: u64 = 3;
-/// What may refuse an operation where everybody does anything.
+/// Errors that are legitimate in the arena directories.
 const ARENA_REFUSALS: [Kind; 8] = [
     Kind::NotFound,
     Kind::Exists,
@@ -29,33 +29,33 @@ const ARENA_REFUSALS: [Kind; 8] = [
 ];
 
 impl Worker {
-    pub(super) async fn look_across(&self) -> Next {
-        match self.chance.below(100) {
+    pub(super) async fn use_shared(&self) -> Next {
+        match self.rng.below(100) {
             0..25 => self.write_common().await,
             25..50 => self.read_common().await,
             50..58 => self.fsync_common().await,
-            58..74 => self.look_at_shared().await,
+            58..74 => self.lookup_shared().await,
             74..80 => self.list_shared().await,
-            80..88 => self.play().await,
+            80..88 => self.use_arena().await,
             88..96 => self.compete().await,
-            98 if self.chance.percent(20) => self.ask().await,
+            98 if self.rng.percent(20) => self.query_status().await,
             _ => self.sync().await,
         }
     }
 
     pub(super) fn pick_common(&self) -> Option<(u64, FileId)> {
-        (!self.places.common.is_empty()).then(|| *self.chance.pick(&self.places.common))
+        (!self.fixture.common.is_empty()).then(|| *self.rng.pick(&self.fixture.common))
     }
 
     fn common_range(&self, number: u64) -> (u64, usize) {
         let blocks = self.world.model.size(number) / BLOCK as u64;
-        let first = self.chance.below(blocks);
-        let count = self.chance.between(1, 8).min(blocks - first);
+        let first = self.rng.below(blocks);
+        let count = self.rng.between(1, 8).min(blocks - first);
         (first * BLOCK as u64, usize::try_from(count).unwrap_or(1) * BLOCK)
     }
 
     async fn write_common(&self) -> Next {
-        let Some((number, id)) = self.pick_common() else { return Next::Go };
+        let Some((number, id)) = self.pick_common() else { return Next::Continue };
         let (at, len) = self.common_range(number);
         let change = Change::Write(at..at + len as u64);
         self.bytes("write", number, &change, async |write| {
@@ -65,50 +65,50 @@ impl Worker {
     }
 
     async fn read_common(&self) -> Next {
-        let Some((number, id)) = self.pick_common() else { return Next::Go };
+        let Some((number, id)) = self.pick_common() else { return Next::Continue };
         let (at, len) = self.common_range(number);
-        self.world.meet(|met| met.looks_across += 1);
+        self.world.count(|stats| stats.shared_reads += 1);
         self.read_range(number, id, at, len).await
     }
 
     async fn fsync_common(&self) -> Next {
-        let Some((number, id)) = self.pick_common() else { return Next::Go };
+        let Some((number, id)) = self.pick_common() else { return Next::Continue };
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "fsync");
         match self.volume.fsync(id).await {
             Ok(()) => {
-                self.say(|| format!("worker {} did fsync of file {number}", self.index));
+                self.log(|| format!("worker {} did fsync of file {number}", self.index));
                 self.file_synced(number, tick);
                 self.done()
             }
-            Err(error) => self.trouble("fsync", &error),
+            Err(error) => self.check_error("fsync", &error),
         }
     }
 
-    /// Looks another worker's shared name up, and into the file.
-    async fn look_at_shared(&self) -> Next {
+    /// Looks up another worker's shared name and reads the file.
+    async fn lookup_shared(&self) -> Next {
         let names = self.world.model.shared_names();
-        let Some(shared) = self.places.shared.filter(|_| !names.is_empty()) else {
-            return Next::Go;
+        let Some(shared) = self.fixture.shared.filter(|_| !names.is_empty()) else {
+            return Next::Continue;
         };
-        self.world.meet(|met| met.looks_across += 1);
-        let wanted = self.chance.pick(&names).clone();
-        let look = self.world.model.look();
-        self.say(|| format!("worker {} looks up {wanted}", self.index));
+        self.world.count(|stats| stats.shared_reads += 1);
+        let wanted = self.rng.pick(&names).clone();
+        let observation = self.world.model.begin_observation();
+        self.log(|| format!("worker {} looks up {wanted}", self.index));
         let step = self.world.progress.begin(self.owner, "lookup");
         let found: Option<Attr> = match self.volume.lookup(shared, wanted.as_bytes()).await {
             Ok(attr) => Some(attr),
             Err(error) if error.kind == Kind::NotFound => None,
-            Err(error) if error.kind == Kind::Stale => return Next::Go,
-            Err(error) => return self.trouble("lookup", &error),
+            Err(error) if error.kind == Kind::Stale => return Next::Continue,
+            Err(error) => return self.check_error("lookup", &error),
         };
         drop(step);
         let id = found.as_ref().map(|attr| attr.id);
-        let number = self.world.model.check_shared(&wanted, id, self.owner, look.from);
+        let number = self.world.model.check_shared(&wanted, id, self.owner, observation.from);
         match (number, found) {
             (Some(number), Some(attr)) if attr.kind == FileKind::File => {
-                self.world.model.check_size(number, attr.size, self.owner, look.from);
-                self.look_into(number, &attr).await
+                self.world.model.check_size(number, attr.size, self.owner, observation.from);
+                self.read_shared(number, &attr).await
             }
             _ => self.done(),
         }
@@ -116,38 +116,44 @@ impl Worker {
 
     /// A file of another worker stays whole while it is open here, whatever becomes of its names.
     async fn keep_open(&self, number: u64, file: FileId) -> Next {
-        let access = *self.chance.pick(&[Access::Read, Access::Write]);
-        self.say(|| format!("worker {} opens file {number} of another one", self.index));
+        let access = *self.rng.pick(&[Access::Read, Access::Write]);
+        self.log(|| format!("worker {} opens file {number} of another one", self.index));
         let step = self.world.progress.begin(self.owner, "open");
         match self.volume.open(file, access).await {
             Ok(_) => {}
             Err(error) if error.kind == Kind::Stale => {
-                if !self.world.model.with_file(number, |file| file.is_going) {
+                if !self.world.model.with_file(number, |file| file.is_unlinking) {
                     let text = format!("file {number} has a name and cannot be opened: {error}");
                     self.world.findings.add(self.owner, text);
                 }
-                return Next::Go;
+                return Next::Continue;
             }
-            Err(error) => return self.trouble("open", &error),
+            Err(error) => return self.check_error("open", &error),
         }
         drop(step);
-        let mut next = Next::Go;
-        for _ in 0..self.chance.between(1, 6) {
+        let mut next = Next::Continue;
+        for _ in 0..self.rng.between(1, 6) {
             self.rest().await;
-            let look = self.world.model.look();
+            let observation = self.world.model.begin_observation();
             let step = self.world.progress.begin(self.owner, "read of an open file");
             let result = self.volume.read(file, 0, 64 * 1024).await;
             drop(step);
             match result {
                 Ok(found) => {
                     let range = (0, 64 * 1024);
-                    self.world.model.check_bytes(number, range, &found, self.owner, look.from);
+                    self.world.model.check_bytes(
+                        number,
+                        range,
+                        &found,
+                        self.owner,
+                        observation.from,
+                    );
                 }
                 Err(error) if error.kind == Kind::Stale => {
                     let text = format!("file {number} is open and became stale: {error}");
                     self.world.findings.add(self.owner, text);
                 }
-                Err(error) => next = self.trouble("read", &error),
+                Err(error) => next = self.check_error("read", &error),
             }
             if let Next::Stop = next {
                 return next;
@@ -157,37 +163,43 @@ impl Worker {
         self.done()
     }
 
-    async fn look_into(&self, number: u64, attr: &Attr) -> Next {
-        if !attr.is_disk && self.chance.percent(30) {
+    async fn read_shared(&self, number: u64, attr: &Attr) -> Next {
+        if !attr.is_disk && self.rng.percent(30) {
             return self.keep_open(number, attr.id).await;
         }
-        let at = self.chance.below(attr.size + 1);
-        let len = usize::try_from(self.chance.between(1, 64 * 1024)).unwrap_or(1);
-        let look = self.world.model.look();
+        let at = self.rng.below(attr.size + 1);
+        let len = usize::try_from(self.rng.between(1, 64 * 1024)).unwrap_or(1);
+        let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "read");
         let result = self.volume.read(attr.id, at, len).await;
         drop(step);
         match result {
             Ok(found) => {
                 // A file that lost its name meanwhile may be gone in part.
-                if !self.world.model.with_file(number, |file| file.is_going) {
-                    self.world.model.check_bytes(number, (at, len), &found, self.owner, look.from);
+                if !self.world.model.with_file(number, |file| file.is_unlinking) {
+                    self.world.model.check_bytes(
+                        number,
+                        (at, len),
+                        &found,
+                        self.owner,
+                        observation.from,
+                    );
                 }
                 self.done()
             }
             Err(error) if matches!(error.kind, Kind::Stale | Kind::NotFound) => {
-                if !self.world.model.with_file(number, |file| file.is_going) {
+                if !self.world.model.with_file(number, |file| file.is_unlinking) {
                     let text = format!("file {number} has a name and is gone: {error}");
                     self.world.findings.add(self.owner, text);
                 }
-                Next::Go
+                Next::Continue
             }
-            // Its owner has it open just now. In the end nobody has, and all is read once more.
+            // Its owner has the disk open. The final audit reads it.
             Err(error) if error.kind == Kind::Busy && attr.is_disk => {
-                self.world.meet(|met| met.refusals += 1);
-                Next::Go
+                self.world.count(|stats| stats.refusals += 1);
+                Next::Continue
             }
-            Err(error) => self.trouble("read", &error),
+            Err(error) => self.check_error("read", &error),
         }
     }
 
@@ -215,10 +227,10 @@ impl Worker {
         if directory == "s" {
             return self.list_shared().await;
         }
-        let Some(id) = self.id_at(&directory) else { return Next::Go };
+        let Some(id) = self.id_at(&directory) else { return Next::Continue };
         let mut found: Vec<(String, FileId)> = match self.entries(id).await {
             Ok(entries) => entries.into_iter().map(|entry| (text(&entry.name), entry.id)).collect(),
-            Err(error) => return self.trouble("readdir", &error),
+            Err(error) => return self.check_error("readdir", &error),
         };
         found.sort();
         let tree = self.tree();
@@ -231,22 +243,22 @@ impl Worker {
         self.done()
     }
 
-    /// Lists the shared directory and judges every name in it.
+    /// Lists the shared directory and checks every name.
     async fn list_shared(&self) -> Next {
-        let Some(shared) = self.places.shared else { return Next::Go };
-        self.world.meet(|met| met.looks_across += 1);
-        let look = self.world.model.look();
-        self.say(|| format!("worker {} lists the shared directory", self.index));
+        let Some(shared) = self.fixture.shared else { return Next::Continue };
+        self.world.count(|stats| stats.shared_reads += 1);
+        let observation = self.world.model.begin_observation();
+        self.log(|| format!("worker {} lists the shared directory", self.index));
         let entries = match self.entries(shared).await {
             Ok(entries) => entries,
-            Err(error) => return self.trouble("readdir", &error),
+            Err(error) => return self.check_error("readdir", &error),
         };
         // A name that is removed and made again while the pages are read may show twice.
         let ids: BTreeMap<&[u8], FileId> =
             entries.iter().map(|entry| (&entry.name[..], entry.id)).collect();
         for wanted in self.world.model.shared_names() {
             let id = ids.get(wanted.as_bytes()).copied();
-            self.world.model.check_shared(&wanted, id, self.owner, look.from);
+            self.world.model.check_shared(&wanted, id, self.owner, observation.from);
         }
         let own = shared_prefix(self.index);
         let tree = self.tree();
@@ -262,120 +274,131 @@ impl Worker {
         self.done()
     }
 
-    /// A name that everybody makes, removes and looks at: the answers must have an order.
+    /// Creates, removes or looks up a contended name; the replies must be linearizable.
     async fn compete(&self) -> Next {
-        let Some(&dir) = self.places.arena.last() else { return Next::Go };
-        let name = format!("r{}", self.chance.below(COMMON_NAMES));
-        let wish = *self.chance.pick(&[Wish::Make, Wish::Remove, Wish::Look, Wish::Look]);
+        let Some(&dir) = self.fixture.arena.last() else { return Next::Continue };
+        let name = format!("r{}", self.rng.below(COMMON_NAMES));
+        let request =
+            *self.rng.pick(&[NameOp::Create, NameOp::Remove, NameOp::Lookup, NameOp::Lookup]);
         let (model, bytes) = (&self.world.model, name.as_bytes());
-        let call = model.with_common_name(&name, |linear| linear.call(self.owner, wish));
-        self.say(|| format!("worker {} calls {wish:?} of {name:?}", self.index));
+        let call = model.with_common_name(&name, |linear| linear.call(self.owner, request));
+        self.log(|| format!("worker {} calls {request:?} of {name:?}", self.index));
         let step = self.world.progress.begin(self.owner, "compete");
-        let answer = match wish {
-            Wish::Make => {
+        let answer = match request {
+            NameOp::Create => {
                 let made = self.volume.create(dir, bytes, new(FileKind::File, &[])).await;
-                made.map(|attr| Said::Made(attr.id))
+                made.map(|attr| NameReply::Created(attr.id))
             }
-            Wish::Remove => self.volume.unlink(dir, bytes).await.map(|()| Said::Removed),
-            Wish::Look => self.volume.lookup(dir, bytes).await.map(|attr| Said::Found(attr.id)),
+            NameOp::Remove => self.volume.unlink(dir, bytes).await.map(|()| NameReply::Removed),
+            NameOp::Lookup => {
+                self.volume.lookup(dir, bytes).await.map(|attr| NameReply::Found(attr.id))
+            }
         };
         drop(step);
-        let said = match (&answer, wish) {
-            (Ok(said), _) => *said,
-            (Err(error), Wish::Make) if error.kind == Kind::Exists => Said::Exists,
-            (Err(error), Wish::Remove | Wish::Look) if error.kind == Kind::NotFound => {
-                Said::Missing
+        let reply = match (&answer, request) {
+            (Ok(reply), _) => *reply,
+            (Err(error), NameOp::Create) if error.kind == Kind::Exists => NameReply::Exists,
+            (Err(error), NameOp::Remove | NameOp::Lookup) if error.kind == Kind::NotFound => {
+                NameReply::Missing
             }
-            (Err(error), Wish::Look) if error.kind == Kind::Stale => {
-                // It was taken away during the look.
+            (Err(error), NameOp::Lookup) if error.kind == Kind::Stale => {
+                // The file was removed during the lookup.
                 model.with_common_name(&name, |linear| linear.fail(call));
-                return Next::Go;
+                return Next::Continue;
             }
             (Err(error), _) => {
                 model.with_common_name(&name, |linear| linear.fail(call));
-                return self.trouble("compete", error);
+                return self.check_error("compete", error);
             }
         };
-        self.say(|| format!("worker {} is told {said:?} of {name:?}", self.index));
-        model.check_common_name(&name, call, said, self.owner);
-        self.world.meet(|met| met.competitions += 1);
+        self.log(|| format!("worker {} receives {reply:?} for {name:?}", self.index));
+        model.check_common_name(&name, call, reply, self.owner);
+        self.world.count(|stats| stats.competitions += 1);
         self.done()
     }
 
-    /// Anything, where everybody does anything: only the walker knows whether it went well.
-    async fn play(&self) -> Next {
-        if self.places.arena.is_empty() {
-            return Next::Go;
+    /// Runs an unmodelled operation in the arena. Only the offline check verifies the result.
+    async fn use_arena(&self) -> Next {
+        if self.fixture.arena.is_empty() {
+            return Next::Continue;
         }
         let (dir, other) =
-            (*self.chance.pick(&self.places.arena), *self.chance.pick(&self.places.arena));
-        let number = self.chance.below(10);
+            (*self.rng.pick(&self.fixture.arena), *self.rng.pick(&self.fixture.arena));
+        let number = self.rng.below(10);
         let one = format!("{}{number}", "a".repeat(if number > 6 { 150 } else { 1 })).into_bytes();
-        let two = format!("a{}", self.chance.below(10)).into_bytes();
-        let _step = self.world.progress.begin(self.owner, "play");
-        let result: Result<()> = match self.chance.below(8) {
+        let two = format!("a{}", self.rng.below(10)).into_bytes();
+        let _step = self.world.progress.begin(self.owner, "arena operation");
+        let result: Result<()> = match self.rng.below(8) {
             0 | 1 => {
-                let kind = *self.chance.pick(&[FileKind::File, FileKind::Directory]);
+                let kind = *self.rng.pick(&[FileKind::File, FileKind::Directory]);
                 self.volume.create(dir, &one, new(kind, &[])).await.map(|_| ())
             }
             2 => self.volume.unlink(dir, &one).await,
             3 => self.volume.rmdir(dir, &one).await,
             4 => {
                 let modes = [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange];
-                self.volume.rename(dir, &one, other, &two, *self.chance.pick(&modes)).await
+                self.volume.rename(dir, &one, other, &two, *self.rng.pick(&modes)).await
             }
-            5 => self.play_deeper(dir, &one, other, &two).await,
-            _ => self.play_with_file(dir, &one).await,
+            5 => self.use_arena_subdirectory(dir, &one, other, &two).await,
+            _ => self.use_arena_file(dir, &one).await,
         };
         match result {
-            Err(error) if !ARENA_REFUSALS.contains(&error.kind) => self.trouble("play", &error),
+            Err(error) if !ARENA_REFUSALS.contains(&error.kind) => {
+                self.check_error("arena operation", &error)
+            }
             Ok(()) | Err(_) => self.done(),
         }
     }
 
     /// Moves things into directories that others may move or remove at the same time.
-    async fn play_deeper(&self, dir: FileId, one: &[u8], other: FileId, two: &[u8]) -> Result<()> {
+    async fn use_arena_subdirectory(
+        &self,
+        dir: FileId,
+        one: &[u8],
+        other: FileId,
+        two: &[u8],
+    ) -> Result<()> {
         let deeper = self.volume.lookup(dir, one).await?.id;
-        if self.chance.percent(50) {
+        if self.rng.percent(50) {
             return self.volume.rename(other, two, deeper, two, RenameMode::Replace).await;
         }
         let file = self.volume.lookup(other, two).await?.id;
         self.volume.link(file, deeper, one).await.map(|_| ())
     }
 
-    async fn play_with_file(&self, dir: FileId, name: &[u8]) -> Result<()> {
+    async fn use_arena_file(&self, dir: FileId, name: &[u8]) -> Result<()> {
         let attr = self.volume.lookup(dir, name).await?;
         if attr.kind != FileKind::File {
             return Ok(());
         }
-        match self.chance.below(4) {
+        match self.rng.below(4) {
             0 => {
-                let size = self.chance.below(300 * 1024);
+                let size = self.rng.below(300 * 1024);
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
                 self.volume.setattr(attr.id, set).await.map(|_| ())
             }
             1 => self.volume.fsync(attr.id).await,
             _ => {
-                let len = usize::try_from(self.chance.between(1, 90_000)).unwrap_or(1);
-                let at = self.chance.below(1 << 19);
+                let len = usize::try_from(self.rng.between(1, 90_000)).unwrap_or(1);
+                let at = self.rng.below(1 << 19);
                 self.volume.write(attr.id, at, vec![0x5A; len]).await
             }
         }
     }
 
-    /// Asks the volume for everything it tells people.
-    async fn ask(&self) -> Next {
-        let _step = self.world.progress.begin(self.owner, "ask");
+    /// Calls the status interfaces.
+    async fn query_status(&self) -> Next {
+        let _step = self.world.progress.begin(self.owner, "status");
         let space = match self.volume.space().await {
             Ok(space) => space,
-            Err(error) => return self.trouble("space", &error),
+            Err(error) => return self.check_error("space", &error),
         };
         if space.free > space.total {
             self.world.findings.add(self.owner, format!("more space than there is: {space:?}"));
         }
         let hosts = match self.volume.hosts().await {
             Ok(hosts) => hosts,
-            Err(error) => return self.trouble("hosts", &error),
+            Err(error) => return self.check_error("hosts", &error),
         };
         if !hosts.iter().any(|host| host.is_self) {
             self.world.findings.add(self.owner, "a host that does not see itself");

@@ -1,4 +1,4 @@
-//! A look at everything that is a worker's own: does it match one of the states that it may be in?
+//! Audits: all files of a worker must match one of the states that the model allows.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::model::names::{Attributes, Node, NodeKind, Tree};
 use crate::model::shared_prefix;
 use crate::world::World;
 
-/// What was found under one name.
+/// The object found under one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Found {
     id: FileId,
@@ -23,15 +23,15 @@ struct Found {
     mode: u32,
 }
 
-/// What was found of one worker.
+/// The namespace found for one worker.
 #[derive(Debug, Default)]
-struct Picture {
+struct Listing {
     names: BTreeMap<String, Found>,
     attributes: BTreeMap<FileId, Attributes>,
 }
 
-impl Picture {
-    /// Is this what `tree` says? The first difference if not.
+impl Listing {
+    /// Compares with `tree`; the error describes the first difference.
     fn compare(&self, tree: &Tree, known: impl Fn(u64) -> Option<FileId>) -> Result<(), String> {
         let mut ids: BTreeMap<u64, FileId> = BTreeMap::new();
         for (path, node) in &tree.nodes {
@@ -87,65 +87,67 @@ impl Picture {
     }
 }
 
-/// Compares everything that worker `index` has with the model, through a mount of another program.
+/// Compares everything that worker `index` has with the model, through a mount of another process.
 pub async fn audit_as(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
-    let program = world.program(owner);
-    let places = world.places.borrow().clone();
+    let process = world.process(owner);
+    let fixture = world.fixture.borrow().clone();
     let pace = world.pace.get();
-    let chance = Chance::new(0);
-    let worker = Worker { world, owner, program, volume, index, chance, places, pace };
+    let rng = Chance::new(0);
+    let worker = Worker { world, owner, process, volume, index, rng, fixture, pace };
     worker.audit(true).await;
     if index == 0 {
-        for &(number, id) in &worker.places.common {
+        for &(number, id) in &worker.fixture.common {
             worker.read_whole(number, id).await;
         }
     }
 }
 
 impl Worker {
-    /// Finds out which of the possible states the worker's files are in. `after_death`: the program
+    /// Finds out which of the possible states the worker's files are in. `after_death`: the process
     /// that changed them is gone and recovered.
     pub(super) async fn audit(&self, after_death: bool) -> Next {
-        let look = self.world.model.look();
-        let picture = match self.picture().await {
-            Ok(picture) => picture,
-            Err(error) => return self.trouble("audit", &error),
+        let observation = self.world.model.begin_observation();
+        let listing = match self.listing().await {
+            Ok(listing) => listing,
+            Err(error) => return self.check_error("audit", &error),
         };
         let model = &self.world.model;
         let candidates = model.with_names(self.index, |names| names.candidates());
         let known = |number| model.id(number);
-        // A name that was taken away and given again may look the same before and after: of states
-        // that match, the one with most files that are known to be these, then the newest.
+        // A name that was removed and recreated may match several states. Prefer the one with the
+        // most known file ids, then the newest.
         let matching = (0..candidates.len())
-            .filter(|place| picture.compare(&candidates[*place].1, known).is_ok())
-            .min_by_key(|place| Reverse(picture.known_in(&candidates[*place].1, known)));
-        let Some(place) = matching else {
+            .filter(|position| listing.compare(&candidates[*position].1, known).is_ok())
+            .min_by_key(|position| Reverse(listing.known_in(&candidates[*position].1, known)));
+        let Some(position) = matching else {
             let reasons: Vec<String> = candidates
                 .iter()
-                .filter_map(|(mark, tree)| Some((mark, picture.compare(tree, known).err()?)))
-                .map(|(mark, why)| format!("{mark}: {why}"))
+                .filter_map(|(sequence, tree)| {
+                    Some((sequence, listing.compare(tree, known).err()?))
+                })
+                .map(|(sequence, why)| format!("{sequence}: {why}"))
                 .collect();
             let text =
                 format!("names of worker {} are in no possible state: {reasons:?}", self.index);
             self.world.findings.add(self.owner, text);
-            return Next::Go;
+            return Next::Continue;
         };
-        let (mark, tree) = &candidates[place];
-        self.world.meet(|met| {
-            met.audits += 1;
-            met.audits_with_loss += u64::from(place > 0);
+        let (sequence, tree) = &candidates[position];
+        self.world.count(|stats| {
+            stats.audits += 1;
+            stats.audits_with_loss += u64::from(position > 0);
         });
-        self.world.say(self.owner, || {
-            format!("audit of worker {}: state {mark}, {place} lost", self.index)
+        self.world.log(self.owner, || {
+            format!("audit of worker {}: state {sequence}, {position} lost", self.index)
         });
         for (path, node) in &tree.nodes {
-            if let Some(found) = picture.names.get(path) {
+            if let Some(found) = listing.names.get(path) {
                 model.identify(node.number, found.id);
                 let file = (node.number, usual_mode(&node.kind));
-                model.check_mode(file, found.mode & 0o7777, self.owner, look.from);
+                model.check_mode(file, found.mode & 0o7777, self.owner, observation.from);
             }
         }
-        model.found_names(self.index, *mark, self.owner, after_death);
+        model.found_names(self.index, *sequence, self.owner, after_death);
         self.read_all_files().await
     }
 
@@ -159,7 +161,7 @@ impl Worker {
             .collect();
         for number in files.into_keys() {
             let Some(id) = self.world.model.id(number) else { continue };
-            self.world.model.with_file(number, |file| file.is_going = false);
+            self.world.model.with_file(number, |file| file.is_unlinking = false);
             if let Next::Stop = self.read_whole(number, id).await {
                 return Next::Stop;
             }
@@ -167,11 +169,11 @@ impl Worker {
         self.done()
     }
 
-    async fn picture(&self) -> Result<Picture, Error> {
-        let mut picture = Picture::default();
+    async fn listing(&self) -> Result<Listing, Error> {
+        let mut listing = Listing::default();
         let mut open: Vec<(String, FileId)> = Vec::new();
-        open.extend(self.places.private.get(self.index).map(|&id| ("p".to_owned(), id)));
-        open.extend(self.places.shared.map(|id| ("s".to_owned(), id)));
+        open.extend(self.fixture.private.get(self.index).map(|&id| ("p".to_owned(), id)));
+        open.extend(self.fixture.shared.map(|id| ("s".to_owned(), id)));
         let own = shared_prefix(self.index);
         while let Some((directory, id)) = open.pop() {
             for entry in self.entries(id).await? {
@@ -180,14 +182,14 @@ impl Worker {
                 }
                 let base = String::from_utf8_lossy(&entry.name).into_owned();
                 let path = format!("{directory}/{base}");
-                let found = self.found(&path, id, &entry.name, &mut picture).await?;
+                let found = self.found(&path, id, &entry.name, &mut listing).await?;
                 if found.kind == NodeKind::Directory {
                     open.push((path.clone(), found.id));
                 }
-                picture.names.insert(path, found);
+                listing.names.insert(path, found);
             }
         }
-        Ok(picture)
+        Ok(listing)
     }
 
     async fn found(
@@ -195,7 +197,7 @@ impl Worker {
         path: &str,
         directory: FileId,
         name: &[u8],
-        picture: &mut Picture,
+        listing: &mut Listing,
     ) -> Result<Found, Error> {
         let _step = self.world.progress.begin(self.owner, "audit");
         let attr = self.volume.lookup(directory, name).await?;
@@ -209,7 +211,7 @@ impl Worker {
                 NodeKind::File
             }
         };
-        if let std::collections::btree_map::Entry::Vacant(e) = picture.attributes.entry(attr.id) {
+        if let std::collections::btree_map::Entry::Vacant(e) = listing.attributes.entry(attr.id) {
             let mut attributes = Attributes::new();
             for key in self.volume.list_xattrs(attr.id).await? {
                 let value = self.volume.get_xattr(attr.id, &key).await?;

@@ -19,7 +19,7 @@ impl Worker {
         if self.world.model.with_file(number, |file| file.in_doubt) {
             return self.read_whole(number, id).await;
         }
-        match self.chance.below(100) {
+        match self.rng.below(100) {
             0..23 => self.write(number, id).await,
             23..35 => self.write_many(number, id).await,
             35..60 => self.read(number, id).await,
@@ -35,13 +35,13 @@ impl Worker {
     fn range(&self, number: u64) -> std::ops::Range<u64> {
         let size = self.world.model.size(number);
         let reach = (size + 64 * 1024).min(SIZE_MAX);
-        let len = match self.chance.below(20) {
-            0 => self.chance.between(1, 600 * 1024),
-            1..8 => self.chance.between(1, 8 * BLOCK_),
-            _ => self.chance.between(1, 8) * BLOCK_,
+        let len = match self.rng.below(20) {
+            0 => self.rng.between(1, 600 * 1024),
+            1..8 => self.rng.between(1, 8 * BLOCK_),
+            _ => self.rng.between(1, 8) * BLOCK_,
         };
-        let mut at = if self.chance.percent(25) { size } else { self.chance.below(reach) };
-        if self.chance.percent(70) {
+        let mut at = if self.rng.percent(25) { size } else { self.rng.below(reach) };
+        if self.rng.percent(70) {
             at = at / BLOCK_ * BLOCK_;
         }
         at..at + len
@@ -62,7 +62,7 @@ impl Worker {
         self.bytes("write", number, &change, async |write| {
             let len = usize::try_from(range.end - range.start).unwrap_or(0);
             let bytes = fill(number, range.start, len, write);
-            if self.chance.percent(30) && self.transfer_to(id, range.start, &bytes).await? {
+            if self.rng.percent(30) && self.transfer_to(id, range.start, &bytes).await? {
                 return Ok(());
             }
             self.volume.write(id, range.start, bytes).await
@@ -70,23 +70,23 @@ impl Worker {
         .await
     }
 
-    /// Several at once, as a guest has them under way: each in blocks of its own, none behind the
-    /// end. Sometimes all is made durable meanwhile.
+    /// Issues concurrent writes to disjoint blocks within the file, as a guest does, sometimes with
+    /// a concurrent `fsync`.
     async fn write_many(&self, number: u64, id: FileId) -> Next {
         let blocks = self.world.model.size(number) / BLOCK_;
         if blocks < 2 {
             return self.write(number, id).await;
         }
-        // Often all in one run, where they take turns.
-        let first = self.chance.below(blocks);
-        let reach = if self.chance.percent(50) { (blocks - first).min(64) } else { blocks - first };
+        // Often within one extent, where the writes contend.
+        let first = self.rng.below(blocks);
+        let reach = if self.rng.percent(50) { (blocks - first).min(64) } else { blocks - first };
         let mut ranges: Vec<std::ops::Range<u64>> = Vec::new();
-        for _ in 0..self.chance.between(2, 12) {
-            let at = (first + self.chance.below(reach)) * BLOCK_;
-            let len = if self.chance.percent(25) {
-                self.chance.between(1, BLOCK_)
+        for _ in 0..self.rng.between(2, 12) {
+            let at = (first + self.rng.below(reach)) * BLOCK_;
+            let len = if self.rng.percent(25) {
+                self.rng.between(1, BLOCK_)
             } else {
-                (self.chance.between(1, 4) * BLOCK_).min(blocks * BLOCK_ - at)
+                (self.rng.between(1, 4) * BLOCK_).min(blocks * BLOCK_ - at)
             };
             let is_free = |other: &std::ops::Range<u64>| {
                 at + len <= other.start / BLOCK_ * BLOCK_
@@ -98,50 +98,50 @@ impl Worker {
         }
         let writes = ranges.into_iter().map(|range| self.write_range(number, id, range));
         let syncing = async {
-            match self.chance.percent(20) {
+            match self.rng.percent(20) {
                 true => self.fsync(number, id).await,
-                false => Next::Go,
+                false => Next::Continue,
             }
         };
         let (written, synced) = join(join_all(writes), syncing).await;
         let is_over = |next: Next| matches!(next, Next::Stop);
         match written.into_iter().chain([synced]).any(is_over) {
             true => Next::Stop,
-            false => Next::Go,
+            false => Next::Continue,
         }
     }
 
-    /// At the end, wherever that is: only this worker moves it.
+    /// Appends. Only this worker changes the size.
     pub(super) async fn append(&self, number: u64, id: FileId) -> Next {
         // Not the model's newest size: an append in doubt may have moved the end or not.
-        let look = self.world.model.look();
+        let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "getattr");
         let end = match self.volume.getattr(id).await {
             Ok(attr) => attr.size,
-            Err(error) => return self.trouble("getattr", &error),
+            Err(error) => return self.check_error("getattr", &error),
         };
         drop(step);
-        if !self.world.model.check_size(number, end, self.owner, look.from) {
-            return Next::Go;
+        if !self.world.model.check_size(number, end, self.owner, observation.from) {
+            return Next::Continue;
         }
-        drop(look);
+        drop(observation);
         if end >= SIZE_MAX {
             return self.truncate(number, id).await;
         }
-        let len = usize::try_from(self.chance.between(1, 9_000)).unwrap_or(1);
+        let len = usize::try_from(self.rng.between(1, 9_000)).unwrap_or(1);
         let change = Change::Write(end..end + len as u64);
         self.bytes("append", number, &change, async |write| {
             let at = self.volume.append(id, fill(number, end, len, write)).await?;
-            self.expect("an append", "place", at, end);
+            self.expect("an append", "offset", at, end);
             Ok(())
         })
         .await
     }
 
-    /// Far from everything else in the file.
+    /// Writes far from the file's other data.
     pub(super) async fn write_sparse(&self, number: u64, id: FileId) -> Next {
-        let at = self.chance.below(SPARSE_MAX / BLOCK_) * BLOCK_;
-        let len = usize::try_from(self.chance.between(1, 16) * BLOCK_).unwrap_or(BLOCK);
+        let at = self.rng.below(SPARSE_MAX / BLOCK_) * BLOCK_;
+        let len = usize::try_from(self.rng.between(1, 16) * BLOCK_).unwrap_or(BLOCK);
         let change = Change::Write(at..at + len as u64);
         self.bytes("write", number, &change, async |write| {
             self.volume.write(id, at, fill(number, at, len, write)).await
@@ -151,58 +151,70 @@ impl Worker {
 
     pub(super) async fn read(&self, number: u64, id: FileId) -> Next {
         let size = self.world.model.size(number);
-        let at = self.chance.below(size + BLOCK_);
-        let len = usize::try_from(self.chance.between(1, 64 * 1024)).unwrap_or(1);
+        let at = self.rng.below(size + BLOCK_);
+        let len = usize::try_from(self.rng.between(1, 64 * 1024)).unwrap_or(1);
         self.read_range(number, id, at, len).await
     }
 
     pub(super) async fn read_range(&self, number: u64, id: FileId, at: u64, len: usize) -> Next {
-        let look = self.world.model.look();
-        self.say(|| format!("worker {} reads {len} bytes at {at} of file {number}", self.index));
+        let observation = self.world.model.begin_observation();
+        self.log(|| format!("worker {} reads {len} bytes at {at} of file {number}", self.index));
         let step = self.world.progress.begin(self.owner, "read");
-        let result = match self.chance.percent(30) {
+        let result = match self.rng.percent(30) {
             true => self.transfer_from(id, at, len).await,
             false => self.volume.read(id, at, len).await,
         };
         drop(step);
         match result {
             Ok(found) => {
-                self.world.model.check_bytes(number, (at, len), &found, self.owner, look.from);
+                self.world.model.check_bytes(
+                    number,
+                    (at, len),
+                    &found,
+                    self.owner,
+                    observation.from,
+                );
                 self.done()
             }
-            Err(error) => self.trouble("read", &error),
+            Err(error) => self.check_error("read", &error),
         }
     }
 
-    /// Reads all of a file: afterwards there is no doubt about it.
+    /// Reads a whole file, which resolves any doubt about its contents.
     pub(super) async fn read_whole(&self, number: u64, id: FileId) -> Next {
-        let look = self.world.model.look();
+        let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "getattr");
         let attr = match self.volume.getattr(id).await {
             Ok(attr) => attr,
-            Err(error) => return self.trouble("getattr", &error),
+            Err(error) => return self.check_error("getattr", &error),
         };
         drop(step);
-        if !self.world.model.check_size(number, attr.size, self.owner, look.from) {
-            return Next::Go;
+        if !self.world.model.check_size(number, attr.size, self.owner, observation.from) {
+            return Next::Continue;
         }
         let whole = 64 * BLOCK;
         let (mut at, mut tail) = (0, Vec::new());
         while at < attr.size {
-            let look = self.world.model.look();
+            let observation = self.world.model.begin_observation();
             let step = self.world.progress.begin(self.owner, "read");
             let found = match self.volume.read(id, at, whole).await {
                 Ok(found) => found,
-                Err(error) => return self.trouble("read", &error),
+                Err(error) => return self.check_error("read", &error),
             };
             drop(step);
-            if !self.world.model.check_bytes(number, (at, whole), &found, self.owner, look.from) {
-                return Next::Go;
+            if !self.world.model.check_bytes(
+                number,
+                (at, whole),
+                &found,
+                self.owner,
+                observation.from,
+            ) {
+                return Next::Continue;
             }
             tail = found[found.len() / BLOCK * BLOCK..].to_vec();
             at += whole as u64;
         }
-        self.world.model.settle_file(number, attr.size, &tail, self.owner, look.from);
+        self.world.model.settle_file(number, attr.size, &tail, self.owner, observation.from);
         self.done()
     }
 
@@ -211,22 +223,22 @@ impl Worker {
         let _step = self.world.progress.begin(self.owner, "fsync");
         match self.volume.fsync(id).await {
             Ok(()) => {
-                self.say(|| format!("worker {} did fsync of file {number}", self.index));
+                self.log(|| format!("worker {} did fsync of file {number}", self.index));
                 self.file_synced(number, tick);
                 self.world.model.harden_mode(number, self.owner, tick);
                 self.world.model.harden_names(self.index, number, self.owner);
                 self.done()
             }
-            Err(error) => self.trouble("fsync", &error),
+            Err(error) => self.check_error("fsync", &error),
         }
     }
 
     pub(super) async fn truncate(&self, number: u64, id: FileId) -> Next {
         let old = self.world.model.size(number);
-        let size = match self.chance.below(4) {
+        let size = match self.rng.below(4) {
             0 => 0,
-            1 => (old + self.chance.below(128 * 1024)).min(SIZE_MAX),
-            _ => self.chance.below(old + 1),
+            1 => (old + self.rng.below(128 * 1024)).min(SIZE_MAX),
+            _ => self.rng.below(old + 1),
         };
         self.resize(number, id, size).await
     }
@@ -244,7 +256,7 @@ impl Worker {
         let (at, len) = (range.start, range.end - range.start);
         let size = self.world.model.size(number);
         let grows = size.max(range.end);
-        let (mode, change) = match self.chance.below(4) {
+        let (mode, change) = match self.rng.below(4) {
             0 | 1 => (Fallocate::PunchHole, Change::Zero(range)),
             2 if range.end <= size => {
                 (Fallocate::ZeroRange { keep_size: true }, Change::Zero(range))
@@ -258,22 +270,22 @@ impl Worker {
         .await
     }
 
-    /// Data and holes: what is said to be a hole must read zero, and every answer lies in the file.
+    /// Checks that `SEEK_HOLE` returns an offset within the file.
     async fn seek(&self, number: u64, id: FileId) -> Next {
-        // Not the model's newest size: what a former program made of the file may be lost.
-        let look = self.world.model.look();
+        // Not the model's newest size: changes by an earlier process may be lost.
+        let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "seek");
         let size = match self.volume.getattr(id).await {
             Ok(attr) => attr.size,
-            Err(error) => return self.trouble("getattr", &error),
+            Err(error) => return self.check_error("getattr", &error),
         };
-        if !self.world.model.check_size(number, size, self.owner, look.from) || size == 0 {
-            return Next::Go;
+        if !self.world.model.check_size(number, size, self.owner, observation.from) || size == 0 {
+            return Next::Continue;
         }
-        let at = self.chance.below(size);
+        let at = self.rng.below(size);
         let hole = match self.volume.seek(id, at, Seek::Hole).await {
             Ok(hole) => hole,
-            Err(error) => return self.trouble("seek", &error),
+            Err(error) => return self.check_error("seek", &error),
         };
         drop(step);
         if hole < at || hole > size {

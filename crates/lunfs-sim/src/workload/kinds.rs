@@ -1,17 +1,17 @@
-//! Named kinds of workers: what one does most.
+//! Kinds of workers, each with its mix of operations.
 //!
-//! A later kind of operation gets a line in `Act` and weights here.
+//! A new operation needs a variant of `Action` and weights here.
 
 use super::{Next, Worker};
 
-/// One thing that a worker can do.
+/// An action of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Act {
-    /// Something with bytes, as drawn there.
+pub(super) enum Action {
+    /// A random data operation.
     Data,
-    /// Something with names, as drawn there.
+    /// A random namespace operation.
     Names,
-    /// Something where other hosts are.
+    /// A random operation on shared objects.
     Across,
     Create,
     Remove,
@@ -22,7 +22,7 @@ pub(super) enum Act {
     Reuse,
     Append,
     WriteSparse,
-    Cut,
+    Truncate,
     Allocate,
     Fsync,
     ReadWhole,
@@ -32,15 +32,15 @@ pub(super) enum Act {
     RecycleNodes,
     CycleSnapshot,
     Leave,
-    /// Something with the snapshots of a disk.
+    /// A random snapshot operation.
     Snapshots,
-    /// Something with locks of ranges of a common file.
+    /// Byte-range locking on a common file.
     Ranges,
-    /// Something with two disks that are frozen together.
+    /// A write to, or a joint snapshot of, a pair of disks.
     Pairs,
 }
 
-/// What a worker does most.
+/// The operation mix of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Everything.
@@ -50,7 +50,7 @@ pub enum Kind {
     /// Large files with holes.
     BigFiles,
     /// Truncates, punches, grows.
-    Cutter,
+    Truncator,
     /// Writes at the end.
     Appender,
     /// Renames across directories.
@@ -60,10 +60,10 @@ pub enum Kind {
     /// Directories in directories.
     Digger,
     /// Extended attributes.
-    Labeler,
+    Labeller,
     /// Snapshots and clones of disks, and writes to them.
     Guest,
-    /// Locks of ranges, as databases and machines take them.
+    /// Byte-range locks, as databases and VMs use them.
     LockOwner,
     /// Works a little, then its host unmounts and mounts again.
     Visitor,
@@ -81,12 +81,12 @@ impl Kind {
         Kind::Mixed,
         Kind::NameStorm,
         Kind::BigFiles,
-        Kind::Cutter,
+        Kind::Truncator,
         Kind::Appender,
         Kind::Mover,
         Kind::Reuser,
         Kind::Digger,
-        Kind::Labeler,
+        Kind::Labeller,
         Kind::Guest,
         Kind::LockOwner,
         Kind::Visitor,
@@ -104,124 +104,135 @@ impl Kind {
         }
     }
 
-    fn weights(self) -> &'static [(u64, Act)] {
+    fn weights(self) -> &'static [(u64, Action)] {
         match self {
             Kind::Mixed => &[
-                (43, Act::Data),
-                (43, Act::Names),
-                (10, Act::Snapshots),
-                (4, Act::Ranges),
-                (2, Act::Pairs),
+                (43, Action::Data),
+                (43, Action::Names),
+                (10, Action::Snapshots),
+                (4, Action::Ranges),
+                (2, Action::Pairs),
             ],
-            Kind::NameStorm => {
-                &[(40, Act::Create), (35, Act::Remove), (15, Act::Rename), (10, Act::List)]
-            }
+            Kind::NameStorm => &[
+                (40, Action::Create),
+                (35, Action::Remove),
+                (15, Action::Rename),
+                (10, Action::List),
+            ],
             Kind::BigFiles => &[
-                (40, Act::WriteSparse),
-                (20, Act::Data),
-                (10, Act::Fsync),
-                (5, Act::ReadWhole),
-                (10, Act::Cut),
-                (15, Act::Names),
+                (40, Action::WriteSparse),
+                (20, Action::Data),
+                (10, Action::Fsync),
+                (5, Action::ReadWhole),
+                (10, Action::Truncate),
+                (15, Action::Names),
             ],
-            Kind::Cutter => {
-                &[(40, Act::Cut), (30, Act::Allocate), (20, Act::Data), (10, Act::Names)]
-            }
-            Kind::Appender => {
-                &[(60, Act::Append), (15, Act::Fsync), (10, Act::Data), (15, Act::Names)]
-            }
-            Kind::Mover => &[(70, Act::Rename), (15, Act::Create), (15, Act::Names)],
-            Kind::Reuser => &[(70, Act::Reuse), (20, Act::Names), (10, Act::Data)],
-            Kind::Digger => &[(60, Act::Dig), (20, Act::Rename), (20, Act::Names)],
-            Kind::Labeler => &[(75, Act::Attributes), (25, Act::Names)],
+            Kind::Truncator => &[
+                (40, Action::Truncate),
+                (30, Action::Allocate),
+                (20, Action::Data),
+                (10, Action::Names),
+            ],
+            Kind::Appender => &[
+                (60, Action::Append),
+                (15, Action::Fsync),
+                (10, Action::Data),
+                (15, Action::Names),
+            ],
+            Kind::Mover => &[(70, Action::Rename), (15, Action::Create), (15, Action::Names)],
+            Kind::Reuser => &[(70, Action::Reuse), (20, Action::Names), (10, Action::Data)],
+            Kind::Digger => &[(60, Action::Dig), (20, Action::Rename), (20, Action::Names)],
+            Kind::Labeller => &[(75, Action::Attributes), (25, Action::Names)],
             Kind::Guest => &[
-                (40, Act::Snapshots),
-                (20, Act::Pairs),
-                (30, Act::Data),
-                (10, Act::Cut),
-                (10, Act::Allocate),
-                (10, Act::Names),
+                (40, Action::Snapshots),
+                (20, Action::Pairs),
+                (30, Action::Data),
+                (10, Action::Truncate),
+                (10, Action::Allocate),
+                (10, Action::Names),
             ],
-            Kind::LockOwner => &[(85, Act::Ranges), (10, Act::Data), (5, Act::Names)],
+            Kind::LockOwner => &[(85, Action::Ranges), (10, Action::Data), (5, Action::Names)],
             Kind::Database => &[
-                (45, Act::WriteAndSync),
-                (15, Act::WriteHot),
-                (15, Act::ResizeHot),
-                (15, Act::Data),
-                (10, Act::Names),
+                (45, Action::WriteAndSync),
+                (15, Action::WriteHot),
+                (15, Action::ResizeHot),
+                (15, Action::Data),
+                (10, Action::Names),
             ],
-            Kind::Recycler => &[(75, Act::RecycleNodes), (15, Act::Reuse), (10, Act::Names)],
+            Kind::Recycler => {
+                &[(75, Action::RecycleNodes), (15, Action::Reuse), (10, Action::Names)]
+            }
             Kind::Merger => &[
-                (25, Act::CycleSnapshot),
-                (40, Act::WriteHot),
-                (10, Act::ResizeHot),
-                (12, Act::Fsync),
-                (8, Act::Snapshots),
-                (5, Act::Allocate),
+                (25, Action::CycleSnapshot),
+                (40, Action::WriteHot),
+                (10, Action::ResizeHot),
+                (12, Action::Fsync),
+                (8, Action::Snapshots),
+                (5, Action::Allocate),
             ],
-            Kind::Visitor => &[(3, Act::Leave), (57, Act::Data), (40, Act::Names)],
+            Kind::Visitor => &[(3, Action::Leave), (57, Action::Data), (40, Action::Names)],
         }
     }
 }
 
 impl Worker {
-    /// Draws what comes next and does it.
+    /// Draws the next action and performs it.
     pub(super) async fn act(&self) -> Next {
-        if self.chance.percent(self.pace.across) {
-            return self.perform(Act::Across).await;
+        if self.rng.percent(self.pace.across) {
+            return self.perform(Action::Across).await;
         }
         let weights = self.kind().weights();
-        let mut draw = self.chance.below(weights.iter().map(|(weight, _)| weight).sum());
+        let mut draw = self.rng.below(weights.iter().map(|(weight, _)| weight).sum());
         for &(weight, act) in weights {
             if draw < weight {
                 return self.perform(act).await;
             }
             draw -= weight;
         }
-        Next::Go
+        Next::Continue
     }
 
     pub(super) fn kind(&self) -> Kind {
         self.world.kinds.borrow().get(self.index).copied().unwrap_or(Kind::Mixed)
     }
 
-    async fn perform(&self, act: Act) -> Next {
+    async fn perform(&self, act: Action) -> Next {
         match act {
-            Act::Data => self.change_data().await,
-            Act::Names => self.change_names().await,
-            Act::Across => self.look_across().await,
-            Act::Create => self.create_if_room().await,
-            Act::Remove => self.remove().await,
-            Act::Rename => self.rename().await,
-            Act::Attributes => self.attributes().await,
-            Act::List => self.list_directory().await,
-            Act::Dig => self.dig().await,
-            Act::Reuse => self.reuse().await,
-            Act::Append
-            | Act::WriteSparse
-            | Act::Cut
-            | Act::Allocate
-            | Act::Fsync
-            | Act::WriteAndSync
-            | Act::WriteHot
-            | Act::ResizeHot
-            | Act::RecycleNodes
-            | Act::CycleSnapshot
-            | Act::ReadWhole => self.change_file(act).await,
-            Act::Snapshots => self.use_snapshots().await,
-            Act::Ranges => self.use_ranges().await,
-            Act::Pairs => self.use_pairs().await,
-            // Who only passes by recovers nobody: at the end somebody stays.
-            Act::Leave if self.world.is_quiet.get() => Next::Go,
-            Act::Leave => {
-                self.program.leave.raise();
-                Next::Go
+            Action::Data => self.change_data().await,
+            Action::Names => self.change_names().await,
+            Action::Across => self.use_shared().await,
+            Action::Create => self.create_if_room().await,
+            Action::Remove => self.remove().await,
+            Action::Rename => self.rename().await,
+            Action::Attributes => self.attributes().await,
+            Action::List => self.list_directory().await,
+            Action::Dig => self.dig().await,
+            Action::Reuse => self.reuse().await,
+            Action::Append
+            | Action::WriteSparse
+            | Action::Truncate
+            | Action::Allocate
+            | Action::Fsync
+            | Action::WriteAndSync
+            | Action::WriteHot
+            | Action::ResizeHot
+            | Action::RecycleNodes
+            | Action::CycleSnapshot
+            | Action::ReadWhole => self.change_file(act).await,
+            Action::Snapshots => self.use_snapshots().await,
+            Action::Ranges => self.use_ranges().await,
+            Action::Pairs => self.use_pairs().await,
+            // A brief mount recovers no dead host, so hosts stay mounted at the end.
+            Action::Leave if self.world.is_quiet.get() => Next::Continue,
+            Action::Leave => {
+                self.process.leave.raise();
+                Next::Continue
             }
         }
     }
 
-    /// Something with the bytes of one file, which is looked at first if it is in doubt.
-    async fn change_file(&self, act: Act) -> Next {
+    /// Runs a data action on one file, or reads the file if it is in doubt.
+    async fn change_file(&self, act: Action) -> Next {
         let Some((_, number, id)) = self.pick_file() else {
             return self.create_private().await;
         };
@@ -229,16 +240,16 @@ impl Worker {
             return self.read_whole(number, id).await;
         }
         match act {
-            Act::Append => self.append(number, id).await,
-            Act::WriteSparse => self.write_sparse(number, id).await,
-            Act::Cut => self.truncate(number, id).await,
-            Act::Allocate => self.allocate(number, id).await,
-            Act::Fsync => self.fsync(number, id).await,
-            Act::WriteAndSync => self.write_and_sync(number, id).await,
-            Act::WriteHot => self.write_hot(number, id).await,
-            Act::ResizeHot => self.resize_hot(number, id).await,
-            Act::RecycleNodes => self.recycle_nodes(number, id).await,
-            Act::CycleSnapshot => self.cycle_snapshot(number, id).await,
+            Action::Append => self.append(number, id).await,
+            Action::WriteSparse => self.write_sparse(number, id).await,
+            Action::Truncate => self.truncate(number, id).await,
+            Action::Allocate => self.allocate(number, id).await,
+            Action::Fsync => self.fsync(number, id).await,
+            Action::WriteAndSync => self.write_and_sync(number, id).await,
+            Action::WriteHot => self.write_hot(number, id).await,
+            Action::ResizeHot => self.resize_hot(number, id).await,
+            Action::RecycleNodes => self.recycle_nodes(number, id).await,
+            Action::CycleSnapshot => self.cycle_snapshot(number, id).await,
             _ => self.read_whole(number, id).await,
         }
     }

@@ -1,4 +1,4 @@
-//! What may differ between two moments of a disk: all that is not named must be the same.
+//! Diffs between two states of a disk: every unreported range must be identical.
 
 use std::rc::Rc;
 
@@ -10,43 +10,43 @@ use crate::model::snapshots::Frozen;
 /// Bytes that are compared at a time.
 const PIECE: usize = 4096;
 
-/// Some bytes, and whether they may have data.
-type Named = (std::ops::Range<u64>, bool);
+/// A reported range, and whether it may hold data.
+type Reported = (std::ops::Range<u64>, bool);
 
 impl Worker {
-    /// Compares a snapshot with another one, or with what the disk has now.
-    pub(super) async fn compare_moments(
+    /// Compares a snapshot with another one or with the current state.
+    pub(super) async fn check_diff(
         &self,
         number: u64,
         id: FileId,
-        there: &[(String, Rc<Frozen>)],
+        existing: &[(String, Rc<Frozen>)],
     ) -> Next {
-        let (since, old) = self.chance.pick(there);
-        let (name, new) = if self.chance.percent(50) {
-            let (name, new) = self.chance.pick(there);
+        let (since, old) = self.rng.pick(existing);
+        let (name, new) = if self.rng.percent(50) {
+            let (name, new) = self.rng.pick(existing);
             (Some(name.as_bytes()), new.clone())
         } else {
-            let Some(new) = self.frozen(number, id).await else { return Next::Go };
+            let Some(new) = self.frozen(number, id).await else { return Next::Continue };
             (None, new)
         };
         let moment = Moment { disk: id, snapshot: name };
         let _step = self.world.progress.begin(self.owner, "changes");
-        let (mut named, mut next) = (Vec::new(), Some(0));
+        let (mut reported, mut next) = (Vec::new(), Some(0));
         while let Some(from) = next {
             match self.volume.changes((id, since.as_bytes()), moment, from).await {
                 Ok(page) => {
                     let runs = page.runs.iter();
-                    named.extend(runs.map(|run| (run.at..run.at + run.len, run.has_data)));
+                    reported.extend(runs.map(|run| (run.at..run.at + run.len, run.has_data)));
                     next = page.next;
                 }
-                Err(error) => return self.trouble("changes", &error),
+                Err(error) => return self.check_error("changes", &error),
             }
         }
-        self.world.meet(|met| met.moments_compared += 1);
-        if let Some(at) = first_hidden(old, &new, &named) {
+        self.world.count(|stats| stats.diffs_checked += 1);
+        if let Some(at) = first_hidden(old, &new, &reported) {
             let then = moment.snapshot.map_or("now".into(), String::from_utf8_lossy);
             let text = format!(
-                "disk {number}: byte {at} differs from {since} to {then}, which is not told"
+                "disk {number}: byte {at} differs from {since} to {then}, but is not reported"
             );
             self.world.findings.add(self.owner, text);
         }
@@ -54,12 +54,12 @@ impl Worker {
     }
 }
 
-/// The first piece that differs and is not named, or is named as zero and is not.
-fn first_hidden(old: &Frozen, new: &Frozen, named: &[Named]) -> Option<u64> {
+/// The first piece that differs but is unreported, or is wrongly reported as zero.
+fn first_hidden(old: &Frozen, new: &Frozen, reported: &[Reported]) -> Option<u64> {
     (0..new.size).step_by(PIECE).find(|at| {
         let (before, now) = (old.bytes(*at, PIECE), new.bytes(*at, PIECE));
-        match named.iter().find(|(range, _)| range.contains(at)) {
-            // What was cut off is no range of what is left.
+        match reported.iter().find(|(range, _)| range.contains(at)) {
+            // A truncated range is not reported.
             None => !before.starts_with(&now),
             Some((_, has_data)) => !has_data && now.iter().any(|byte| *byte != 0),
         }
@@ -72,7 +72,7 @@ mod tests {
     use crate::model::content::BLOCK;
 
     #[test]
-    fn what_differs_must_be_named() {
+    fn every_difference_must_be_reported() {
         let frozen = |blocks: &[(u64, u8)], size| Frozen {
             size,
             blocks: blocks.iter().map(|(at, byte)| (*at, vec![*byte; BLOCK].into())).collect(),

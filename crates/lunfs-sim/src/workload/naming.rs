@@ -9,7 +9,7 @@ use crate::model::names::{Node, NodeKind, Tree, name, parent};
 use crate::model::register::Register;
 use crate::model::snapshots::Frozen;
 
-/// Directories in each other that a worker does not exceed.
+/// Maximum nesting of directories.
 const DEPTH_MAX: usize = 14;
 /// Permission bits of new files and symbolic links.
 pub const MODE_FILE: u32 = 0o644;
@@ -21,7 +21,7 @@ pub fn usual_mode(kind: &NodeKind) -> u32 {
     if *kind == NodeKind::Directory { MODE_DIRECTORY } else { MODE_FILE }
 }
 
-/// A file to be made.
+/// The attributes of a new file.
 pub fn new(kind: FileKind, target: &[u8]) -> New {
     let mode = if kind == FileKind::Directory { MODE_DIRECTORY } else { MODE_FILE };
     New { kind, mode, umask: 0, uid: 0, gid: 0, rdev: 0, target: target.to_vec() }
@@ -30,12 +30,12 @@ pub fn new(kind: FileKind, target: &[u8]) -> New {
 impl Worker {
     pub(super) async fn change_names(&self) -> Next {
         let full = self.tree().nodes.len() >= self.pace.names;
-        match self.chance.below(100) {
+        match self.rng.below(100) {
             0..28 if !full => self.create().await,
             0..45 => self.remove().await,
             45..60 => self.rename().await,
             60..68 if !full => self.link().await,
-            60..78 => self.look_at_node().await,
+            60..78 => self.check_node().await,
             78..86 => self.list_directory().await,
             86..94 => self.attributes().await,
             94..96 => self.change_mode().await,
@@ -44,7 +44,7 @@ impl Worker {
         }
     }
 
-    /// Creates something, or removes if there is enough.
+    /// Creates a name, or removes one at the limit.
     pub(super) async fn create_if_room(&self) -> Next {
         let full = self.tree().nodes.len() >= self.pace.names;
         if full { self.remove().await } else { self.create().await }
@@ -53,10 +53,10 @@ impl Worker {
     async fn create(&self) -> Next {
         let directory = self.pick_directory();
         let name = self.pick_name(&directory);
-        let kind = match self.chance.below(10) {
+        let kind = match self.rng.below(10) {
             0 | 1 => NodeKind::Directory,
             2 => {
-                let len = usize::try_from(self.chance.between(1, 300)).unwrap_or(1);
+                let len = usize::try_from(self.rng.between(1, 300)).unwrap_or(1);
                 NodeKind::Symlink(vec![b't'; len])
             }
             _ => NodeKind::File,
@@ -64,7 +64,7 @@ impl Worker {
         self.create_as(&directory, &name, kind).await
     }
 
-    /// A directory in the deepest one of this worker.
+    /// Creates a directory in this worker's deepest one.
     pub(super) async fn dig(&self) -> Next {
         let tree = self.tree();
         let depth = |path: &str| path.matches('/').count();
@@ -78,11 +78,11 @@ impl Worker {
         self.create_as(&deepest, &name, NodeKind::Directory).await
     }
 
-    /// Takes a name away and gives it to something else at once.
+    /// Removes a name and recreates it at once.
     pub(super) async fn reuse(&self) -> Next {
         let wanted = |node: &Node| node.kind != NodeKind::Directory;
         let Some((path, node)) = self.pick_node(wanted) else { return self.create().await };
-        let Some(dir) = self.id_at(parent(&path)) else { return Next::Go };
+        let Some(dir) = self.id_at(parent(&path)) else { return Next::Continue };
         let base = name(&path).as_bytes().to_vec();
         let mut tree = (*self.tree()).clone();
         tree.remove(&path);
@@ -90,12 +90,12 @@ impl Worker {
         if let Err(next) = self.naming("unlink", tree, vec![node.number], removing).await {
             return next;
         }
-        let kind = if self.chance.percent(20) { NodeKind::Directory } else { NodeKind::File };
+        let kind = if self.rng.percent(20) { NodeKind::Directory } else { NodeKind::File };
         self.create_as(parent(&path), name(&path), kind).await
     }
 
     pub(super) async fn create_as(&self, directory: &str, name: &str, node_kind: NodeKind) -> Next {
-        let Some(dir) = self.id_at(directory) else { return Next::Go };
+        let Some(dir) = self.id_at(directory) else { return Next::Continue };
         let path = format!("{directory}/{name}");
         let kind = match node_kind {
             NodeKind::File => FileKind::File,
@@ -137,12 +137,12 @@ impl Worker {
     }
 
     pub(super) async fn remove(&self) -> Next {
-        let Some((path, node)) = self.pick_node(|_| true) else { return Next::Go };
-        let Some(dir) = self.id_at(parent(&path)) else { return Next::Go };
+        let Some((path, node)) = self.pick_node(|_| true) else { return Next::Continue };
+        let Some(dir) = self.id_at(parent(&path)) else { return Next::Continue };
         let base = name(&path).as_bytes().to_vec();
         let mut tree = (*self.tree()).clone();
         let is_directory = node.kind == NodeKind::Directory;
-        if self.chance.percent(5) {
+        if self.rng.percent(5) {
             return if is_directory {
                 let wrong = self.volume.unlink(dir, &base);
                 self.refused("unlink of a directory", &[Kind::IsDirectory], wrong).await
@@ -166,20 +166,20 @@ impl Worker {
     }
 
     pub(super) async fn rename(&self) -> Next {
-        let Some((from, node)) = self.pick_node(|_| true) else { return Next::Go };
+        let Some((from, node)) = self.pick_node(|_| true) else { return Next::Continue };
         let directory = self.pick_directory();
         let to_name = self.pick_name(&directory);
         let to = format!("{directory}/{to_name}");
         let inside = |a: &str, b: &str| b == a || b.starts_with(&format!("{a}/"));
         if inside(&from, &to) || inside(&to, &from) {
-            return Next::Go;
+            return Next::Continue;
         }
         let (Some(dir), Some(to_dir)) = (self.id_at(parent(&from)), self.id_at(&directory)) else {
-            return Next::Go;
+            return Next::Continue;
         };
         let mut tree = (*self.tree()).clone();
         let target = tree.nodes.get(&to).cloned();
-        let mode = match (&target, self.chance.below(4)) {
+        let mode = match (&target, self.rng.below(4)) {
             (_, 0) => RenameMode::NoReplace,
             (Some(_), 1) => RenameMode::Exchange,
             _ => RenameMode::Replace,
@@ -191,7 +191,7 @@ impl Worker {
         }
         if target.as_ref().is_some_and(|target| target.number == node.number) {
             // Two names of one file: POSIX says that nothing happens.
-            return Next::Go;
+            return Next::Continue;
         }
         let mut touches = vec![node.number];
         touches.extend(target.map(|target| target.number));
@@ -205,9 +205,9 @@ impl Worker {
     }
 
     async fn link(&self) -> Next {
-        let Some((_, number, id)) = self.pick_file() else { return Next::Go };
+        let Some((_, number, id)) = self.pick_file() else { return Next::Continue };
         let directory = self.pick_directory();
-        let Some(dir) = self.id_at(&directory) else { return Next::Go };
+        let Some(dir) = self.id_at(&directory) else { return Next::Continue };
         let base = self.pick_name(&directory);
         let path = format!("{directory}/{base}");
         let linking = self.volume.link(id, dir, base.as_bytes());
@@ -220,15 +220,15 @@ impl Worker {
         result.map_or_else(|next| next, |_| self.done())
     }
 
-    /// Looks a name up and compares what is said of the file.
-    async fn look_at_node(&self) -> Next {
-        let Some((path, node)) = self.pick_node(|_| true) else { return Next::Go };
-        let Some(dir) = self.id_at(parent(&path)) else { return Next::Go };
-        let look = self.world.model.look();
+    /// Looks up a name and checks the attributes.
+    async fn check_node(&self) -> Next {
+        let Some((path, node)) = self.pick_node(|_| true) else { return Next::Continue };
+        let Some(dir) = self.id_at(parent(&path)) else { return Next::Continue };
+        let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "lookup");
         let attr = match self.volume.lookup(dir, name(&path).as_bytes()).await {
             Ok(attr) => attr,
-            Err(error) => return self.trouble("lookup", &error),
+            Err(error) => return self.check_error("lookup", &error),
         };
         drop(step);
         let tree = self.tree();
@@ -236,7 +236,7 @@ impl Worker {
         match &node.kind {
             NodeKind::File => {
                 self.expect(&path, "links", attr.nlink as usize, tree.links(node.number));
-                self.world.model.check_size(node.number, attr.size, self.owner, look.from);
+                self.world.model.check_size(node.number, attr.size, self.owner, observation.from);
             }
             NodeKind::Directory => {
                 let children: Vec<&Node> = tree.children(&path).map(|(_, node)| node).collect();
@@ -249,7 +249,7 @@ impl Worker {
                 let _step = self.world.progress.begin(self.owner, "readlink");
                 match self.volume.readlink(attr.id).await {
                     Ok(found) => self.expect(&path, "target", &found, target),
-                    Err(error) => return self.trouble("readlink", &error),
+                    Err(error) => return self.check_error("readlink", &error),
                 }
             }
         }
@@ -275,34 +275,34 @@ impl Worker {
     async fn fsync_directory(&self) -> Next {
         let directories = self.pick_node(|node| node.kind == NodeKind::Directory);
         let Some((_, node)) = directories else { return self.sync().await };
-        let Some(id) = self.world.model.id(node.number) else { return Next::Go };
+        let Some(id) = self.world.model.id(node.number) else { return Next::Continue };
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "fsync");
         match self.volume.fsync(id).await {
             Ok(()) => {
                 self.world.model.harden_mode(node.number, self.owner, tick);
-                self.say(|| format!("worker {} did fsync of {}", self.index, node.number));
+                self.log(|| format!("worker {} did fsync of {}", self.index, node.number));
                 self.world.model.harden_names(self.index, node.number, self.owner);
                 self.done()
             }
-            Err(error) => self.trouble("fsync", &error),
+            Err(error) => self.check_error("fsync", &error),
         }
     }
 
     pub(super) async fn attributes(&self) -> Next {
         let takes = |node: &Node| !matches!(node.kind, NodeKind::Symlink(_));
-        let Some((path, node)) = self.pick_node(takes) else { return Next::Go };
-        let Some(id) = self.world.model.id(node.number) else { return Next::Go };
-        let key = format!("user.a{}", self.chance.below(6)).into_bytes();
+        let Some((path, node)) = self.pick_node(takes) else { return Next::Continue };
+        let Some(id) = self.world.model.id(node.number) else { return Next::Continue };
+        let key = format!("user.a{}", self.rng.below(6)).into_bytes();
         let mut tree = (*self.tree()).clone();
         let known = tree.attributes.get(&node.number).and_then(|all| all.get(&key)).cloned();
-        match self.chance.below(4) {
+        match self.rng.below(4) {
             0 => {
                 let _step = self.world.progress.begin(self.owner, "get_xattr");
                 match (self.volume.get_xattr(id, &key).await, known) {
                     (Ok(found), Some(value)) => self.expect(&path, "attribute", found, value),
                     (Err(error), None) if error.kind == Kind::NoAttribute => {}
-                    (Err(error), _) => return self.trouble("get_xattr", &error),
+                    (Err(error), _) => return self.check_error("get_xattr", &error),
                     (Ok(found), None) => self.expect(&path, "attribute", Some(found), None),
                 }
                 self.done()
@@ -323,9 +323,9 @@ impl Worker {
                 result.map_or_else(|next| next, |()| self.done())
             }
             _ => {
-                let len = if self.chance.percent(15) { 3_000 } else { 120 };
-                let len = usize::try_from(self.chance.below(len)).unwrap_or(0);
-                let value = fill(node.number, self.chance.below(1 << 20), len, 0);
+                let len = if self.rng.percent(15) { 3_000 } else { 120 };
+                let len = usize::try_from(self.rng.below(len)).unwrap_or(0);
+                let value = fill(node.number, self.rng.below(1 << 20), len, 0);
                 let all = tree.attributes.entry(node.number).or_default();
                 all.insert(key.clone(), value.clone());
                 let setting = self.volume.set_xattr(id, &key, &value, XattrMode::Any);
@@ -337,13 +337,13 @@ impl Worker {
 
     async fn change_mode(&self) -> Next {
         let takes = |node: &Node| !matches!(node.kind, NodeKind::Symlink(_));
-        let Some((_, node)) = self.pick_node(takes) else { return Next::Go };
-        let Some(id) = self.world.model.id(node.number) else { return Next::Go };
-        let mode = u32::try_from(self.chance.below(0o1000)).unwrap_or(0);
+        let Some((_, node)) = self.pick_node(takes) else { return Next::Continue };
+        let Some(id) = self.world.model.id(node.number) else { return Next::Continue };
+        let mode = u32::try_from(self.rng.below(0o1000)).unwrap_or(0);
         let (model, by, usual) = (&self.world.model, self.owner, usual_mode(&node.kind));
         let begin = |modes: &mut Register<u32>, tick| modes.begin(mode, by, tick, 0);
         let change = model.with_mode(node.number, usual, begin);
-        self.say(|| format!("worker {} calls chmod {mode} of {}", self.index, node.number));
+        self.log(|| format!("worker {} calls chmod {mode} of {}", self.index, node.number));
         let _step = self.world.progress.begin(by, "chmod");
         let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
         match self.volume.setattr(id, set).await {
@@ -353,26 +353,26 @@ impl Worker {
             }
             Err(error) => {
                 model.with_mode(node.number, usual, |modes, tick| modes.doubt(change, tick));
-                self.trouble("chmod", &error)
+                self.check_error("chmod", &error)
             }
         }
     }
 
-    /// A file that is used after its last name is gone.
+    /// Uses an open file after unlinking its last name.
     async fn use_orphan(&self) -> Next {
         let wanted = |node: &Node| node.kind == NodeKind::File;
-        let Some((path, node)) = self.pick_node(wanted) else { return Next::Go };
+        let Some((path, node)) = self.pick_node(wanted) else { return Next::Continue };
         let mut tree = (*self.tree()).clone();
         let in_doubt = self.world.model.with_file(node.number, |file| file.in_doubt);
         if tree.links(node.number) != 1 || in_doubt {
-            return Next::Go;
+            return Next::Continue;
         }
         let (Some(id), Some(dir)) = (self.world.model.id(node.number), self.id_at(parent(&path)))
         else {
-            return Next::Go;
+            return Next::Continue;
         };
         if let Err(error) = self.volume.open(id, Access::Write).await {
-            return self.trouble("open", &error);
+            return self.check_error("open", &error);
         }
         tree.remove(&path);
         let removing = self.volume.unlink(dir, name(&path).as_bytes());
@@ -385,9 +385,9 @@ impl Worker {
     }
 
     async fn use_unnamed(&self, number: u64, id: FileId) -> Next {
-        for _ in 0..self.chance.below(4) {
+        for _ in 0..self.rng.below(4) {
             self.rest().await;
-            let at = self.chance.below(16) * 4096;
+            let at = self.rng.below(16) * 4096;
             let change = Change::Write(at..at + 8192);
             let next = self
                 .bytes("write of an orphan", number, &change, async |write| {
@@ -398,7 +398,7 @@ impl Worker {
                 return next;
             }
             if self.world.model.with_file(number, |file| file.in_doubt) {
-                return Next::Go;
+                return Next::Continue;
             }
             if let Next::Stop = self.read_whole(number, id).await {
                 return Next::Stop;

@@ -1,8 +1,8 @@
-//! Pairs of disks that one worker of each host writes in turns, as a database does with its log and
-//! its tables, and that every worker freezes together, on whatever host.
+//! Pairs of disks that one worker per host writes alternately, like a database's log and tables,
+//! and that any worker snapshots together.
 //!
-//! A number is in the second disk only if it has been in the first one before, durably. So no two
-//! snapshots of one instant have a smaller number in the first.
+//! A number reaches the second disk only after it is durable in the first. A joint snapshot
+//! therefore never has a smaller number in the first.
 
 use lunfs_core::{Access, FileId};
 
@@ -14,27 +14,29 @@ pub type Pair = [FileId; 2];
 impl Worker {
     /// Writes its own pair, or freezes any.
     pub(super) async fn use_pairs(&self) -> Next {
-        let is_writer = self.world.workers_of(self.program.host).first() == Some(&self.index);
-        if is_writer && self.chance.percent(50) {
+        let is_writer = self.world.workers_of(self.process.host).first() == Some(&self.index);
+        if is_writer && self.rng.percent(50) {
             return self.write_pair().await;
         }
-        let whose = self.chance.below(self.places.pairs.len().max(1) as u64);
-        let whose = usize::try_from(whose).unwrap_or(0);
-        match self.places.pairs.get(whose) {
-            Some(pair) => self.freeze_pair(whose, *pair).await,
-            None => Next::Go,
+        let host = self.rng.below(self.fixture.pairs.len().max(1) as u64);
+        let host = usize::try_from(host).unwrap_or(0);
+        match self.fixture.pairs.get(host) {
+            Some(pair) => self.freeze_pair(host, *pair).await,
+            None => Next::Continue,
         }
     }
 
     async fn write_pair(&self) -> Next {
-        let Some(pair) = self.places.pairs.get(self.program.host).copied() else { return Next::Go };
+        let Some(pair) = self.fixture.pairs.get(self.process.host).copied() else {
+            return Next::Continue;
+        };
         for disk in pair {
             if let Err(error) = self.volume.open(disk, Access::Write).await {
-                return self.trouble("open", &error);
+                return self.check_error("open", &error);
             }
         }
-        let mut next = Next::Go;
-        for _ in 0..self.chance.between(1, 8) {
+        let mut next = Next::Continue;
+        for _ in 0..self.rng.between(1, 8) {
             next = self.write_number(pair).await;
             if let Next::Stop = next {
                 return next;
@@ -54,21 +56,21 @@ impl Worker {
                 self.volume.fsync(disk).await
             };
             if let Err(error) = written.await {
-                return self.trouble("a number in two disks", &error);
+                return self.check_error("a number in two disks", &error);
             }
         }
-        self.world.model.count_pair(self.program.host, number);
+        self.world.model.count_pair(self.process.host, number);
         self.done()
     }
 
-    async fn freeze_pair(&self, whose: usize, pair: Pair) -> Next {
+    async fn freeze_pair(&self, host: usize, pair: Pair) -> Next {
         let name = format!("{}-{}", self.index, self.world.model.tick());
-        let before = self.world.model.counted_pair(whose);
+        let before = self.world.model.counted_pair(host);
         let step = self.world.progress.begin(self.owner, "snapshot_all");
-        self.say(|| format!("worker {} freezes pair {whose} as {name}", self.index));
+        self.log(|| format!("worker {} freezes pair {host} as {name}", self.index));
         let all = pair.map(|disk| (disk, name.as_bytes()));
         if let Err(error) = self.volume.snapshot_all(&all).await {
-            return self.trouble("snapshot_all", &error);
+            return self.check_error("snapshot_all", &error);
         }
         drop(step);
         let mut found = [0; 2];
@@ -76,21 +78,21 @@ impl Worker {
             let _step = self.world.progress.begin(self.owner, "read_snapshot");
             match self.volume.read_snapshot(*disk, name.as_bytes(), 0, 8).await {
                 Ok(bytes) => *found = bytes.try_into().map_or(0, u64::from_le_bytes),
-                Err(error) => return self.trouble("read_snapshot", &error),
+                Err(error) => return self.check_error("read_snapshot", &error),
             }
         }
-        self.world.meet(|met| met.instants += 1);
+        self.world.count(|stats| stats.joint_snapshots += 1);
         if found[0] < found[1] || found[1] < before {
             let text = format!(
-                "snapshots {name} of pair {whose} have {found:?}: no instant had that, and \
-                 {before} was answered before"
+                "snapshots {name} of pair {host} have {found:?}: no instant had that, and \
+                 {before} was acknowledged before"
             );
             self.world.findings.add(self.owner, text);
         }
         for disk in pair {
             let _step = self.world.progress.begin(self.owner, "delete_snapshot");
             if let Err(error) = self.volume.delete_snapshot(disk, name.as_bytes()).await {
-                return self.trouble("delete_snapshot", &error);
+                return self.check_error("delete_snapshot", &error);
             }
         }
         self.done()

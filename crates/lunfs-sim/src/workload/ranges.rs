@@ -1,4 +1,4 @@
-//! Locks of ranges on files that everybody uses.
+//! Byte-range locks on the common files.
 
 use std::pin::pin;
 
@@ -8,41 +8,43 @@ use lunfs_core::{FileId, Kind, RangeRequest, Turn};
 use lunfs_format::{Heartbeat, Incarnation, LOCK_LAST, LockCall, RECORD, RangeMode, SlotNo};
 
 use super::{Next, Worker};
-use crate::disk::faults::{MILLISECOND, SECOND};
+use crate::lun::faults::{MILLISECOND, SECOND};
 use crate::model::ranges::{LockOwner, UNITS, bytes};
 
 impl Worker {
-    /// Locks some ranges of a common file, has them for a while, and gives them up; or its host
-    /// leaves with them.
+    /// Locks ranges of a common file, holds them for a while, and unlocks them unless the host
+    /// unmounts.
     pub(super) async fn use_ranges(&self) -> Next {
-        // Most of the time the same file, so that they meet.
-        let first = self.places.common.first().copied().filter(|_| self.chance.percent(70));
-        let Some((number, file)) = first.or_else(|| self.pick_common()) else { return Next::Go };
-        let mut next = Next::Go;
-        for round in 0..self.chance.between(1, 4) {
-            let wish = self.draw_range();
-            next = if self.chance.percent(15) {
-                self.ask_about_range(number, file, &wish).await
+        // Mostly the same file, for contention.
+        let first = self.fixture.common.first().copied().filter(|_| self.rng.percent(70));
+        let Some((number, file)) = first.or_else(|| self.pick_common()) else {
+            return Next::Continue;
+        };
+        let mut next = Next::Continue;
+        for round in 0..self.rng.between(1, 4) {
+            let request = self.draw_range();
+            next = if self.rng.percent(15) {
+                self.query_range(number, file, &request).await
             } else {
-                self.lock_range(number, file, &wish, round > 0).await
+                self.lock_range(number, file, &request, round > 0).await
             };
             if let Next::Stop = next {
                 return next;
             }
             self.rest().await;
         }
-        if self.chance.percent(10) {
-            let pause = self.world.executor.sleep(self.chance.below(3 * SECOND));
-            if let Either::Right(_) = select(pin!(pause), pin!(self.program.leave.wait())).await {
+        if self.rng.percent(10) {
+            let pause = self.world.executor.sleep(self.rng.below(3 * SECOND));
+            if let Either::Right(_) = select(pin!(pause), pin!(self.process.leave.wait())).await {
                 return next;
             }
         }
-        self.give_up_ranges(number, file).await
+        self.unlock_ranges(number, file).await
     }
 
     fn draw_range(&self) -> RangeRequest {
-        let is_flock = self.chance.percent(25);
-        let (a, b) = (self.chance.below(UNITS), self.chance.below(UNITS));
+        let is_flock = self.rng.percent(25);
+        let (a, b) = (self.rng.below(UNITS), self.rng.below(UNITS));
         let (first, last) = if is_flock { (0, LOCK_LAST) } else { bytes(a.min(b), a.max(b)) };
         RangeRequest {
             first,
@@ -51,16 +53,16 @@ impl Worker {
             handle: self.index as u64,
             pid: 1,
             call: if is_flock { LockCall::Flock } else { LockCall::Fcntl },
-            mode: *self.chance.pick(&[RangeMode::Read, RangeMode::Write]),
+            mode: *self.rng.pick(&[RangeMode::Read, RangeMode::Write]),
         }
     }
 
-    /// Is this life over, as the disk says it?
-    fn is_life_over(&self, (slot, incarnation): (u32, u64)) -> bool {
+    /// Whether this incarnation has ended, according to the LUN.
+    fn has_ended(&self, (slot, incarnation): (u32, u64)) -> bool {
         let Some((volume, geometry)) = self.world.checkers.volume() else { return false };
         let slot = SlotNo(slot);
         let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], volume, slot);
-        let heartbeat = self.world.disk.look(geometry.slot_offset(slot), decode);
+        let heartbeat = self.world.lun.inspect(geometry.slot_offset(slot), decode);
         heartbeat.is_ok_and(|heartbeat| heartbeat.incarnation > Incarnation(incarnation))
     }
 
@@ -68,26 +70,26 @@ impl Worker {
         &self,
         number: u64,
         file: FileId,
-        wish: &RangeRequest,
-        may_be_in_a_circle: bool,
+        request: &RangeRequest,
+        may_deadlock: bool,
     ) -> Next {
-        let lock_owner = LockOwner::of(self.volume.me(), wish);
-        self.say(|| format!("worker {} locks of file {number}: {wish:?}", self.index));
-        self.world.model.with_ranges(|ranges| ranges.ask(number, lock_owner, wish));
-        let turn = Turn::new(self.chance.percent(60));
+        let lock_owner = LockOwner::of(self.volume.me(), request);
+        self.log(|| format!("worker {} locks of file {number}: {request:?}", self.index));
+        self.world.model.with_ranges(|ranges| ranges.ask(number, lock_owner, request));
+        let wait = Turn::new(self.rng.percent(60));
         let _step = self.world.progress.begin(self.owner, "lock_range");
-        let mut locking = pin!(self.volume.lock_range(file, wish, &turn));
-        // Who has something and waits for more may wait for somebody who waits for him.
-        let is_impatient = may_be_in_a_circle || self.chance.percent(25);
-        let patience = self.chance.below(400 * MILLISECOND);
+        let mut locking = pin!(self.volume.lock_range(file, request, &wait));
+        // Waiting while holding a lock may deadlock.
+        let is_impatient = may_deadlock || self.rng.percent(25);
+        let patience = self.rng.below(400 * MILLISECOND);
         let patience = self.world.executor.sleep(if is_impatient { patience } else { u64::MAX });
-        // A host that leaves ends its programs, and one that is gone may have what others want.
-        let (patience, leaves) = (pin!(patience), pin!(self.program.leave.wait()));
+        // An unmount cancels the wait: the lock may belong to a host that is gone.
+        let (patience, leaves) = (pin!(patience), pin!(self.process.leave.wait()));
         let mut is_given_up = false;
         let result = match select(&mut locking, select(patience, leaves)).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => {
-                is_given_up = turn.give_up();
+                is_given_up = wait.give_up();
                 locking.await
             }
         };
@@ -96,42 +98,43 @@ impl Worker {
         }
         match result {
             Ok(()) => {
-                let is_over = |life| self.is_life_over(life);
-                let had = |ranges: &mut crate::model::ranges::Ranges| {
-                    ranges.had(number, lock_owner, wish, is_over)
+                let is_over = |incarnation| self.has_ended(incarnation);
+                let granted = |ranges: &mut crate::model::ranges::Ranges| {
+                    ranges.granted(number, lock_owner, request, is_over)
                 };
-                match self.world.model.with_ranges(had) {
-                    Ok(dead) => self.world.meet(|met| met.ranges_of_the_dead += dead),
+                match self.world.model.with_ranges(granted) {
+                    Ok(dead) => self.world.count(|stats| stats.stale_range_locks += dead),
                     Err(what) => self.world.findings.add(self.owner, what),
                 }
-                self.world.meet(|met| met.ranges_locked += 1);
+                self.world.count(|stats| stats.ranges_locked += 1);
                 self.done()
             }
-            Err(e) if e.kind == Kind::Locked && !turn.waits => self.range_refused(),
+            Err(e) if e.kind == Kind::Locked && !wait.waits => self.range_refused(),
             Err(e) if e.kind == Kind::Interrupted && is_given_up => self.range_refused(),
-            Err(e) if e.kind == Kind::Deadlock && may_be_in_a_circle => self.range_refused(),
-            // A volume that is full has no room for a table that is large.
-            Err(e) if e.kind == Kind::NoLocks => Next::Go,
-            Err(error) => self.trouble("lock_range", &error),
+            Err(e) if e.kind == Kind::Deadlock && may_deadlock => self.range_refused(),
+            // A full volume has no room for a large lock table.
+            Err(e) if e.kind == Kind::NoLocks => Next::Continue,
+            Err(error) => self.check_error("lock_range", &error),
         }
     }
 
     fn range_refused(&self) -> Next {
-        self.world.meet(|met| met.ranges_refused += 1);
-        Next::Go
+        self.world.count(|stats| stats.ranges_refused += 1);
+        Next::Continue
     }
 
-    /// Who has a lock all the time while somebody asks is found, or somebody else.
-    async fn ask_about_range(&self, number: u64, file: FileId, wish: &RangeRequest) -> Next {
-        let lock_owner = LockOwner::of(self.volume.me(), wish);
-        let against = || self.world.model.with_ranges(|all| all.against(number, lock_owner, wish));
-        let before = against();
+    /// A query must report a conflict if a conflicting lock is held throughout.
+    async fn query_range(&self, number: u64, file: FileId, request: &RangeRequest) -> Next {
+        let lock_owner = LockOwner::of(self.volume.me(), request);
+        let conflicts =
+            || self.world.model.with_ranges(|all| all.conflicts(number, lock_owner, request));
+        let before = conflicts();
         let _step = self.world.progress.begin(self.owner, "find_range_lock");
-        match self.volume.find_range_lock(file, wish).await {
+        match self.volume.find_range_lock(file, request).await {
             Ok(None) => {
-                let after = against();
+                let after = conflicts();
                 let is_lost = |other: &&(LockOwner, u64)| {
-                    after.contains(other) && !self.is_life_over(other.0.life)
+                    after.contains(other) && !self.has_ended(other.0.incarnation)
                 };
                 if let Some((other, _)) = before.iter().find(is_lost) {
                     let text = format!("{other:?} has locked file {number} and is not found");
@@ -140,25 +143,25 @@ impl Worker {
                 self.done()
             }
             Ok(Some(_)) => self.done(),
-            Err(error) => self.trouble("find_range_lock", &error),
+            Err(error) => self.check_error("find_range_lock", &error),
         }
     }
 
-    async fn give_up_ranges(&self, number: u64, file: FileId) -> Next {
+    async fn unlock_ranges(&self, number: u64, file: FileId) -> Next {
         let _step = self.world.progress.begin(self.owner, "unlock_range");
         let all = RangeRequest { first: 0, last: LOCK_LAST, ..self.draw_range() };
         let both = [LockCall::Fcntl, LockCall::Flock].map(|call| RangeRequest { call, ..all });
-        for wish in &both {
-            let lock_owner = LockOwner::of(self.volume.me(), wish);
-            self.world.model.with_ranges(|ranges| ranges.unlock(number, lock_owner, wish));
+        for request in &both {
+            let lock_owner = LockOwner::of(self.volume.me(), request);
+            self.world.model.with_ranges(|ranges| ranges.unlock(number, lock_owner, request));
         }
-        if self.chance.percent(50) {
+        if self.rng.percent(50) {
             self.volume.leave_ranges(file, Gone::Handle(all.handle)).await;
             return self.done();
         }
-        for wish in &both {
-            if let Err(error) = self.volume.unlock_range(file, wish).await
-                && let Next::Stop = self.trouble("unlock_range", &error)
+        for request in &both {
+            if let Err(error) = self.volume.unlock_range(file, request).await
+                && let Next::Stop = self.check_error("unlock_range", &error)
             {
                 return Next::Stop;
             }

@@ -1,44 +1,44 @@
-//! The places that the workload needs.
+//! Creates the files and directories that the workload needs.
 
 use lunfs_core::{FileKind, Result, SetAttr, Volume};
 
-use super::Places;
+use super::Fixture;
 use super::naming::new;
 use crate::executor::Owner;
 use crate::model::file::Change;
 use crate::world::World;
 
-/// How much of it.
+/// Their numbers and sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SetupOptions {
-    /// Files that everybody writes.
+    /// Number of files that all workers write.
     pub common: usize,
     /// Bytes of each.
     pub common_size: u64,
-    /// Directories in which everybody does anything.
+    /// Number of arena directories.
     pub arena: usize,
 }
 
-/// Makes all places, durably.
+/// Creates the fixture and syncs it.
 pub async fn set_up(
     world: &World,
     owner: Owner,
     volume: &Volume,
     options: SetupOptions,
-) -> Result<Places> {
+) -> Result<Fixture> {
     let root = volume.root();
     let directory = || new(FileKind::Directory, &[]);
-    let mut places = Places {
+    let mut fixture = Fixture {
         shared: Some(volume.create(root, b"shared", directory()).await?.id),
-        ..Places::default()
+        ..Fixture::default()
     };
     for worker in 0..world.options.hosts * world.options.workers {
         let name = format!("private{worker}");
-        places.private.push(volume.create(root, name.as_bytes(), directory()).await?.id);
+        fixture.private.push(volume.create(root, name.as_bytes(), directory()).await?.id);
     }
     for number in 0..options.arena {
         let name = format!("arena{number}");
-        places.arena.push(volume.create(root, name.as_bytes(), directory()).await?.id);
+        fixture.arena.push(volume.create(root, name.as_bytes(), directory()).await?.id);
     }
     for number in 0..options.common {
         let name = format!("common{number}");
@@ -50,7 +50,7 @@ pub async fn set_up(
         let (pending, _) = world.model.begin_bytes(file, &resize, owner);
         volume.setattr(id, size).await?;
         world.model.acknowledge_bytes(file, &pending);
-        places.common.push((file, id));
+        fixture.common.push((file, id));
     }
     for host in 0..world.options.hosts {
         let mut pair = Vec::new();
@@ -59,10 +59,10 @@ pub async fn set_up(
             let disk = volume.create_disk(root, name.as_bytes(), new(FileKind::File, &[]), 8);
             pair.push(disk.await?.id);
         }
-        places.pairs.push([pair[0], pair[1]]);
+        fixture.pairs.push([pair[0], pair[1]]);
     }
     let tick = world.model.tick();
     volume.sync().await?;
     world.model.synced(owner, tick, &[]);
-    Ok(places)
+    Ok(fixture)
 }

@@ -19,13 +19,13 @@ impl Worker {
     pub(super) async fn write_and_sync(&self, number: u64, id: FileId) -> Next {
         let blocks = self.world.model.size(number) / BLOCK;
         if blocks < 4 {
-            return self.resize(number, id, self.chance.between(4, 160) * BLOCK).await;
+            return self.resize(number, id, self.rng.between(4, 160) * BLOCK).await;
         }
-        let first = self.chance.below(blocks - 3);
-        let jobs = (first..first + self.chance.between(1, 4)).map(async |block| {
+        let first = self.rng.below(blocks - 3);
+        let jobs = (first..first + self.rng.between(1, 4)).map(async |block| {
             self.rest().await;
             match self.write_range(number, id, block * BLOCK..(block + 1) * BLOCK).await {
-                Next::Go => self.fsync(number, id).await,
+                Next::Continue => self.fsync(number, id).await,
                 Next::Stop => Next::Stop,
             }
         });
@@ -34,15 +34,17 @@ impl Worker {
             .into_iter()
             .chain([deleted])
             .find(|next| matches!(next, Next::Stop))
-            .unwrap_or(Next::Go)
+            .unwrap_or(Next::Continue)
     }
 
     /// Sometimes creates and deletes a file. The journal then issues flushes of its own, which are
     /// not serialised with those of `fsync`.
     async fn delete_scratch_file(&self) -> Next {
-        let Some(&directory) = self.places.arena.get(self.program.host) else { return Next::Go };
-        if self.chance.percent(40) {
-            return Next::Go;
+        let Some(&directory) = self.fixture.arena.get(self.process.host) else {
+            return Next::Continue;
+        };
+        if self.rng.percent(40) {
+            return Next::Continue;
         }
         let name = format!("scratch{}", self.world.model.tick());
         let _step = self.world.progress.begin(self.owner, "scratch file");
@@ -52,19 +54,19 @@ impl Worker {
         };
         match result.await {
             Ok(()) => self.done(),
-            Err(error) => self.trouble("scratch file", &error),
+            Err(error) => self.check_error("scratch file", &error),
         }
     }
 
     /// Writes into the first blocks, so that the layers of a disk share extents and blocks.
     pub(super) async fn write_hot(&self, number: u64, id: FileId) -> Next {
-        let at = (self.chance.pick(&[0, 0, 64]) + self.chance.below(8)) * BLOCK;
-        self.write_range(number, id, at..at + self.chance.between(1, 3) * BLOCK).await
+        let at = (self.rng.pick(&[0, 0, 64]) + self.rng.below(8)) * BLOCK;
+        self.write_range(number, id, at..at + self.rng.between(1, 3) * BLOCK).await
     }
 
     /// Moves the end of the file within the blocks that `write_hot` fills.
     pub(super) async fn resize_hot(&self, number: u64, id: FileId) -> Next {
-        let size = self.chance.pick(&[0, 64 * BLOCK]) + self.chance.below(10 * BLOCK);
+        let size = self.rng.pick(&[0, 64 * BLOCK]) + self.rng.below(10 * BLOCK);
         self.resize(number, id, size).await
     }
 
@@ -78,7 +80,7 @@ impl Worker {
         }
         if !self.world.model.with_file(number, |file| file.in_doubt)
             && let Next::Stop =
-                self.write_range(number, id, 0..self.chance.between(1, 4) * BLOCK).await
+                self.write_range(number, id, 0..self.rng.between(1, 4) * BLOCK).await
         {
             return Next::Stop;
         }
@@ -88,19 +90,19 @@ impl Worker {
     /// Sets or removes an attribute of the private directory that is too large for its inode.
     async fn set_ballast(&self, is_present: bool) -> Next {
         const KEY: &[u8] = b"user.ballast";
-        let Some(directory) = self.id_at("p") else { return Next::Go };
+        let Some(directory) = self.id_at("p") else { return Next::Continue };
         let _step = self.world.progress.begin(self.owner, "ballast");
         let mut result = if is_present {
-            let value = vec![b'b'; 3_000 + self.chance.index(9_000)];
+            let value = vec![b'b'; 3_000 + self.rng.index(9_000)];
             self.volume.set_xattr(directory, KEY, &value, XattrMode::Any).await
         } else {
             self.volume.remove_xattr(directory, KEY).await
         };
-        if result.is_ok() && self.chance.percent(85) {
+        if result.is_ok() && self.rng.percent(85) {
             result = self.volume.fsync(directory).await;
         }
         match result {
-            Err(error) if error.kind != Kind::NoAttribute => self.trouble("ballast", &error),
+            Err(error) if error.kind != Kind::NoAttribute => self.check_error("ballast", &error),
             _ => self.done(),
         }
     }

@@ -1,13 +1,13 @@
-//! Bytes that a worker moves itself, as a guest does whose memory the disk reaches.
+//! Direct I/O: the worker submits requests to the LUN itself, as a vhost-user-blk export does.
 
 use lunfs_core::env::IoError;
 use lunfs_core::{Error, FileId, Kind, Transfer};
 
 use super::Worker;
-use crate::disk::faults::MILLISECOND;
+use crate::lun::faults::MILLISECOND;
 
 impl Worker {
-    /// Writes whole grains itself; `false`: that takes more than moving bytes.
+    /// Writes whole blocks directly. Returns `false` if the copying path is needed.
     pub(super) async fn transfer_to(
         &self,
         id: FileId,
@@ -17,13 +17,13 @@ impl Worker {
         let Some(transfer) = self.volume.transfer_to(id, at, bytes.len() as u64).await? else {
             return Ok(false);
         };
-        let disk = self.world.env(self.owner).lun;
+        let lun = self.world.env(self.owner).lun;
         let mut rest = bytes;
         for piece in &transfer.pieces {
-            let (some, behind) = rest.split_at(usize::try_from(piece.len).unwrap_or(0));
-            rest = behind;
-            let place = piece.at.unwrap_or(u64::MAX);
-            match disk.write(place, some.to_vec(), false, transfer.until).await {
+            let (some, remainder) = rest.split_at(usize::try_from(piece.len).unwrap_or(0));
+            rest = remainder;
+            let offset = piece.at.unwrap_or(u64::MAX);
+            match lun.write(offset, some.to_vec(), false, transfer.until).await {
                 Ok(()) => {}
                 Err(IoError::TooLate) => return Ok(false),
                 Err(error) => {
@@ -32,24 +32,24 @@ impl Worker {
                 }
             }
         }
-        self.world.meet(|met| met.transfers += 1);
-        self.note(transfer);
+        self.world.count(|stats| stats.direct_writes += 1);
+        self.report_completion(transfer);
         Ok(true)
     }
 
-    /// A guest is answered before the core hears of it, where the map stays as it is.
-    fn note(&self, transfer: Transfer) {
-        if self.chance.percent(50) {
+    /// Reports the completion to the core, sometimes only after the guest has been acknowledged.
+    fn report_completion(&self, transfer: Transfer) {
+        if self.rng.percent(50) {
             return transfer.wrote();
         }
-        let later = self.world.executor.sleep(self.chance.below(20 * MILLISECOND));
+        let later = self.world.executor.sleep(self.rng.below(20 * MILLISECOND));
         self.world.executor.spawn(self.owner, async move {
             later.await;
             transfer.wrote();
         });
     }
 
-    /// Reads itself what can be.
+    /// Reads directly where possible.
     pub(super) async fn transfer_from(
         &self,
         id: FileId,
@@ -59,16 +59,16 @@ impl Worker {
         let Some(transfer) = self.volume.transfer_from(id, at, len as u64).await? else {
             return self.volume.read(id, at, len).await;
         };
-        let disk = self.world.env(self.owner).lun;
+        let lun = self.world.env(self.owner).lun;
         let mut found = Vec::new();
         for piece in &transfer.pieces {
             let some = usize::try_from(piece.len).unwrap_or(0);
-            let Some(place) = piece.at else {
+            let Some(offset) = piece.at else {
                 found.resize(found.len() + some, 0);
                 continue;
             };
-            let Ok(bytes) = disk.read(place, some).await else {
-                // Who waits to change the file waits for us.
+            let Ok(bytes) = lun.read(offset, some).await else {
+                // A writer may be waiting for the guards.
                 drop(transfer);
                 return self.volume.read(id, at, len).await;
             };

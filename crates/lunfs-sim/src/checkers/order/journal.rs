@@ -49,7 +49,7 @@ impl Journal {
         me: Holder,
         view: &View,
     ) -> Result<(), String> {
-        let volume = view.known.volume;
+        let volume = view.layout.volume;
         for (at, bytes) in write.blocks() {
             let invalid = |error| format!("a record is invalid at block {at}: {error}");
             let header = peek_header(bytes).map_err(invalid)?;
@@ -123,7 +123,7 @@ impl Journal {
 
     fn log_group(&mut self, at: BlockNo, new: Group, view: &View) {
         let on_lun =
-            || Group::decode(&view.disk.peek(at.offset(), BLOCK), view.known.volume, at).ok();
+            || Group::decode(&view.lun.peek(at.offset(), BLOCK), view.layout.volume, at).ok();
         if let Some(old) = self.groups.remove(&new.owner).or_else(on_lun)
             && old.bitmap.union(&new.bitmap) != new.bitmap
         {

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use lunfs_format::{BLOCK, BlockNo, Holder, JournalHeader, SlotNo, Version, kind, peek_header};
 
 use crate::checkers::View;
-use crate::disk::medium::Bytes;
-use crate::disk::watch::Submission;
+use crate::lun::medium::Bytes;
+use crate::lun::observer::Submission;
 use crate::model::content::{SECTOR, tag};
 
 /// The role of a write in the protocol.
@@ -99,7 +99,7 @@ fn purpose(submission: &Submission<'_>, at: BlockNo, me: Holder, view: &View) ->
     let Ok(header) = peek_header(first) else { return Purpose::Data };
     match header.kind {
         kind::LOCK => Purpose::NewLock,
-        kind::JOURNAL_HEADER => JournalHeader::decode(first, view.known.volume, at)
+        kind::JOURNAL_HEADER => JournalHeader::decode(first, view.layout.volume, at)
             .map_or(Purpose::Initialise, |header| Purpose::Tail(header.tail_sequence)),
         kind::JOURNAL_RECORD => Purpose::Record,
         _ if header.address != at.0 => Purpose::Record,

@@ -1,4 +1,4 @@
-//! Being told what goes on at the disk.
+//! Observation of the LUN's requests.
 
 use lunfs_core::env::Instant;
 
@@ -6,7 +6,7 @@ use super::faults::Request;
 use super::medium::Bytes;
 use crate::executor::Owner;
 
-/// A request that passed its look at the clock.
+/// A request that has passed the lease check.
 #[derive(Debug)]
 pub struct Submission<'a> {
     /// Identifies the request; rises with each submission.
@@ -15,17 +15,17 @@ pub struct Submission<'a> {
     pub fua: bool,
     /// World time.
     pub time: u64,
-    /// Whose.
+    /// The submitting process.
     pub owner: Owner,
-    /// What kind.
+    /// The kind of request.
     pub request: Request,
-    /// Where, in bytes.
+    /// Byte offset.
     pub at: u64,
-    /// How much, in bytes.
+    /// Length in bytes.
     pub len: u64,
-    /// What is to be written.
+    /// The data to write.
     pub data: &'a Bytes,
-    /// What a compare-and-write expects.
+    /// The compare buffer of a compare-and-write.
     pub expect: Option<&'a [u8]>,
     /// The moment after which it must not be submitted.
     pub until: Instant,
@@ -33,28 +33,28 @@ pub struct Submission<'a> {
     pub host_now: Instant,
 }
 
-/// A logical block that changes on the disk.
+/// A logical block that changes on the LUN.
 #[derive(Debug)]
 pub struct Landing<'a> {
     /// World time.
     pub time: u64,
-    /// Whose request it was.
+    /// The submitting process.
     pub owner: Owner,
-    /// What kind.
+    /// The kind of request.
     pub request: Request,
-    /// Where, in bytes.
+    /// Byte offset.
     pub at: u64,
-    /// What was there, if it was compared; its first record, if it is metadata.
+    /// The old contents for a compare-and-write; their first sector for a metadata write.
     pub before: Option<&'a [u8]>,
-    /// What is there now.
+    /// The new contents.
     pub after: &'a [u8],
 }
 
-/// Somebody who is told.
-pub trait Watch {
+/// An observer of the LUN.
+pub trait Observer {
     /// A request was submitted.
     fn submitted(&self, submission: &Submission<'_>);
-    /// Blocks of one request changed, all in this moment.
+    /// Blocks of one request landed simultaneously.
     fn landed(&self, landings: &[Landing<'_>]);
     /// A request completed successfully.
     fn completed(&self, owner: Owner, number: u64, request: Request);

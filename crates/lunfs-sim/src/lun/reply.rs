@@ -1,4 +1,4 @@
-//! An answer that comes later.
+//! A one-shot channel for completions.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -12,23 +12,23 @@ struct Slot<T> {
     waker: Option<Waker>,
 }
 
-/// The giving end.
+/// The sender.
 #[derive(Debug)]
 pub struct Reply<T>(Rc<RefCell<Slot<T>>>);
 
-/// The waiting end: it may be dropped, the request goes on.
+/// The receiver. Dropping it does not cancel the request.
 #[derive(Debug)]
 pub struct Wait<T>(Rc<RefCell<Slot<T>>>);
 
-/// Both ends of one answer.
+/// Creates a channel.
 pub fn reply<T>() -> (Reply<T>, Wait<T>) {
     let slot = Rc::new(RefCell::new(Slot { value: None, waker: None }));
     (Reply(Rc::clone(&slot)), Wait(slot))
 }
 
 impl<T> Reply<T> {
-    /// Gives the answer; the first one counts.
-    pub fn give(&self, value: T) {
+    /// Sends the value; only the first counts.
+    pub fn send(&self, value: T) {
         let mut slot = self.0.borrow_mut();
         if slot.value.is_none() {
             slot.value = Some(value);

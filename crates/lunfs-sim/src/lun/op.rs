@@ -1,4 +1,4 @@
-//! A request on its way through the disk.
+//! A request in flight.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -6,12 +6,12 @@ use std::rc::Rc;
 use lunfs_core::env::{Compared, Instant, IoError};
 
 use super::faults::Request;
-use super::medium::{Answered, Bytes};
+use super::medium::{Bytes, CompletedAt};
 use super::plan::{Steps, Units};
 use super::reply::Reply;
 use crate::executor::Owner;
 
-/// What a request ended with.
+/// The result of a successful request.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
     Data(Vec<u8>),
@@ -19,10 +19,10 @@ pub(crate) enum Outcome {
     Compared(Compared),
 }
 
-pub(crate) type Answer = std::result::Result<Outcome, IoError>;
+pub(crate) type Completion = std::result::Result<Outcome, IoError>;
 
-/// What is wanted of the disk.
-pub(crate) struct Wanted {
+/// The parameters of a request.
+pub(crate) struct Command {
     pub request: Request,
     pub at: u64,
     pub len: u64,
@@ -34,31 +34,31 @@ pub(crate) struct Wanted {
 
 pub(super) struct Op {
     pub owner: Owner,
-    pub wanted: Wanted,
+    pub command: Command,
     /// First block.
     pub unit: u64,
-    /// Its blocks.
+    /// Number of blocks.
     pub count: u32,
-    pub reply: Option<Reply<Answer>>,
-    pub answered: Answered,
-    /// Its place in the order of calls and answers: what a flush covers.
-    pub called: u64,
+    pub reply: Option<Reply<Completion>>,
+    pub completed_at: CompletedAt,
+    /// Its position among submissions and completions, which determines the coverage of a flush.
+    pub submitted_at: u64,
     /// Which blocks were written.
     pub touched: Vec<Units>,
-    /// What a read has fetched, if the medium does not show it any more.
+    /// The data that a read has fetched, if the medium has changed since.
     pub buffer: Option<Vec<u8>>,
     pub compared: Option<Compared>,
     /// Its flush failed: no later flush covers it.
     pub is_unflushed: bool,
-    /// Steps planned under another epoch are void.
+    /// Steps scheduled under another epoch are cancelled.
     pub epoch: u32,
-    /// What is still to happen, last first.
+    /// The remaining steps, last first.
     pub steps: Steps,
     pub held: bool,
 }
 
 impl Op {
-    /// Where it lies on the disk, in blocks.
+    /// The logical blocks that it addresses.
     pub fn blocks(&self) -> Range<u64> {
         self.unit..self.unit + u64::from(self.count)
     }
@@ -79,13 +79,13 @@ impl Op {
         (0..self.count).filter(|&unit| !is_touched[unit as usize]).collect()
     }
 
-    /// Will it change the disk yet, or may it?
+    /// Whether it may modify the LUN.
     pub fn may_change(&self) -> bool {
-        self.wanted.request.changes()
+        self.command.request.changes()
     }
 
     /// The write's bytes, shared.
     pub fn data(&self) -> Bytes {
-        Rc::clone(&self.wanted.data)
+        Rc::clone(&self.command.data)
     }
 }

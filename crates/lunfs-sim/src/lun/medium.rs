@@ -1,10 +1,9 @@
-//! What the simulated disk holds: what a read sees, what survives a power loss, and what lies
-//! between.
+//! The contents of the LUN, with its volatile cache.
 //!
-//! The unit is the logical block. A write that landed is *visible*. It becomes *durable* by FUA
-//! or by a flush; until then it sits among the *unflushed* versions of its unit, and a power loss
-//! leaves any one of them or the durable one, for each unit on its own. A medium that writes
-//! through has no unflushed versions: what landed is durable.
+//! The unit is the logical block. A write that has landed is *visible*, and becomes *durable*
+//! through FUA or a flush. Until then it is one of the *unflushed* versions of its unit. A power
+//! loss keeps any of those or the durable version, independently for each unit. On a write-through
+//! medium every write is durable when it lands.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,18 +15,17 @@ use crate::chance::{Chance, mix};
 
 /// Bytes of a page.
 const PAGE: usize = 4096;
-/// Bytes that are looked at together for zeroes.
+/// Granularity of the search for trailing zeroes.
 const LINE: usize = 512;
-/// Pages that share one place in the table.
+/// Pages per entry of the page table.
 const CHUNK: usize = 256;
-/// Different pages of what somebody else once stored; a prime, so that they do not line up with
-/// anything of ours.
-const GHOSTS: u64 = 31;
+/// Number of distinct pages of stale data; a prime, so that they align with no structure.
+const STALE_PAGES: u64 = 31;
 
 static ZEROES: [u8; PAGE] = [0; PAGE];
 
-/// A page, and how much of it there is before the zeroes that it ends with. A slot of 4 KiB is a
-/// record and zeroes, and every host reads all slots again and again.
+/// A page and its length without trailing zeroes. A 4 KiB slot is mostly zeroes, and every host
+/// reads all slots repeatedly.
 #[derive(Clone, Debug)]
 struct Page {
     bytes: [u8; PAGE],
@@ -47,38 +45,40 @@ impl Page {
         }
     }
 
-    /// Some of it: what it holds, and the zeroes behind that.
+    /// Splits a range into its used bytes and its trailing zeroes.
     fn parts(&self, range: Range<usize>) -> [&[u8]; 2] {
         let middle = self.used.clamp(range.start, range.end);
         [&self.bytes[range.start..middle], &ZEROES[middle..range.end]]
     }
 }
 
-/// How many bytes there are before the zeroes at the end, to the next 64.
+/// The length without trailing zeroes, rounded up to a line.
 fn used(bytes: &[u8]) -> usize {
     let is_used = |line: &[u8]| *line != ZEROES[..line.len()];
     bytes.chunks(LINE).rposition(is_used).map_or(0, |last| (last + 1) * LINE)
 }
 
-/// What lies where nobody has written yet.
+/// The contents of unwritten blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Before {
-    /// A new disk: zeroes.
+pub enum InitialContents {
+    /// A new LUN: zeroes.
     Zeroes,
-    /// A used one: what somebody else once stored there; nobody may ever read it through a file.
-    Ghosts(u64),
+    /// A used LUN: stale data that must never be readable through a file.
+    Stale(u64),
 }
 
-impl Before {
+impl InitialContents {
     fn pages(self) -> Vec<Page> {
         match self {
-            Before::Zeroes => vec![Page::new(ZEROES)],
-            Before::Ghosts(seed) => (0..GHOSTS).map(|number| ghost(seed, number)).collect(),
+            InitialContents::Zeroes => vec![Page::new(ZEROES)],
+            InitialContents::Stale(seed) => {
+                (0..STALE_PAGES).map(|number| stale_page(seed, number)).collect()
+            }
         }
     }
 }
 
-fn ghost(seed: u64, number: u64) -> Page {
+fn stale_page(seed: u64, number: u64) -> Page {
     let mut bytes = [0; PAGE];
     let start = mix(seed ^ mix(number));
     for (index, word) in bytes.chunks_exact_mut(8).enumerate() {
@@ -95,7 +95,7 @@ struct Pages {
 }
 
 impl Pages {
-    fn new(before: Before) -> Pages {
+    fn new(before: InitialContents) -> Pages {
         Pages { chunks: Vec::new(), before: Rc::new(before.pages()) }
     }
 
@@ -132,9 +132,8 @@ impl Pages {
     }
 }
 
-/// When the write that a version belongs to was answered; shared by all units of the write.
-/// `u64::MAX`: not yet.
-pub type Answered = Rc<Cell<u64>>;
+/// The completion order of a write, shared by all its units; `u64::MAX` while in flight.
+pub type CompletedAt = Rc<Cell<u64>>;
 
 /// Bytes of a write; a version is one unit of them.
 pub type Bytes = Rc<Vec<u8>>;
@@ -143,10 +142,10 @@ pub type Bytes = Rc<Vec<u8>>;
 struct Version {
     data: Bytes,
     from: usize,
-    answered: Answered,
+    completed_at: CompletedAt,
 }
 
-/// What one unit may still become.
+/// The versions of a unit that may survive a power loss.
 #[derive(Clone, Debug)]
 struct Unflushed {
     durable: Rc<[u8]>,
@@ -164,7 +163,7 @@ pub struct Medium {
 
 impl Medium {
     /// An unwritten medium with logical blocks of `unit` bytes.
-    pub fn new(unit: usize, before: Before, writes_through: bool) -> Medium {
+    pub fn new(unit: usize, before: InitialContents, writes_through: bool) -> Medium {
         let visible = Pages::new(before);
         Medium { unit, writes_through, visible, unflushed: BTreeMap::new() }
     }
@@ -173,7 +172,7 @@ impl Medium {
         unit * self.unit as u64
     }
 
-    /// What a read of the units from `unit` on sees now.
+    /// Reads the visible contents starting at `unit`.
     pub fn read(&self, unit: u64, out: &mut [u8]) {
         let mut done = 0;
         for part in self.visible.parts(self.offset(unit), out.len()) {
@@ -182,12 +181,12 @@ impl Medium {
         }
     }
 
-    /// The same, as new bytes.
+    /// Like `read`, into a new buffer.
     pub fn bytes(&self, unit: u64, len: usize) -> Vec<u8> {
         self.range(self.offset(unit), len)
     }
 
-    /// What lies at a byte offset, `len` bytes of it.
+    /// Reads `len` visible bytes at a byte offset.
     pub fn range(&self, at: u64, len: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(len);
         for part in self.visible.parts(at, len) {
@@ -203,10 +202,11 @@ impl Medium {
     }
 
     /// One unit of a write lands: visible, not yet durable.
-    pub fn land(&mut self, unit: u64, data: &Bytes, from: usize, answered: &Answered) {
+    pub fn land(&mut self, unit: u64, data: &Bytes, from: usize, completed_at: &CompletedAt) {
         let at = self.offset(unit);
         if !self.writes_through {
-            let version = Version { data: Rc::clone(data), from, answered: Rc::clone(answered) };
+            let version =
+                Version { data: Rc::clone(data), from, completed_at: Rc::clone(completed_at) };
             match self.unflushed.get_mut(&unit) {
                 Some(known) => known.versions.push(version),
                 None => {
@@ -218,21 +218,22 @@ impl Medium {
         self.visible.write(at, &data[from..from + self.unit]);
     }
 
-    /// Makes the newest version of `unit` that belongs to this write durable, if it still counts.
-    pub fn harden(&mut self, unit: u64, write: &Answered) {
+    /// Makes this write's version of `unit` durable, unless a newer one already is.
+    pub fn harden(&mut self, unit: u64, write: &CompletedAt) {
         let size = self.unit;
         if let Some(known) = self.unflushed.get_mut(&unit)
-            && !known.promote(size, |version| Rc::ptr_eq(&version.answered, write))
+            && !known.promote(size, |version| Rc::ptr_eq(&version.completed_at, write))
         {
             self.unflushed.remove(&unit);
         }
     }
 
-    /// A flush that was called at `called` ends: what was answered before then is durable.
-    pub fn flush(&mut self, called: u64) {
+    /// Completes a flush submitted at `submitted_at`: writes completed before then become durable.
+    pub fn flush(&mut self, submitted_at: u64) {
         let size = self.unit;
-        self.unflushed
-            .retain(|_, known| known.promote(size, |version| version.answered.get() <= called));
+        self.unflushed.retain(|_, known| {
+            known.promote(size, |version| version.completed_at.get() <= submitted_at)
+        });
     }
 
     /// Units that a power loss could change.
@@ -240,14 +241,14 @@ impl Medium {
         self.unflushed.len()
     }
 
-    /// The power fails: of each unit one of its unflushed versions survives (`percent` times in a
-    /// hundred) or the durable one. Returns how many units lost something.
-    pub fn lose_power(&mut self, chance: &Chance, percent: u32) -> u64 {
+    /// Simulates a power loss. Each unit keeps an unflushed version with probability `percent`,
+    /// otherwise the durable one. Returns the number of units that lost a write.
+    pub fn lose_power(&mut self, rng: &Chance, percent: u32) -> u64 {
         let mut lost = 0;
         for (unit, Unflushed { durable, versions }) in std::mem::take(&mut self.unflushed) {
             let at = self.offset(unit);
-            if chance.percent(percent) {
-                let survivor = chance.index(versions.len());
+            if rng.percent(percent) {
+                let survivor = rng.index(versions.len());
                 lost += u64::from(survivor + 1 < versions.len());
                 let version = &versions[survivor];
                 let data = &version.data[version.from..version.from + self.unit];
@@ -262,7 +263,7 @@ impl Medium {
 }
 
 impl Unflushed {
-    /// Makes the newest version that counts durable; `false`: nothing is left that is not.
+    /// Makes the newest matching version durable. Returns whether unflushed versions remain.
     fn promote(&mut self, unit: usize, counts: impl Fn(&Version) -> bool) -> bool {
         let Some(newest) = self.versions.iter().rposition(counts) else { return true };
         if newest + 1 == self.versions.len() {
@@ -283,7 +284,7 @@ mod tests {
         Rc::new(vec![value; 512])
     }
 
-    fn answered(at: u64) -> Answered {
+    fn completed_at(at: u64) -> CompletedAt {
         Rc::new(Cell::new(at))
     }
 
@@ -295,21 +296,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_flushed_may_be_lost() {
-        let mut medium = Medium::new(512, Before::Zeroes, false);
-        medium.land(3, &bytes(1), 0, &answered(10));
+    fn unflushed_writes_may_be_lost() {
+        let mut medium = Medium::new(512, InitialContents::Zeroes, false);
+        medium.land(3, &bytes(1), 0, &completed_at(10));
         medium.flush(10);
-        medium.land(3, &bytes(2), 0, &answered(20));
+        medium.land(3, &bytes(2), 0, &completed_at(20));
         assert_eq!(read(&medium, 3), 2);
         assert_eq!(medium.lose_power(&Chance::new(1), 0), 1);
         assert_eq!(read(&medium, 3), 1);
     }
 
     #[test]
-    fn a_flush_covers_only_what_was_answered_before_it_was_called() {
-        let mut medium = Medium::new(512, Before::Zeroes, false);
-        medium.land(1, &bytes(1), 0, &answered(10));
-        medium.land(1, &bytes(2), 0, &answered(30));
+    fn a_flush_covers_only_writes_completed_before_its_submission() {
+        let mut medium = Medium::new(512, InitialContents::Zeroes, false);
+        medium.land(1, &bytes(1), 0, &completed_at(10));
+        medium.land(1, &bytes(2), 0, &completed_at(30));
         medium.flush(20);
         assert_eq!(read(&medium, 1), 2);
         medium.lose_power(&Chance::new(1), 0);
@@ -318,8 +319,8 @@ mod tests {
 
     #[test]
     fn hardening_one_write_settles_all_older_ones() {
-        let mut medium = Medium::new(512, Before::Zeroes, false);
-        let (old, fua) = (answered(u64::MAX), answered(u64::MAX));
+        let mut medium = Medium::new(512, InitialContents::Zeroes, false);
+        let (old, fua) = (completed_at(u64::MAX), completed_at(u64::MAX));
         medium.land(1, &bytes(1), 0, &old);
         medium.land(1, &bytes(2), 0, &fua);
         medium.harden(1, &fua);
@@ -330,10 +331,10 @@ mod tests {
 
     #[test]
     fn each_unit_survives_on_its_own() {
-        let mut medium = Medium::new(512, Before::Zeroes, false);
+        let mut medium = Medium::new(512, InitialContents::Zeroes, false);
         let data: Bytes = Rc::new(vec![7; 512 * 64]);
         for unit in 0..64_u32 {
-            medium.land(unit.into(), &data, 512 * unit as usize, &answered(1));
+            medium.land(unit.into(), &data, 512 * unit as usize, &completed_at(1));
         }
         medium.lose_power(&Chance::new(9), 50);
         let survived = (0..64).filter(|&unit| read(&medium, unit) == 7).count();
@@ -342,9 +343,9 @@ mod tests {
 
     #[test]
     fn zeroes_at_the_end_of_a_page_are_read_like_all_bytes() {
-        let mut medium = Medium::new(512, Before::Ghosts(5), true);
+        let mut medium = Medium::new(512, InitialContents::Stale(5), true);
         for (unit, value) in [(7, 0), (3, 1), (7, 2), (7, 0), (6, 0), (5, 0), (3, 0), (4, 3)] {
-            medium.land(unit, &bytes(value), 0, &answered(1));
+            medium.land(unit, &bytes(value), 0, &completed_at(1));
             assert_eq!(read(&medium, unit), value);
             let whole = medium.bytes(0, 4096);
             assert!((0..8).all(|unit| medium.unit(unit) == &whole[unit as usize * 512..][..512]));
@@ -352,8 +353,8 @@ mod tests {
     }
 
     #[test]
-    fn a_used_disk_is_full_of_ghosts() {
-        let medium = Medium::new(4096, Before::Ghosts(5), false);
+    fn a_used_lun_holds_stale_data() {
+        let medium = Medium::new(4096, InitialContents::Stale(5), false);
         let (mut a, mut b) = ([0; 4096], [0; 4096]);
         medium.read(1, &mut a);
         medium.read(2, &mut b);

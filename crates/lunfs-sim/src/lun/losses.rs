@@ -1,5 +1,4 @@
-//! What ends requests early or takes back what was written: deaths, power losses, a device that
-//! forgets.
+//! Events that abort requests or revert writes: process exits, power losses and cache losses.
 
 use std::rc::Rc;
 
@@ -10,7 +9,7 @@ use super::{DRAIN_MAX, Inner, SharedLun, index, plan};
 use crate::executor::Owner;
 
 impl SharedLun {
-    /// The pause of `owner` is over: what it submitted goes to the device.
+    /// Dispatches the requests that were held during a pause of `owner`.
     pub fn resume(self: &Rc<Self>, owner: Owner) {
         let held: Vec<u64> = {
             let inner = self.inner.borrow();
@@ -18,14 +17,14 @@ impl SharedLun {
             held.map(|(&number, _)| number).collect()
         };
         for number in held {
-            self.release(number);
+            self.dispatch(number);
         }
     }
 
-    /// The program is dead: each of its requests lands wholly, partly or not, within the drain
+    /// Drains the requests of a dead process: each lands fully, partly or not within the drain
     /// time.
     pub fn orphan(self: &Rc<Self>, owner: Owner) {
-        let drained = self.executor.now() + self.chance.below(DRAIN_MAX);
+        let drained = self.executor.now() + self.rng.below(DRAIN_MAX);
         let mut schedules = Vec::new();
         {
             let mut inner = self.inner.borrow_mut();
@@ -37,7 +36,7 @@ impl SharedLun {
             for (&number, op) in inner.ops.iter_mut().filter(|(_, op)| op.owner == owner) {
                 op.epoch += 1;
                 let now = self.executor.now();
-                op.steps = plan::last_steps(&op.untouched(), now, drained, &self.chance);
+                op.steps = plan::last_steps(&op.untouched(), now, drained, &self.rng);
                 op.steps.reverse();
                 schedules.push((number, op.epoch));
             }
@@ -47,72 +46,71 @@ impl SharedLun {
         }
     }
 
-    /// Has everything that `owner` submitted landed, or never will?
+    /// Whether no write of `owner` can land any more.
     pub fn is_drained(&self, owner: Owner) -> bool {
         let inner = self.inner.borrow();
         !inner.ops.values().any(|op| op.owner == owner && op.may_change())
     }
 
-    /// The power fails: requests in flight are torn, and of each block that was not flushed any
-    /// version survives. All programs must be dead. Returns how many blocks lost something.
+    /// Simulates a power loss: writes in flight are torn, and any version of each unflushed block
+    /// may survive. All processes must be dead. Returns the number of blocks that lost a write.
     pub fn lose_power(&self) -> u64 {
         let mut inner = self.inner.borrow_mut();
         let ops = std::mem::take(&mut inner.ops);
         inner.reads = Reads::default();
         for op in ops.into_values() {
-            if !op.may_change() || op.wanted.expect.is_some() {
+            if !op.may_change() || op.command.expect.is_some() {
                 continue;
             }
             for unit in op.untouched() {
-                if self.chance.percent(50) {
+                if self.rng.percent(50) {
                     let from = unit as usize * index(self.unit);
                     inner.medium.land(
                         op.unit + u64::from(unit),
-                        &op.wanted.data,
+                        &op.command.data,
                         from,
-                        &op.answered,
+                        &op.completed_at,
                     );
                 }
             }
         }
         inner.stalled_until.clear();
         inner.triggers.clear();
-        let percent = *self.chance.pick(&[0, 10, 50, 90, 100]);
-        let lost = inner.medium.lose_power(&self.chance, percent);
+        let percent = *self.rng.pick(&[0, 10, 50, 90, 100]);
+        let lost = inner.medium.lose_power(&self.rng, percent);
         drop(inner);
         self.trace(Owner::WORLD, "power", lost, u64::from(percent), "lost");
         lost
     }
 
-    /// The disk alone loses its cache while hosts live. Writes that it had begun and not
-    /// answered end in doubt; of what it had answered it says nothing. Returns how many blocks
-    /// lost something.
+    /// Drops the volatile cache while hosts keep running. Started writes end in doubt; completed
+    /// ones are lost silently. Returns the number of blocks that lost a write.
     pub fn lose_cache(&self) -> u64 {
-        let percent = *self.chance.pick(&[0, 50, 90]);
+        let percent = *self.rng.pick(&[0, 50, 90]);
         let mut inner = self.inner.borrow_mut();
         for op in inner.ops.values_mut().filter(|op| op.may_change() && !op.touched.is_empty()) {
             for (_, step) in &mut op.steps {
-                if *step == Step::Answer(Verdict::Truth) {
-                    *step = Step::Answer(Verdict::InDoubt);
+                if *step == Step::Complete(Verdict::Actual) {
+                    *step = Step::Complete(Verdict::InDoubt);
                 }
             }
         }
-        inner.keep_reads();
-        let lost = inner.medium.lose_power(&self.chance, percent);
+        inner.buffer_reads();
+        let lost = inner.medium.lose_power(&self.rng, percent);
         drop(inner);
         self.trace(Owner::WORLD, "cache", lost, u64::from(percent), "lost");
         lost
     }
 
-    /// What the disk shows now, to be gone back to.
+    /// Captures the contents for a later rollback.
     pub fn snapshot(&self) -> Medium {
         self.inner.borrow().medium.clone()
     }
 
-    /// The whole disk goes back to an earlier time while hosts live; requests in flight go on.
+    /// Reverts the LUN to a snapshot while hosts and their requests keep running.
     pub fn roll_back(&self, to: Medium) {
         let mut inner = self.inner.borrow_mut();
-        inner.keep_reads();
+        inner.buffer_reads();
         inner.medium = to;
         drop(inner);
         self.trace(Owner::WORLD, "rolls back", 0, 0, "");

@@ -1,29 +1,29 @@
-//! The one disk that all hosts share.
+//! The simulated LUN that all hosts share.
 //!
-//! A request is planned when it is submitted: at which moments its blocks are touched, when it
-//! hardens, when it is answered and with what. Between two of these moments anybody else's
-//! request may do the same, so reads see half of a write in flight and writes overtake each other.
+//! A request is planned at submission: when each block is accessed, when it becomes durable, and
+//! when and how it completes. Steps of different requests interleave, so reads see partial writes
+//! and writes overtake each other.
 //!
 //! Invariants:
-//! - `until` is compared with the host's clock at submission, and only then (R1). A pause of the
-//!   host between that look and the device is possible: such a request is *held* until it ends.
-//! - A compare-and-write happens at one moment.
-//! - A request outlives the program that made it by at most the drain time, in the state in which
-//!   the program's death found it: done, half done, or not done.
+//! - `until` is compared with the host's clock only at submission (R1). A host may be paused
+//!   between that check and the device; the request is then *held* until the pause ends.
+//! - A compare-and-write is atomic.
+//! - A flush covers only the writes that completed before it was submitted.
+//! - A request outlives its process by at most the drain time, and lands fully, partly or not.
 
+mod bad_blocks;
+mod corruption;
 mod degraded;
 pub mod faults;
 mod handle;
-mod lies;
 mod losses;
 pub mod medium;
+pub mod observer;
 mod op;
 mod plan;
 mod reads;
 mod reply;
-mod spoiled;
 mod units;
-pub mod watch;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -36,19 +36,19 @@ use lunfs_format::{RECORD, kind, kind_of};
 use crate::chance::Chance;
 use crate::executor::{Due, Executor, Owner};
 use crate::trace::{Event, Trace};
-use faults::{Fate, Latency, MILLISECOND, Rates, Request, Truth};
-use medium::{Before, Medium};
-use op::{Answer, Op, Outcome, Wanted};
+use bad_blocks::BadBlocks;
+use faults::{Execution, Fate, Latency, MILLISECOND, Rates, Request};
+use medium::{InitialContents, Medium};
+use observer::{Landing, Observer, Submission};
+use op::{Command, Completion, Op, Outcome};
 use plan::{Step, Units, Verdict};
 use reads::Reads;
 use reply::{Wait, reply};
-use spoiled::Spoiled;
-use watch::{Landing, Submission, Watch};
 
 pub use degraded::DegradedPath;
 pub use handle::HostLun;
 
-/// Longest time for which requests of a dead program still land.
+/// Longest time for which requests of a dead process still land.
 pub const DRAIN_MAX: u64 = 300 * MILLISECOND;
 
 type Trigger = (u32, Option<Request>, Box<dyn FnOnce()>);
@@ -62,9 +62,9 @@ struct Inner {
     latency: Latency,
     stalled_until: BTreeMap<Owner, u64>,
     triggers: BTreeMap<Owner, Trigger>,
-    spoiled: Option<Spoiled>,
+    bad_blocks: Option<BadBlocks>,
     degraded: Option<DegradedPath>,
-    /// Rises at every call and every answer.
+    /// Incremented at every submission and completion.
     order: u64,
 }
 
@@ -74,65 +74,65 @@ impl Inner {
         self.order
     }
 
-    /// The whole medium is about to change.
-    fn keep_reads(&mut self) {
+    /// Buffers all reads in flight before the whole medium changes.
+    fn buffer_reads(&mut self) {
         self.reads.keep(&self.medium, &mut self.ops, &(0..u64::MAX));
     }
 }
 
-/// The shared disk.
+/// The shared LUN.
 pub struct SharedLun {
     executor: Rc<Executor>,
     trace: Rc<Trace>,
-    chance: Chance,
+    rng: Chance,
     unit: u64,
     size: u64,
-    watch: RefCell<Option<Rc<dyn Watch>>>,
+    observer: RefCell<Option<Rc<dyn Observer>>>,
     inner: RefCell<Inner>,
     /// Requests that were submitted so far.
     requests: Cell<u64>,
-    /// Reads that showed something else than what is there.
-    lies: Cell<u64>,
+    /// Reads that returned corrupted metadata.
+    corrupted_reads: Cell<u64>,
     /// Compare-and-writes whose flush failed.
     unflushed: Cell<u64>,
-    /// Compare-and-writes take the records beside theirs, too.
+    /// A compare-and-write locks the neighbouring sectors too.
     shares_units: Cell<bool>,
-    /// No write is touched before.
+    /// No write starts before this time.
     writes_stalled_until: Cell<u64>,
-    /// Units with the programs that have locked them.
+    /// Units with the processes that have locked them.
     unit_locks: RefCell<Vec<(u64, Owner)>>,
 }
 
-/// What kind of disk it is.
+/// The properties of a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Model {
+pub struct LunModel {
     /// Logical block: 512 or 4096.
     pub unit: u32,
     /// Size in bytes.
     pub size: u64,
-    /// It has no volatile cache: what was answered is durable, a flush does nothing.
+    /// There is no volatile cache: a completed write is durable, and a flush is a no-op.
     pub writes_through: bool,
-    /// What lies on it before it is written.
-    pub before: Before,
+    /// The contents of unwritten blocks.
+    pub before: InitialContents,
     /// How long requests take.
     pub latency: Latency,
 }
 
 impl SharedLun {
-    /// A disk without faults.
+    /// A LUN without faults.
     pub fn new(
         executor: &Rc<Executor>,
         trace: &Rc<Trace>,
-        chance: Chance,
-        model: Model,
+        rng: Chance,
+        model: LunModel,
     ) -> Rc<SharedLun> {
         Rc::new(SharedLun {
             executor: Rc::clone(executor),
             trace: Rc::clone(trace),
-            chance,
+            rng,
             unit: u64::from(model.unit),
             size: model.size,
-            watch: RefCell::new(None),
+            observer: RefCell::new(None),
             inner: RefCell::new(Inner {
                 medium: Medium::new(model.unit as usize, model.before, model.writes_through),
                 ops: BTreeMap::new(),
@@ -142,12 +142,12 @@ impl SharedLun {
                 latency: model.latency,
                 stalled_until: BTreeMap::new(),
                 triggers: BTreeMap::new(),
-                spoiled: None,
+                bad_blocks: None,
                 degraded: None,
                 order: 0,
             }),
             requests: Cell::new(0),
-            lies: Cell::new(0),
+            corrupted_reads: Cell::new(0),
             unflushed: Cell::new(0),
             shares_units: Cell::new(false),
             writes_stalled_until: Cell::new(0),
@@ -155,9 +155,9 @@ impl SharedLun {
         })
     }
 
-    /// Who is told of every submission and landing.
-    pub fn watch(&self, watch: Rc<dyn Watch>) {
-        *self.watch.borrow_mut() = Some(watch);
+    /// Sets the observer of submissions, landings and completions.
+    pub fn set_observer(&self, observer: Rc<dyn Observer>) {
+        *self.observer.borrow_mut() = Some(observer);
     }
 
     /// Size in bytes.
@@ -175,9 +175,9 @@ impl SharedLun {
         self.requests.get()
     }
 
-    /// Reads that showed something else than what is there, so far.
-    pub fn lies(&self) -> u64 {
-        self.lies.get()
+    /// Number of reads that returned corrupted metadata.
+    pub fn corrupted_reads(&self) -> u64 {
+        self.corrupted_reads.get()
     }
 
     /// Compare-and-writes whose flush failed, so far.
@@ -185,39 +185,38 @@ impl SharedLun {
         self.unflushed.get()
     }
 
-    /// How often requests go wrong from now on.
+    /// Sets the fault rates.
     pub fn set_rates(&self, rates: Rates) {
         let mut inner = self.inner.borrow_mut();
         inner.rates = rates;
         if rates == Rates::NONE {
-            inner.spoiled = None;
+            inner.bad_blocks = None;
             inner.degraded = None;
         }
     }
 
-    /// What `owner` writes with its `countdown`-th plain write from now lies on blocks that nobody
-    /// can write any more, until nothing goes wrong again.
-    pub fn spoil(&self, owner: Owner, countdown: u32) {
+    /// Makes the blocks of `owner`'s `countdown`-th next plain write unwritable for all hosts,
+    /// until faults are switched off.
+    pub fn inject_bad_blocks(&self, owner: Owner, countdown: u32) {
         let mut inner = self.inner.borrow_mut();
-        if inner.rates != Rates::NONE && !matches!(inner.spoiled, Some(Spoiled::Blocks(_))) {
-            inner.spoiled = Some(Spoiled::Next { owner, countdown });
+        if inner.rates != Rates::NONE && !matches!(inner.bad_blocks, Some(BadBlocks::Blocks(_))) {
+            inner.bad_blocks = Some(BadBlocks::Next { owner, countdown });
         }
     }
 
-    /// How often requests go wrong now.
+    /// The current fault rates.
     pub fn rates(&self) -> Rates {
         self.inner.borrow().rates
     }
 
-    /// Requests submitted before `until` are not touched before then: of one program, or, with
-    /// [`Owner::WORLD`], of all.
+    /// Delays new requests of `owner` until `until`. [`Owner::WORLD`] stalls all processes.
     pub fn stall(&self, owner: Owner, until: u64) {
         self.inner.borrow_mut().stalled_until.insert(owner, until);
     }
 
-    /// Calls `action` when `owner` submits the `countdown`-th request from now that is `request`,
-    /// or any that changes something. The action may pause the program: the request is then held
-    /// between its look at the clock and the device.
+    /// Calls `action` when `owner` submits its `countdown`-th next request of kind `request`
+    /// (`None`: any write). If the action pauses the process, the request is held between the lease
+    /// check and the device.
     pub fn arm(
         &self,
         owner: Owner,
@@ -228,7 +227,7 @@ impl SharedLun {
         self.inner.borrow_mut().triggers.insert(owner, (countdown, request, Box::new(action)));
     }
 
-    /// What was armed and has not happened never will.
+    /// Cancels all triggers.
     pub fn disarm(&self) {
         self.inner.borrow_mut().triggers.clear();
     }
@@ -238,39 +237,39 @@ impl SharedLun {
         self.trace.event(Event { time, owner, what, at, len, outcome });
     }
 
-    /// Takes a request in, after its look at the clock.
+    /// Accepts a request that has passed the lease check.
     pub(crate) fn submit(
         self: &Rc<Self>,
         owner: Owner,
-        wanted: Wanted,
+        command: Command,
         host_now: Instant,
-    ) -> Wait<Answer> {
-        let (giving, waiting) = reply();
+    ) -> Wait<Completion> {
+        let (sender, receiver) = reply();
         self.requests.set(self.requests.get() + 1);
-        let (request, at, len) = (wanted.request, wanted.at, wanted.len);
-        if let Some(fault) = self.refuses(&wanted) {
+        let (request, at, len) = (command.request, command.at, command.len);
+        if let Some(fault) = self.validate(&command) {
             self.trace(owner, request.name(), at, len, "beyond the device");
-            giving.give(Err(IoError::Failed(fault)));
-            return waiting;
+            sender.send(Err(IoError::Failed(fault)));
+            return receiver;
         }
-        self.trace(owner, request.name(), at, len, if wanted.fua { "fua" } else { "" });
+        self.trace(owner, request.name(), at, len, if command.fua { "fua" } else { "" });
         if request.changes() {
-            self.trace.bytes(&wanted.data);
+            self.trace.bytes(&command.data);
         }
-        let watch = self.watch.borrow().clone();
-        if let Some(watch) = watch {
+        let observer = self.observer.borrow().clone();
+        if let Some(observer) = observer {
             let number = self.inner.borrow().next_op;
-            watch.submitted(&Submission {
+            observer.submitted(&Submission {
                 number,
-                fua: wanted.fua,
+                fua: command.fua,
                 time: self.executor.now(),
                 owner,
                 request,
                 at,
                 len,
-                data: &wanted.data,
-                expect: wanted.expect.as_deref(),
-                until: wanted.until,
+                data: &command.data,
+                expect: command.expect.as_deref(),
+                until: command.until,
                 host_now,
             });
         }
@@ -278,17 +277,17 @@ impl SharedLun {
             let mut inner = self.inner.borrow_mut();
             let number = inner.next_op;
             inner.next_op += 1;
-            let called = inner.next_order();
+            let submitted_at = inner.next_order();
             inner.ops.insert(
                 number,
                 Op {
                     owner,
-                    wanted,
+                    command,
                     unit: at / self.unit,
                     count: u32::try_from(len / self.unit).unwrap_or(u32::MAX),
-                    reply: Some(giving),
-                    answered: Rc::new(Cell::new(u64::MAX)),
-                    called,
+                    reply: Some(sender),
+                    completed_at: Rc::new(Cell::new(u64::MAX)),
+                    submitted_at,
                     touched: Vec::new(),
                     buffer: None,
                     compared: None,
@@ -304,20 +303,20 @@ impl SharedLun {
             self.pull_trigger(owner, request);
         }
         if !self.executor.is_paused(owner) {
-            self.release(number);
+            self.dispatch(number);
         }
-        waiting
+        receiver
     }
 
-    fn refuses(&self, wanted: &Wanted) -> Option<String> {
-        let (at, len) = (wanted.at, wanted.len);
+    fn validate(&self, command: &Command) -> Option<String> {
+        let (at, len) = (command.at, command.len);
         assert!(
             at % self.unit == 0 && len % self.unit == 0,
             "{} of {len} bytes at {at:#x}: not in logical blocks of {} bytes",
-            wanted.request.name(),
+            command.request.name(),
             self.unit
         );
-        let single = wanted.request == Request::Compare;
+        let single = command.request == Request::Compare;
         assert!(!single || len == self.unit, "compare-and-write of {len} bytes at {at:#x}");
         let beyond = at.checked_add(len).is_none_or(|end| end > self.size);
         beyond.then(|| format!("{at:#x} + {len:#x} is beyond the device"))
@@ -327,7 +326,9 @@ impl SharedLun {
         let due = {
             let mut inner = self.inner.borrow_mut();
             match inner.triggers.get_mut(&owner) {
-                Some((countdown, wanted, _)) if wanted.is_none_or(|wanted| wanted == request) => {
+                Some((countdown, command, _))
+                    if command.is_none_or(|command| command == request) =>
+                {
                     *countdown = countdown.saturating_sub(1);
                     let is_due = *countdown == 0;
                     is_due.then(|| inner.triggers.remove(&owner)).flatten()
@@ -340,40 +341,40 @@ impl SharedLun {
         }
     }
 
-    /// A held request goes to the device.
-    fn release(self: &Rc<Self>, number: u64) {
+    /// Dispatches a held request to the device.
+    fn dispatch(self: &Rc<Self>, number: u64) {
         {
             let mut inner = self.inner.borrow_mut();
-            let Inner { ops, rates, latency, stalled_until, spoiled, degraded, medium, .. } =
+            let Inner { ops, rates, latency, stalled_until, bad_blocks, degraded, medium, .. } =
                 &mut *inner;
             let Some(op) = ops.get_mut(&number).filter(|op| op.held) else { return };
             op.held = false;
-            let (request, fua) = (op.wanted.request, op.wanted.fua);
-            let is_spoiled =
-                request == Request::Write && spoiled::meets(spoiled, op.owner, op.blocks());
-            let fate = match is_spoiled {
-                true => Fate::InDoubt(Truth::draw(&self.chance)),
-                false => request.fate(rates, &self.chance),
+            let (request, fua) = (op.command.request, op.command.fua);
+            let is_bad =
+                request == Request::Write && bad_blocks::hits(bad_blocks, op.owner, op.blocks());
+            let fate = match is_bad {
+                true => Fate::InDoubt(Execution::draw(&self.rng)),
+                false => request.fate(rates, &self.rng),
             };
             let now = self.executor.now();
             let fate =
-                degraded.and_then(|path| path.fate(op, medium, now, &self.chance)).unwrap_or(fate);
+                degraded.and_then(|path| path.fate(op, medium, now, &self.rng)).unwrap_or(fate);
             let stall = |owner| stalled_until.get(&owner).copied().unwrap_or(0);
             let start = now.max(stall(op.owner)).max(stall(Owner::WORLD));
             let writes = if request == Request::Read { 0 } else { self.writes_stalled_until.get() };
-            let is_node = !fua && kind_of(&op.wanted.data) == Some(kind::NODE);
-            let is_late = is_node && self.chance.hits(rates.slow_node);
-            let delay = if is_late { self.chance.below(256 * MILLISECOND) } else { 0 };
+            let is_node = !fua && kind_of(&op.command.data) == Some(kind::NODE);
+            let is_late = is_node && self.rng.hits(rates.slow_node);
+            let delay = if is_late { self.rng.below(256 * MILLISECOND) } else { 0 };
             let start = start.max(writes) + delay;
             let timing = plan::Timing { now, start, latency: *latency, rates: *rates };
             let count = if request == Request::Compare { 1 } else { op.count };
-            op.steps = plan::plan(request, count, fua, fate, timing, &self.chance);
+            op.steps = plan::plan(request, count, fua, fate, timing, &self.rng);
             op.steps.reverse();
         }
         self.schedule(number, 0);
     }
 
-    /// Waits for the next step of a request, if there is one.
+    /// Schedules the next step of a request, if any.
     fn schedule(self: &Rc<Self>, number: u64, epoch: u32) {
         let next = {
             let inner = self.inner.borrow();
@@ -390,7 +391,7 @@ impl SharedLun {
         op.steps.pop().map(|(_, step)| step)
     }
 
-    /// A request without further steps is gone.
+    /// Removes a request that has no further steps.
     fn end(&self, number: u64) {
         let mut inner = self.inner.borrow_mut();
         if inner.ops.get(&number).is_some_and(|op| op.steps.is_empty()) {
@@ -398,9 +399,9 @@ impl SharedLun {
             if let Some(op) = inner.ops.remove(&number)
                 && !op.is_unflushed
             {
-                // Whether or not anybody heard of it: the device is done with it, and the next
-                // flush covers it.
-                op.answered.set(op.answered.get().min(order));
+                // The device has finished the request, reported or not, so the next flush covers
+                // it.
+                op.completed_at.set(op.completed_at.get().min(order));
             }
         }
     }
@@ -409,7 +410,7 @@ impl SharedLun {
         let mut inner = self.inner.borrow_mut();
         let Inner { medium, ops, reads, .. } = &mut *inner;
         let Some(op) = ops.get_mut(&number) else { return };
-        if op.wanted.request == Request::Read {
+        if op.command.request == Request::Read {
             reads.fetch(medium, number, op, &units);
             return;
         }
@@ -421,29 +422,29 @@ impl SharedLun {
         let size = index(self.unit);
         let mut landed = Vec::new();
         for unit in runs.iter().cloned().flatten() {
-            let (place, from) = (op.unit + u64::from(unit), unit as usize * size);
-            let there = medium.unit(place);
+            let (address, from) = (op.unit + u64::from(unit), unit as usize * size);
+            let current = medium.unit(address);
             let mut before = None;
-            if let Some(expect) = &op.wanted.expect {
-                let equal = there == &expect[..];
+            if let Some(expect) = &op.command.expect {
+                let equal = current == &expect[..];
                 op.compared = Some(if equal { Compared::Written } else { Compared::Miscompare });
-                // What is replaced by itself stays as it is.
-                if !equal || there == &op.wanted.data[from..from + size] {
+                // Replacing a block with itself is not a change.
+                if !equal || current == &op.command.data[from..from + size] {
                     continue;
                 }
-                before = Some(there.to_vec());
-            } else if op.wanted.data[from..].starts_with(b"LNFS") {
-                before = Some(there[..RECORD].to_vec());
+                before = Some(current.to_vec());
+            } else if op.command.data[from..].starts_with(b"LNFS") {
+                before = Some(current[..RECORD].to_vec());
             }
-            medium.land(place, &op.wanted.data, from, &op.answered);
-            landed.push((place * self.unit, from, before));
+            medium.land(address, &op.command.data, from, &op.completed_at);
+            landed.push((address * self.unit, from, before));
         }
         op.touched.push(units);
-        let (owner, request, data) = (op.owner, op.wanted.request, op.data());
+        let (owner, request, data) = (op.owner, op.command.request, op.data());
         drop(inner);
         let Some(&(at, _, _)) = landed.first() else { return };
         self.trace(owner, "lands", at, landed.len() as u64 * self.unit, request.name());
-        let Some(watch) = self.watch.borrow().clone() else { return };
+        let Some(observer) = self.observer.borrow().clone() else { return };
         let time = self.executor.now();
         let landings: Vec<Landing<'_>> = landed
             .iter()
@@ -452,26 +453,26 @@ impl SharedLun {
                 Landing { time, owner, request, at: *at, before, after }
             })
             .collect();
-        watch.landed(&landings);
+        observer.landed(&landings);
     }
 
     fn harden(&self, number: u64) {
         let mut inner = self.inner.borrow_mut();
         let Inner { medium, ops, .. } = &mut *inner;
         let Some(op) = ops.get(&number) else { return };
-        for unit in 0..op.wanted.len / self.unit {
-            medium.harden(op.unit + unit, &op.answered);
+        for unit in 0..op.command.len / self.unit {
+            medium.harden(op.unit + unit, &op.completed_at);
         }
     }
 
-    fn answer(&self, number: u64, verdict: Verdict) {
+    fn complete(&self, number: u64, verdict: Verdict) {
         let mut inner = self.inner.borrow_mut();
         let order = inner.next_order();
         let Inner { medium, ops, reads, rates, .. } = &mut *inner;
         let Some(op) = ops.get_mut(&number) else { return };
         let doubt = |why: &str| Err(IoError::InDoubt(why.to_owned()));
-        let (answer, said) = match verdict {
-            Verdict::InDoubt => (doubt("the simulated device did not answer"), "in doubt"),
+        let (completion, status) = match verdict {
+            Verdict::InDoubt => (doubt("the simulated device timed out"), "in doubt"),
             Verdict::Failed => {
                 (Err(IoError::Failed("the simulated device refused".to_owned())), "failed")
             }
@@ -481,17 +482,23 @@ impl SharedLun {
                 let why = "the simulated device could not flush".to_owned();
                 (Err(IoError::Unflushed(why)), "unflushed")
             }
-            Verdict::Truth | Verdict::Unflushed => match op.wanted.request {
+            Verdict::Actual | Verdict::Unflushed => match op.command.request {
                 Request::Read => {
                     let mut data = reads.end(medium, number, op);
-                    let lies = self.chance.hits(rates.read_lies)
-                        && lies::lie(&mut data, op.wanted.at, medium, self.size, &self.chance);
-                    self.lies.set(self.lies.get() + u64::from(lies));
-                    (Ok(Outcome::Data(data)), if lies { "lies" } else { "read" })
+                    let is_corrupt = self.rng.hits(rates.read_corrupted)
+                        && corruption::corrupt(
+                            &mut data,
+                            op.command.at,
+                            medium,
+                            self.size,
+                            &self.rng,
+                        );
+                    self.corrupted_reads.set(self.corrupted_reads.get() + u64::from(is_corrupt));
+                    (Ok(Outcome::Data(data)), if is_corrupt { "corrupted" } else { "read" })
                 }
                 Request::Write | Request::Unmap => (Ok(Outcome::Done), "done"),
                 Request::Flush => {
-                    medium.flush(op.called);
+                    medium.flush(op.submitted_at);
                     (Ok(Outcome::Done), "flushed")
                 }
                 Request::Compare => match op.compared {
@@ -505,39 +512,39 @@ impl SharedLun {
                 },
             },
         };
-        if answer.is_ok() {
-            op.answered.set(order);
+        if completion.is_ok() {
+            op.completed_at.set(order);
         }
-        let (owner, at, len) = (op.owner, op.wanted.at, op.wanted.len);
-        let (reply, request) = (op.reply.take(), op.wanted.request);
+        let (owner, at, len) = (op.owner, op.command.at, op.command.len);
+        let (reply, request) = (op.reply.take(), op.command.request);
         drop(inner);
-        self.trace(owner, "answer", at, len, said);
-        if answer.is_ok()
-            && let Some(watch) = self.watch.borrow().as_ref()
+        self.trace(owner, "completes", at, len, status);
+        if completion.is_ok()
+            && let Some(observer) = self.observer.borrow().as_ref()
         {
-            watch.completed(owner, number, request);
+            observer.completed(owner, number, request);
         }
         if let Some(reply) = reply {
-            reply.give(answer);
+            reply.send(completion);
         }
     }
 
-    /// What a range may read after it was unmapped.
+    /// Draws the contents of an unmapped range.
     pub(crate) fn after_unmap(&self, at: u64, len: u64) -> Vec<u8> {
-        match self.chance.below(3) {
+        match self.rng.below(3) {
             0 => vec![0; index(len)],
             1 => self.peek(at, index(len)),
             _ => vec![0xDE; index(len)],
         }
     }
 
-    /// Reads at once, past all queues: for checkers.
+    /// Reads immediately, bypassing all queues. For checkers.
     pub fn peek(&self, at: u64, len: usize) -> Vec<u8> {
         self.inner.borrow().medium.range(at, len)
     }
 
-    /// Looks at one block at once, past all queues.
-    pub(crate) fn look<T>(&self, at: u64, see: impl FnOnce(&[u8]) -> T) -> T {
+    /// Inspects one logical block immediately, bypassing all queues.
+    pub(crate) fn inspect<T>(&self, at: u64, see: impl FnOnce(&[u8]) -> T) -> T {
         see(self.inner.borrow().medium.unit(at / self.unit))
     }
 }
@@ -548,7 +555,7 @@ impl Due for SharedLun {
         match step {
             Step::Touch(units) => self.touch(number, units),
             Step::Harden => self.harden(number),
-            Step::Answer(verdict) => self.answer(number, verdict),
+            Step::Complete(verdict) => self.complete(number, verdict),
             Step::Gone => {}
         }
         self.end(number);

@@ -1,11 +1,10 @@
-//! What reads in flight have fetched, copied as late as possible.
+//! Copy-on-write buffering of reads in flight.
 //!
-//! A read sees each of its blocks as it was when it was touched, and is answered later. Few reads
-//! meet a write in between: until one does, the medium still shows what was fetched, and nothing
-//! is copied before the answer takes it away.
+//! A read returns each block as of the time it was accessed, but completes later. Few reads race
+//! with a write, so data is copied only when one does, or at completion.
 //!
-//! Invariant: a read without a copy of its own is listed here, and none of its blocks has changed
-//! since it touched the first of them.
+//! Invariant: a read without a buffer is listed here, and none of its blocks has changed since its
+//! first access.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,7 +21,7 @@ pub struct Reads(Vec<(u64, Range<u64>)>);
 impl Reads {
     /// A read touches blocks.
     pub fn fetch(&mut self, medium: &Medium, number: u64, op: &mut Op, units: &Units) {
-        let size = index(op.wanted.len) / op.count.max(1) as usize;
+        let size = index(op.command.len) / op.count.max(1) as usize;
         match (&mut op.buffer, units) {
             // Changed since the first touch: these blocks are seen as they are now.
             (Some(buffer), Units::Some(runs)) => {
@@ -37,26 +36,26 @@ impl Reads {
         }
     }
 
-    /// Blocks are about to change: reads that have fetched any of them get a copy.
+    /// Buffers the reads that overlap blocks which are about to change.
     pub fn keep(&mut self, medium: &Medium, ops: &mut BTreeMap<u64, Op>, blocks: &Range<u64>) {
         self.0.retain(|(number, read)| {
-            let meets = read.start < blocks.end && blocks.start < read.end;
-            if meets && let Some(op) = ops.get_mut(number) {
-                op.buffer = Some(medium.bytes(op.unit, index(op.wanted.len)));
+            let overlaps = read.start < blocks.end && blocks.start < read.end;
+            if overlaps && let Some(op) = ops.get_mut(number) {
+                op.buffer = Some(medium.bytes(op.unit, index(op.command.len)));
             }
-            !meets
+            !overlaps
         });
     }
 
-    /// A read is answered with what it fetched.
+    /// Returns the data of a completing read.
     pub fn end(&mut self, medium: &Medium, number: u64, op: &mut Op) -> Vec<u8> {
         op.buffer.take().unwrap_or_else(|| {
             self.0.retain(|(known, _)| *known != number);
-            medium.bytes(op.unit, index(op.wanted.len))
+            medium.bytes(op.unit, index(op.command.len))
         })
     }
 
-    /// These reads will not be answered.
+    /// Drops reads that will never complete.
     pub fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {
         self.0.retain(|(number, _)| !is_gone(*number));
     }

@@ -3,7 +3,7 @@
 use lunfs_format::{BLOCK, kind, kind_of};
 
 use super::SharedLun;
-use super::faults::{Fate, Rates, Request, Truth};
+use super::faults::{Execution, Fate, Rates, Request};
 use super::medium::Medium;
 use super::op::Op;
 use crate::chance::{Chance, mix};
@@ -35,20 +35,20 @@ impl SharedLun {
 
 impl DegradedPath {
     /// The fate of a request, if the path fails it.
-    pub(super) fn fate(&self, op: &Op, medium: &Medium, now: u64, chance: &Chance) -> Option<Fate> {
-        if op.owner != self.owner || now >= self.until || op.wanted.len > BLOCK as u64 {
+    pub(super) fn fate(&self, op: &Op, medium: &Medium, now: u64, rng: &Chance) -> Option<Fate> {
+        if op.owner != self.owner || now >= self.until || op.command.len > BLOCK as u64 {
             return None;
         }
         let hash = mix(self.salt ^ op.unit);
-        match op.wanted.request {
+        match op.command.request {
             Request::Read if hash % 100 < self.unreadable => {
                 let found = kind_of(medium.unit(op.unit))?;
                 (!matches!(found, kind::HEARTBEAT | kind::DOORBELL)).then_some(Fate::Failed)
             }
             Request::Write if mix(hash) % 100 < self.unwritable => {
                 let is_image =
-                    matches!(kind_of(&op.wanted.data)?, kind::GROUP | kind::INODE | kind::NODE);
-                is_image.then(|| Fate::InDoubt(Truth::draw(chance)))
+                    matches!(kind_of(&op.command.data)?, kind::GROUP | kind::INODE | kind::NODE);
+                is_image.then(|| Fate::InDoubt(Execution::draw(rng)))
             }
             _ => None,
         }

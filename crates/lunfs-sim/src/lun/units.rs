@@ -1,8 +1,7 @@
-//! Storage whose unit is larger than a record: a compare-and-write takes all records of a slot.
+//! Storage whose write unit is larger than a sector: a compare-and-write covers a whole slot.
 //!
-//! Programs exclude each other by a lock of the unit, as on real disks (lunfs-host, caw.rs). What
-//! is done beneath it stays atomic for one record. So all that a lock can do here is to be held: by
-//! a program that is paused between taking it and giving it back.
+//! Processes lock the unit, as lunfs-host does. The update of a sector stays atomic here, so the
+//! lock has one effect: a process that is paused while holding it blocks the others.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -16,19 +15,19 @@ use crate::executor::Owner;
 
 /// Bytes of such a unit.
 const UNIT: u64 = 4096;
-/// How long a program waits for a lock.
+/// How long a process waits for a lock.
 const WAIT_MAX: u64 = 2 * SECOND;
 
 /// The lock of a unit, held until dropped.
 pub struct UnitLock {
-    disk: Rc<SharedLun>,
+    lun: Rc<SharedLun>,
     unit: u64,
     owner: Owner,
 }
 
 impl Drop for UnitLock {
     fn drop(&mut self) {
-        let mut locks = self.disk.unit_locks.borrow_mut();
+        let mut locks = self.lun.unit_locks.borrow_mut();
         if let Some(at) = locks.iter().position(|lock| *lock == (self.unit, self.owner)) {
             locks.swap_remove(at);
         }
@@ -36,27 +35,27 @@ impl Drop for UnitLock {
 }
 
 impl SharedLun {
-    /// From now on compare-and-writes take larger units.
+    /// Makes compare-and-writes lock whole units.
     pub fn share_units(&self) {
         self.shares_units.set(self.unit < UNIT);
     }
 
-    /// Nothing is written before `until`; reads go on.
+    /// Stalls writes until `until`; reads continue.
     pub fn stall_writes(&self, until: u64) {
         self.writes_stalled_until.set(until);
     }
 
-    /// Some runs have a disk with such units.
+    /// Enables large units for some seeds.
     pub fn draw_units(&self, seed: u64) {
         if Chance::stream(seed, "units").percent(30) {
             self.share_units();
         }
     }
 
-    /// Takes the lock of the unit around `at`, if there are any.
+    /// Locks the unit around `at`, if units are enabled.
     ///
     /// # Errors
-    /// `Held`: another program has had it all the time.
+    /// `Held` if another process holds it until the timeout.
     pub async fn lock_unit(
         self: &Rc<Self>,
         owner: Owner,
@@ -68,15 +67,15 @@ impl SharedLun {
         let (unit, end) = (at / UNIT, self.executor.now() + WAIT_MAX);
         while self.unit_locks.borrow().iter().any(|(held, by)| *held == unit && *by != owner) {
             if self.executor.now() >= end {
-                return Err(IoError::Held("another simulated program holds the unit".to_owned()));
+                return Err(IoError::Held("another simulated process holds the unit".to_owned()));
             }
             self.executor.sleep(MILLISECOND).await;
         }
         self.unit_locks.borrow_mut().push((unit, owner));
-        Ok(Some(UnitLock { disk: Rc::clone(self), unit, owner }))
+        Ok(Some(UnitLock { lun: Rc::clone(self), unit, owner }))
     }
 
-    /// Does a program other than `victim` hold the unit around `at`, and `victim` none of `slots`?
+    /// Whether another process holds the unit around `at` while `victim` holds none in `slots`.
     pub fn is_blocked(&self, victim: Option<Owner>, at: u64, slots: &Range<u64>) -> bool {
         let locks = self.unit_locks.borrow();
         let is_own = |(_, by): &(u64, Owner)| Some(*by) == victim;

@@ -10,26 +10,26 @@ const B: Owner = Owner(2);
 
 struct Bench {
     executor: Rc<Executor>,
-    disk: Rc<SharedLun>,
+    lun: Rc<SharedLun>,
 }
 
 impl Bench {
     fn new(seed: u64) -> Bench {
         let executor = Executor::new(Chance::new(seed));
         let trace = Rc::new(Trace::new(false));
-        let model = Model {
+        let model = LunModel {
             unit: 512,
             size: 1 << 30,
             writes_through: false,
-            before: Before::Zeroes,
+            before: InitialContents::Zeroes,
             latency: Latency::USUAL,
         };
-        let disk = SharedLun::new(&executor, &trace, Chance::new(seed ^ 1), model);
-        Bench { executor, disk }
+        let lun = SharedLun::new(&executor, &trace, Chance::new(seed ^ 1), model);
+        Bench { executor, lun }
     }
 
     fn handle(&self, owner: Owner) -> HostLun {
-        HostLun::new(&self.disk, owner, &HostClock::exact(&self.executor))
+        HostLun::new(&self.lun, owner, &HostClock::exact(&self.executor))
     }
 
     /// Runs a future as a task of `owner` until it ends.
@@ -57,23 +57,23 @@ fn filled(value: u8, units: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn a_read_returns_the_written_data() {
     let bench = Bench::new(1);
-    let disk = bench.handle(A);
-    bench.run(A, disk.write(4096, filled(7, 3), false, Instant::FAR)).unwrap();
-    assert_eq!(bench.run(A, disk.read(4096, 1536)).unwrap(), filled(7, 3));
+    let lun = bench.handle(A);
+    bench.run(A, lun.write(4096, filled(7, 3), false, Instant::FAR)).unwrap();
+    assert_eq!(bench.run(A, lun.read(4096, 1536)).unwrap(), filled(7, 3));
     assert!(bench.executor.now() > 0 && bench.executor.now() < SECOND / 100);
 }
 
 #[test]
 fn nothing_is_submitted_after_the_lease() {
     let bench = Bench::new(1);
-    let disk = bench.handle(A);
-    let late = bench.run(A, disk.write(0, filled(7, 1), true, Instant(0)));
+    let lun = bench.handle(A);
+    let late = bench.run(A, lun.write(0, filled(7, 1), true, Instant(0)));
     assert_eq!(late, Err(IoError::TooLate));
-    let late = bench.run(A, disk.compare_and_write(0, filled(0, 1), filled(1, 1), Instant(0)));
+    let late = bench.run(A, lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant(0)));
     assert_eq!(late, Err(IoError::TooLate));
-    assert_eq!(bench.disk.peek(0, 512), filled(0, 1));
+    assert_eq!(bench.lun.peek(0, 512), filled(0, 1));
 }
 
 #[test]
@@ -109,22 +109,22 @@ fn of_two_compare_and_writes_one_wins() {
             (Compared::Miscompare, Compared::Written) => 2,
             both => panic!("{both:?}"),
         };
-        assert_eq!(bench.disk.peek(0, 512), filled(winner, 1));
+        assert_eq!(bench.lun.peek(0, 512), filled(winner, 1));
     }
 }
 
 #[test]
 fn a_doubled_compare_and_write_reports_a_miscompare_although_it_was_done() {
-    let mut lies = 0;
+    let mut miscompares = 0;
     for seed in 0..50 {
         let bench = Bench::new(seed);
-        bench.disk.set_rates(Rates { doubled: 1_000_000, ..Rates::NONE });
-        let disk = bench.handle(A);
-        let answer = disk.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR);
-        lies += u32::from(bench.run(A, answer) == Ok(Compared::Miscompare));
-        assert_eq!(bench.disk.peek(0, 512), filled(1, 1));
+        bench.lun.set_rates(Rates { doubled: 1_000_000, ..Rates::NONE });
+        let lun = bench.handle(A);
+        let completion = lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR);
+        miscompares += u32::from(bench.run(A, completion) == Ok(Compared::Miscompare));
+        assert_eq!(bench.lun.peek(0, 512), filled(1, 1));
     }
-    assert_eq!(lies, 50);
+    assert_eq!(miscompares, 50);
 }
 
 #[test]
@@ -132,17 +132,17 @@ fn no_later_flush_makes_up_for_one_that_failed() {
     let mut lost = 0;
     for seed in 0..50 {
         let bench = Bench::new(seed);
-        bench.disk.set_rates(Rates { compare_unflushed: 1_000_000, ..Rates::NONE });
-        let (disk, other) = (bench.handle(A), bench.handle(B));
-        let answer = disk.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR);
-        assert!(matches!(bench.run(A, answer), Err(IoError::Unflushed(_))));
-        let again = disk.compare_and_write(0, filled(0, 1), filled(2, 1), Instant::FAR);
+        bench.lun.set_rates(Rates { compare_unflushed: 1_000_000, ..Rates::NONE });
+        let (lun, other) = (bench.handle(A), bench.handle(B));
+        let completion = lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR);
+        assert!(matches!(bench.run(A, completion), Err(IoError::Unflushed(_))));
+        let again = lun.compare_and_write(0, filled(0, 1), filled(2, 1), Instant::FAR);
         assert_eq!(bench.run(A, again), Ok(Compared::Miscompare));
         bench.run(B, other.flush()).unwrap();
-        assert_eq!(bench.disk.peek(0, 512), filled(1, 1));
+        assert_eq!(bench.lun.peek(0, 512), filled(1, 1));
         bench.settle();
-        bench.disk.lose_power();
-        lost += u32::from(bench.disk.peek(0, 512) == filled(0, 1));
+        bench.lun.lose_power();
+        lost += u32::from(bench.lun.peek(0, 512) == filled(0, 1));
     }
     assert!((5..50).contains(&lost), "{lost} of 50 were lost");
 }
@@ -152,14 +152,14 @@ fn a_request_in_doubt_is_done_early_late_or_never() {
     let (mut early, mut late, mut never) = (0, 0, 0);
     for seed in 0..100 {
         let bench = Bench::new(seed);
-        bench.disk.set_rates(Rates { write_in_doubt: 1_000_000, ..Rates::NONE });
-        let disk = bench.handle(A);
-        let answer = bench.run(A, disk.write(0, filled(1, 1), false, Instant::FAR));
-        assert!(matches!(answer, Err(IoError::InDoubt(_))));
+        bench.lun.set_rates(Rates { write_in_doubt: 1_000_000, ..Rates::NONE });
+        let lun = bench.handle(A);
+        let completion = bench.run(A, lun.write(0, filled(1, 1), false, Instant::FAR));
+        assert!(matches!(completion, Err(IoError::InDoubt(_))));
         assert!(bench.executor.now() >= SECOND);
-        let before = bench.disk.peek(0, 512) == filled(1, 1);
+        let before = bench.lun.peek(0, 512) == filled(1, 1);
         bench.settle();
-        let after = bench.disk.peek(0, 512) == filled(1, 1);
+        let after = bench.lun.peek(0, 512) == filled(1, 1);
         early += u32::from(before);
         late += u32::from(!before && after);
         never += u32::from(!after);
@@ -171,41 +171,41 @@ fn a_request_in_doubt_is_done_early_late_or_never() {
 fn only_flushed_writes_survive_a_power_loss() {
     for seed in 0..100 {
         let bench = Bench::new(seed);
-        let disk = bench.handle(A);
-        bench.run(A, disk.write(0, filled(1, 4), false, Instant::FAR)).unwrap();
-        bench.run(A, disk.flush()).unwrap();
-        bench.run(A, disk.write(0, filled(2, 4), false, Instant::FAR)).unwrap();
-        bench.run(A, disk.write(8192, filled(3, 4), true, Instant::FAR)).unwrap();
-        let all = disk.compare_and_write(16384, filled(0, 1), filled(4, 1), Instant::FAR);
+        let lun = bench.handle(A);
+        bench.run(A, lun.write(0, filled(1, 4), false, Instant::FAR)).unwrap();
+        bench.run(A, lun.flush()).unwrap();
+        bench.run(A, lun.write(0, filled(2, 4), false, Instant::FAR)).unwrap();
+        bench.run(A, lun.write(8192, filled(3, 4), true, Instant::FAR)).unwrap();
+        let all = lun.compare_and_write(16384, filled(0, 1), filled(4, 1), Instant::FAR);
         bench.run(A, all).unwrap();
         bench.executor.kill(A);
-        bench.disk.lose_power();
-        for unit in bench.disk.peek(0, 2048).chunks(512) {
+        bench.lun.lose_power();
+        for unit in bench.lun.peek(0, 2048).chunks(512) {
             assert!(unit == filled(1, 1) || unit == filled(2, 1));
         }
-        assert_eq!(bench.disk.peek(8192, 2048), filled(3, 4));
-        assert_eq!(bench.disk.peek(16384, 512), filled(4, 1));
+        assert_eq!(bench.lun.peek(8192, 2048), filled(3, 4));
+        assert_eq!(bench.lun.peek(16384, 512), filled(4, 1));
     }
 }
 
 #[test]
-fn a_dead_programs_requests_land_in_part_and_then_no_more() {
+fn requests_of_a_dead_process_land_only_within_the_drain_time() {
     let (mut none, mut part, mut all) = (0, 0, 0);
     for seed in 0..200 {
         let bench = Bench::new(seed);
-        let disk = bench.handle(A);
-        bench.start(A, disk.write(0, filled(1, 16), false, Instant::FAR));
+        let lun = bench.handle(A);
+        bench.start(A, lun.write(0, filled(1, 16), false, Instant::FAR));
         bench.executor.run(30_000, || false);
         bench.executor.kill(A);
-        bench.disk.orphan(A);
-        assert!(!bench.disk.is_drained(A));
+        bench.lun.orphan(A);
+        assert!(!bench.lun.is_drained(A));
         let killed = bench.executor.now();
-        let (executor, disk) = (Rc::clone(&bench.executor), Rc::clone(&bench.disk));
-        executor.run(u64::MAX, || disk.is_drained(A));
+        let (executor, lun) = (Rc::clone(&bench.executor), Rc::clone(&bench.lun));
+        executor.run(u64::MAX, || lun.is_drained(A));
         assert!(executor.now() <= killed + DRAIN_MAX);
-        let landed = bench.disk.peek(0, 16 * 512).iter().filter(|&&byte| byte == 1).count() / 512;
+        let landed = bench.lun.peek(0, 16 * 512).iter().filter(|&&byte| byte == 1).count() / 512;
         bench.settle();
-        let later = bench.disk.peek(0, 16 * 512).iter().filter(|&&byte| byte == 1).count() / 512;
+        let later = bench.lun.peek(0, 16 * 512).iter().filter(|&&byte| byte == 1).count() / 512;
         assert_eq!(landed, later);
         none += u32::from(landed == 0);
         part += u32::from((1..16).contains(&landed));
@@ -215,17 +215,17 @@ fn a_dead_programs_requests_land_in_part_and_then_no_more() {
 }
 
 #[test]
-fn a_pause_between_the_look_at_the_clock_and_the_device() {
+fn a_pause_after_the_lease_check_holds_the_request() {
     let bench = Bench::new(1);
-    let (disk, shared, executor) = (bench.handle(A), &bench.disk, &bench.executor);
+    let (lun, shared, executor) = (bench.handle(A), &bench.lun, &bench.executor);
     let (held, own) = (Rc::clone(shared), Rc::clone(executor));
     shared.arm(A, 2, Some(Request::Write), move || {
         let end = own.now() + 10 * SECOND;
         own.pause(A, end);
         own.at(end, move || held.resume(A));
     });
-    bench.run(A, disk.write(0, filled(1, 1), false, Instant(SECOND))).unwrap();
-    bench.start(A, disk.write(0, filled(2, 1), false, Instant(SECOND)));
+    bench.run(A, lun.write(0, filled(1, 1), false, Instant(SECOND))).unwrap();
+    bench.start(A, lun.write(0, filled(2, 1), false, Instant(SECOND)));
     executor.run(9 * SECOND, || false);
     assert_eq!(shared.peek(0, 512), filled(1, 1));
     assert!(!shared.is_drained(A));
@@ -234,15 +234,15 @@ fn a_pause_between_the_look_at_the_clock_and_the_device() {
 }
 
 #[test]
-fn a_held_request_of_a_killed_program_never_lands() {
+fn a_held_request_of_a_killed_process_never_lands() {
     let bench = Bench::new(1);
-    let disk = bench.handle(A);
+    let lun = bench.handle(A);
     bench.executor.spawn(A, std::future::ready(()));
     bench.executor.pause(A, 100 * SECOND);
-    drop(disk.write(0, filled(2, 1), false, Instant::FAR));
+    drop(lun.write(0, filled(2, 1), false, Instant::FAR));
     bench.executor.kill(A);
-    bench.disk.orphan(A);
-    assert!(bench.disk.is_drained(A));
+    bench.lun.orphan(A);
+    assert!(bench.lun.is_drained(A));
     bench.settle();
-    assert_eq!(bench.disk.peek(0, 512), filled(0, 1));
+    assert_eq!(bench.lun.peek(0, 512), filled(0, 1));
 }

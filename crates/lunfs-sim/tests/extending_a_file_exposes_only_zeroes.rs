@@ -1,11 +1,11 @@
-//! Who makes a file longer finds zeroes there, whatever happened before.
+//! Extending a file exposes only zeroes, even after a crash.
 
 use lunfs_core::{FileId, SetAttr};
 use lunfs_sim::script::{Host, Sim};
 
 const EXTENT: u64 = 256 * 1024;
 
-/// Makes a file of sevens longer: it has sevens as far as it said, and zeroes behind.
+/// Extends a file of sevens, and checks for sevens up to its old size and zeroes beyond.
 fn grows_over_zeroes(sim: &Sim, host: Host, file: FileId, end: u64) {
     let found = sim.with(host, move |v| async move { v.getattr(file).await });
     let size = found.expect("it has a name").size;
@@ -13,18 +13,18 @@ fn grows_over_zeroes(sim: &Sim, host: Host, file: FileId, end: u64) {
     let set = sim.with(host, move |v| async move { v.setattr(file, longer).await });
     set.expect("it can grow");
     let before = sim.read(host, file, 0..size);
-    assert!(before.iter().all(|&byte| byte == 7), "a hole within what the file says it has");
-    let behind = sim.read(host, file, size..end);
-    assert!(behind.iter().all(|&byte| byte == 0), "old bytes behind byte {size}");
+    assert!(before.iter().all(|&byte| byte == 7), "a hole within the file's size");
+    let beyond = sim.read(host, file, size..end);
+    assert!(beyond.iter().all(|&byte| byte == 0), "old bytes beyond byte {size}");
 }
 
-/// Many extents are written without fsync, and the host dies when some of their map entries
-/// are in the journal. Entries used to go there before the size that covers them: the file was
-/// short, its map was long, and who made it longer saw the old bytes instead of zeroes.
+/// Many extents are written without fsync, and the host dies with some of their map entries in the
+/// journal. Entries were once logged before the size that covers them, so extending the file
+/// exposed old bytes.
 #[test]
-fn a_crash_while_a_file_grows_leaves_no_bytes_behind_its_end() {
+fn a_crash_while_a_file_grows_leaves_no_bytes_beyond_its_end() {
     for blocks in [41, 60, 100] {
-        let name = "a_crash_while_a_file_grows_leaves_no_bytes_behind_its_end";
+        let name = "a_crash_while_a_file_grows_leaves_no_bytes_beyond_its_end";
         let sim = Sim::with_seed(name, blocks);
         let [owner, survivor] = sim.hosts();
         let file = sim.create(owner, "file");
@@ -40,8 +40,8 @@ fn a_crash_while_a_file_grows_leaves_no_bytes_behind_its_end() {
     }
 }
 
-/// One call that writes more than a transaction takes: a crash between its transactions leaves a
-/// shorter file, whole as far as it says, and nothing behind.
+/// A write spans several transactions. A crash between them leaves a prefix of it and nothing
+/// beyond.
 #[test]
 fn a_crash_within_one_large_write_leaves_a_part_of_it_from_its_beginning() {
     for stage in 0..12 {

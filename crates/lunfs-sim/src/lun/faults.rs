@@ -1,4 +1,4 @@
-//! How the disk behaves: how long it takes, and how often it does what.
+//! Latencies and fault rates of the LUN.
 
 use crate::chance::Chance;
 
@@ -7,7 +7,7 @@ pub const MILLISECOND: u64 = 1_000_000;
 /// Nanoseconds of a second.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// How long requests take when nothing is wrong.
+/// Request latency in the absence of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
     /// Shortest, in nanoseconds.
@@ -20,9 +20,9 @@ impl Latency {
     /// A fast array.
     pub const USUAL: Latency = Latency { low: 50_000, high: 500_000 };
 
-    /// Draws the character of an array.
-    pub fn draw(chance: &Chance) -> Latency {
-        match chance.below(10) {
+    /// Draws the latency of an array.
+    pub fn draw(rng: &Chance) -> Latency {
+        match rng.below(10) {
             0 => Latency { low: 500_000, high: 8 * MILLISECOND },
             1 => Latency { low: 100_000, high: 20 * MILLISECOND },
             2 => Latency { low: 10_000, high: 100_000 },
@@ -31,7 +31,7 @@ impl Latency {
     }
 }
 
-/// How often requests go wrong, each in a million.
+/// Fault rates, in parts per million.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
     /// A request stalls for 0.1 to 6 s.
@@ -44,45 +44,44 @@ pub struct Rates {
     pub slow_flush: u32,
     /// A checkpoint or replay write of a tree node starts up to 256 ms late.
     pub slow_node: u32,
-    /// A request was done at once but is answered only after 4 to 20 s.
-    pub late_answer: u32,
+    /// A request executes at once but completes only after 4 to 20 s.
+    pub late_completion: u32,
     /// A read fails.
     pub read_failed: u32,
     /// The blocks of a read are fetched one by one in any order.
     pub read_scattered: u32,
-    /// A read shows metadata with a flipped bit, or that of another place.
-    pub read_lies: u32,
+    /// A read returns metadata with a flipped bit, or from another address.
+    pub read_corrupted: u32,
     /// A plain write ends in doubt.
     pub write_in_doubt: u32,
     /// A flush ends in doubt.
     pub flush_in_doubt: u32,
     /// A compare-and-write ends in doubt.
     pub compare_in_doubt: u32,
-    /// A compare-and-write is refused and never done.
+    /// A compare-and-write fails without executing.
     pub compare_failed: u32,
-    /// A compare-and-write is done, and the flush that should make it durable fails. No later flush
-    /// makes up for it.
+    /// A compare-and-write executes, but its flush fails. No later flush makes it durable.
     pub compare_unflushed: u32,
-    /// A write is done twice; of a compare-and-write the second result is reported.
+    /// A write executes twice; a compare-and-write reports the second result.
     pub doubled: u32,
     /// A fence reports an error.
     pub fence_failed: u32,
-    /// Nothing can be said of a program's life.
-    pub life_unknown: u32,
+    /// The state of a process cannot be determined.
+    pub state_unknown: u32,
 }
 
 impl Rates {
-    /// Nothing ever goes wrong.
+    /// No faults.
     pub const NONE: Rates = Rates {
         stall: 0,
         slow_read: 0,
         slow_write: 0,
         slow_flush: 0,
         slow_node: 0,
-        late_answer: 0,
+        late_completion: 0,
         read_failed: 0,
         read_scattered: 0,
-        read_lies: 0,
+        read_corrupted: 0,
         write_in_doubt: 0,
         flush_in_doubt: 0,
         compare_in_doubt: 0,
@@ -90,39 +89,39 @@ impl Rates {
         compare_unflushed: 0,
         doubled: 0,
         fence_failed: 0,
-        life_unknown: 0,
+        state_unknown: 0,
     };
 
-    /// Draws how bad the world of one run is: each kind of fault is absent, rare or common.
-    pub fn draw(chance: &Chance) -> Rates {
-        let one = |common: u32| match chance.below(4) {
+    /// Draws the rates of one run: each fault is absent, rare or common.
+    pub fn draw(rng: &Chance) -> Rates {
+        let one = |common: u32| match rng.below(4) {
             0 | 1 => 0,
             2 => common / 10,
             _ => common,
         };
         Rates {
             stall: one(400),
-            late_answer: one(300),
+            late_completion: one(300),
             read_failed: one(2_000),
             read_scattered: one(200_000),
-            // A device that lies is a world of its own.
-            read_lies: 0,
-            // Each of these ends a host: a few in a run are enough.
+            // Corrupted reads have a mode of their own.
+            read_corrupted: 0,
+            // Each of these makes a host self-fence, so a few per run suffice.
             write_in_doubt: one(120),
             flush_in_doubt: one(200),
             compare_in_doubt: one(10_000),
             compare_failed: one(5_000),
             doubled: one(20_000),
             fence_failed: one(200_000),
-            life_unknown: one(200_000),
+            state_unknown: one(200_000),
             compare_unflushed: one(150),
             ..Rates::NONE
         }
     }
 
     /// Adds slow reads, writes and flushes, at rates that scale with `max`.
-    pub fn with_slow_requests(self, chance: &Chance, max: u32) -> Rates {
-        let one = || *chance.pick(&[0, max / 8, max, max]);
+    pub fn with_slow_requests(self, rng: &Chance, max: u32) -> Rates {
+        let one = || *rng.pick(&[0, max / 8, max, max]);
         Rates {
             slow_read: one() / 4,
             slow_write: one(),
@@ -133,46 +132,46 @@ impl Rates {
     }
 }
 
-/// When a request in doubt is truly done.
+/// When a request in doubt actually executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Truth {
-    /// It never is.
+pub enum Execution {
+    /// Never.
     Never,
-    /// It was, long before the answer.
+    /// Long before the error is reported.
     Early,
-    /// It will be, after the answer.
+    /// After the error is reported.
     Late,
 }
 
-impl Truth {
-    /// One of them.
-    pub fn draw(chance: &Chance) -> Truth {
-        match chance.below(3) {
-            0 => Truth::Never,
-            1 => Truth::Early,
-            _ => Truth::Late,
+impl Execution {
+    /// Draws one uniformly.
+    pub fn draw(rng: &Chance) -> Execution {
+        match rng.below(3) {
+            0 => Execution::Never,
+            1 => Execution::Early,
+            _ => Execution::Late,
         }
     }
 }
 
-/// What happens to one request.
+/// The fault, if any, that a request suffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It is done and answered.
+    /// Executes and completes normally.
     Usual,
-    /// It is done twice.
+    /// Executes twice.
     Doubled,
-    /// It is done, and answered much later.
-    LateAnswer,
-    /// The answer is "in doubt".
-    InDoubt(Truth),
-    /// The answer is an error, and it is never done.
+    /// Executes, and completes much later.
+    LateCompletion,
+    /// Completes with an "in doubt" error.
+    InDoubt(Execution),
+    /// Fails without executing.
     Failed,
-    /// It is done, and the answer says that it is not durable.
+    /// Executes, and reports that it is not durable.
     Unflushed,
 }
 
-/// What kind of request it is.
+/// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Request {
     /// A read.
@@ -199,29 +198,29 @@ impl Request {
         }
     }
 
-    /// Can it change what is on the disk?
+    /// Whether the request can modify the LUN.
     pub fn changes(self) -> bool {
         matches!(self, Request::Write | Request::Compare | Request::Unmap)
     }
 
-    /// Draws what happens to one request of this kind.
-    pub fn fate(self, rates: &Rates, chance: &Chance) -> Fate {
+    /// Draws the fate of a request of this kind.
+    pub fn fate(self, rates: &Rates, rng: &Chance) -> Fate {
         let (in_doubt, failed, doubled) = match self {
             Request::Read => (0, rates.read_failed, 0),
             Request::Write | Request::Unmap => (rates.write_in_doubt, 0, rates.doubled),
             Request::Compare => (rates.compare_in_doubt, rates.compare_failed, rates.doubled),
             Request::Flush => (rates.flush_in_doubt, 0, 0),
         };
-        if self == Request::Compare && chance.hits(rates.compare_unflushed) {
+        if self == Request::Compare && rng.hits(rates.compare_unflushed) {
             Fate::Unflushed
-        } else if chance.hits(in_doubt) {
-            Fate::InDoubt(Truth::draw(chance))
-        } else if chance.hits(failed) {
+        } else if rng.hits(in_doubt) {
+            Fate::InDoubt(Execution::draw(rng))
+        } else if rng.hits(failed) {
             Fate::Failed
-        } else if chance.hits(doubled) {
+        } else if rng.hits(doubled) {
             Fate::Doubled
-        } else if chance.hits(rates.late_answer) {
-            Fate::LateAnswer
+        } else if rng.hits(rates.late_completion) {
+            Fate::LateCompletion
         } else {
             Fate::Usual
         }

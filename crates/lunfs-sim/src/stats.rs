@@ -1,0 +1,106 @@
+//! Event counts, which show whether a run exercised the paths that it is meant to test.
+
+macro_rules! stats {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// Events of one or more worlds.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        pub struct Stats {
+            $($(#[$doc])* pub $name: u64,)*
+        }
+
+        impl Stats {
+            /// Adds those of another world.
+            pub fn add(&mut self, other: &Stats) {
+                $(self.$name += other.$name;)*
+            }
+
+            /// Names and numbers.
+            pub fn list(&self) -> Vec<(&'static str, u64)> {
+                vec![$((stringify!($name), self.$name),)*]
+            }
+        }
+    };
+}
+
+stats! {
+    /// Processes that were started.
+    processes,
+    /// Mounts that were refused or failed.
+    mounts_refused,
+    /// Clean unmounts.
+    unmounts,
+    /// Processes killed at a random moment.
+    crashes,
+    /// Of those: processes that were taking over another's slot.
+    recoverer_deaths,
+    /// Processes killed by a fence.
+    fence_kills,
+    /// Fences that were refused because another process runs the slot.
+    fences_refused,
+    /// Self-fences.
+    self_fences,
+    /// Pauses of processes.
+    pauses,
+    /// Of those: between the lease check and the device.
+    pauses_at_submission,
+    /// Stalls of the whole LUN.
+    stalls,
+    /// Power losses of LUN and hosts.
+    power_losses,
+    /// Blocks reverted by power losses.
+    blocks_lost,
+    /// Losses of the LUN's cache under live hosts.
+    cache_losses,
+    /// Rollbacks of the LUN under running hosts.
+    lun_rollbacks,
+    /// Hosts that self-fenced after such a rollback.
+    self_fences_after_rollback,
+    /// Reads that returned corrupted metadata.
+    corrupted_reads,
+    /// Compare-and-writes that were done, and whose flush failed.
+    failed_flushes,
+    /// Deaths of a third or later process in a row of takeovers.
+    chained_deaths,
+    /// Requests to the LUN.
+    requests,
+    /// Exit records of parents.
+    exit_records,
+    /// Offline checks of the volume.
+    offline_checks,
+    /// Operations of workers that succeeded.
+    operations,
+    /// Operations that were refused as they should be.
+    refusals,
+    /// Operations that ended in doubt.
+    doubts,
+    /// Reads of data and names that other hosts change.
+    shared_reads,
+    /// Operations on contended names.
+    competitions,
+    /// Audits of all files of a worker.
+    audits,
+    /// Of those: audits that found volatile changes lost.
+    audits_with_loss,
+    /// Snapshots of disks.
+    snapshots,
+    /// Rollbacks of disks to a snapshot.
+    rollbacks,
+    /// Pairs of disks that were frozen together and compared.
+    joint_snapshots,
+    /// Clones of disks.
+    clones,
+    /// Snapshots that were read and compared.
+    snapshots_read,
+    /// Direct writes.
+    direct_writes,
+    /// Diffs between two states of a disk.
+    diffs_checked,
+    /// Byte-range locks granted.
+    ranges_locked,
+    /// Byte-range lock requests refused or cancelled.
+    ranges_refused,
+    /// Conflicting byte-range locks dropped because their host had died.
+    stale_range_locks,
+    /// Bytes compared with the model.
+    bytes_checked,
+}
