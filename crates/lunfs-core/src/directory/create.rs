@@ -1,11 +1,11 @@
-//! Making files, directories, links and nodes.
+//! Creation of files, directories, symbolic links and special files.
 //!
-//! Invariant: a new inode's lock is on disk, ours and durable, before the record that makes it
-//! reachable commits.
+//! Invariant: the lock of a new inode is durable and held by this host before the record that makes
+//! the inode reachable commits.
 
 use lunfs_format::{Content, Inode, Lock, Tree, Version};
 
-use super::target::{self, TARGET_MAX};
+use super::symlink::{self, TARGET_MAX};
 use super::{Directories, LINKS_MAX};
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::edit;
@@ -17,21 +17,21 @@ use crate::store::orphan::Orphan;
 use crate::types::{Attr, Boxed, FileId, FileKind, New};
 
 impl Directories {
-    /// Makes a file.
+    /// Creates a file of any kind.
     pub fn create<'a>(&'a self, dir: FileId, name: &'a [u8], new: New) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             Self::validate_name(name)?;
-            self.create_where(dir, Some(name), &new).await
+            self.lock_and_create(dir, Some(name), &new).await
         })
     }
 
-    /// Makes a regular file without a name, open for writing (of Linux: `O_TMPFILE`). `link` may
-    /// give it one; otherwise it goes with its last handle, or with this host.
+    /// Creates an unnamed regular file, open for writing (`O_TMPFILE`). Unless `link` names it, it
+    /// is freed on its last close or when this incarnation ends.
     pub fn create_unnamed(&self, dir: FileId, new: New) -> Boxed<'_, Result<Attr>> {
-        Box::pin(async move { self.create_where(dir, None, &new).await })
+        Box::pin(async move { self.lock_and_create(dir, None, &new).await })
     }
 
-    async fn create_where(&self, dir: FileId, name: Option<&[u8]>, new: &New) -> Result<Attr> {
+    async fn lock_and_create(&self, dir: FileId, name: Option<&[u8]>, new: &New) -> Result<Attr> {
         self.options.ensure_writable()?;
         if new.target.len() > TARGET_MAX {
             return Err(Error::new(Kind::TooLong, "a link's target is longer than 4095 bytes"));
@@ -39,12 +39,12 @@ impl Directories {
         self.store
             .with_space(async || {
                 let guard = self.locks.acquire(LockId::from(dir)).await?;
-                self.create_in(&guard, dir, name, new).await
+                self.create_held(&guard, dir, name, new).await
             })
             .await
     }
 
-    async fn create_in(
+    async fn create_held(
         &self,
         guard: &WriteGuard,
         dir: FileId,
@@ -57,7 +57,7 @@ impl Directories {
         {
             return Err(Kind::Exists.into());
         }
-        if new.kind == FileKind::Directory && parent.body.nlink >= LINKS_MAX {
+        if new.kind == FileKind::Directory && parent.inode.nlink >= LINKS_MAX {
             return Err(Kind::TooManyLinks.into());
         }
         let inherited = self.files.inherited(dir, new).await?;
@@ -66,41 +66,45 @@ impl Directories {
         let reserved = self.store.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
-        let mut body = Inode { mode: inherited.mode, ..self.new_inode(dir, new) };
+        let mut inode = Inode { mode: inherited.mode, ..self.new_inode(dir, new) };
         if new.kind == FileKind::Symlink {
-            target::place(&mut tx, id, &mut body, &new.target).await?;
+            symlink::write_target(&mut tx, id, &mut inode, &new.target).await?;
         }
         let mut store = tx.tree(id.addr);
-        edit(&mut store, &mut body.xattrs, &inherited.attributes).await?;
-        body.blocks = body.blocks.saturating_add_signed(store.nodes);
+        edit(&mut store, &mut inode.xattrs, &inherited.attributes).await?;
+        inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
         if let Some(name) = name {
             if new.kind == FileKind::Directory {
-                parent.body.nlink += 1;
+                parent.inode.nlink += 1;
             }
             self.insert(&mut tx, &mut parent, name, id, new.kind).await?;
             tx.put_inode(dir.addr, parent.into_inode());
         } else {
-            body.nlink = 0;
-            // A crash behind this transaction leaves an orphan, which the next host frees.
+            inode.nlink = 0;
+            // A crash after this transaction leaves an orphan, which recovery frees.
             tx.list_orphan(Orphan::File(id));
         }
-        tx.put_new_inode(reserved, body);
+        tx.put_new_inode(reserved, inode);
         tx.prepare().await?;
         self.locks.insert_new(id.addr, lock);
         if name.is_none() {
-            // Orphans that nobody has open are freed at any time.
+            // Open it before the transaction applies: a closed orphan may be freed at any time.
             self.files.open_new(id);
-            let inode = self.inodes.state(id);
-            inode.unlinked.set(true);
-            inode.unnamed.set(true);
+            let state = self.inodes.state(id);
+            state.unlinked.set(true);
+            state.unnamed.set(true);
         }
         tx.apply();
-        Ok(Attr { mode: inherited.shown, ..self.files.attr_of(id, &self.inodes.current(id)) })
+        Ok(Attr {
+            mode: inherited.visible_mode,
+            ..self.files.attr_of(id, &self.inodes.current(id))
+        })
     }
 
-    /// Writes the first image of a new inode's lock: ours, before anything refers to it. One
-    /// flush makes all locks of a record durable before the record. A crash behind this write
-    /// leaves a lock in free space, which nobody looks at.
+    /// Writes the lock of a new inode, held by this host, before anything refers to it.
+    ///
+    /// One flush makes all new locks of a record durable before the record. A crash between the two
+    /// leaves an unreferenced lock in free space, which is harmless.
     pub(crate) async fn init_lock(&self, reserved: &Reservation) -> Result<Lock> {
         let lock = prepared(reserved.birth, self.members.me(), self.device.nonce());
         let block = lock_block(self.sb.volume, reserved.start, &lock);

@@ -1,19 +1,20 @@
-//! Names: looking up, listing, linking, removing.
+//! The directory layer: lookup, readdir and all operations that change names.
 //!
-//! | module | what it holds |
+//! | file | contents |
 //! |---|---|
-//! | `create` | making files |
-//! | `rename` | giving files other names |
-//! | `target` | where symbolic links point |
+//! | `mod` | directory entries; lookup, readdir, link, unlink, rmdir |
+//! | `create` | new inodes |
+//! | `rename` | rename in all its modes |
+//! | `symlink` | targets of symbolic links |
 //!
 //! Invariants:
-//! - Each operation is one transaction: after a crash it happened or it did not.
-//! - The key of a name is its hash and the name itself, so equal hashes stay apart.
-//! - The number of entries is the size of the directory.
+//! - Each operation is one transaction, and therefore atomic across a crash.
+//! - An entry's key is the hash of the name followed by the name, so hash collisions are harmless.
+//! - The size of a directory is its number of entries.
 
-pub(crate) mod create;
-pub(crate) mod rename;
-pub(crate) mod target;
+mod create;
+mod rename;
+mod symlink;
 
 use std::hash::Hasher;
 use std::ops::Bound;
@@ -37,14 +38,18 @@ use crate::store::transaction::Transaction;
 use crate::store::{Store, tree};
 use crate::types::{Attr, Boxed, DirEntry, FileId, FileKind, MountOptions};
 
-/// Bytes of entries that a directory keeps in its inode.
+/// Maximum bytes of entries stored inline in the inode.
 const ENTRIES_INLINE: usize = 2400;
-/// Longest name in bytes.
+/// Maximum name length in bytes.
 const NAME_MAX: usize = 255;
-/// Most links of one file.
+/// Maximum link count.
 const LINKS_MAX: u32 = 65_000;
+/// Snapshot names read per scan.
+const BATCH: usize = 256;
+/// Maximum number of snapshot names in one log line.
+const LOGGED_MAX: usize = 20;
 
-/// What a name may stand for that is removed.
+/// The kind of file that a removal accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Removal {
     /// Anything but a directory.
@@ -55,29 +60,25 @@ enum Removal {
     WithoutSnapshots,
 }
 
-/// A directory being changed: its new body and how its entries change.
+/// Working copy of a directory during a transaction.
 pub(crate) struct Dir {
     id: FileId,
-    body: Inode,
+    inode: Inode,
     entries: Tree,
 }
 
 impl Dir {
     pub(crate) fn into_inode(self) -> Inode {
-        Inode { content: Content::Tree(self.entries), ..self.body }
+        Inode { content: Content::Tree(self.entries), ..self.inode }
     }
 }
 
-fn entries_of(body: &Inode) -> Tree {
-    match &body.content {
+fn entries_of(inode: &Inode) -> Tree {
+    match &inode.content {
         Content::Tree(tree) => tree.clone(),
         Content::Empty | Content::Bytes(_) => Tree::Empty,
     }
 }
-
-/// Names of snapshots that are read at a time, and that one line of the log has at most.
-const BATCH: usize = 256;
-const LOGGED_MAX: usize = 20;
 
 /// Operations on names.
 pub struct Directories {
@@ -122,19 +123,20 @@ impl Directories {
         key
     }
 
-    /// For names that must exist: the kernel asks for longer ones, and they are not just missing.
-    fn checked_length(name: &[u8]) -> Result<()> {
+    /// Checks a name to look up. The kernel passes overlong names on, and they must fail with
+    /// `TooLong` rather than `NotFound`.
+    fn validate_length(name: &[u8]) -> Result<()> {
         if name.len() > NAME_MAX {
             return Err(Error::new(Kind::TooLong, "a name is longer than 255 bytes"));
         }
         Ok(())
     }
 
-    /// For names that are to be made.
+    /// Checks a name to create.
     pub(crate) fn validate_name(name: &[u8]) -> Result<()> {
-        Self::checked_length(name)?;
+        Self::validate_length(name)?;
         if name.is_empty() || name == b"." || name == b".." || name.contains(&b'/') {
-            return Err(Error::new(Kind::Invalid, "not a name"));
+            return Err(Error::new(Kind::Invalid, "invalid file name"));
         }
         Ok(())
     }
@@ -147,6 +149,7 @@ impl Directories {
         value.map(|v| decode_entry(view.id, &v)).transpose().map(|e| e.map(|(id, _)| id))
     }
 
+    /// Looks up a name in a directory whose guard the caller holds.
     pub(crate) async fn find_held(&self, dir: FileId, name: &[u8]) -> Result<Option<FileId>> {
         let entries = entries_of(&self.inodes.current(dir));
         let store = HeldTree { store: &self.store, id: dir };
@@ -154,19 +157,19 @@ impl Directories {
         value.map(|v| decode_entry(dir, &v)).transpose().map(|e| e.map(|(id, _)| id))
     }
 
-    /// What a name names.
+    /// Resolves a name and returns the attributes of its file.
     pub fn lookup<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
-            Self::checked_length(name)?;
+            Self::validate_length(name)?;
             loop {
                 let found =
                     self.inodes.with_view(dir, async |view| self.find(view, name).await).await?;
                 let id = found.ok_or(Kind::NotFound)?;
                 match self.files.getattr(id).await {
-                    // Removed between the two looks: look again.
+                    // The file may have been deleted between the two reads: retry.
                     Err(e) if e.kind == Kind::Stale => {
-                        if self.still(dir, name, Some(id)).await? {
-                            return Err(names_nothing(dir, id));
+                        if self.resolves_to(dir, name, Some(id)).await? {
+                            return Err(dangling_entry(dir, id));
                         }
                     }
                     other => return other,
@@ -175,7 +178,7 @@ impl Directories {
         })
     }
 
-    /// Entries behind cookie `after`, in the order of their cookies.
+    /// Returns up to `max` entries that follow cookie `after`, in cookie order.
     pub fn readdir(&self, dir: FileId, after: u64, max: usize) -> Boxed<'_, Result<Vec<DirEntry>>> {
         Box::pin(async move {
             self.inodes
@@ -183,7 +186,7 @@ impl Directories {
                     if view.body.kind != lunfs_format::FileKind::Directory {
                         return Err(Kind::NotDirectory.into());
                     }
-                    // Nothing is behind the last cookie there can be.
+                    // No entry follows the largest cookie.
                     let Some(from) = after.checked_add(1).map(u64::to_be_bytes) else {
                         return Ok(Vec::new());
                     };
@@ -207,15 +210,15 @@ impl Directories {
     }
 
     pub(crate) fn open_dir(&self, id: FileId) -> Result<Dir> {
-        let body = self.inodes.current(id);
-        if body.kind != lunfs_format::FileKind::Directory {
+        let inode = self.inodes.current(id);
+        if inode.kind != lunfs_format::FileKind::Directory {
             return Err(Kind::NotDirectory.into());
         }
-        if body.nlink == 0 {
+        if inode.nlink == 0 {
             return Err(Error::new(Kind::NotFound, "the directory was removed"));
         }
-        let entries = entries_of(&body);
-        Ok(Dir { id, body, entries })
+        let entries = entries_of(&inode);
+        Ok(Dir { id, inode, entries })
     }
 
     pub(crate) async fn insert(
@@ -230,9 +233,9 @@ impl Directories {
         let mut store = tx.tree(dir.id.addr);
         let key = self.key(name);
         let old = tree::insert(&mut store, &mut dir.entries, ENTRIES_INLINE, &key, &value).await?;
-        dir.body.blocks = dir.body.blocks.saturating_add_signed(store.nodes);
-        dir.body.size += u64::from(old.is_none());
-        self.touch(&mut dir.body);
+        dir.inode.blocks = dir.inode.blocks.saturating_add_signed(store.nodes);
+        dir.inode.size += u64::from(old.is_none());
+        self.touch(&mut dir.inode);
         Ok(())
     }
 
@@ -240,20 +243,20 @@ impl Directories {
         let mut store = tx.tree(dir.id.addr);
         let key = self.key(name);
         let old = tree::remove(&mut store, &mut dir.entries, ENTRIES_INLINE, &key).await?;
-        dir.body.blocks = dir.body.blocks.saturating_add_signed(store.nodes);
-        let fewer = dir.body.size.checked_sub(u64::from(old.is_some()));
-        dir.body.size =
-            fewer.ok_or_else(|| Error::damaged(dir.id.addr, "it has more entries than it says"))?;
-        self.touch(&mut dir.body);
+        dir.inode.blocks = dir.inode.blocks.saturating_add_signed(store.nodes);
+        let remaining = dir.inode.size.checked_sub(u64::from(old.is_some()));
+        dir.inode.size =
+            remaining.ok_or_else(|| Error::damaged(dir.id.addr, "entry count is too low"))?;
+        self.touch(&mut dir.inode);
         Ok(())
     }
 
-    fn touch(&self, body: &mut Inode) {
+    fn touch(&self, inode: &mut Inode) {
         let now = self.device.wall();
-        (body.mtime, body.ctime) = (now, now);
+        (inode.mtime, inode.ctime) = (now, now);
     }
 
-    /// Gives a file one more name.
+    /// Creates a hard link.
     pub fn link<'a>(
         &'a self,
         file: FileId,
@@ -267,17 +270,17 @@ impl Directories {
                 .with_space(async || {
                     let guards = self.locks.acquire_all(&[file.into(), dir.into()]).await?;
                     self.inodes.write_back_all(&guards).await?;
-                    let mut body = self.inodes.current(file);
-                    let kind = FileKind::of(body.kind).ok_or(Kind::Stale)?;
+                    let mut inode = self.inodes.current(file);
+                    let kind = FileKind::of(inode.kind).ok_or(Kind::Stale)?;
                     if kind == FileKind::Directory {
-                        return Err(Error::new(Kind::IsDirectory, "directories have one name"));
+                        return Err(Error::new(Kind::IsDirectory, "cannot link a directory"));
                     }
-                    // A deleted file stays deleted.
-                    let inode = self.inodes.state(file);
-                    if body.nlink == 0 && !inode.unnamed.get() {
+                    // Only an `O_TMPFILE` file can be linked with a link count of zero.
+                    let state = self.inodes.state(file);
+                    if inode.nlink == 0 && !state.unnamed.get() {
                         return Err(Kind::NotFound.into());
                     }
-                    if body.nlink >= LINKS_MAX {
+                    if inode.nlink >= LINKS_MAX {
                         return Err(Kind::TooManyLinks.into());
                     }
                     let mut parent = self.open_dir(dir)?;
@@ -286,16 +289,16 @@ impl Directories {
                     }
                     let mut tx = self.store.begin(12, Purpose::New).await?;
                     self.insert(&mut tx, &mut parent, name, file, kind).await?;
-                    if body.nlink == 0 {
+                    if inode.nlink == 0 {
                         tx.unlist_orphan(self.store.orphan_list().addr, Orphan::File(file));
                     }
-                    body.nlink += 1;
-                    body.ctime = self.device.wall();
+                    inode.nlink += 1;
+                    inode.ctime = self.device.wall();
                     tx.put_inode(dir.addr, parent.into_inode());
-                    tx.put_inode(file.addr, body);
+                    tx.put_inode(file.addr, inode);
                     tx.finish().await?;
-                    if inode.unnamed.replace(false) {
-                        inode.unlinked.set(false);
+                    if state.unnamed.replace(false) {
+                        state.unlinked.set(false);
                     }
                     Ok(())
                 })
@@ -304,7 +307,7 @@ impl Directories {
         })
     }
 
-    /// Removes a name that is not a directory's.
+    /// Removes the name of a non-directory.
     pub fn unlink<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
         Box::pin(async move { self.remove_name(dir, name, Removal::File).await.map(drop) })
     }
@@ -314,8 +317,8 @@ impl Directories {
         Box::pin(async move { self.remove_name(dir, name, Removal::Directory).await.map(drop) })
     }
 
-    /// Removes a name of a disk. Returns the names of the snapshots that were deleted with the last
-    /// one. With `if_no_snapshots` a disk that has any is left as it is: `NotEmpty`.
+    /// Unlinks a disk and returns the names of the snapshots deleted with its last link. With
+    /// `if_no_snapshots`, fails with `NotEmpty` instead of deleting snapshots.
     pub fn delete_disk<'a>(
         &'a self,
         dir: FileId,
@@ -333,7 +336,7 @@ impl Directories {
         removal: Removal,
     ) -> Result<Vec<Vec<u8>>> {
         self.options.ensure_writable()?;
-        Self::checked_length(name)?;
+        Self::validate_length(name)?;
         self.store
             .with_space(async || {
                 loop {
@@ -342,9 +345,10 @@ impl Directories {
                     let id = found.ok_or(Kind::NotFound)?;
                     let guards = match self.locks.acquire_all(&[dir.into(), id.into()]).await {
                         Err(e)
-                            if e.kind == Kind::Stale && self.still(dir, name, Some(id)).await? =>
+                            if e.kind == Kind::Stale
+                                && self.resolves_to(dir, name, Some(id)).await? =>
                         {
-                            return Err(names_nothing(dir, id));
+                            return Err(dangling_entry(dir, id));
                         }
                         Err(e) if e.kind == Kind::Stale => continue,
                         other => other?,
@@ -359,7 +363,7 @@ impl Directories {
             .await
     }
 
-    async fn still(&self, dir: FileId, name: &[u8], id: Option<FileId>) -> Result<bool> {
+    async fn resolves_to(&self, dir: FileId, name: &[u8], id: Option<FileId>) -> Result<bool> {
         Ok(self.inodes.with_view(dir, async |v| self.find(v, name).await).await? == id)
     }
 
@@ -371,16 +375,16 @@ impl Directories {
         removal: Removal,
     ) -> Result<Vec<Vec<u8>>> {
         let mut parent = self.open_dir(dir)?;
-        let mut body = self.inodes.current(id);
+        let mut inode = self.inodes.current(id);
         let directory = removal == Removal::Directory;
-        match (directory, body.kind == lunfs_format::FileKind::Directory) {
+        match (directory, inode.kind == lunfs_format::FileKind::Directory) {
             (true, false) => return Err(Kind::NotDirectory.into()),
             (false, true) => return Err(Kind::IsDirectory.into()),
-            (true, true) if body.size > 0 => return Err(Kind::NotEmpty.into()),
+            (true, true) if inode.size > 0 => return Err(Kind::NotEmpty.into()),
             _ => {}
         }
         let snapshots = match self.snapshots_of_last_name(id).await {
-            // What is damaged can be deleted all the same.
+            // A damaged snapshot table must not prevent deletion.
             Err(_) if removal == Removal::File => Vec::new(),
             found => found?,
         };
@@ -390,46 +394,47 @@ impl Directories {
         let mut tx = self.store.begin(16, Purpose::Metadata).await?;
         self.remove(&mut tx, &mut parent, name).await?;
         if directory {
-            fewer_links(&mut parent)?;
+            drop_subdir_link(&mut parent)?;
         }
-        self.drop_link(&mut tx, id, &mut body)?;
+        self.drop_link(&mut tx, id, &mut inode)?;
         tx.put_inode(dir.addr, parent.into_inode());
-        let last = body.nlink == 0;
-        tx.put_inode(id.addr, body);
+        let last = inode.nlink == 0;
+        tx.put_inode(id.addr, inode);
         tx.finish().await?;
-        self.gone_if(last, id);
-        log_deleted(name, &snapshots);
+        if last {
+            self.last_link_dropped(id);
+        }
+        log_deleted_snapshots(name, &snapshots);
         Ok(snapshots)
     }
 
-    /// Takes a link from a body; the last one lists the file as an orphan.
-    fn drop_link(&self, tx: &mut Transaction<'_>, id: FileId, body: &mut Inode) -> Result<()> {
-        let directory = body.kind == lunfs_format::FileKind::Directory;
-        let fewer = body.nlink.checked_sub(1);
-        let fewer = fewer.ok_or_else(|| Error::damaged(id.addr, "it has a name but no links"))?;
-        body.nlink = if directory { 0 } else { fewer };
-        body.ctime = self.device.wall();
-        if body.nlink == 0 {
+    /// Decrements the link count, and lists the file as an orphan when it reaches zero.
+    fn drop_link(&self, tx: &mut Transaction<'_>, id: FileId, inode: &mut Inode) -> Result<()> {
+        let directory = inode.kind == lunfs_format::FileKind::Directory;
+        let remaining = inode.nlink.checked_sub(1);
+        let remaining =
+            remaining.ok_or_else(|| Error::damaged(id.addr, "named file has no links"))?;
+        inode.nlink = if directory { 0 } else { remaining };
+        inode.ctime = self.device.wall();
+        if inode.nlink == 0 {
             tx.list_orphan(Orphan::File(id));
         }
         Ok(())
     }
 
-    fn gone_if(&self, last: bool, id: FileId) {
-        if last {
-            self.inodes.state(id).unlinked.set(true);
-            self.files.reap_if_closed(id);
-        }
+    fn last_link_dropped(&self, id: FileId) {
+        self.inodes.state(id).unlinked.set(true);
+        self.files.reap_if_closed(id);
     }
 
-    /// Names of the snapshots that are deleted with the next name of a file whose guard the caller
-    /// has: none, unless it is the last name of a disk.
+    /// Returns the snapshots that one more unlink would delete: none unless the file is a disk with
+    /// a single link. The caller holds the file's guard.
     async fn snapshots_of_last_name(&self, id: FileId) -> Result<Vec<Vec<u8>>> {
-        let mut body = self.inodes.current(id);
-        if body.top.is_none() || body.nlink > 1 {
+        let mut inode = self.inodes.current(id);
+        if inode.top.is_none() || inode.nlink > 1 {
             return Ok(Vec::new());
         }
-        let (table, store) = (snapshot_table(&mut body), HeldTree { store: &self.store, id });
+        let (table, store) = (snapshot_table(&mut inode), HeldTree { store: &self.store, id });
         let mut names: Vec<Vec<u8>> = Vec::new();
         loop {
             let from = names.last().map_or(Bound::Unbounded, |last| Bound::Excluded(&last[..]));
@@ -442,26 +447,26 @@ impl Directories {
     }
 }
 
-/// Says which snapshots went with a disk. `mv` and `rm` have nobody else to say it.
-fn log_deleted(disk: &[u8], snapshots: &[Vec<u8>]) {
+/// Logs the snapshots deleted with a disk, since `mv` and `rm` cannot report them.
+fn log_deleted_snapshots(disk: &[u8], snapshots: &[Vec<u8>]) {
     if snapshots.is_empty() {
         return;
     }
-    let shown = |name: &[u8]| format!("{:?}", String::from_utf8_lossy(name));
+    let quote = |name: &[u8]| format!("{:?}", String::from_utf8_lossy(name));
     let mut names: Vec<String> =
-        snapshots.iter().take(LOGGED_MAX).map(|name| shown(name)).collect();
+        snapshots.iter().take(LOGGED_MAX).map(|name| quote(name)).collect();
     if snapshots.len() > LOGGED_MAX {
         names.push(format!("and {} more", snapshots.len() - LOGGED_MAX));
     }
-    let (disk, names) = (shown(disk), names.join(", "));
+    let (disk, names) = (quote(disk), names.join(", "));
     tracing::warn!(
         event = "disk",
         "the disk {disk} was deleted, and its snapshots with it: {names}"
     );
 }
 
-/// A file's last name goes before the file does: a name without a file is damage.
-fn names_nothing(dir: FileId, id: FileId) -> Error {
+/// A file is freed only after its last entry is removed, so a dangling entry is corruption.
+fn dangling_entry(dir: FileId, id: FileId) -> Error {
     Error::damage(format!(
         "an entry of directory {} names block {}, where the lock of its file is damaged or gone; \
          nothing was changed",
@@ -469,16 +474,16 @@ fn names_nothing(dir: FileId, id: FileId) -> Error {
     ))
 }
 
-/// A directory has a subdirectory less.
-fn fewer_links(dir: &mut Dir) -> Result<()> {
-    let fewer = dir.body.nlink.checked_sub(1);
-    dir.body.nlink =
-        fewer.ok_or_else(|| Error::damaged(dir.id.addr, "it has more directories than links"))?;
+/// Decrements the link count of a directory that loses a subdirectory.
+fn drop_subdir_link(dir: &mut Dir) -> Result<()> {
+    let remaining = dir.inode.nlink.checked_sub(1);
+    dir.inode.nlink =
+        remaining.ok_or_else(|| Error::damaged(dir.id.addr, "more subdirectories than links"))?;
     Ok(())
 }
 
 fn bad_entry(dir: FileId) -> Error {
-    Error::damaged(dir.addr, "an entry of a directory makes no sense")
+    Error::damaged(dir.addr, "invalid directory entry")
 }
 
 fn decode_entry(dir: FileId, value: &[u8]) -> Result<(FileId, FileKind)> {

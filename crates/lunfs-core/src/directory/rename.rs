@@ -1,20 +1,20 @@
-//! Renaming: replacing, refusing to replace, exchanging, leaving a whiteout.
+//! Rename: replace, no-replace, exchange and whiteout.
 //!
 //! Invariants:
-//! - A rename is one transaction over all directories and files it touches, under their guards.
-//! - A directory is moved to another parent only under the volume's rename lock, so no two hosts
-//!   can together make a circle.
+//! - A rename is one transaction over all inodes involved, under their guards.
+//! - A directory changes its parent only under the volume's rename lock, so concurrent renames on
+//!   different hosts cannot create a cycle.
 
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
-use super::{Dir, Directories, LINKS_MAX, fewer_links, log_deleted, names_nothing};
+use super::{Dir, Directories, LINKS_MAX, dangling_entry, drop_subdir_link, log_deleted_snapshots};
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
 use crate::types::{Boxed, FileId, FileKind, New, RenameMode};
 
-/// Deepest directory that a move into is checked for.
+/// Maximum number of ancestors that the cycle check follows.
 const DEPTH_MAX: usize = 4096;
 
 struct Rename<'a> {
@@ -28,8 +28,8 @@ struct Rename<'a> {
 }
 
 impl Rename<'_> {
-    /// May a file of this kind take the target's place?
-    fn judge(&self, kind: FileKind, to: Option<&Inode>) -> Result<()> {
+    /// Checks that a file of this kind may replace the target.
+    fn ensure_replaceable(&self, kind: FileKind, to: Option<&Inode>) -> Result<()> {
         let Some(to) = to else { return Ok(()) };
         if !self.mode.replaces() {
             return Ok(());
@@ -44,7 +44,7 @@ impl Rename<'_> {
 }
 
 impl Directories {
-    /// Gives a file another name, which may be in another directory.
+    /// Renames a file, possibly into another directory.
     pub fn rename<'a>(
         &'a self,
         dir: FileId,
@@ -55,7 +55,7 @@ impl Directories {
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            Self::checked_length(name)?;
+            Self::validate_length(name)?;
             Self::validate_name(to_name)?;
             self.store
                 .with_space(async || {
@@ -67,8 +67,8 @@ impl Directories {
                             .inodes
                             .with_view(to_dir, async |v| self.find(v, to_name).await)
                             .await?;
-                        let step = Rename { dir, name, from, to_dir, to_name, to, mode };
-                        if self.rename_step(&step).await? {
+                        let op = Rename { dir, name, from, to_dir, to_name, to, mode };
+                        if self.try_rename(&op).await? {
                             return Ok(());
                         }
                     }
@@ -77,54 +77,54 @@ impl Directories {
         })
     }
 
-    /// One try; `false`: the names changed meanwhile.
-    async fn rename_step(&self, step: &Rename<'_>) -> Result<bool> {
-        let is_dir = self.is_directory(step.from).await?
-            || (step.mode == RenameMode::Exchange
-                && match step.to {
+    /// Makes one attempt. Returns `false` if either entry changed since it was looked up.
+    async fn try_rename(&self, op: &Rename<'_>) -> Result<bool> {
+        let is_dir = self.is_directory(op.from).await?
+            || (op.mode == RenameMode::Exchange
+                && match op.to {
                     Some(to) => self.is_directory(to).await?,
                     None => false,
                 });
-        let moves_dir = is_dir && step.dir != step.to_dir;
-        let _alone = if moves_dir {
+        let moves_dir = is_dir && op.dir != op.to_dir;
+        let _rename_guard = if moves_dir {
             let lock_id = LockId { addr: RENAME_LOCK, birth: 0, kind: LockKind::System };
             let guard = self.locks.acquire(lock_id).await?;
-            self.refuse_circle(step.from, step.to_dir).await?;
-            if let (RenameMode::Exchange, Some(to)) = (step.mode, step.to) {
-                self.refuse_circle(to, step.dir).await?;
+            self.ensure_no_cycle(op.from, op.to_dir).await?;
+            if let (RenameMode::Exchange, Some(to)) = (op.mode, op.to) {
+                self.ensure_no_cycle(to, op.dir).await?;
             }
             Some(guard)
         } else {
             None
         };
-        let mut lock_ids: Vec<LockId> = vec![step.dir.into(), step.to_dir.into(), step.from.into()];
-        lock_ids.extend(step.to.map(LockId::from));
+        let mut lock_ids: Vec<LockId> = vec![op.dir.into(), op.to_dir.into(), op.from.into()];
+        lock_ids.extend(op.to.map(LockId::from));
         let guards = match self.locks.acquire_all(&lock_ids).await {
             Err(e) if e.kind == Kind::Stale => {
-                // Names that still stand for what is gone are damage, not a race.
-                let same = self.still(step.dir, step.name, Some(step.from)).await?
-                    && self.still(step.to_dir, step.to_name, step.to).await?;
-                return if same { Err(self.which_names_nothing(step).await) } else { Ok(false) };
+                // If both entries are unchanged, one is dangling: corruption, not a race.
+                let same = self.resolves_to(op.dir, op.name, Some(op.from)).await?
+                    && self.resolves_to(op.to_dir, op.to_name, op.to).await?;
+                return if same { Err(self.find_dangling_entry(op).await) } else { Ok(false) };
             }
             other => other?,
         };
         self.inodes.write_back_all(&guards).await?;
-        let unchanged = self.find_held(step.dir, step.name).await? == Some(step.from)
-            && self.find_held(step.to_dir, step.to_name).await? == step.to;
+        let unchanged = self.find_held(op.dir, op.name).await? == Some(op.from)
+            && self.find_held(op.to_dir, op.to_name).await? == op.to;
         if !unchanged {
             return Ok(false);
         }
-        if let Some(to) = step.to.filter(|_| step.mode.replaces()) {
+        if let Some(to) = op.to.filter(|_| op.mode.replaces()) {
             self.chains.ensure_no_other_user(&self.inodes.current(to)).await?;
         }
-        self.rename_held(step).await?;
+        self.rename_held(op).await?;
         Ok(true)
     }
 
-    async fn which_names_nothing(&self, step: &Rename<'_>) -> Error {
-        match (self.files.getattr(step.from).await, step.to) {
-            (Ok(_), Some(to)) => names_nothing(step.to_dir, to),
-            _ => names_nothing(step.dir, step.from),
+    async fn find_dangling_entry(&self, op: &Rename<'_>) -> Error {
+        match (self.files.getattr(op.from).await, op.to) {
+            (Ok(_), Some(to)) => dangling_entry(op.to_dir, to),
+            _ => dangling_entry(op.dir, op.from),
         }
     }
 
@@ -137,8 +137,8 @@ impl Directories {
         }
     }
 
-    /// The caller has the rename lock: no directory changes its parent meanwhile.
-    async fn refuse_circle(&self, moved: FileId, into: FileId) -> Result<()> {
+    /// The caller holds the rename lock, so no directory changes its parent during the walk.
+    async fn ensure_no_cycle(&self, moved: FileId, into: FileId) -> Result<()> {
         let mut at = into;
         for _ in 0..DEPTH_MAX {
             if at == moved {
@@ -152,79 +152,81 @@ impl Directories {
         Err(Error::new(Kind::TooLong, "directories are nested too deep"))
     }
 
-    async fn rename_held(&self, step: &Rename<'_>) -> Result<()> {
-        let may_be_there = step.mode.replaces() || step.mode == RenameMode::Exchange;
-        if step.to.is_some() && !may_be_there {
+    async fn rename_held(&self, op: &Rename<'_>) -> Result<()> {
+        let may_exist = op.mode.replaces() || op.mode == RenameMode::Exchange;
+        if op.to.is_some() && !may_exist {
             return Err(Kind::Exists.into());
         }
-        if step.to == Some(step.from) {
+        if op.to == Some(op.from) {
             return Ok(());
         }
-        let mut from_body = self.inodes.current(step.from);
-        let kind = FileKind::of(from_body.kind).ok_or(Kind::Stale)?;
-        let to_body = step.to.map(|to| self.inodes.current(to));
-        step.judge(kind, to_body.as_ref())?;
-        let snapshots = match step.to.filter(|_| step.mode == RenameMode::Replace) {
-            // What is damaged can be replaced all the same.
+        let mut from_inode = self.inodes.current(op.from);
+        let kind = FileKind::of(from_inode.kind).ok_or(Kind::Stale)?;
+        let to_inode = op.to.map(|to| self.inodes.current(to));
+        op.ensure_replaceable(kind, to_inode.as_ref())?;
+        let snapshots = match op.to.filter(|_| op.mode == RenameMode::Replace) {
+            // A damaged snapshot table must not prevent replacement.
             Some(to) => self.snapshots_of_last_name(to).await.unwrap_or_default(),
             None => Vec::new(),
         };
         let mut tx = self.store.begin(24, Purpose::New).await?;
-        let same = step.dir == step.to_dir;
-        let mut source = self.open_dir(step.dir)?;
-        let mut target = if same { None } else { Some(self.open_dir(step.to_dir)?) };
-        let gains = |into: &Dir, moved: FileKind, left: Option<FileKind>| {
-            let is_more = moved == FileKind::Directory && left != Some(FileKind::Directory);
-            is_more && into.body.nlink >= LINKS_MAX
+        let same = op.dir == op.to_dir;
+        let mut source = self.open_dir(op.dir)?;
+        let mut target = if same { None } else { Some(self.open_dir(op.to_dir)?) };
+        let overflows = |into: &Dir, moved: FileKind, displaced: Option<FileKind>| {
+            let gains_link = moved == FileKind::Directory && displaced != Some(FileKind::Directory);
+            gains_link && into.inode.nlink >= LINKS_MAX
         };
         if let Some(target) = &target {
-            let left = to_body.as_ref().and_then(|to| FileKind::of(to.kind));
-            let back = left.filter(|_| step.mode == RenameMode::Exchange);
-            if gains(target, kind, left) || back.is_some_and(|b| gains(&source, b, Some(kind))) {
+            let displaced = to_inode.as_ref().and_then(|to| FileKind::of(to.kind));
+            let back = displaced.filter(|_| op.mode == RenameMode::Exchange);
+            if overflows(target, kind, displaced)
+                || back.is_some_and(|b| overflows(&source, b, Some(kind)))
+            {
                 return Err(Kind::TooManyLinks.into());
             }
         }
         let (mut last, mut whiteout) = (None, None);
-        match (step.mode, step.to, to_body) {
-            (RenameMode::Exchange, Some(to), Some(mut body)) => {
-                let to_kind = FileKind::of(body.kind).ok_or(Kind::Stale)?;
-                self.insert(&mut tx, &mut source, step.name, to, to_kind).await?;
-                moved(&mut body, step.dir, same);
-                count_moved(&mut source, target.as_mut(), to_kind, kind)?;
-                body.ctime = self.device.wall();
-                tx.put_inode(to.addr, body);
+        match (op.mode, op.to, to_inode) {
+            (RenameMode::Exchange, Some(to), Some(mut inode)) => {
+                let to_kind = FileKind::of(inode.kind).ok_or(Kind::Stale)?;
+                self.insert(&mut tx, &mut source, op.name, to, to_kind).await?;
+                reparent(&mut inode, op.dir, same);
+                exchange_subdir_links(&mut source, target.as_mut(), to_kind, kind)?;
+                inode.ctime = self.device.wall();
+                tx.put_inode(to.addr, inode);
             }
             (RenameMode::Exchange, _, _) => return Err(Kind::NotFound.into()),
-            (_, to, body) => {
-                self.remove(&mut tx, &mut source, step.name).await?;
-                if let RenameMode::Whiteout { uid, gid, .. } = step.mode {
+            (_, to, inode) => {
+                self.remove(&mut tx, &mut source, op.name).await?;
+                if let RenameMode::Whiteout { uid, gid, .. } = op.mode {
                     whiteout =
-                        Some(self.leave_whiteout(&mut tx, &mut source, step, (uid, gid)).await?);
+                        Some(self.create_whiteout(&mut tx, &mut source, op, (uid, gid)).await?);
                 }
                 if kind == FileKind::Directory
                     && let Some(target) = target.as_mut()
                 {
-                    fewer_links(&mut source)?;
-                    target.body.nlink += 1;
+                    drop_subdir_link(&mut source)?;
+                    target.inode.nlink += 1;
                 }
-                if let (Some(to), Some(mut body)) = (to, body) {
+                if let (Some(to), Some(mut inode)) = (to, inode) {
                     if kind == FileKind::Directory {
-                        fewer_links(target.as_mut().unwrap_or(&mut source))?;
+                        drop_subdir_link(target.as_mut().unwrap_or(&mut source))?;
                     }
-                    self.drop_link(&mut tx, to, &mut body)?;
-                    last = (body.nlink == 0).then_some(to);
-                    tx.put_inode(to.addr, body);
+                    self.drop_link(&mut tx, to, &mut inode)?;
+                    last = (inode.nlink == 0).then_some(to);
+                    tx.put_inode(to.addr, inode);
                 }
             }
         }
         let into = target.as_mut().unwrap_or(&mut source);
-        self.insert(&mut tx, into, step.to_name, step.from, kind).await?;
-        moved(&mut from_body, step.to_dir, same);
-        from_body.ctime = self.device.wall();
-        tx.put_inode(step.from.addr, from_body);
-        tx.put_inode(step.dir.addr, source.into_inode());
+        self.insert(&mut tx, into, op.to_name, op.from, kind).await?;
+        reparent(&mut from_inode, op.to_dir, same);
+        from_inode.ctime = self.device.wall();
+        tx.put_inode(op.from.addr, from_inode);
+        tx.put_inode(op.dir.addr, source.into_inode());
         if let Some(target) = target {
-            tx.put_inode(step.to_dir.addr, target.into_inode());
+            tx.put_inode(op.to_dir.addr, target.into_inode());
         }
         tx.prepare().await?;
         if let Some((id, lock)) = whiteout {
@@ -232,18 +234,18 @@ impl Directories {
         }
         tx.apply();
         if let Some(id) = last {
-            self.gone_if(true, id);
-            log_deleted(step.to_name, &snapshots);
+            self.last_link_dropped(id);
+            log_deleted_snapshots(op.to_name, &snapshots);
         }
         Ok(())
     }
 
-    /// Makes a whiteout of the old name, which is free by now.
-    async fn leave_whiteout(
+    /// Creates a whiteout under the source name, which has already been removed.
+    async fn create_whiteout(
         &self,
         tx: &mut Transaction<'_>,
         source: &mut Dir,
-        step: &Rename<'_>,
+        op: &Rename<'_>,
         (uid, gid): (u32, u32),
     ) -> Result<(FileId, Lock)> {
         let kind = FileKind::CharDevice;
@@ -251,21 +253,21 @@ impl Directories {
         let reserved = self.store.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;
-        self.insert(tx, source, step.name, id, kind).await?;
-        tx.put_new_inode(reserved, self.new_inode(step.dir, &new));
+        self.insert(tx, source, op.name, id, kind).await?;
+        tx.put_new_inode(reserved, self.new_inode(op.dir, &new));
         Ok((id, lock))
     }
 }
 
-/// A directory that changed its parent says so.
-fn moved(body: &mut Inode, parent: FileId, same: bool) {
-    if !same && body.kind == lunfs_format::FileKind::Directory {
-        (body.parent, body.parent_birth) = (parent.addr, parent.birth);
+/// Updates the parent pointer of a moved directory.
+fn reparent(inode: &mut Inode, parent: FileId, same: bool) {
+    if !same && inode.kind == lunfs_format::FileKind::Directory {
+        (inode.parent, inode.parent_birth) = (parent.addr, parent.birth);
     }
 }
 
-/// Links of two directories between which two files change places.
-fn count_moved(
+/// Adjusts both link counts for an exchange. `into` enters `source`, and `out` leaves it.
+fn exchange_subdir_links(
     source: &mut Dir,
     target: Option<&mut Dir>,
     into: FileKind,
@@ -273,12 +275,12 @@ fn count_moved(
 ) -> Result<()> {
     let Some(target) = target else { return Ok(()) };
     if into == FileKind::Directory {
-        source.body.nlink += 1;
-        fewer_links(target)?;
+        source.inode.nlink += 1;
+        drop_subdir_link(target)?;
     }
     if out == FileKind::Directory {
-        fewer_links(source)?;
-        target.body.nlink += 1;
+        drop_subdir_link(source)?;
+        target.inode.nlink += 1;
     }
     Ok(())
 }

@@ -1,29 +1,29 @@
-//! POSIX access control lists: what they grant, and how they and the permission bits follow each
-//! other. Pure decisions.
+//! POSIX ACLs and their relation to the mode bits. Pure functions.
 //!
-//! Hosts of earlier versions know nothing of ACLs and obey the permission bits of the inode.
-//! So those never grant anybody more than the list does, and `stat` on this host shows what the
-//! list makes of them. Such a host may change the bits: the list says which bits it was written
-//! with, and a class whose bits are others by now has been changed by `chmod` there.
+//! Older versions ignore ACLs and enforce the mode stored in the inode. That mode therefore never
+//! grants more than the ACL, and `stat` reports a mode derived from the ACL instead.
+//!
+//! An older host may also change the stored mode. Each ACL includes the mode it was written with,
+//! so a class whose bits now differ was changed by `chmod` on such a host.
 
 use lunfs_format::{Acl, AclEntry, AclTag};
 
 use crate::error::{Error, Kind, Result};
 
-/// The attribute of a file that says who may use it.
+/// Attribute name of the access ACL.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The attribute of a directory from which new files take theirs.
+/// Attribute name of a directory's default ACL, which new files inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// The version in front of what Linux gives and takes.
+/// Version header of the Linux xattr encoding.
 const LINUX_VERSION: [u8; 4] = [2, 0, 0, 0];
 /// Permission bits without set-id bits.
 const CLASSES: u32 = 0o777;
 
-/// Reads an ACL as `setxattr` brings it. `None`: without entries.
+/// Parses a `setxattr` value. Returns `None` if it has no entries.
 pub fn from_linux(value: &[u8]) -> Result<Option<Acl>> {
-    let invalid = |why: &str| Error::new(Kind::Invalid, format!("it is no ACL: {why}"));
-    let entries = value.strip_prefix(&LINUX_VERSION).ok_or_else(|| invalid("another version"))?;
+    let invalid = |why: &str| Error::new(Kind::Invalid, format!("invalid ACL: {why}"));
+    let entries = value.strip_prefix(&LINUX_VERSION).ok_or_else(|| invalid("unknown version"))?;
     if entries.is_empty() {
         return Ok(None);
     }
@@ -33,12 +33,12 @@ pub fn from_linux(value: &[u8]) -> Result<Option<Acl>> {
     Ok(Some(acl))
 }
 
-/// An ACL as `getxattr` returns it.
+/// Encodes an ACL for `getxattr`.
 pub fn to_linux(acl: &Acl) -> Vec<u8> {
     [&LINUX_VERSION[..], &acl.encode_entries()].concat()
 }
 
-/// Does it say more than permission bits can?
+/// Whether the ACL cannot be expressed by mode bits alone.
 pub fn is_extended(acl: &Acl) -> bool {
     acl.entries.len() > 3
 }
@@ -47,86 +47,85 @@ fn permissions(acl: &Acl, tag: AclTag) -> Option<u32> {
     acl.entries.iter().find(|entry| entry.tag == tag).map(|entry| entry.permissions)
 }
 
-/// The entry that `chmod` changes for the group, and `stat` shows.
+/// The entry that corresponds to the group bits in `chmod` and `stat`.
 fn group_class(acl: &Acl) -> AclTag {
     if permissions(acl, AclTag::Mask).is_some() { AclTag::Mask } else { AclTag::OwningGroup }
 }
 
-/// The entries behind the three classes of permission bits, and how far to the left those are.
+/// The entry and bit shift of each of the three permission classes.
 fn classes(acl: &Acl) -> [(AclTag, u32); 3] {
     [(AclTag::Owner, 6), (group_class(acl), 3), (AclTag::Others, 0)]
 }
 
-/// The permission bits that `stat` shows of a file with this list.
+/// The permission bits that `stat` reports.
 pub fn mode_of(acl: &Acl) -> u32 {
-    classes(acl).iter().map(|(tag, left)| permissions(acl, *tag).unwrap_or(0) << left).sum()
+    classes(acl).iter().map(|(tag, shift)| permissions(acl, *tag).unwrap_or(0) << shift).sum()
 }
 
-/// The permission bits for hosts that know no ACLs: nobody may do more by them than by the list.
-pub fn mode_without(acl: &Acl) -> u32 {
+/// The permission bits for hosts without ACL support. They grant no user more than the ACL does.
+pub fn fallback_mode(acl: &Acl) -> u32 {
     let mask = permissions(acl, AclTag::Mask).unwrap_or(7);
-    let least = |tags: &[AclTag]| {
+    let common = |tags: &[AclTag]| {
         let named = acl.entries.iter().filter(|entry| tags.contains(&entry.tag));
-        named.fold(7, |least, entry| least & entry.permissions & mask)
+        named.fold(7, |common, entry| common & entry.permissions & mask)
     };
     let of = |tag| permissions(acl, tag).unwrap_or(0);
-    // A user whom the list names may belong to the group there, or to nobody's class but that of
-    // the others. Who belongs to several groups has what any of them grants.
-    let group = of(AclTag::OwningGroup) & mask & least(&[AclTag::User]);
-    let others = of(AclTag::Others) & least(&[AclTag::User, AclTag::Group]);
+    // Without the ACL, a named user falls into the group class or the other class. Named groups do
+    // not restrict the group class: a member of several groups gets what any of them grants.
+    let group = of(AclTag::OwningGroup) & mask & common(&[AclTag::User]);
+    let others = of(AclTag::Others) & common(&[AclTag::User, AclTag::Group]);
     of(AclTag::Owner) << 6 | group << 3 | others
 }
 
-/// The list after `chmod`, in the classes that `changed` has bits of.
-fn changed(acl: &Acl, mode: u32, changed: u32) -> Acl {
+/// Applies `chmod` to the classes that have a bit set in `changed`.
+fn chmod_classes(acl: &Acl, mode: u32, changed: u32) -> Acl {
     let classes = classes(acl);
     let entries = acl.entries.iter().map(|entry| {
         let class = classes.iter().find(|(tag, _)| *tag == entry.tag);
         match class {
-            Some((_, left)) if changed >> left & 7 != 0 => {
-                AclEntry { permissions: mode >> left & 7, ..*entry }
+            Some((_, shift)) if changed >> shift & 7 != 0 => {
+                AclEntry { permissions: mode >> shift & 7, ..*entry }
             }
             _ => *entry,
         }
     });
-    sealed(Acl { mode: 0, entries: entries.collect() })
+    with_fallback_mode(Acl { mode: 0, entries: entries.collect() })
 }
 
-/// The list after `chmod`.
+/// Applies `chmod`.
 pub fn with_mode(acl: &Acl, mode: u32) -> Acl {
-    changed(acl, mode, CLASSES)
+    chmod_classes(acl, mode, CLASSES)
 }
 
-/// The list of a file whose inode has the permission bits `mode`: a host that knows no ACLs
-/// may have changed them since.
+/// The effective ACL of an inode with `mode`, which a host without ACL support may have changed.
 pub fn current(acl: &Acl, mode: u32) -> Acl {
-    changed(acl, mode, (acl.mode ^ mode) & CLASSES)
+    chmod_classes(acl, mode, (acl.mode ^ mode) & CLASSES)
 }
 
-/// The list with the permission bits that are to be written together with it.
-pub fn sealed(acl: Acl) -> Acl {
-    Acl { mode: mode_without(&acl), ..acl }
+/// Sets `acl.mode` to the bits that must be stored in the inode together with the ACL.
+pub fn with_fallback_mode(acl: Acl) -> Acl {
+    Acl { mode: fallback_mode(&acl), ..acl }
 }
 
-/// The list of a new file in a directory with this default, and what `stat` shows of its mode. A
-/// program that makes a file asks for `mode`, and nobody gets more than that.
+/// Derives the ACL and visible mode of a new file from a default ACL, limited by the requested
+/// `mode`.
 pub fn inherited(default: &Acl, mode: u32) -> (Acl, u32) {
     let classes = classes(default);
     let entries = default.entries.iter().map(|entry| {
         let class = classes.iter().find(|(tag, _)| *tag == entry.tag);
-        let most = class.map_or(7, |(_, left)| mode >> left & 7);
-        AclEntry { permissions: entry.permissions & most, ..*entry }
+        let limit = class.map_or(7, |(_, shift)| mode >> shift & 7);
+        AclEntry { permissions: entry.permissions & limit, ..*entry }
     });
-    let acl = sealed(Acl { mode: 0, entries: entries.collect() });
-    let shown = mode & !CLASSES | mode_of(&acl);
-    (acl, shown)
+    let acl = with_fallback_mode(Acl { mode: 0, entries: entries.collect() });
+    let visible = mode & !CLASSES | mode_of(&acl);
+    (acl, visible)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// `u:7 U1:6 ... `: a letter for the tag, the permissions.
+    /// Parses `u:7 U:6 ...`: a tag letter and permissions per entry.
     fn acl(text: &str) -> Acl {
         let entry = |word: &str| {
             let (tag, permissions) = word.split_once(':').expect("a tag and permissions");
@@ -141,14 +140,14 @@ mod tests {
             AclEntry { tag, permissions: permissions.parse().expect("a number"), id }
         };
         let acl = Acl { mode: 0, entries: text.split(' ').map(entry).collect() };
-        acl.check().expect("a sound list");
-        sealed(acl)
+        acl.check().expect("a valid ACL");
+        with_fallback_mode(acl)
     }
 
-    /// A secret that is shown to one user must not be open to its group where nobody knows ACLs.
+    /// A file shared with one user must not become readable by its group on an older host.
     #[test]
-    fn a_host_without_acls_grants_nobody_more() {
-        for (list, shown, without) in [
+    fn fallback_mode_grants_no_more_than_the_acl() {
+        for (list, visible, fallback) in [
             ("u:6 g:4 o:4", 0o644, 0o644),
             ("u:6 U:6 g:0 m:6 o:0", 0o660, 0o600),
             ("u:6 U:0 g:4 m:4 o:4", 0o644, 0o600),
@@ -156,7 +155,7 @@ mod tests {
             ("u:7 U:7 g:7 m:5 o:5", 0o755, 0o755),
         ] {
             let acl = acl(list);
-            assert_eq!((mode_of(&acl), mode_without(&acl)), (shown, without), "{list}");
+            assert_eq!((mode_of(&acl), fallback_mode(&acl)), (visible, fallback), "{list}");
         }
     }
 
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chmod_by_a_host_without_acls_counts_for_the_classes_it_changed() {
+    fn chmod_on_an_older_host_applies_to_changed_classes_only() {
         let list = acl("u:6 U:6 g:0 m:6 o:0");
         assert_eq!(list.mode, 0o600);
         assert_eq!(current(&list, 0o4600), list);
@@ -179,21 +178,21 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_has_no_more_than_its_program_asked_for() {
-        let (made, mode) = inherited(&acl("u:7 U:7 g:5 m:7 o:5"), 0o2640);
-        assert_eq!((made, mode), (acl("u:6 U:7 g:5 m:4 o:0"), 0o2640));
-        let (made, mode) = inherited(&acl("u:7 g:5 o:0"), 0o666);
-        assert_eq!((made, mode), (acl("u:6 g:4 o:0"), 0o640));
+    fn inherited_acl_is_limited_by_the_requested_mode() {
+        let (created, mode) = inherited(&acl("u:7 U:7 g:5 m:7 o:5"), 0o2640);
+        assert_eq!((created, mode), (acl("u:6 U:7 g:5 m:4 o:0"), 0o2640));
+        let (created, mode) = inherited(&acl("u:7 g:5 o:0"), 0o666);
+        assert_eq!((created, mode), (acl("u:6 g:4 o:0"), 0o640));
     }
 
     #[test]
-    fn what_linux_brings_is_checked() {
+    fn setxattr_values_are_validated() {
         let list = acl("u:6 U:6 g:4 m:6 o:0");
         let entries = list.entries.clone();
         assert_eq!(from_linux(&to_linux(&list)), Ok(Some(Acl { mode: 0, entries })));
         assert_eq!(from_linux(&LINUX_VERSION), Ok(None));
-        for nonsense in [&b""[..], &[1, 0, 0, 0], &[2, 0, 0, 0, 1], &to_linux(&list)[..28]] {
-            assert_eq!(from_linux(nonsense).unwrap_err().kind, Kind::Invalid);
+        for invalid in [&b""[..], &[1, 0, 0, 0], &[2, 0, 0, 0, 1], &to_linux(&list)[..28]] {
+            assert_eq!(from_linux(invalid).unwrap_err().kind, Kind::Invalid);
         }
     }
 }

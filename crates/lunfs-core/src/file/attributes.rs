@@ -1,6 +1,9 @@
-//! Attributes: mode, owner, times, size, extended attributes; `acls` has access control lists.
+//! Inode attributes and extended attributes.
+//!
+//! The xattr tree stores each value as numbered chunks. It also holds ACLs (`acls`), byte-range
+//! locks and opener entries; the last two are hidden from the xattr calls.
 
-pub(crate) mod acls;
+mod acls;
 
 use std::ops::Bound;
 use std::rc::Rc;
@@ -20,54 +23,53 @@ use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore, NodeStoreMut};
 use crate::types::{Attr, Boxed, FileId, FileKind, SetAttr, XattrMode};
 
-/// Bytes of extended attributes that an inode keeps in itself.
+/// Maximum bytes of extended attributes stored inline in the inode.
 const XATTRS_INLINE: usize = 1000;
-/// Blocks of an inode: its lock and its body.
+/// Blocks per inode: the lock and the inode itself.
 const INODE_BLOCKS: u64 = 2;
-/// Bytes of one piece of a value.
-const PIECE: usize = 1024;
-/// Largest value in bytes.
+/// Chunk size of a value.
+const CHUNK: usize = 1024;
+/// Maximum value length in bytes.
 const VALUE_MAX: usize = 64 * 1024;
-/// Longest name in bytes.
+/// Maximum name length in bytes.
 const NAME_MAX: usize = 255;
-/// The keys of range locks, which are in the same tree, lie before it.
+/// Lowest key of an extended attribute. Keys of byte-range locks sort before it.
 const NAMES_FROM: &[u8] = &[1];
 
-/// What becomes of an entry: its key, and its new value or none.
+/// A change to the xattr tree: a key and its new value, or `None` to remove it.
 pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 
 impl Files {
-    pub(crate) fn attr_of(&self, id: FileId, body: &Inode) -> Attr {
+    pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {
         Attr {
             id,
-            kind: FileKind::of(body.kind).unwrap_or(FileKind::File),
-            mode: body.mode,
-            uid: body.uid,
-            gid: body.gid,
-            nlink: body.nlink,
-            rdev: body.rdev,
-            size: body.size,
-            blocks: self.blocks_of(id, body),
-            atime: body.atime,
-            mtime: body.mtime,
-            ctime: body.ctime,
-            btime: body.btime,
-            parent: FileId { addr: body.parent, birth: body.parent_birth },
-            is_disk: body.top.is_some(),
+            kind: FileKind::of(inode.kind).unwrap_or(FileKind::File),
+            mode: inode.mode,
+            uid: inode.uid,
+            gid: inode.gid,
+            nlink: inode.nlink,
+            rdev: inode.rdev,
+            size: inode.size,
+            blocks: self.blocks_of(id, inode),
+            atime: inode.atime,
+            mtime: inode.mtime,
+            ctime: inode.ctime,
+            btime: inode.btime,
+            parent: FileId { addr: inode.parent, birth: inode.parent_birth },
+            is_disk: inode.top.is_some(),
         }
     }
 
-    /// What a program is told of the blocks of a file. Some take one with less than its size for
-    /// sparse, and one with none for a hole: so what is not written back counts, and the
-    /// inode, where it holds the contents.
-    fn blocks_of(&self, id: FileId, body: &Inode) -> u64 {
-        let is_inside = matches!(&body.content, Content::Bytes(bytes) if !bytes.is_empty());
-        let own = if is_inside { body.blocks + INODE_BLOCKS } else { body.blocks };
-        let pending = self.inodes.states.borrow().get(&id).map_or(0, |inode| inode.growth());
+    /// The block count for `stat`. Some tools treat a file with too few blocks as sparse, and one
+    /// with none as a hole. So pending extents count, as does an inode with inline data.
+    fn blocks_of(&self, id: FileId, inode: &Inode) -> u64 {
+        let is_inline = matches!(&inode.content, Content::Bytes(bytes) if !bytes.is_empty());
+        let own = if is_inline { inode.blocks + INODE_BLOCKS } else { inode.blocks };
+        let pending = self.inodes.states.borrow().get(&id).map_or(0, |state| state.growth());
         own.saturating_add_signed(pending)
     }
 
-    /// Attributes of a file.
+    /// Returns the attributes of a file.
     pub fn getattr(&self, file: FileId) -> Boxed<'_, Result<Attr>> {
         Box::pin(async move {
             loop {
@@ -75,22 +77,22 @@ impl Files {
                     .inodes
                     .with_view(file, async |view| {
                         ensure_file(&view.body)?;
-                        let mode = acls::shown_mode(view, file, &view.body).await?;
+                        let mode = acls::read_visible_mode(view, file, &view.body).await?;
                         Ok((Attr { mode, ..self.attr_of(file, &view.body) }, view.body.top))
                     })
                     .await?;
                 let Some(top) = top.map(FileId::from) else { return Ok(attr) };
-                let of_top = self
+                let top_attr = self
                     .inodes
                     .with_view(top, async |view| Ok(self.attr_of(top, &view.body)))
                     .await;
-                match of_top {
-                    // Another top took its place, and it was freed.
+                match top_attr {
+                    // The top layer was replaced and freed in the meantime: retry.
                     Err(e) if e.kind == Kind::Stale && !self.has_top(file, top).await? => {}
                     Err(e) if e.kind == Kind::Stale => {
-                        return Err(Error::damaged(file.addr.plus(1), "the top of a disk is gone"));
+                        return Err(Error::damaged(file.addr.plus(1), "the top layer is missing"));
                     }
-                    of_top => return Ok(of_disk(attr, &of_top?)),
+                    top_attr => return Ok(disk_attr(attr, &top_attr?)),
                 }
             }
         })
@@ -100,7 +102,7 @@ impl Files {
         self.inodes.with_view(disk, async |view| Ok(view.body.top == Some(top.into()))).await
     }
 
-    /// Changes attributes; a size cuts or extends the file.
+    /// Changes attributes. Setting the size truncates or extends the file.
     pub fn setattr(&self, file: FileId, set: SetAttr) -> Boxed<'_, Result<Attr>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
@@ -110,13 +112,13 @@ impl Files {
                     ensure_file(&self.inodes.current(file))?;
                     let mut set = set.clone();
                     if let Some(mode) = set.mode
-                        && self.change_listed_mode(&guard, file, mode).await?
+                        && self.chmod_with_acl(&guard, file, mode).await?
                     {
                         set.mode = None;
                     }
-                    let is_of_contents = set.size.is_some() || set.mtime.is_some();
+                    let affects_contents = set.size.is_some() || set.mtime.is_some();
                     let mut held = match self.inodes.current(file).top {
-                        Some(_) if is_of_contents => {
+                        Some(_) if affects_contents => {
                             drop(guard);
                             self.chains.lock_contents(file).await?
                         }
@@ -132,8 +134,8 @@ impl Files {
                     }
                     let now = self.device.wall();
                     if let Some(mtime) = set.mtime {
-                        let inode = self.inodes.state(held.id);
-                        inode.change(
+                        let state = self.inodes.state(held.id);
+                        state.change(
                             || self.store.cached_inode(held.id.addr),
                             |p| p.body.mtime = mtime,
                         );
@@ -206,7 +208,7 @@ impl Files {
                 return Err(Error::new(Kind::TooLong, "an attribute's name or value is too long"));
             }
             if name.contains(&0) {
-                return Err(Error::new(Kind::Invalid, "a name with a zero byte"));
+                return Err(Error::new(Kind::Invalid, "the name contains a zero byte"));
             }
             self.change_xattr(file, name, Some(value), mode).await
         })
@@ -229,26 +231,26 @@ impl Files {
     ) -> Result<()> {
         if Opener::is_reserved(name) {
             let kind = if value.is_some() { Kind::Unsupported } else { Kind::NoAttribute };
-            return Err(Error::new(kind, "attributes of this name are lunfs's own"));
+            return Err(Error::new(kind, "this attribute name is reserved by lunfs"));
         }
-        // Where nothing else can be had, room can still be made.
+        // Removal frees space, so it may use the reserve of a full volume.
         let purpose = if value.is_some() { Purpose::New } else { Purpose::Metadata };
         self.store
             .with_space(async || {
                 let guard = self.locks.acquire(LockId::from(file)).await?;
                 self.inodes.write_back(&guard).await?;
-                let mut body = self.inodes.current(file);
-                ensure_file(&body)?;
+                let mut inode = self.inodes.current(file);
+                ensure_file(&inode)?;
                 let store = HeldTree { store: &self.store, id: file };
-                let old = pieces_of(&store, &body.xattrs, name).await?;
+                let old = read_chunks(&store, &inode.xattrs, name).await?;
                 match (mode, old.is_empty()) {
                     (XattrMode::Create, false) => return Err(Kind::Exists.into()),
                     (XattrMode::Replace, true) => return Err(Kind::NoAttribute.into()),
                     _ => {}
                 }
-                let edits = replacing(old, name, value);
-                body.ctime = self.device.wall();
-                self.edit_attributes(file, body, &edits, purpose).await?;
+                let edits = replacement_edits(old, name, value);
+                inode.ctime = self.device.wall();
+                self.edit_attributes(file, inode, &edits, purpose).await?;
                 if name == CAPABILITY {
                     self.store.note_lost_privileges();
                 }
@@ -257,49 +259,49 @@ impl Files {
             .await
     }
 
-    /// Changes entries of the tree of attributes in one transaction. `body` is that of the file,
-    /// whose guard the caller has and which has nothing pending.
+    /// Edits the xattr tree and stores `inode` in one transaction. The caller holds the file's
+    /// guard and has written back its pending changes.
     pub(crate) async fn edit_attributes(
         &self,
         file: FileId,
-        mut body: Inode,
+        mut inode: Inode,
         edits: &[Edit],
         purpose: Purpose,
     ) -> Result<()> {
         let mut tx = self.store.begin(4 * edits.len() as u64 + 4, purpose).await?;
         let mut store = tx.tree(file.addr);
-        edit(&mut store, &mut body.xattrs, edits).await?;
-        body.blocks = body.blocks.saturating_add_signed(store.nodes);
-        tx.put_inode(file.addr, body);
+        edit(&mut store, &mut inode.xattrs, edits).await?;
+        inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
+        tx.put_inode(file.addr, inode);
         tx.finish().await
     }
 
-    /// The same where the tree stays in the inode: one more change that is pending. `false`:
-    /// it does not, and nothing was changed.
+    /// Edits an inline xattr tree as a pending change, without a transaction. Returns `false` and
+    /// changes nothing unless the tree is inline both before and after.
     pub(crate) async fn edit_inline(&self, file: FileId, edits: &[Edit]) -> Result<bool> {
         let mut xattrs = self.inodes.current(file).xattrs;
         if matches!(xattrs, Tree::Root(_)) {
             return Ok(false);
         }
-        match edit(&mut NoRoom, &mut xattrs, edits).await {
+        match edit(&mut InlineOnly, &mut xattrs, edits).await {
             Err(e) if e.kind == Kind::NoSpace => return Ok(false),
             other => other?,
         }
-        let inode = self.inodes.state(file);
-        inode.change(|| self.store.cached_inode(file.addr), |p| p.body.xattrs = xattrs);
-        if inode.is_changed_from(&self.store.cached_inode(file.addr)) {
+        let state = self.inodes.state(file);
+        state.change(|| self.store.cached_inode(file.addr), |p| p.body.xattrs = xattrs);
+        if state.is_changed_from(&self.store.cached_inode(file.addr)) {
             self.inodes.wake_write_back();
         }
         Ok(true)
     }
 
-    /// The entries of range locks, which are in the same tree.
+    /// Returns the byte-range lock entries of the xattr tree.
     pub(crate) async fn range_lock_entries(&self, file: FileId) -> Result<Vec<tree::Entry>> {
         let (store, xattrs) =
             (HeldTree { store: &self.store, id: file }, self.inodes.current(file).xattrs);
         let mut locks: Vec<tree::Entry> = Vec::new();
         loop {
-            // What follows are attributes, whose values are long.
+            // Start with small batches: the entries after the locks have large values.
             let max = locks.len().max(8);
             let from = locks.last().map_or(Bound::Unbounded, |(key, _)| Bound::Excluded(&key[..]));
             let found = tree::scan(&store, &xattrs, from, max).await?;
@@ -313,23 +315,25 @@ impl Files {
     }
 }
 
-/// A tree inside an inode has nowhere to put a node.
-struct NoRoom;
+/// A node store that cannot allocate, so that an edit fails if the tree outgrows the inode.
+struct InlineOnly;
 
-impl NodeStore for NoRoom {
+impl NodeStore for InlineOnly {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
-        Err(Error::damaged(at, "a tree inside a descriptor leads there"))
+        Err(Error::damaged(at, "an inline tree points to this block"))
     }
 }
 
-impl NodeStoreMut for NoRoom {
+impl NodeStoreMut for InlineOnly {
     fn put(&mut self, _: BlockNo, _: Node) {}
     async fn allocate(&mut self) -> Result<BlockNo> {
         Err(Kind::NoSpace.into())
     }
+
     fn free(&mut self, _: BlockNo) {}
 }
 
+/// Applies `edits` to an xattr tree.
 pub(crate) async fn edit(
     store: &mut impl NodeStoreMut,
     xattrs: &mut Tree,
@@ -344,64 +348,68 @@ pub(crate) async fn edit(
     Ok(())
 }
 
-/// A disk has its size, its space and its times of writing from its top.
-fn of_disk(disk: Attr, top: &Attr) -> Attr {
-    let merge_schedule =
+/// Attributes of a disk: size and mtime come from its top layer, blocks and ctime from both.
+fn disk_attr(disk: Attr, top: &Attr) -> Attr {
+    let disk_is_newer =
         (disk.ctime.seconds, disk.ctime.nanos) > (top.ctime.seconds, top.ctime.nanos);
     Attr {
         size: top.size,
         blocks: disk.blocks + top.blocks,
         mtime: top.mtime,
-        ctime: if merge_schedule { disk.ctime } else { top.ctime },
+        ctime: if disk_is_newer { disk.ctime } else { top.ctime },
         ..disk
     }
 }
 
-fn apply(body: &mut Inode, set: &SetAttr) {
+fn apply(inode: &mut Inode, set: &SetAttr) {
     if let Some(mode) = set.mode {
-        body.mode = mode & 0o7777;
+        inode.mode = mode & 0o7777;
     }
     if let Some(uid) = set.uid {
-        body.uid = uid;
+        inode.uid = uid;
     }
     if let Some(gid) = set.gid {
-        body.gid = gid;
+        inode.gid = gid;
     }
     if let Some(atime) = set.atime {
-        body.atime = atime;
+        inode.atime = atime;
     }
-    assert!(body.kind != Stored::Deleted, "a deleted file has no attributes to set");
+    assert!(inode.kind != Stored::Deleted, "a deleted file has no attributes to set");
 }
 
-/// What makes `value` of the pieces that an attribute has.
-fn replacing(old: Vec<tree::Entry>, name: &[u8], value: Option<&[u8]>) -> Vec<Edit> {
+/// Returns the edits that replace the `old` chunks of an attribute with `value`.
+fn replacement_edits(old: Vec<tree::Entry>, name: &[u8], value: Option<&[u8]>) -> Vec<Edit> {
     let new: Vec<&[u8]> = match value {
         Some([]) => vec![&[]],
-        Some(value) => value.chunks(PIECE).collect(),
+        Some(value) => value.chunks(CHUNK).collect(),
         None => Vec::new(),
     };
-    let gone = old.into_iter().skip(new.len()).map(|(key, _)| (key.into_vec(), None));
-    let pieces = (0u8..).zip(&new);
-    let put = pieces.map(|(i, piece)| (piece_key(name, i), Some(piece.to_vec())));
-    gone.chain(put).collect()
+    let removed = old.into_iter().skip(new.len()).map(|(key, _)| (key.into_vec(), None));
+    let chunks = (0u8..).zip(&new);
+    let put = chunks.map(|(i, chunk)| (chunk_key(name, i), Some(chunk.to_vec())));
+    removed.chain(put).collect()
 }
 
-fn piece_key(name: &[u8], piece: u8) -> Vec<u8> {
-    [name, &[0, piece]].concat()
+fn chunk_key(name: &[u8], chunk: u8) -> Vec<u8> {
+    [name, &[0, chunk]].concat()
 }
 
-async fn pieces_of(store: &impl NodeStore, xattrs: &Tree, name: &[u8]) -> Result<Vec<tree::Entry>> {
-    let first = piece_key(name, 0);
-    let mut found = tree::scan(store, xattrs, Bound::Included(&first), VALUE_MAX / PIECE).await?;
+async fn read_chunks(
+    store: &impl NodeStore,
+    xattrs: &Tree,
+    name: &[u8],
+) -> Result<Vec<tree::Entry>> {
+    let first = chunk_key(name, 0);
+    let mut found = tree::scan(store, xattrs, Bound::Included(&first), VALUE_MAX / CHUNK).await?;
     let prefix = &first[..first.len() - 1];
     found.retain(|(key, _)| key.len() == first.len() && key.starts_with(prefix));
     Ok(found)
 }
 
 async fn read_value(store: &impl NodeStore, xattrs: &Tree, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let pieces = pieces_of(store, xattrs, name).await?;
-    if pieces.is_empty() {
+    let chunks = read_chunks(store, xattrs, name).await?;
+    if chunks.is_empty() {
         return Ok(None);
     }
-    Ok(Some(pieces.into_iter().flat_map(|(_, piece)| piece).collect()))
+    Ok(Some(chunks.into_iter().flat_map(|(_, chunk)| chunk).collect()))
 }

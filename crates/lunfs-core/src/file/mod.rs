@@ -1,10 +1,27 @@
-//! The file layer: attributes, opening and closing, and freeing deleted files.
+//! The file layer: attributes, open and close, and freeing of deleted files.
+//!
+//! It owns the contents of the xattr tree and this host's state about deleted files. It calls the
+//! virtual disk layer above only through `LayerRefs`.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `attributes` | getattr, setattr, extended attributes, storage of ACLs |
+//! | `acl` | ACL rules, without I/O |
+//! | `privileges` | clearing set-id bits and capabilities before a write |
+//! | `openers` | open and close; tracking which hosts have a file open |
+//! | `orphans` | freeing orphans and adopting those of other slots |
+//! | `by_handle` | lookup by persistent file handle |
+//!
+//! Invariants (each file has the details):
+//! - A deleted file is freed only when no live host has it open.
+//! - It stays on an orphan list until the transaction that frees its inode (R12).
+//! - The loss of a file's privileges is durable before its contents change.
 
-pub(crate) mod acl;
+mod acl;
 pub(crate) mod attributes;
-pub(crate) mod handles;
+mod by_handle;
 pub(crate) mod openers;
-pub(crate) mod orphans;
+mod orphans;
 pub(crate) mod privileges;
 
 use std::cell::RefCell;
@@ -13,7 +30,7 @@ use std::rc::{Rc, Weak};
 use lunfs_format::Superblock;
 use tokio::sync::Mutex;
 
-use self::openers::deleted::Deleted;
+use self::openers::deleted::DeletedFiles;
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::data::DataPath;
@@ -26,7 +43,7 @@ use crate::membership::Membership;
 use crate::store::Store;
 use crate::types::{Boxed, FileId, MountOptions};
 
-/// Drops the references to layers that an inode has, before it is freed.
+/// Drops an inode's references to layers before the inode is freed.
 pub(crate) trait LayerRefs {
     /// Drops the snapshots and the top layer of a deleted disk.
     fn release_layers(&self, disk: FileId) -> Boxed<'_, Result<()>>;
@@ -49,9 +66,9 @@ pub struct Files {
     data: Rc<DataPath>,
     layers: Weak<dyn LayerRefs>,
     /// Deleted files that may still be open, here or on other hosts.
-    deleted: RefCell<Deleted>,
-    /// HeldTree while other hosts are asked about deleted files.
-    asking: Mutex<()>,
+    deleted: RefCell<DeletedFiles>,
+    /// Serialises queries to other hosts about deleted files.
+    query_lock: Mutex<()>,
 }
 
 impl Files {
@@ -78,7 +95,7 @@ impl Files {
             data: data.clone(),
             layers,
             deleted: RefCell::default(),
-            asking: Mutex::default(),
+            query_lock: Mutex::default(),
         })
     }
 }

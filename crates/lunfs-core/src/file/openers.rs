@@ -1,25 +1,23 @@
-//! Which hosts have a file open, as far as it matters to other hosts.
+//! Open and close, and the opener entries that publish open files to other hosts.
 //!
-//! Opening for writing takes the file's lock, opening for reading takes none. While a program of
-//! this host has a file open for writing, every release of the file's lock leaves a record of this
-//! host in the body. So the next holder, and everybody who reads the body, learns who may write.
+//! Opening for writing acquires the file's lock; opening for reading does not. If the lock is
+//! released while the file is open for writing, this host first stores an opener entry in the
+//! inode. The next holder and all readers thus know which hosts may write.
 //!
 //! ```text
-//!  open for writing --lock released--> recorded --last close--> lock taken, record removed
+//!  open for writing --lock released--> entry stored --last close--> lock acquired, entry removed
 //!        |                                |  ^
-//!        `--last close--> nothing to do   `--'  lock taken and released again: the record stays
+//!        `--last close--> nothing to do   `--'  lock acquired and released again
 //! ```
 //!
-//! | module | what it holds |
-//! |---|---|
-//! | `deleted` | deleted files that programs of other hosts have open |
+//! `deleted` covers deleted files that are open on other hosts.
 //!
 //! Invariants:
-//! - A live host that has a file open for writing holds the file's lock, or the body names it.
-//! - A file without a name is opened only beside another handle of this host.
-//! - A record says nothing once its host's incarnation is over, like the holder of a lock.
+//! - A live host with a file open for writing holds the file's lock or has an opener entry.
+//! - An unlinked file can be opened only while this host has another handle to it.
+//! - Like a held lock, an opener entry becomes stale when its host's incarnation ends.
 
-pub(crate) mod deleted;
+pub(super) mod deleted;
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -37,22 +35,22 @@ use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore};
 use crate::types::{Boxed, FileId};
 
-/// Records of other hosts that one change removes because those hosts are gone.
+/// Maximum number of stale opener entries removed in one update.
 const REMOVED_MAX: usize = 16;
-/// How often the removal of a record is tried again, and the first pause before that.
-const TRIES: u32 = 16;
-const PAUSE: Duration = Duration::from_millis(250);
+/// Attempts to remove an opener entry, and the initial delay between them.
+const ATTEMPTS: u32 = 16;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Whether programs of other hosts may write to a file.
+/// Whether other hosts may write to a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sharing {
     /// No other live host has it open for writing.
     Alone,
-    /// These have.
+    /// These hosts have it open for writing.
     Beside(Vec<Holder>),
 }
 
-/// A handle that is being opened. It is closed again unless that comes to its end.
+/// An open in progress. Dropping it before `complete` closes the handle.
 struct Opening<'v> {
     files: &'v Files,
     file: FileId,
@@ -68,7 +66,7 @@ impl<'v> Opening<'v> {
         Opening { files, file, access: Access::Read, is_open: false }
     }
 
-    fn end(mut self) {
+    fn complete(mut self) {
         self.is_open = true;
     }
 }
@@ -83,8 +81,8 @@ impl Drop for Opening<'_> {
     }
 }
 
-/// The entries of all records, valid or not.
-async fn entries(store: &impl NodeStore, xattrs: &Tree) -> Result<Vec<tree::Entry>> {
+/// Reads all opener entries, including stale and invalid ones.
+async fn read_opener_entries(store: &impl NodeStore, xattrs: &Tree) -> Result<Vec<tree::Entry>> {
     let mut all: Vec<tree::Entry> = Vec::new();
     loop {
         let max = all.len().max(4);
@@ -102,35 +100,35 @@ async fn entries(store: &impl NodeStore, xattrs: &Tree) -> Result<Vec<tree::Entr
 }
 
 impl Files {
-    /// Counts an open handle of a program of this host, and says who else writes to the file.
-    /// `close` counts it down. The file is open from the first poll on, before anything waits.
+    /// Opens a handle, to be released by `close`, and reports writers on other hosts. The file
+    /// counts as open from the first poll, before any wait.
     pub fn open(&self, file: FileId, access: Access) -> Boxed<'_, Result<Sharing>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
             let mut opening = Opening::new(self, file);
             let openers = match access {
                 Access::Write => {
-                    let openers = self.open_to_write(file).await?;
+                    let openers = self.open_for_writing(file).await?;
                     opening.access = access;
                     Some(openers)
                 }
                 Access::Read => {
-                    self.must_not_be_deleted(file).await?;
+                    self.ensure_not_deleted(file).await?;
                     self.known_openers(file)
                 }
             };
             let sharing = match openers {
-                Some(openers) => self.sharing(file, openers).await,
+                Some(openers) => self.probe_writers(file, openers).await,
                 None => self.sharing_now(file).await?,
             };
-            opening.end();
+            opening.complete();
             Ok(sharing)
         })
     }
 
-    /// A look costs I/O, so only what may have been deleted is looked at. The handle counts
-    /// already: whoever asks about the file from now on is told that it is open here.
-    async fn must_not_be_deleted(&self, file: FileId) -> Result<()> {
+    /// Reading the inode costs I/O, so only files that may have been deleted are checked. The
+    /// handle is already counted, so any later query finds the file open on this host.
+    async fn ensure_not_deleted(&self, file: FileId) -> Result<()> {
         if !self.deleted.borrow().is_suspect(file) {
             return Ok(());
         }
@@ -148,59 +146,59 @@ impl Files {
         Ok(())
     }
 
-    async fn open_to_write(&self, file: FileId) -> Result<Vec<Opener>> {
+    async fn open_for_writing(&self, file: FileId) -> Result<Vec<Opener>> {
         let _guard = self.locks.acquire(file).await?;
-        // R1: what is known under a lock counts only while the lease is open.
+        // R1: state cached under a lock is valid only while the lease is.
         self.device.wait_for_lease().await?;
-        let body = self.inodes.current(file);
-        ensure_file(&body)?;
+        let inode = self.inodes.current(file);
+        ensure_file(&inode)?;
         let store = HeldTree { store: &self.store, id: file };
-        let openers = decoded(&entries(&store, &body.xattrs).await?);
-        let inode = self.inodes.state(file);
-        let handles = &inode.handles;
-        handles.ensure_linked(&body)?;
+        let openers = decoded(&read_opener_entries(&store, &inode.xattrs).await?);
+        let state = self.inodes.state(file);
+        let handles = &state.handles;
+        handles.ensure_linked(&inode)?;
         let own = openers.iter().find(|opener| opener.host == self.members.me());
         handles.recorded.set(own.map(|own| own.access));
-        // Under the guard: the lock cannot go before the handle counts as one that writes.
+        // Still under the guard: the lock must not be released before the writer is counted.
         handles.writing.set(handles.writing.get() + 1);
         Ok(openers)
     }
 
-    /// Counts a handle for writing of a file that this host has just made, without waiting. The
-    /// caller has its guard, and no other host knows the file.
+    /// Opens a newly created file for writing, without waiting. The caller holds its guard, and no
+    /// other host knows the file yet.
     pub fn open_new(&self, file: FileId) {
         let handles = &self.inodes.state(file).handles;
         handles.all.set(handles.all.get() + 1);
         handles.writing.set(handles.writing.get() + 1);
     }
 
-    /// Counts a handle down. The last one of a deleted file lets its space go.
+    /// Closes a handle. The last close of a deleted file frees it.
     pub fn close(&self, file: FileId, access: Access) {
-        let inode = self.inodes.state(file);
-        inode.handles.remove(access);
-        if inode.handles.is_record_outdated() {
-            self.remove_record(file);
+        let state = self.inodes.state(file);
+        state.handles.remove(access);
+        if state.handles.is_record_outdated() {
+            self.spawn_remove_opener(file);
         }
         self.reap_if_closed(file);
         self.chains.clear_user(file);
     }
 
-    /// Who else writes to a file now. It may take reading the body.
+    /// Reports the current writers on other hosts. May read the inode.
     pub fn sharing_now(&self, file: FileId) -> Boxed<'_, Result<Sharing>> {
         Box::pin(async move {
             let found = self
                 .inodes
                 .with_view(file, async |view| {
                     ensure_file(&view.body)?;
-                    entries(view, &view.body.xattrs).await
+                    read_opener_entries(view, &view.body.xattrs).await
                 })
                 .await?;
-            Ok(self.sharing(file, decoded(&found)).await)
+            Ok(self.probe_writers(file, decoded(&found)).await)
         })
     }
 
-    /// What this host knows without I/O: from the body whose lock it holds, or as it was last read.
-    /// `None`: only reading it tells.
+    /// The openers known without I/O: from the inode if its lock is held, otherwise from the last
+    /// read. `None` means that they must be read.
     fn known_openers(&self, file: FileId) -> Option<Vec<Opener>> {
         let is_held =
             self.locks.table.find_exact(file.into()).is_some_and(|entry| entry.held().is_some());
@@ -210,10 +208,12 @@ impl Files {
         self.inodes.remote_openers.borrow().0.get(&file).cloned().unwrap_or_default()
     }
 
-    async fn sharing(&self, file: FileId, mut openers: Vec<Opener>) -> Sharing {
-        openers.retain(|opener| opener.access == Access::Write && self.is_elsewhere(file, opener));
+    /// Reduces `openers` to the live remote writers. May recover dead hosts.
+    async fn probe_writers(&self, file: FileId, mut openers: Vec<Opener>) -> Sharing {
+        openers
+            .retain(|opener| opener.access == Access::Write && self.is_remote_opener(file, opener));
         for opener in &openers {
-            // One that cannot be read now is as good as alive.
+            // A host whose slot is unreadable is presumed alive.
             let _ = self.members.recover_holder_if_dead(opener.host).await;
         }
         openers.retain(|opener| !self.members.is_over(opener.host));
@@ -223,90 +223,92 @@ impl Files {
         Sharing::Beside(openers.into_iter().map(|opener| opener.host).collect())
     }
 
-    /// Does this record say that another host, which lives as far as we know, has the file open?
-    fn is_elsewhere(&self, file: FileId, opener: &Opener) -> bool {
+    /// Whether the entry is for `file` and belongs to another host that is not known to be dead.
+    fn is_remote_opener(&self, file: FileId, opener: &Opener) -> bool {
         opener.host != self.members.me()
             && FileId::from(opener.file) == file
             && !self.members.is_over(opener.host)
     }
 
-    /// Makes the body say what other hosts have to know of this one's handles. The caller has the
-    /// file's guard and is about to give the lock up, or to let a record go.
+    /// Updates this host's opener entry to match its handles. Called before the lock is released,
+    /// after the last close, and on a query about a deleted file.
     pub(crate) async fn record_handles(&self, guard: &WriteGuard) -> Result<()> {
         let file = FileId { addr: guard.entry.addr, birth: guard.entry.birth };
-        let Some(inode) = self.inodes.states.borrow().get(&file).cloned() else { return Ok(()) };
-        if !inode.handles.is_any() && inode.handles.recorded.get().is_none() {
+        let Some(state) = self.inodes.states.borrow().get(&file).cloned() else { return Ok(()) };
+        if !state.handles.is_any() && state.handles.recorded.get().is_none() {
             return Ok(());
         }
-        let body = self.inodes.current(file);
-        let access = inode.handles.to_record(body.nlink == 0);
-        if access.is_none() && inode.handles.recorded.get().is_none() {
+        let inode = self.inodes.current(file);
+        let access = state.handles.to_record(inode.nlink == 0);
+        if access.is_none() && state.handles.recorded.get().is_none() {
             return Ok(());
         }
-        if ensure_file(&body).is_err() {
-            // Made a disk meanwhile: the handles are stale, and a layer has no attributes.
+        if ensure_file(&inode).is_err() {
+            // Converted to a disk in the meantime: the handles are stale, and a layer has no
+            // xattrs.
             return Ok(());
         }
-        let (store, xattrs) = (HeldTree { store: &self.store, id: file }, body.xattrs);
-        let old = entries(&store, &xattrs).await?;
+        let (store, xattrs) = (HeldTree { store: &self.store, id: file }, inode.xattrs);
+        let old = read_opener_entries(&store, &xattrs).await?;
         let key = Opener::key(self.members.me());
         let own =
             access.map(|access| Opener { host: self.members.me(), file: file.into(), access });
         let own = own.map(|own| own.encode().to_vec());
         let mut edits: Vec<Edit> = old
             .iter()
-            .filter(|(other, value)| **other != key[..] && !self.says_something(file, other, value))
+            .filter(|(other, value)| **other != key[..] && !self.is_live_entry(file, other, value))
             .map(|(other, _)| (other.to_vec(), None))
             .take(REMOVED_MAX)
             .collect();
-        let now = old.iter().find(|(other, _)| **other == key[..]).map(|(_, value)| value.to_vec());
-        if now != own {
+        let stored =
+            old.iter().find(|(other, _)| **other == key[..]).map(|(_, value)| value.to_vec());
+        if stored != own {
             edits.push((key, own));
         }
         if !edits.is_empty() && !self.edit_inline(file, &edits).await? {
-            // Like the nodes of a map, this may take what is kept for writing back: without the
-            // record the lock must not go.
+            // Like map nodes, this may use the write-back reserve, because the lock cannot be
+            // released without the entry.
             self.inodes.write_back(guard).await?;
             self.edit_attributes(file, self.inodes.current(file), &edits, Purpose::Metadata)
                 .await?;
         }
-        inode.handles.recorded.set(access);
+        state.handles.recorded.set(access);
         Ok(())
     }
 
-    /// Is this the record of a live host, for this file?
-    fn says_something(&self, file: FileId, key: &[u8], value: &[u8]) -> bool {
-        Opener::decode(key, value).is_ok_and(|opener| self.is_elsewhere(file, &opener))
+    /// Whether the raw entry is a valid opener of `file` on another live host.
+    fn is_live_entry(&self, file: FileId, key: &[u8], value: &[u8]) -> bool {
+        Opener::decode(key, value).is_ok_and(|opener| self.is_remote_opener(file, &opener))
     }
 
-    /// The record of this host is to go from a file that nobody here has open any more.
-    fn remove_record(&self, file: FileId) {
+    /// Removes this host's outdated opener entry in the background.
+    fn spawn_remove_opener(&self, file: FileId) {
         self.lifecycle.spawn(&self.weak, move |files| async move {
-            // Kept in memory until the record is gone: it knows that there is one.
-            let _inode = files.inodes.state(file);
-            for round in 1..=TRIES {
-                match files.remove_record_now(file).await {
+            // Pin the state until the entry is removed: it tracks that one exists.
+            let _state = files.inodes.state(file);
+            for round in 1..=ATTEMPTS {
+                match files.remove_opener(file).await {
                     Err(e) if !matches!(e.kind, Kind::Stopped | Kind::Stale) => {
-                        // Until it can be removed, or this incarnation ends, others see the file
-                        // open here.
+                        // Other hosts see the file as open until a retry succeeds or this
+                        // incarnation ends.
                         let error = &e;
-                        tracing::warn!(event = "opener", file = %file.addr, %error, "stays");
+                        tracing::warn!(event = "opener", file = %file.addr, %error, "cannot remove the opener entry");
                     }
                     Ok(()) | Err(_) => return,
                 }
-                files.device.sleep_about(PAUSE * round).await;
+                files.device.sleep_about(RETRY_DELAY * round).await;
             }
         });
     }
 
-    async fn remove_record_now(&self, file: FileId) -> Result<()> {
+    async fn remove_opener(&self, file: FileId) -> Result<()> {
         let is_unused = {
             let guard = self.locks.acquire(file).await?;
             self.record_handles(&guard).await?;
             self.inodes.current(file).nlink == 0 && !self.inodes.is_open(file)
         };
         if is_unused {
-            self.tell_closed(file);
+            self.notify_closed(file);
         }
         Ok(())
     }

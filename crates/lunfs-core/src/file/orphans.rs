@@ -1,12 +1,15 @@
-//! What has no name any more but still has space: deleted files that are open or not yet emptied,
-//! freed runs in groups that another host held, and layers that are to be merged.
+//! Freeing and adopting orphans.
 //!
-//! Each host lists its orphans in a directory of its own, inside its journal's group. Invariants:
-//! - An orphan is listed by the transaction that takes its last reference, and unlisted by the one
-//!   that frees it: a crash leaks nothing (R12).
-//! - A deleted file's lock becomes void, durably, before its inode's blocks are free: whoever
-//!   still knows its address finds no file there.
-//! - Orphans of a dead host are moved to the recoverer's own list, then treated as its own.
+//! An orphan is unreferenced but still allocated: a deleted file that is open or not yet emptied, a
+//! freed run in a group that another host held, or a layer awaiting a merge. Each host has its own
+//! orphan list, a directory in its journal's group.
+//!
+//! Invariants:
+//! - An orphan is listed by the transaction that drops its last reference and unlisted by the one
+//!   that frees it, so a crash leaks nothing (R12).
+//! - A file's lock is durably marked deleted before its inode is freed, so a stale reference finds
+//!   no file at that address.
+//! - A recovering host moves the dead host's orphans to its own list before it frees them.
 
 use std::ops::Bound;
 
@@ -26,11 +29,11 @@ use crate::store::orphan::Orphan;
 use crate::store::tree;
 use crate::types::FileId;
 
-/// Entries treated in one step.
+/// Entries processed per step.
 const BATCH: usize = 32;
 
 impl Files {
-    /// Entries of an orphan directory whose guard the caller has.
+    /// Reads a batch of an orphan list. The caller holds the list's guard.
     async fn orphans_in(&self, directory: FileId, after: Option<&Orphan>) -> Result<Vec<Orphan>> {
         let Content::Tree(tree) = self.inodes.current(directory).content else {
             return Ok(Vec::new());
@@ -43,33 +46,28 @@ impl Files {
             .iter()
             .map(|(key, _)| {
                 Orphan::of_key(key).ok_or_else(|| {
-                    Error::damaged(directory.addr, "an orphan directory with an unknown entry")
+                    Error::damaged(directory.addr, "invalid entry in an orphan list")
                 })
             })
             .collect()
     }
 
-    /// Moves the orphans of a recovered slot to our own list, as long as nobody lives in that slot:
-    /// what a new host lists there may be open, and is its own to free.
-    async fn adopt_orphans(
-        &self,
-        directory: FileId,
-        slot: SlotNo,
-        incarnation: u64,
-    ) -> Result<u64> {
+    /// Moves the orphans of a recovered slot to this host's list while the slot stays free. Orphans
+    /// listed by a new host in that slot may be open, and only that host may free them.
+    async fn move_orphans(&self, directory: FileId, slot: SlotNo, incarnation: u64) -> Result<u64> {
         let mut adopted = 0;
-        let is_left = async || {
+        let is_still_free = async || {
             let heartbeat = self.members.region.heartbeat(&self.device, slot).await?;
             Ok::<_, Error>(
                 heartbeat.state == HeartbeatState::Free && heartbeat.incarnation.0 == incarnation,
             )
         };
-        // It may be long since somebody saw that the slot is free. Whoever lives there by now needs
-        // that lock for all that it gives up.
-        while is_left().await? {
+        // Check before acquiring, too: the slot may have been reused long ago, and its new host
+        // needs this lock whenever it frees something.
+        while is_still_free().await? {
             let _guard = self.locks.acquire(LockId::from(directory)).await?;
-            // A host that joins after this look cannot list anything before we let go of the lock.
-            if !is_left().await? {
+            // A host that joins after this check cannot list an orphan until the lock is released.
+            if !is_still_free().await? {
                 break;
             }
             let batch = self.orphans_in(directory, None).await?;
@@ -87,9 +85,9 @@ impl Files {
         Ok(adopted)
     }
 
-    /// Frees all our orphans that nobody has open here.
+    /// Frees all orphans of this host that are not open on any host.
     pub(crate) async fn reap_orphans(&self) -> Result<()> {
-        let _alone = self.store.reaping.lock().await;
+        let _reaping = self.store.reaping.lock().await;
         let own = self.store.orphan_list();
         let mut after: Option<Orphan> = None;
         loop {
@@ -99,7 +97,7 @@ impl Files {
             };
             let Some(last) = batch.last() else { return Ok(()) };
             after = Some(*last);
-            let closed = self.closed_of(&batch).await?;
+            let closed = self.query_closed(&batch).await?;
             for orphan in batch {
                 if self.lifecycle.is_closing() {
                     return Ok(());
@@ -107,44 +105,44 @@ impl Files {
                 let freed = match orphan {
                     Orphan::File(id) if closed.contains(&id) => self.reap(id).await,
                     Orphan::File(_) => Ok(()),
-                    Orphan::Run { start, len } => self.free_listed(start, len).await,
+                    Orphan::Run { start, len } => self.free_orphan_run(start, len).await,
                     Orphan::Layer(_) => Ok(()),
                 };
                 match freed {
                     Err(e) if e.kind == Kind::Stopped => return Err(e),
-                    // One that cannot be freed stays listed and keeps no other one.
-                    Err(e) => tracing::warn!(event = "reap", ?orphan, error = %e, "it stays"),
+                    // It stays listed and must not hold up the remaining orphans.
+                    Err(e) => tracing::warn!(event = "reap", ?orphan, error = %e, "cannot free"),
                     Ok(()) => {}
                 }
             }
         }
     }
 
-    /// The files of a list that nobody has open, here or on another host.
-    async fn closed_of(&self, orphans: &[Orphan]) -> Result<Vec<FileId>> {
+    /// Returns the files among `orphans` that no host has open. Queries the other hosts.
+    async fn query_closed(&self, orphans: &[Orphan]) -> Result<Vec<FileId>> {
         let mut files = Vec::new();
         for orphan in orphans {
             match *orphan {
-                // The last close frees it, also where another host has deleted it and died.
+                // The last close frees it, even if it was deleted by a host that has since died.
                 Orphan::File(id) if self.inodes.is_open(id) => {
                     self.inodes.state(id).unlinked.set(true)
                 }
-                Orphan::File(id) if !self.is_kept_for_others(id) => files.push(id),
+                Orphan::File(id) if !self.is_deferred(id) => files.push(id),
                 _ => {}
             }
         }
-        if files.is_empty() { Ok(files) } else { self.closed_elsewhere(&files).await }
+        if files.is_empty() { Ok(files) } else { self.query_closed_elsewhere(&files).await }
     }
 
-    /// Frees a listed run; its group may have to come from another host.
-    async fn free_listed(&self, start: BlockNo, len: u64) -> Result<()> {
+    /// Frees a listed run, acquiring its group from another host if necessary.
+    async fn free_orphan_run(&self, start: BlockNo, len: u64) -> Result<()> {
         let Some(index) = self.members.geometry().group_of(start) else {
             let own = self.store.orphan_list().addr;
-            return Err(Error::damaged(own, format!("it lists a run at {start}, in no cluster")));
+            return Err(Error::damaged(own, format!("orphan run at {start} is in no group")));
         };
         let addr = self.members.geometry().group_start(index);
-        // One that is ours already must not be waited for: what has space reserved in it may itself
-        // need a block of it to be written back.
+        // Waiting for a group that this host already holds could deadlock: a write with a
+        // reservation in it may need another of its blocks for write-back.
         if self.locks.table.get(addr).is_none_or(|entry| entry.held().is_none()) {
             drop(self.locks.acquire(LockId { addr, birth: 0, kind: LockKind::Group }).await?);
         }
@@ -152,41 +150,42 @@ impl Files {
         let orphan = Orphan::Run { start, len };
         tx.unlist_orphan(self.store.orphan_list().addr, orphan);
         tx.free_run(start, len);
-        let done = tx.finish().await;
-        self.freed_once(orphan, done).await
+        let result = tx.finish().await;
+        self.ignore_if_unlisted(orphan, result).await
     }
 
-    /// Begins to free a deleted file if no handle on this host keeps it.
+    /// Starts freeing a deleted file unless this host has it open.
     pub(crate) fn reap_if_closed(&self, id: FileId) {
-        let inode = self.inodes.state(id);
-        if inode.handles.is_any() || !inode.unlinked.get() {
+        let state = self.inodes.state(id);
+        if state.handles.is_any() || !state.unlinked.get() {
             return;
         }
-        inode.unlinked.set(false);
-        self.reap_soon(id);
+        state.unlinked.set(false);
+        self.spawn_reap(id);
     }
 
-    /// Frees a deleted file unless a program of some host has it open.
-    pub(super) fn reap_soon(&self, id: FileId) {
+    /// Frees a deleted file in the background unless any host has it open.
+    pub(super) fn spawn_reap(&self, id: FileId) {
         self.lifecycle.spawn(&self.weak, move |files| async move {
             if let Err(e) = files.reap_if_closed_everywhere(id).await
                 && e.kind != Kind::Stopped
             {
                 // It stays listed; the next mount of this slot tries again.
-                tracing::warn!(event = "reap", file = %id.addr, error = %e, "a deleted file stays");
+                tracing::warn!(event = "reap", file = %id.addr, error = %e, "cannot free file");
             }
         });
     }
 
     async fn reap_if_closed_everywhere(&self, id: FileId) -> Result<()> {
-        let closed = self.closed_of(&[Orphan::File(id)]).await?;
+        let closed = self.query_closed(&[Orphan::File(id)]).await?;
         if closed.is_empty() { Ok(()) } else { self.reap(id).await }
     }
 
     /// Frees a file without links: contents, attributes, then the inode itself.
     async fn reap(&self, id: FileId) -> Result<()> {
         match upcall(&self.layers).release_layers(id).await {
-            // The disk is gone, or another task has just given them up: the disk itself will tell.
+            // The disk is already freed, or another task just released its layers. Acquiring the
+            // lock below distinguishes the two.
             Err(e) if e.kind == Kind::Stale => {}
             other => other?,
         }
@@ -196,68 +195,65 @@ impl Files {
         }
         let guard = match self.locks.acquire(LockId::from(id)).await {
             Ok(guard) => guard,
-            Err(e) if e.kind == Kind::Stale => return self.reap_deleted(id).await,
+            Err(e) if e.kind == Kind::Stale => return self.free_inode(id).await,
             Err(e) => return Err(e),
         };
-        let body = self.store.cached_inode(id.addr);
-        if body.top.is_some() {
-            return Err(Error::damaged(id.addr, "a disk that is listed as an orphan has a top"));
+        let inode = self.store.cached_inode(id.addr);
+        if inode.top.is_some() {
+            return Err(Error::damaged(id.addr, "an orphaned disk still has a top layer"));
         }
-        if body.layer.names > 0 || body.layer.children > 0 {
-            return Err(Error::damaged(
-                id.addr,
-                "a layer is listed as an orphan and has referrers",
-            ));
+        if inode.layer.names > 0 || inode.layer.children > 0 {
+            return Err(Error::damaged(id.addr, "an orphaned layer is still referenced"));
         }
-        if body.nlink > 0 {
-            return Err(Error::damaged(id.addr, "it is listed as an orphan and has a name"));
+        if inode.nlink > 0 {
+            return Err(Error::damaged(id.addr, "an orphaned file still has links"));
         }
-        if let Some(inode) = self.inodes.states.borrow().get(&id) {
-            // What was never in a transaction dies with the file. One that lives keeps it.
-            inode.forget_changes();
+        if let Some(state) = self.inodes.states.borrow().get(&id) {
+            // Discard pending changes only now that the file is known to be unreferenced.
+            state.forget_changes();
         }
-        while self.empty_some(id).await? {
+        while self.free_batch(id).await? {
             if self.lifecycle.is_closing() {
                 return Ok(());
             }
         }
-        self.void(&guard, id).await?;
+        self.mark_deleted(&guard, id).await?;
         drop(guard);
-        self.reap_deleted(id).await
+        self.free_inode(id).await
     }
 
-    /// Frees some of a deleted file's contents; `false`: nothing is left.
-    async fn empty_some(&self, id: FileId) -> Result<bool> {
-        let mut body = self.inodes.current(id);
+    /// Frees one batch of a deleted file's contents or xattrs. Returns `false` if none was left.
+    async fn free_batch(&self, id: FileId) -> Result<bool> {
+        let mut inode = self.inodes.current(id);
         let mut tx = self.store.begin(BATCH as u64 + 8, Purpose::Metadata).await?;
-        let tree = match std::mem::replace(&mut body.content, Content::Empty) {
+        let tree = match std::mem::replace(&mut inode.content, Content::Empty) {
             Content::Tree(tree) => tree,
             Content::Empty | Content::Bytes(_) => Tree::Empty,
         };
         if tree == Tree::Empty {
-            if body.xattrs == Tree::Empty {
+            if inode.xattrs == Tree::Empty {
                 return Ok(false);
             }
             for _ in 0..BATCH {
                 let last = {
-                    let seen = tx.tree(id.addr);
-                    tree::last(&seen, &body.xattrs, None).await?
+                    let store = tx.tree(id.addr);
+                    tree::last(&store, &inode.xattrs, None).await?
                 };
                 let Some((key, _)) = last else { break };
                 let mut store = tx.tree(id.addr);
-                tree::remove(&mut store, &mut body.xattrs, 0, &key).await?;
+                tree::remove(&mut store, &mut inode.xattrs, 0, &key).await?;
             }
         } else {
             let mut tree = tree;
             for _ in 0..BATCH {
-                // The transaction's own view of the tree is needed once it has changed nodes.
+                // Read through the transaction, which may already have changed nodes.
                 let last = {
-                    let seen = tx.tree(id.addr);
-                    tree::last(&seen, &tree, None).await?
+                    let store = tx.tree(id.addr);
+                    tree::last(&store, &tree, None).await?
                 };
                 let Some((key, value)) = last else { break };
-                if matches!(body.kind, FileKind::File | FileKind::Layer) {
-                    let damaged = |e| Error::damaged(id.addr, format!("a map entry: {e}"));
+                if matches!(inode.kind, FileKind::File | FileKind::Layer) {
+                    let damaged = |e| Error::damaged(id.addr, format!("invalid map entry: {e}"));
                     let entry = MapEntry::decode(&value).map_err(damaged)?;
                     if let Some(start) = entry.block {
                         tx.free_run(start, u64::from(entry.grains));
@@ -266,20 +262,20 @@ impl Files {
                 let mut store = tx.tree(id.addr);
                 tree::remove(&mut store, &mut tree, 0, &key).await?;
             }
-            body.content = Content::Tree(tree);
+            inode.content = Content::Tree(tree);
         }
-        body.size = 0;
-        body.blocks = 0;
-        tx.put_inode(id.addr, body);
+        inode.size = 0;
+        inode.blocks = 0;
+        tx.put_inode(id.addr, inode);
         tx.finish().await?;
         Ok(true)
     }
 
-    /// Writes the last body, then makes the lock void: from now on nobody can take this object.
-    async fn void(&self, guard: &WriteGuard, id: FileId) -> Result<()> {
+    /// Marks the inode deleted, then its lock. Afterwards no host can acquire the lock.
+    async fn mark_deleted(&self, guard: &WriteGuard, id: FileId) -> Result<()> {
         let mut tx = self.store.begin(2, Purpose::Metadata).await?;
         let old = self.inodes.current(id);
-        let body = Inode {
+        let inode = Inode {
             kind: FileKind::Deleted,
             nlink: 0,
             size: 0,
@@ -290,12 +286,12 @@ impl Files {
             version: Version::default(),
             ..old
         };
-        tx.put_inode(id.addr, body);
+        tx.put_inode(id.addr, inode);
         tx.finish().await?;
         self.store.journal().commit(&self.device).await?;
         self.store.journal().checkpoint_locks(&self.device, &[id.addr].into()).await?;
-        // A crash before the next write leaves a stale lock over a void body; after it the lock
-        // says the same. Only then may the blocks serve for anything else.
+        // A crash before the next write leaves a stale lock over a deleted inode, which
+        // `free_inode` completes. The blocks may be reused only once both are marked.
         let Some(lock) = guard.entry.held() else { return Ok(()) };
         self.locks.swap_held(id.addr, &lock, &deleted(&lock, self.device.nonce())).await?;
         guard.entry.set_held(None);
@@ -306,27 +302,28 @@ impl Files {
         Ok(())
     }
 
-    /// Frees the blocks of an inode whose lock is void, or whose body is.
-    async fn reap_deleted(&self, id: FileId) -> Result<()> {
+    /// Frees the blocks of an inode that is marked deleted.
+    async fn free_inode(&self, id: FileId) -> Result<()> {
         let (lock, _) = self.locks.read_inode_lock(id.addr).await?;
-        // No such lock: it was freed, and its place serves for something else.
+        // Without a matching lock, the blocks have already been freed and reused.
         let Some(lock) = lock.filter(|l| l.generation.birth == id.birth) else { return Ok(()) };
         if lock.mode != LockMode::Deleted {
-            // Its host died between body and lock: nobody else takes a void body, so nobody holds
-            // it.
+            // The holder died between marking the inode and the lock. No host acquires a deleted
+            // inode, so the lock has no live holder. A crash after this write leaves the orphan
+            // listed.
             self.locks.swap_lock(id.addr, &lock, &deleted(&lock, self.device.nonce())).await?;
         }
         let mut tx = self.store.begin(8, Purpose::Metadata).await?;
         tx.unlist_orphan(self.store.orphan_list().addr, Orphan::File(id));
         tx.free_inode(id.addr);
-        let done = tx.finish().await;
-        self.freed_once(Orphan::File(id), done).await
+        let result = tx.finish().await;
+        self.ignore_if_unlisted(Orphan::File(id), result).await
     }
 
-    /// The removal from the list and the freeing are one transaction. If the orphan is no longer
-    /// listed, somebody else has freed it, and what it had may look wrong by now.
-    async fn freed_once(&self, orphan: Orphan, done: Result<()>) -> Result<()> {
-        let Err(error) = done else { return Ok(()) };
+    /// Ignores a failure to free an orphan that is no longer listed. Unlisting and freeing are one
+    /// transaction, so it was freed concurrently, and its reused blocks may appear corrupt.
+    async fn ignore_if_unlisted(&self, orphan: Orphan, result: Result<()>) -> Result<()> {
+        let Err(error) = result else { return Ok(()) };
         if error.kind == Kind::Stopped {
             return Err(error);
         }
@@ -338,8 +335,8 @@ impl Files {
         if is_listed { Err(error) } else { Ok(()) }
     }
 
-    /// Takes over what is still listed of slots that nobody lives in: their last host left or was
-    /// recovered before all of it was freed, and nobody may ever come there again.
+    /// Adopts the orphans of all free slots. Their hosts left or were recovered before freeing
+    /// everything, and the slots may never be used again.
     pub(crate) async fn take_over_free_slots(&self) -> Result<()> {
         for heartbeat in self
             .members
@@ -349,12 +346,12 @@ impl Files {
             .into_iter()
             .filter_map(|seen| seen.heartbeat)
         {
-            match self.adopt_left_in(&heartbeat).await {
+            match self.adopt_if_free(&heartbeat).await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
-                // One damaged journal is no reason to leave what others had listed.
+                // One damaged journal must not hold up the other slots.
                 Err(e) => {
                     let slot = heartbeat.slot.0;
-                    tracing::warn!(event = "adopt", slot, error = %e, "orphans stay listed");
+                    tracing::warn!(event = "adopt", slot, error = %e, "cannot adopt orphans");
                 }
                 Ok(()) => {}
             }
@@ -362,7 +359,7 @@ impl Files {
         Ok(())
     }
 
-    async fn adopt_left_in(&self, heartbeat: &Heartbeat) -> Result<()> {
+    async fn adopt_if_free(&self, heartbeat: &Heartbeat) -> Result<()> {
         let Some(group) = heartbeat.journal.filter(|_| heartbeat.state == HeartbeatState::Free)
         else {
             return Ok(());
@@ -370,36 +367,37 @@ impl Files {
         if !self.members.is_journal_of(group, heartbeat.slot).await? {
             return Ok(());
         }
-        // A hint: whoever takes it looks again.
+        // This unlocked read is only a hint; adoption rereads the list under its lock.
         let at = group.plus(JOURNAL_ORPHANS);
-        let (_, body) = self.locks.read_lock(at).await?;
-        let body = Inode::decode(&body, self.sb.volume, at.plus(1));
-        if body.is_ok_and(|body| body.size > 0) {
+        let (_, block) = self.locks.read_lock(at).await?;
+        let inode = Inode::decode(&block, self.sb.volume, at.plus(1));
+        if inode.is_ok_and(|inode| inode.size > 0) {
             self.take_over_orphans(group, heartbeat.slot, heartbeat.incarnation.0).await?;
         }
         Ok(())
     }
 
+    /// Adopts and frees the orphans that `incarnation` left in the journal group of `slot`.
     pub(crate) async fn take_over_orphans(
         &self,
         group: BlockNo,
         slot: SlotNo,
-        life: u64,
+        incarnation: u64,
     ) -> Result<()> {
-        // Who died while it joined may have named a group that another host took: what is listed
-        // there may be open, or this is our own list.
+        // A host that died while joining may name a group that another host then took. The orphans
+        // there may be open, or the list may be this host's own.
         if !self.members.is_journal_of(group, slot).await? {
             return Ok(());
         }
         if let Some(directory) = self.orphan_list_in(group).await?
-            && self.adopt_orphans(directory, slot, life).await? > 0
+            && self.move_orphans(directory, slot, incarnation).await? > 0
         {
             self.reap_orphans().await?;
         }
         Ok(())
     }
 
-    /// The orphan directory in a journal's group, if it was ever initialised.
+    /// The orphan list in a journal's group, if it was ever initialised.
     pub(crate) async fn orphan_list_in(&self, group: BlockNo) -> Result<Option<FileId>> {
         let addr = group.plus(JOURNAL_ORPHANS);
         let (lock, _) = self.locks.read_inode_lock(addr).await?;

@@ -1,4 +1,4 @@
-//! Locks of exported images, in the same table as those of programs.
+//! Image locks of exports, stored in the same table as the locks of processes.
 
 use std::collections::BTreeSet;
 
@@ -10,80 +10,80 @@ use super::table::{Gone, RangeLocks};
 use crate::error::Result;
 use crate::types::{Boxed, FileId};
 
-/// What became of a request.
-enum Asked {
+/// Result of one attempt to lock an image.
+enum Attempt {
     Locked,
-    KeptAwayBy(Vec<RangeLock>),
-    /// These hosts have locks in the way, and may be dead.
-    Look(BTreeSet<Holder>),
+    Conflict(Vec<RangeLock>),
+    /// These hosts hold conflicting locks and may be dead.
+    Probe(BTreeSet<Holder>),
 }
 
 impl FileLocks {
-    /// Locks an image for an export, until `unlock_image` or the end of this host. Returns what
-    /// keeps it away; nothing: it has the locks.
+    /// Locks an image for an export until `unlock_image` or the end of this incarnation. Returns
+    /// the conflicting locks, or an empty list on success.
     ///
-    /// An export that shares the image is never kept away. Where somebody else wants it alone, it
-    /// locks nothing: the next change of permissions in a running machine would fail for it.
+    /// A shared export always succeeds. On a conflict it takes no locks, because they would make
+    /// the next permission change of a running VM fail.
     pub fn lock_image<'a>(
         &'a self,
         file: FileId,
-        using: &'a ImageUse,
+        usage: &'a ImageUse,
     ) -> Boxed<'a, Result<Vec<RangeLock>>> {
         Box::pin(async move {
-            let mut seen = BTreeSet::new();
+            let mut probed = BTreeSet::new();
             loop {
-                let ask = |table: &mut RangeLocks| self.ask_for_image(table, using, &seen);
-                match self.change_range_locks(file, ask).await? {
-                    Asked::Locked => return Ok(Vec::new()),
-                    Asked::KeptAwayBy(_) if using.shared => return Ok(Vec::new()),
-                    Asked::KeptAwayBy(locks) => return Ok(locks),
-                    Asked::Look(hosts) => self.look_at_lives(hosts, &mut seen).await?,
+                let attempt = |table: &mut RangeLocks| self.try_lock_image(table, usage, &probed);
+                match self.update_table(file, attempt).await? {
+                    Attempt::Locked => return Ok(Vec::new()),
+                    Attempt::Conflict(_) if usage.shared => return Ok(Vec::new()),
+                    Attempt::Conflict(locks) => return Ok(locks),
+                    Attempt::Probe(hosts) => self.probe_holders(hosts, &mut probed).await?,
                 }
             }
         })
     }
 
-    fn ask_for_image(
+    fn try_lock_image(
         &self,
         table: &mut RangeLocks,
-        using: &ImageUse,
-        seen: &BTreeSet<Holder>,
-    ) -> Asked {
-        let is_settled = |lock: &RangeLock| lock.state != RangeState::Waiting;
-        let others = table.iter().map(|(_, lock)| *lock).filter(is_settled);
-        let others: Vec<RangeLock> = others.filter(|lock| using.is_kept_away_by(lock)).collect();
+        usage: &ImageUse,
+        probed: &BTreeSet<Holder>,
+    ) -> Attempt {
+        let is_active = |lock: &RangeLock| lock.state != RangeState::Waiting;
+        let others = table.iter().map(|(_, lock)| *lock).filter(is_active);
+        let others: Vec<RangeLock> = others.filter(|lock| usage.conflicts_with(lock)).collect();
         let hosts: BTreeSet<Holder> = others.iter().map(|lock| lock.lock_owner.host).collect();
-        if !hosts.is_subset(seen) {
-            return Asked::Look(&hosts - seen);
+        if !hosts.is_subset(probed) {
+            return Attempt::Probe(&hosts - probed);
         }
         if !others.is_empty() {
-            return Asked::KeptAwayBy(others);
+            return Attempt::Conflict(others);
         }
-        let id = using.export | EXPORT;
-        for (first, last) in using.ranges() {
+        let id = usage.export | EXPORT;
+        for (first, last) in usage.ranges() {
             table.lock(&RangeLock {
                 first,
                 last,
                 lock_owner: LockOwner { host: self.members.me(), id },
                 handle: id,
-                pid: using.pid,
+                pid: usage.pid,
                 call: LockCall::Fcntl,
                 mode: RangeMode::Read,
                 state: RangeState::Held,
             });
         }
-        Asked::Locked
+        Attempt::Locked
     }
 
-    /// An export has ended, and its locks with it.
+    /// Releases the locks of an export.
     pub fn unlock_image(&self, file: FileId, export: u64) -> Boxed<'_, ()> {
         self.leave_ranges(file, Gone::Handle(export | EXPORT))
     }
 
-    /// The same where nobody waits for it.
+    /// Releases the locks of an export in the background.
     pub fn unlock_image_soon(&self, file: FileId, export: u64) {
-        if self.lock_owners.borrow_mut().leave(file, Gone::Handle(export | EXPORT)) {
-            self.settle_soon(file);
+        if self.lock_owners.borrow_mut().close(file, Gone::Handle(export | EXPORT)) {
+            self.spawn_clean_up(file);
         }
     }
 }

@@ -1,35 +1,35 @@
-//! Locks of disk images, as QEMU has them (its `block/file-posix.c`): decisions without I/O.
+//! QEMU's image locking convention (`block/file-posix.c`). Pure functions.
 //!
 //! ```text
-//!  byte 100 + n   locked for reading by a program that uses permission n
-//!  byte 200 + n   locked for reading by a program that does not share permission n
+//!  byte 100 + n   read-locked by a process that uses permission n
+//!  byte 200 + n   read-locked by a process that does not share permission n
 //! ```
 //!
-//! Permission 0 is to read, 1 to write; the others do not matter here. An export locks the same
-//! bytes, so that QEMU refuses an exported image with its own message.
+//! Permission 0 is read and 1 is write; the others are irrelevant here. An export locks the same
+//! bytes, so QEMU refuses an exported image with its usual message.
 //!
 //! Invariants:
-//! - An export never keeps another export away, on whichever host: several may offer one file. They
-//!   know each other by `EXPORT` in the handle.
-//! - A lock that is not QEMU's counts, too: a write lock keeps every export away, a read lock those
-//!   that write.
+//! - Exports never conflict with each other, on any host, so several may serve one file. Their
+//!   locks have `EXPORT` set in the handle.
+//! - Locks outside the convention count too: a write lock conflicts with every export, a read lock
+//!   with writable ones.
 
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
-/// Set in the handle of an export's locks. Handles of the kernel's open files are counted from 1.
+/// Set in the handle of an export's locks. Handles of open files count up from 1.
 pub(crate) const EXPORT: u64 = 1 << 63;
-/// Where the two groups of bytes begin.
+/// Bounds of the two byte ranges.
 const USED: u64 = 100;
 const UNSHARED: u64 = 200;
 const BYTES_END: u64 = 300;
-/// The numbers of permissions.
+/// Permission numbers.
 const READ: u64 = 0;
 const WRITE: u64 = 1;
 
-/// What an export does with an image.
+/// How an export uses an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageUse {
-    /// Tells the export from the others of this host, below 2^63.
+    /// Export ID, unique on this host and below 2^63.
     pub export: u64,
     /// The process that serves it.
     pub pid: u32,
@@ -40,7 +40,7 @@ pub struct ImageUse {
 }
 
 impl ImageUse {
-    /// Ranges that it locks: what it uses, and what it does not share.
+    /// The ranges to lock: used permissions and unshared permissions.
     pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
         let last = if self.writes { WRITE } else { READ };
         let mut ranges = vec![(USED + READ, USED + last)];
@@ -50,21 +50,21 @@ impl ImageUse {
         ranges
     }
 
-    /// Does a lock of somebody else keep an export away that shares nothing?
-    pub(crate) fn is_kept_away_by(&self, lock: &RangeLock) -> bool {
+    /// Whether `lock` conflicts with this export, taken as unshared.
+    pub(crate) fn conflicts_with(&self, lock: &RangeLock) -> bool {
         if lock.handle & EXPORT != 0 {
             return false;
         }
         if lock.mode == RangeMode::Write {
             return true;
         }
-        let is_of_qemu =
+        let is_qemu_lock =
             lock.call == LockCall::Fcntl && lock.first >= USED && lock.last < BYTES_END;
-        if !is_of_qemu {
+        if !is_qemu_lock {
             return self.writes;
         }
-        let has = |byte: u64| (lock.first..=lock.last).contains(&byte);
-        has(USED + WRITE) || has(UNSHARED + READ) || (self.writes && has(UNSHARED + WRITE))
+        let covers = |byte: u64| (lock.first..=lock.last).contains(&byte);
+        covers(USED + WRITE) || covers(UNSHARED + READ) || (self.writes && covers(UNSHARED + WRITE))
     }
 }
 
@@ -79,12 +79,12 @@ mod tests {
         RangeLock { first, last, lock_owner, handle, pid: 1, call, mode, state: RangeState::Held }
     }
 
-    /// What qemu-io and qemu-storage-daemon 10.0.2, and a virtio-blk device, lock of an image.
+    /// Covers the locks of qemu-io, qemu-storage-daemon 10.0.2 and a virtio-blk device.
     #[test]
-    fn an_export_gives_way_to_programs_as_qemu_does() {
+    fn export_conflicts_follow_qemu_rules() {
         use LockCall::{Fcntl, Flock};
         let all = (0, LOCK_LAST);
-        // Lock, and whether it keeps away an export that writes, and one that reads.
+        // Lock, conflicts with a writable export, conflicts with a read-only export.
         let table = [
             ((Fcntl, (100, 101), RangeMode::Read), true, true),
             ((Fcntl, (201, 201), RangeMode::Read), true, false),
@@ -99,10 +99,10 @@ mod tests {
         ];
         for ((call, range, mode), writer, reader) in table {
             for (writes, expected) in [(true, writer), (false, reader)] {
-                let using = ImageUse { export: 1, pid: 1, writes, shared: false };
-                let of = |handle| using.is_kept_away_by(&lock(call, range, mode, handle));
-                assert_eq!(of(5), expected, "{call:?} {range:?} {mode:?}, writes: {writes}");
-                assert!(!of(EXPORT | 5), "exports go together");
+                let usage = ImageUse { export: 1, pid: 1, writes, shared: false };
+                let conflicts = |handle| usage.conflicts_with(&lock(call, range, mode, handle));
+                assert_eq!(conflicts(5), expected, "{call:?} {range:?} {mode:?}, writes: {writes}");
+                assert!(!conflicts(EXPORT | 5), "exports must not conflict");
             }
         }
     }

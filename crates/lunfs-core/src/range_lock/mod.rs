@@ -1,20 +1,24 @@
-//! Locks of programs on files: asking, waiting, giving up. What is decided, range_lock.rs decides.
+//! Cluster-wide byte-range locks (`fcntl`, `flock`) and image locks.
 //!
-//! | module | what it holds |
+//! Each file's lock table is stored in its xattr tree. This layer owns those entries and the
+//! in-memory state of this host's lock owners.
+//!
+//! | file | contents |
 //! |---|---|
-//! | `image` | the locks of exports |
-//! | `lock_owners` | what this host knows of its own programs: what they have, who waits, who is gone |
+//! | `mod` | lock, wait, unlock; loading and storing the table |
+//! | `table` | the lock table of one file, without I/O |
+//! | `owners` | this host's locks, waiters and pending releases |
+//! | `image` | locking an image for an export |
+//! | `image_rules` | QEMU's locking convention, without I/O |
 //!
 //! Invariants:
-//! - The table of a file is read and changed only under the file's lock. A program is told before
-//!   the change is in any record: another host sees the table only after R6, or after our recovery,
-//!   which makes all that is ours void.
-//! - Only this host makes or takes out entries of this host while it lives. Others mark what
-//!   waits as granted, no more.
-//! - What a program has given up, or left by its end, is taken out by whichever task of this host
-//!   has the table next.
+//! - A table is read and changed only under the file's lock. A request completes before its change
+//!   commits: other hosts see the table only after a release (R6), or after recovering this host,
+//!   which invalidates all its entries.
+//! - Only a live host itself adds or removes its entries. Other hosts only mark waiters as granted.
+//! - This host's next update of a table removes its cancelled requests and closed owners' locks.
 
-pub(crate) mod image;
+mod image;
 pub(crate) mod image_rules;
 pub(crate) mod owners;
 pub(crate) mod table;
@@ -47,49 +51,49 @@ use crate::store::Store;
 use crate::store::allocate::Purpose;
 use crate::types::{Boxed, FileId};
 
-/// Range locks and requests that a file may have.
+/// Maximum number of locks and waiting requests per file.
 const COUNT_MAX: usize = 1024;
-/// Entries that one transaction changes.
+/// Maximum number of entries changed per transaction.
 const EDITS_MAX: usize = 32;
-/// How long after a program goes on the kernel may tell that it closed a file.
+/// How long the kernel may take to report a close after the system call has returned.
 pub(crate) const CLOSE_LAG: Duration = Duration::from_millis(10);
-/// How long a program waits at most for what its close gives up.
-const CLOSE_MAX: Duration = Duration::from_secs(1);
-/// How often who waits looks whether the hosts in its way live.
-const WATCH: Duration = Duration::from_millis(500);
-/// How often it looks at the table although nobody rang: a ring may be lost with its host.
-const LOOK: Duration = Duration::from_secs(10);
-/// How often something is tried again that others would wait for, and the first pause before that.
-const TRIES: u32 = 16;
-const PAUSE: Duration = Duration::from_millis(250);
+/// Maximum time that a close waits for its locks to be released.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a waiter checks that the conflicting hosts are alive.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a waiter rereads the table: a granting host may die before it rings.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Attempts at a cleanup or notification that others wait for, and the initial delay between them.
+const ATTEMPTS: u32 = 16;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// What a program wants to lock, to unlock, or to know about.
+/// A request to lock, unlock or test a byte range.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeRequest {
     /// First byte.
     pub first: u64,
     /// Last byte.
     pub last: u64,
-    /// How the kernel calls the process or the open file.
+    /// The kernel's lock owner ID: a process or an open file.
     pub id: u64,
-    /// How this host calls the open file through which it asks.
+    /// This host's handle of the open file.
     pub handle: u64,
-    /// The process.
+    /// The requesting process.
     pub pid: u32,
-    /// By which call.
+    /// `fcntl` or `flock`.
     pub call: LockCall,
-    /// What others may do meanwhile.
+    /// Read (shared) or write (exclusive).
     pub mode: RangeMode,
 }
 
-/// What became of a request.
-enum Asked {
-    Had,
+/// Result of one attempt to lock a range.
+enum Attempt {
+    Locked,
     Refused(Kind),
-    /// These hosts are in the way, and were not looked at yet.
-    Look(BTreeSet<Holder>),
-    /// It is in the table; these hosts are in its way.
-    Waits(BTreeSet<Holder>),
+    /// These hosts hold conflicting locks and may be dead.
+    Probe(BTreeSet<Holder>),
+    /// The request is queued, blocked by these hosts.
+    Queued(BTreeSet<Holder>),
 }
 
 /// Byte-range locks and image locks.
@@ -140,88 +144,88 @@ impl FileLocks {
         }
     }
 
-    /// Locks a range of a file for a program, in place of what it had locked there.
+    /// Locks a byte range, replacing the owner's previous locks in that range.
     pub fn lock_range<'a>(
         &'a self,
         file: FileId,
         request: &'a RangeRequest,
-        turn: &'a Rc<Turn>,
+        waiter: &'a Rc<Turn>,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let lock = self.range_lock(request);
-            self.lock_owners.borrow_mut().begin(file, &lock, turn);
-            let done = self.ask_until_had(file, &lock, turn).await;
-            if self.lock_owners.borrow_mut().end(file, turn) {
-                // It failed, and what it left in the table is in the way of others.
-                self.settle_soon(file);
+            self.lock_owners.borrow_mut().begin(file, &lock, waiter);
+            let done = self.lock_or_wait(file, &lock, waiter).await;
+            if self.lock_owners.borrow_mut().end(file, waiter) {
+                // The failed request left an entry in the table that would block others.
+                self.spawn_clean_up(file);
             }
-            done.map_err(no_space_for_it)
+            done.map_err(no_space_to_no_locks)
         })
     }
 
-    async fn ask_until_had(&self, file: FileId, lock: &RangeLock, turn: &Rc<Turn>) -> Result<()> {
-        let mut seen = BTreeSet::new();
+    async fn lock_or_wait(&self, file: FileId, lock: &RangeLock, waiter: &Rc<Turn>) -> Result<()> {
+        let mut probed = BTreeSet::new();
         loop {
-            let ask = |table: &mut RangeLocks| self.ask(table, lock, turn, &seen);
-            match self.change_range_locks(file, ask).await? {
-                Asked::Had => return Ok(()),
-                Asked::Refused(kind) => return Err(kind.into()),
-                Asked::Look(hosts) => self.look_at_lives(hosts, &mut seen).await?,
-                Asked::Waits(hosts) => self.wait_for_turn(turn, &hosts).await?,
+            let attempt = |table: &mut RangeLocks| self.try_lock(table, lock, waiter, &probed);
+            match self.update_table(file, attempt).await? {
+                Attempt::Locked => return Ok(()),
+                Attempt::Refused(kind) => return Err(kind.into()),
+                Attempt::Probe(hosts) => self.probe_holders(hosts, &mut probed).await?,
+                Attempt::Queued(hosts) => self.wait_for_grant(waiter, &hosts).await?,
             }
         }
     }
 
-    /// Decides about a request, with the table as it is now.
-    fn ask(
+    /// Evaluates a request against the current table.
+    fn try_lock(
         &self,
         table: &mut RangeLocks,
         lock: &RangeLock,
-        turn: &Turn,
-        seen: &BTreeSet<Holder>,
-    ) -> Asked {
-        let is_it = |other: &RangeLock| RangeLock { state: other.state, ..*lock } == *other;
-        let number = turn.number().filter(|number| table.get(*number).is_some_and(is_it));
-        if turn.is_given_up() {
+        waiter: &Turn,
+        probed: &BTreeSet<Holder>,
+    ) -> Attempt {
+        let matches = |other: &RangeLock| RangeLock { state: other.state, ..*lock } == *other;
+        let number = waiter.number().filter(|number| table.get(*number).is_some_and(matches));
+        if waiter.is_cancelled() {
             number.into_iter().for_each(|number| table.withdraw(number));
-            return Asked::Refused(Kind::Interrupted);
+            return Attempt::Refused(Kind::Interrupted);
         }
         match number {
-            Some(number) if table.take(number) => {
-                turn.decide();
-                return Asked::Had;
+            Some(number) if table.accept_grant(number) => {
+                waiter.set_acquired();
+                return Attempt::Locked;
             }
             Some(_) => {}
             None => table.prepare(lock),
         }
         let hosts: BTreeSet<Holder> =
-            table.in_the_way(lock).map(|other| other.lock_owner.host).collect();
+            table.conflicts(lock).map(|other| other.lock_owner.host).collect();
         if number.is_some() {
-            return Asked::Waits(hosts);
+            return Attempt::Queued(hosts);
         }
         if hosts.is_empty() {
-            turn.decide();
+            waiter.set_acquired();
             table.lock(lock);
-            return Asked::Had;
+            return Attempt::Locked;
         }
-        if !turn.waits {
-            let unseen: BTreeSet<Holder> = hosts.difference(seen).copied().collect();
-            let refused = Asked::Refused(Kind::Locked);
-            return if unseen.is_empty() { refused } else { Asked::Look(unseen) };
+        if !waiter.waits {
+            let unprobed: BTreeSet<Holder> = hosts.difference(probed).copied().collect();
+            let refused = Attempt::Refused(Kind::Locked);
+            return if unprobed.is_empty() { refused } else { Attempt::Probe(unprobed) };
         }
-        if lock.call == LockCall::Fcntl && self.lock_owners.borrow().is_circle(lock, table) {
-            return Asked::Refused(Kind::Deadlock);
+        if lock.call == LockCall::Fcntl && self.lock_owners.borrow().would_deadlock(lock, table) {
+            return Attempt::Refused(Kind::Deadlock);
         }
-        turn.set_number(table.queue(lock));
-        Asked::Waits(hosts)
+        waiter.set_number(table.queue(lock));
+        Attempt::Queued(hosts)
     }
 
-    /// Before somebody is refused: do the hosts in the way live? Of this one, a program may just
-    /// have closed the file.
-    async fn look_at_lives(
+    /// Confirms that conflicting hosts are alive before a request is refused, and recovers those
+    /// that are dead. For a local conflict, waits for a close that may not have been reported yet.
+    async fn probe_holders(
         &self,
         hosts: BTreeSet<Holder>,
-        seen: &mut BTreeSet<Holder>,
+        probed: &mut BTreeSet<Holder>,
     ) -> Result<()> {
         for host in hosts {
             if host == self.members.me() {
@@ -231,18 +235,18 @@ impl FileLocks {
             {
                 return Err(e);
             }
-            // One that cannot be read now is as good as alive.
-            seen.insert(host);
+            // A host whose slot is unreadable is presumed alive.
+            probed.insert(host);
         }
         Ok(())
     }
 
-    /// Waits until a request may have been granted, or was given up.
-    async fn wait_for_turn(&self, turn: &Turn, hosts: &BTreeSet<Holder>) -> Result<()> {
-        let end = self.device.now() + LOOK;
-        while self.device.now() < end {
-            let moment = self.device.sleep(WATCH);
-            if let Either::Left(_) = select(pin!(turn.woken()), moment).await {
+    /// Waits until the request is cancelled or may have been granted. Recovers dead `hosts`.
+    async fn wait_for_grant(&self, waiter: &Turn, hosts: &BTreeSet<Holder>) -> Result<()> {
+        let deadline = self.device.now() + POLL_INTERVAL;
+        while self.device.now() < deadline {
+            let timeout = self.device.sleep(PROBE_INTERVAL);
+            if let Either::Left(_) = select(pin!(waiter.woken()), timeout).await {
                 return Ok(());
             }
             if self.lifecycle.is_closing() {
@@ -251,7 +255,7 @@ impl FileLocks {
             for host in hosts.iter().filter(|host| **host != self.members.me()) {
                 match self.members.recover_holder_if_dead(*host).await {
                     Err(e) if e.kind == Kind::Stopped => return Err(e),
-                    // A slot that cannot be read now may be read later.
+                    // An unreadable slot is retried in the next round.
                     Ok(()) | Err(_) => {}
                 }
                 if self.members.is_over(*host) {
@@ -262,7 +266,7 @@ impl FileLocks {
         Ok(())
     }
 
-    /// Gives up what a program has locked in a range of a file.
+    /// Releases the owner's locks in a byte range.
     pub fn unlock_range<'a>(
         &'a self,
         file: FileId,
@@ -270,34 +274,34 @@ impl FileLocks {
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let range = self.range_lock(request);
-            if !self.lock_owners.borrow().has(file, request.id, request.call) {
+            if !self.lock_owners.borrow().holds_any(file, request.id, request.call) {
                 return Ok(());
             }
-            match self.change_range_locks(file, |table| table.unlock(&range)).await {
-                // The file is gone, and all locks with it.
+            match self.update_table(file, |table| table.unlock(&range)).await {
+                // The file was freed together with its locks.
                 Err(e) if e.kind == Kind::Stale => Ok(()),
-                other => other.map_err(no_space_for_it),
+                other => other.map_err(no_space_to_no_locks),
             }
         })
     }
 
-    /// A process has closed the file, or an open file is gone: what it had locked is free. That
-    /// goes on where it takes longer than a program can be kept in its close.
-    pub fn leave_ranges(&self, file: FileId, gone: Gone) -> Boxed<'_, ()> {
+    /// Releases the locks of a process or open file on close. If that takes too long, returns and
+    /// continues in the background.
+    pub fn leave_ranges(&self, file: FileId, closed: Gone) -> Boxed<'_, ()> {
         Box::pin(async move {
-            if !self.lock_owners.borrow_mut().leave(file, gone) {
+            if !self.lock_owners.borrow_mut().close(file, closed) {
                 return;
             }
             let (done, ended) = oneshot::channel::<()>();
             self.lifecycle.spawn(&self.weak, move |file_locks| async move {
-                file_locks.settle_ranges(file).await;
+                file_locks.clean_up(file).await;
                 drop(done);
             });
-            select(ended, self.device.sleep(CLOSE_MAX)).await;
+            select(ended, self.device.sleep(CLOSE_TIMEOUT)).await;
         })
     }
 
-    /// What would keep a program from locking a range: the first of it.
+    /// Returns the conflicting lock with the lowest offset (`F_GETLK`).
     pub fn find_range_lock<'a>(
         &'a self,
         file: FileId,
@@ -305,14 +309,14 @@ impl FileLocks {
     ) -> Boxed<'a, Result<Option<RangeLock>>> {
         Box::pin(async move {
             let lock = self.range_lock(request);
-            let mut seen = BTreeSet::new();
+            let mut probed = BTreeSet::new();
             loop {
                 let first = |table: &mut RangeLocks| {
-                    table.in_the_way(&lock).min_by_key(|other| other.first).copied()
+                    table.conflicts(&lock).min_by_key(|other| other.first).copied()
                 };
-                match self.change_range_locks(file, first).await? {
-                    Some(other) if !seen.contains(&other.lock_owner.host) => {
-                        self.look_at_lives(BTreeSet::from([other.lock_owner.host]), &mut seen)
+                match self.update_table(file, first).await? {
+                    Some(other) if !probed.contains(&other.lock_owner.host) => {
+                        self.probe_holders(BTreeSet::from([other.lock_owner.host]), &mut probed)
                             .await?;
                     }
                     found => return Ok(found),
@@ -321,22 +325,22 @@ impl FileLocks {
         })
     }
 
-    /// All range locks of a file and all requests that wait, of all hosts.
+    /// Returns the locks and waiting requests of all hosts on a file.
     pub fn range_locks(&self, file: FileId) -> Boxed<'_, Result<Vec<RangeLock>>> {
         Box::pin(async move {
             let all = |table: &mut RangeLocks| table.iter().map(|(_, lock)| *lock).collect();
-            self.change_range_locks(file, all).await
+            self.update_table(file, all).await
         })
     }
 
-    /// What programs of this host have locked and wait for, with the addresses of the files.
+    /// Returns the locks and waiting requests of this host on all files.
     pub fn own_range_locks(&self) -> Vec<(FileId, RangeLock)> {
         self.lock_owners.borrow().all()
     }
 
-    /// Changes the range locks of a file. `change` sees them without those of the dead, and of
-    /// programs of this host that have gone; it may run more than once.
-    async fn change_range_locks<T>(
+    /// Updates a file's lock table and grants unblocked requests. Entries of dead hosts and closed
+    /// local owners are removed before `change` runs. It may run more than once.
+    async fn update_table<T>(
         &self,
         file: FileId,
         mut change: impl FnMut(&mut RangeLocks) -> T,
@@ -357,29 +361,29 @@ impl FileLocks {
                 let corrupt = |e| Error::corrupt(file.addr.plus(1), &e);
                 let old = RangeLocks::decode(&entries).map_err(corrupt)?;
                 let mut new = old.clone();
-                new.forget(|host| self.members.is_over(host));
-                let gone = self.lock_owners.borrow_mut().tidy(file, self.members.me(), &mut new);
+                new.remove_dead_hosts(|host| self.members.is_over(host));
+                let closed = self.lock_owners.borrow_mut().purge(file, self.members.me(), &mut new);
                 let done = change(&mut new);
                 let granted = new.grant();
-                if let Err(e) = self.put_range_locks(&guard, file, (&old, &new)).await {
-                    self.lock_owners.borrow_mut().put_back(file, gone);
+                if let Err(e) = self.store_table(&guard, file, (&old, &new)).await {
+                    self.lock_owners.borrow_mut().requeue(file, closed);
                     return Err(e);
                 }
-                self.lock_owners.borrow_mut().note(file, self.members.me(), &new);
-                self.tell_granted(file, &new, &granted);
+                self.lock_owners.borrow_mut().mirror(file, self.members.me(), &new);
+                self.notify_granted(file, &new, &granted);
                 Ok(done)
             })
             .await
     }
 
-    async fn put_range_locks(
+    async fn store_table(
         &self,
         guard: &WriteGuard,
         file: FileId,
         (old, new): (&RangeLocks, &RangeLocks),
     ) -> Result<()> {
-        let is_more = new.len() > old.len();
-        if is_more && new.len() > COUNT_MAX {
+        let grows = new.len() > old.len();
+        if grows && new.len() > COUNT_MAX {
             return Err(Kind::NoLocks.into());
         }
         let edit = |(number, lock): (u64, Option<RangeLock>)| {
@@ -389,19 +393,19 @@ impl FileLocks {
         if edits.is_empty() || self.files.edit_inline(file, &edits).await? {
             return Ok(());
         }
-        // Nodes take space, which must not be what accepted writes need. What is new comes first:
-        // if there is none, nothing was changed yet.
-        let purpose = if is_more { Purpose::New } else { Purpose::Metadata };
+        // New tree nodes must not use the space reserved for accepted writes. Insertions go first,
+        // so that running out of space fails before anything is removed.
+        let purpose = if grows { Purpose::New } else { Purpose::Metadata };
         edits.sort_by_key(|(_, lock)| lock.is_none());
         self.inodes.write_back(guard).await?;
-        for some in edits.chunks(EDITS_MAX) {
-            self.files.edit_attributes(file, self.inodes.current(file), some, purpose).await?;
+        for batch in edits.chunks(EDITS_MAX) {
+            self.files.edit_attributes(file, self.inodes.current(file), batch, purpose).await?;
         }
         Ok(())
     }
 
-    /// Wakes who waited for what was just granted, here or on other hosts.
-    fn tell_granted(&self, file: FileId, table: &RangeLocks, granted: &[u64]) {
+    /// Wakes the local and remote waiters of newly granted requests.
+    fn notify_granted(&self, file: FileId, table: &RangeLocks, granted: &[u64]) {
         let hosts: BTreeSet<Holder> = granted
             .iter()
             .filter_map(|number| table.get(*number))
@@ -413,10 +417,10 @@ impl FileLocks {
                 continue;
             }
             self.lifecycle.spawn_service(&self.weak, move |file_locks| async move {
-                for round in 1..=TRIES {
+                for round in 1..=ATTEMPTS {
                     match file_locks.members.ring(host, &[file.addr], Request::LookAtRanges).await {
-                        Ok(false) => file_locks.device.sleep_about(PAUSE * round / 10).await,
-                        // Who cannot be rung looks itself after a while.
+                        Ok(false) => file_locks.device.sleep_about(RETRY_DELAY * round / 10).await,
+                        // Best effort: the waiter also polls the table.
                         Ok(true) | Err(_) => return,
                     }
                 }
@@ -424,38 +428,42 @@ impl FileLocks {
         }
     }
 
-    /// Another host says that it granted something to a program of this one.
+    /// Serves a doorbell that reports granted requests on these files.
     pub(crate) fn wake_waiters(&self, locks: &[lunfs_format::BlockNo]) {
         for file in self.lock_owners.borrow().files_at(locks) {
             if !self.lock_owners.borrow().wake(file) {
-                // To one that has given up meanwhile: it must not stay in the way.
-                self.settle_soon(file);
+                // The request was cancelled in the meantime; its grant must not block others.
+                self.spawn_clean_up(file);
             }
         }
     }
 
-    fn settle_soon(&self, file: FileId) {
-        self.lifecycle.spawn(&self.weak, move |file_locks| async move {
-            file_locks.settle_ranges(file).await
-        });
+    fn spawn_clean_up(&self, file: FileId) {
+        self.lifecycle
+            .spawn(&self.weak, move |file_locks| async move { file_locks.clean_up(file).await });
     }
 
-    /// Takes out what programs of this host have left in the table of a file.
-    async fn settle_ranges(&self, file: FileId) {
-        for round in 1..=TRIES {
-            match self.change_range_locks(file, |_| ()).await {
+    /// Removes this host's cancelled requests and closed owners from a file's table.
+    async fn clean_up(&self, file: FileId) {
+        for round in 1..=ATTEMPTS {
+            match self.update_table(file, |_| ()).await {
                 Err(e) if !matches!(e.kind, Kind::Stopped | Kind::Stale) => {
-                    // Until it can be done, or this life ends, others are refused.
-                    tracing::warn!(event = "range_lock", file = %file.addr, error = %e, "stays");
+                    // The entries block others until a retry succeeds or this incarnation ends.
+                    tracing::warn!(
+                        event = "range_lock",
+                        file = %file.addr,
+                        error = %e,
+                        "cannot release byte-range locks"
+                    );
                 }
                 Ok(()) | Err(_) => return,
             }
-            self.device.sleep_about(PAUSE * round).await;
+            self.device.sleep_about(RETRY_DELAY * round).await;
         }
     }
 }
 
-/// Programs expect that of a table that is full, not that there is no space.
-fn no_space_for_it(e: Error) -> Error {
+/// Applications expect `ENOLCK` from a lock call, not `ENOSPC`.
+fn no_space_to_no_locks(e: Error) -> Error {
     if e.kind == Kind::NoSpace { Error::new(Kind::NoLocks, e.what) } else { e }
 }

@@ -1,7 +1,7 @@
-//! Programs of this host that lock files: what they have, who waits, who is gone.
+//! This host's lock owners: their locks, waiting requests and pending releases.
 //!
-//! It is what the tables on the volume say of this host, as long as nobody else takes that out. So
-//! it tells without I/O whether a close has anything to give up, and who waits for whom here.
+//! The state mirrors this host's entries in the lock tables, which no other host removes while it
+//! is alive. So a close without locks and local deadlock detection need no I/O.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,23 +13,23 @@ use tokio::sync::Notify;
 use super::table::{self, Gone, RangeLocks, conflict};
 use crate::types::FileId;
 
-/// How a request ends:
+/// State of a request.
 ///
 /// ```text
-/// Open --it has the lock--> Decided
-///   \
-///    `--its program gives up--> GivenUp
+/// Pending --lock acquired--> Acquired
+///    \
+///     `--caller cancels--> Cancelled
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    Open,
-    Decided,
-    GivenUp,
+    Pending,
+    Acquired,
+    Cancelled,
 }
 
-/// A request for a range lock, as its program sees it.
+/// The caller's handle to a lock request, through which it can cancel.
 pub struct Turn {
-    /// It is content to wait.
+    /// Whether the request blocks on a conflict.
     pub waits: bool,
     state: Cell<State>,
     number: Cell<Option<u64>>,
@@ -37,31 +37,31 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// A request that was not decided yet.
+    /// Creates a pending request.
     pub fn new(waits: bool) -> Rc<Turn> {
-        let (state, number) = (Cell::new(State::Open), Cell::new(None));
+        let (state, number) = (Cell::new(State::Pending), Cell::new(None));
         Rc::new(Turn { waits, state, number, changed: Notify::new() })
     }
 
-    /// The program gives up. `false`: that is too late, it is about to be told.
+    /// Cancels the request. Returns `false` if it has already acquired the lock.
     pub fn give_up(&self) -> bool {
-        if self.state.get() == State::Open {
-            self.state.set(State::GivenUp);
+        if self.state.get() == State::Pending {
+            self.state.set(State::Cancelled);
             self.changed.notify_one();
         }
-        self.is_given_up()
+        self.is_cancelled()
     }
 
-    pub(super) fn is_given_up(&self) -> bool {
-        self.state.get() == State::GivenUp
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.state.get() == State::Cancelled
     }
 
-    pub(super) fn decide(&self) {
-        assert!(!self.is_given_up(), "a request that was given up gets no lock");
-        self.state.set(State::Decided);
+    pub(super) fn set_acquired(&self) {
+        assert!(!self.is_cancelled(), "a cancelled request must not acquire a lock");
+        self.state.set(State::Acquired);
     }
 
-    /// Its entry in the table, if it has to wait.
+    /// The number of its table entry, once queued.
     pub(super) fn number(&self) -> Option<u64> {
         self.number.get()
     }
@@ -70,145 +70,149 @@ impl Turn {
         self.number.set(Some(number));
     }
 
-    /// Ends when its entry may have been granted, or it was given up.
+    /// Waits until the request is cancelled or may have been granted.
     pub(super) async fn woken(&self) {
         self.changed.notified().await;
     }
 }
 
-/// What this host has in the table of one file.
+/// This host's state for one file.
 #[derive(Default)]
-struct OfFile {
+struct LocalLocks {
     own: Vec<(u64, RangeLock)>,
-    turns: Vec<(Rc<Turn>, RangeLock)>,
-    /// Who is gone, with locks that may still be in the table.
-    gone: Vec<Gone>,
+    waiters: Vec<(Rc<Turn>, RangeLock)>,
+    /// Closed owners whose locks may still be in the table.
+    closed: Vec<Gone>,
 }
 
-impl OfFile {
+impl LocalLocks {
     fn is_empty(&self) -> bool {
-        self.own.is_empty() && self.turns.is_empty() && self.gone.is_empty()
+        self.own.is_empty() && self.waiters.is_empty() && self.closed.is_empty()
     }
 
-    fn has_turn(&self, number: u64) -> bool {
-        self.turns.iter().any(|(turn, _)| turn.number() == Some(number))
+    fn has_waiter(&self, number: u64) -> bool {
+        self.waiters.iter().any(|(waiter, _)| waiter.number() == Some(number))
     }
 
-    /// A request in the table that nobody waits for.
-    fn is_lost(&self, number: u64, lock: &RangeLock) -> bool {
-        lock.state != RangeState::Held && !self.has_turn(number)
+    /// Whether the entry is a request without a waiter.
+    fn is_abandoned(&self, number: u64, lock: &RangeLock) -> bool {
+        lock.state != RangeState::Held && !self.has_waiter(number)
     }
 }
 
-/// Programs of this host that lock files.
+/// The lock state of this host, by file.
 #[derive(Default)]
 pub(crate) struct LockOwners {
-    files: BTreeMap<FileId, OfFile>,
+    files: BTreeMap<FileId, LocalLocks>,
 }
 
 impl LockOwners {
-    /// A program asks for a lock.
-    pub fn begin(&mut self, file: FileId, lock: &RangeLock, turn: &Rc<Turn>) {
-        self.files.entry(file).or_default().turns.push((turn.clone(), *lock));
+    /// Registers a request.
+    pub fn begin(&mut self, file: FileId, lock: &RangeLock, waiter: &Rc<Turn>) {
+        self.files.entry(file).or_default().waiters.push((waiter.clone(), *lock));
     }
 
-    /// It was told. `true`: something is left in the table that nobody waits for.
-    pub fn end(&mut self, file: FileId, turn: &Rc<Turn>) -> bool {
-        let Some(of) = self.files.get_mut(&file) else { return false };
-        of.turns.retain(|(other, _)| !Rc::ptr_eq(other, turn));
-        let is_left = of.own.iter().any(|(number, lock)| of.is_lost(*number, lock));
-        self.trim(file);
-        is_left
+    /// Unregisters a finished request. Returns whether the table has an abandoned entry.
+    pub fn end(&mut self, file: FileId, waiter: &Rc<Turn>) -> bool {
+        let Some(local) = self.files.get_mut(&file) else { return false };
+        local.waiters.retain(|(other, _)| !Rc::ptr_eq(other, waiter));
+        let has_abandoned =
+            local.own.iter().any(|(number, lock)| local.is_abandoned(*number, lock));
+        self.remove_if_empty(file);
+        has_abandoned
     }
 
-    /// Somebody is gone. `true`: it had something.
-    pub fn leave(&mut self, file: FileId, gone: Gone) -> bool {
-        let Some(of) = self.files.get_mut(&file) else { return false };
-        let has_any = of.own.iter().any(|(_, lock)| gone.has(lock));
-        of.gone.extend(has_any.then_some(gone));
+    /// Queues the release of a closed owner's locks. Returns whether it held any.
+    pub fn close(&mut self, file: FileId, closed: Gone) -> bool {
+        let Some(local) = self.files.get_mut(&file) else { return false };
+        let has_any = local.own.iter().any(|(_, lock)| closed.releases(lock));
+        local.closed.extend(has_any.then_some(closed));
         has_any
     }
 
-    /// Has it locked anything of the file?
-    pub fn has(&self, file: FileId, id: u64, call: LockCall) -> bool {
-        let is_it = |lock: &RangeLock| {
+    /// Whether the owner holds a lock on the file.
+    pub fn holds_any(&self, file: FileId, id: u64, call: LockCall) -> bool {
+        let matches = |lock: &RangeLock| {
             (lock.lock_owner.id, lock.call) == (id, call) && lock.state == RangeState::Held
         };
-        self.files.get(&file).is_some_and(|of| of.own.iter().any(|(_, lock)| is_it(lock)))
+        self.files.get(&file).is_some_and(|local| local.own.iter().any(|(_, lock)| matches(lock)))
     }
 
-    /// Takes out of the table what was given up. Returns who is gone, for `put_back`.
-    pub fn tidy(&mut self, file: FileId, me: Holder, table: &mut RangeLocks) -> Vec<Gone> {
-        let of = self.files.entry(file).or_default();
+    /// Removes abandoned requests and the locks of closed owners from the table. Returns those
+    /// owners for `requeue`.
+    pub fn purge(&mut self, file: FileId, me: Holder, table: &mut RangeLocks) -> Vec<Gone> {
+        let local = self.files.entry(file).or_default();
         let own = table.iter().filter(|(_, lock)| lock.lock_owner.host == me);
-        let lost: Vec<u64> =
-            own.filter(|(number, lock)| of.is_lost(*number, lock)).map(|(n, _)| n).collect();
-        lost.into_iter().for_each(|number| table.withdraw(number));
-        let gone = std::mem::take(&mut of.gone);
-        gone.iter().for_each(|gone| table.leave(me, *gone));
-        gone
+        let abandoned: Vec<u64> = own
+            .filter(|(number, lock)| local.is_abandoned(*number, lock))
+            .map(|(n, _)| n)
+            .collect();
+        abandoned.into_iter().for_each(|number| table.withdraw(number));
+        let closed = std::mem::take(&mut local.closed);
+        closed.iter().for_each(|closed| table.close(me, *closed));
+        closed
     }
 
-    /// The table could not be changed.
-    pub fn put_back(&mut self, file: FileId, gone: Vec<Gone>) {
-        self.files.entry(file).or_default().gone.extend(gone);
-        self.trim(file);
+    /// Queues releases again after the table could not be stored.
+    pub fn requeue(&mut self, file: FileId, closed: Vec<Gone>) {
+        self.files.entry(file).or_default().closed.extend(closed);
+        self.remove_if_empty(file);
     }
 
-    fn trim(&mut self, file: FileId) {
-        if self.files.get(&file).is_some_and(OfFile::is_empty) {
+    fn remove_if_empty(&mut self, file: FileId) {
+        if self.files.get(&file).is_some_and(LocalLocks::is_empty) {
             self.files.remove(&file);
         }
     }
 
-    /// What the table says of this host from now on.
-    pub fn note(&mut self, file: FileId, me: Holder, table: &RangeLocks) {
-        let of = self.files.entry(file).or_default();
+    /// Mirrors this host's entries of a table that was just stored.
+    pub fn mirror(&mut self, file: FileId, me: Holder, table: &RangeLocks) {
+        let local = self.files.entry(file).or_default();
         let own = table.iter().filter(|(_, lock)| lock.lock_owner.host == me);
-        of.own = own.map(|(number, lock)| (number, *lock)).collect();
-        self.trim(file);
+        local.own = own.map(|(number, lock)| (number, *lock)).collect();
+        self.remove_if_empty(file);
     }
 
-    /// The file is gone.
+    /// Drops the state of a freed file.
     pub fn forget(&mut self, file: FileId) {
         self.files.remove(&file);
     }
 
-    /// Has all who wait for a lock of the file look again. `false`: nobody does.
+    /// Wakes all waiters on the file. Returns `false` if there are none.
     pub fn wake(&self, file: FileId) -> bool {
-        let Some(of) = self.files.get(&file) else { return false };
-        let waiting = of.turns.iter().filter(|(turn, _)| turn.number().is_some());
-        waiting.map(|(turn, _)| turn.changed.notify_one()).count() > 0
+        let Some(local) = self.files.get(&file) else { return false };
+        let waiting = local.waiters.iter().filter(|(waiter, _)| waiter.number().is_some());
+        waiting.map(|(waiter, _)| waiter.changed.notify_one()).count() > 0
     }
 
-    /// Files whose own locks are at these addresses.
+    /// The tracked files whose inode locks are at these addresses.
     pub fn files_at(&self, locks: &[BlockNo]) -> Vec<FileId> {
         self.files.keys().filter(|file| locks.contains(&file.addr)).copied().collect()
     }
 
-    /// All that programs of this host have and wait for.
+    /// All locks and waiting requests of this host.
     pub fn all(&self) -> Vec<(FileId, RangeLock)> {
-        let of = self.files.iter();
-        of.flat_map(|(file, of)| of.own.iter().map(|(_, lock)| (*file, *lock))).collect()
+        let local = self.files.iter();
+        local.flat_map(|(file, local)| local.own.iter().map(|(_, lock)| (*file, *lock))).collect()
     }
 
-    /// Would a program that waits for `lock` wait for itself? Only programs of this host are looked
-    /// at: of those of others it is not known who has just given up.
-    pub fn is_circle(&self, lock: &RangeLock, table: &RangeLocks) -> bool {
-        let others = table.in_the_way(lock).map(|other| other.lock_owner).collect();
-        table::is_circle(lock.lock_owner, others, |lock_owner| self.waits_for(lock_owner))
+    /// Whether waiting for `lock` would deadlock. Only local owners are considered, because a
+    /// remote waiter may have just cancelled.
+    pub fn would_deadlock(&self, lock: &RangeLock, table: &RangeLocks) -> bool {
+        let others = table.conflicts(lock).map(|other| other.lock_owner).collect();
+        table::would_deadlock(lock.lock_owner, others, |lock_owner| self.waits_for(lock_owner))
     }
 
     fn waits_for(&self, lock_owner: LockOwner) -> Vec<LockOwner> {
         let mut others = Vec::new();
-        for of in self.files.values() {
-            let waits = |(turn, request): &&(Rc<Turn>, RangeLock)| {
+        for local in self.files.values() {
+            let waits = |(waiter, request): &&(Rc<Turn>, RangeLock)| {
                 request.lock_owner == lock_owner
-                    && turn.number().is_some()
-                    && turn.state.get() == State::Open
+                    && waiter.number().is_some()
+                    && waiter.state.get() == State::Pending
             };
-            for (_, request) in of.turns.iter().filter(waits) {
-                let held = of.own.iter().filter(|(_, lock)| lock.state == RangeState::Held);
+            for (_, request) in local.waiters.iter().filter(waits) {
+                let held = local.own.iter().filter(|(_, lock)| lock.state == RangeState::Held);
                 let blocks = held.filter(|(_, lock)| conflict(lock, request));
                 others.extend(blocks.map(|(_, lock)| lock.lock_owner));
             }

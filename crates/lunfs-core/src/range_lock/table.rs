@@ -1,20 +1,19 @@
-//! What programs lock of a file with `fcntl` and `flock`: decisions without I/O.
+//! The `fcntl` and `flock` locks of one file. No I/O.
 //!
 //! ```text
-//!            nobody in the way
-//!   asked ----------------------> Held --unlocked, closed, end of its host's life--> gone
-//!     |                            ^
-//!     | somebody in the way        | its host takes it
-//!     v                            |
-//!   Waiting --they are gone--> Granted --given up--> gone
+//!              no conflict
+//!   request ---------------------> Held --unlock, close, end of incarnation--> removed
+//!     |                             ^
+//!     | conflict                    | accepted by its host
+//!     v                             |
+//!   Waiting --conflict ends----> Granted --cancelled--> removed
 //! ```
 //!
 //! Invariants:
-//! - No two lock owners have conflicting locks, held or granted. Locks of `fcntl` and of `flock` do not
-//!   see each other.
-//! - What one lock owner holds does not overlap. What touches, in one mode and through one open file,
-//!   is one entry.
-//! - Nobody waits who could be granted: whoever takes something out grants (`grant`).
+//! - Held and granted locks never conflict. `fcntl` and `flock` locks are independent.
+//! - The held locks of one owner do not overlap. Adjacent ones with the same mode and handle are
+//!   merged.
+//! - No grantable request stays waiting: every update ends with `grant`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,34 +21,34 @@ use lunfs_format::{
     DecodeError, Entry, Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState,
 };
 
-/// Who is gone, with what it had locked of a file.
+/// A close that releases locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// A process has closed the file, through whichever handle: its locks of `fcntl`.
+    /// A process closed any descriptor of the file, which releases its `fcntl` locks.
     Process(u64),
-    /// An open file: all that is left of what was locked through it. The kernel tells of it late,
-    /// and may have given its number as a lock owner to another open file by then.
+    /// An open file was released, with all remaining locks taken through it. It is identified by
+    /// handle: the kernel reports this late and may already have reused the lock owner ID.
     Handle(u64),
 }
 
 impl Gone {
-    /// Does it take this with it?
-    pub fn has(self, lock: &RangeLock) -> bool {
-        let is_its = match self {
+    /// Whether this close releases `lock`.
+    pub fn releases(self, lock: &RangeLock) -> bool {
+        let matches = match self {
             Gone::Process(id) => (lock.lock_owner.id, lock.call) == (id, LockCall::Fcntl),
             Gone::Handle(handle) => lock.handle == handle,
         };
-        is_its && lock.state == RangeState::Held
+        matches && lock.state == RangeState::Held
     }
 }
 
-/// The range locks of one file, by number.
+/// The byte-range locks of one file, by entry number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeLocks {
     entries: BTreeMap<u64, RangeLock>,
 }
 
-/// May these two not be held at the same time?
+/// Whether two locks exclude each other.
 pub fn conflict(a: &RangeLock, b: &RangeLock) -> bool {
     a.call == b.call
         && a.lock_owner != b.lock_owner
@@ -61,13 +60,13 @@ fn overlap(a: &RangeLock, b: &RangeLock) -> bool {
     a.first <= b.last && b.first <= a.last
 }
 
-/// Do they touch or overlap, so that both can be one?
+/// Whether two ranges are adjacent or overlap.
 fn touch(a: &RangeLock, b: &RangeLock) -> bool {
     a.first <= b.last + 1 && b.first <= a.last + 1
 }
 
 impl RangeLocks {
-    /// Puts together what lies under the keys of range locks.
+    /// Decodes the table from its entries in the xattr tree.
     pub fn decode<'a>(
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> Result<RangeLocks, DecodeError> {
@@ -76,43 +75,41 @@ impl RangeLocks {
         Ok(RangeLocks { entries: entries.into_iter().map(decode).collect::<Result<_, _>>()? })
     }
 
-    /// How many there are, those that wait included.
+    /// The number of entries, including waiting requests.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Is there none?
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// All of them with their numbers.
+    /// All entries with their numbers.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &RangeLock)> {
         self.entries.iter().map(|(number, lock)| (*number, lock))
     }
 
-    /// The one with this number.
     pub fn get(&self, number: u64) -> Option<&RangeLock> {
         self.entries.get(&number)
     }
 
-    /// What has to be written where these are, so that `new` is: an entry, or none any more.
+    /// The changes that turn this table into `new`. `None` removes an entry.
     pub fn changes_to(&self, new: &RangeLocks) -> Vec<(u64, Option<RangeLock>)> {
-        let gone = self.entries.keys().filter(|number| !new.entries.contains_key(number));
+        let removed = self.entries.keys().filter(|number| !new.entries.contains_key(number));
         let changed = new.iter().filter(|(number, lock)| self.get(*number) != Some(lock));
         let changed = changed.map(|(number, lock)| (number, Some(*lock)));
-        gone.map(|number| (*number, None)).chain(changed).collect()
+        removed.map(|number| (*number, None)).chain(changed).collect()
     }
 
-    /// What a request has to wait for.
-    pub fn in_the_way<'a>(&'a self, request: &'a RangeLock) -> impl Iterator<Item = &'a RangeLock> {
-        let settled = self.entries.values().filter(|lock| lock.state != RangeState::Waiting);
-        settled.filter(|lock| conflict(lock, request))
+    /// The held and granted locks that conflict with a request.
+    pub fn conflicts<'a>(&'a self, request: &'a RangeLock) -> impl Iterator<Item = &'a RangeLock> {
+        let active = self.entries.values().filter(|lock| lock.state != RangeState::Waiting);
+        active.filter(|lock| conflict(lock, request))
     }
 
-    /// Before anything is asked for: `flock` gives up the lock that it changes, as everywhere, so
-    /// that two that both want to raise theirs do not wait for each other.
+    /// Runs before each new request. As on other systems, a `flock` conversion drops the old lock
+    /// first, so that two upgrading owners do not deadlock.
     pub fn prepare(&mut self, request: &RangeLock) {
         let is_changed = |lock: &RangeLock| is_held_by(lock, request) && lock.mode != request.mode;
         if request.call == LockCall::Flock {
@@ -120,16 +117,16 @@ impl RangeLocks {
         }
     }
 
-    /// A lock owner has the lock from now on, in place of what it had there.
+    /// Adds a held lock, replacing the owner's previous locks in that range.
     pub fn lock(&mut self, request: &RangeLock) {
         self.unlock(request);
         let mut lock = RangeLock { state: RangeState::Held, ..*request };
-        let is_one = |other: &RangeLock| {
+        let can_merge = |other: &RangeLock| {
             let is_alike = (other.mode, other.handle) == (request.mode, request.handle);
             is_held_by(other, request) && is_alike && touch(other, request)
         };
         let mut number = None;
-        for (joined, other) in self.entries.extract_if(.., |_, other| is_one(other)) {
+        for (joined, other) in self.entries.extract_if(.., |_, other| can_merge(other)) {
             lock.first = lock.first.min(other.first);
             lock.last = lock.last.max(other.last);
             number = number.or(Some(joined));
@@ -138,43 +135,43 @@ impl RangeLocks {
         self.entries.insert(number, lock);
     }
 
-    /// A lock owner has nothing in the range any more. Locks that go beyond it keep the rest.
+    /// Unlocks a range, trimming or splitting the owner's locks that extend beyond it.
     pub fn unlock(&mut self, range: &RangeLock) {
         let is_cut = |lock: &RangeLock| is_held_by(lock, range) && overlap(lock, range);
         let cut: Vec<_> = self.entries.extract_if(.., |_, lock| is_cut(lock)).collect();
         for (number, lock) in cut {
             let before =
                 (lock.first < range.first).then(|| RangeLock { last: range.first - 1, ..lock });
-            let behind =
+            let after =
                 (lock.last > range.last).then(|| RangeLock { first: range.last + 1, ..lock });
-            // The first part keeps the number, so that little has to be written.
+            // The first part keeps the number, to minimise the changes to store.
             let mut number = Some(number);
-            for rest in [before, behind].into_iter().flatten() {
+            for rest in [before, after].into_iter().flatten() {
                 let number = number.take().unwrap_or_else(|| self.next_number());
                 self.entries.insert(number, rest);
             }
         }
     }
 
-    /// Somebody on a host is gone. What was waited for is not touched.
-    pub fn leave(&mut self, host: Holder, gone: Gone) {
-        self.entries.retain(|_, lock| lock.lock_owner.host != host || !gone.has(lock));
+    /// Removes the locks that a close on `host` releases. Requests are not affected.
+    pub fn close(&mut self, host: Holder, closed: Gone) {
+        self.entries.retain(|_, lock| lock.lock_owner.host != host || !closed.releases(lock));
     }
 
-    /// A request that has to wait; returns its number.
+    /// Queues a request and returns its entry number.
     pub fn queue(&mut self, request: &RangeLock) -> u64 {
         let number = self.next_number();
         self.entries.insert(number, RangeLock { state: RangeState::Waiting, ..*request });
         number
     }
 
-    /// A request is given up, whatever became of it.
+    /// Removes a request, waiting or granted.
     pub fn withdraw(&mut self, number: u64) {
         self.entries.remove(&number);
     }
 
-    /// Makes a lock of a request that was granted; `false`: it was not.
-    pub fn take(&mut self, number: u64) -> bool {
+    /// Turns a granted request into a held lock. Returns `false` if it is not granted.
+    pub fn accept_grant(&mut self, number: u64) -> bool {
         let Some(request) = self.get(number).filter(|lock| lock.state == RangeState::Granted)
         else {
             return false;
@@ -185,14 +182,14 @@ impl RangeLocks {
         true
     }
 
-    /// Grants what nobody is in the way of any more, first come first served. Returns the numbers.
+    /// Grants all unblocked requests in order of arrival and returns their numbers.
     pub fn grant(&mut self) -> Vec<u64> {
         let waits = |(_, lock): &(u64, &RangeLock)| lock.state == RangeState::Waiting;
         let waiting: Vec<(u64, RangeLock)> =
             self.iter().filter(waits).map(|(number, lock)| (number, *lock)).collect();
         let mut granted = Vec::new();
         for (number, request) in waiting {
-            if self.in_the_way(&request).next().is_none() {
+            if self.conflicts(&request).next().is_none() {
                 self.entries.insert(number, RangeLock { state: RangeState::Granted, ..request });
                 granted.push(number);
             }
@@ -200,8 +197,8 @@ impl RangeLocks {
         granted
     }
 
-    /// Forgets all of hosts whose life is over.
-    pub fn forget(&mut self, is_over: impl Fn(Holder) -> bool) {
+    /// Removes all entries of ended incarnations.
+    pub fn remove_dead_hosts(&mut self, is_over: impl Fn(Holder) -> bool) {
         self.entries.retain(|_, lock| !is_over(lock.lock_owner.host));
     }
 
@@ -209,32 +206,32 @@ impl RangeLocks {
         match self.entries.last_key_value() {
             None => 0,
             Some((last, _)) if *last < RangeLock::NUMBER_MAX => last + 1,
-            // Only damage leads there.
+            // Only a corrupt table reaches the largest number.
             Some(_) => (0..).find(|number| !self.entries.contains_key(number)).unwrap_or(0),
         }
     }
 }
 
-/// Does the lock owner of `of` hold this, by the same call?
+/// Whether `lock` is held by the owner of `of`, through the same kind of call.
 fn is_held_by(lock: &RangeLock, of: &RangeLock) -> bool {
     lock.state == RangeState::Held && (lock.lock_owner, lock.call) == (of.lock_owner, of.call)
 }
 
-/// Would somebody who begins to wait for `others` wait for itself? `waits_for`: for whom each one
-/// waits now.
-pub fn is_circle(
+/// Whether waiting for `others` closes a cycle in the wait-for graph, whose edges `waits_for`
+/// returns.
+pub fn would_deadlock(
     lock_owner: LockOwner,
     others: Vec<LockOwner>,
     waits_for: impl Fn(LockOwner) -> Vec<LockOwner>,
 ) -> bool {
-    let mut to_see = others;
-    let mut seen = BTreeSet::new();
-    while let Some(other) = to_see.pop() {
+    let mut to_visit = others;
+    let mut visited = BTreeSet::new();
+    while let Some(other) = to_visit.pop() {
         if other == lock_owner {
             return true;
         }
-        if seen.insert(other) {
-            to_see.extend(waits_for(other));
+        if visited.insert(other) {
+            to_visit.extend(waits_for(other));
         }
     }
     false

@@ -1,20 +1,20 @@
-//! Deleted files that programs of other hosts have open.
+//! Deleted files that are open on other hosts.
 //!
 //! ```text
-//!  host that deletes                                host that may have the file open
-//!  the last name goes, the file is an orphan
-//!  rings at all live hosts: look at these files -->  opens them only if they have a name
-//!                                                    open here? takes the lock, records that
-//!  the entry is served  <--------------------------  marks the entry as served
-//!  takes the lock, reads the records
-//!    of no live host: frees the file
-//!    of one:          keeps it  <------------------  the last handle is closed: rings again
+//!  deleting host                                 every other live host
+//!  removes the last link, lists an orphan
+//!  rings the doorbell with a query  ---------->  checks the link count on later opens
+//!                                                if open: locks it, stores an opener entry
+//!  sees the query served  <--------------------  marks the doorbell entry as served
+//!  acquires the lock, reads the opener entries
+//!    none of a live host: frees the file
+//!    otherwise: defers  <----------------------  rings on the last close
 //! ```
 //!
 //! Invariants:
-//! - A deleted file is freed only when each host that was live after its last name had gone has
-//!   answered or is gone, and no record of a live host is left.
-//! - A host that has answered for a file opens no new handle of it, but beside one that it has.
+//! - A deleted file is freed only when every host that was live after the last unlink has
+//!   acknowledged the query or has ended, and no live host has an opener entry.
+//! - After acknowledging, a host opens the file only while it has another handle to it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lunfs_format::{BellState, BlockNo, DOORBELL_LOCKS, Doorbell, Holder, Request};
 
-use super::entries;
+use super::read_opener_entries;
 use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::file::Files;
@@ -30,23 +30,23 @@ use crate::inode::handles::decoded;
 use crate::store::load::HeldTree;
 use crate::types::FileId;
 
-/// Files that hosts are asked about at once: two entries of a doorbell. The others are left to
-/// those who need a lock, perhaps to answer a question.
+/// Files per query: two doorbell entries. The other entries stay free for lock requests, which
+/// serving a query may need.
 const BATCH: usize = 2 * DOORBELL_LOCKS;
-/// How long an answer is waited for before the question is withdrawn.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// Shortest and longest pause between two looks at a question.
+/// Time after which an unacknowledged query is withdrawn.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Minimum and maximum polling interval of a query.
 const POLL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
-/// How long a file that is open elsewhere is left alone if no host says that it was closed.
-const KEPT: Duration = Duration::from_secs(30);
-/// Files without names, or that may have none, of which a host remembers that.
+/// Delay before a deferred file is queried again, unless a host reports a close.
+const REQUERY_AFTER: Duration = Duration::from_secs(30);
+/// Maximum number of possibly deleted files to remember.
 const SUSPECTS_MAX: usize = 16_384;
-/// How often a host tries to tell another one that it has closed a deleted file.
-const TRIES: u32 = 8;
+/// Attempts to notify a host that a deleted file was closed.
+const ATTEMPTS: u32 = 8;
 
-/// Files that must not be opened before a look whether they still have a name: those that another
-/// host asked about, and those that this one is about to free. The oldest are forgotten first; a
-/// program that looks a file up and then opens it is faster than so many deletions.
+/// Files whose link count must be checked on open: those queried by another host, and those this
+/// host is about to free. The oldest are evicted first, on the assumption that fewer than
+/// `SUSPECTS_MAX` deletions happen between a lookup and its open.
 #[derive(Default)]
 struct Suspects {
     since: BTreeMap<BlockNo, u64>,
@@ -74,43 +74,46 @@ impl Suspects {
     }
 }
 
-/// A deleted file that this host has listed and other hosts have open.
-struct Kept {
-    by: Vec<Holder>,
+/// An orphan of this host that cannot be freed yet because other hosts may have it open.
+struct Deferred {
+    hosts: Vec<Holder>,
     until: Instant,
 }
 
-/// What this host knows of deleted files.
+/// This host's state about deleted files.
 #[derive(Default)]
-pub struct Deleted {
+pub struct DeletedFiles {
     suspects: Suspects,
-    /// Files that other hosts are to be asked about, and whether they all have answered.
-    questions: BTreeMap<FileId, Option<bool>>,
-    kept: BTreeMap<FileId, Kept>,
+    /// Queried files. `None` while queued, then whether all hosts acknowledged.
+    queries: BTreeMap<FileId, Option<bool>>,
+    deferred: BTreeMap<FileId, Deferred>,
 }
 
-impl Deleted {
-    /// May this file have lost its name?
+impl DeletedFiles {
+    /// Whether the file may have been deleted.
     pub fn is_suspect(&self, file: FileId) -> bool {
         self.suspects.since.contains_key(&file.addr)
     }
 
-    /// It has one.
+    /// Notes that the file is still linked.
     pub fn clear(&mut self, file: FileId) {
         self.suspects.remove(file.addr);
     }
 
-    /// Questions that wait to be asked, some at a time.
+    /// The next batch of queued queries.
     fn next_batch(&self) -> Vec<FileId> {
-        let waiting = self.questions.iter().filter(|(_, answer)| answer.is_none());
+        let waiting = self.queries.iter().filter(|(_, ack)| ack.is_none());
         waiting.map(|(file, _)| *file).take(BATCH).collect()
     }
 }
 
 impl Files {
-    /// Those of these deleted files that no other live host has open, and none will open. The
-    /// others are tried again later.
-    pub(in crate::file) async fn closed_elsewhere(&self, files: &[FileId]) -> Result<Vec<FileId>> {
+    /// Queries the other hosts and returns the deleted files that none has open or can still open.
+    /// The rest are deferred. May recover dead hosts.
+    pub(in crate::file) async fn query_closed_elsewhere(
+        &self,
+        files: &[FileId],
+    ) -> Result<Vec<FileId>> {
         for file in files {
             self.deleted.borrow_mut().suspects.add(file.addr);
         }
@@ -118,37 +121,37 @@ impl Files {
             return Ok(files.to_vec());
         }
         let mut closed = Vec::new();
-        for file in self.ask_about(files).await? {
+        for file in self.query_files(files).await? {
             match self.openers_of_deleted(file).await {
-                Ok(by) if !by.is_empty() => self.keep_for_others(file, by),
+                Ok(hosts) if !hosts.is_empty() => self.defer(file, hosts),
                 Ok(_) => closed.push(file),
-                // It was freed meanwhile, or half of that was done: whoever frees it finds out.
+                // Already freed, or partly freed: `reap` handles both.
                 Err(e) if e.kind == Kind::Stale => closed.push(file),
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 Err(e) => {
                     let error = &e;
-                    tracing::warn!(event = "reap", file = %file.addr, %error, "it stays for now");
-                    self.keep_for_others(file, Vec::new());
+                    tracing::warn!(event = "reap", file = %file.addr, %error, "freeing deferred");
+                    self.defer(file, Vec::new());
                 }
             }
         }
-        self.deleted.borrow_mut().kept.retain(|file, _| !closed.contains(file));
+        self.deleted.borrow_mut().deferred.retain(|file, _| !closed.contains(file));
         Ok(closed)
     }
 
-    /// Is it known that another host has this deleted file open, and too early to ask again?
-    pub(in crate::file) fn is_kept_for_others(&self, file: FileId) -> bool {
+    /// Whether the file was deferred and it is too early to query again.
+    pub(in crate::file) fn is_deferred(&self, file: FileId) -> bool {
         let deleted = self.deleted.borrow();
-        deleted.kept.get(&file).is_some_and(|kept| {
-            self.device.now() < kept.until
-                && !kept.by.iter().any(|host| self.members.is_over(*host))
+        deleted.deferred.get(&file).is_some_and(|deferred| {
+            self.device.now() < deferred.until
+                && !deferred.hosts.iter().any(|host| self.members.is_over(*host))
         })
     }
 
-    fn keep_for_others(&self, file: FileId, by: Vec<Holder>) {
-        let until = self.device.now() + KEPT;
-        let slots: Vec<u32> = by.iter().map(|host| host.slot.0).collect();
-        if self.deleted.borrow_mut().kept.insert(file, Kept { by, until }).is_none() {
+    fn defer(&self, file: FileId, hosts: Vec<Holder>) {
+        let until = self.device.now() + REQUERY_AFTER;
+        let slots: Vec<u32> = hosts.iter().map(|host| host.slot.0).collect();
+        if self.deleted.borrow_mut().deferred.insert(file, Deferred { hosts, until }).is_none() {
             tracing::info!(event = "deleted_open", file = %file.addr, ?slots, "open elsewhere");
         }
     }
@@ -157,95 +160,94 @@ impl Files {
         let _guard = self.locks.acquire(file).await?;
         let (store, xattrs) =
             (HeldTree { store: &self.store, id: file }, self.inodes.current(file).xattrs);
-        let openers = decoded(&entries(&store, &xattrs).await?);
-        let elsewhere = openers.iter().filter(|opener| self.is_elsewhere(file, opener));
+        let openers = decoded(&read_opener_entries(&store, &xattrs).await?);
+        let elsewhere = openers.iter().filter(|opener| self.is_remote_opener(file, opener));
         Ok(elsewhere.map(|opener| opener.host).collect())
     }
 
-    /// Asks all other live hosts about deleted files, together with those that other tasks want to
-    /// know about. Returns the files about which every host has answered.
-    async fn ask_about(&self, files: &[FileId]) -> Result<Vec<FileId>> {
-        let mut answered = Vec::new();
+    /// Queries all other live hosts, batching with concurrent callers. Returns the files for which
+    /// every host acknowledged.
+    async fn query_files(&self, files: &[FileId]) -> Result<Vec<FileId>> {
+        let mut acked = Vec::new();
         for file in files {
             loop {
-                let known = *self.deleted.borrow_mut().questions.entry(*file).or_default();
-                if let Some(is_answered) = known {
-                    answered.extend(is_answered.then_some(*file));
+                let known = *self.deleted.borrow_mut().queries.entry(*file).or_default();
+                if let Some(is_acked) = known {
+                    acked.extend(is_acked.then_some(*file));
                     break;
                 }
-                // All of `files` wait by now, so that the first round takes them together.
+                // Queue all files now, so that they share the first batch.
                 for other in files {
-                    self.deleted.borrow_mut().questions.entry(*other).or_default();
+                    self.deleted.borrow_mut().queries.entry(*other).or_default();
                 }
-                let _turn = self.asking.lock().await;
+                let _guard = self.query_lock.lock().await;
                 let batch = self.deleted.borrow().next_batch();
-                let told = self.ask_hosts(&batch).await;
-                let is_answered = matches!(told, Ok(true));
-                for asked in batch {
-                    self.deleted.borrow_mut().questions.insert(asked, Some(is_answered));
+                let result = self.query_hosts(&batch).await;
+                let is_acked = matches!(result, Ok(true));
+                for sent in batch {
+                    self.deleted.borrow_mut().queries.insert(sent, Some(is_acked));
                 }
-                if let Err(e) = told {
+                if let Err(e) = result {
                     if e.kind == Kind::Stopped {
                         return Err(e);
                     }
-                    tracing::warn!(event = "reap", error = %e, "hosts cannot be asked");
+                    tracing::warn!(event = "reap", error = %e, "cannot query other hosts");
                 }
             }
         }
         for file in files {
-            self.deleted.borrow_mut().questions.remove(file);
-            if !answered.contains(file) {
-                self.keep_for_others(*file, Vec::new());
+            self.deleted.borrow_mut().queries.remove(file);
+            if !acked.contains(file) {
+                self.defer(*file, Vec::new());
             }
         }
-        Ok(answered)
+        Ok(acked)
     }
 
-    /// Rings at all other live hosts and waits until each has looked at these files. `false`: one
-    /// did not in time.
-    async fn ask_hosts(&self, files: &[FileId]) -> Result<bool> {
+    /// Sends one batch to all other live hosts and waits. Returns `false` if any times out.
+    async fn query_hosts(&self, files: &[FileId]) -> Result<bool> {
         if files.is_empty() || self.lifecycle.is_closing() {
             return Ok(files.is_empty());
         }
         let hosts = self.members.living_hosts().await?;
         let locks: Vec<BlockNo> = files.iter().map(|file| file.addr).collect();
-        let extent_ranges = || locks.chunks(DOORBELL_LOCKS);
-        let questions =
-            hosts.iter().flat_map(|host| extent_ranges().map(|part| self.ask_host(*host, part)));
-        let mut is_answered = true;
-        for answer in join_all(questions).await {
-            is_answered &= answer?;
+        let chunks = || locks.chunks(DOORBELL_LOCKS);
+        let queries =
+            hosts.iter().flat_map(|host| chunks().map(|part| self.query_host(*host, part)));
+        let mut is_acked = true;
+        for ack in join_all(queries).await {
+            is_acked &= ack?;
         }
-        Ok(is_answered)
+        Ok(is_acked)
     }
 
-    /// Has one host look at up to 32 files. `false`: it did not in time.
-    async fn ask_host(&self, host: Holder, files: &[BlockNo]) -> Result<bool> {
-        let end = self.device.now() + ANSWER_MAX;
-        let mut asked: Option<(u32, Doorbell)> = None;
+    /// Queries one host about up to 32 files. Returns `false` on timeout.
+    async fn query_host(&self, host: Holder, files: &[BlockNo]) -> Result<bool> {
+        let deadline = self.device.now() + QUERY_TIMEOUT;
+        let mut sent: Option<(u32, Doorbell)> = None;
         let mut pause = POLL.0;
-        let is_answered = loop {
-            match &asked {
-                None => asked = self.members.ring_at(host, files, Request::LookAtRanges).await?,
+        let is_acked = loop {
+            match &sent {
+                None => sent = self.members.ring_at(host, files, Request::LookAtRanges).await?,
                 Some((entry, bell)) if self.is_served(host, *entry, bell).await? => break true,
                 Some(_) => {}
             }
             match self.members.recover_holder_if_dead(host).await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
-                // A slot that cannot be read now may be read later.
+                // An unreadable slot is retried in the next round.
                 Ok(()) | Err(_) => {}
             }
-            if self.is_gone(host) {
+            if self.has_exited(host) {
                 break true;
             }
-            if self.lifecycle.is_closing() || self.device.now() >= end {
+            if self.lifecycle.is_closing() || self.device.now() >= deadline {
                 break false;
             }
             self.device.sleep_about(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
         };
-        if let (Some((entry, bell)), false) = (asked, is_answered) {
-            // It would keep others from ringing there.
+        if let (Some((entry, bell)), false) = (sent, is_acked) {
+            // Withdraw the query, or it would block this doorbell entry for other hosts.
             let withdrawn =
                 Doorbell { state: BellState::Served, nonce: self.device.nonce(), ..bell.clone() };
             self.members
@@ -253,10 +255,10 @@ impl Files {
                 .swap_bell(&self.device, host.slot, entry, &bell, &withdrawn)
                 .await?;
         }
-        Ok(is_answered)
+        Ok(is_acked)
     }
 
-    /// While somebody waits at an entry, only its host and the ringer change it.
+    /// Only the sender and the receiver change a pending entry, so a new nonce means served.
     async fn is_served(&self, host: Holder, entry: u32, bell: &Doorbell) -> Result<bool> {
         let whole = self.members.region.read_whole(&self.device, host.slot).await?;
         let bells = self.members.region.bells(host.slot, self.members.region.doorbell(&whole));
@@ -264,8 +266,8 @@ impl Files {
         Ok(now.is_some_and(|(_, now)| now.nonce != bell.nonce))
     }
 
-    /// Has the program of this host ended, recovered or not?
-    fn is_gone(&self, host: Holder) -> bool {
+    /// Whether the host's daemon has exited, recovered or not.
+    fn has_exited(&self, host: Holder) -> bool {
         let last = self
             .members
             .last_seen(host.slot)
@@ -274,24 +276,24 @@ impl Files {
             || last.is_some_and(|heartbeat| self.members.is_proven_gone(&heartbeat))
     }
 
-    /// Another host asks about these files: they may be deleted, or closed where it has some that
-    /// this one keeps. When this returns, what is deleted and open here says so in its body.
+    /// Serves a doorbell about files that another host has deleted, or has closed after this host
+    /// deferred them. On return, each deleted file that is open here has an opener entry.
     pub(crate) async fn answer_deleted_query(&self, locks: &[BlockNo]) -> Result<()> {
         let closed: Vec<FileId> = {
             let mut deleted = self.deleted.borrow_mut();
             locks.iter().for_each(|file| deleted.suspects.add(*file));
-            let closed = deleted.kept.extract_if(.., |file, _| locks.contains(&file.addr));
+            let closed = deleted.deferred.extract_if(.., |file, _| locks.contains(&file.addr));
             closed.map(|(file, _)| file).collect()
         };
-        closed.into_iter().for_each(|file| self.reap_soon(file));
+        closed.into_iter().for_each(|file| self.spawn_reap(file));
         for file in self.used_at(locks) {
             if !self.inodes.is_open(file) {
-                // The body still says so: removing the record has failed before.
-                self.remove_record(file);
+                // An earlier attempt to remove the opener entry failed.
+                self.spawn_remove_opener(file);
                 continue;
             }
-            match self.record_if_deleted(file).await {
-                // It was freed before somebody asked, by an older host.
+            match self.publish_if_deleted(file).await {
+                // An older version freed it without a query.
                 Err(e) if e.kind == Kind::Stale => {}
                 other => other?,
             }
@@ -299,15 +301,15 @@ impl Files {
         Ok(())
     }
 
-    /// The files at these addresses that programs of this host have open, or that say so.
+    /// The files at these addresses for which this host has a handle or an opener entry.
     fn used_at(&self, locks: &[BlockNo]) -> Vec<FileId> {
         let inodes = self.inodes.states.borrow();
         let births = |addr| FileId { addr, birth: 0 }..=FileId { addr, birth: u64::MAX };
         let here = locks.iter().flat_map(|addr| inodes.range(births(*addr)));
-        here.filter(|(_, inode)| inode.handles.is_needed()).map(|(file, _)| *file).collect()
+        here.filter(|(_, state)| state.handles.is_needed()).map(|(file, _)| *file).collect()
     }
 
-    async fn record_if_deleted(&self, file: FileId) -> Result<()> {
+    async fn publish_if_deleted(&self, file: FileId) -> Result<()> {
         let guard = self.locks.acquire(file).await?;
         if self.inodes.current(file).nlink > 0 {
             return Ok(());
@@ -315,13 +317,13 @@ impl Files {
         self.record_handles(&guard).await
     }
 
-    /// The last handle of a deleted file was closed here: whoever has listed the file frees it.
-    pub(super) fn tell_closed(&self, file: FileId) {
+    /// Broadcasts the last close of a deleted file, so that the host that lists it can free it.
+    pub(super) fn notify_closed(&self, file: FileId) {
         self.lifecycle.spawn_service(&self.weak, move |files| async move {
-            // Who cannot be told asks again after a while.
+            // Best effort: a host that misses this repeats its query later.
             let Ok(hosts) = files.members.living_hosts().await else { return };
             for host in hosts {
-                for _ in 0..TRIES {
+                for _ in 0..ATTEMPTS {
                     match files.members.ring(host, &[file.addr], Request::LookAtRanges).await {
                         Ok(false) => files.device.sleep_about(POLL.1).await,
                         Ok(true) | Err(_) => break,
@@ -337,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_suspects_are_forgotten_first() {
+    fn oldest_suspects_are_evicted_first() {
         let mut suspects = Suspects::default();
         let count = SUSPECTS_MAX as u64;
         (1..=count).for_each(|file| suspects.add(BlockNo(file)));

@@ -1,10 +1,10 @@
-//! The table against a model that knows bytes only, and the cases that the model cannot tell.
+//! Tests of the lock table against a per-byte model, and of cases that the model does not cover.
 
 use lunfs_format::{Incarnation, LOCK_LAST, SlotNo};
 
 use super::*;
 
-/// Bytes of the model's file. The table's last one stands for the end of all files.
+/// File size in the model. Its last byte stands for `LOCK_LAST`.
 const BYTES: usize = 12;
 
 fn lock_owner(slot: u32, id: u64) -> LockOwner {
@@ -24,10 +24,10 @@ fn request(lock_owner: LockOwner, (first, last): (u64, u64), mode: RangeMode) ->
     }
 }
 
-/// What a lock owner may do with a byte, and through which open file it was locked.
+/// An owner's lock on one byte: mode and handle.
 type Byte = Option<(RangeMode, u64)>;
 
-/// What each lock owner may do with each byte, and who waits, in the order of arrival.
+/// Per-byte locks of each owner, and requests in order of arrival.
 #[derive(Default)]
 struct Model {
     held: BTreeMap<(LockOwner, u8), [Byte; BYTES]>,
@@ -46,20 +46,20 @@ impl Model {
         held[bytes(lock)].fill(mode.map(|mode| (mode, lock.handle)));
     }
 
-    fn leave(&mut self, host: Holder, gone: Gone) {
+    fn close(&mut self, host: Holder, closed: Gone) {
         for ((lock_owner, call), held) in &mut self.held {
             for byte in held.iter_mut().filter(|_| lock_owner.host == host) {
-                let is_its = match gone {
+                let matches = match closed {
                     Gone::Process(id) => (lock_owner.id, *call) == (id, LockCall::Fcntl as u8),
                     Gone::Handle(handle) => byte.is_some_and(|(_, through)| through == handle),
                 };
-                *byte = byte.filter(|_| !is_its);
+                *byte = byte.filter(|_| !matches);
             }
         }
     }
 
     fn is_free(&self, request: &RangeLock) -> bool {
-        let may = |other: Option<RangeMode>| match other {
+        let compatible = |other: Option<RangeMode>| match other {
             None => true,
             Some(other) => (other, request.mode) == (RangeMode::Read, RangeMode::Read),
         };
@@ -67,12 +67,12 @@ impl Model {
             *lock_owner != request.lock_owner && *call == request.call as u8
         });
         let held = others.map(|(_, held)| {
-            held[bytes(request)].iter().all(|byte| may(byte.map(|(mode, _)| mode)))
+            held[bytes(request)].iter().all(|byte| compatible(byte.map(|(mode, _)| mode)))
         });
         let granted = self.granted.values().map(|other| {
             other.lock_owner == request.lock_owner
                 || other.call != request.call
-                || may(Some(other.mode))
+                || compatible(Some(other.mode))
                 || !bytes(request).any(|byte| bytes(other).contains(&byte))
         });
         held.chain(granted).all(|is_free| is_free)
@@ -111,12 +111,12 @@ impl Model {
         assert_eq!(numbers(RangeState::Waiting), waiting);
         assert_eq!(numbers(RangeState::Granted), self.granted.keys().copied().collect::<Vec<_>>());
         for (number, lock) in table.iter() {
-            let is_one = |other: &RangeLock| {
+            let can_merge = |other: &RangeLock| {
                 let is_alike = (other.mode, other.handle) == (lock.mode, lock.handle);
                 is_held_by(lock, other) && is_held_by(other, lock) && is_alike
             };
-            let twin = table.iter().find(|(n, o)| *n != number && is_one(o) && touch(lock, o));
-            assert_eq!(twin, None, "two entries that could be one");
+            let twin = table.iter().find(|(n, o)| *n != number && can_merge(o) && touch(lock, o));
+            assert_eq!(twin, None, "adjacent entries were not merged");
         }
     }
 }
@@ -124,48 +124,47 @@ impl Model {
 struct Random(u64);
 
 impl Random {
-    fn backing_runs(&mut self, end: u64) -> u64 {
+    fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         (self.0 >> 33) % end
     }
 }
 
-/// Any order of requests leaves what each byte by itself says.
 #[test]
-fn a_random_history_is_that_of_single_bytes() {
+fn random_operations_match_the_per_byte_model() {
     let mut random = Random(7);
-    let mut met = [0u32; 6];
+    let mut coverage = [0u32; 6];
     for _ in 0..400 {
         let (mut table, mut model) = (RangeLocks::default(), Model::default());
         for _ in 0..80 {
-            let (a, b) = (random.backing_runs(BYTES as u64), random.below(BYTES as u64));
+            let (a, b) = (random.below(BYTES as u64), random.below(BYTES as u64));
             let end = |byte: u64| if byte == BYTES as u64 - 1 { LOCK_LAST } else { byte };
-            let mode = if random.backing_runs(2) == 0 { RangeMode::Read } else { RangeMode::Write };
-            let who = lock_owner(random.backing_runs(2) as u32, random.below(3));
-            let call = if random.backing_runs(5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
+            let mode = if random.below(2) == 0 { RangeMode::Read } else { RangeMode::Write };
+            let owner = lock_owner(random.below(2) as u32, random.below(3));
+            let call = if random.below(5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
             let range =
                 if call == LockCall::Flock { (0, LOCK_LAST) } else { (a.min(b), end(a.max(b))) };
-            let handle = random.backing_runs(3);
-            let request = RangeLock { call, handle, ..request(who, range, mode) };
-            let act = random.backing_runs(10);
-            match act {
+            let handle = random.below(3);
+            let request = RangeLock { call, handle, ..request(owner, range, mode) };
+            let op = random.below(10);
+            match op {
                 0..5 => {
                     if call == LockCall::Flock {
-                        let held = model.held.get(&(who, call as u8)).and_then(|held| held[0]);
+                        let held = model.held.get(&(owner, call as u8)).and_then(|held| held[0]);
                         if held.is_some_and(|(held, _)| held != mode) {
                             model.set(&request, None);
                         }
                     }
                     table.prepare(&request);
-                    let is_free = table.in_the_way(&request).next().is_none();
+                    let is_free = table.conflicts(&request).next().is_none();
                     assert_eq!(is_free, model.is_free(&request), "{request:?} in {table:?}");
                     if is_free {
                         table.lock(&request);
                         model.set(&request, Some(mode));
-                        met[0] += 1;
-                    } else if random.backing_runs(2) == 0 {
+                        coverage[0] += 1;
+                    } else if random.below(2) == 0 {
                         model.waiting.push((table.queue(&request), request));
-                        met[1] += 1;
+                        coverage[1] += 1;
                     }
                 }
                 5..8 => {
@@ -173,69 +172,70 @@ fn a_random_history_is_that_of_single_bytes() {
                     model.set(&request, None);
                 }
                 8 => {
-                    let gone = match random.backing_runs(2) {
-                        0 => Gone::Process(who.id),
+                    let closed = match random.below(2) {
+                        0 => Gone::Process(owner.id),
                         _ => Gone::Handle(handle),
                     };
-                    table.leave(who.host, gone);
-                    model.leave(who.host, gone);
+                    table.close(owner.host, closed);
+                    model.close(owner.host, closed);
                 }
                 _ => {
-                    let pick = random.backing_runs(4) as usize;
-                    let asked = model.waiting.iter().map(|(number, _)| *number);
-                    let all: Vec<u64> = asked.chain(model.granted.keys().copied()).collect();
+                    let pick = random.below(4) as usize;
+                    let waiting = model.waiting.iter().map(|(number, _)| *number);
+                    let all: Vec<u64> = waiting.chain(model.granted.keys().copied()).collect();
                     let Some(number) = all.get(pick).copied() else { continue };
                     match model.granted.remove(&number) {
-                        Some(request) if random.backing_runs(3) > 0 => {
-                            assert!(table.take(number));
+                        Some(request) if random.below(3) > 0 => {
+                            assert!(table.accept_grant(number));
                             model.set(&request, Some(request.mode));
-                            met[2] += 1;
+                            coverage[2] += 1;
                         }
                         granted => {
-                            assert!(granted.is_some() || !table.take(number));
+                            assert!(granted.is_some() || !table.accept_grant(number));
                             table.withdraw(number);
                             model.waiting.retain(|(other, _)| *other != number);
-                            met[3] += 1;
+                            coverage[3] += 1;
                         }
                     }
                 }
             }
             let granted = table.grant();
             model.grant();
-            met[4] += granted.len() as u32;
+            coverage[4] += granted.len() as u32;
             model.compare(&table);
-            assert_eq!(table.grant(), [0; 0], "whoever can be granted is");
+            assert_eq!(table.grant(), [0; 0], "a grantable request was left waiting");
         }
-        met[5] += u32::from(table.len() > 4);
+        coverage[5] += u32::from(table.len() > 4);
     }
-    assert!(met.iter().all(|count| *count > 100), "{met:?}");
+    assert!(coverage.iter().all(|count| *count > 100), "{coverage:?}");
 }
 
 #[test]
-fn who_raises_a_lock_with_flock_gives_it_up_first() {
+fn flock_upgrade_drops_the_old_lock_first() {
     let [a, b] = [1, 2].map(|id| lock_owner(0, id));
-    let of = |who, mode| RangeLock { call: LockCall::Flock, ..request(who, (0, LOCK_LAST), mode) };
+    let of =
+        |owner, mode| RangeLock { call: LockCall::Flock, ..request(owner, (0, LOCK_LAST), mode) };
     let mut table = RangeLocks::default();
-    for who in [a, b] {
-        table.lock(&of(who, RangeMode::Read));
+    for owner in [a, b] {
+        table.lock(&of(owner, RangeMode::Read));
     }
-    let raised = of(a, RangeMode::Write);
-    table.prepare(&raised);
-    let number = table.queue(&raised);
+    let upgrade = of(a, RangeMode::Write);
+    table.prepare(&upgrade);
+    let number = table.queue(&upgrade);
     assert_eq!(table.grant(), [0; 0]);
     table.prepare(&of(b, RangeMode::Write));
-    assert_eq!(table.grant(), [number], "two that raise theirs do not wait for each other");
-    // The same mode once more gives nothing up.
-    assert!(table.take(number));
+    assert_eq!(table.grant(), [number], "two upgrades must not deadlock");
+    // Requesting the same mode again releases nothing.
+    assert!(table.accept_grant(number));
     let before = table.clone();
-    table.prepare(&raised);
+    table.prepare(&upgrade);
     assert_eq!(table, before);
 }
 
-/// The kernel gives the number of an open file that is gone to the next one, and tells of the end
-/// of the first after that: it must not take the lock of the second.
+/// The kernel may reuse the lock owner ID of a closed file before it reports the release. That
+/// release must not drop the lock of the new open file.
 #[test]
-fn the_end_of_an_open_file_leaves_what_the_next_one_has_locked() {
+fn late_release_keeps_locks_of_a_reused_owner_id() {
     let same = lock_owner(0, 7);
     for call in [LockCall::Fcntl, LockCall::Flock] {
         let of =
@@ -243,29 +243,29 @@ fn the_end_of_an_open_file_leaves_what_the_next_one_has_locked() {
         let mut table = RangeLocks::default();
         table.lock(&of(1));
         table.lock(&of(2));
-        table.leave(same.host, Gone::Handle(1));
+        table.close(same.host, Gone::Handle(1));
         assert_eq!(table.iter().map(|(_, lock)| lock.handle).collect::<Vec<_>>(), [2]);
-        table.leave(same.host, Gone::Handle(2));
+        table.close(same.host, Gone::Handle(2));
         assert!(table.is_empty());
     }
 }
 
 #[test]
-fn entries_of_a_life_that_is_over_are_in_nobodys_way() {
+fn locks_of_an_ended_incarnation_do_not_block() {
     let dead = lock_owner(3, 1);
     let mut table = RangeLocks::default();
     table.lock(&request(dead, (0, 9), RangeMode::Write));
     let mine = request(lock_owner(4, 1), (5, 5), RangeMode::Write);
     let number = table.queue(&mine);
-    table.forget(|host| host.slot == SlotNo(9));
+    table.remove_dead_hosts(|host| host.slot == SlotNo(9));
     assert_eq!(table.grant(), [0; 0]);
-    table.forget(|host| host == dead.host);
+    table.remove_dead_hosts(|host| host == dead.host);
     assert_eq!(table.grant(), [number]);
     assert_eq!(table.len(), 1);
 }
 
 #[test]
-fn what_is_written_is_what_changed() {
+fn only_changed_entries_are_stored() {
     let me = lock_owner(1, 1);
     let mut old = RangeLocks::default();
     old.lock(&request(me, (0, 99), RangeMode::Write));
@@ -286,9 +286,9 @@ fn what_is_written_is_what_changed() {
     assert_eq!(old.changes_to(&RangeLocks::default()).len(), 2);
 }
 
-/// A number that only damage brings about must not make the next one impossible.
+/// A corrupt entry with the largest number must not block new entries.
 #[test]
-fn there_is_always_a_next_number() {
+fn entry_numbers_wrap_after_the_maximum() {
     let me = lock_owner(1, 1);
     let mut table = RangeLocks::default();
     table.entries.insert(RangeLock::NUMBER_MAX, request(me, (0, 0), RangeMode::Read));
@@ -297,15 +297,15 @@ fn there_is_always_a_next_number() {
 }
 
 #[test]
-fn a_circle_is_found_and_a_chain_is_not() {
+fn wait_cycle_is_a_deadlock_but_a_chain_is_not() {
     let [a, b, c, d] = [1, 2, 3, 4].map(|id| lock_owner(0, id));
-    let waits_for = |who: LockOwner| match who.id {
+    let waits_for = |owner: LockOwner| match owner.id {
         1 => vec![d, b],
         2 => vec![c],
         _ => vec![],
     };
-    assert!(is_circle(c, vec![a], waits_for));
-    assert!(!is_circle(d, vec![b], waits_for));
-    let mad = |_: LockOwner| vec![a, b, c];
-    assert!(!is_circle(d, vec![a], mad), "a circle of others ends, too");
+    assert!(would_deadlock(c, vec![a], waits_for));
+    assert!(!would_deadlock(d, vec![b], waits_for));
+    let cyclic = |_: LockOwner| vec![a, b, c];
+    assert!(!would_deadlock(d, vec![a], cyclic), "a cycle among other owners is ignored");
 }
