@@ -292,7 +292,12 @@ impl Files {
                         // Other hosts see the file as open until a retry succeeds or this
                         // incarnation ends.
                         let error = &e;
-                        tracing::warn!(event = "opener", file = %file.addr, %error, "cannot remove the opener entry");
+                        tracing::warn!(
+                            event = "opener",
+                            file = %file.addr,
+                            %error,
+                            "cannot remove the opener entry"
+                        );
                     }
                     Ok(()) | Err(_) => return,
                 }
