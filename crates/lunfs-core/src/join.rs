@@ -1,19 +1,16 @@
-//! Joining: how a mount comes to a slot and a journal.
-//!
-//! | module | what it holds |
-//! |---|---|
-//! | `journal` | a place for the journal of a host that brought none |
+//! Mounting: acquires a slot and a journal.
 //!
 //! ```text
-//! liveness lock -> slot Free->Joining -> heartbeats begin -> journal named in the heartbeat
-//!           -> its group taken -> orphan directory, journal header -> Live
+//! liveness lock -> slot Free->Joining -> heartbeats start -> journal named in the heartbeat
+//!           -> its group acquired -> orphan list, journal header -> Live
 //! ```
 //!
-//! Each arrow is durable before the next begins. A crash between any two leaves a slot that others
-//! recover; a journal group that was named but not taken is simply not a journal: its lock says
-//! so.
+//! Each step is durable before the next begins. A crash between any two leaves a slot that other
+//! hosts recover. A group that was named but not acquired is not a journal, as its lock shows.
+//!
+//! The submodule `journal` finds a group for the journal if the slot has none.
 
-pub(crate) mod journal;
+mod journal;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -50,9 +47,9 @@ impl Volume {
         })
     }
 
-    /// One attempt. `None`: another one may do better. There was no place for a journal, but now a
-    /// dead host has left a slot and its journal; or the journal that came with the slot is of no
-    /// use, and the slot is among the `unfit`.
+    /// One attempt to join. Returns `None` if a retry may succeed: either there was no space for a
+    /// journal and a recovery has since freed a slot that has one, or the slot's journal is
+    /// unusable and the slot was added to `unfit`.
     async fn join(
         env: Env,
         options: MountOptions,
@@ -60,7 +57,7 @@ impl Volume {
     ) -> Result<Option<Rc<Volume>>> {
         let sb = read_superblock(&env).await?;
         let device = Device::new(env, sb.logical_block);
-        // Until a slot is ours, all we write is the compare-and-write that takes one.
+        // There is no lease without a slot; the only write until then acquires the slot.
         device.set_lease(Instant::FAR);
         let volume = Volume::new(sb, device, options);
         let joined = volume.members.take_slot(unfit).await?;
@@ -80,7 +77,7 @@ impl Volume {
                         event = "journal_unfit",
                         slot = joined.slot.0,
                         error = %e,
-                        "another slot is tried"
+                        "trying another slot"
                     );
                     unfit.push((joined.slot, e));
                     Ok(false)
@@ -94,7 +91,7 @@ impl Volume {
             Either::Left((Ok(true), heartbeats)) => {
                 is_set_up.set(true);
                 volume.members.heartbeat_now.notify_one();
-                volume.hear_all(heartbeats).await.map(|()| true)
+                volume.drain_heartbeats(heartbeats).await.map(|()| true)
             }
             Either::Left((done, _)) => done,
             Either::Right(((), setup)) => match volume.device.stopped() {
@@ -103,33 +100,35 @@ impl Volume {
             },
         };
         if !done? {
-            // What the recovery left to do is listed in the journal's group: whoever comes there
-            // does it. The tasks would keep this volume in memory.
-            drop(volume.lifecycle.to_run.borrow_mut().take());
+            // Queued tasks would keep this volume in memory. Their work stays on the orphan list of
+            // the recovered slot, for its next host.
+            drop(volume.lifecycle.task_queue.borrow_mut().take());
             return Ok(None);
         }
         tracing::info!(event = "live", slot = joined.slot.0, incarnation = joined.incarnation.0);
         volume.lifecycle.spawn(&volume.weak, |volume| async move {
             if let Err(e) = volume.files.reap_orphans().await {
-                tracing::warn!(event = "reap", error = %e, "some deleted files stay for now");
+                tracing::warn!(event = "reap", error = %e, "cannot free all deleted files yet");
             }
         });
         Ok(Some(volume))
     }
 
-    /// Ends when every heartbeat so far was answered.
-    async fn hear_all(&self, heartbeats: impl Future<Output = ()> + Unpin) -> Result<()> {
-        let late = self.device.sleep(HANG_MAX);
-        if let Either::Right(_) = select(heartbeats, late).await {
-            return Err(self.device.self_fence("a pulse of this host has been hanging for 30 s"));
+    /// Waits until all heartbeats in flight have completed.
+    async fn drain_heartbeats(&self, heartbeats: impl Future<Output = ()> + Unpin) -> Result<()> {
+        let timeout = self.device.sleep(HANG_MAX);
+        if let Either::Right(_) = select(heartbeats, timeout).await {
+            return Err(self
+                .device
+                .self_fence("a heartbeat of this host has been hanging for 30 s"));
         }
         self.device.stopped().map_or(Ok(()), |why| Err(Error::new(Kind::Stopped, why)))
     }
 
-    /// Everything between the slot and being live, under the lease. `false`: there was no place for
-    /// a journal, but somebody dead has left one meanwhile.
+    /// Advances from Joining to Live, under the lease. Returns `false` if there was no space for a
+    /// journal, but recovering a dead host has made one available.
     async fn set_up(&self, journal: Option<BlockNo>) -> Result<bool> {
-        // From here on the slot says which process to end if it hangs.
+        // From here on the slot names the process to kill if this host hangs.
         self.members.announce(self.members.intent.get()).await?;
         let seen = self.members.region.scan(&self.device).await?;
         self.members.refuse_twin(&seen)?;
@@ -139,28 +138,31 @@ impl Volume {
         let group = match journal {
             Some(group) if self.members.is_journal_of(group, self.members.slot()).await? => group,
             Some(_) | None => match self.new_journal().await {
-                Err(e) if e.kind == Kind::NoSpace => match self.ask_for_a_journal().await? {
+                Err(e) if e.kind == Kind::NoSpace => match self.request_journal_group().await? {
                     Some(group) => group,
-                    None if self.recover_anybody().await? => return Ok(false),
+                    None if self.recover_any_host().await? => return Ok(false),
                     None => return Err(e),
                 },
                 made => made?,
             },
         };
-        let place = self.members.journal_place(group);
-        let header = newest_header(&self.device, &place).await?;
+        let location = self.members.journal_place(group);
+        let header = newest_header(&self.device, &location).await?;
         let orphans = group.plus(JOURNAL_ORPHANS);
         if header.is_none() {
-            // No header was ever written, so nothing was ever listed either.
+            // No header was ever written, so the orphan list was never used.
             self.init_orphans(group).await?;
-            // What a file left in the first block of the ring could be a damaged record of ours.
+            // Old file data in the first block of the ring could be mistaken for a damaged record
+            // after a crash.
             let ring = group.plus(JOURNAL_RING);
             self.device.write(ring, vec![0; BLOCK], false).await?;
         }
-        let directory = self.files.orphan_list_in(group).await?.ok_or_else(|| {
-            Error::damaged(orphans, "the lock of an orphan directory is not here")
-        })?;
-        self.store.set_orphan_list(directory);
+        let list = self
+            .files
+            .orphan_list_in(group)
+            .await?
+            .ok_or_else(|| Error::damaged(orphans, "the lock of the orphan list is missing"))?;
+        self.store.set_orphan_list(list);
         let journal = Journal::begin(
             &self.device,
             self.sb.volume,
@@ -178,10 +180,11 @@ impl Volume {
         Ok(true)
     }
 
-    /// Makes an empty orphan directory: its lock first, ours, then the body it covers.
+    /// Creates an empty orphan list: first its lock, held by this host, then its inode. After a
+    /// crash between the two, the next host in the slot writes the inode.
     ///
-    /// Its place may have been another object's while the group served for files: it is born
-    /// after all of them, as the header that the group had then says.
+    /// Other objects may have used these blocks while the group held files. The birth comes from
+    /// the group's last header, so it is later than all of theirs.
     async fn init_orphans(&self, group: BlockNo) -> Result<()> {
         let at = group.plus(JOURNAL_ORPHANS);
         let bytes = self.device.read(group.plus(1), 1).await?;
@@ -190,12 +193,12 @@ impl Volume {
         let birth = header.version.count + 1;
         let found = match self.locks.read_lock(at).await {
             Ok((lock, _)) => lock,
-            // What a file left: nobody can hold what was never an orphan directory.
+            // Old file data: this was never an orphan list, so no host holds it.
             Err(e) if e.kind == Kind::Corrupt => None,
             Err(e) => return Err(e),
         };
         match found {
-            // An earlier life of this slot got as far as here; whoever recovered it may hold it.
+            // An earlier incarnation wrote this lock; the host that recovered it may hold it.
             Some(lock) if lock.generation.birth == birth => self.inherit_orphans(at, birth).await,
             Some(_) | None => {
                 let lock = prepared(birth, self.members.me(), self.device.nonce());
@@ -205,12 +208,12 @@ impl Volume {
         }
     }
 
-    /// Takes the lock of an orphan directory that is there already, and makes its body if the one
-    /// who made the lock died before that.
+    /// Acquires the existing lock of an orphan list, and writes the inode if its creator died
+    /// before doing so.
     async fn inherit_orphans(&self, at: BlockNo, birth: u64) -> Result<()> {
         match self.locks.acquire(LockId::from(FileId { addr: at, birth })).await {
-            // No body of this birth: its author died before it wrote one. Or it was a file's that
-            // was never recorded, and a host that met the lock called the file deleted.
+            // No inode of this birth: its creator died first, or the lock belonged to an
+            // uncommitted file and another host has marked it deleted.
             Err(e) if matches!(e.kind, Kind::Corrupt | Kind::Stale) => {}
             held => return held.map(drop),
         }
@@ -223,14 +226,14 @@ impl Volume {
         {
             return self.write_empty_orphans(at, birth).await;
         }
-        Err(Error::new(Kind::Busy, format!("the orphan directory at {at} changed; try again")))
+        Err(Error::new(Kind::Busy, format!("the orphan list at {at} changed; try again")))
     }
 
     async fn write_empty_orphans(&self, at: BlockNo, birth: u64) -> Result<()> {
         let blocks =
             empty_directory(self.sb.volume, at, birth, self.device.wall(), self.device.nonce());
-        for (body, bytes) in blocks.into_iter().filter(|(block, _)| *block != at) {
-            self.device.write(body, bytes, true).await?;
+        for (addr, bytes) in blocks.into_iter().filter(|(block, _)| *block != at) {
+            self.device.write(addr, bytes, true).await?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Leaving: all is durable and in place, then the slot is free.
+//! Unmounting: commits and checkpoints everything, then frees the slot.
 
 use futures_util::future::select;
 
@@ -9,12 +9,12 @@ use crate::types::Boxed;
 use crate::volume::Volume;
 
 impl Volume {
-    /// Leaves cleanly: everything durable and in place, then the slot is free at the next
-    /// incarnation, which makes every lock we still hold takeable at once.
+    /// Unmounts cleanly. Freeing the slot raises its incarnation, which makes all locks that this
+    /// host still holds stale at once. A crash before that leaves the slot to ordinary recovery.
     pub fn unmount(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            // Operations are refused from here on, and those under way end first: nothing may be
-            // acknowledged that the last checkpoint does not carry.
+            // Refuse new operations and drain those in flight: nothing may be acknowledged that the
+            // final checkpoint does not include.
             self.lifecycle.reach(Phase::Closing);
             loop {
                 let done = self.lifecycle.tasks_done.notified();
@@ -25,11 +25,11 @@ impl Volume {
                 self.device.wait_for_lease().await?;
             }
             self.lifecycle.reach(Phase::Drained);
-            // The service would go on with what cannot be written back now, and find space when the
-            // slot is just becoming free.
-            let _alone = self.writing_back.lock().await;
+            // Exclude the write-back task: it would retry a failed write-back, and might find space
+            // while the slot is being freed.
+            let _writing_back = self.writing_back.lock().await;
             let written = self.inodes.write_back_with_space().await;
-            // After the write-back, which may have to recover a host that holds what it needs.
+            // Only after the write-back, which may have to recover the holder of a lock.
             let _recovering = self.members.recovering.lock().await;
             self.inodes.flush_data(self.device.flushes_begun()).await?;
             while !self.store.journal().is_empty() {
@@ -39,15 +39,14 @@ impl Volume {
             self.device.flush().await?;
             if let Leaving::Stop(dead) = leaving(self.members.kept_claim()) {
                 let own = match &written {
-                    Ok(()) => "all of this host is durable".to_owned(),
-                    Err(e) => format!("not all of this host is durable: {e}"),
+                    Ok(()) => "all changes of this host are durable".to_owned(),
+                    Err(e) => format!("some changes of this host are not durable: {e}"),
                 };
                 return Err(self.members.self_fence_with_claim(dead, &own));
             }
             self.members.leave_slot().await?;
             tracing::info!(event = "unmounted", slot = self.members.slot().0);
-            // Nothing of ours may reach the disk from here on: the slot may be another host's
-            // already.
+            // No further write may reach the LUN: another host may already own the slot.
             self.lifecycle.reach(Phase::Ended);
             self.device.close();
             self.lifecycle.ending.notify_waiters();

@@ -1,30 +1,31 @@
-//! The rules of lunfs, without a kernel, a clock, a thread or chance of its own.
+//! The file system logic of lunfs: single-threaded, async and deterministic. I/O, fencing, time and
+//! randomness come in through the environment traits.
 //!
-//! | module | what it owns |
+//! The layers from the bottom up. Each imports only from earlier rows.
+//!
+//! | module | owns |
 //! |---|---|
-//! | `env` | the four doors out: disk, fence, clock, chance |
-//! | `device/` | the lease gate (R1), settling compare-and-writes in doubt (R2) |
-//! | `lifecycle` | how far a mount has come; operations and tasks under way |
-//! | `membership/` | slots, heartbeats, monitoring other hosts, taking over the dead |
-//! | `lock`, `locks` | who may change an object: decisions (R5), caching and handing over (R6) |
-//! | `journal` | the redo journal and its replay (R7..R9) |
-//! | `meta`, `transaction`, `allocate` | cached metadata, atomic changes, space |
-//! | `tree` | the B+tree of directories, maps and attributes |
-//! | `inode`, `view` | what a host knows of a file; reading with and without its lock |
-//! | `data`, `directory`, `attributes`, `orphans` | operations on files |
-//! | `openers` | which hosts have a file open |
-//! | `page_cache` | copies of files in the kernel above |
-//! | `privileges` | what a change of contents takes from a program |
-//! | `acl` | what access control lists grant: pure decisions |
-//! | `handles` | files by number |
-//! | `range_lock`, `range_locks` | what programs lock: decisions, and the table in each file |
-//! | `interrupt` | signals to programs, which end their waits |
-//! | `volume`, `join`, `leave`, `service` | one mount: its state, coming and going, its services |
-//! | `format` | an empty volume |
-//! | `resignature` | a copy of a volume: the hosts of its origin, and an identity of its own |
-//! | `check` | the walker, which shares with the above only how a journal without headers is read |
+//! | `env`, `error`, `types`, `counters` | environment traits, errors, plain values |
+//! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
+//! | `device` | the lease gate (R1), compare-and-writes in doubt (R2) |
+//! | `journal` | replay of a dead host's journal |
+//! | `membership` | slots, heartbeats, monitoring, takeover |
+//! | `lock` | on-disk locks (R5), their caching and transfer (R6) |
+//! | `store` | metadata cache, transactions, journal (R7..R9), allocator, B+tree |
+//! | `inode` | in-memory inodes, write-back, reading with or without the lock |
+//! | `chain` | backing chains of disks |
+//! | `data` | reading and writing file data |
+//! | `file` | attributes, open handles, freeing deleted files |
+//! | `directory` | operations on names |
+//! | `range_lock` | byte-range locks and image locks |
+//! | `vdisk` | snapshots, clones, merging |
+//! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
 //!
-//! Rules R1..R14 and their order of writes: docs/protocol.md.
+//! Three modules work without a mount: `format` creates a volume, `resignature` gives a copy its
+//! own identity, and `check` is the checker, which shares with the layers only the reading of a
+//! journal without headers.
+//!
+//! Rules R1..R14 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod api;

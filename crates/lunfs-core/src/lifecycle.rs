@@ -1,4 +1,4 @@
-//! How far a mount has come, and what is under way: operations of programs and tasks of its own.
+//! The phase of a mount, and its operations and background tasks in flight.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -11,48 +11,48 @@ use tokio::sync::{Notify, mpsc};
 use crate::error::{Error, Kind, Result};
 use crate::interrupt::Interrupt;
 
-/// A task of the volume itself.
+/// A background task.
 pub type Task = LocalBoxFuture<'static, ()>;
 
-/// How far a mount has come. It only goes on:
+/// The phase of a mount. It only advances:
 ///
 /// ```text
-/// Serving --unmount--> Closing --nothing under way--> Drained --in place--> Leaving --> Ended
+/// Serving --unmount--> Closing --none in flight--> Drained --checkpoint--> Leaving --> Ended
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Operations run.
     Serving,
-    /// New operations are refused, and those under way end.
+    /// New operations are refused; those in flight complete.
     Closing,
-    /// None is under way: requests of others are not served any more.
+    /// Nothing is in flight, and requests of other hosts are no longer served.
     Drained,
-    /// The slot becomes free: no heartbeat begins any more.
+    /// The slot is being freed; no new heartbeat starts.
     Leaving,
-    /// It is free, and nothing of ours reaches the disk.
+    /// The slot is free; no further write reaches the LUN.
     Ended,
 }
 
 /// The phase of a mount, its operations and its tasks.
 pub struct Lifecycle {
-    /// How far it has come.
+    /// The current phase.
     pub phase: Cell<Phase>,
-    /// Operations under way.
+    /// Operations in flight.
     pub operations: Cell<u64>,
-    /// Tasks under way.
+    /// Tasks in flight.
     pub tasks: Cell<u64>,
-    /// An operation or a task has ended.
+    /// Notified when an operation or task ends.
     pub tasks_done: Notify,
-    /// The mount has ended.
+    /// Notified when the mount ends.
     pub ending: Notify,
     spawned: mpsc::UnboundedSender<Task>,
-    /// Where whoever serves the volume gets its tasks from.
-    pub to_run: RefCell<Option<mpsc::UnboundedReceiver<Task>>>,
-    /// Of the operation that is polled now, if its program can interrupt it.
+    /// Spawned tasks; `Volume::serve` takes the receiver and runs them.
+    pub task_queue: RefCell<Option<mpsc::UnboundedReceiver<Task>>>,
+    /// The interrupt of the operation being polled, if it has one.
     pub(crate) interrupt: RefCell<Option<Rc<Interrupt>>>,
 }
 
-/// An operation under way.
+/// Counts an operation as in flight until dropped.
 pub struct Operation(Rc<Lifecycle>);
 
 impl Drop for Operation {
@@ -63,9 +63,9 @@ impl Drop for Operation {
 }
 
 impl Lifecycle {
-    /// That of a new mount.
+    /// Starts in the phase `Serving`.
     pub fn new() -> Rc<Lifecycle> {
-        let (spawned, to_run) = mpsc::unbounded_channel();
+        let (spawned, task_queue) = mpsc::unbounded_channel();
         Rc::new(Lifecycle {
             phase: Cell::new(Phase::Serving),
             operations: Cell::new(0),
@@ -73,7 +73,7 @@ impl Lifecycle {
             tasks_done: Notify::new(),
             ending: Notify::new(),
             spawned,
-            to_run: RefCell::new(Some(to_run)),
+            task_queue: RefCell::new(Some(task_queue)),
             interrupt: RefCell::default(),
         })
     }
@@ -87,38 +87,39 @@ impl Lifecycle {
         Ok(Operation(self.clone()))
     }
 
-    /// A mount that could not be left is left again, and does not serve meanwhile.
+    /// Advances to `phase`, never back: a failed unmount can be retried, but does not resume
+    /// service.
     pub fn reach(&self, phase: Phase) {
         self.phase.set(self.phase.get().max(phase));
     }
 
-    /// Has unmount begun?
+    /// Whether unmount has begun.
     pub fn is_closing(&self) -> bool {
         self.phase.get() >= Phase::Closing
     }
 
-    /// Runs a task of the volume's own beside the operations. After unmount began it is dropped.
-    pub fn spawn<T, F>(self: &Rc<Self>, of: &Weak<T>, task: impl FnOnce(Rc<T>) -> F)
+    /// Spawns a background task, or drops it if unmount has begun.
+    pub fn spawn<T, F>(self: &Rc<Self>, owner: &Weak<T>, task: impl FnOnce(Rc<T>) -> F)
     where
         F: Future<Output = ()> + 'static,
     {
         if !self.is_closing() {
-            self.spawn_service(of, task);
+            self.spawn_service(owner, task);
         }
     }
 
-    /// Runs a task that other hosts may wait for, also while unmount waits for operations: those
-    /// may wait for other hosts, which wait for locks of ours.
-    pub fn spawn_service<T, F>(self: &Rc<Self>, of: &Weak<T>, task: impl FnOnce(Rc<T>) -> F)
+    /// Spawns a task that other hosts may wait for, even while unmount drains operations: those may
+    /// wait for hosts that in turn wait for our locks.
+    pub fn spawn_service<T, F>(self: &Rc<Self>, owner: &Weak<T>, task: impl FnOnce(Rc<T>) -> F)
     where
         F: Future<Output = ()> + 'static,
     {
-        let Some(of) = of.upgrade() else { return };
+        let Some(owner) = owner.upgrade() else { return };
         if self.phase.get() >= Phase::Drained {
             return;
         }
         self.tasks.set(self.tasks.get() + 1);
-        let (work, lifecycle) = (task(of), self.clone());
+        let (work, lifecycle) = (task(owner), self.clone());
         let counted = async move {
             work.await;
             lifecycle.tasks.set(lifecycle.tasks.get() - 1);
@@ -129,7 +130,7 @@ impl Lifecycle {
     }
 }
 
-/// Gives all other tasks of this thread a turn.
+/// Yields to the other tasks of this thread.
 pub async fn yield_now() {
     let mut is_first = true;
     poll_fn(|context| {

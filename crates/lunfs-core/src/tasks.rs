@@ -1,5 +1,5 @@
-//! What a mounted host does all the time: heartbeat, answer its doorbell, watch its neighbours, commit,
-//! checkpoint, write back.
+//! The background tasks of a mount: heartbeat, doorbell, monitoring, commit, checkpoint, write-back
+//! and eviction.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,54 +17,54 @@ use crate::membership::liveness::interval;
 use crate::types::{Boxed, StopReason};
 use crate::volume::Volume;
 
-/// Pause between two looks at the own doorbell, when idle and after a ring.
-const TICK: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(2));
-/// Pause before a question is looked at again that could not be answered.
-const ANSWER_PAUSE: Duration = Duration::from_secs(1);
-/// How long after a ring the doorbell is looked at often.
-const LIVELY: Duration = Duration::from_millis(800);
-/// How long finished changes that nobody waits for may stay out of the journal. Random first writes
-/// change all nodes of a map again and again: each record has to hold them all.
+/// Doorbell polling interval: when idle, and after a request.
+const DOORBELL_POLL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(2));
+/// Pause before retrying a failed query.
+const QUERY_RETRY: Duration = Duration::from_secs(1);
+/// How long fast polling lasts after a request.
+const FAST_POLL_TIME: Duration = Duration::from_millis(800);
+/// Maximum delay of a commit that no task awaits. Random first writes keep dirtying all nodes of a
+/// map, and every record has to log them all.
 const COMMIT_AGE: Duration = Duration::from_secs(1);
-/// How long pending changes of a file may stay out of a transaction.
+/// Delay before the pending changes of a file are written back.
 const WRITE_BACK_AGE: Duration = Duration::from_millis(400);
-/// How often a host that writes nothing looks for what it need not remember.
+/// Interval at which a host without writes trims its caches.
 const TRIM_AGE: Duration = Duration::from_secs(5);
-/// Cached bodies above which idle locks are released.
-const BODIES_MAX: usize = 60_000;
-/// Locks released at once for that: heartbeats wait behind their compare-and-writes.
-const RELEASED_MAX: usize = 256;
-/// Slots read by each, and by each rare, scan; and how many heartbeats lie between them.
+/// Cached inodes above which idle locks are released.
+const INODES_MAX: usize = 60_000;
+/// Idle locks released per batch: heartbeats queue after their compare-and-writes.
+const RELEASE_BATCH: usize = 256;
+/// Slots in a partial scan and its period, then the period of a full scan, both in heartbeats.
 const SCAN: (u32, u64) = (64, 5);
 const SCAN_ALL: u64 = 60;
 
 impl Volume {
-    /// Serves until unmounted or stopped.
+    /// Runs the background tasks until the host unmounts or self-fences.
     pub fn serve(self: &Rc<Self>) -> Boxed<'_, StopReason> {
         Box::pin(async move {
             let mut tasks: FuturesUnordered<Task> = FuturesUnordered::new();
-            let Some(mut to_run) = self.lifecycle.to_run.borrow_mut().take() else {
+            let Some(mut task_queue) = self.lifecycle.task_queue.borrow_mut().take() else {
                 return StopReason::Stopped("served already".into());
             };
             let v = || self.clone();
-            tasks.push(Box::pin(run(v(), async |v| {
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| {
                 v.members.heartbeat_loop(|| false).await;
                 Ok(())
             })));
-            tasks.push(Box::pin(run(v(), async |v| v.doorbell_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.neighbour_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.commit_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.reuse_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.checkpoint_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.write_back_loop().await)));
-            tasks.push(Box::pin(run(v(), async |v| v.store.evict_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.doorbell_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.monitor_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.commit_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.reuse_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.checkpoint_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.write_back_loop().await)));
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.store.evict_loop().await)));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
                 let ended = self.lifecycle.ending.notified();
                 if self.lifecycle.phase.get() == Phase::Ended {
                     return StopReason::Unmounted;
                 }
-                let work = select(tasks.next(), Box::pin(to_run.recv()));
+                let work = select(tasks.next(), Box::pin(task_queue.recv()));
                 let over = select(&mut stopped, Box::pin(ended));
                 match select(over, work).await {
                     Either::Left((Either::Left((why, _)), _)) => {
@@ -83,7 +83,7 @@ impl Volume {
 
     async fn doorbell_loop(&self) -> Result<()> {
         let mut rung = Instant(0);
-        // The slot as a look found it in which nobody had rung.
+        // The last image of the slot that had no request.
         let mut quiet: Option<Vec<u8>> = None;
         loop {
             if !self.device.is_working(Service::Doorbell) {
@@ -93,20 +93,20 @@ impl Volume {
                 match self.members.region.read_whole(&self.device, self.members.slot()).await {
                     Ok(whole) => whole,
                     Err(e) if e.kind == Kind::Io => {
-                        // Reading may work again; if it does not, the host gives itself up in time.
-                        self.device.sleep(TICK.0).await;
+                        // The error may be transient; otherwise the watchdog self-fences.
+                        self.device.sleep(DOORBELL_POLL.0).await;
                         continue;
                     }
                     Err(e) => return Err(e),
                 };
-            let bells = self.rung_bells(&whole, quiet.as_deref());
+            let bells = self.pending_requests(&whole, quiet.as_deref());
             if bells.is_empty() {
                 quiet = Some(whole);
             }
             for (entry, bell) in bells {
                 if bell.request == Request::LookAtRanges {
                     rung = self.device.now();
-                    self.answer_soon(entry, bell);
+                    self.spawn_query(entry, bell);
                     continue;
                 }
                 let mut served = bell.clone();
@@ -118,11 +118,11 @@ impl Volume {
                     .swap_bell(&self.device, self.members.slot(), entry, &bell, &served)
                     .await
                 {
-                    // A path that fails for a while: it is rung still, or will be again.
+                    // A transient path failure: the request is still pending, or will be repeated.
                     Err(e) if e.kind == Kind::Io => continue,
                     Err(e) => return Err(e),
                     Ok(true) => rung = self.device.now(),
-                    // One that cannot be written rings for ever: it is served now and then.
+                    // An unwritable entry stays pending for ever: serve it at the idle rate.
                     Ok(false) => {}
                 }
                 self.lifecycle.spawn_service(&self.weak, move |volume| async move {
@@ -135,27 +135,27 @@ impl Volume {
                 });
             }
             self.members.end_work(Service::Doorbell);
-            let lively = rung != Instant(0) && self.device.now().since(rung) < LIVELY;
-            self.device.sleep(if lively { TICK.1 } else { TICK.0 }).await;
+            let poll_fast = rung != Instant(0) && self.device.now().since(rung) < FAST_POLL_TIME;
+            self.device.sleep(if poll_fast { DOORBELL_POLL.1 } else { DOORBELL_POLL.0 }).await;
         }
     }
 
-    /// Looks at files that another host asks about, and only then marks the entry as served: until
-    /// then a deleted file is not freed that is open here.
-    fn answer_soon(&self, entry: u32, bell: Doorbell) {
-        if !self.answering.borrow_mut().insert((entry, bell.nonce)) {
+    /// Serves another host's query about files, and only then marks the entry as served. Until then
+    /// that host does not free a deleted file, which may be open here.
+    fn spawn_query(&self, entry: u32, bell: Doorbell) {
+        if !self.queries_in_flight.borrow_mut().insert((entry, bell.nonce)) {
             return;
         }
         self.lifecycle.spawn_service(&self.weak, move |volume| async move {
-            match volume.answer(entry, &bell).await {
+            match volume.serve_query(entry, &bell).await {
                 Err(e) if e.kind != Kind::Stopped => {
-                    // It rings still, and is answered again.
-                    tracing::warn!(event = "bell", error = %e, "a question was not answered");
-                    volume.device.sleep_about(ANSWER_PAUSE).await;
+                    // The entry stays pending and is retried.
+                    tracing::warn!(event = "bell", error = %e, "a query failed; retrying");
+                    volume.device.sleep_about(QUERY_RETRY).await;
                 }
                 Ok(()) | Err(_) => {}
             }
-            volume.answering.borrow_mut().remove(&(entry, bell.nonce));
+            volume.queries_in_flight.borrow_mut().remove(&(entry, bell.nonce));
         });
     }
 
@@ -172,7 +172,7 @@ impl Volume {
         }
     }
 
-    async fn answer(&self, entry: u32, bell: &Doorbell) -> Result<()> {
+    async fn serve_query(&self, entry: u32, bell: &Doorbell) -> Result<()> {
         if !self.members.is_over(bell.ringer) {
             self.serve_bell(bell.clone()).await?;
         }
@@ -185,9 +185,9 @@ impl Volume {
         Ok(())
     }
 
-    /// The entries of our slot, read whole, at which somebody waits for us. An idle host looks at
-    /// the same bytes again and again: a doorbell as it was in `quiet` rings as little as then.
-    fn rung_bells(&self, whole: &[u8], quiet: Option<&[u8]>) -> Vec<(u32, Doorbell)> {
+    /// The pending requests in `whole`, the image of our slot. Skips decoding if the doorbell is
+    /// unchanged since `quiet`, as it usually is on an idle host.
+    fn pending_requests(&self, whole: &[u8], quiet: Option<&[u8]>) -> Vec<(u32, Doorbell)> {
         let region = &self.members.region;
         let doorbell = region.doorbell(whole);
         if quiet.is_some_and(|quiet| region.doorbell(quiet) == doorbell) {
@@ -199,7 +199,7 @@ impl Volume {
         bells
     }
 
-    async fn neighbour_loop(&self) -> Result<()> {
+    async fn monitor_loop(&self) -> Result<()> {
         let mut round = 0u64;
         loop {
             self.device.sleep_about(interval(self.sb.timing)).await;
@@ -229,7 +229,7 @@ impl Volume {
             {
                 self.lifecycle.spawn(&self.weak, |volume| async move {
                     if let Err(e) = volume.files.reap_orphans().await {
-                        tracing::warn!(event = "reap", error = %e, "orphans stay for now");
+                        tracing::warn!(event = "reap", error = %e, "cannot free orphans yet");
                     }
                 });
             }
@@ -246,9 +246,9 @@ impl Volume {
                 journal.wait_for_work().await;
                 continue;
             }
-            if !journal.is_wanted() {
+            if !journal.needs_commit() {
                 let wanted = async {
-                    while !journal.is_wanted() {
+                    while !journal.needs_commit() {
                         journal.wait_for_work().await;
                     }
                 };
@@ -272,7 +272,7 @@ impl Volume {
         loop {
             self.device.sleep(Duration::from_millis(20)).await;
             idle += 1;
-            if self.store.journal().is_filling() || idle > 250 {
+            if self.store.journal().needs_checkpoint() || idle > 250 {
                 self.store.journal().checkpoint(&self.device).await?;
                 idle = 0;
             }
@@ -281,11 +281,11 @@ impl Volume {
 
     async fn write_back_loop(&self) -> Result<()> {
         loop {
-            // Reading fills the memory, too.
+            // Wake periodically as well: reads also fill the caches.
             let dirtied = std::pin::pin!(self.inodes.dirtied.notified());
             select(dirtied, self.device.sleep(TRIM_AGE)).await;
             self.device.sleep(WRITE_BACK_AGE).await;
-            let alone = self.writing_back.lock().await;
+            let writing_back = self.writing_back.lock().await;
             let written = self.inodes.write_back_with_space().await;
             match &written {
                 Err(e) if e.kind == Kind::Stopped => return written,
@@ -296,13 +296,13 @@ impl Volume {
             }
             self.inodes.trim_inodes();
             self.locks.table.trim(self.device.now());
-            match self.release_what_is_too_much().await {
+            match self.release_excess_locks().await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 // A file that cannot be written back keeps its lock.
-                Err(e) => tracing::warn!(event = "release", error = %e, "locks are kept"),
+                Err(e) => tracing::warn!(event = "release", error = %e, "cannot release locks"),
                 Ok(()) => {}
             }
-            drop(alone);
+            drop(writing_back);
             if written.is_err() {
                 self.inodes.wake_write_back();
                 self.device.sleep(WRITE_BACK_AGE * 4).await;
@@ -310,12 +310,12 @@ impl Volume {
         }
     }
 
-    /// Gives up idle locks while too much is in memory. For a while only: what is written meanwhile
-    /// has to be written back, too.
-    async fn release_what_is_too_much(&self) -> Result<()> {
+    /// Releases idle locks while too many inodes are cached. The time is bounded so that write-back
+    /// is not starved.
+    async fn release_excess_locks(&self) -> Result<()> {
         let end = self.device.now() + WRITE_BACK_AGE;
-        while self.store.cache.borrow().bodies() > BODIES_MAX
-            && self.locks.release_idle(RELEASED_MAX).await? > 0
+        while self.store.cache.borrow().inodes() > INODES_MAX
+            && self.locks.release_idle(RELEASE_BATCH).await? > 0
         {
             if self.device.now() >= end {
                 self.inodes.wake_write_back();
@@ -326,12 +326,12 @@ impl Volume {
     }
 }
 
-async fn run(volume: Rc<Volume>, service: impl AsyncFn(&Volume) -> Result<()>) {
+async fn run_or_self_fence(volume: Rc<Volume>, service: impl AsyncFn(&Volume) -> Result<()>) {
     if let Err(e) = service(&volume).await
         && volume.device.stopped().is_none()
         && volume.lifecycle.phase.get() < Phase::Ended
     {
-        // A service that cannot go on must not leave a host that looks alive.
+        // A host with a failed service must not keep appearing alive.
         volume.device.self_fence(format!("a service ended: {e}"));
     }
 }

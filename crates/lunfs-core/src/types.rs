@@ -1,4 +1,4 @@
-//! What callers hand in and get back.
+//! Argument and result types of the public API.
 
 use futures_util::future::LocalBoxFuture;
 use lunfs_format::{BlockNo, Heartbeat, Holder, LockMode, SlotNo, Timestamp, Version, VolumeId};
@@ -6,7 +6,7 @@ use lunfs_format::{BlockNo, Heartbeat, Holder, LockMode, SlotNo, Timestamp, Vers
 use crate::error::{Error, Kind, Result};
 use siphasher::sip128::SipHasher24;
 
-/// Names one file for as long as it lives; never names another.
+/// Identifies a file. An id is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileId {
     /// Address of its inode's lock.
@@ -22,7 +22,7 @@ impl FileId {
     }
 }
 
-/// What kind of file it is.
+/// The type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
     /// A regular file.
@@ -95,13 +95,13 @@ pub struct Attr {
     pub atime: Timestamp,
     /// Last change of the contents.
     pub mtime: Timestamp,
-    /// Last change of anything.
+    /// Last status change.
     pub ctime: Timestamp,
     /// Creation.
     pub btime: Timestamp,
     /// Of directories: the parent.
     pub parent: FileId,
-    /// It is a disk: it can have snapshots and clones.
+    /// Whether it is a disk, which can have snapshots and clones.
     pub is_disk: bool,
 }
 
@@ -120,18 +120,18 @@ pub struct SetAttr {
     pub atime: Option<Timestamp>,
     /// Last change of the contents.
     pub mtime: Option<Timestamp>,
-    /// Last change of anything; now, if not given.
+    /// Last status change; defaults to now.
     pub ctime: Option<Timestamp>,
 }
 
-/// A file to be made.
+/// Attributes of a file to create.
 #[derive(Clone, Debug)]
 pub struct New {
     /// Its kind.
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
-    /// Those that are taken away, unless the directory has a default ACL.
+    /// Permission bits to clear, unless the directory has a default ACL.
     pub umask: u32,
     /// Owner.
     pub uid: u32,
@@ -139,16 +139,16 @@ pub struct New {
     pub gid: u32,
     /// Device number of device nodes.
     pub rdev: u64,
-    /// Where a symbolic link points.
+    /// Target of a symbolic link.
     pub target: Vec<u8>,
 }
 
-/// Which of its access control lists is meant.
+/// The type of an access control list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AclKind {
-    /// Says who may use the file.
+    /// Controls access to the file.
     Access,
-    /// Of a directory: what files get that are made in it.
+    /// Inherited by files created in the directory.
     Default,
 }
 
@@ -157,25 +157,25 @@ pub enum AclKind {
 pub struct DirEntry {
     /// The name.
     pub name: Vec<u8>,
-    /// What it names.
+    /// The file.
     pub id: FileId,
     /// Its kind.
     pub kind: FileKind,
-    /// Where to go on after it.
+    /// The position at which a listing resumes after this entry.
     pub cookie: u64,
 }
 
-/// What rename does with an existing target.
+/// How rename treats an existing target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenameMode {
     /// It is replaced.
     Replace,
     /// It is an error.
     NoReplace,
-    /// The two change places.
+    /// Source and target are exchanged.
     Exchange,
-    /// The old name gets a *whiteout*, a character device 0/0 of this owner: by it overlay file
-    /// systems remember that a name of a lower layer was removed.
+    /// Leaves a *whiteout* at the old name: a character device 0/0, with which overlay file systems
+    /// hide a name of a lower layer.
     Whiteout {
         /// An existing target is replaced; it is an error otherwise.
         replaces: bool,
@@ -187,30 +187,30 @@ pub enum RenameMode {
 }
 
 impl RenameMode {
-    /// May it take the place of an existing target?
+    /// Whether an existing target may be replaced.
     pub fn replaces(self) -> bool {
         matches!(self, RenameMode::Replace | RenameMode::Whiteout { replaces: true, .. })
     }
 }
 
-/// What fallocate does.
+/// The mode of fallocate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallocate {
-    /// Allocates the range; what is not written reads zero.
+    /// Allocates the range; unwritten blocks read as zero.
     Allocate {
-        /// The size stays.
+        /// Leaves the file size unchanged.
         keep_size: bool,
     },
-    /// The range reads zero and its space is given back.
+    /// Deallocates the range, which then reads as zero.
     PunchHole,
-    /// The range reads zero, and has space of its own as after `Allocate`.
+    /// Zeroes the range and allocates it like `Allocate`.
     ZeroRange {
-        /// The size stays.
+        /// Leaves the file size unchanged.
         keep_size: bool,
     },
 }
 
-/// What seek looks for.
+/// The target of a seek.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seek {
     /// The next byte that was written.
@@ -219,7 +219,7 @@ pub enum Seek {
     Hole,
 }
 
-/// What `set_xattr` does with an existing attribute.
+/// How `set_xattr` treats an existing attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XattrMode {
     /// Creates or replaces it.
@@ -233,29 +233,29 @@ pub enum XattrMode {
 /// Space of the volume in blocks of 4 KiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// All blocks that groups offer.
+    /// Allocatable blocks of all groups.
     pub total: u64,
-    /// Those not in use, as last seen.
+    /// Free blocks, as last read.
     pub free: u64,
-    /// Those that contents of any user may take. The rest is kept for root, for journals of hosts
-    /// that join, and so that what was accepted can be written back.
+    /// Blocks available to any user. The rest is withheld for root, for journals of joining hosts,
+    /// and for write-back.
     pub available: u64,
-    /// The same for root.
+    /// Blocks available to root.
     pub available_to_root: u64,
 }
 
-/// Who runs a mount; goes into its heartbeat.
+/// Identifies the process and machine of a mount in its heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
-    /// Random, made when the program started.
+    /// Random; generated at process start.
     pub run: [u8; 16],
     /// Boot id of the machine.
     pub boot: [u8; 16],
-    /// What tells this machine from others, also from its clones. It stays in memory: slots have
-    /// `machine_on`.
+    /// Distinguishes this machine from others, including its clones. Never written to the LUN:
+    /// slots contain `machine_on`.
     pub machine: [u8; 16],
-    /// The plain machine id, by which hosts of version 3d66919 know a machine; zero: none is
-    /// known. Slots have it only beside such a host.
+    /// The plain machine id, which hosts of version 3d66919 use; zero if unknown. Written to the
+    /// slot only while such a host runs on this machine.
     pub machine_id: [u8; 16],
     /// Process id in its pid namespace.
     pub pid: u32,
@@ -263,33 +263,33 @@ pub struct Identity {
     pub pid_start: u64,
     /// Inode of the pid namespace.
     pub pid_namespace: u64,
-    /// A parent watches this program and writes its exit record.
+    /// A parent monitors this process and writes its exit record.
     pub has_parent: bool,
 }
 
 impl Identity {
-    /// How this machine is named in the slots of a volume. It says nothing about the machine, and
-    /// is another name on each volume: SipHash-2-4 with 128 bits, keyed by what is secret.
+    /// This machine's id in the slots of `volume`: 128-bit SipHash-2-4, keyed with the secret
+    /// `machine`. It differs per volume and reveals nothing about the machine.
     pub fn machine_on(&self, volume: VolumeId) -> [u8; 16] {
         let hasher = SipHasher24::new_with_key(&self.machine);
         hasher.hash(&volume.0).as_u128().to_le_bytes()
     }
 }
 
-/// An operation of the core under way, with what will come of it.
+/// The future of a public operation.
 ///
-/// Public operations are boxed: their code is made once, in this crate, and not again in each
-/// program that calls them. It took most of the time of every build of a test.
+/// Boxing compiles each operation once, in this crate, instead of in every calling binary, where it
+/// would dominate the build time of tests.
 pub type Boxed<'a, T> = LocalBoxFuture<'a, T>;
 
-/// How to mount.
+/// Options of a mount.
 #[derive(Clone, Debug)]
 pub struct MountOptions {
     /// Name of the host, unique among the live hosts of the volume.
     pub name: String,
     /// Operations that change anything are refused.
     pub read_only: bool,
-    /// Who runs it.
+    /// The mounting process.
     pub identity: Identity,
 }
 
@@ -308,7 +308,7 @@ impl MountOptions {
 pub enum StopReason {
     /// Unmounted cleanly.
     Unmounted,
-    /// This host was fenced or stopped itself; the sentence says why.
+    /// This host was fenced or self-fenced, for the given reason.
     Stopped(String),
 }
 
@@ -319,9 +319,9 @@ pub struct HostStatus {
     pub slot: SlotNo,
     /// Its heartbeat; `None`: corrupt.
     pub heartbeat: Option<Heartbeat>,
-    /// It is this mount.
+    /// Whether this is our own slot.
     pub is_self: bool,
-    /// Good time for which it has been silent, as far as this host watched it.
+    /// Its silence, counting only the time in which this host could observe it.
     pub silence_ms: Option<u64>,
 }
 

@@ -38,9 +38,9 @@ impl Protected for Volume {
     ) -> Boxed<'a, Result<()>> {
         let file = FileId { addr: entry.addr, birth: entry.birth };
         // The value block of a stale lock does not cover what its last holder wrote.
-        let binds = before.holder.is_none_or(|holder| holder == self.members.me());
-        self.inodes.note_lock(file, before, binds);
-        Box::pin(self.store.install(entry, lock, block))
+        let lvb_is_valid = before.holder.is_none_or(|holder| holder == self.members.me());
+        self.inodes.note_lock(file, before, lvb_is_valid);
+        Box::pin(self.store.load_protected(entry, lock, block))
     }
 
     fn has_pages(&self, entry: &Entry) -> bool {

@@ -1,7 +1,7 @@
-//! One mount of a volume: its state, and how it joins, serves and leaves.
+//! One mount of a volume: constructs the layers and reports their status.
 //!
-//! Join (join.rs), heartbeats and doorbells (service.rs) and unmount (leave.rs) are the same in the
-//! simulator and in a real host; the caller only polls `serve` beside its operations.
+//! Mounting (join.rs), background tasks (tasks.rs) and unmounting (leave.rs) are the same in the
+//! simulator and on a real host. The caller polls `serve` concurrently with its operations.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -54,8 +54,8 @@ pub struct Volume {
     /// Disks, snapshots and clones.
     pub disks: Rc<Disks>,
     /// Doorbell queries that are being served.
-    pub(crate) answering: RefCell<BTreeSet<(u32, u64)>>,
-    /// HeldTree by the write-back task, or by unmount to exclude it.
+    pub(crate) queries_in_flight: RefCell<BTreeSet<(u32, u64)>>,
+    /// Held by the write-back task, or by unmount to exclude it.
     pub(crate) writing_back: Mutex<()>,
 }
 
@@ -101,7 +101,7 @@ impl Volume {
                 dirs,
                 file_locks,
                 disks,
-                answering: RefCell::default(),
+                queries_in_flight: RefCell::default(),
                 writing_back: Mutex::default(),
             }
         })
@@ -122,12 +122,12 @@ impl Volume {
         self.members.me()
     }
 
-    /// Was this volume ever mounted in this incarnation of a slot?
-    pub fn has_had_incarnation(&self, life: Holder) -> bool {
-        self.members.has_had_incarnation(life)
+    /// Whether the volume was ever mounted in this incarnation of a slot.
+    pub fn has_had_incarnation(&self, holder: Holder) -> bool {
+        self.members.has_had_incarnation(holder)
     }
 
-    /// What the volume says of itself.
+    /// The superblock.
     pub fn superblock(&self) -> &Superblock {
         &self.sb
     }
@@ -140,17 +140,18 @@ impl Volume {
         self.device.stopped().map(StopReason::Stopped)
     }
 
-    /// Did a flush fail? What was answered before may be lost, and no later flush says so.
+    /// Whether a flush has failed. Completed writes may then be lost, and no later flush reports
+    /// it.
     pub fn has_lost_writes(&self) -> bool {
         self.device.has_lost_writes()
     }
 
-    /// Is its lease over, so that operations wait?
+    /// Whether the lease has expired, which blocks operations.
     pub fn is_lease_expired(&self) -> bool {
         !self.device.has_lease()
     }
 
-    /// What happened so far.
+    /// The statistics of this mount.
     pub fn counters(&self) -> Counters {
         self.device.counters.get()
     }
@@ -164,8 +165,7 @@ impl Volume {
         self.lifecycle.interruptible(interrupt, operation).await
     }
 
-    /// Waits until this host may write, which a suspended one may not, or until `interrupt` is
-    /// raised.
+    /// Waits until the lease is valid or `interrupt` is raised.
     pub async fn ready(&self, interrupt: &Interrupt) -> Result<()> {
         match select(pin!(self.device.wait_for_lease()), pin!(interrupt.wait())).await {
             Either::Left((passed, _)) => passed.map(drop),
@@ -173,7 +173,7 @@ impl Volume {
         }
     }
 
-    /// Everything acknowledged so far survives any crash from now on.
+    /// Makes all acknowledged changes durable.
     pub fn sync(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;

@@ -1,5 +1,4 @@
-//! A place for the journal of a host whose slot has none: an empty group, from wherever there is
-//! one.
+//! Finds an empty group for the journal of a host whose slot has none.
 
 use std::ops::Range;
 
@@ -17,43 +16,42 @@ use crate::membership::liveness::{claim_wait, interval};
 use crate::store::allocate::PEEK_BATCH;
 use crate::volume::Volume;
 
-/// How often a joiner without place for a journal looks for a group that another host let go.
-const ASK_ROUNDS: u32 = 12;
-/// How often it looks at one that it has just asked for.
-const ASKED_LOOKS: u32 = 4;
+/// Scans for a group that another host has released.
+const REQUEST_ROUNDS: u32 = 12;
+/// Polls of a group after requesting its release.
+const RELEASE_POLLS: u32 = 4;
 
-/// What a look at groups found.
-enum Place {
-    /// An empty one, which is the journal of this host now.
-    Ours(BlockNo),
-    /// One that looks empty, but has a holder who lives.
+/// The result of a search for an empty group.
+enum Search {
+    /// This group is now this host's journal.
+    Acquired(BlockNo),
+    /// This group appears empty, but a live host holds it.
     Held(u64, Holder),
     None,
 }
 
 impl Volume {
-    /// Takes an empty group for the journal: named in our heartbeat first, so that whoever recovers
-    /// us knows where to look, then taken by its lock.
-    pub(crate) async fn new_journal(&self) -> Result<BlockNo> {
+    /// Turns an empty group into this host's journal, initialising more groups if necessary.
+    pub(super) async fn new_journal(&self) -> Result<BlockNo> {
         let mut from = 1;
         loop {
             let initialised = self.store.initialised().await?;
-            if let Place::Ours(start) = self.journal_among(from..initialised).await? {
+            if let Search::Acquired(start) = self.acquire_empty_group(from..initialised).await? {
                 return Ok(start);
             }
             from = initialised;
             if !self.grow_past(initialised).await? {
                 return Err(Error::new(
                     Kind::NoSpace,
-                    "no empty cluster is left for this host's journal; free some space on another \
+                    "no empty group is left for this host's journal; free some space on another \
                      host",
                 ));
             }
         }
     }
 
-    /// Has more groups than `seen` initialised. Who is at it, or died in it, is waited for, but
-    /// not for ever: its journal may be one that nobody can replay.
+    /// Raises the initialised limit above `seen`. The wait for another holder of the limit's lock
+    /// is bounded: it may be dead with a journal that cannot be replayed.
     async fn grow_past(&self, seen: u64) -> Result<bool> {
         if seen >= self.sb.group_count {
             return Ok(false);
@@ -65,41 +63,44 @@ impl Volume {
         self.members.recover_until(has_grown).await
     }
 
-    /// Takes the last of these groups that is empty.
-    async fn journal_among(&self, groups: Range<u64>) -> Result<Place> {
+    /// Acquires the last empty group in `groups`.
+    async fn acquire_empty_group(&self, groups: Range<u64>) -> Result<Search> {
         let mut rest = groups.rev();
-        let mut place = Place::None;
+        let mut found = Search::None;
         loop {
-            let some: Vec<u64> = rest.by_ref().take(PEEK_BATCH).collect();
-            if some.is_empty() {
-                return Ok(place);
+            let batch: Vec<u64> = rest.by_ref().take(PEEK_BATCH).collect();
+            if batch.is_empty() {
+                return Ok(found);
             }
             let start = |index: u64| self.members.geometry().group_start(index);
             let reads =
-                join_all(some.iter().map(|index| self.locks.read_lock(start(*index)))).await;
-            for (index, read) in some.into_iter().zip(reads) {
-                let (lock, body) = match read {
-                    // One bad block is no reason to find none elsewhere.
+                join_all(batch.iter().map(|index| self.locks.read_lock(start(*index)))).await;
+            for (index, read) in batch.into_iter().zip(reads) {
+                let (lock, header) = match read {
+                    // One bad block must not end the search.
                     Err(e) if e.kind == Kind::Io => continue,
                     read => read?,
                 };
                 let start = start(index);
                 let Some(lock) = lock else { continue };
-                let judged =
+                let state =
                     judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
-                if !self.is_empty_group(&lock, &judged, &body, start) {
+                if !self.is_empty_group(&lock, &state, &header, start) {
                     continue;
                 }
-                match judged {
-                    Judged::Held(holder) => place = Place::Held(index, holder),
-                    _ if self.make_journal(start, &lock).await? => return Ok(Place::Ours(start)),
+                match state {
+                    Judged::Held(holder) => found = Search::Held(index, holder),
+                    _ if self.make_journal(start, &lock).await? => {
+                        return Ok(Search::Acquired(start));
+                    }
                     _ => {}
                 }
             }
         }
     }
 
-    /// `false`: another host was faster.
+    /// Names the group in the heartbeat, then converts its lock, so that recovery finds the journal
+    /// after any crash. Returns `false` if another host won the race.
     async fn make_journal(&self, start: BlockNo, lock: &Lock) -> Result<bool> {
         self.members
             .announce(Intent { state: HeartbeatState::Joining, journal: Some(start) })
@@ -117,30 +118,30 @@ impl Volume {
         Ok(matches!(self.locks.swap_lock(start, lock, &ours).await?, Settled::Won))
     }
 
-    /// Has live hosts show their space and let go of an empty group, and takes one for a journal.
-    /// A host that once filled the volume holds all groups, empty as they may be by now.
-    pub(crate) async fn ask_for_a_journal(&self) -> Result<Option<BlockNo>> {
-        tracing::info!(event = "no_journal", "no free cluster for a journal: asking other hosts");
+    /// Asks live hosts to publish their free space and release an empty group, and acquires it. A
+    /// host that once filled the volume holds all groups, even those that are empty again.
+    pub(super) async fn request_journal_group(&self) -> Result<Option<BlockNo>> {
+        tracing::info!(event = "no_journal", "no free group for a journal: asking other hosts");
         let mut to_ask = self.members.other_hosts().await?;
         let pause = interval(self.sb.timing) / 4;
-        // A look at all groups of a large volume takes seconds.
+        // Scanning all groups of a large volume takes seconds.
         let end = self.device.now() + claim_wait(self.sb.timing);
-        for _ in 0..ASK_ROUNDS {
+        for _ in 0..REQUEST_ROUNDS {
             to_ask = self.store.request_space(to_ask).await?;
             self.device.sleep_about(pause).await;
-            let mut place = self.journal_among(1..self.store.initialised().await?).await?;
-            if let Place::Held(index, holder) = place {
+            let mut found = self.acquire_empty_group(1..self.store.initialised().await?).await?;
+            if let Search::Held(index, holder) = found {
                 let start = self.members.geometry().group_start(index);
                 self.members.ring(holder, &[start], Request::LetGo).await?;
-                for _ in 0..ASKED_LOOKS {
-                    self.device.sleep_about(pause / ASKED_LOOKS).await;
-                    place = self.journal_among(index..index + 1).await?;
-                    if let Place::Ours(_) = place {
+                for _ in 0..RELEASE_POLLS {
+                    self.device.sleep_about(pause / RELEASE_POLLS).await;
+                    found = self.acquire_empty_group(index..index + 1).await?;
+                    if let Search::Acquired(_) = found {
                         break;
                     }
                 }
             }
-            if let Place::Ours(start) = place {
+            if let Search::Acquired(start) = found {
                 return Ok(Some(start));
             }
             if self.device.now() >= end {
@@ -150,25 +151,24 @@ impl Volume {
         Ok(None)
     }
 
-    /// Recovers dead hosts until one was. On a full volume whose hosts all died, nobody could come
-    /// back otherwise.
-    pub(crate) async fn recover_anybody(&self) -> Result<bool> {
-        tracing::warn!(event = "no_journal", "no place for a journal: looking for dead hosts");
+    /// Tries to recover at least one dead host. Otherwise a full volume whose hosts all died could
+    /// never be mounted again.
+    pub(super) async fn recover_any_host(&self) -> Result<bool> {
+        tracing::warn!(event = "no_journal", "no space for a journal: checking for dead hosts");
         let before = self.counters().takeovers;
         self.members.recover_until(async || Ok(self.counters().takeovers > before)).await
     }
 
-    /// Does this group have nothing? Of one that somebody holds, the header on the disk is a
-    /// hint.
-    fn is_empty_group(&self, lock: &Lock, judged: &Judged, body: &[u8], start: BlockNo) -> bool {
-        let settled = match judged {
-            Judged::Free => lvb_matches(&lock.lvb, body),
+    /// Whether a group is empty. The on-disk header of a held group is only a hint.
+    fn is_empty_group(&self, lock: &Lock, state: &Judged, header: &[u8], start: BlockNo) -> bool {
+        let settled = match state {
+            Judged::Free => lvb_matches(&lock.lvb, header),
             Judged::Stale(_) | Judged::Held(_) => true,
             _ => false,
         };
         settled
             && lock.object == LockObject::Group
-            && Group::decode(body, self.sb.volume, start.plus(1))
+            && Group::decode(header, self.sb.volume, start.plus(1))
                 .is_ok_and(|c| c.version >= lock.lvb.version && c.is_empty())
     }
 }

@@ -1,6 +1,13 @@
-//! The host's redo journal: writing it, moving its tail, replaying a dead host's.
+//! Reads and replays the redo journal of a dead host. The live journal is in `store::journal`.
 //!
-//! Bytes: docs/format.md#journal-record. Order of writes: docs/protocol.md#journal.
+//! | file | contents |
+//! |---|---|
+//! | `replay` | replay during recovery |
+//! | `headers` | reading a journal that has bad blocks |
+//! | `salvage` | finding the start of the replay when the headers are damaged |
+//! | `remains` | the usable part of a journal that recovery refuses |
+//!
+//! Format: docs/format.md#journal-record. Write ordering: docs/protocol.md#journal.
 
 pub mod headers;
 mod remains;

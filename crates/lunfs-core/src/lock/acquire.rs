@@ -1,57 +1,56 @@
-//! Taking locks: guards of what this host holds, and asking other hosts for the rest.
+//! Acquires locks, requesting them from other hosts where necessary.
 //!
 //! Invariants:
-//! - A task that waits for a lock that another host holds has no other guard, or only guards of
-//!   files without pending changes, taken in address order: no circle of hosts can wait.
-//! - An entry says that its lock is held only once the body of its object was read or is known to
-//!   be current.
-//! - A lock whose object is gone is voided, not kept.
+//! - A task that waits for another host's lock has no other guard, or only guards of files without
+//!   pending changes, acquired in address order. So hosts cannot deadlock.
+//! - An entry is marked held only after its protected block was read or is known to be current.
+//! - The lock of a deleted object is marked deleted, not kept.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{BlockNo, Holder, INIT_LIMIT_LOCK, Lock, LockObject, RECORD, Request, Version};
 
-use super::state::{Judged, acquired, deleted, given_back, is_given_on, judge};
+use super::state::{Judged, acquired, deleted, is_given_on, judge, restored};
 use super::table::{Entry, LockId, LockKind, ReadGuard, WriteGuard};
 use super::{Locks, lvb_matches};
 use crate::device::Settled;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 
-/// A ring that was not followed by a change of the lock is repeated after this time.
+/// A doorbell request is repeated after this time if the lock has not changed.
 const RING_AGAIN: Duration = Duration::from_millis(400);
-/// Shortest and longest pause between two looks at a lock that is waited for.
+/// Minimum and maximum interval for polling a lock.
 const POLL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(15));
-/// How long a group is waited for whose holder lives; longer than a takeover.
+/// Timeout for a group with a live holder; longer than a takeover.
 const GROUP_WAIT: Duration = Duration::from_secs(20);
-/// Misses after which several locks are taken in order, waiting.
+/// Failed attempts after which `acquire_all` blocks in address order.
 const MISSES_MAX: u32 = 4;
 
-/// What reading a lock that we may not have found.
+/// The outcome of one attempt to acquire a lock.
 enum Attempt {
     Done,
     Again,
-    /// By whom, and since which change of the lock.
+    /// The holder and the lock's generation.
     HeldBy(Holder, Version),
 }
 
 impl Locks {
-    /// Takes a lock for changing its object, waiting for other hosts if need be.
+    /// Acquires a lock and its write guard. May wait for the holder, and fence and recover it.
     pub(crate) async fn acquire(&self, lock_id: impl Into<LockId>) -> Result<WriteGuard> {
         let lock_id = lock_id.into();
         loop {
             let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
-            let turn = entry.rw.clone().write_owned();
+            let queued = entry.rw.clone().write_owned();
             let guard = match entry.object {
-                // It is waited for with an end.
-                LockObject::Group => turn.await,
-                _ => self.lifecycle.unless_interrupted(turn).await?,
+                // Waits for a group are bounded, so they need not be interruptible.
+                LockObject::Group => queued.await,
+                _ => self.lifecycle.unless_interrupted(queued).await?,
             };
             if entry.held.get().is_none() {
                 self.acquire_on_lun(&entry).await?;
             }
-            if !self.table.is_known(&entry) {
+            if !self.table.contains(&entry) {
                 continue;
             }
             entry.used.set(self.device.now());
@@ -59,8 +58,8 @@ impl Locks {
         }
     }
 
-    /// Takes several locks. Misses retry without holding any while they wait; after a few misses
-    /// they are taken in address order.
+    /// Acquires several locks. The first attempts keep no guard while waiting for another host; the
+    /// last one blocks in address order.
     pub(crate) async fn acquire_all(&self, lock_ids: &[LockId]) -> Result<Vec<WriteGuard>> {
         let mut lock_ids = lock_ids.to_vec();
         lock_ids.sort();
@@ -73,8 +72,8 @@ impl Locks {
                 return Ok(guards);
             }
         }
-        // Files that are held while waiting must have nothing pending: a group they reserved
-        // space in could not be released meanwhile (the invariant above).
+        // Files held while waiting must have no pending changes: their reservations would block the
+        // release of a group (see the module's invariants).
         let mut guards = Vec::new();
         for lock_id in &lock_ids {
             let guard = self.acquire(*lock_id).await?;
@@ -91,7 +90,7 @@ impl Locks {
         for lock_id in lock_ids {
             let entry = self.table.find_exact(*lock_id)?;
             let guard = entry.rw.clone().write_owned().await;
-            if !self.table.is_known(&entry) || entry.held.get().is_none() {
+            if !self.table.contains(&entry) || entry.held.get().is_none() {
                 return None;
             }
             entry.used.set(self.device.now());
@@ -100,7 +99,7 @@ impl Locks {
         Some(guards)
     }
 
-    /// Takes a lock only if that needs no waiting for another host.
+    /// Acquires a lock and a read guard, unless that means waiting for another host or task.
     pub(crate) async fn try_acquire_shared(&self, lock_id: LockId) -> Result<Option<ReadGuard>> {
         let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
         if let Some(guard) = entry.try_read() {
@@ -117,8 +116,8 @@ impl Locks {
         Ok(Some(WriteGuard { entry, _guard: guard }.downgrade()))
     }
 
-    /// Takes a lock for changing its object if no other host holds it. Waits for other tasks of
-    /// this host only.
+    /// Acquires a lock and its write guard unless another host holds it. Waits only for local
+    /// tasks.
     pub(crate) async fn try_acquire(&self, lock_id: LockId) -> Result<Option<WriteGuard>> {
         let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
         let guard = entry.rw.clone().write_owned().await;
@@ -132,8 +131,8 @@ impl Locks {
         Ok(Some(WriteGuard { entry, _guard: guard }))
     }
 
-    /// A read guard if this host holds the lock. Interrupted, it has none: the caller then waits
-    /// for the lock itself, which says so.
+    /// Returns a read guard if this host holds the lock. An interrupt also yields `None`; the
+    /// caller's subsequent wait for the lock reports it.
     pub(crate) async fn shared_if_held(&self, lock_id: LockId) -> Option<ReadGuard> {
         let guard = self
             .lifecycle
@@ -144,7 +143,7 @@ impl Locks {
         Some(guard)
     }
 
-    /// Takes the lock on disk; the caller has the write guard.
+    /// Acquires the on-disk lock. The caller has the write guard.
     async fn acquire_on_lun(&self, entry: &Rc<Entry>) -> Result<()> {
         let mut rung: Option<(Holder, Version, Instant)> = None;
         let mut pause = POLL.0;
@@ -158,8 +157,8 @@ impl Locks {
                 }
                 Attempt::HeldBy(holder, generation) => (holder, generation),
             };
-            // Of another generation is a lock that left and came back between two looks: our
-            // request may have come while it was gone, and nobody remembers it.
+            // A new generation means that the holder released and reacquired the lock between two
+            // polls. A request that arrived in between was discarded.
             let ring = rung.is_none_or(|(h, g, at)| {
                 (h, g) != (holder, generation) || self.device.now().since(at) > RING_AGAIN
             });
@@ -168,20 +167,20 @@ impl Locks {
                 pause = POLL.0;
             }
             self.members.recover_holder_if_dead(holder).await?;
-            self.give_up_waiting(entry, holder, began)?;
+            self.ensure_may_wait(entry, holder, began)?;
             self.device.sleep_about(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
         }
     }
 
-    /// A lock whose holder lives is waited for, until the program has a signal. One whose holder
-    /// cannot be recovered is an error once that has failed for as long as a host may be silent.
-    /// Space is looked for elsewhere before that, and who unmounts does not wait either.
-    fn give_up_waiting(&self, entry: &Entry, holder: Holder, began: Instant) -> Result<()> {
+    /// Fails if the wait should end. A live holder is awaited until the calling process is
+    /// interrupted, an unrecoverable one until recovery has failed for the silence timeout.
+    /// Allocation and unmount give up sooner.
+    fn ensure_may_wait(&self, entry: &Entry, holder: Holder, began: Instant) -> Result<()> {
         if let Some(damaged) = self.members.damaged_before(holder.slot) {
             let why = format!(
-                "lock {} is held by slot {}, and the pulse of slot {damaged} is damaged; nothing \
-                 was changed, unmount everywhere and run `lunfs check --repair`",
+                "lock {} is held by slot {}, and the heartbeat of slot {damaged} is damaged; \
+                 nothing was changed, unmount everywhere and run `lunfs check --repair`",
                 entry.addr, holder.slot
             );
             return Err(Error::new(Kind::Corrupt, why));
@@ -191,7 +190,7 @@ impl Locks {
         let is_dead = self.members.is_unrecovered(holder) && may_fail;
         if is_dead || (is_group && self.device.now().since(began) > GROUP_WAIT) {
             let state =
-                if is_dead { "died and cannot be recovered" } else { "does not give it up" };
+                if is_dead { "died and cannot be recovered" } else { "does not release it" };
             let why = format!("lock {} is held by slot {}, which {state}", entry.addr, holder.slot);
             return Err(Error::new(Kind::Busy, why));
         }
@@ -206,8 +205,8 @@ impl Locks {
         Ok(())
     }
 
-    /// Waits until a live holder lets go of an object that we only want to read, or did and took it
-    /// again.
+    /// Asks `holder` to release a lock whose object we only want to read. Waits until the lock
+    /// changes, or for at most `RING_AGAIN`. May fence and recover the holder.
     pub(crate) async fn request_release(
         &self,
         lock_id: LockId,
@@ -223,11 +222,11 @@ impl Locks {
             self.device.sleep_about(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
             let (lock, _) = self.read_lock(lock_id.addr).await?;
-            let judged = lock
+            let state = lock
                 .map(|l| judge(&l, self.members.me(), |slot| self.members.known_incarnation(slot)));
-            // A holder that was recovered meanwhile stays named: its lock is stale.
-            let still = judged == Some(Judged::Held(holder));
-            if !still || lock.is_none_or(|l| l.generation != generation) {
+            // The lock still names a holder that was recovered meanwhile, but is stale.
+            let still_held = state == Some(Judged::Held(holder));
+            if !still_held || lock.is_none_or(|l| l.generation != generation) {
                 return Ok(());
             }
             if !rung {
@@ -239,10 +238,10 @@ impl Locks {
     }
 
     async fn attempt(&self, entry: &Rc<Entry>) -> Result<Attempt> {
-        let (lock, body) = match entry.object {
+        let (lock, block) = match entry.object {
             LockObject::Inode => self.read_inode_lock(entry.addr).await?,
             _ => match self.read_lock(entry.addr).await? {
-                (None, _) => return Err(Error::damaged(entry.addr, "a lock is always here")),
+                (None, _) => return Err(Error::damaged(entry.addr, "a permanent lock is missing")),
                 found => found,
             },
         };
@@ -252,21 +251,21 @@ impl Locks {
             return Err(gone());
         }
         match judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot)) {
-            // The compare-and-write compares the very image that was read beside this body: if the
-            // stamp binds and matches, the body is current.
+            // The compare-and-write compares the image that was read together with this block, so
+            // the block is current if it matches the lock value block.
             Judged::Free => {
-                let body = lvb_matches(&lock.lvb, &body).then_some(&body[..]);
-                self.take(entry, &lock, body).await
+                let block = lvb_matches(&lock.lvb, &block).then_some(&block[..]);
+                self.swap_and_load(entry, &lock, block).await
             }
             Judged::Stale(_) => {
-                let taken = self.take(entry, &lock, None).await?;
+                let taken = self.swap_and_load(entry, &lock, None).await?;
                 self.device.count(|c| c.locks_stale += u64::from(matches!(taken, Attempt::Done)));
                 Ok(taken)
             }
-            // Handed to us by name, or a compare-and-write of ours landed late. That it can be
-            // read does not make it durable: a power loss could give it back to the one before us,
-            // and leave what we committed under it to no replay. So it is taken like any other.
-            Judged::Ours => self.take(entry, &lock, None).await,
+            // Transferred to us, or our own compare-and-write landed late. Readable does not imply
+            // durable: a power loss could revert the lock to its previous holder, and replay would
+            // skip our commits under it. So acquire it like any other.
+            Judged::Ours => self.swap_and_load(entry, &lock, None).await,
             Judged::Held(holder) => Ok(Attempt::HeldBy(holder, lock.generation)),
             Judged::Gone => Err(gone()),
             Judged::Unsupported => Err(Error::new(
@@ -276,21 +275,27 @@ impl Locks {
         }
     }
 
-    async fn take(&self, entry: &Rc<Entry>, lock: &Lock, body: Option<&[u8]>) -> Result<Attempt> {
+    async fn swap_and_load(
+        &self,
+        entry: &Rc<Entry>,
+        lock: &Lock,
+        block: Option<&[u8]>,
+    ) -> Result<Attempt> {
         let mine = acquired(lock, self.members.me(), self.device.nonce());
         let won = self.swap_lock(entry.addr, lock, &mine).await?;
         let Settled::Won = won else { return Ok(Attempt::Again) };
         self.device.count(|c| c.locks_acquired += 1);
-        self.install_or_undo(entry, lock, mine, body).await?;
+        self.load_or_undo(entry, lock, mine, block).await?;
         Ok(Attempt::Done)
     }
 
-    /// Changes a lock that we hold. Nobody else may while we live: if somebody did, we stop. But
-    /// whoever got it from us may have changed it before we could see that our change had landed.
+    /// Changes a lock that this host holds, and self-fences if another host changed it. The
+    /// exception is a release that landed, and that the next holder overwrote before we could
+    /// confirm it.
     pub(crate) async fn swap_held(&self, addr: BlockNo, old: &Lock, new: &Lock) -> Result<()> {
         match self.swap_lock(addr, old, new).await? {
             Settled::Won => Ok(()),
-            Settled::Lost(found) if self.is_given_on(&found, addr, new) => Ok(()),
+            Settled::Lost(found) if self.release_landed(&found, addr, new) => Ok(()),
             Settled::Lost(_) => {
                 self.device.self_fence(format!("lock {addr} changed under its exclusive holder"));
                 Err(Error::new(Kind::Stopped, "a lock changed under its holder"))
@@ -298,32 +303,34 @@ impl Locks {
         }
     }
 
-    fn is_given_on(&self, found: &[u8], addr: BlockNo, new: &Lock) -> bool {
+    fn release_landed(&self, found: &[u8], addr: BlockNo, new: &Lock) -> bool {
         let found = Lock::decode(&found[..RECORD], self.sb.volume, addr);
         found.is_ok_and(|now| is_given_on(new, self.members.me(), &now))
     }
 
-    /// A lock over a void body: its holder died while it deleted the object. We finish that, or
-    /// nobody could ever take the lock from us again. For the same reason a lock over a body that
-    /// cannot be read is given back as it was: everybody who asks is to find out, not to wait.
-    async fn install_or_undo(
+    /// Loads the protected block of a newly acquired lock, or undoes the acquisition: other hosts
+    /// would wait for ever for a lock that names us but is not marked held.
+    ///
+    /// A deleted inode means that its holder died while deleting it, so the lock is marked deleted
+    /// too. If the block is unreadable the lock is restored, so that every host gets the error.
+    async fn load_or_undo(
         &self,
         entry: &Rc<Entry>,
         before: &Lock,
         lock: Lock,
-        body: Option<&[u8]>,
+        block: Option<&[u8]>,
     ) -> Result<()> {
-        let installed = self.protected().load(entry, before, lock, body).await;
-        let undone = match installed.as_ref().map_err(|e| e.kind) {
+        let loaded = self.protected().load(entry, before, lock, block).await;
+        let undone = match loaded.as_ref().map_err(|e| e.kind) {
             Ok(()) => {
                 entry.held.set(Some(lock));
                 return Ok(());
             }
-            Err(Kind::Stopped) => return installed,
+            Err(Kind::Stopped) => return loaded,
             Err(Kind::Stale) => deleted(&lock, self.device.nonce()),
-            Err(_) => given_back(before, &lock, self.members.me(), self.device.nonce()),
+            Err(_) => restored(before, &lock, self.members.me(), self.device.nonce()),
         };
         self.swap_lock(entry.addr, &lock, &undone).await?;
-        installed
+        loaded
     }
 }

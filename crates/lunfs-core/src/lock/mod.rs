@@ -1,7 +1,21 @@
 //! The lock layer: exclusive on-disk locks between hosts, and guards between tasks of one host.
+//!
+//! A lock covers its *protected block*, the inode or group header that follows it, and everything
+//! that block refers to. A host caches a lock until another host requests it or memory runs short.
+//!
+//! Invariants:
+//! - R5: a lock has at most one holder, and every change raises its generation.
+//! - R6: everything under a lock is durable and checkpointed before its release.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `state` | state transitions, without I/O |
+//! | `table` | in-memory entries and guards |
+//! | `acquire` | acquiring, and waiting for other hosts |
+//! | `release` | releasing and transferring |
 
-pub(crate) mod acquire;
-pub(crate) mod release;
+mod acquire;
+mod release;
 pub(crate) mod state;
 pub(crate) mod table;
 
@@ -64,7 +78,7 @@ pub(crate) struct Locks {
     device: Rc<Device>,
     members: Rc<Membership>,
     protected: Weak<dyn Protected>,
-    /// The locks that this host knows.
+    /// The in-memory entries.
     pub(crate) table: Table,
     /// The lock of this host's orphan list.
     orphan_list: Cell<Option<BlockNo>>,
@@ -97,7 +111,7 @@ impl Locks {
         self.orphan_list.get() == Some(addr)
     }
 
-    /// Makes a lock that this host has just initialised on disk known as held.
+    /// Registers as held a lock that this host has just initialised on the LUN.
     pub(crate) fn insert_new(&self, addr: BlockNo, lock: Lock) {
         self.table.forget(addr);
         let entry = self.table.entry(addr, lock.generation.birth, lock.object);
@@ -105,7 +119,7 @@ impl Locks {
         entry.used.set(self.device.now());
     }
 
-    /// Should the object be read without taking its lock, because readers of several hosts use it?
+    /// Whether readers on several hosts use the object, so that it is better read without its lock.
     pub(crate) fn is_contended(&self, addr: BlockNo) -> bool {
         self.table.get(addr).is_some_and(|e| self.device.now() < e.contended_until.get())
     }
@@ -114,16 +128,16 @@ impl Locks {
         entry.contended_until.set(self.device.now() + CONTENDED);
     }
 
-    /// Reads lock and body with one read.
+    /// Reads a lock and its protected block in one request.
     pub(crate) async fn read_lock(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
         let bytes = self.device.read(addr, 2).await?;
         let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, addr).ok();
         Ok((lock, bytes[BLOCK..].to_vec()))
     }
 
-    /// The same of an object that may be gone. `None`: something else is here, because the object
-    /// was deleted and its place serves again. A lock that is damaged is not that: whoever took it
-    /// for a deleted file would answer "gone", or leave an orphan where it is.
+    /// Like `read_lock`, for an inode that may have been deleted; `None` means that its blocks were
+    /// reused. A damaged lock is an error: treating it as deleted would report a live file as gone,
+    /// or leak an orphan.
     pub(crate) async fn read_inode_lock(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
         let bytes = self.device.read(addr, 2).await?;
         let lock = match Lock::decode(&bytes[..RECORD], self.sb.volume, addr) {
@@ -148,13 +162,13 @@ impl Locks {
         if old.holder != Some(self.members.me()) {
             return Err(Error::new(Kind::Io, why));
         }
-        // What we held others may have only when nothing of ours can land there any more.
+        // Other hosts must not get this lock while our write can still land.
         Err(self.device.self_fence(why))
     }
 }
 
-/// Is this a lock that says nothing any more, or what belongs elsewhere on this volume? A lock is
-/// never torn. Without its magic, or with another volume's name, it may be what a guest stores.
+/// Whether undecodable bytes are a damaged lock or a misdirected block of this volume. A lock is
+/// never torn. Bytes without its magic, or with another volume's id, may be guest data.
 fn is_damaged(bytes: &[u8], volume: VolumeId, addr: BlockNo) -> bool {
     match peek_header(bytes) {
         Ok(header) if header.volume != volume => false,
@@ -163,8 +177,8 @@ fn is_damaged(bytes: &[u8], volume: VolumeId, addr: BlockNo) -> bool {
     }
 }
 
-/// Is this body the one that the stamp describes?
-pub fn lvb_matches(lvb: &Lvb, body: &[u8]) -> bool {
-    peek_header(body).is_ok_and(|h| h.version == lvb.version)
-        && stored_checksum(body) == lvb.checksum
+/// Whether the lock value block describes `block`.
+pub fn lvb_matches(lvb: &Lvb, block: &[u8]) -> bool {
+    peek_header(block).is_ok_and(|h| h.version == lvb.version)
+        && stored_checksum(block) == lvb.checksum
 }

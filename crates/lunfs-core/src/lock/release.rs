@@ -1,9 +1,9 @@
-//! Giving locks up: on request, or because they are idle.
+//! Releases locks, on request or when they are idle.
 //!
 //! Invariants:
-//! - R6: a lock is given up only after its operations drained, its file's pending changes and the
-//!   journal are durable, what it covers is in place, and the device was flushed.
-//! - A file that cannot be written back keeps its own lock, not its neighbours'.
+//! - R6: a lock is released only after its operations have drained, pending changes and the
+//!   journal are durable, its blocks are checkpointed, and the LUN is flushed.
+//! - A file that cannot be written back keeps its own lock, but not those of its neighbours.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::state::{RELEASE, ReleaseStep, released};
 use super::table::{Entry, LockId, LockKind, WriteGuard};
 use crate::error::{Kind, Result};
 
-/// How often a group that is to be given up is looked at for changes to write back.
+/// Interval between write-backs while a group is being drained.
 const DRAIN_PAUSE: Duration = Duration::from_millis(20);
 
 impl Locks {
@@ -26,7 +26,7 @@ impl Locks {
         for addr in &bell.locks {
             let entry = match self.table.get(*addr) {
                 Some(entry) if entry.held.get().is_some() => entry,
-                Some(_) | None => match self.unknown_but_ours(*addr).await? {
+                Some(_) | None => match self.acquire_untracked(*addr).await? {
                     Some(entry) => entry,
                     None => continue,
                 },
@@ -40,10 +40,10 @@ impl Locks {
         Ok(())
     }
 
-    /// A lock that names us on disk though we do not know it is released on request. But not
-    /// one that nobody has changed since it was made: the object is just being made here, where
-    /// another one was, and whoever rings means that one.
-    async fn unknown_but_ours(&self, addr: BlockNo) -> Result<Option<Rc<Entry>>> {
+    /// Acquires a lock that names this host on the LUN but is not held in memory, so that it can be
+    /// released. Skips a lock in its first generation: this host is still creating that object, and
+    /// the request refers to an earlier one at the same address.
+    async fn acquire_untracked(&self, addr: BlockNo) -> Result<Option<Rc<Entry>>> {
         let (lock, _) = self.read_lock(addr).await?;
         let is_ours =
             |lock: &Lock| lock.holder == Some(self.members.me()) && lock.generation.count > 1;
@@ -62,11 +62,11 @@ impl Locks {
         }
     }
 
-    /// Gives a lock up, to `successor` or to nobody, with its idle neighbours to nobody.
+    /// Releases a lock or transfers it to `successor`, and releases its idle neighbours.
     async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
-        let _taken_back = self.protected().evict_pages(entry).await;
+        let _evicted = self.protected().evict_pages(entry).await;
         let guard = if entry.object == LockObject::Group {
-            match self.drained_group(entry).await? {
+            match self.drain_reservations(entry).await? {
                 Some(guard) => guard,
                 None => return Ok(()),
             }
@@ -77,11 +77,11 @@ impl Locks {
             return Ok(());
         }
         let mut batch = vec![(WriteGuard { entry: entry.clone(), _guard: guard }, successor)];
-        // Our orphan directory goes alone, which has nothing to write back: a change of another
-        // file may have to list something there, and would wait for the guard that we have here.
+        // Our orphan list has nothing to write back and is released alone: writing back a neighbour
+        // may add an orphan, and would deadlock on this guard.
         if entry.object == LockObject::Inode && !self.is_orphan_list(entry.addr) {
             let near = self.table.neighbours(entry.addr, u64::from(self.sb.group_blocks));
-            for neighbour in near.into_iter().filter(|e| self.may_go_along(e)) {
+            for neighbour in near.into_iter().filter(|e| self.may_release_unrequested(e)) {
                 if let Ok(guard) = neighbour.rw.clone().try_write_owned() {
                     batch.push((WriteGuard { entry: neighbour, _guard: guard }, None));
                 }
@@ -90,38 +90,38 @@ impl Locks {
         self.release_all(batch).await
     }
 
-    /// Whether a lock may be released that nobody asked for.
-    fn may_go_along(&self, entry: &Entry) -> bool {
+    /// Whether a lock may be released without a request.
+    fn may_release_unrequested(&self, entry: &Entry) -> bool {
         !self.is_orphan_list(entry.addr) && !self.protected().has_pages(entry)
     }
 
-    /// The guard of a group in which nobody has space reserved. `None`: a file that has could not
-    /// be written back, since on a full volume its map may need the very space that nobody may
-    /// reserve here meanwhile. The group stays, and who wants it asks again.
-    async fn drained_group(&self, entry: &Entry) -> Result<Option<OwnedRwLockWriteGuard<()>>> {
+    /// Drains the reservations in a group and returns its write guard. Returns `None` if a file
+    /// could not be written back: on a full volume its map may need space in this very group. The
+    /// lock then stays here, and the requester retries.
+    async fn drain_reservations(&self, entry: &Entry) -> Result<Option<OwnedRwLockWriteGuard<()>>> {
         let protected = self.protected();
-        // The guard is asked for first: nobody reserves space here from now on. It is granted once
-        // the files that did have written their maps back.
-        let mut wanted = Box::pin(entry.rw.clone().write_owned());
+        // Queue for the guard first, which blocks new reservations. It is granted once the files
+        // with reservations have written back their maps.
+        let mut queued = Box::pin(entry.rw.clone().write_owned());
         loop {
-            let written_back = protected.drain_group(entry.addr);
-            wanted = match select(wanted, written_back).await {
-                Either::Left((guard, written_back)) => {
-                    written_back.await?;
+            let write_back = protected.drain_group(entry.addr);
+            queued = match select(queued, write_back).await {
+                Either::Left((guard, write_back)) => {
+                    write_back.await?;
                     return Ok(Some(guard));
                 }
                 Either::Right((Ok(false), _)) => return Ok(None),
-                Either::Right((all, wanted)) => {
+                Either::Right((all, queued)) => {
                     all?;
-                    wanted
+                    queued
                 }
             };
-            // What is left are writes under way: each has its space already, and becomes a change
-            // to write back when its data is on the disk.
-            let moment = self.device.sleep(DRAIN_PAUSE);
-            wanted = match select(wanted, moment).await {
+            // Only writes in flight remain. Each has its reservation, and becomes a pending extent
+            // when it completes.
+            let pause = self.device.sleep(DRAIN_PAUSE);
+            queued = match select(queued, pause).await {
                 Either::Left((guard, _)) => return Ok(Some(guard)),
-                Either::Right(((), wanted)) => wanted,
+                Either::Right(((), queued)) => queued,
             };
         }
     }
@@ -132,7 +132,7 @@ impl Locks {
             .table
             .idle(count, self.device.now())
             .into_iter()
-            .filter(|e| self.may_go_along(e))
+            .filter(|e| self.may_release_unrequested(e))
             .filter_map(|entry| {
                 let guard = entry.rw.clone().try_write_owned().ok()?;
                 Some((WriteGuard { entry, _guard: guard }, None))
@@ -143,26 +143,27 @@ impl Locks {
         Ok(released)
     }
 
-    /// Gives up locks whose guards the caller has, to nobody.
+    /// Releases the locks of these guards.
     pub(crate) async fn release_held(&self, guards: Vec<WriteGuard>) -> Result<()> {
         self.release_all(guards.into_iter().map(|guard| (guard, None)).collect()).await
     }
 
-    /// R6 for several locks at once: the caller's guards say that their operations drained.
+    /// Releases a batch according to R6. The guards prove that its operations have drained.
     async fn release_all(&self, batch: Vec<(WriteGuard, Option<Holder>)>) -> Result<()> {
         let (mut batch, mut failed) = (batch, Ok(()));
         for step in RELEASE {
             match step {
-                ReleaseStep::WriteBack => (batch, failed) = self.written_back(batch).await,
+                ReleaseStep::WriteBack => (batch, failed) = self.write_back_batch(batch).await,
                 ReleaseStep::Commit => self.protected().commit().await?,
                 ReleaseStep::Place => {
                     let locks = batch.iter().map(|(guard, _)| guard.entry.addr).collect();
                     self.protected().checkpoint(locks).await?;
                 }
                 ReleaseStep::Give => {
-                    let jobs = batch.iter().map(|(guard, to)| self.give(&guard.entry, *to));
-                    for answer in join_all(jobs).await {
-                        answer?;
+                    let jobs =
+                        batch.iter().map(|(guard, to)| self.release_on_lun(&guard.entry, *to));
+                    for result in join_all(jobs).await {
+                        result?;
                     }
                 }
             }
@@ -170,9 +171,8 @@ impl Locks {
         failed
     }
 
-    /// Those of a batch that have nothing pending any more. One file that cannot be written back
-    /// keeps its own lock, not its neighbours'.
-    async fn written_back(
+    /// Writes back a batch. Returns the locks that are ready for release, and the first error.
+    async fn write_back_batch(
         &self,
         batch: Vec<(WriteGuard, Option<Holder>)>,
     ) -> (Vec<(WriteGuard, Option<Holder>)>, Result<()>) {
@@ -190,7 +190,7 @@ impl Locks {
         (ready, failed)
     }
 
-    async fn give(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
+    async fn release_on_lun(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let Some(lock) = entry.held.get() else { return Ok(()) };
         let lvb = self.protected().lvb(entry.addr);
         let new = released(&lock, self.members.me().slot, successor, lvb, self.device.nonce());

@@ -1,40 +1,40 @@
-//! How a lock may change: decisions without I/O.
+//! State transitions of a lock, without I/O.
 //!
 //! ```text
-//!            acquire (generation + 1)                     hand over (generation + 1)
+//!            acquire (generation + 1)                     transfer (generation + 1)
 //!   Free ------------------------------> Exclusive(A) --------------------------> Exclusive(B)
-//!    ^                                     |    |  A's slot is at a later life:
+//!    ^                                     |    |  A's incarnation has ended:
 //!    |     release (generation + 1)        |    +--- acquire as if free ---------> Exclusive(B)
 //!    +-------------------------------------+
-//!                                          +--- the object is deleted ----------> Void
+//!                                          +--- the object is deleted ----------> Deleted
 //! ```
 //!
 //! Invariants:
-//! - R5: exclusive excludes everyone; a holder is stale only if its incarnation is lower than its
-//!   slot's; each change raises the generation.
-//! - The disk is the truth: a lock that names us is ours, whether we remember it or not.
+//! - R5: a holder excludes all other hosts, and is stale only if its incarnation is lower than its
+//!   slot's. Every change raises the generation.
+//! - The LUN is authoritative: a lock that names us is ours, even without an entry in memory.
 
 use lunfs_format::{Holder, Lock, LockMode, LockObject, Lvb, SlotNo, Version};
 
-/// What a lock that was read means to us.
+/// The state of a lock from this host's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judged {
-    /// Nobody holds it, the stamp binds.
+    /// No holder; the lock value block is valid.
     Free,
-    /// It names us.
+    /// Names this host.
     Ours,
-    /// Its holder's life is over and was recovered.
+    /// The holder has unmounted or was recovered.
     Stale(Holder),
-    /// A holder that lives as far as we know: ask it, watch it.
+    /// The holder is presumed alive.
     Held(Holder),
-    /// No object is here any more.
+    /// The object was deleted.
     Gone,
-    /// A mode that this version does not know how to take part in.
+    /// A mode that this version does not support.
     Unsupported,
 }
 
-/// Judges a lock by the incarnation its holder's slot is known to have reached. Incarnations only
-/// rise, so an old reading may call a stale holder live, but never a live one stale.
+/// Classifies a lock by the last known incarnation of its holder's slot. Incarnations only rise, so
+/// an outdated value may make a stale holder appear live, but never the reverse.
 pub fn judge(lock: &Lock, me: Holder, incarnation_of: impl Fn(SlotNo) -> Option<u64>) -> Judged {
     match (lock.mode, lock.holder) {
         (LockMode::Free, _) => Judged::Free,
@@ -49,8 +49,8 @@ pub fn judge(lock: &Lock, me: Holder, incarnation_of: impl Fn(SlotNo) -> Option<
     }
 }
 
-/// The first image of the lock of a new inode: it names its maker, so whoever finds the object
-/// has to ask, and the maker places the body before it gives the lock.
+/// The first lock image of a new inode. It names the creator, so other hosts must request the lock,
+/// and the inode is checkpointed before they get it.
 pub fn prepared(birth: u64, me: Holder, nonce: u64) -> Lock {
     Lock {
         mode: LockMode::Exclusive,
@@ -64,7 +64,8 @@ pub fn prepared(birth: u64, me: Holder, nonce: u64) -> Lock {
     }
 }
 
-/// The image that takes the lock for `me`. The stamp stays: it binds again only after a release.
+/// The image that acquires the lock for `me`. The lock value block is kept, but is valid again only
+/// after a release.
 pub fn acquired(lock: &Lock, me: Holder, nonce: u64) -> Lock {
     Lock {
         mode: LockMode::Exclusive,
@@ -76,7 +77,7 @@ pub fn acquired(lock: &Lock, me: Holder, nonce: u64) -> Lock {
     }
 }
 
-/// The image that gives the lock up, to `successor` or to nobody.
+/// The image that releases the lock, or transfers it to `successor`.
 pub fn released(lock: &Lock, me: SlotNo, successor: Option<Holder>, lvb: Lvb, nonce: u64) -> Lock {
     Lock {
         mode: if successor.is_some() { LockMode::Exclusive } else { LockMode::Free },
@@ -89,10 +90,10 @@ pub fn released(lock: &Lock, me: SlotNo, successor: Option<Holder>, lvb: Lvb, no
     }
 }
 
-/// The image that gives up a lock whose body could not be read. `before` is what it was before it
-/// was taken as `mine`. A stamp that bound then binds again. Under a dead holder none did, and its
-/// place in the lock is what says so: it stays there.
-pub fn given_back(before: &Lock, mine: &Lock, me: Holder, nonce: u64) -> Lock {
+/// The image that undoes the acquisition from `before` to `mine` when the protected block is
+/// unreadable. A valid lock value block becomes valid again. A dead holder is put back, because
+/// that is what marks the value block as invalid.
+pub fn restored(before: &Lock, mine: &Lock, me: Holder, nonce: u64) -> Lock {
     match before.holder {
         Some(dead) if dead != me => {
             Lock { holder: Some(dead), generation: mine.generation.next(), nonce, ..*mine }
@@ -101,34 +102,34 @@ pub fn given_back(before: &Lock, mine: &Lock, me: Holder, nonce: u64) -> Lock {
     }
 }
 
-/// Can a lock that says `now` be one that was given up by the image `new`? Whoever got it from `me`
-/// may have changed it before `me` could see that. While the lease of `me` is open nobody takes a
-/// lock from it, so there is no other way to a later generation.
+/// Whether `now` shows that the release image `new` landed and a later holder changed the lock
+/// again. No host takes a lock from `me` while its lease is valid, so a later generation has no
+/// other cause.
 pub fn is_given_on(new: &Lock, me: Holder, now: &Lock) -> bool {
     new.holder != Some(me)
         && now.generation.birth == new.generation.birth
         && now.generation > new.generation
 }
 
-/// What happens before a lock changes hands.
+/// A step of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReleaseStep {
     /// Pending changes become transactions.
     WriteBack,
-    /// Every record so far is durable.
+    /// All transactions become durable in the journal.
     Commit,
-    /// What the lock covers is in place and flushed.
+    /// The blocks under the lock are checkpointed and flushed.
     Place,
-    /// The lock itself changes.
+    /// The on-disk lock changes.
     Give,
 }
 
-/// The order of a release (R6). A crash before the last step leaves the lock ours and stale, and
-/// replay finds or puts everything in place; after it the next holder finds the body there.
+/// The order of a release (R6). A crash before the last step leaves the lock ours, and replay
+/// completes the checkpoint. After it, the next holder finds all blocks current.
 pub const RELEASE: [ReleaseStep; 4] =
     [ReleaseStep::WriteBack, ReleaseStep::Commit, ReleaseStep::Place, ReleaseStep::Give];
 
-/// The image that says that the object is gone for good.
+/// The image that marks the object as deleted.
 pub fn deleted(lock: &Lock, nonce: u64) -> Lock {
     Lock {
         mode: LockMode::Deleted,
@@ -148,13 +149,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_goes_back_with_the_lvb_that_bound() {
+    fn undoing_an_acquisition_restores_lvb_and_dead_holder() {
         let (me, dead) = (holder(1, 1), holder(2, 5));
         let made = prepared(7, dead, 1);
         let free = released(&made, dead.slot, None, Lvb { checksum: 9, ..made.lvb }, 2);
-        let back = given_back(&free, &acquired(&free, me, 3), me, 4);
+        let back = restored(&free, &acquired(&free, me, 3), me, 4);
         assert_eq!((back.mode, back.holder, back.lvb), (free.mode, None, free.lvb));
-        let back = given_back(&made, &acquired(&made, me, 3), me, 4);
+        let back = restored(&made, &acquired(&made, me, 3), me, 4);
         assert_eq!((back.mode, back.holder), (made.mode, Some(dead)));
         assert!(back.generation > acquired(&made, me, 3).generation);
     }
@@ -177,19 +178,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lock_that_was_given_up_may_be_a_later_one() {
+    fn only_a_release_explains_a_later_generation() {
         let (me, other) = (holder(1, 1), holder(2, 5));
         let mine = acquired(&prepared(7, other, 1), me, 2);
         let given = released(&mine, me.slot, Some(other), Lvb::default(), 3);
-        let merge_schedule = released(&given, other.slot, None, Lvb::default(), 4);
-        assert!(is_given_on(&given, me, &merge_schedule));
-        assert!(!is_given_on(&given, me, &mine), "an older one");
-        assert!(!is_given_on(&given, me, &Lock { nonce: 9, ..given }), "another one of that time");
+        let later = released(&given, other.slot, None, Lvb::default(), 4);
+        assert!(is_given_on(&given, me, &later));
+        assert!(!is_given_on(&given, me, &mine), "older generation");
+        assert!(!is_given_on(&given, me, &Lock { nonce: 9, ..given }), "same generation");
         assert!(!is_given_on(&mine, me, &given), "it was still ours");
-        let next = Lock {
-            generation: Version { birth: 8, ..merge_schedule.generation },
-            ..merge_schedule
-        };
+        let next = Lock { generation: Version { birth: 8, ..later.generation }, ..later };
         assert!(!is_given_on(&given, me, &next), "another object's");
     }
 
@@ -197,15 +195,15 @@ mod tests {
     fn a_holder_is_stale_only_below_its_slots_incarnation() {
         let lock = held_by(holder(5, 8));
         let me = holder(1, 1);
-        let judged = |now| judge(&lock, me, |_| now);
-        assert_eq!(judged(None), Judged::Held(holder(5, 8)));
-        assert_eq!(judged(Some(7)), Judged::Held(holder(5, 8)));
-        assert_eq!(judged(Some(8)), Judged::Held(holder(5, 8)));
-        assert_eq!(judged(Some(9)), Judged::Stale(holder(5, 8)));
+        let state = |now| judge(&lock, me, |_| now);
+        assert_eq!(state(None), Judged::Held(holder(5, 8)));
+        assert_eq!(state(Some(7)), Judged::Held(holder(5, 8)));
+        assert_eq!(state(Some(8)), Judged::Held(holder(5, 8)));
+        assert_eq!(state(Some(9)), Judged::Stale(holder(5, 8)));
     }
 
     #[test]
-    fn a_lock_that_names_us_is_ours_but_not_one_of_our_slots_former_life() {
+    fn a_lock_of_our_previous_incarnation_is_stale() {
         assert_eq!(judge(&held_by(holder(1, 3)), holder(1, 3), |_| Some(3)), Judged::Ours);
         let former = judge(&held_by(holder(1, 2)), holder(1, 3), |_| Some(3));
         assert_eq!(former, Judged::Stale(holder(1, 2)));
@@ -227,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handed_over_lock_names_its_successor() {
+    fn a_transferred_lock_names_its_successor() {
         let given =
             released(&held_by(holder(5, 8)), SlotNo(5), Some(holder(1, 1)), Lvb::default(), 2);
         assert_eq!(given.mode, LockMode::Exclusive);

@@ -1,15 +1,9 @@
-//! The locks this host knows: their table, the guards of tasks, what operations wish for.
-//!
-//! | module | what it holds |
-//! |---|---|
-//! | `take` | taking a lock, guards, asking other hosts |
-//! | `release` | giving locks up: on request, or because they are idle |
+//! The in-memory lock table, and the guards that order tasks of this host.
 //!
 //! Invariants:
-//! - An entry is one object: another birth at the same address is another entry.
-//! - An entry without a held lock covers nothing; its guards only order tasks of this host.
-//! - Guards are granted first come first served, so a request to release waits only for
-//!   operations that began before it.
+//! - An entry belongs to one object: another birth at the same address has another entry.
+//! - An entry whose lock is not held protects nothing; its guards only order local tasks.
+//! - Guards are granted in FIFO order, so a release waits only for earlier operations.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,20 +17,20 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use crate::env::Instant;
 use crate::types::FileId;
 
-/// How long a lock that another host's readers asked for is read without taking it.
+/// How long an object is read without its lock after a reader on another host requested it.
 pub(super) const CONTENDED: Duration = Duration::from_secs(3);
-/// How long a lock was not used that is given up for want of memory.
+/// Minimum idle time before a lock is released to save memory.
 const IDLE_AGE: Duration = Duration::from_secs(5);
 /// Idle locks near a requested one that are released together with it.
 const NEIGHBOURS_MAX: usize = 192;
 
-/// A lock as this host knows it.
+/// The in-memory state of a lock.
 pub struct Entry {
     /// Its address.
     pub addr: BlockNo,
     /// Birth of the object; a lock of another birth is another object's.
     pub birth: u64,
-    /// What it covers.
+    /// The kind of object that it protects.
     pub object: LockObject,
     pub(super) rw: Arc<RwLock<()>>,
     pub(super) held: Cell<Option<Lock>>,
@@ -50,27 +44,26 @@ impl Entry {
         self.held.get()
     }
 
-    /// Remembers that this host holds it, or no longer does.
+    /// Marks the lock as held or released.
     pub fn set_held(&self, lock: Option<Lock>) {
         self.held.set(lock);
     }
 
-    /// A read guard, behind those who asked for one before; `None`: this host does not hold the
-    /// lock.
+    /// Waits for a read guard. Returns `None` if this host does not hold the lock.
     pub async fn read(self: &Rc<Self>) -> Option<ReadGuard> {
         let guard = self.rw.clone().read_owned().await;
         self.held.get()?;
         Some(ReadGuard { entry: self.clone(), _guard: guard })
     }
 
-    /// A read guard if nobody waits to change or release the object.
+    /// Returns a read guard if the lock is held and no task has or awaits the write guard.
     pub fn try_read(self: &Rc<Self>) -> Option<ReadGuard> {
         let guard = self.rw.clone().try_read_owned().ok()?;
         self.held.get()?;
         Some(ReadGuard { entry: self.clone(), _guard: guard })
     }
 
-    /// A write guard if nobody has one, and this host holds the lock.
+    /// Returns the write guard if the lock is held and no task has a guard.
     pub fn try_write(self: &Rc<Self>) -> Option<WriteGuard> {
         let guard = self.rw.clone().try_write_owned().ok()?;
         self.held.get()?;
@@ -78,14 +71,14 @@ impl Entry {
     }
 }
 
-/// Leave to read the object while this host holds its lock.
+/// Shared access to an object; blocks the release of its lock.
 pub struct ReadGuard {
     /// The lock.
     pub entry: Rc<Entry>,
     pub(super) _guard: OwnedRwLockReadGuard<()>,
 }
 
-/// Leave to change the object.
+/// Exclusive access to an object.
 pub struct WriteGuard {
     /// The lock.
     pub entry: Rc<Entry>,
@@ -93,13 +86,13 @@ pub struct WriteGuard {
 }
 
 impl WriteGuard {
-    /// Leave to read only, without a moment in between.
+    /// Converts to a read guard atomically.
     pub fn downgrade(self) -> ReadGuard {
         ReadGuard { entry: self.entry, _guard: self._guard.downgrade() }
     }
 }
 
-/// All locks that this host knows.
+/// All lock entries of this host.
 #[derive(Default)]
 pub struct Table {
     /// By address and birth: a stale handle never gets the entry of the file that is there now.
@@ -107,7 +100,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// The entry of this lock, made if need be.
+    /// Returns the entry of a lock, creating it if necessary.
     pub fn entry(&self, addr: BlockNo, birth: u64, object: LockObject) -> Rc<Entry> {
         let mut entries = self.entries.borrow_mut();
         if let Some(entry) = entries.get(&(addr, birth)) {
@@ -126,19 +119,19 @@ impl Table {
         entry
     }
 
-    /// The entry of the lock at this address that is held, or else any.
+    /// Returns an entry at this address, preferring a held one.
     pub fn get(&self, addr: BlockNo) -> Option<Rc<Entry>> {
         let entries = self.entries.borrow();
         let mut here = entries.range((addr, 0)..=(addr, u64::MAX)).map(|(_, e)| e);
         here.clone().find(|e| e.held.get().is_some()).or_else(|| here.next()).cloned()
     }
 
-    /// The entry of the lock that is meant.
+    /// Returns the entry with this address and birth.
     pub fn find_exact(&self, lock_id: LockId) -> Option<Rc<Entry>> {
         self.entries.borrow().get(&(lock_id.addr, lock_id.birth)).cloned()
     }
 
-    pub(super) fn is_known(&self, entry: &Rc<Entry>) -> bool {
+    pub(super) fn contains(&self, entry: &Rc<Entry>) -> bool {
         let entries = self.entries.borrow();
         entries.get(&(entry.addr, entry.birth)).is_some_and(|now| Rc::ptr_eq(now, entry))
     }
@@ -155,7 +148,7 @@ impl Table {
         inside.find(|e| e.held.get().is_some()).map(|e| e.addr)
     }
 
-    /// Forgets a lock whose object is gone.
+    /// Removes the entries of a deleted object.
     pub fn forget(&self, addr: BlockNo) {
         let mut entries = self.entries.borrow_mut();
         let births: Vec<_> = entries.range((addr, 0)..=(addr, u64::MAX)).map(|(k, _)| *k).collect();
@@ -169,8 +162,7 @@ impl Table {
         self.entries.borrow().values().filter(|e| e.held.get().is_some()).cloned().collect()
     }
 
-    /// Forgets entries that nobody uses and this host does not hold, but for those that are read
-    /// without being taken.
+    /// Removes entries that are not held, in use or contended.
     pub fn trim(&self, now: Instant) {
         let is_needed = |e: &Rc<Entry>| {
             e.held.get().is_some() || Rc::strong_count(e) > 1 || now < e.contended_until.get()
@@ -178,7 +170,7 @@ impl Table {
         self.entries.borrow_mut().retain(|_, e| is_needed(e));
     }
 
-    /// Held inode locks near `addr`, within `span` blocks, that nobody uses now.
+    /// Unused held inode locks within `span` blocks of `addr`.
     pub(super) fn neighbours(&self, addr: BlockNo, span: u64) -> Vec<Rc<Entry>> {
         let from = BlockNo(addr.0.saturating_sub(span));
         self.entries
@@ -192,8 +184,8 @@ impl Table {
             .collect()
     }
 
-    /// The held inode locks that were not used for longest. What a machine uses now and then
-    /// is not among them, however full the memory is of what others use.
+    /// The least recently used inode locks. A file that a guest uses occasionally is exempt,
+    /// however much memory other files take.
     pub fn idle(&self, count: usize, now: Instant) -> Vec<Rc<Entry>> {
         let mut idle: Vec<Rc<Entry>> = self
             .entries
@@ -209,25 +201,25 @@ impl Table {
     }
 }
 
-/// Which lock an operation wants.
+/// Identifies a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockId {
     /// Its address.
     pub addr: BlockNo,
-    /// Birth of the object that is meant.
+    /// Birth of the object.
     pub birth: u64,
-    /// What it covers.
+    /// The kind of object that it protects.
     pub kind: LockKind,
 }
 
-/// What a wished lock covers.
+/// The kinds of lock that can be acquired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LockKind {
     /// A file.
     Inode,
     /// A group.
     Group,
-    /// Nothing on disk: the lock itself is all.
+    /// A lock without a protected block.
     System,
 }
 
@@ -251,10 +243,10 @@ impl LockId {
 mod tests {
     use super::*;
 
-    /// Entries of locks that other hosts had taken away stayed for ever: a host that had once read
-    /// millions of files knew all of their locks until it ended.
+    /// Entries of locks that had moved to other hosts leaked: a host that had read millions of
+    /// files kept an entry for each until unmount.
     #[test]
-    fn a_lock_that_nobody_here_uses_is_forgotten() {
+    fn unused_entries_are_trimmed() {
         let (locks, now) = (Table::default(), Instant(5));
         let make = |addr| locks.entry(BlockNo(addr), 1, LockObject::Inode);
         let _used = make(1);

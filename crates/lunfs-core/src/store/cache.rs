@@ -1,11 +1,10 @@
-//! Metadata in memory: decoded blocks with their version and the lock that covers them.
+//! The metadata cache: decoded blocks with their version and covering lock.
 //!
 //! Invariants:
-//! - A cached block is believed only while its covering lock is held (locks/release.rs drops the
-//!   blocks of a lock when it gives the lock away).
-//! - Headers and bodies stay as long as their locks. Nodes may go before that, since the map of a
-//!   disk in use may be larger than the memory of its host: where the disk has them as they are,
-//!   and nobody is changing their object.
+//! - A block is valid only while its lock is held; a release drops the lock's blocks.
+//! - Group headers and inodes stay cached as long as their locks are held.
+//! - Tree nodes may be evicted earlier, because a disk's map can exceed the host's memory, but only
+//!   if they are checkpointed and no task is changing their object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -13,10 +12,9 @@ use std::rc::Rc;
 use lunfs_format::{Block, BlockNo, Group, Inode, Node, NodeBlock, Version, VolumeId};
 use tokio::sync::Notify;
 
-/// Nodes in memory above which some are forgotten. They take about 400 MiB, and have the maps of
-/// disks of about 1 TiB.
+/// The eviction threshold. This many nodes take about 400 MiB and map about 1 TiB.
 const NODES_MAX: usize = 32_000;
-/// Nodes are forgotten in parts, of which there are so many.
+/// Nodes are partitioned by address into this many parts for eviction.
 pub(super) const PARTS: u64 = 16;
 
 /// A decoded metadata block.
@@ -24,7 +22,7 @@ pub(super) const PARTS: u64 = 16;
 pub enum Meta {
     /// Header of a group.
     Group(Rc<Group>),
-    /// Body of an inode.
+    /// An inode.
     Inode(Rc<Inode>),
     /// Node of a tree.
     Node(Rc<Node>),
@@ -33,7 +31,7 @@ pub enum Meta {
 /// A cached block.
 #[derive(Clone, Debug)]
 pub struct Cached {
-    /// What it holds.
+    /// The decoded contents.
     pub meta: Meta,
     /// The lock that covers it.
     pub lock: BlockNo,
@@ -42,7 +40,7 @@ pub struct Cached {
 }
 
 impl Cached {
-    /// The image of this block as it goes to disk.
+    /// Encodes the block's on-disk image.
     pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Block> {
         match &self.meta {
             Meta::Group(group) => {
@@ -67,12 +65,12 @@ impl Cached {
 pub struct Cache {
     blocks: BTreeMap<BlockNo, Cached>,
     by_lock: BTreeMap<BlockNo, BTreeSet<BlockNo>>,
-    /// How many of them are bodies, and nodes.
-    bodies: usize,
+    /// Numbers of cached inodes and nodes.
+    inodes: usize,
     nodes: usize,
     pub(super) nodes_max: usize,
-    /// There are more nodes than that.
-    pub(super) crowded: Rc<Notify>,
+    /// Notified when `nodes_max` is exceeded.
+    pub(super) over_limit: Rc<Notify>,
 }
 
 impl Default for Cache {
@@ -80,10 +78,10 @@ impl Default for Cache {
         Cache {
             blocks: BTreeMap::new(),
             by_lock: BTreeMap::new(),
-            bodies: 0,
+            inodes: 0,
             nodes: 0,
             nodes_max: NODES_MAX,
-            crowded: Rc::default(),
+            over_limit: Rc::default(),
         }
     }
 }
@@ -94,29 +92,29 @@ impl Cache {
         self.blocks.get(&at)
     }
 
-    /// Puts a block in place of what was cached there.
+    /// Inserts or replaces a block.
     pub fn put(&mut self, at: BlockNo, cached: Cached) {
         self.forget(at);
         self.by_lock.entry(cached.lock).or_default().insert(at);
         match cached.meta {
             Meta::Group(_) => {}
-            Meta::Inode(_) => self.bodies += 1,
+            Meta::Inode(_) => self.inodes += 1,
             Meta::Node(_) => self.nodes += 1,
         }
         self.blocks.insert(at, cached);
-        if self.is_crowded() {
-            self.crowded.notify_one();
+        if self.is_over_limit() {
+            self.over_limit.notify_one();
         }
     }
 
-    /// Raises the version of a block for its next image and returns that image's version.
+    /// Raises the version of a block for its next image and returns the block.
     pub fn next_version(&mut self, at: BlockNo) -> Option<&Cached> {
         let cached = self.blocks.get_mut(&at)?;
         cached.version = cached.version.next();
         Some(cached)
     }
 
-    /// Forgets one block.
+    /// Drops one block.
     pub fn forget(&mut self, at: BlockNo) {
         if let Some(old) = self.take(at)
             && let Some(set) = self.by_lock.get_mut(&old.lock)
@@ -125,7 +123,7 @@ impl Cache {
         }
     }
 
-    /// Forgets everything that this lock covers.
+    /// Drops all blocks under a lock.
     pub fn forget_lock(&mut self, lock: BlockNo) {
         for at in self.by_lock.remove(&lock).unwrap_or_default() {
             self.take(at);
@@ -136,26 +134,30 @@ impl Cache {
         let old = self.blocks.remove(&at)?;
         match old.meta {
             Meta::Group(_) => {}
-            Meta::Inode(_) => self.bodies -= 1,
+            Meta::Inode(_) => self.inodes -= 1,
             Meta::Node(_) => self.nodes -= 1,
         }
         Some(old)
     }
 
     pub(super) fn locks_with_nodes(&self) -> Vec<BlockNo> {
-        // Each covers a body or a header first.
+        // Every lock covers one inode or group header; any further block is a node.
         let large = self.by_lock.iter().filter(|(_, covered)| covered.len() > 1);
         large.map(|(lock, _)| *lock).collect()
     }
 
-    /// Forgets those nodes of a lock that may go; returns how many.
-    pub(super) fn forget_nodes(&mut self, lock: BlockNo, may_go: impl Fn(BlockNo) -> bool) -> u64 {
+    /// Evicts the nodes under `lock` that the predicate selects; returns how many.
+    pub(super) fn evict_nodes(
+        &mut self,
+        lock: BlockNo,
+        is_evictable: impl Fn(BlockNo) -> bool,
+    ) -> u64 {
         let Some(covered) = self.by_lock.get(&lock) else { return 0 };
         let is_node = |at: &BlockNo| matches!(self.blocks[at].meta, Meta::Node(_));
-        let gone: Vec<BlockNo> =
-            covered.iter().copied().filter(|at| may_go(*at) && is_node(at)).collect();
-        gone.iter().for_each(|at| self.forget(*at));
-        gone.len() as u64
+        let victims: Vec<BlockNo> =
+            covered.iter().copied().filter(|at| is_evictable(*at) && is_node(at)).collect();
+        victims.iter().for_each(|at| self.forget(*at));
+        victims.len() as u64
     }
 
     /// The first cached block of a range.
@@ -163,16 +165,16 @@ impl Cache {
         self.blocks.range(range).next().map(|(at, _)| *at)
     }
 
-    /// Cached bodies of inodes.
-    pub fn bodies(&self) -> usize {
-        self.bodies
+    /// The number of cached inodes.
+    pub fn inodes(&self) -> usize {
+        self.inodes
     }
 
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(super) fn is_over_limit(&self) -> bool {
         self.nodes > self.nodes_max
     }
 
-    /// How many parts of the nodes are too much.
+    /// The number of parts to evict.
     pub(super) fn excess(&self) -> u64 {
         let excess = self.nodes.saturating_sub(self.nodes_max) as u64;
         (excess * PARTS).div_ceil(self.nodes.max(1) as u64)

@@ -9,47 +9,46 @@ use super::Store;
 use super::cache::PARTS;
 use crate::error::Result;
 
-/// Pause between two times, and how long one waits for those who change objects.
-const FORGET_PAUSE: Duration = Duration::from_millis(20);
-const FORGET_WAIT: Duration = Duration::from_secs(1);
+/// The pause between eviction passes, and how long a pass waits for writers.
+const EVICT_PAUSE: Duration = Duration::from_millis(20);
+const EVICT_WAIT: Duration = Duration::from_secs(1);
 
 impl Store {
-    /// Keeps fewer nodes of trees in memory: for who looks for what may happen when they are read
-    /// again, which takes disks of many TiB otherwise.
+    /// Sets the limit of cached tree nodes. Lets tests exercise eviction without disks of many TiB.
     pub fn limit_nodes(&self, max: usize) {
         self.cache.borrow_mut().nodes_max = max;
     }
 
-    /// Forgets nodes while there are too many.
+    /// Evicts nodes whenever the cache exceeds its limit.
     pub(crate) async fn evict_loop(&self) -> Result<()> {
-        let crowded = self.cache.borrow().crowded.clone();
+        let over_limit = self.cache.borrow().over_limit.clone();
         let mut first = 0;
         loop {
-            while !self.cache.borrow().is_crowded() {
-                crowded.notified().await;
+            while !self.cache.borrow().is_over_limit() {
+                over_limit.notified().await;
             }
-            // Which ones does not matter much: what is used often comes back with one read.
+            // The choice matters little: a hot node costs one read to reload.
             let count = self.cache.borrow().excess();
             let is_due = |at: BlockNo| (at.0 + first) % PARTS < count;
             let all = self.cache.borrow().locks_with_nodes();
-            let all = all.into_iter().map(|lock| self.forget_some(lock, is_due));
-            // One object that is changed for long does not keep the nodes of the others here.
-            select(join_all(all), self.device.sleep(FORGET_WAIT)).await;
-            self.device.sleep(FORGET_PAUSE).await;
+            let all = all.into_iter().map(|lock| self.evict_under(lock, is_due));
+            // A long change of one object must not block eviction for the others.
+            select(join_all(all), self.device.sleep(EVICT_WAIT)).await;
+            self.device.sleep(EVICT_PAUSE).await;
             first = (first + PARTS - count) % PARTS;
         }
     }
 
-    /// Forgets some of the nodes that a lock covers.
-    async fn forget_some(&self, lock: BlockNo, is_due: impl Fn(BlockNo) -> bool) {
+    /// Evicts the selected nodes under one lock.
+    async fn evict_under(&self, lock: BlockNo, is_due: impl Fn(BlockNo) -> bool) {
         let Some(entry) = self.locks.table.get(lock) else { return };
-        // Who changes an object has its write guard until the journal has the change, and needs
-        // until then what he has read of it.
+        // A writer needs the nodes it has read until the journal has its transaction, and keeps its
+        // write guard until then.
         let Some(_guard) = entry.read().await else { return };
-        // Of what is not in place yet the disk has an older image.
+        // The LUN has an outdated image of a node that is not checkpointed.
         let journal = self.journal();
-        let may_go = |at: BlockNo| is_due(at) && journal.is_checkpointed(at);
-        let gone = self.cache.borrow_mut().forget_nodes(lock, may_go);
-        self.device.count(|c| c.nodes_forgotten += gone);
+        let is_evictable = |at: BlockNo| is_due(at) && journal.is_checkpointed(at);
+        let evicted = self.cache.borrow_mut().evict_nodes(lock, is_evictable);
+        self.device.count(|c| c.nodes_forgotten += evicted);
     }
 }

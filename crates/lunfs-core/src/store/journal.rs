@@ -1,18 +1,18 @@
-//! Writing the journal: one record in flight, in-place writes behind it, then the tail.
+//! Writes this host's journal: commits one record at a time, checkpoints, and advances the tail.
 //!
 //! ```text
-//!  transactions --finish--> running compound --close--> record in flight --durable--> dirty
-//!                                                                                      |
-//!               tail moves <--- flush <--- in-place writes <-- checkpoint or release --+
+//!  transactions --finish--> running transaction --close--> record in flight --durable--> dirty
+//!                                                                                         |
+//!             tail advances <--- flush <--- checkpoint writes <-- checkpoint or release --+
 //! ```
 //!
 //! Invariants:
-//! - R9: a block goes in place only after the record with that image, and all earlier records, are
-//!   durable; the tail moves only after in-place writes and a flush.
-//! - A record with a new inode is written after its lock is durable.
-//! - Images are taken when a compound closes, and every member is wholly inside by then.
-//! - In-place writes happen one set at a time (`placing`), so an older image never lands over a
-//!   newer one, and a freed block is handed out again only when none is in flight.
+//! - R9: a block is checkpointed only after its record and all earlier ones are durable. The tail
+//!   advances only after the checkpoint writes and a flush.
+//! - A record with a new inode is written after that inode's lock is durable.
+//! - Images are taken when the running transaction closes; it contains only whole transactions.
+//! - Checkpoints are serialised, so an older image never overwrites a newer one. A freed block is
+//!   reused only when no checkpoint write is in flight.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,14 +32,14 @@ use crate::error::Result;
 
 /// Images that one record holds at most.
 const RECORD_IMAGES_MAX: usize = 256;
-/// In-place writes under way at once.
-const PLACING_MAX: usize = 32;
+/// Maximum checkpoint writes in flight.
+const CHECKPOINT_BATCH: usize = 32;
 
-/// A freed metadata block: what its revoke names.
+/// A freed metadata block whose earlier images must not be replayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revoked(pub BlockNo);
 
-/// What has been finished but is not in a record yet.
+/// The finished transactions that will form the next record.
 #[derive(Default)]
 struct RunningTransaction {
     /// Blocks with the generation of the lock that covers each.
@@ -54,14 +54,14 @@ impl RunningTransaction {
     }
 }
 
-/// A durable image that is not in place yet.
+/// A committed image that is not checkpointed yet.
 struct Dirty {
     image: Rc<Block>,
     lock: BlockNo,
 }
 
 /// A record with its images, ready to be written.
-struct Closed {
+struct ClosedRecord {
     heads: Vec<RecordHead>,
     images: Vec<(BlockNo, BlockNo, Rc<Block>)>,
     revokes: BTreeSet<BlockNo>,
@@ -85,39 +85,39 @@ pub struct Journal {
     ring_blocks: u64,
     running: RefCell<RunningTransaction>,
     admitted: Cell<u64>,
-    /// Blocks of the record that is being written.
-    flying: Cell<u64>,
-    /// Whose images are in it.
+    /// Length in blocks of the record in flight.
+    in_flight_len: Cell<u64>,
+    /// The blocks that have an image in that record.
     in_flight: RefCell<BTreeSet<BlockNo>>,
     ring: RefCell<Ring>,
     dirty: RefCell<BTreeMap<BlockNo, Dirty>>,
-    /// Compounds closed so far; the running one has this number plus one.
+    /// Sequence number of the last closed record; the running transaction has the next.
     closed: Cell<u64>,
     durable: Cell<u64>,
     wanted: Cell<u64>,
     starved: Cell<bool>,
-    placing: Mutex<()>,
-    /// Locks whose blocks somebody waits to have in place: one flush serves all who wait.
-    to_place: RefCell<BTreeSet<BlockNo>>,
-    /// Runs that durable records freed and nobody may have yet.
+    checkpointing: Mutex<()>,
+    /// Locks that await a checkpoint; one flush serves them all.
+    to_checkpoint: RefCell<BTreeSet<BlockNo>>,
+    /// Quarantined runs whose records are durable.
     freed: RefCell<Vec<Freed>>,
     has_freed: Notify,
-    /// Flushes begun when the last lock was written that no record must overtake.
+    /// Flushes begun at the last lock write that the next record must not overtake.
     lock_written: Cell<Option<u64>>,
-    /// Something was finished or is wanted.
+    /// A transaction finished, or a commit was requested.
     work: Notify,
     /// A record became durable, or the tail moved.
     progress: Notify,
 }
 
-/// Room in the journal that a transaction will need; given back when dropped.
+/// Journal space reserved for a transaction; returned on drop.
 pub struct Admission {
     journal: Rc<Journal>,
     blocks: u64,
 }
 
 impl Admission {
-    /// Images that it is good for.
+    /// The number of images reserved.
     pub fn blocks(&self) -> u64 {
         self.blocks
     }
@@ -131,9 +131,8 @@ impl Drop for Admission {
 }
 
 impl Journal {
-    /// The journal in the group that starts at `group`, empty, for a new life of its slot.
-    /// Writes both copies of the header: before that the header names an older life, which means
-    /// "empty" too.
+    /// Starts an empty journal in `group` for a new incarnation, and writes both header copies.
+    /// Until then the header names an earlier incarnation, which also means "empty".
     pub async fn begin(
         device: &Device,
         volume: VolumeId,
@@ -151,7 +150,7 @@ impl Journal {
             ring_blocks: group_blocks - JOURNAL_RING,
             running: RefCell::default(),
             admitted: Cell::new(0),
-            flying: Cell::new(0),
+            in_flight_len: Cell::new(0),
             in_flight: RefCell::default(),
             ring: RefCell::new(Ring {
                 sequence: 1,
@@ -165,8 +164,8 @@ impl Journal {
             durable: Cell::new(0),
             wanted: Cell::new(0),
             starved: Cell::new(false),
-            placing: Mutex::new(()),
-            to_place: RefCell::default(),
+            checkpointing: Mutex::new(()),
+            to_checkpoint: RefCell::default(),
             freed: RefCell::default(),
             has_freed: Notify::new(),
             lock_written: Cell::new(None),
@@ -174,26 +173,26 @@ impl Journal {
             progress: Notify::new(),
         };
         journal.write_tail(device, 1, 0, 0).await?;
-        // A crash before this leaves a copy of an older life. Then one bad block would hide that
-        // this life has begun.
+        // A crash before this leaves one copy from an earlier incarnation. With that, a single bad
+        // block would hide that this one has begun.
         journal.write_tail(device, 1, 0, 0).await?;
         Ok(journal)
     }
 
-    /// Waits for room for `blocks` more images. What a checkpoint needs is never counted, so a
-    /// waiting transaction cannot keep the journal from being emptied.
+    /// Waits for space for `blocks` more images. A checkpoint needs no admission, so a waiting
+    /// transaction cannot keep the journal from being emptied.
     pub async fn admit(self: &Rc<Self>, device: &Device, blocks: u64) -> Result<Admission> {
         loop {
             let progress = self.progress.notified();
             let (running, revokes) = {
-                let compound = self.running.borrow();
-                (compound.blocks.len() as u64, compound.revokes.len() as u64)
+                let running = self.running.borrow();
+                (running.blocks.len() as u64, running.revokes.len() as u64)
             };
-            let used = self.ring.borrow().used + self.flying.get();
-            // A head has 62 entries. It is counted for every 16, and 8 more: nobody knows yet what
-            // revokes those bring that are still to be added.
-            let claimed = running + self.admitted.get() + blocks;
-            let need = used + claimed + (claimed + revokes) / 16 + 8;
+            let used = self.ring.borrow().used + self.in_flight_len.get();
+            // A head holds 62 entries. Budget one per 16, plus 8, because the revokes of unfinished
+            // transactions are not known yet.
+            let reserved = running + self.admitted.get() + blocks;
+            let need = used + reserved + (reserved + revokes) / 16 + 8;
             if need <= self.ring_blocks || (used == 0 && running == 0 && self.admitted.get() == 0) {
                 self.admitted.set(self.admitted.get() + blocks);
                 return Ok(Admission { journal: self.clone(), blocks });
@@ -206,8 +205,8 @@ impl Journal {
         }
     }
 
-    /// Adds a finished transaction's blocks to the running compound. Never waits: every member is
-    /// wholly in one record.
+    /// Adds a finished transaction to the running one. Never waits, so it cannot be split across
+    /// records.
     pub fn add(
         &self,
         blocks: impl IntoIterator<Item = (BlockNo, BlockNo, Version)>,
@@ -227,7 +226,7 @@ impl Journal {
         self.work.notify_one();
     }
 
-    /// Number of the compound that holds everything finished so far.
+    /// Sequence number of the record that includes the last finished transaction.
     pub fn last_sequence(&self) -> u64 {
         self.closed.get() + u64::from(!self.running.borrow().is_empty())
     }
@@ -237,37 +236,37 @@ impl Journal {
         self.commit_to(device, self.last_sequence()).await
     }
 
-    /// Waits until compound `mark` is durable.
-    pub async fn commit_to(&self, device: &Device, mark: u64) -> Result<()> {
+    /// Waits until record `sequence` is durable.
+    pub async fn commit_to(&self, device: &Device, sequence: u64) -> Result<()> {
         loop {
             let progress = self.progress.notified();
-            if self.durable.get() >= mark {
+            if self.durable.get() >= sequence {
                 return Ok(());
             }
-            self.wanted.set(self.wanted.get().max(mark));
+            self.wanted.set(self.wanted.get().max(sequence));
             self.work.notify_one();
             either(progress, device.until_stopped()).await;
             device.wait_for_lease().await?;
         }
     }
 
-    /// Does somebody wait for a commit, or is there enough to make one worth while?
-    pub fn is_wanted(&self) -> bool {
+    /// Whether a task awaits a commit, or enough images have accumulated for one.
+    pub fn needs_commit(&self) -> bool {
         self.wanted.get() > self.durable.get()
             || self.running.borrow().blocks.len() >= RECORD_IMAGES_MAX / 2
     }
 
-    /// Is anything finished that no record holds?
+    /// Whether the running transaction has any changes.
     pub fn has_running(&self) -> bool {
         !self.running.borrow().is_empty()
     }
 
-    /// Should the tail move? More than a third of the ring is used, or somebody waits for room.
-    pub fn is_filling(&self) -> bool {
+    /// Whether a checkpoint is due: over a third of the ring is used, or a task waits for space.
+    pub fn needs_checkpoint(&self) -> bool {
         self.starved.get() || self.ring.borrow().used * 3 > self.ring_blocks
     }
 
-    /// Does the disk have the newest image of this block in its place?
+    /// Whether the newest image of this block is checkpointed.
     pub fn is_checkpointed(&self, at: BlockNo) -> bool {
         let is_newer = self.running.borrow().blocks.contains_key(&at)
             || self.in_flight.borrow().contains(&at)
@@ -275,15 +274,15 @@ impl Journal {
         !is_newer
     }
 
-    /// Is there nothing between tail and head, and nothing on its way there? A record that is being
-    /// written is in neither the running compound nor the used part of the ring.
+    /// Whether everything is committed and checkpointed. A record in flight is in neither the
+    /// running transaction nor the used part of the ring, so it is checked separately.
     pub fn is_empty(&self) -> bool {
         self.durable.get() == self.closed.get()
             && self.ring.borrow().used == 0
             && self.running.borrow().is_empty()
     }
 
-    /// The lock of a new inode was written, and not flushed: the next record waits for that.
+    /// Orders the next record after a flush of the new inode lock that was just written.
     pub fn order_after_lock_write(&self, device: &Device) {
         self.lock_written.set(Some(device.flushes_begun()));
     }
@@ -293,18 +292,18 @@ impl Journal {
         self.work.notified().await;
     }
 
-    /// Closes the running compound: versions rise, images are taken.
-    fn close(&self, cache: &RefCell<Cache>) -> Option<Closed> {
-        let compound = self.running.take();
-        if compound.is_empty() {
+    /// Closes the running transaction: raises the versions and encodes the images.
+    fn close(&self, cache: &RefCell<Cache>) -> Option<ClosedRecord> {
+        let running = self.running.take();
+        if running.is_empty() {
             return None;
         }
         self.closed.set(self.closed.get() + 1);
         let mut cache = cache.borrow_mut();
         let mut entries = Vec::new();
         let mut images = Vec::new();
-        for (&at, &(lock, generation)) in &compound.blocks {
-            let cached = cache.next_version(at).expect("a block in the compound is cached");
+        for (&at, &(lock, generation)) in &running.blocks {
+            let cached = cache.next_version(at).expect("a block in the transaction is cached");
             let image: Rc<Block> = Rc::from(cached.encode(self.volume, at));
             entries.push(RecordEntry::Image {
                 block: at,
@@ -315,9 +314,9 @@ impl Journal {
             });
             images.push((at, lock, image));
         }
-        entries.extend(compound.revokes.iter().map(|&block| RecordEntry::Revoke { block }));
+        entries.extend(running.revokes.iter().map(|&block| RecordEntry::Revoke { block }));
         let heads = self.heads(&entries, u32::try_from(images.len()).expect("few images"));
-        Some(Closed { heads, images, revokes: compound.revokes, freed: compound.freed })
+        Some(ClosedRecord { heads, images, revokes: running.revokes, freed: running.freed })
     }
 
     fn heads(&self, entries: &[RecordEntry], image_count: u32) -> Vec<RecordHead> {
@@ -345,11 +344,11 @@ impl Journal {
             .collect()
     }
 
-    /// Writes one record with all that is ready, if anything is.
+    /// Commits the running transaction as one record, unless it is empty.
     pub async fn write_record(&self, device: &Device, cache: &RefCell<Cache>) -> Result<()> {
         let Some(closed) = self.close(cache) else { return Ok(()) };
         *self.in_flight.borrow_mut() = closed.images.iter().map(|(at, ..)| *at).collect();
-        let mark = self.closed.get();
+        let sequence = self.closed.get();
         let position = self.ring.borrow().position;
         let mut bytes = Vec::new();
         let mut checksums = Vec::new();
@@ -363,7 +362,7 @@ impl Journal {
             bytes.extend_from_slice(&image[..]);
         }
         let blocks = (bytes.len() / BLOCK) as u64;
-        self.flying.set(blocks);
+        self.in_flight_len.set(blocks);
         assert!(
             self.ring.borrow().used + blocks <= self.ring_blocks,
             "admission keeps room for every record"
@@ -372,8 +371,8 @@ impl Journal {
         if let Some(begun) = self.lock_written.take() {
             device.flush_after(begun).await?;
         }
-        // A crash before this ends loses the whole compound: its checksums do not match and the
-        // record is the torn end of the journal (R8). After it, replay finds all of it.
+        // A crash during this write loses the whole record: its checksums fail, and it is the torn
+        // end of the journal (R8). Afterwards replay finds all of it.
         self.write_ring(device, position, bytes).await?;
         device.count(|c| {
             c.commits += 1;
@@ -385,7 +384,7 @@ impl Journal {
             ring.sequence += 1;
             ring.position = (ring.position + blocks) % self.ring_blocks;
             ring.used += blocks;
-            self.flying.set(0);
+            self.in_flight_len.set(0);
         }
         {
             let mut dirty = self.dirty.borrow_mut();
@@ -397,7 +396,7 @@ impl Journal {
             }
             self.in_flight.take();
         }
-        self.durable.set(mark);
+        self.durable.set(sequence);
         if !closed.freed.is_empty() {
             self.freed.borrow_mut().extend(closed.freed);
             self.has_freed.notify_one();
@@ -411,11 +410,10 @@ impl Journal {
         self.has_freed.notified().await;
     }
 
-    /// The space that durable records freed, to be handed out again. An in-place write of a block
-    /// that was freed may be under way, and must not land over what comes to that place next:
-    /// those are waited for.
+    /// Takes the runs that durable records have freed. Waits for a checkpoint in flight, which
+    /// could otherwise overwrite a freed block after its reuse.
     pub async fn take_freed(&self) -> Vec<Freed> {
-        let _turn = self.placing.lock().await;
+        let _guard = self.checkpointing.lock().await;
         self.freed.take()
     }
 
@@ -438,13 +436,13 @@ impl Journal {
         a.and(b)
     }
 
-    /// Writes in place what the given locks cover, and flushes: their bodies may then be read by
-    /// whoever gets the locks (R6). Everything finished under them must be durable.
+    /// Checkpoints the blocks under `locks` and flushes, so that the next holder can read them
+    /// (R6). All transactions under these locks must be durable.
     pub async fn checkpoint_locks(&self, device: &Device, locks: &BTreeSet<BlockNo>) -> Result<()> {
-        self.to_place.borrow_mut().extend(locks);
-        let placing = self.begin_placing(device).await;
-        let mut wanted = self.to_place.take();
-        // Ours may have been another's to place, who went away before it was done.
+        self.to_checkpoint.borrow_mut().extend(locks);
+        let checkpointing = self.begin_checkpoint(device).await;
+        let mut wanted = self.to_checkpoint.take();
+        // Another task may have taken our locks from the set and then been cancelled.
         wanted.extend(locks);
         let set: Vec<(BlockNo, Rc<Block>)> = self
             .dirty
@@ -454,18 +452,18 @@ impl Journal {
             .map(|(at, d)| (*at, d.image.clone()))
             .collect();
         if !set.is_empty() {
-            placing.place(&set).await?;
-            self.clean(&set);
+            checkpointing.write_and_flush(&set).await?;
+            self.mark_clean(&set);
         }
         Ok(())
     }
 
-    async fn begin_placing<'a>(&'a self, device: &'a Device) -> Placing<'a> {
-        Placing { _turn: self.placing.lock().await, device }
+    async fn begin_checkpoint<'a>(&'a self, device: &'a Device) -> CheckpointGuard<'a> {
+        CheckpointGuard { _guard: self.checkpointing.lock().await, device }
     }
 
-    /// What was placed is clean, unless a newer image came meanwhile.
-    fn clean(&self, set: &[(BlockNo, Rc<Block>)]) {
+    /// Marks checkpointed images clean, unless a newer image was committed meanwhile.
+    fn mark_clean(&self, set: &[(BlockNo, Rc<Block>)]) {
         let mut dirty = self.dirty.borrow_mut();
         for (at, image) in set {
             if dirty.get(at).is_some_and(|d| Rc::ptr_eq(&d.image, image)) {
@@ -474,9 +472,9 @@ impl Journal {
         }
     }
 
-    /// Writes everything durable in place, flushes, and moves the tail behind it.
+    /// Checkpoints all durable records, flushes, and advances the tail past them.
     pub async fn checkpoint(&self, device: &Device) -> Result<()> {
-        let placing = self.begin_placing(device).await;
+        let checkpointing = self.begin_checkpoint(device).await;
         let (sequence, position, previous, used) = {
             let ring = self.ring.borrow();
             (ring.sequence, ring.position, ring.previous, ring.used)
@@ -487,18 +485,18 @@ impl Journal {
         }
         let set: Vec<(BlockNo, Rc<Block>)> =
             self.dirty.borrow().iter().map(|(at, d)| (*at, d.image.clone())).collect();
-        placing.place(&set).await?;
-        self.clean(&set);
+        checkpointing.write_and_flush(&set).await?;
+        self.mark_clean(&set);
         self.write_tail(device, sequence, position, previous).await?;
-        // The space is reused only after the header that gives it up is durable: else replay
-        // would start at a place where newer records were written over older ones.
+        // Reuse the space only after the new tail is durable: after a crash, replay would otherwise
+        // start at overwritten records.
         self.ring.borrow_mut().used -= used;
         device.count(|c| c.checkpoints += 1);
         self.progress.notify_waiters();
         Ok(())
     }
 
-    /// Writes the header in the copy whose turn it is; the other one stays valid meanwhile.
+    /// Writes the older header copy; the other stays valid if this write is torn.
     async fn write_tail(
         &self,
         device: &Device,
@@ -524,23 +522,24 @@ impl Journal {
     }
 }
 
-/// The turn of who writes in place. Whoever hangs in it holds up all locks and the whole journal.
-struct Placing<'j> {
-    _turn: MutexGuard<'j, ()>,
+/// The exclusive right to checkpoint. The watchdog monitors it, because a hang here blocks every
+/// lock release and the whole journal.
+struct CheckpointGuard<'j> {
+    _guard: MutexGuard<'j, ()>,
     device: &'j Device,
 }
 
-impl Placing<'_> {
-    /// Writes a set in place, and flushes. A crash before the flush ends loses in-place writes, but
-    /// not the records that repair them: the tail still stands before those.
-    async fn place(&self, set: &[(BlockNo, Rc<Block>)]) -> Result<()> {
-        for chunk in set.chunks(PLACING_MAX) {
-            // Each has its own time: a slow disk is not one that hangs.
+impl CheckpointGuard<'_> {
+    /// Writes the images to their home locations and flushes. A crash before the flush completes
+    /// may lose these writes, but the tail still precedes the records that redo them.
+    async fn write_and_flush(&self, set: &[(BlockNo, Rc<Block>)]) -> Result<()> {
+        for chunk in set.chunks(CHECKPOINT_BATCH) {
+            // Restart the watchdog for each batch: a slow LUN is not a hung one.
             self.device.begin_work(Service::Place);
             let writes =
                 chunk.iter().map(|(at, image)| self.device.write(*at, image.to_vec(), false));
-            for answer in join_all(writes).await {
-                answer?;
+            for result in join_all(writes).await {
+                result?;
             }
         }
         self.device.begin_work(Service::Place);
@@ -548,7 +547,7 @@ impl Placing<'_> {
     }
 }
 
-impl Drop for Placing<'_> {
+impl Drop for CheckpointGuard<'_> {
     fn drop(&mut self) {
         self.device.end_work(Service::Place);
     }

@@ -16,7 +16,7 @@ use crate::types::FileId;
 
 /// The nodes of an object whose guard the caller has.
 pub(crate) struct HeldTree<'v> {
-    /// The volume.
+    /// The store that caches the nodes.
     pub store: &'v Store,
     /// The object.
     pub id: FileId,
@@ -29,12 +29,12 @@ impl NodeStore for HeldTree<'_> {
 }
 
 impl Store {
-    /// Reads the body of a lock that is ours now and remembers both.
-    pub(crate) async fn install(
+    /// Caches the protected block of a newly acquired lock, reading it unless `block` is given.
+    pub(crate) async fn load_protected(
         &self,
         entry: &Entry,
         lock: Lock,
-        body: Option<&[u8]>,
+        block: Option<&[u8]>,
     ) -> Result<()> {
         let at = entry.addr.plus(1);
         if self.cache.borrow().get(at).is_some_and(|known| known.lock != entry.addr) {
@@ -44,28 +44,27 @@ impl Store {
             LockObject::System | LockObject::Journal => None,
             LockObject::Group | LockObject::Inode => {
                 let read;
-                let bytes = match body {
+                let bytes = match block {
                     Some(bytes) => bytes,
                     None => {
                         read = self.device.read(at, 1).await?;
                         &read
                     }
                 };
-                Some(self.decode_body(entry, &lock, bytes)?)
+                Some(self.decode_protected(entry, &lock, bytes)?)
             }
         };
         if let Some((meta, version)) = meta {
             if let Meta::Group(group) = &meta {
-                self.alloc.borrow_mut().held(group);
+                self.alloc.borrow_mut().add_group(group);
             }
             self.cache.borrow_mut().put(at, Cached { meta, lock: entry.addr, version });
         }
         Ok(())
     }
 
-    /// Decodes the body of a lock. Under an exclusive holder it must be valid by itself and not
-    /// older than the stamp.
-    fn decode_body(
+    /// Decodes a protected block. It must be valid and not older than the lock value block.
+    fn decode_protected(
         &self,
         entry: &Entry,
         lock: &Lock,
@@ -75,24 +74,24 @@ impl Store {
         let corrupt = |e| Error::corrupt(at, &e);
         let (meta, version) = if entry.object == LockObject::Group {
             let group = Group::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
-            let is_it = self.members.geometry().group_of(entry.addr) == Some(group.index)
+            let matches = self.members.geometry().group_of(entry.addr) == Some(group.index)
                 && group.blocks == self.sb.group_blocks;
-            if !is_it {
-                return Err(Error::damaged(at, "the header of another cluster is here"));
+            if !matches {
+                return Err(Error::damaged(at, "it is the header of another group"));
             }
             let version = group.version;
             (Meta::Group(Rc::new(group)), version)
         } else {
-            let body = Inode::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
-            // What lay here before. The lock alone was written when its author died.
-            if body.version.birth != lock.generation.birth {
-                return Err(Error::damaged(at, "the body of an earlier object is here"));
+            let inode = Inode::decode(bytes, self.sb.volume, at).map_err(corrupt)?;
+            // A leftover of an earlier object: the creator died after writing only the lock.
+            if inode.version.birth != lock.generation.birth {
+                return Err(Error::damaged(at, "it is the inode of an earlier object"));
             }
-            if body.kind == FileKind::Deleted {
+            if inode.kind == FileKind::Deleted {
                 return Err(Error::new(Kind::Stale, format!("the file at {} is gone", entry.addr)));
             }
-            let version = body.version;
-            (Meta::Inode(Rc::new(body)), version)
+            let version = inode.version;
+            (Meta::Inode(Rc::new(inode)), version)
         };
         if version < lock.lvb.version {
             let seen = lock.lvb.version;
@@ -117,7 +116,7 @@ impl Store {
     pub(crate) fn invalidate(&self, entry: &Entry) {
         self.cache.borrow_mut().forget_lock(entry.addr);
         if entry.object == LockObject::Group {
-            self.alloc.borrow_mut().gave(entry.addr);
+            self.alloc.borrow_mut().remove_group(entry.addr);
         }
     }
 
@@ -133,7 +132,7 @@ impl Store {
         let node = Rc::new(block.node);
         let mut cache = self.cache.borrow_mut();
         if cache.get(at).is_some_and(|known| known.lock != lock) {
-            return Err(Error::damaged(at, format!("a tree of {lock} has it, and another object")));
+            return Err(Error::damaged(at, format!("it belongs to {lock} and another object")));
         }
         if cache.get(at).is_none() {
             let meta = Meta::Node(node.clone());
@@ -142,25 +141,25 @@ impl Store {
         Ok(node)
     }
 
-    /// The cached body of an inode whose lock this host holds.
+    /// The cached inode under a held lock.
     pub(crate) fn cached_inode(&self, lock: BlockNo) -> Inode {
         match self.cache.borrow().get(lock.plus(1)).map(|c| c.meta.clone()) {
-            Some(Meta::Inode(body)) => Inode::clone(&body),
-            Some(_) | None => panic!("the body of the held lock {lock} is not cached"),
+            Some(Meta::Inode(inode)) => Inode::clone(&inode),
+            Some(_) | None => panic!("the inode of the held lock {lock} is not cached"),
         }
     }
 
     pub(super) fn cached_group(&self, lock: BlockNo) -> Rc<Group> {
         match self.cache.borrow().get(lock.plus(1)).map(|c| c.meta.clone()) {
             Some(Meta::Group(header)) => header,
-            Some(_) | None => panic!("the header of the held cluster {lock} is not cached"),
+            Some(_) | None => panic!("the header of the held group {lock} is not cached"),
         }
     }
 
-    /// Reads a node from disk.
+    /// Reads a node from the LUN, bypassing the cache.
     pub(crate) async fn read_node(&self, lock: BlockNo, at: BlockNo) -> Result<NodeBlock> {
         if self.members.geometry().group_of(at).is_none() {
-            return Err(Error::damaged(lock, format!("a tree points to {at}, in no cluster")));
+            return Err(Error::damaged(lock, format!("a tree points to {at}, in no group")));
         }
         let bytes = self.device.read(at, 1).await?;
         let block =
@@ -172,7 +171,7 @@ impl Store {
         Ok(block)
     }
 
-    /// An entry from the disk: nothing is read, written or freed where it cannot point to.
+    /// Validates a map entry from the LUN before its blocks are read, written or freed.
     pub(crate) fn validate_entry(&self, entry: MapEntry) -> Result<MapEntry> {
         if let Some(start) = entry.block {
             self.check_run(start, u64::from(entry.grains))?;

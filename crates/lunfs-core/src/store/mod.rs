@@ -1,8 +1,22 @@
 //! The store layer: metadata cache, transactions, journal, allocator and B+tree.
+//!
+//! Invariants:
+//! - Metadata is cached and changed only under a held lock.
+//! - A transaction becomes visible at once, and durable in a single record.
+//! - R9: a block is checkpointed only after its record is durable.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `cache`, `load`, `evict` | the metadata cache, filling it, and bounding it |
+//! | `transaction` | atomic metadata changes |
+//! | `journal` | commit and checkpoint |
+//! | `allocate` | free space and reservations |
+//! | `tree` | the B+tree |
+//! | `orphan` | entries of an orphan list |
 
 pub(crate) mod allocate;
 pub(crate) mod cache;
-pub(crate) mod evict;
+mod evict;
 pub(crate) mod journal;
 pub(crate) mod load;
 pub(crate) mod orphan;
@@ -55,7 +69,7 @@ pub struct Store {
     journal: OnceCell<Rc<Journal>>,
     /// This host's orphan list, once it has joined.
     orphan_list: OnceCell<FileId>,
-    /// HeldTree while orphans are being freed.
+    /// Held while orphans are being freed.
     pub(crate) reaping: Mutex<()>,
     /// Counts transactions that gave a layer a further child.
     pub(crate) layers_shared: Cell<u64>,
@@ -110,27 +124,27 @@ impl Store {
     }
 
     pub(crate) fn orphan_list(&self) -> FileId {
-        *self.orphan_list.get().expect("a mounted volume has an orphan directory")
+        *self.orphan_list.get().expect("a mounted volume has an orphan list")
     }
 
-    /// Does our own list have anything that may be freed now?
+    /// Whether this host holds its orphan list and the list has entries.
     pub(crate) fn has_orphans(&self) -> bool {
         let own = self.orphan_list();
         self.locks.table.get(own.addr).is_some_and(|e| e.held().is_some())
             && self.cached_inode(own.addr).size > 0
     }
 
-    /// A finished transaction took privileges from a file.
+    /// Notes that a finished transaction removed privileges from a file.
     pub(crate) fn note_lost_privileges(&self) {
         self.privileges_lost.set(self.journal().last_sequence());
     }
 
-    /// Privileges are lost rarely, and writes come all the time: those of any file are waited for,
-    /// once.
+    /// Waits until the last removal of privileges is durable. Removals are rare and writes
+    /// frequent, so one sequence number serves all files.
     pub(crate) async fn commit_lost_privileges(&self) -> Result<()> {
         match self.privileges_lost.get() {
             0 => Ok(()),
-            mark => self.journal().commit_to(&self.device, mark).await,
+            sequence => self.journal().commit_to(&self.device, sequence).await,
         }
     }
 }

@@ -1,12 +1,11 @@
-//! Atomic changes of metadata: collected aside, then put into the running compound at once.
+//! Atomic metadata changes: staged privately, then added to the running transaction at once.
 //!
 //! Invariants:
-//! - Nothing of a transaction is visible before `finish`, and all of it after: the part that
-//!   changes the cache and the compound never waits.
-//! - Space comes from reservations and goes back in the same transaction that drops the last
-//!   reference. Where the group of a freed run is another host's, the run is listed in this
-//!   host's orphan directory instead, in the same transaction, and freed later: an operation never
-//!   waits for a group.
+//! - Nothing of a transaction is visible before `finish`, and all of it afterwards: the step that
+//!   updates the cache and the journal never waits.
+//! - Space comes from reservations, and is freed by the transaction that drops the last reference.
+//!   If another host holds the group, that transaction puts the run on this host's orphan list
+//!   instead, so an operation never waits for a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -23,8 +22,8 @@ use crate::error::{Error, Kind, Result};
 use crate::lifecycle::yield_now;
 use crate::lock::table::{ReadGuard, WriteGuard};
 
-/// Images that one operation may need beyond those it names: headers of groups and the path in
-/// the orphan directory.
+/// Images that an operation may need beyond its own estimate: group headers and a path in the
+/// orphan list.
 const SLACK: u64 = 24;
 
 struct Change {
@@ -32,17 +31,17 @@ struct Change {
     lock: BlockNo,
 }
 
-/// A transaction being collected.
+/// A transaction being staged.
 pub struct Transaction<'v> {
     store: &'v Store,
     changes: BTreeMap<BlockNo, Change>,
     births: BTreeMap<BlockNo, u64>,
     reservations: Vec<Reservation>,
     freed: Vec<Run>,
-    /// Freed runs whose groups the guards below keep here.
-    direct: Vec<Run>,
+    /// Freed runs in the groups that `guards` pins.
+    freed_now: Vec<Run>,
     guards: BTreeMap<u64, ReadGuard>,
-    gone: BTreeSet<BlockNo>,
+    revoked: BTreeSet<BlockNo>,
     listed: Vec<Orphan>,
     unlisted: Vec<(BlockNo, Orphan)>,
     orphan_guard: Option<WriteGuard>,
@@ -61,8 +60,8 @@ struct Run {
 impl Store {
     /// Begins a transaction that will log about `blocks` images, and whose nodes serve `purpose`.
     pub(crate) async fn begin(&self, blocks: u64, purpose: Purpose) -> Result<Transaction<'_>> {
-        // Where all is cached, a task of thousands of transactions would never wait for anything,
-        // and this host has to heartbeat.
+        // With everything cached, a task with thousands of transactions would never yield, and
+        // starve the heartbeat.
         yield_now().await;
         let admission = self.journal().admit(&self.device, blocks + SLACK).await?;
         Ok(Transaction {
@@ -71,9 +70,9 @@ impl Store {
             births: BTreeMap::new(),
             reservations: Vec::new(),
             freed: Vec::new(),
-            direct: Vec::new(),
+            freed_now: Vec::new(),
             guards: BTreeMap::new(),
-            gone: BTreeSet::new(),
+            revoked: BTreeSet::new(),
             listed: Vec::new(),
             unlisted: Vec::new(),
             orphan_guard: None,
@@ -84,13 +83,13 @@ impl Store {
 }
 
 impl<'v> Transaction<'v> {
-    /// The new body of an inode whose write guard the caller has.
+    /// Stages an inode whose write guard the caller has.
     pub fn put_inode(&mut self, lock: BlockNo, inode: Inode) {
         let meta = Meta::Inode(Rc::new(inode));
         self.changes.insert(lock.plus(1), Change { meta, lock });
     }
 
-    /// The body of a new inode, at a reserved place.
+    /// Stages a new inode in reserved blocks.
     pub fn put_new_inode(&mut self, reserved: Reservation, inode: Inode) {
         let lock = reserved.start;
         self.births.insert(lock.plus(1), reserved.birth);
@@ -98,76 +97,76 @@ impl<'v> Transaction<'v> {
         self.put_inode(lock, inode);
     }
 
-    /// Reserved blocks that hold file contents from now on.
+    /// Allocates reserved blocks for file data.
     pub fn use_reserved(&mut self, reserved: Reservation) {
         self.reservations.push(reserved);
     }
 
-    /// Gives up a run of blocks that held file contents.
+    /// Frees a run of data blocks.
     pub fn free_run(&mut self, start: BlockNo, len: u64) {
         self.freed.push(Run { start, len, metadata: false });
     }
 
-    /// Gives up the two blocks of an inode whose lock is void.
+    /// Frees the two blocks of an inode whose lock is marked deleted.
     pub fn free_inode(&mut self, lock: BlockNo) {
         self.freed.push(Run { start: lock, len: 2, metadata: false });
     }
 
-    /// Lists something in this host's orphan directory.
+    /// Adds an entry to this host's orphan list.
     pub fn list_orphan(&mut self, orphan: Orphan) {
         self.listed.push(orphan);
     }
 
-    /// Takes something out of the orphan directory at `directory`, whose guard the caller has or
-    /// which is this host's own.
-    pub fn unlist_orphan(&mut self, directory: BlockNo, orphan: Orphan) {
-        self.unlisted.push((directory, orphan));
+    /// Removes an entry from `list`, which is this host's orphan list or one whose guard the caller
+    /// has.
+    pub fn unlist_orphan(&mut self, list: BlockNo, orphan: Orphan) {
+        self.unlisted.push((list, orphan));
     }
 
-    /// The tree operations of one object, on this transaction.
-    pub fn tree<'t>(&'t mut self, lock: BlockNo) -> TreeOf<'t, 'v> {
+    /// The node store for the trees under `lock`.
+    pub fn tree<'t>(&'t mut self, lock: BlockNo) -> StagedTree<'t, 'v> {
         let purpose = self.purpose;
-        TreeOf { tx: self, lock, purpose, nodes: 0 }
+        StagedTree { tx: self, lock, purpose, nodes: 0 }
     }
 
-    /// The same of an orphan directory. What it lists is given up, whatever that makes room for.
-    fn orphan_tree<'t>(&'t mut self, lock: BlockNo) -> TreeOf<'t, 'v> {
-        TreeOf { tx: self, lock, purpose: Purpose::Metadata, nodes: 0 }
+    /// The node store of an orphan list. Its entries free space, so it may always use the headroom.
+    fn orphan_tree<'t>(&'t mut self, lock: BlockNo) -> StagedTree<'t, 'v> {
+        StagedTree { tx: self, lock, purpose: Purpose::Metadata, nodes: 0 }
     }
 
-    /// Does what it was admitted for cover another `blocks` images, beside what it may need for
-    /// orphans? Headers of groups are the caller's to count, but for those of new nodes.
+    /// Whether the admission covers `blocks` more images in addition to `SLACK`. The caller counts
+    /// group headers, except those for new nodes.
     pub fn has_room(&self, blocks: u64) -> bool {
         let (changes, nodes) = (self.changes.len() as u64, self.reservations.len() as u64);
         changes + nodes + blocks + SLACK <= self.admission.blocks()
     }
 
-    /// Makes everything visible and puts it into the running compound.
+    /// Prepares and applies the transaction.
     pub async fn finish(mut self) -> Result<()> {
         self.prepare().await?;
         self.apply();
         Ok(())
     }
 
-    /// All that can fail or wait: decides how each freed run goes and changes orphan directories.
+    /// Runs the steps that can fail or wait: classifies freed runs and updates orphan lists.
     pub async fn prepare(&mut self) -> Result<()> {
-        self.sort_freed()?;
+        self.classify_freed()?;
         self.change_orphans().await?;
-        // Others may have freed the same blocks meanwhile, where two objects have them.
-        let direct = std::mem::take(&mut self.direct);
-        direct.iter().try_for_each(|run| self.check_in_use(*run))?;
-        self.direct = direct;
+        // If two objects are cross-linked, another task may have freed the blocks meanwhile.
+        let freed_now = std::mem::take(&mut self.freed_now);
+        freed_now.iter().try_for_each(|run| self.check_in_use(*run))?;
+        self.freed_now = freed_now;
         self.check_sizes()
     }
 
-    /// Refuses a body that no block can hold. What was found inside of it was larger than we make
-    /// it.
+    /// Rejects an inode that overflows its block. That happens only if its inline contents on the
+    /// LUN were larger than lunfs makes them.
     fn check_sizes(&self) -> Result<()> {
         for (at, change) in &self.changes {
-            if let Meta::Inode(body) = &change.meta
-                && !body.fits()
+            if let Meta::Inode(inode) = &change.meta
+                && !inode.fits()
             {
-                return Err(Error::damaged(*at, "no room is left in a descriptor"));
+                return Err(Error::damaged(*at, "the inode overflows its block"));
             }
         }
         Ok(())
@@ -175,12 +174,12 @@ impl<'v> Transaction<'v> {
 
     /// Makes everything visible at once. Never waits, never fails.
     pub fn apply(mut self) {
-        let direct = std::mem::take(&mut self.direct);
+        let freed_now = std::mem::take(&mut self.freed_now);
         let mut headers: BTreeMap<u64, Group> = BTreeMap::new();
         for reservation in &self.reservations {
             self.set_bits(&mut headers, reservation.start, reservation.len, true);
         }
-        for run in &direct {
+        for run in &freed_now {
             self.set_bits(&mut headers, run.start, run.len, false);
         }
         for (index, header) in headers {
@@ -191,14 +190,14 @@ impl<'v> Transaction<'v> {
         let blocks = self.publish();
         let is_larger = blocks.len() as u64 > self.admission.blocks();
         self.store.device.count(|c| c.transactions_too_large += u64::from(is_larger));
-        let revokes: Vec<Revoked> = self.gone.iter().map(|at| Revoked(*at)).collect();
+        let revokes: Vec<Revoked> = self.revoked.iter().map(|at| Revoked(*at)).collect();
         let freed: Vec<Freed> = {
             let alloc = self.store.alloc.borrow();
             let freed = |run: &Run| {
                 let epoch = alloc.epoch_of(run.start);
                 Freed { start: run.start, len: run.len, epoch }
             };
-            direct.iter().map(freed).collect()
+            freed_now.iter().map(freed).collect()
         };
         self.store.journal().add(blocks, revokes, freed);
         if loses_set_ids {
@@ -212,7 +211,7 @@ impl<'v> Transaction<'v> {
     fn loses_set_ids(&self) -> bool {
         let cache = self.store.cache.borrow();
         let set_ids = |meta: &Meta| match meta {
-            Meta::Inode(body) => body.mode & SET_IDS,
+            Meta::Inode(inode) => inode.mode & SET_IDS,
             _ => 0,
         };
         self.changes.iter().any(|(at, change)| {
@@ -222,14 +221,14 @@ impl<'v> Transaction<'v> {
     }
 
     /// Runs whose group this host holds are freed now; the others are listed as orphans.
-    fn sort_freed(&mut self) -> Result<()> {
+    fn classify_freed(&mut self) -> Result<()> {
         for run in std::mem::take(&mut self.freed) {
             self.store.check_run(run.start, run.len)?;
             if run.metadata {
-                self.gone.insert(run.start);
+                self.revoked.insert(run.start);
             }
             let index =
-                self.store.members.geometry().group_of(run.start).expect("a run in a cluster");
+                self.store.members.geometry().group_of(run.start).expect("a run in a group");
             if !self.guards.contains_key(&index) {
                 let lock = self.store.members.geometry().group_start(index);
                 if let Some(guard) = self.store.locks.table.get(lock).and_then(|e| e.try_read()) {
@@ -238,8 +237,8 @@ impl<'v> Transaction<'v> {
             }
             if self.guards.contains_key(&index) {
                 self.check_in_use(run)?;
-                self.check_once(run)?;
-                self.direct.push(run);
+                self.check_no_overlap(run)?;
+                self.freed_now.push(run);
             } else {
                 self.listed.push(Orphan::Run { start: run.start, len: run.len });
             }
@@ -247,22 +246,22 @@ impl<'v> Transaction<'v> {
         Ok(())
     }
 
-    /// Refuses a run that only a damaged block can have named: one that is free already.
+    /// Rejects a run that is already free; only damaged metadata can refer to one.
     fn check_in_use(&self, run: Run) -> Result<()> {
-        let index = self.store.members.geometry().group_of(run.start).expect("a run in a cluster");
+        let index = self.store.members.geometry().group_of(run.start).expect("a run in a group");
         let lock = self.store.members.geometry().group_start(index);
         let header = self.store.cached_group(lock);
         let (first, len) = ((run.start.0 - lock.0) as u32, run.len as u32);
         let is_free = (first..first + len).any(|block| !header.bitmap.get(block));
-        if is_free { Err(free_already(run)) } else { Ok(()) }
+        if is_free { Err(double_free(run)) } else { Ok(()) }
     }
 
-    /// Refuses a run of which this transaction frees a part already.
-    fn check_once(&self, run: Run) -> Result<()> {
+    /// Rejects a run that overlaps another one freed by this transaction.
+    fn check_no_overlap(&self, run: Run) -> Result<()> {
         let end = run.start.0 + run.len;
-        let is_twice =
-            self.direct.iter().any(|r| r.start.0 < end && run.start.0 < r.start.0 + r.len);
-        if is_twice { Err(free_already(run)) } else { Ok(()) }
+        let overlaps =
+            self.freed_now.iter().any(|r| r.start.0 < end && run.start.0 < r.start.0 + r.len);
+        if overlaps { Err(double_free(run)) } else { Ok(()) }
     }
 
     async fn change_orphans(&mut self) -> Result<()> {
@@ -270,92 +269,93 @@ impl<'v> Transaction<'v> {
             return Ok(());
         }
         let own = self.store.orphan_list();
-        // Last of all guards, and its holder waits for nothing but the disk. It lasts until the
-        // changes are in the cache, which is when this transaction is dropped.
+        // This guard is last in the lock order, and its holder waits only for I/O. It is kept until
+        // the transaction is dropped, when the changes are in the cache.
         let guard = self.store.locks.acquire(own).await?;
         let listed = std::mem::take(&mut self.listed);
         let unlisted = std::mem::take(&mut self.unlisted);
-        let mut bodies: BTreeMap<BlockNo, Inode> = BTreeMap::new();
-        // First out, then in: a run that could not be freed after all stays listed.
-        for (directory, orphan) in unlisted {
-            let mut body = self.orphan_body(&mut bodies, directory);
-            self.unlist_in(directory, &mut body, orphan).await?;
-            bodies.insert(directory, body);
+        let mut inodes: BTreeMap<BlockNo, Inode> = BTreeMap::new();
+        // Remove before adding, so that a run that could not be freed stays listed.
+        for (list, orphan) in unlisted {
+            let mut inode = self.orphan_inode(&mut inodes, list);
+            self.unlist_in(list, &mut inode, orphan).await?;
+            inodes.insert(list, inode);
         }
         for orphan in listed {
-            let mut body = self.orphan_body(&mut bodies, own.addr);
-            self.list_in(own.addr, &mut body, orphan).await?;
-            bodies.insert(own.addr, body);
+            let mut inode = self.orphan_inode(&mut inodes, own.addr);
+            self.list_in(own.addr, &mut inode, orphan).await?;
+            inodes.insert(own.addr, inode);
         }
-        for (lock, body) in bodies {
-            self.put_inode(lock, body);
+        for (lock, inode) in inodes {
+            self.put_inode(lock, inode);
         }
         self.orphan_guard = Some(guard);
         Ok(())
     }
 
-    fn orphan_body(&self, bodies: &mut BTreeMap<BlockNo, Inode>, lock: BlockNo) -> Inode {
-        bodies.remove(&lock).unwrap_or_else(|| self.store.cached_inode(lock))
+    fn orphan_inode(&self, inodes: &mut BTreeMap<BlockNo, Inode>, lock: BlockNo) -> Inode {
+        inodes.remove(&lock).unwrap_or_else(|| self.store.cached_inode(lock))
     }
 
-    async fn list_in(&mut self, lock: BlockNo, body: &mut Inode, orphan: Orphan) -> Result<()> {
-        let mut tree = content_tree(body);
+    async fn list_in(&mut self, lock: BlockNo, inode: &mut Inode, orphan: Orphan) -> Result<()> {
+        let mut tree = content_tree(inode);
         let mut store = self.orphan_tree(lock);
         let old = tree::insert(&mut store, &mut tree, ORPHANS_INLINE, &orphan.key(), &[]).await?;
         let nodes = store.nodes;
-        body.blocks = body.blocks.saturating_add_signed(nodes);
+        inode.blocks = inode.blocks.saturating_add_signed(nodes);
         // A layer may be listed again.
-        body.size += u64::from(old.is_none());
-        body.content = Content::Tree(tree);
+        inode.size += u64::from(old.is_none());
+        inode.content = Content::Tree(tree);
         Ok(())
     }
 
-    async fn unlist_in(&mut self, lock: BlockNo, body: &mut Inode, orphan: Orphan) -> Result<()> {
-        let mut tree = content_tree(body);
+    async fn unlist_in(&mut self, lock: BlockNo, inode: &mut Inode, orphan: Orphan) -> Result<()> {
+        let mut tree = content_tree(inode);
         let mut store = self.orphan_tree(lock);
         let old = tree::remove(&mut store, &mut tree, ORPHANS_INLINE, &orphan.key()).await?;
         if old.is_none() {
-            // Somebody else freed it already: freeing it again would free what is there now.
+            // Already freed by another task or host; its blocks may have been reused.
             return Err(Error::new(Kind::NotFound, "no such orphan is listed any more"));
         }
         let nodes = store.nodes;
-        body.blocks = body.blocks.saturating_add_signed(nodes);
-        let fewer = body.size.checked_sub(1);
-        body.size =
-            fewer.ok_or_else(|| Error::damaged(lock, "it has more entries than it says"))?;
-        body.content = Content::Tree(tree);
-        // Nodes that the removal freed: their group may be another host's, and deciding that now
-        // would begin again. They are listed and freed later.
+        inode.blocks = inode.blocks.saturating_add_signed(nodes);
+        let fewer = inode.size.checked_sub(1);
+        inode.size =
+            fewer.ok_or_else(|| Error::damaged(lock, "it has more entries than its size"))?;
+        inode.content = Content::Tree(tree);
+        // List the nodes that the removal freed, to be freed later. Another host may hold their
+        // group, and classifying them now would recurse.
         for run in std::mem::take(&mut self.freed) {
-            self.gone.insert(run.start);
+            self.revoked.insert(run.start);
             let again = Orphan::Run { start: run.start, len: run.len };
-            let mut tree = content_tree(body);
+            let mut tree = content_tree(inode);
             let mut store = self.orphan_tree(lock);
             tree::insert(&mut store, &mut tree, ORPHANS_INLINE, &again.key(), &[]).await?;
-            body.blocks = body.blocks.saturating_add_signed(store.nodes);
-            body.size += 1;
-            body.content = Content::Tree(tree);
+            inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
+            inode.size += 1;
+            inode.content = Content::Tree(tree);
         }
         Ok(())
     }
 
     fn set_bits(&self, headers: &mut BTreeMap<u64, Group>, start: BlockNo, len: u64, used: bool) {
         let geometry = self.store.members.geometry();
-        let index = geometry.group_of(start).expect("a run in a cluster");
+        let index = geometry.group_of(start).expect("a run in a group");
         let first = geometry.group_start(index);
         let header =
             headers.entry(index).or_insert_with(|| Group::clone(&self.store.cached_group(first)));
         let (offset, len) = ((start.0 - first.0) as u32, len as u32);
         let once = (offset..offset + len).all(|i| header.bitmap.get(i) != used);
-        // Going on would give somebody's block to somebody else.
-        assert!(once, "{len} blocks at {start} are taken or freed twice");
+        // Continuing would give one block two owners.
+        assert!(once, "{len} blocks at {start} are allocated or freed twice");
         header.bitmap.set_run(offset, len, used);
     }
 
-    /// Puts the changed blocks into the cache; returns what the journal has to know of each.
+    /// Puts the changed blocks into the cache. Returns the address, lock and lock generation of
+    /// each.
     fn publish(&mut self) -> Vec<(BlockNo, BlockNo, Version)> {
         let mut cache = self.store.cache.borrow_mut();
-        for at in &self.gone {
+        for at in &self.revoked {
             cache.forget(*at);
         }
         let mut blocks = Vec::new();
@@ -366,7 +366,7 @@ impl<'v> Transaction<'v> {
                 .table
                 .generation(change.lock)
                 .expect("a transaction changes only what a held lock covers");
-            if is_shared_anew(&change.meta, cache.get(at).map(|known| &known.meta)) {
+            if gains_shared_child(&change.meta, cache.get(at).map(|known| &known.meta)) {
                 self.store.layers_shared.set(self.store.layers_shared.get() + 1);
             }
             let version = match self.births.get(&at) {
@@ -380,43 +380,43 @@ impl<'v> Transaction<'v> {
     }
 }
 
-/// Does a layer have one child more, beside another?
-fn is_shared_anew(new: &Meta, old: Option<&Meta>) -> bool {
+/// Whether a layer has gained a child and now has more than one.
+fn gains_shared_child(new: &Meta, old: Option<&Meta>) -> bool {
     let children = |meta: &Meta| match meta {
-        Meta::Inode(body) => body.layer.children,
+        Meta::Inode(inode) => inode.layer.children,
         Meta::Group(_) | Meta::Node(_) => 0,
     };
     children(new) > old.map_or(0, children).max(1)
 }
 
-fn free_already(run: Run) -> Error {
+fn double_free(run: Run) -> Error {
     let Run { start, len, .. } = run;
     Error::damage(format!(
-        "{len} blocks at {start} are given up but free already; nothing was changed"
+        "{len} blocks at {start} are to be freed but are free already; nothing was changed"
     ))
 }
 
-/// Bytes that the orphan directory keeps in its inode.
+/// Maximum inline bytes of an orphan list.
 const ORPHANS_INLINE: usize = 3000;
 
-/// Takes what a body holds, as a tree.
-pub(crate) fn content_tree(body: &mut Inode) -> Tree {
-    match std::mem::replace(&mut body.content, Content::Empty) {
+/// Takes the content tree out of an inode.
+pub(crate) fn content_tree(inode: &mut Inode) -> Tree {
+    match std::mem::replace(&mut inode.content, Content::Empty) {
         Content::Tree(tree) => tree,
         Content::Empty | Content::Bytes(_) => Tree::Empty,
     }
 }
 
 /// The nodes of one object's trees, as a transaction sees and changes them.
-pub struct TreeOf<'t, 'v> {
+pub struct StagedTree<'t, 'v> {
     tx: &'t mut Transaction<'v>,
     lock: BlockNo,
     purpose: Purpose,
-    /// Node blocks that the operations added (or, negative, gave up).
+    /// Net number of node blocks allocated.
     pub nodes: i64,
 }
 
-impl NodeStore for TreeOf<'_, '_> {
+impl NodeStore for StagedTree<'_, '_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
         if let Some(Change { meta: Meta::Node(node), .. }) = self.tx.changes.get(&at) {
             return Ok(node.clone());
@@ -425,7 +425,7 @@ impl NodeStore for TreeOf<'_, '_> {
     }
 }
 
-impl NodeStoreMut for TreeOf<'_, '_> {
+impl NodeStoreMut for StagedTree<'_, '_> {
     fn put(&mut self, at: BlockNo, node: Node) {
         let meta = Meta::Node(Rc::new(node));
         self.tx.changes.insert(at, Change { meta, lock: self.lock });
@@ -444,7 +444,7 @@ impl NodeStoreMut for TreeOf<'_, '_> {
         self.nodes -= 1;
         self.tx.changes.remove(&at);
         if self.tx.births.remove(&at).is_some() {
-            // Made and given up in one transaction: nobody ever saw it.
+            // Allocated and freed within this transaction, so never visible.
             self.tx.reservations.retain(|r| r.start != at);
         } else {
             self.tx.freed.push(Run { start: at, len: 1, metadata: true });

@@ -1,6 +1,6 @@
 //! The B+tree that holds directory entries, file maps, extended attributes and orphans.
 //!
-//! Bytes: docs/format.md, "Node". A tree is empty, one leaf inside its inode, or nodes in
+//! Format: docs/format.md, "Node". A tree is empty, one leaf inside its inode, or nodes in
 //! blocks of their own:
 //!
 //! ```text
@@ -15,8 +15,8 @@
 //! - No node but an inline one is empty; a root above level 0 has two children or more.
 //! - A change decides everything first (`insert`, `remove`) and then puts and frees. One that fails
 //!   changed nothing, neither in the tree nor in the store.
-//! - Nodes that come from the store are not believed (`walk`): readers read while another host
-//!   writes, and validate only afterwards. Any garbage ends in an error, soon.
+//! - Nodes that come from the store are untrusted (`walk`): readers read while another host
+//!   writes, and validate only afterwards. Garbage yields an error in bounded time.
 
 mod insert;
 mod remove;
@@ -33,8 +33,7 @@ use crate::error::Result;
 #[cfg(test)]
 use walk::Step;
 
-/// Levels a tree may have. Even keys so long that only six fit in an inner node make millions of
-/// leaves before they need as many.
+/// Maximum depth. Even with only six keys per inner node, it allows millions of leaves.
 const DEPTH_MAX: u16 = 12;
 
 /// Bytes of a child's address, the value of an entry of an inner node.
@@ -44,29 +43,28 @@ const ADDRESS_LEN: usize = 8;
 /// always splits into two that fit.
 const ENTRY_MAX: usize = NODE_CAPACITY / 2;
 
-/// Up to how many blocks one [`insert()`] or [`remove()`] may put, for journal reservations: an
-/// insertion that splits a node on every level and grows a new root. (It is 3 in a tree of two
-/// levels; usually it is 1.)
+/// Maximum blocks that one [`insert()`] or [`remove()`] writes, for journal admission: a split on
+/// every level plus a new root. A tree of two levels needs 3; the usual case is 1.
 pub const NODES_TOUCHED_MAX: usize = 2 * DEPTH_MAX as usize - 1;
 
 /// One key and its value.
 pub use lunfs_format::Entry;
 
-/// Where nodes live. Nodes are immutable once put; `put` replaces the node at an address.
+/// Read access to nodes. Nodes are immutable; `put` replaces the node at an address.
 #[allow(async_fn_in_trait, reason = "the core runs on one thread: no future needs to be Send")]
 pub trait NodeStore {
     /// The node at an address.
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>>;
 }
 
-/// Where nodes are changed: the overlay of a transaction.
+/// Write access to nodes: the overlay of a transaction.
 #[allow(async_fn_in_trait, reason = "the core runs on one thread: no future needs to be Send")]
 pub trait NodeStoreMut: NodeStore {
-    /// Makes `node` what is at `at`.
+    /// Stores `node` at `at`.
     fn put(&mut self, at: BlockNo, node: Node);
-    /// A new block for a node.
+    /// Allocates a block for a node.
     async fn allocate(&mut self) -> Result<BlockNo>;
-    /// The tree no longer refers to this block.
+    /// Frees a block that the tree no longer refers to.
     fn free(&mut self, at: BlockNo);
 }
 
@@ -117,8 +115,7 @@ pub async fn scan(
     Ok(found)
 }
 
-/// Lists the entries from a key on and below another, in order. Reads no leaf that has none of
-/// them.
+/// Lists the entries in `from..to`, in order. Reads no leaf outside that range.
 pub async fn between(
     store: &impl NodeStore,
     tree: &Tree,
@@ -194,7 +191,7 @@ pub async fn insert(
     assert!(entry_len(key, value) <= ENTRY_MAX, "an entry must fit twice in a node");
     let mut edits = Edits::new(store);
     let planned = insert::plan(&mut edits, tree, inline_max, key, value).await;
-    edits.conclude(tree, planned)
+    edits.finish(tree, planned)
 }
 
 /// Removes an entry and returns its value. A root leaf goes back inline when it takes no more
@@ -209,7 +206,7 @@ pub async fn remove(
 ) -> Result<Option<EntryBytes>> {
     let mut edits = Edits::new(store);
     let planned = remove::plan(&mut edits, tree, inline_max, key).await;
-    edits.conclude(tree, planned)
+    edits.finish(tree, planned)
 }
 
 /// Lists every block of the tree, for freeing all of it. No block comes twice.
@@ -235,7 +232,7 @@ pub async fn blocks(store: &impl NodeStore, tree: &Tree) -> Result<Vec<BlockNo>>
     Ok(found)
 }
 
-/// What a change will do to the store, once nothing can fail any more.
+/// Planned edits, applied to the store once nothing can fail.
 struct Edits<'a, S> {
     store: &'a mut S,
     allocated: Vec<BlockNo>,
@@ -243,7 +240,7 @@ struct Edits<'a, S> {
     freed: Vec<BlockNo>,
 }
 
-/// What a change makes of the tree: its new root unless it stays, and the old value of the key.
+/// The new root, if it changes, and the old value of the key.
 type Planned = (Option<Tree>, Option<EntryBytes>);
 
 impl<'a, S: NodeStoreMut> Edits<'a, S> {
@@ -265,14 +262,14 @@ impl<'a, S: NodeStoreMut> Edits<'a, S> {
         self.freed.push(at);
     }
 
-    /// The node that was to be put at `at`, which is now not put.
+    /// Withdraws the planned node at `at`.
     fn take(&mut self, at: BlockNo) -> Option<Node> {
         let index = self.puts.iter().position(|(put, _)| *put == at)?;
         Some(self.puts.swap_remove(index).1)
     }
 
-    /// Does what was planned, or gives back what a failed plan had allocated.
-    fn conclude(self, tree: &mut Tree, planned: Result<Planned>) -> Result<Option<EntryBytes>> {
+    /// Applies a successful plan, or frees the allocations of a failed one.
+    fn finish(self, tree: &mut Tree, planned: Result<Planned>) -> Result<Option<EntryBytes>> {
         match planned {
             Ok((root, old)) => {
                 for (at, node) in self.puts {
@@ -296,12 +293,12 @@ impl<'a, S: NodeStoreMut> Edits<'a, S> {
     }
 }
 
-/// Bytes an entry may come to take, in its leaf or as a key of an inner node.
+/// Maximum size of an entry, in its leaf or as a separator.
 fn entry_len(key: &[u8], value: &[u8]) -> usize {
     4 + key.len() + value.len().max(ADDRESS_LEN)
 }
 
-/// Where a key is in a leaf, or would be.
+/// The index of a key in a leaf, or its insertion point.
 fn find(leaf: &Node, key: &[u8]) -> std::result::Result<usize, usize> {
     leaf.entries.binary_search_by(|(k, _)| k.as_slice().cmp(key))
 }

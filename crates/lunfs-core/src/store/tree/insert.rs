@@ -1,4 +1,4 @@
-//! Insertion: the leaf takes the entry; what overflows splits, up to a new root.
+//! Insertion: adds the entry to its leaf and splits overflowing nodes, up to a new root.
 
 use std::mem;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use super::walk::{self, Step};
 use super::{DEPTH_MAX, Edits, Entry, NodeStoreMut, Planned, find};
 use crate::error::{Error, Kind, Result};
 
-/// Decides what an insertion changes.
+/// Plans an insertion.
 pub(super) async fn plan(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     tree: &Tree,
@@ -27,7 +27,7 @@ pub(super) async fn plan(
             let (steps, leaf) = walk::descend(edits.store, *root, Some(key)).await?;
             let mut node = Rc::unwrap_or_clone(leaf.node);
             let (index, old) = set(&mut node, key, value);
-            return Ok((place(edits, steps, leaf.at, node, index).await?, old));
+            return Ok((put_or_split(edits, steps, leaf.at, node, index).await?, old));
         }
     };
     let (index, old) = set(&mut leaf, key, value);
@@ -35,13 +35,13 @@ pub(super) async fn plan(
         return Ok((Some(Tree::Inline(leaf)), old));
     }
     let at = edits.allocate().await?;
-    let grown = place(edits, Vec::new(), at, leaf, index).await?;
+    let grown = put_or_split(edits, Vec::new(), at, leaf, index).await?;
     Ok((grown.or(Some(Tree::Root(at))), old))
 }
 
 /// Puts a node that got a new entry at `index`. As long as one is too long, it splits and its
 /// parent gets a new entry. Returns the new root if the root split.
-async fn place(
+async fn put_or_split(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     mut steps: Vec<Step>,
     mut at: BlockNo,
@@ -69,7 +69,7 @@ async fn place(
 /// Puts a new root above the one that split.
 async fn grow(edits: &mut Edits<'_, impl NodeStoreMut>, root: Node) -> Result<Tree> {
     if root.level >= DEPTH_MAX {
-        return Err(Error::new(Kind::NoSpace, "a tree has as many levels as it may have"));
+        return Err(Error::new(Kind::NoSpace, "a tree has reached its maximum depth"));
     }
     let at = edits.allocate().await?;
     edits.put(at, root);
@@ -95,13 +95,13 @@ fn child(key: EntryBytes, at: BlockNo) -> Entry {
     (key, at.0.to_le_bytes()[..].into())
 }
 
-/// Splits a node that got a new entry at `index`, if it is too long: returns the key that
-/// separates, and the right part.
+/// Splits a node if its new entry at `index` overflows it. Returns the separator and the right
+/// half.
 fn split(node: &mut Node, index: usize) -> Option<(EntryBytes, Node)> {
     if node.encoded_len() <= NODE_CAPACITY {
         return None;
     }
-    // What is inserted in order fills its nodes: only the new entry leaves.
+    // An append moves only the new entry, so sequential insertion fills its nodes.
     let at_end = index + 1 == node.entries.len();
     let cut = if at_end { index } else { balanced_cut(node) };
     let mut right = Node { level: node.level, entries: node.entries.split_off(cut) };
@@ -111,14 +111,14 @@ fn split(node: &mut Node, index: usize) -> Option<(EntryBytes, Node)> {
     Some((separator, right))
 }
 
-/// How many entries go left so that the longer part is as short as can be.
+/// The split index that minimises the larger half.
 fn balanced_cut(node: &Node) -> usize {
     let total = node.encoded_len();
     let mut left = 0;
     for (index, (key, value)) in node.entries.iter().enumerate() {
         let with = left + 4 + key.len() + value.len();
         if with * 2 >= total {
-            // One of both sides of this entry is nearest to the middle.
+            // This entry straddles the middle: cut before or after it.
             let shorter_without = total - left <= with;
             return if shorter_without && index > 0 { index } else { index + 1 };
         }

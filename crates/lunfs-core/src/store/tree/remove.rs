@@ -1,4 +1,4 @@
-//! Removal: what became empty goes, what became small joins a sibling, up to the root.
+//! Removal: frees empty nodes and merges small ones with a sibling, up to the root.
 
 use std::rc::Rc;
 
@@ -8,11 +8,11 @@ use super::walk::{self, Step};
 use super::{Edits, NodeStoreMut, Planned, find};
 use crate::error::Result;
 
-/// A node shorter than this joins a sibling if both fit in one. A quarter, so that a node that
-/// was split in the middle does not come back at once.
+/// A smaller node merges with a sibling if both fit in one block. A quarter, so that the halves of
+/// a split do not merge again at once.
 const MERGE_BELOW: usize = NODE_CAPACITY / 4;
 
-/// Decides what a removal changes.
+/// Plans a removal.
 pub(super) async fn plan(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     tree: &Tree,
@@ -31,12 +31,12 @@ pub(super) async fn plan(
     let (_, old) = node.entries.remove(index);
     while let Some(step) = steps.pop() {
         at = step.visit.at;
-        match settle(edits, node, step).await? {
+        match rebalance(edits, node, step).await? {
             Some(parent) => node = parent,
             None => return Ok((None, Some(old))),
         }
     }
-    let root = settle_root(edits, at, node, inline_max).await?;
+    let root = collapse_root(edits, at, node, inline_max).await?;
     Ok((Some(root), Some(old)))
 }
 
@@ -49,9 +49,9 @@ fn plan_inline(root: &Node, key: &[u8]) -> Result<Planned> {
     Ok((Some(tree), Some(old)))
 }
 
-/// Settles the child to which `step` leads, after it became `node`: puts it, or does away with it
-/// and returns what its parent became.
-async fn settle(
+/// Stores `node`, the changed child at `step`. If it is freed or merged instead, returns the
+/// changed parent.
+async fn rebalance(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     node: Node,
     mut step: Step,
@@ -73,14 +73,14 @@ async fn settle(
         let visit = walk::visit_child(edits.store, &step).await?;
         let right = index.max(sibling);
         let separator = &step.visit.node.entries[right].0;
-        let joined = if sibling < index {
-            join(&visit.node, separator, &node)
+        let merged = if sibling < index {
+            merge(&visit.node, separator, &node)
         } else {
-            join(&node, separator, &visit.node)
+            merge(&node, separator, &visit.node)
         };
-        if let Some(joined) = joined {
+        if let Some(merged) = merged {
             let (left_at, right_at) = if sibling < index { (visit.at, at) } else { (at, visit.at) };
-            edits.put(left_at, joined);
+            edits.put(left_at, merged);
             edits.free(right_at);
             return Ok(Some(without_child(step, right)));
         }
@@ -89,8 +89,8 @@ async fn settle(
     Ok(None)
 }
 
-/// Settles the root after it became `node`: a tree is no higher than it must be.
-async fn settle_root(
+/// Stores the changed root, collapsing levels that have a single child.
+async fn collapse_root(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     mut at: BlockNo,
     mut node: Node,
@@ -99,9 +99,9 @@ async fn settle_root(
     let mut is_changed = true;
     while node.level > 0 && node.entries.len() == 1 {
         let child_at = walk::child_address(&node, 0);
-        let joined = edits.take(child_at);
-        is_changed = joined.is_some();
-        let child = match joined {
+        let merged = edits.take(child_at);
+        is_changed = merged.is_some();
+        let child = match merged {
             Some(child) => child,
             None => {
                 let visit = walk::visit_only_child(edits.store, at, &node).await?;
@@ -126,8 +126,7 @@ async fn settle_root(
     }
 }
 
-/// What the node of a step is without one of its children. If it was the first, its range falls
-/// to the next.
+/// The node of `step` without child `index`. The range of a first child passes to the next.
 fn without_child(step: Step, index: usize) -> Node {
     let mut node = Rc::unwrap_or_clone(step.visit.node);
     node.entries.remove(index);
@@ -137,17 +136,17 @@ fn without_child(step: Step, index: usize) -> Node {
     node
 }
 
-/// Two neighbours as one node, if they fit. `separator` is the key of the right one.
-fn join(left: &Node, separator: &[u8], right: &Node) -> Option<Node> {
+/// Merges two siblings if they fit. `separator` is the key of the right one.
+fn merge(left: &Node, separator: &[u8], right: &Node) -> Option<Node> {
     let separator = if left.level == 0 { b"" } else { separator };
     if left.encoded_len() + separator.len() + right.encoded_len() > NODE_CAPACITY {
         return None;
     }
-    let mut joined = left.clone();
-    joined.entries.extend(right.entries.iter().cloned());
+    let mut merged = left.clone();
+    merged.entries.extend(right.entries.iter().cloned());
     if left.level > 0 {
-        // The right one's first key was empty: its range began where the parent said.
-        joined.entries[left.entries.len()].0 = separator.into();
+        // The right node's first key was empty; its lower bound was in the parent.
+        merged.entries[left.entries.len()].0 = separator.into();
     }
-    Some(joined)
+    Some(merged)
 }

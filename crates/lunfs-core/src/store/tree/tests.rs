@@ -1,4 +1,4 @@
-//! The tree against `BTreeMap`, a walker of its own, failing stores and garbage.
+//! Tests the tree against `BTreeMap` and an independent checker, with failing stores and garbage.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,21 +35,21 @@ impl Random {
     }
 }
 
-/// A store in memory that fails on command and watches its caller.
+/// An in-memory store that injects faults and checks how it is used.
 #[derive(Clone, Default)]
-struct Memory {
+struct MemoryStore {
     nodes: BTreeMap<u64, Rc<Node>>,
     allocated: BTreeSet<u64>,
-    /// Blocks put since the last `begin`.
+    /// Blocks written by the current operation.
     touched: BTreeSet<u64>,
     allocations_left: Option<usize>,
     reads_left: Cell<Option<usize>>,
     reads: Cell<usize>,
-    /// With garbage inside, the tree may ask for nonsense.
+    /// Disables the checks that a corrupt tree may violate.
     is_garbage: bool,
 }
 
-impl NodeStore for Memory {
+impl NodeStore for MemoryStore {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
         self.reads.set(self.reads.get() + 1);
         spend(self.reads_left.take(), |left| self.reads_left.set(left))?;
@@ -57,7 +57,7 @@ impl NodeStore for Memory {
     }
 }
 
-impl NodeStoreMut for Memory {
+impl NodeStoreMut for MemoryStore {
     fn put(&mut self, at: BlockNo, node: Node) {
         assert!(node.encoded_len() <= NODE_CAPACITY, "a node is too long");
         assert!(self.is_garbage || self.allocated.contains(&at.0), "put into a free block");
@@ -83,7 +83,7 @@ fn spend(left: Option<usize>, set: impl FnOnce(Option<usize>)) -> Result<()> {
     match left {
         Some(0) => {
             set(Some(0));
-            Err(Error::new(Kind::NoSpace, "as the test wants it"))
+            Err(Error::new(Kind::NoSpace, "injected fault"))
         }
         Some(n) => {
             set(Some(n - 1));
@@ -101,18 +101,18 @@ fn own(bytes: impl AsRef<[u8]>) -> EntryBytes {
     bytes.as_ref().into()
 }
 
-/// A tree with its store, and what it must hold.
-struct World {
-    store: Memory,
+/// A tree with its store and reference model.
+struct Fixture {
+    store: MemoryStore,
     tree: Tree,
     model: BTreeMap<EntryBytes, EntryBytes>,
     inline_max: usize,
 }
 
-impl World {
-    fn new(inline_max: usize) -> World {
-        let store = Memory::default();
-        World { store, tree: Tree::Empty, model: BTreeMap::new(), inline_max }
+impl Fixture {
+    fn new(inline_max: usize) -> Fixture {
+        let store = MemoryStore::default();
+        Fixture { store, tree: Tree::Empty, model: BTreeMap::new(), inline_max }
     }
 
     fn insert(&mut self, key: &[u8], value: &[u8]) {
@@ -145,7 +145,7 @@ impl World {
         shape
     }
 
-    /// Compares what readers see around a key.
+    /// Compares lookups and scans around a key with the model.
     fn check_reads(&self, key: &[u8], max: usize) {
         let (store, tree, model) = (&self.store, &self.tree, &self.model);
         let owned = |(k, v): (&EntryBytes, &EntryBytes)| (k.clone(), v.clone());
@@ -155,8 +155,8 @@ impl World {
             let expected: Vec<Entry> = model.range::<[u8], _>(range).take(max).map(owned).collect();
             assert_eq!(now(scan(store, tree, from, max)), Ok(expected));
         }
-        let behind = (Bound::Included(key), Bound::Unbounded);
-        let to = model.range::<[u8], _>(behind).nth(max).map_or(&[255; 9][..], |(key, _)| key);
+        let onwards = (Bound::Included(key), Bound::Unbounded);
+        let to = model.range::<[u8], _>(onwards).nth(max).map_or(&[255; 9][..], |(key, _)| key);
         if key <= to {
             let range = (Bound::Included(key), Bound::Excluded(to));
             let expected: Vec<Entry> = model.range::<[u8], _>(range).map(owned).collect();
@@ -169,7 +169,7 @@ impl World {
     }
 }
 
-/// What the walker of the tests finds.
+/// The structure of a tree, from an independent traversal.
 #[derive(Default)]
 struct Shape {
     entries: Vec<Entry>,
@@ -181,7 +181,7 @@ struct Shape {
     inners: usize,
 }
 
-fn shape(store: &Memory, tree: &Tree) -> Shape {
+fn shape(store: &MemoryStore, tree: &Tree) -> Shape {
     let mut shape = Shape::default();
     match tree {
         Tree::Empty => {}
@@ -202,8 +202,15 @@ fn shape(store: &Memory, tree: &Tree) -> Shape {
 }
 
 impl Shape {
-    fn walk(&mut self, store: &Memory, at: u64, level: u16, lower: &[u8], upper: Option<&[u8]>) {
-        assert!(self.blocks.insert(at), "two ways to one block");
+    fn walk(
+        &mut self,
+        store: &MemoryStore,
+        at: u64,
+        level: u16,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+    ) {
+        assert!(self.blocks.insert(at), "two paths to one block");
         let node = &store.nodes[&at];
         assert_eq!(node.level, level);
         assert!(!node.entries.is_empty());
@@ -298,7 +305,7 @@ fn name(number: u64) -> EntryBytes {
 fn run(keys: Keys, values: Values, seed: u64, steps: usize) {
     let mut random = Random::new(seed);
     let inline_max = [0, 200, INLINE_MAX][random.below(3)];
-    let mut world = World::new(inline_max);
+    let mut fixture = Fixture::new(inline_max);
     let mut is_growing = true;
     for step in 0..steps {
         if random.below(steps / 4) == 0 {
@@ -306,40 +313,40 @@ fn run(keys: Keys, values: Values, seed: u64, steps: usize) {
         }
         let mut key = key(keys, step, &mut random);
         if random.below(10) < if is_growing { 8 } else { 2 } {
-            world.insert(&key, &value(values, &mut random));
+            fixture.insert(&key, &value(values, &mut random));
         } else {
             // Mostly a key that exists.
             if random.below(8) > 0 {
-                let next = world.model.range(key.clone()..).next();
-                let present = next.or_else(|| world.model.last_key_value());
+                let next = fixture.model.range(key.clone()..).next();
+                let present = next.or_else(|| fixture.model.last_key_value());
                 key = present.map_or(key, |(key, _)| key.clone());
             }
-            world.remove(&key);
+            fixture.remove(&key);
         }
         if step % 64 == 0 {
-            world.check();
+            fixture.check();
         }
         if step % 8 == 0 {
-            world.check_reads(&key, random.below(200));
+            fixture.check_reads(&key, random.below(200));
             let end = random.below(key.len() + 1);
-            world.check_reads(&key[..end], random.below(20));
+            fixture.check_reads(&key[..end], random.below(20));
         }
     }
-    world.check();
-    while !world.model.is_empty() {
-        let index = random.below(world.model.len());
-        let key = world.model.keys().nth(index).unwrap().clone();
-        world.remove(&key);
-        if world.model.len().is_multiple_of(32) {
-            world.check();
+    fixture.check();
+    while !fixture.model.is_empty() {
+        let index = random.below(fixture.model.len());
+        let key = fixture.model.keys().nth(index).unwrap().clone();
+        fixture.remove(&key);
+        if fixture.model.len().is_multiple_of(32) {
+            fixture.check();
         }
     }
-    world.check();
-    assert!(world.store.nodes.is_empty());
+    fixture.check();
+    assert!(fixture.store.nodes.is_empty());
 }
 
 #[test]
-fn it_is_a_sorted_map_whatever_comes() {
+fn random_operations_match_a_sorted_map() {
     for seed in 0..3 {
         for keys in KEYS {
             for values in VALUES {
@@ -350,8 +357,8 @@ fn it_is_a_sorted_map_whatever_comes() {
 }
 
 #[test]
-fn first_inline_then_a_block_then_many_and_all_the_way_back() {
-    let mut world = World::new(INLINE_MAX);
+fn a_tree_grows_and_shrinks_through_all_forms() {
+    let mut fixture = Fixture::new(INLINE_MAX);
     let mut seen = Vec::new();
     let mut note = |tree: &Tree, depth: usize| {
         let form = match tree {
@@ -363,65 +370,65 @@ fn first_inline_then_a_block_then_many_and_all_the_way_back() {
             seen.push(form);
         }
     };
-    note(&world.tree, 0);
+    note(&fixture.tree, 0);
     for number in 0..300 {
-        world.insert(&name(number), &[1; 17]);
-        note(&world.tree, world.check().depth);
+        fixture.insert(&name(number), &[1; 17]);
+        note(&fixture.tree, fixture.check().depth);
     }
     for number in 0..300 {
-        world.remove(&name(number));
-        note(&world.tree, world.check().depth);
+        fixture.remove(&name(number));
+        note(&fixture.tree, fixture.check().depth);
     }
     let forms = ["empty", "inline", "depth 1", "depth 2", "depth 1", "inline", "empty"];
     assert_eq!(seen, forms);
 }
 
-/// The first block of a tree costs a write per change; at the border it must not come and go.
+/// A root block costs a write per change, so the threshold needs hysteresis.
 #[test]
 fn a_root_does_not_flip_between_inline_and_block() {
-    let mut world = World::new(1000);
+    let mut fixture = Fixture::new(1000);
     let mut number = 0;
-    while !matches!(world.tree, Tree::Root(_)) {
-        world.insert(&name(number), b"value");
+    while !matches!(fixture.tree, Tree::Root(_)) {
+        fixture.insert(&name(number), b"value");
         number += 1;
     }
     for _ in 0..10 {
         number -= 1;
-        world.remove(&name(number));
-        assert!(matches!(world.tree, Tree::Root(_)));
+        fixture.remove(&name(number));
+        assert!(matches!(fixture.tree, Tree::Root(_)));
     }
-    world.check();
+    fixture.check();
 }
 
 #[test]
 fn an_inline_root_is_never_longer_than_a_node() {
-    let mut world = World::new(usize::MAX);
+    let mut fixture = Fixture::new(usize::MAX);
     for number in 0..200 {
-        world.insert(&name(number), &[1; 17]);
+        fixture.insert(&name(number), &[1; 17]);
     }
-    assert_eq!(world.check().depth, 2);
+    assert_eq!(fixture.check().depth, 2);
 }
 
-/// The inode may need the room before the tree heard of it.
+/// The inode may lower the inline limit between two operations.
 #[test]
 fn an_inline_root_above_a_smaller_limit_moves_out_at_the_next_insertion() {
-    let mut world = World::new(INLINE_MAX);
+    let mut fixture = Fixture::new(INLINE_MAX);
     for number in 0..75 {
-        world.insert(&name(number), &[1; 17]);
+        fixture.insert(&name(number), &[1; 17]);
     }
-    assert!(matches!(world.tree, Tree::Inline(_)));
-    world.inline_max = 0;
-    world.insert(&name(75), &[1; 1100]);
-    assert_eq!(world.check().depth, 2);
+    assert!(matches!(fixture.tree, Tree::Inline(_)));
+    fixture.inline_max = 0;
+    fixture.insert(&name(75), &[1; 1100]);
+    assert_eq!(fixture.check().depth, 2);
 }
 
 #[test]
-fn what_is_inserted_in_order_fills_its_nodes() {
-    let mut world = World::new(INLINE_MAX);
+fn sequential_insertion_fills_nodes() {
+    let mut fixture = Fixture::new(INLINE_MAX);
     for number in 0..100_000_u64 {
-        world.insert(&number.to_be_bytes(), &[1; 16]);
+        fixture.insert(&number.to_be_bytes(), &[1; 16]);
     }
-    let shape = world.check();
+    let shape = fixture.check();
     assert_eq!(shape.depth, 3);
     assert!(shape.leaf_bytes >= shape.leaves * NODE_CAPACITY * 98 / 100);
     // All but the root and the last.
@@ -430,83 +437,83 @@ fn what_is_inserted_in_order_fills_its_nodes() {
 
 #[test]
 fn a_large_directory_is_flat() {
-    let mut world = World::new(INLINE_MAX);
+    let mut fixture = Fixture::new(INLINE_MAX);
     for number in 0..200_000 {
-        world.insert(&name(number), &[1; 17]);
+        fixture.insert(&name(number), &[1; 17]);
     }
-    let shape = world.check();
+    let shape = fixture.check();
     assert!(shape.depth <= 4, "{} levels", shape.depth);
     assert!(shape.leaf_bytes >= shape.leaves * NODE_CAPACITY * 60 / 100);
 }
 
 #[test]
 fn an_emptied_directory_has_no_blocks() {
-    let mut world = World::new(INLINE_MAX);
+    let mut fixture = Fixture::new(INLINE_MAX);
     for number in 0..40_000 {
-        world.insert(&name(number), &[1; 17]);
+        fixture.insert(&name(number), &[1; 17]);
     }
-    assert_eq!(world.check().depth, 3);
+    assert_eq!(fixture.check().depth, 3);
     for number in 0..40_000 {
-        world.remove(&name(number));
+        fixture.remove(&name(number));
         if number % 2000 == 0 {
-            world.check();
+            fixture.check();
         }
     }
-    world.check();
-    assert!(world.store.nodes.is_empty());
+    fixture.check();
+    assert!(fixture.store.nodes.is_empty());
 }
 
-/// The file that shrinks from its end, as truncation does it.
+/// The access pattern of truncation.
 #[test]
 fn removing_from_the_end_frees_block_by_block() {
-    let mut world = World::new(INLINE_MAX);
+    let mut fixture = Fixture::new(INLINE_MAX);
     for number in 0..20_000_u64 {
-        world.insert(&number.to_be_bytes(), &[1; 16]);
+        fixture.insert(&number.to_be_bytes(), &[1; 16]);
     }
-    while let Some((key, _)) = now(last(&world.store, &world.tree, None)).unwrap() {
-        world.remove(&key);
-        if world.model.len().is_multiple_of(1000) {
-            let shape = world.check();
-            assert!(shape.leaves <= world.model.len() / 143 + 2);
+    while let Some((key, _)) = now(last(&fixture.store, &fixture.tree, None)).unwrap() {
+        fixture.remove(&key);
+        if fixture.model.len().is_multiple_of(1000) {
+            let shape = fixture.check();
+            assert!(shape.leaves <= fixture.model.len() / 143 + 2);
         }
     }
-    world.check();
+    fixture.check();
 }
 
 #[test]
 fn a_small_first_leaf_joins_the_next() {
-    let mut world = World::new(0);
+    let mut fixture = Fixture::new(0);
     for number in (0..144_u64).rev() {
-        world.insert(&number.to_be_bytes(), &[1; 16]);
+        fixture.insert(&number.to_be_bytes(), &[1; 16]);
     }
-    assert_eq!(world.check().leaves, 2);
+    assert_eq!(fixture.check().leaves, 2);
     for number in 0..50_u64 {
-        world.remove(&number.to_be_bytes());
+        fixture.remove(&number.to_be_bytes());
     }
-    let shape = world.check();
+    let shape = fixture.check();
     assert_eq!((shape.leaves, shape.depth), (1, 1));
 }
 
 #[test]
 fn a_leaf_that_becomes_the_root_is_not_written_again() {
-    let mut world = World::new(0);
+    let mut fixture = Fixture::new(0);
     for number in 0..144_u64 {
-        world.insert(&number.to_be_bytes(), &[1; 16]);
+        fixture.insert(&number.to_be_bytes(), &[1; 16]);
     }
-    assert_eq!(world.check().depth, 2);
-    world.remove(&143_u64.to_be_bytes());
-    assert_eq!(world.check().depth, 1);
-    assert!(world.store.touched.is_empty());
+    assert_eq!(fixture.check().depth, 2);
+    fixture.remove(&143_u64.to_be_bytes());
+    assert_eq!(fixture.check().depth, 1);
+    assert!(fixture.store.touched.is_empty());
 }
 
 #[test]
-fn separators_are_as_short_as_can_be() {
-    let mut world = World::new(0);
+fn separators_are_minimal() {
+    let mut fixture = Fixture::new(0);
     for number in 0..3000 {
-        world.insert(&name(number), &[1; 17]);
+        fixture.insert(&name(number), &[1; 17]);
     }
-    let Tree::Root(root) = world.tree else { panic!("a tree in blocks") };
-    let root = &world.store.nodes[&root.0];
+    let Tree::Root(root) = fixture.tree else { panic!("a tree in blocks") };
+    let root = &fixture.store.nodes[&root.0];
     assert_eq!(root.level, 1);
     assert!(root.entries.iter().all(|(key, _)| key.len() <= 3));
 }
@@ -516,13 +523,13 @@ fn separators_are_as_short_as_can_be() {
 fn the_longest_entries_fit() {
     for seed in 0..20 {
         let mut random = Random::new(seed);
-        let mut world = World::new(INLINE_MAX);
+        let mut fixture = Fixture::new(INLINE_MAX);
         for _ in 0..60 {
             let mut key = EntryBytes::from_elem(9, 599);
             key.push(random.next().to_le_bytes()[0]);
             let len = if random.below(2) == 0 { ENTRY_MAX - 604 } else { random.below(30) };
-            world.insert(&key, &vec![1; len]);
-            world.check();
+            fixture.insert(&key, &vec![1; len]);
+            fixture.check();
         }
     }
 }
@@ -530,68 +537,68 @@ fn the_longest_entries_fit() {
 #[test]
 #[should_panic(expected = "an entry must fit twice in a node")]
 fn a_longer_entry_is_refused() {
-    World::new(0).insert(&[1; 600], &[1; ENTRY_MAX - 603]);
+    Fixture::new(0).insert(&[1; 600], &[1; ENTRY_MAX - 603]);
 }
 
-/// Its value may be short, but as a separator it would have an address beside it.
+/// The value is short, but as a separator the key is stored with an address.
 #[test]
 #[should_panic(expected = "an entry must fit twice in a node")]
 fn a_key_too_long_to_separate_is_refused() {
-    World::new(0).insert(&[1; ENTRY_MAX - 11], b"");
+    Fixture::new(0).insert(&[1; ENTRY_MAX - 11], b"");
 }
 
-/// Lets every allocation and every read fail once: the change then did not happen at all.
+/// Fails each allocation and each read in turn.
 #[test]
 fn a_change_that_fails_changes_nothing() {
     for seed in 0..12 {
         let mut random = Random::new(seed);
         let keys = [Keys::Long, Keys::Names, Keys::Falling][random.below(3)];
-        let mut world = World::new([0, INLINE_MAX][random.below(2)]);
+        let mut fixture = Fixture::new([0, INLINE_MAX][random.below(2)]);
         for step in 0..250 {
             let key = key(keys, step, &mut random);
             let value = value(Values::Mixed, &mut random);
             let is_removal = random.below(10) < if step < 150 { 1 } else { 9 };
-            let key = match world.model.range(key.clone()..).next() {
+            let key = match fixture.model.range(key.clone()..).next() {
                 Some((present, _)) if is_removal => present.clone(),
                 _ => key,
             };
             for (allocations, reads) in
                 (0..4).map(|n| (Some(n), None)).chain((0..5).map(|n| (None, Some(n))))
             {
-                let mut store = world.store.clone();
-                let mut tree = world.tree.clone();
+                let mut store = fixture.store.clone();
+                let mut tree = fixture.tree.clone();
                 store.touched.clear();
                 store.allocations_left = allocations;
                 store.reads_left.set(reads);
                 let changed = if is_removal {
-                    now(remove(&mut store, &mut tree, world.inline_max, &key))
+                    now(remove(&mut store, &mut tree, fixture.inline_max, &key))
                 } else {
-                    now(insert(&mut store, &mut tree, world.inline_max, &key, &value))
+                    now(insert(&mut store, &mut tree, fixture.inline_max, &key, &value))
                 };
                 if changed.is_err() {
-                    assert!(tree == world.tree);
-                    assert!(store.nodes == world.store.nodes);
-                    assert!(store.allocated == world.store.allocated);
+                    assert!(tree == fixture.tree);
+                    assert!(store.nodes == fixture.store.nodes);
+                    assert!(store.allocated == fixture.store.allocated);
                 } else if is_removal {
                     // Nothing is put only to be freed.
                     assert!(store.touched.is_subset(&store.allocated));
                 }
             }
             if is_removal {
-                world.remove(&key);
+                fixture.remove(&key);
             } else {
-                world.insert(&key, &value);
+                fixture.insert(&key, &value);
             }
         }
-        world.check();
+        fixture.check();
     }
 }
 
 /// A path of full nodes to the last leaf. The other children do not exist.
-fn full_path(levels: u16) -> World {
-    let mut world = World::new(0);
+fn full_path(levels: u16) -> Fixture {
+    let mut fixture = Fixture::new(0);
     for level in 0..levels {
-        // The keys of lower levels lie behind all keys above them.
+        // Keys of lower levels sort after all keys above them.
         let first = u64::from(DEPTH_MAX - level) * 1000;
         let mut entries: Vec<Entry> = (first..first + 6)
             .map(|n| {
@@ -605,11 +612,11 @@ fn full_path(levels: u16) -> World {
             entries.insert(0, (EntryBytes::new(), address(level)));
         }
         let at = u64::from(level) + 1;
-        world.store.nodes.insert(at, Rc::new(Node { level, entries }));
-        world.store.allocated.insert(at);
+        fixture.store.nodes.insert(at, Rc::new(Node { level, entries }));
+        fixture.store.allocated.insert(at);
     }
-    world.tree = Tree::Root(BlockNo(u64::from(levels)));
-    world
+    fixture.tree = Tree::Root(BlockNo(u64::from(levels)));
+    fixture
 }
 
 fn address(number: u16) -> EntryBytes {
@@ -625,41 +632,41 @@ fn long_key(number: u64) -> EntryBytes {
 fn the_most_blocks_are_put_when_every_level_splits() {
     let new_key = long_key(u64::MAX);
 
-    let mut world = full_path(DEPTH_MAX - 1);
-    let inserted = now(insert(&mut world.store, &mut world.tree, 0, &new_key, &[1; 60]));
+    let mut fixture = full_path(DEPTH_MAX - 1);
+    let inserted = now(insert(&mut fixture.store, &mut fixture.tree, 0, &new_key, &[1; 60]));
     assert_eq!(inserted, Ok(None));
-    assert_eq!(world.store.touched.len(), NODES_TOUCHED_MAX);
+    assert_eq!(fixture.store.touched.len(), NODES_TOUCHED_MAX);
     assert_eq!(
-        now(get(&world.store, &world.tree, &new_key)),
+        now(get(&fixture.store, &fixture.tree, &new_key)),
         Ok(Some(EntryBytes::from_elem(1, 60)))
     );
 
-    // One level more cannot be.
-    let mut world = full_path(DEPTH_MAX);
-    let (nodes, tree) = (world.store.nodes.clone(), world.tree.clone());
-    let refused = now(insert(&mut world.store, &mut world.tree, 0, &new_key, &[1; 60]));
+    // One more level is refused.
+    let mut fixture = full_path(DEPTH_MAX);
+    let (nodes, tree) = (fixture.store.nodes.clone(), fixture.tree.clone());
+    let refused = now(insert(&mut fixture.store, &mut fixture.tree, 0, &new_key, &[1; 60]));
     assert_eq!(refused.map_err(|e| e.kind), Err(Kind::NoSpace));
-    assert!(world.store.nodes == nodes && world.tree == tree);
-    assert_eq!(world.store.allocated.len(), usize::from(DEPTH_MAX));
+    assert!(fixture.store.nodes == nodes && fixture.tree == tree);
+    assert_eq!(fixture.store.allocated.len(), usize::from(DEPTH_MAX));
 }
 
 /// A tree of four levels, for damaging.
-fn four_levels() -> World {
-    let mut world = World::new(0);
+fn four_levels() -> Fixture {
+    let mut fixture = Fixture::new(0);
     for number in 0..300_u64 {
-        world.insert(&long_key(number), &[1; 200]);
+        fixture.insert(&long_key(number), &[1; 200]);
     }
-    assert_eq!(world.check().depth, 4);
-    world
+    assert_eq!(fixture.check().depth, 4);
+    fixture
 }
 
-/// Damages one node and expects the sentence that says what and where.
+/// Damages one node and expects an error that names the defect and the block.
 #[track_caller]
 fn expect_fault(why: &str, level: u16, damage: impl Fn(&mut Node)) {
-    let mut world = four_levels();
+    let mut fixture = four_levels();
     let (_, leaf) = now(async {
-        let Tree::Root(root) = world.tree else { panic!("a tree in blocks") };
-        walk::descend(&world.store, root, Some(&long_key(150))).await
+        let Tree::Root(root) = fixture.tree else { panic!("a tree in blocks") };
+        walk::descend(&fixture.store, root, Some(&long_key(150))).await
     })
     .unwrap();
     let mut at = leaf.at.0;
@@ -668,11 +675,11 @@ fn expect_fault(why: &str, level: u16, damage: impl Fn(&mut Node)) {
             node.level == above
                 && node.entries.iter().any(|(_, value)| value.as_slice() == at.to_le_bytes())
         };
-        at = *world.store.nodes.iter().find(|(_, node)| is_parent(node)).unwrap().0;
+        at = *fixture.store.nodes.iter().find(|(_, node)| is_parent(node)).unwrap().0;
     }
-    damage(Rc::make_mut(world.store.nodes.get_mut(&at).unwrap()));
+    damage(Rc::make_mut(fixture.store.nodes.get_mut(&at).unwrap()));
 
-    let (store, tree, key) = (&mut world.store, &mut world.tree, long_key(150));
+    let (store, tree, key) = (&mut fixture.store, &mut fixture.tree, long_key(150));
     let errors = [
         now(get(store, tree, &key)).unwrap_err(),
         now(scan(store, tree, Bound::Unbounded, usize::MAX)).unwrap_err(),
@@ -689,7 +696,7 @@ fn expect_fault(why: &str, level: u16, damage: impl Fn(&mut Node)) {
 }
 
 #[test]
-fn damage_is_named() {
+fn errors_name_the_defect_and_block() {
     expect_fault("it is empty", 0, |node| node.entries.clear());
     expect_fault("it is empty", 1, |node| node.entries.clear());
     expect_fault("it is empty", 3, |node| node.entries.clear());
@@ -713,10 +720,10 @@ fn damage_is_named() {
     expect_fault("it is too long", 0, |node| node.entries[0].1 = EntryBytes::from_elem(1, 4000));
 }
 
-/// Reads everything in a tree of three levels, whose nodes have these keys behind the first.
+/// Scans a tree of three levels with these keys; `middle` omits the empty first key.
 fn read_all(middle: [&[&str]; 2], leaves: [&[&str]; 4]) -> Result<usize> {
     let child = |key: &str, at: u64| (own(key.as_bytes()), own(at.to_le_bytes()));
-    let mut store = Memory::default();
+    let mut store = MemoryStore::default();
     for (at, keys) in (0..).zip(leaves) {
         let entries = keys.iter().map(|key| (own(key.as_bytes()), EntryBytes::new())).collect();
         store.nodes.insert(at, Rc::new(Node { level: 0, entries }));
@@ -736,7 +743,7 @@ fn read_all(middle: [&[&str]; 2], leaves: [&[&str]; 4]) -> Result<usize> {
 }
 
 #[test]
-fn keys_stay_in_the_range_that_all_levels_above_leave() {
+fn keys_must_be_within_the_ranges_of_all_ancestors() {
     let fine = read_all([&["d"], &["r"]], [&["a", "c"], &["d", "l"], &["m", "q"], &["r", "z"]]);
     assert_eq!(fine, Ok(8));
     let leaves = [["a"].as_slice(), &["e"], &["n"], &["s"]];
@@ -756,13 +763,13 @@ fn keys_stay_in_the_range_that_all_levels_above_leave() {
 }
 
 #[test]
-fn damage_in_an_inode_is_named() {
+fn a_damaged_inline_root_is_rejected() {
     let entry = |key: &[u8]| (own(key), EntryBytes::from_elem(1, 8));
     for root in [
         Node { level: 1, entries: vec![entry(b"")] },
         Node { level: 0, entries: vec![entry(b"b"), entry(b"a")] },
     ] {
-        let mut store = Memory::default();
+        let mut store = MemoryStore::default();
         let mut tree = Tree::Inline(root.clone());
         let errors = [
             now(get(&store, &tree, b"a")).unwrap_err(),
@@ -776,11 +783,11 @@ fn damage_in_an_inode_is_named() {
     }
 }
 
-/// The only child of what a root became may be its own child.
+/// The only child of a collapsing root may point to itself.
 #[test]
-fn a_circle_below_a_collapsing_root_ends() {
+fn a_cycle_below_a_collapsing_root_is_rejected() {
     let child = |key: &[u8], at: u64| (own(key), own(at.to_le_bytes()));
-    let mut store = Memory { is_garbage: true, ..Memory::default() };
+    let mut store = MemoryStore { is_garbage: true, ..MemoryStore::default() };
     let leaf = Node { level: 0, entries: vec![(own(b"a"), EntryBytes::new())] };
     let root = Node { level: 2, entries: vec![child(b"", 1), child(b"b", 4)] };
     store.nodes.insert(0, Rc::new(leaf));
@@ -793,11 +800,11 @@ fn a_circle_below_a_collapsing_root_ends() {
     assert!(tree == Tree::Root(BlockNo(5)));
 }
 
-/// A thousand children that are all one node, twelve levels deep: each path is honest, but there
-/// are more of them than atoms.
+/// All children of each node are one node, twelve levels deep: every path is finite, but their
+/// number is astronomical.
 #[test]
 fn a_walk_of_a_tree_that_shares_nodes_ends() {
-    let mut store = Memory { is_garbage: true, ..Memory::default() };
+    let mut store = MemoryStore { is_garbage: true, ..MemoryStore::default() };
     let leaf = Node { level: 0, entries: vec![(EntryBytes::from_elem(255, 1), EntryBytes::new())] };
     store.nodes.insert(0, Rc::new(leaf));
     for level in 1..DEPTH_MAX {
@@ -813,8 +820,8 @@ fn a_walk_of_a_tree_that_shares_nodes_ends() {
     assert!(store.reads.get() < 100_000);
 }
 
-/// Does everything with a tree that may be anything.
-fn exercise(store: &mut Memory, tree: &mut Tree, keys: &[EntryBytes], random: &mut Random) {
+/// Runs every operation on a possibly corrupt tree.
+fn exercise(store: &mut MemoryStore, tree: &mut Tree, keys: &[EntryBytes], random: &mut Random) {
     store.is_garbage = true;
     for key in keys {
         let _ = now(get(store, tree, key));
@@ -835,24 +842,24 @@ fn damaged_trees_never_panic() {
     for seed in 0..400 {
         let mut random = Random::new(seed);
         let kind = [Keys::Long, Keys::Names, Keys::Tiny][random.below(3)];
-        let mut world = World::new(0);
+        let mut fixture = Fixture::new(0);
         for step in 0..150 {
             let key = key(kind, step, &mut random);
-            world.insert(&key, &value(Values::Mixed, &mut random));
+            fixture.insert(&key, &value(Values::Mixed, &mut random));
         }
-        let mut keys: Vec<EntryBytes> = world.model.keys().step_by(7).cloned().collect();
+        let mut keys: Vec<EntryBytes> = fixture.model.keys().step_by(7).cloned().collect();
         keys.push(EntryBytes::new());
-        let blocks: Vec<u64> = world.store.nodes.keys().copied().collect();
+        let blocks: Vec<u64> = fixture.store.nodes.keys().copied().collect();
         for _ in 0..=random.below(4) {
             let at = blocks[random.below(blocks.len())];
             let other = blocks[random.below(blocks.len())];
-            damage(&mut world.store, at, other, &mut random);
+            damage(&mut fixture.store, at, other, &mut random);
         }
-        exercise(&mut world.store, &mut world.tree, &keys, &mut random);
+        exercise(&mut fixture.store, &mut fixture.tree, &keys, &mut random);
     }
 }
 
-fn damage(store: &mut Memory, at: u64, other: u64, random: &mut Random) {
+fn damage(store: &mut MemoryStore, at: u64, other: u64, random: &mut Random) {
     let donor = store.nodes[&other].clone();
     let node = Rc::make_mut(store.nodes.get_mut(&at).unwrap());
     let count = node.entries.len().max(1);
@@ -873,7 +880,7 @@ fn damage(store: &mut Memory, at: u64, other: u64, random: &mut Random) {
     }
 }
 
-/// A store in which every read finds something else.
+/// A store that returns a random node for every read.
 struct Noise {
     random: RefCell<Random>,
 }
@@ -881,7 +888,7 @@ struct Noise {
 impl NodeStore for Noise {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
         let random = &mut *self.random.borrow_mut();
-        // Mostly what the path expects, or no path would become long: the address tells the level.
+        // The address encodes the expected level; otherwise no path would get deep.
         let level = u16::try_from(at.0 % 16).unwrap();
         let count = 1 + random.below(5);
         let mut keys: Vec<EntryBytes> = (0..count)

@@ -1,4 +1,4 @@
-//! Reading nodes with suspicion: each is checked against the path that led to it.
+//! Tree traversal. Each node is validated against the path that led to it.
 //!
 //! - The root's level is below [`DEPTH_MAX`] and falls by one at each step: every path ends.
 //! - Keys rise within a node and stay in the range that the parents left for it. So ranges of
@@ -13,7 +13,7 @@ use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node};
 use super::{ADDRESS_LEN, DEPTH_MAX, ENTRY_MAX, NodeStore, entry_len};
 use crate::error::{Error, Result};
 
-/// The keys a node may hold: from `lower`, below `upper`; of a root, all.
+/// The keys that a node may hold: `lower..upper`. Unbounded for a root.
 #[derive(Default)]
 pub(super) struct KeyRange {
     lower: EntryBytes,
@@ -51,7 +51,7 @@ pub(super) fn next_key(steps: &[Step]) -> Option<&[u8]> {
     next.find_map(|entry| entry).map(|(key, _)| key.as_slice())
 }
 
-/// The leaf after the one to which `steps` lead; they then lead to that.
+/// Advances `steps` to the next leaf and returns it.
 pub(super) async fn next_leaf(
     store: &impl NodeStore,
     steps: &mut Vec<Step>,
@@ -67,7 +67,7 @@ pub(super) async fn next_leaf(
     Ok(None)
 }
 
-/// The leaf before the one to which `steps` lead; they then lead to that.
+/// Moves `steps` back to the previous leaf and returns it.
 pub(super) async fn previous_leaf(
     store: &impl NodeStore,
     steps: &mut Vec<Step>,
@@ -105,7 +105,7 @@ pub(super) async fn visit_child(store: &impl NodeStore, step: &Step) -> Result<V
     Visit::checked(at, node, parent.keys.of_child(&parent.node, step.index))
 }
 
-/// Reads the only child of what a root became.
+/// Reads the only child of a collapsing root.
 pub(super) async fn visit_only_child(
     store: &impl NodeStore,
     at: BlockNo,
@@ -127,11 +127,10 @@ pub(super) fn check_inline(root: &Node) -> Result<()> {
         if root.level == 0 { fault(root, &KeyRange::default()) } else { Some("it is not a leaf") };
     match fault {
         None => Ok(()),
-        Some(why) => Err(Error::damage(format!("a descriptor's tree is corrupt: {why}"))),
+        Some(why) => Err(Error::damage(format!("an inode's tree is corrupt: {why}"))),
     }
 }
 
-/// The node at `at` is not what it must be.
 fn corrupt(at: BlockNo, why: impl Display) -> Error {
     Error::damage(format!("tree node in block {at} is corrupt: {why}"))
 }
@@ -149,7 +148,7 @@ impl Visit {
 }
 
 impl KeyRange {
-    /// What a node with these keys leaves to one of its children.
+    /// The key range of child `index`.
     fn of_child(&self, node: &Node, index: usize) -> KeyRange {
         let key = |index: usize| node.entries.get(index).map(|(key, _)| key.clone());
         KeyRange {
@@ -180,7 +179,7 @@ async fn descend_from(
     Ok(visit)
 }
 
-/// What is wrong with a node that may hold `keys`.
+/// Returns the first defect of a node whose range is `keys`.
 fn fault(node: &Node, keys: &KeyRange) -> Option<&'static str> {
     let entries = node.entries.as_slice();
     if node.encoded_len() > NODE_CAPACITY {
