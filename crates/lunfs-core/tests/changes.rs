@@ -1,4 +1,4 @@
-//! What may differ between two moments of disks: stories, and a random history with merges.
+//! Changed-block reports between snapshots and disks, including a random history with merges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,12 +11,12 @@ fn now(disk: FileId) -> Moment<'static> {
     Moment { disk, snapshot: None }
 }
 
-/// All that may differ, page by page.
+/// Collects all pages of a diff and joins adjacent runs.
 async fn changes(v: &Volume, since: (FileId, &str), moment: Moment<'_>) -> Vec<Change> {
     let (mut all, mut next) = (Vec::<Change>::new(), Some(0));
     while let Some(from) = next {
-        let page = v.changes((since.0, since.1.as_bytes()), moment, from).await.expect("compares");
-        assert!(page.next.is_none_or(|next| next > from), "it goes on");
+        let page = v.changes((since.0, since.1.as_bytes()), moment, from).await.expect("changes");
+        assert!(page.next.is_none_or(|next| next > from), "the cursor must advance");
         for run in page.runs {
             match all.last_mut() {
                 Some(last) if last.at + last.len == run.at && last.has_data == run.has_data => {
@@ -38,37 +38,37 @@ fn change(at: u64, len: u64, has_data: bool) -> Change {
 }
 
 #[test]
-fn what_was_written_since_a_snapshot_is_named_to_the_grain() {
+fn changes_since_a_snapshot_are_reported_per_block() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 64 * MIB).await;
             put(a, d, 0, &pattern(3 * MIB as usize, 1)).await;
-            a.snapshot(d, b"one").await.expect("freezes");
+            a.snapshot(d, b"one").await.expect("snapshot");
             assert_eq!(changes(a, (d, "one"), now(d)).await, []);
             put(a, d, 5000, b"x").await;
             put(a, d, 40 * MIB - 1, b"yz").await;
-            a.fallocate(d, MIB, MIB, Fallocate::PunchHole).await.expect("punches");
-            // Where nothing was, a hole is no change.
-            a.fallocate(d, 50 * MIB, MIB, Fallocate::PunchHole).await.expect("punches");
+            a.fallocate(d, MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
+            // Punching an existing hole is not a change.
+            a.fallocate(d, 50 * MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
             let first = [
-                change(GRAIN, GRAIN, true),
+                change(BLOCK_SIZE, BLOCK_SIZE, true),
                 change(MIB, MIB, false),
-                change(40 * MIB - GRAIN, 2 * GRAIN, true),
+                change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, true),
             ];
             assert_eq!(changes(a, (d, "one"), now(d)).await, first, "written a moment ago");
-            a.snapshot(d, b"two").await.expect("freezes");
+            a.snapshot(d, b"two").await.expect("snapshot");
             put(a, d, 8 * MIB, b"later").await;
             let two = Moment { disk: d, snapshot: Some(b"two") };
             assert_eq!(changes(b, (d, "one"), two).await, first, "from the other host");
-            assert_eq!(changes(b, (d, "two"), now(d)).await, [change(8 * MIB, GRAIN, true)]);
-            // The other way round: what is there now was not there then.
+            assert_eq!(changes(b, (d, "two"), now(d)).await, [change(8 * MIB, BLOCK_SIZE, true)]);
+            // In reverse, newly written ranges are reported as holes.
             let one = Moment { disk: d, snapshot: Some(b"one") };
             let back = [
-                change(GRAIN, GRAIN, true),
+                change(BLOCK_SIZE, BLOCK_SIZE, true),
                 change(MIB, MIB, true),
-                change(40 * MIB - GRAIN, 2 * GRAIN, false),
+                change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, false),
             ];
             assert_eq!(changes(a, (d, "two"), one).await, back);
         })
@@ -77,20 +77,20 @@ fn what_was_written_since_a_snapshot_is_named_to_the_grain() {
 }
 
 #[test]
-fn what_a_cut_took_away_and_what_a_disk_grew_by_is_named() {
+fn truncated_and_added_ranges_are_reported() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, _| {
             let d = disk(a, "d", 4 * MIB).await;
             put(a, d, 2 * MIB, &pattern(MIB as usize, 1)).await;
-            a.snapshot(d, b"s").await.expect("freezes");
-            resize(a, d, 2 * MIB + GRAIN + 5).await;
-            assert_eq!(changes(a, (d, "s"), now(d)).await, [], "what is left is the same");
+            a.snapshot(d, b"s").await.expect("snapshot");
+            resize(a, d, 2 * MIB + BLOCK_SIZE + 5).await;
+            assert_eq!(changes(a, (d, "s"), now(d)).await, [], "the remainder is unchanged");
             resize(a, d, 4 * MIB).await;
-            let cut = [change(2 * MIB + GRAIN, MIB - GRAIN, false)];
+            let cut = [change(2 * MIB + BLOCK_SIZE, MIB - BLOCK_SIZE, false)];
             let found = changes(a, (d, "s"), now(d)).await;
-            // The grain with the end may have been put together from both.
+            // The block at the truncation point may combine both layers.
             let end = found.last().map(|last| last.at + last.len);
             assert_eq!((found[0].at, end), (cut[0].at, Some(3 * MIB)), "{found:?}");
             resize(a, d, 1 << 40).await;
@@ -102,21 +102,21 @@ fn what_a_cut_took_away_and_what_a_disk_grew_by_is_named() {
 }
 
 #[test]
-fn a_clone_differs_from_its_origin_in_what_either_wrote() {
+fn a_clone_differs_from_its_origin_by_the_writes_of_both() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 4 * MIB).await;
             put(a, d, 0, &pattern(4 * MIB as usize, 1)).await;
-            a.snapshot(d, b"base").await.expect("freezes");
+            a.snapshot(d, b"base").await.expect("snapshot");
             let from = (d, Some(&b"base"[..]));
-            let c = b.clone_disk(from, b.root(), b"c", file()).await.expect("clones").id;
+            let c = b.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk").id;
             put(a, d, 0, b"mine").await;
-            a.snapshot(d, b"mine").await.expect("freezes");
+            a.snapshot(d, b"mine").await.expect("snapshot");
             put(b, c, 2 * MIB, b"yours").await;
-            assert_eq!(changes(b, (d, "base"), now(c)).await, [change(2 * MIB, GRAIN, true)]);
-            let both = [change(0, GRAIN, true), change(2 * MIB, GRAIN, true)];
+            assert_eq!(changes(b, (d, "base"), now(c)).await, [change(2 * MIB, BLOCK_SIZE, true)]);
+            let both = [change(0, BLOCK_SIZE, true), change(2 * MIB, BLOCK_SIZE, true)];
             assert_eq!(changes(b, (d, "mine"), now(c)).await, both);
             let other = disk(a, "other", MIB).await;
             let all = changes(a, (d, "base"), now(other)).await;
@@ -127,21 +127,21 @@ fn a_clone_differs_from_its_origin_in_what_either_wrote() {
 }
 
 #[test]
-fn what_cannot_be_compared_is_refused() {
+fn invalid_comparisons_are_refused() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", MIB).await;
-            a.snapshot(d, b"s").await.expect("freezes");
-            a.open(d, Access::Write).await.expect("opens");
+            a.snapshot(d, b"s").await.expect("snapshot");
+            a.open(d, Access::Write).await.expect("open");
             put(a, d, 0, b"mine").await;
             let kind = async |v: &Volume, since: &[u8], moment| {
                 v.changes((d, since), moment, 0).await.expect_err("it is refused").kind
             };
             assert_eq!(kind(a, b"gone", now(d)).await, Kind::NotFound);
-            assert_eq!(kind(b, b"s", now(d)).await, Kind::Busy, "who writes it knows");
-            let plain = a.create(a.root(), b"plain", file()).await.expect("makes").id;
+            assert_eq!(kind(b, b"s", now(d)).await, Kind::Busy, "in use on another host");
+            let plain = a.create(a.root(), b"plain", file()).await.expect("create").id;
             put(a, plain, 0, &pattern(10_000, 1)).await;
             assert_eq!(kind(a, b"s", now(plain)).await, Kind::Invalid);
             a.close(d, Access::Write);
@@ -150,7 +150,7 @@ fn what_cannot_be_compared_is_refused() {
     });
 }
 
-/// Contents, and which grains were touched since some snapshots.
+/// Expected contents, and the blocks touched since each snapshot.
 #[derive(Clone, Default)]
 struct Image {
     bytes: Vec<u8>,
@@ -160,7 +160,7 @@ struct Image {
 impl Image {
     fn touch(&mut self, at: u64, end: u64) {
         for touched in self.since.values_mut() {
-            touched.extend(at / GRAIN..end.div_ceil(GRAIN));
+            touched.extend(at / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE));
         }
     }
 }
@@ -171,14 +171,14 @@ struct Model {
     snapshots: BTreeMap<String, Image>,
 }
 
-async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut Vec<Model>, n: u64) {
-    let number = chance.below(disks.len() as u64) as usize;
+async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
+    let number = rng.below(disks.len() as u64) as usize;
     let count = disks.len();
     let Model { id, now, snapshots } = &mut disks[number];
     let (id, size) = (*id, now.bytes.len() as u64);
-    let (at, len) = chance.range(size);
+    let (at, len) = rng.range(size);
     let range = at as usize..(at + len) as usize;
-    match chance.below(20) {
+    match rng.below(20) {
         0..=6 => {
             let data = pattern(len as usize, n as u8 | 1);
             put(v, id, at, &data).await;
@@ -187,27 +187,27 @@ async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut Vec<Model>, n: u6
         }
         7..=9 if len > 0 => {
             let zero = Fallocate::ZeroRange { keep_size: true };
-            let mode = if chance.below(2) == 0 { Fallocate::PunchHole } else { zero };
-            v.fallocate(id, at, len, mode).await.expect("punches");
+            let mode = if rng.below(2) == 0 { Fallocate::PunchHole } else { zero };
+            v.fallocate(id, at, len, mode).await.expect("fallocate");
             now.bytes[range].fill(0);
             now.touch(at, at + len);
         }
         10 => {
-            let to = chance.below(5 * EXTENT);
+            let to = rng.below(5 * EXTENT);
             resize(v, id, to).await;
             now.bytes.resize(to as usize, 0);
             now.touch(size.min(to), size.max(to));
         }
         11..=14 => {
             let name = format!("s{n}");
-            v.snapshot(id, name.as_bytes()).await.expect("freezes");
+            v.snapshot(id, name.as_bytes()).await.expect("snapshot");
             snapshots.insert(name.clone(), now.clone());
             now.since.insert((number, name), BTreeSet::new());
         }
         15..=16 if snapshots.len() > 1 => {
-            let at = chance.below(snapshots.len() as u64) as usize;
+            let at = rng.below(snapshots.len() as u64) as usize;
             let name = snapshots.keys().nth(at).cloned().expect("below");
-            v.delete_snapshot(id, name.as_bytes()).await.expect("deletes");
+            v.delete_snapshot(id, name.as_bytes()).await.expect("delete_snapshot");
             snapshots.remove(&name);
         }
         17 if count < 4 => {
@@ -223,36 +223,36 @@ async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut Vec<Model>, n: u6
     }
 }
 
-/// Whatever differs is named, and nothing that nobody touched.
-fn must_fit(found: &[Change], old: &Image, new: &Image, touched: Option<&BTreeSet<u64>>) {
-    let grain = |image: &Image, grain: u64| {
-        let end = image.bytes.len().min((grain + 1) as usize * GRAIN as usize);
-        image.bytes.get(grain as usize * GRAIN as usize..end).unwrap_or_default().to_vec()
+/// Every differing block is reported, and no untouched block is.
+fn assert_exact(found: &[Change], old: &Image, new: &Image, touched: Option<&BTreeSet<u64>>) {
+    let block = |image: &Image, block: u64| {
+        let end = image.bytes.len().min((block + 1) as usize * BLOCK_SIZE as usize);
+        image.bytes.get(block as usize * BLOCK_SIZE as usize..end).unwrap_or_default().to_vec()
     };
-    let named: BTreeMap<u64, bool> = found
+    let reported: BTreeMap<u64, bool> = found
         .iter()
         .flat_map(|run| {
-            let grains = run.at / GRAIN..(run.at + run.len).div_ceil(GRAIN);
-            grains.map(|grain| (grain, run.has_data))
+            let blocks = run.at / BLOCK_SIZE..(run.at + run.len).div_ceil(BLOCK_SIZE);
+            blocks.map(|block| (block, run.has_data))
         })
         .collect();
-    for at in 0..(new.bytes.len() as u64).div_ceil(GRAIN) {
-        let (before, now) = (grain(old, at), grain(new, at));
+    for at in 0..(new.bytes.len() as u64).div_ceil(BLOCK_SIZE) {
+        let (before, now) = (block(old, at), block(new, at));
         let is_zero = now.iter().all(|byte| *byte == 0);
-        match named.get(&at) {
-            // What was cut off is no range of what is left.
-            None => assert!(before.starts_with(&now), "grain {at} differs and is not named"),
-            Some(has_data) => assert!(*has_data || is_zero, "grain {at} has data"),
+        match reported.get(&at) {
+            // Bytes beyond the new size are not reported.
+            None => assert!(before.starts_with(&now), "changed block {at} is not reported"),
+            Some(has_data) => assert!(*has_data || is_zero, "block {at} has data"),
         }
         if let Some(touched) = touched {
-            let is_fair = touched.contains(&at) || !named.contains_key(&at);
-            assert!(is_fair, "nobody touched grain {at}");
+            let is_justified = touched.contains(&at) || !reported.contains_key(&at);
+            assert!(is_justified, "untouched block {at} is reported");
         }
     }
 }
 
-/// A map has all of a disk, and what it names as data is there.
-async fn must_be_mapped(v: &Volume, ram: &Ram, moment: Moment<'_>, image: &Image) {
+/// The map covers the whole disk, and its data runs point at the right bytes.
+async fn assert_mapped(v: &Volume, lun: &MemoryLun, moment: Moment<'_>, image: &Image) {
     let (mut at, mut next) = (0, Some(0));
     while let Some(from) = next {
         let page = v.map(moment, from).await.expect("looks");
@@ -264,9 +264,11 @@ async fn must_be_mapped(v: &Volume, ram: &Ram, moment: Moment<'_>, image: &Image
                 assert!(bytes.iter().all(|byte| *byte == 0), "no data from {} on", run.at);
                 continue;
             };
-            let found = ram.get(place, bytes.len().next_multiple_of(512));
-            for (found, bytes) in found.chunks(GRAIN as usize).zip(bytes.chunks(GRAIN as usize)) {
-                // Behind a limit zeroes are read, whatever is there.
+            let found = lun.get(place, bytes.len().next_multiple_of(512));
+            for (found, bytes) in
+                found.chunks(BLOCK_SIZE as usize).zip(bytes.chunks(BLOCK_SIZE as usize))
+            {
+                // Bytes beyond a layer's limit read as zero, regardless of the LUN's contents.
                 let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
                 assert!(found[..len] == bytes[..len], "other data from {} on", run.at);
             }
@@ -276,45 +278,45 @@ async fn must_be_mapped(v: &Volume, ram: &Ram, moment: Moment<'_>, image: &Image
     assert_eq!(at, image.bytes.len() as u64);
 }
 
-async fn compare_some(v: &Volume, ram: &Ram, chance: &mut Chance, disks: &[Model]) {
-    let mut pick = || (chance.below(disks.len() as u64) as usize, chance.below(1 << 20) as usize);
+async fn compare_some(v: &Volume, lun: &MemoryLun, rng: &mut Lcg, disks: &[Model]) {
+    let mut pick = || (rng.below(disks.len() as u64) as usize, rng.below(1 << 20) as usize);
     let ((one, at), (other, to)) = (pick(), pick());
     let (one, other) = (&disks[one], &disks[if at % 3 == 0 { other } else { one }]);
     let Some((name, old)) = one.snapshots.iter().nth(at % one.snapshots.len().max(1)) else {
         return;
     };
-    let number = disks.iter().position(|model| std::ptr::eq(model, one)).expect("it is there");
+    let number = disks.iter().position(|model| std::ptr::eq(model, one)).expect("position");
     let later = other.snapshots.iter().nth(to % (other.snapshots.len() + 1));
     let snapshot = later.map(|(name, _)| name.as_bytes());
     let new = later.map_or(&other.now, |(_, image)| image);
     let moment = Moment { disk: other.id, snapshot };
-    must_be_mapped(v, ram, moment, new).await;
+    assert_mapped(v, lun, moment, new).await;
     let found = changes(v, (one.id, name), moment).await;
-    must_fit(&found, old, new, new.since.get(&(number, name.clone())));
+    assert_exact(&found, old, new, new.since.get(&(number, name.clone())));
 }
 
 #[test]
-fn a_random_history_names_what_differs_and_nothing_untouched() {
+fn diffs_of_a_random_history_are_exact() {
     let seeds = std::env::var("LUNFS_DISK_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(6) {
-        let (env, time, ram) = env_with_lun(1024 * MIB);
+        let (env, time, lun) = env_with_lun(1024 * MIB);
         let mut merged = 0;
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             on_two_hosts(&env, async |a, b| {
-                let mut chance = Chance(seed);
+                let mut rng = Lcg(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;
                 let now = Image { bytes: vec![0; 4 * EXTENT as usize], ..Image::default() };
                 let mut disks = vec![Model { id, now, snapshots: BTreeMap::new() }];
                 for n in 0..200 {
-                    let v = if chance.below(3) == 0 { b } else { a };
-                    step(v, &mut chance, &mut disks, n).await;
+                    let v = if rng.below(3) == 0 { b } else { a };
+                    step(v, &mut rng, &mut disks, n).await;
                     if n % 20 == 19 {
-                        // Time for merges.
+                        // Let merges run.
                         sleep(&env, 20_000).await;
                     }
-                    let v = if chance.below(3) == 0 { b } else { a };
-                    compare_some(v, &ram, &mut chance, &disks).await;
+                    let v = if rng.below(3) == 0 { b } else { a };
+                    compare_some(v, &lun, &mut rng, &disks).await;
                 }
                 merged = a.counters().layers_merged + b.counters().layers_merged;
             })

@@ -1,13 +1,9 @@
-//! Single damaged blocks under running hosts: an error that names place and cure, never a wait
-//! without an end.
+//! Single damaged blocks on a mounted volume. Operations must fail with the location and a remedy,
+//! never hang.
 
 use std::rc::Rc;
 
-use crate::support::moody::why;
-use crate::support::{
-    Ram, beside, block_on, damage, env_with_lun, file, formatted, made_and_left, mount, pattern,
-    served, sleep, within,
-};
+use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::{FileId, Kind, RangeRequest, Turn, Volume};
 use lunfs_format::{
@@ -15,38 +11,37 @@ use lunfs_format::{
     RangeMode, RangeState, SlotNo, Tree,
 };
 
-/// Overwrites a host's heartbeat with what is no heartbeat.
-fn damage_heartbeat(disk: &Ram, of: &Volume) {
+fn damage_heartbeat(lun: &MemoryLun, of: &Volume) {
     let at = of.superblock().geometry().slot_offset(of.slot());
-    disk.put(at, &[0xA5; 512]);
+    lun.put(at, &[0xA5; 512]);
 }
 
-/// A mounts, makes a file and is gone without a trace; returns both.
-async fn left_behind(env: &lunfs_core::env::Env) -> (Rc<Volume>, FileId) {
+/// Mounts a host, creates a file and stops polling the host.
+async fn create_and_hang(env: &lunfs_core::env::Env) -> (Rc<Volume>, FileId) {
     let a = mount(env, "a").await;
     let work = async {
-        let id = a.create(a.root(), b"f", file()).await.expect("works").id;
-        a.write(id, 0, pattern(5000, 1)).await.expect("works");
-        a.sync().await.expect("works");
+        let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+        a.write(id, 0, pattern(5000, 1)).await.expect("write");
+        a.sync().await.expect("sync");
         id
     };
-    let id = beside(a.serve(), work).await;
+    let id = while_serving(a.serve(), work).await;
     (a, id)
 }
 
-/// Everything that needed one of its locks hung in the kernel for ever, without a line in the log,
-/// and the host that waited could not even be unmounted.
+/// Operations that needed such a lock hung without a log message and blocked unmount.
 #[test]
-fn what_a_damaged_slot_had_locked_is_an_error_and_no_endless_wait() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn locks_of_a_damaged_slot_fail_instead_of_hanging() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
-        let (a, id) = left_behind(&env).await;
-        damage_heartbeat(&disk, &a);
+        mkfs(&env).await;
+        let (a, id) = create_and_hang(&env).await;
+        damage_heartbeat(&lun, &a);
         env.fence.leave(a.slot());
         let b = mount(&env, "b").await;
-        let story = async {
-            let read = within(&env, 30_000, b.getattr(id)).await.expect_err("nobody can know");
+        let scenario = async {
+            let read =
+                within(&env, 30_000, b.getattr(id)).await.expect_err("the holder is unknown");
             assert_eq!(read.kind, Kind::Corrupt);
             assert!(read.what.contains(&format!("slot {}", a.slot())), "{read}");
             assert!(read.what.contains("--repair"), "{read}");
@@ -54,101 +49,100 @@ fn what_a_damaged_slot_had_locked_is_an_error_and_no_endless_wait() {
             assert_eq!(made.expect_err("the directory is locked").kind, Kind::Corrupt);
             within(&env, 60_000, b.unmount()).await.expect("leaves");
         };
-        join(b.serve(), story).await;
+        join(b.serve(), scenario).await;
     });
 }
 
-/// It was suspended for ever: its heartbeats did not fit what was on the disk, and what was on the disk
-/// was nothing that could be judged.
+/// The lease stayed expired for ever: every heartbeat miscompared, and the slot could not be
+/// decoded.
 #[test]
-fn a_host_whose_own_heartbeat_is_damaged_stops_when_its_lease_is_over() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_damaged_own_heartbeat_self_fences_when_the_lease_expires() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let story = async {
+        let scenario = async {
             sleep(&env, 2_000).await;
-            damage_heartbeat(&disk, &a);
+            damage_heartbeat(&lun, &a);
         };
-        let stopped = within(&env, 20_000, join(a.serve(), story)).await.0;
-        assert!(why(stopped).contains("is damaged on the disk"));
+        let stopped = within(&env, 20_000, join(a.serve(), scenario)).await.0;
+        assert!(fence_reason(stopped).contains("is damaged on the disk"));
     });
 }
 
-/// A bad reading of another host's slot is no reason to give up: the next heartbeat lies over it.
+/// The next heartbeat overwrites the damage, so one bad read must not fail the waiters.
 #[test]
-fn a_slot_that_is_readable_again_is_waited_for_as_ever() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_briefly_damaged_slot_is_recovered_normally() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
-        let (a, id) = left_behind(&env).await;
+        mkfs(&env).await;
+        let (a, id) = create_and_hang(&env).await;
         let at = a.superblock().geometry().slot_offset(a.slot());
-        let heartbeat = disk.get(at, 512);
-        damage_heartbeat(&disk, &a);
+        let heartbeat = lun.get(at, 512);
+        damage_heartbeat(&lun, &a);
         let b = mount(&env, "b").await;
-        let story = async {
-            let mended = async {
+        let scenario = async {
+            let restore = async {
                 sleep(&env, 6_000).await;
-                disk.put(at, &heartbeat);
+                lun.put(at, &heartbeat);
                 env.fence.leave(a.slot());
             };
-            let read = within(&env, 30_000, join(b.getattr(id), mended)).await.0;
+            let read = within(&env, 30_000, join(b.getattr(id), restore)).await.0;
             assert_eq!(read.expect("was recovered").size, 5000);
         };
-        beside(b.serve(), story).await;
+        while_serving(b.serve(), scenario).await;
     });
 }
 
-/// Programs were told of a stale handle, which a program tries again; the name is damage.
+/// The error was ESTALE, which applications retry.
 #[test]
-fn a_name_whose_lock_is_damaged_is_damage_and_no_stale_handle() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_damaged_lock_is_corruption_not_a_stale_handle() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
-        let (_, id) = made_and_left(&env).await;
-        disk.put(id.addr.offset() + 100, &[0xFF; 8].repeat(64));
+        mkfs(&env).await;
+        let (_, id) = create_and_unmount(&env).await;
+        lun.put(id.addr.offset(), &[0xFF; 512]);
         let b = mount(&env, "b").await;
-        let story = async {
+        let scenario = async {
             let found = b.lookup(b.root(), b"f").await.expect_err("damaged");
             assert_eq!(found.kind, Kind::Corrupt);
             assert!(found.what.contains(&id.addr.to_string()), "{found}");
             let removed = b.unlink(b.root(), b"f").await.expect_err("damaged");
             assert_eq!(removed.kind, Kind::Corrupt);
         };
-        beside(b.serve(), story).await;
+        while_serving(b.serve(), scenario).await;
     });
 }
 
-/// A host in a slot that the volume does not have.
-const NOBODY: Holder = Holder { slot: SlotNo(900), incarnation: Incarnation(1) };
+/// A holder beyond the slot table.
+const INVALID_HOST: Holder = Holder { slot: SlotNo(900), incarnation: Incarnation(1) };
 
-/// Mounts and makes a file, which is damaged while nobody has the volume. Mounts again.
+/// Creates a file, damages it while unmounted, and mounts again.
 async fn damaged_file(
     env: &lunfs_core::env::Env,
-    harm: impl FnOnce(&Volume, FileId),
+    corrupt: impl FnOnce(&Volume, FileId),
 ) -> (Rc<Volume>, FileId) {
-    let (a, id) = made_and_left(env).await;
-    harm(&a, id);
+    let (a, id) = create_and_unmount(env).await;
+    corrupt(&a, id);
     (mount(env, "a").await, id)
 }
 
-/// A lock named a slot behind the last one. Every host that wanted the file ended when it came to
-/// ring there.
+/// Every host that needed the file crashed when it rang that slot's doorbell.
 #[test]
-fn a_lock_that_names_no_slot_is_an_error() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_lock_held_by_a_nonexistent_slot_is_an_error() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
-        let harm = |a: &Volume, id: FileId| {
+        mkfs(&env).await;
+        let corrupt = |a: &Volume, id: FileId| {
             let (at, volume) = (id.addr.offset(), a.superblock().volume);
-            let lock = Lock::decode(&disk.get(at, RECORD), volume, id.addr).expect("a lock");
-            let lock = Lock { mode: LockMode::Exclusive, holder: Some(NOBODY), ..lock };
-            disk.put(at, &lock.encode(volume, id.addr)[..]);
+            let lock = Lock::decode(&lun.get(at, RECORD), volume, id.addr).expect("a lock");
+            let lock = Lock { mode: LockMode::Exclusive, holder: Some(INVALID_HOST), ..lock };
+            lun.put(at, &lock.encode(volume, id.addr)[..]);
         };
-        let (a, id) = damaged_file(&env, harm).await;
+        let (a, id) = damaged_file(&env, corrupt).await;
         served(&[&a], async {
             for error in [a.getattr(id).await.err(), a.write(id, 0, vec![1; 10]).await.err()] {
-                let error = error.expect("nobody can give it up");
+                let error = error.expect("invalid holder");
                 assert_eq!(error.kind, Kind::Corrupt, "{error}");
                 assert!(error.what.contains(&format!("block {}", id.addr)), "{error}");
             }
@@ -157,34 +151,34 @@ fn a_lock_that_names_no_slot_is_an_error() {
     });
 }
 
-/// The same of a program that waits for a range of a file: the host that had it granted ended.
+/// The host that granted the byte-range lock crashed when it rang that slot's doorbell.
 #[test]
-fn a_program_in_no_slot_is_granted_a_lock_and_not_told() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_waiter_in_a_nonexistent_slot_is_granted_without_a_ring() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let waits = RangeLock {
             first: 0,
             last: 9,
-            lock_owner: LockOwner { host: NOBODY, id: 1 },
+            lock_owner: LockOwner { host: INVALID_HOST, id: 1 },
             handle: 1,
             pid: 1,
             call: LockCall::Fcntl,
             mode: RangeMode::Write,
             state: RangeState::Waiting,
         };
-        let harm = |a: &Volume, id| {
-            damage(&disk, a, id, |body| {
+        let corrupt = |a: &Volume, id| {
+            damage(&lun, a, id, |inode| {
                 let entry = (RangeLock::key(1)[..].into(), waits.encode()[..].into());
-                body.xattrs = Tree::Inline(Node { level: 0, entries: vec![entry] });
+                inode.xattrs = Tree::Inline(Node { level: 0, entries: vec![entry] });
             });
         };
-        let (a, id) = damaged_file(&env, harm).await;
+        let (a, id) = damaged_file(&env, corrupt).await;
         served(&[&a], async {
             let (call, mode) = (LockCall::Fcntl, RangeMode::Write);
-            let wish =
+            let range =
                 RangeRequest { first: 10, last: LOCK_LAST, id: 2, handle: 2, pid: 2, call, mode };
-            a.lock_range(id, &wish, &Turn::new(false)).await.expect("is free");
+            a.lock_range(id, &range, &Turn::new(false)).await.expect("is free");
             sleep(&env, 1_000).await;
             let all = a.range_locks(id).await.expect("are readable");
             assert!(all.contains(&RangeLock { state: RangeState::Granted, ..waits }), "{all:?}");

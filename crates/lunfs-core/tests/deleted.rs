@@ -1,4 +1,4 @@
-//! Files that are deleted on one host while programs of another one have them open.
+//! Files that one host deletes while another has them open.
 
 use crate::support::disks::disk;
 use crate::support::*;
@@ -10,18 +10,17 @@ use lunfs_format::{BellState, DOORBELLS, Doorbell, RECORD, Request};
 const MIB: usize = 1 << 20;
 
 async fn make(host: &Volume, name: &str, bytes: Vec<u8>) -> FileId {
-    let file = host.create(host.root(), name.as_bytes(), file()).await.expect("makes").id;
-    host.write(file, 0, bytes).await.expect("writes");
+    let file = host.create(host.root(), name.as_bytes(), file()).await.expect("create").id;
+    host.write(file, 0, bytes).await.expect("write");
     file
 }
 
 async fn free(host: &Volume) -> u64 {
-    host.sync().await.expect("syncs");
-    host.space().await.expect("counts").free
+    host.sync().await.expect("sync");
+    host.space().await.expect("space").free
 }
 
-/// Waits until the space of deleted files is back.
-async fn comes_back(env: &Env, host: &Volume, before: u64) {
+async fn wait_until_freed(env: &Env, host: &Volume, before: u64) {
     within(env, 60_000, async {
         while free(host).await + 100 < before {
             sleep(env, 100).await;
@@ -30,8 +29,8 @@ async fn comes_back(env: &Env, host: &Volume, before: u64) {
     .await;
 }
 
-/// Everything that a program can do to an open file.
-async fn use_it(host: &Volume, file: FileId, salt: u8) {
+/// Writes, appends, syncs, reads and stats an open deleted file.
+async fn exercise(host: &Volume, file: FileId, salt: u8) {
     let bytes = pattern(MIB, salt);
     host.write(file, 0, bytes.clone()).await.expect("is open: writes");
     host.append(file, bytes.clone()).await.expect("is open: grows");
@@ -40,32 +39,32 @@ async fn use_it(host: &Volume, file: FileId, salt: u8) {
     assert_eq!(host.getattr(file).await.expect("is open").nlink, 0);
 }
 
-/// The program got ESTALE, and a machine lost its disk.
+/// The process got ESTALE, and a guest lost its disk.
 #[test]
 fn a_file_that_is_open_on_another_host_outlives_its_name() {
     let (env, time) = env(512 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             make(a, "first", pattern(1, 1)).await;
             let before = free(a).await;
             for (access, replaced) in [(Access::Write, false), (Access::Read, true)] {
                 let f = make(a, "f", pattern(4 * MIB, 1)).await;
-                b.lookup(b.root(), b"f").await.expect("is there");
-                b.open(f, access).await.expect("opens");
+                b.lookup(b.root(), b"f").await.expect("lookup");
+                b.open(f, access).await.expect("open");
                 if replaced {
                     make(a, "g", pattern(1, 1)).await;
                     let root = a.root();
-                    a.rename(root, b"g", root, b"f", RenameMode::Replace).await.expect("renames");
+                    a.rename(root, b"g", root, b"f", RenameMode::Replace).await.expect("rename");
                 }
-                a.unlink(a.root(), b"f").await.expect("unlinks");
+                a.unlink(a.root(), b"f").await.expect("unlink");
                 for round in 0..4 {
                     sleep(&env, 20_000).await;
-                    use_it(b, f, round).await;
+                    exercise(b, f, round).await;
                 }
                 b.close(f, access);
-                comes_back(&env, a, before).await;
-                let gone = b.read(f, 0, 1).await.expect_err("nobody has it open any more");
+                wait_until_freed(&env, a, before).await;
+                let gone = b.read(f, 0, 1).await.expect_err("freed after close");
                 assert_eq!(gone.kind, Kind::Stale);
             }
         })
@@ -73,21 +72,21 @@ fn a_file_that_is_open_on_another_host_outlives_its_name() {
     });
 }
 
-/// The kernel looks a name up, and opens what it found a moment later.
+/// The kernel sends lookup and open as separate requests.
 #[test]
-fn a_file_that_was_deleted_since_it_was_looked_up_is_not_opened() {
+fn a_file_deleted_after_lookup_cannot_be_opened() {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = make(a, "f", pattern(MIB, 1)).await;
             let g = make(a, "g", pattern(MIB, 1)).await;
             for name in [b"f", b"g"] {
-                b.lookup(b.root(), name).await.expect("is there");
+                b.lookup(b.root(), name).await.expect("lookup");
             }
-            a.open(g, Access::Read).await.expect("opens");
+            a.open(g, Access::Read).await.expect("open");
             for name in [b"f", b"g"] {
-                a.unlink(a.root(), name).await.expect("unlinks");
+                a.unlink(a.root(), name).await.expect("unlink");
             }
             a.open(g, Access::Read).await.expect("is open here already");
             sleep(&env, 3000).await;
@@ -104,70 +103,69 @@ fn a_file_that_was_deleted_since_it_was_looked_up_is_not_opened() {
     });
 }
 
-/// Whoever frees it in the end: the host that deleted it is gone.
 #[test]
-fn it_outlives_the_host_that_deleted_it() {
+fn an_open_file_outlives_the_host_that_deleted_it() {
     for dies in [false, true] {
         let (env, time) = env(512 << 20);
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
             let mut serve_b = Box::pin(b.serve());
             let (mut f, mut before) = (a.root(), 0);
-            let story = async {
+            let scenario = async {
                 make(&b, "first", pattern(1, 1)).await;
                 before = free(&b).await;
                 f = make(&a, "f", pattern(4 * MIB, 1)).await;
-                b.open(f, Access::Write).await.expect("opens");
-                a.unlink(a.root(), b"f").await.expect("unlinks");
-                a.sync().await.expect("syncs");
+                b.open(f, Access::Write).await.expect("open");
+                a.unlink(a.root(), b"f").await.expect("unlink");
+                a.sync().await.expect("sync");
             };
             if dies {
-                beside(join(a.serve(), &mut serve_b), story).await;
+                while_serving(join(a.serve(), &mut serve_b), scenario).await;
             } else {
-                beside(&mut serve_b, left_after(&a, story)).await;
+                while_serving(&mut serve_b, then_unmount(&a, scenario)).await;
             }
             env.fence.leave(a.slot());
-            let story = async {
+            let scenario = async {
                 for round in 0..8 {
-                    use_it(&b, f, round).await;
+                    exercise(&b, f, round).await;
                     sleep(&env, 20_000).await;
                 }
                 b.close(f, Access::Write);
-                comes_back(&env, &b, before).await;
-                b.unmount().await.expect("leaves");
+                wait_until_freed(&env, &b, before).await;
+                b.unmount().await.expect("unmount");
             };
-            join(serve_b, story).await;
+            join(serve_b, scenario).await;
             check_clean(&env).await;
         });
     }
 }
 
 #[test]
-fn its_space_comes_back_when_the_host_that_had_it_open_dies() {
+fn an_open_deleted_file_is_freed_when_its_opener_dies() {
     let (env, time) = env(512 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let mut serve_a = Box::pin(a.serve());
-        let before = beside(join(b.serve(), &mut serve_a), async {
+        let before = while_serving(join(b.serve(), &mut serve_a), async {
             make(&a, "first", pattern(1, 1)).await;
             let before = free(&a).await;
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
-            b.open(f, Access::Read).await.expect("opens");
-            a.unlink(a.root(), b"f").await.expect("unlinks");
+            b.open(f, Access::Read).await.expect("open");
+            a.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 3000).await;
             b.read(f, 0, 1).await.expect("is open");
             before
         })
         .await;
-        // B dies here: nobody polls it any more.
+        // `b` dies: it is no longer polled.
         env.fence.leave(b.slot());
-        let story = async {
-            comes_back(&env, &a, before).await;
-            a.unmount().await.expect("leaves");
+        let scenario = async {
+            wait_until_freed(&env, &a, before).await;
+            a.unmount().await.expect("unmount");
         };
-        join(serve_a, story).await;
+        join(serve_a, scenario).await;
         check_clean(&env).await;
     });
 }
@@ -176,14 +174,14 @@ fn its_space_comes_back_when_the_host_that_had_it_open_dies() {
 fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
     let (env, time) = env(512 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 8 << 20).await;
-            a.write(d, 0, pattern(MIB, 1)).await.expect("writes");
-            a.snapshot(d, b"s").await.expect("freezes");
-            b.open(d, Access::Write).await.expect("opens");
-            // Nobody uses it yet, so it may be deleted.
-            a.unlink(a.root(), b"d").await.expect("unlinks");
+            a.write(d, 0, pattern(MIB, 1)).await.expect("write");
+            a.snapshot(d, b"s").await.expect("snapshot");
+            b.open(d, Access::Write).await.expect("open");
+            // The disk has no user before its first I/O, so it may be deleted.
+            a.unlink(a.root(), b"d").await.expect("unlink");
             sleep(&env, 20_000).await;
             assert!(b.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
             b.write(d, 0, pattern(MIB, 2)).await.expect("is open");
@@ -195,20 +193,20 @@ fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
     });
 }
 
-/// One question is about many files, and an unlink does not wait for it.
+/// One query covers many files, and unlink does not wait for it.
 #[test]
-fn many_files_are_deleted_beside_other_hosts_in_no_time() {
+fn mass_deletion_batches_opener_queries() {
     let (env, time) = env(512 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let (a, b, c) = (mount(&env, "a").await, mount(&env, "b").await, mount(&env, "c").await);
-        let story = async {
+        let scenario = async {
             let names: Vec<String> = (0..600).map(|n| format!("f{n}")).collect();
             let mut files = Vec::new();
             for name in &names {
                 files.push(make(&a, name, vec![1]).await);
             }
-            a.sync().await.expect("syncs");
+            a.sync().await.expect("sync");
             let rings = a.counters().rings;
             let removals = names.iter().map(|name| a.unlink(a.root(), name.as_bytes()));
             for removed in join_all(removals).await {
@@ -224,53 +222,53 @@ fn many_files_are_deleted_beside_other_hosts_in_no_time() {
             .await;
             assert!(a.counters().rings - rings < 200, "{}", a.counters().rings - rings);
         };
-        left_after(&c, left_after(&b, left_after(&a, story))).await;
+        then_unmount(&c, then_unmount(&b, then_unmount(&a, scenario))).await;
         check_clean(&env).await;
     });
 }
 
 #[test]
-fn a_host_that_hangs_keeps_its_files_until_it_is_replaced() {
+fn a_hung_host_keeps_its_files_until_it_is_recovered() {
     let (env, time) = env(512 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let mut serve_a = Box::pin(a.serve());
-        let f = beside(join(b.serve(), &mut serve_a), async {
+        let f = while_serving(join(b.serve(), &mut serve_a), async {
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
-            b.open(f, Access::Read).await.expect("opens");
+            b.open(f, Access::Read).await.expect("open");
             f
         })
         .await;
-        // B is not polled, and its mark is still there: it hangs.
-        let story = async {
+        // `b` hangs: it is not polled but holds its liveness lock.
+        let scenario = async {
             a.unlink(a.root(), b"f").await.expect("does not wait");
             sleep(&env, 5000).await;
             assert!(a.read(f, 0, MIB).await.expect("is not freed") == pattern(MIB, 1));
-            taken_over(&env, &a, 1).await;
+            wait_for_takeovers(&env, &a, 1).await;
             within(&env, 60_000, async {
                 while a.read(f, 0, 1).await.is_ok() {
                     sleep(&env, 100).await;
                 }
             })
             .await;
-            a.unmount().await.expect("leaves");
+            a.unmount().await.expect("unmount");
         };
-        join(serve_a, story).await;
+        join(serve_a, scenario).await;
         check_clean(&env).await;
     });
 }
 
-/// Questions that were not answered must not fill a doorbell, where others ask for locks.
+/// Such queries must not fill a doorbell, which lock requests need too.
 #[test]
-fn a_question_without_an_answer_is_withdrawn() {
-    let (env, time, ram) = env_with_lun(512 << 20);
+fn an_unanswered_opener_query_is_withdrawn() {
+    let (env, time, lun) = env_with_lun(512 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
-        let f = left_after(&a, async {
+        let f = then_unmount(&a, async {
             let f = make(&a, "f", pattern(1, 1)).await;
-            a.unlink(a.root(), b"f").await.expect("unlinks");
+            a.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 100).await;
             f
         })
@@ -278,7 +276,7 @@ fn a_question_without_an_answer_is_withdrawn() {
         let slot = b.superblock().geometry().slot_offset(b.slot());
         let waiting = (0..DOORBELLS).filter(|entry| {
             let at = slot + (1 + u64::from(*entry)) * 512;
-            let bytes = ram.get(at, RECORD);
+            let bytes = lun.get(at, RECORD);
             let bell = Doorbell::decode(&bytes, b.superblock().volume, b.slot(), *entry);
             let bell = bell.expect("an entry");
             bell.state == BellState::Rung

@@ -1,20 +1,16 @@
-//! What may keep a host from joining, and what must not.
+//! Conditions that must, or must not, prevent a mount.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::support::moody::{Ask, Fault, World, world};
-use crate::support::{
-    beside, block_on, check_clean, file, formatted, journal_headers, left_after, mount, pattern,
-    served, sleep, within,
-};
+use crate::support::*;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, MountOptions, Result, Volume};
 use lunfs_format::{BLOCK, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, RECORD, SlotNo};
-use lunfs_testkit::Marks;
+use lunfs_testkit::MemoryFence;
 
-/// Mounts on a machine that began anew, or on another one.
+/// Mounts with different boot and machine ids.
 async fn mount_after_boot(env: &Env, name: &str) -> Result<Rc<Volume>> {
     let (run, boot, machine) = ([9; 16], [9; 16], [9; 16]);
     let identity = Identity { run, boot, machine, pid: 77, ..Identity::default() };
@@ -22,217 +18,216 @@ async fn mount_after_boot(env: &Env, name: &str) -> Result<Rc<Volume>> {
     Volume::mount(env.clone(), options).await
 }
 
-/// A machine lost its power and never came back: its image was moved to another one, or its system
-/// installed anew. Its slot said "live" for ever, and nobody could mount the volume again.
+/// After a power loss the image was moved to another machine, or the system was reinstalled. The
+/// slot stayed live and blocked all mounts.
 #[test]
-fn a_host_of_a_machine_that_is_gone_keeps_nobody_out() {
+fn a_host_of_a_vanished_machine_does_not_block_mounts() {
     let World { env, time, .. } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let id = beside(a.serve(), async {
-            let id = a.create(a.root(), b"f", file()).await.expect("works").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("works");
-            a.fsync(id).await.expect("works");
+        let id = while_serving(a.serve(), async {
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            a.fsync(id).await.expect("fsync");
             id
         })
         .await;
         env.fence.leave(a.slot());
         let began = env.clock.now();
-        let b = mount_after_boot(&env, "a").await.expect("nobody is there");
-        assert!(env.clock.now().since(began) >= Duration::from_secs(12), "it was sure of that");
-        // What was silent before it joined needs no second silence.
+        let b = mount_after_boot(&env, "a").await.expect("no live host");
+        assert!(env.clock.now().since(began) >= Duration::from_secs(12), "a full silence period");
+        // Silence observed before joining counts.
         assert!(env.clock.now().since(began) < Duration::from_secs(18));
         assert_eq!(b.counters().takeovers, 1, "the next one need not ask again");
-        left_after(&b, async {
+        then_unmount(&b, async {
             let read = within(&env, 1_000, b.read(id, 0, 1 << 20)).await;
-            assert_eq!(read.expect("was synced"), pattern(10_000, 1));
+            assert_eq!(read.expect("synced data survives"), pattern(10_000, 1));
         })
         .await;
         check_clean(&env).await;
     });
 }
 
-/// Compare-and-write of two machines on one device is none, and neither sees the other's marks.
+/// Emulated compare-and-write is not atomic across machines, and liveness locks are local.
 #[test]
-fn nobody_joins_beside_a_host_that_heartbeats_on_another_machine() {
+fn a_live_host_on_another_machine_blocks_mounts() {
     let World { env, time, .. } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let elsewhere = Env { fence: Rc::new(Marks::default()), ..env.clone() };
+            let elsewhere = Env { fence: Rc::new(MemoryFence::default()), ..env.clone() };
             let refused = within(&env, 5_000, mount_after_boot(&elsewhere, "b")).await;
-            let refused = refused.map(drop).expect_err("it lives");
+            let refused = refused.map(drop).expect_err("the host is alive");
             assert_eq!(refused.kind, Kind::Busy);
             assert!(refused.what.contains("another machine"), "{refused}");
             sleep(&env, 20_000).await;
-            a.create(a.root(), b"f", file()).await.expect("works on");
+            a.create(a.root(), b"f", file()).await.expect("the host still works");
         })
         .await;
     });
 }
 
-/// What a joiner finds damaged or unreadable in the journal that comes with its slot.
-async fn joins_elsewhere(world: &World, spoil: impl AsyncFnOnce(&Volume)) {
-    let World { env, disk, .. } = world;
-    formatted(env).await;
+/// Breaks the journal of a free slot and checks that mounts choose another slot.
+async fn joins_elsewhere(world: &World, break_journal: impl AsyncFnOnce(&Volume)) {
+    let World { env, lun, .. } = world;
+    mkfs(env).await;
     let a = mount(env, "a").await;
-    left_after(&a, a.create(a.root(), b"f", file())).await.expect("works");
+    then_unmount(&a, a.create(a.root(), b"f", file())).await.expect("works");
     env.fence.leave(a.slot());
-    spoil(&a).await;
+    break_journal(&a).await;
     for _ in 0..2 {
         let b = mount(env, "b").await;
         assert_ne!(b.slot(), a.slot(), "its journal is of no use");
-        left_after(&b, async { b.lookup(b.root(), b"f").await.expect("is there") }).await;
+        then_unmount(&b, async { b.lookup(b.root(), b"f").await.expect("lookup") }).await;
         env.fence.leave(b.slot());
     }
-    disk.well();
+    lun.clear_rules();
 }
 
-fn journal_of(disk: &crate::support::Ram, of: &Volume) -> u64 {
+fn journal_of(lun: &crate::support::MemoryLun, of: &Volume) -> u64 {
     let at = of.superblock().geometry().slot_offset(of.slot());
-    let heartbeat = Heartbeat::decode(&disk.get(at, RECORD), of.superblock().volume, of.slot());
-    heartbeat.expect("a pulse").journal.expect("it has one").offset()
+    let heartbeat = Heartbeat::decode(&lun.get(at, RECORD), of.superblock().volume, of.slot());
+    heartbeat.expect("decode").journal.expect("journal").offset()
 }
 
-/// Each mount took the lowest slot with a journal. One damaged block there, and every mount from
-/// then on met it and gave up.
+/// Every mount chose the lowest slot with a journal, so one damaged block there failed them all.
 #[test]
-fn a_damaged_journal_of_a_free_slot_keeps_nobody_out() {
+fn a_damaged_journal_of_a_free_slot_is_skipped() {
     for block in [0, JOURNAL_ORPHANS] {
         let world = world();
         block_on(
             &world.time,
             joins_elsewhere(&world, async |a| {
-                let ram = &world.disk.ram;
-                let at = journal_of(ram, a) + block * 4096;
-                let mut lock = ram.get(at, 512);
+                let lun = &world.lun;
+                let at = journal_of(lun, a) + block * 4096;
+                let mut lock = lun.get(at, 512);
                 lock[100] ^= 1;
-                ram.put(at, &lock);
+                lun.put(at, &lock);
             }),
         );
     }
 }
 
 #[test]
-fn an_unreadable_journal_of_a_free_slot_keeps_nobody_out() {
+fn an_unreadable_journal_of_a_free_slot_is_skipped() {
     let world = world();
     block_on(
         &world.time,
         joins_elsewhere(&world, async |a| {
-            let journal = journal_of(&world.disk.ram, a);
-            world.disk.when(move |asked| {
-                let is_it =
-                    asked.ask == Ask::Read && (journal..journal + (1 << 20)).contains(&asked.at);
-                is_it.then_some(Fault::Fail)
+            let journal = journal_of(&world.lun, a);
+            world.lun.set_rule(move |request| {
+                let matches =
+                    request.op == Op::Read && (journal..journal + (1 << 20)).contains(&request.at);
+                matches.then_some(Fault::Fail)
             });
         }),
     );
 }
 
-/// Every mount came to the same free slot, whose block stayed bad, however many others were
-/// free. What it had tried there may land when it is in another one.
+/// Every mount tried the same bad slot although others were free. The failed write may land after
+/// the host has joined elsewhere.
 #[test]
-fn a_free_slot_that_cannot_be_written_keeps_nobody_out() {
-    let World { env, time, disk } = world();
+fn an_unwritable_free_slot_is_skipped() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         let (of, bad) = (a.superblock().volume, a.superblock().geometry().slot_offset(SlotNo(0)));
-        left_after(&a, async {}).await;
+        then_unmount(&a, async {}).await;
         env.fence.leave(a.slot());
         let tried = Rc::new(RefCell::new(Vec::new()));
         let to = tried.clone();
-        disk.when(move |asked| {
-            let is_it = asked.ask == Ask::Swap && asked.at == bad;
-            is_it.then(|| to.borrow_mut().extend_from_slice(asked.new));
-            is_it.then_some(Fault::Stray)
+        lun.set_rule(move |request| {
+            let matches = request.op == Op::CompareAndWrite && request.at == bad;
+            matches.then(|| to.borrow_mut().extend_from_slice(&request.data));
+            matches.then_some(Fault::Stray)
         });
-        let b = mount_after_boot(&env, "b").await.expect("mounts");
+        let b = mount_after_boot(&env, "b").await.expect("mount_after_boot");
         assert_eq!(b.slot(), SlotNo(1));
-        left_after(&b, async {
-            disk.well();
-            let late =
-                Heartbeat::decode(&tried.borrow()[..RECORD], of, SlotNo(0)).expect("a pulse");
-            assert_eq!(late.pid, 0, "nobody would be ended for it");
-            disk.ram.put(bad, &tried.borrow());
-            within(&env, 10_000, crate::support::taken_over(&env, &b, 1)).await;
+        then_unmount(&b, async {
+            lun.clear_rules();
+            let late = Heartbeat::decode(&tried.borrow()[..RECORD], of, SlotNo(0)).expect("decode");
+            assert_eq!(late.pid, 0, "it must name no process to kill");
+            lun.put(bad, &tried.borrow());
+            within(&env, 10_000, crate::support::wait_for_takeovers(&env, &b, 1)).await;
         })
         .await;
         check_clean(&env).await;
     });
 }
 
-/// One sector that cannot be read, in the slot of nobody: no look at all slots succeeded any more,
-/// so nobody could mount, and no dead host was found.
+/// One unreadable sector in an unused slot failed every scan of the slot table, and with it all
+/// mounts and failure detection.
 #[test]
-fn an_unreadable_slot_keeps_nobody_out() {
-    let World { env, time, disk } = world();
+fn an_unreadable_slot_does_not_block_mounts() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         let geometry = a.superblock().geometry();
         let bad = geometry.slot_offset(SlotNo(9));
-        disk.when(move |asked| {
-            let is_there = (asked.at..asked.at + asked.len as u64).contains(&bad);
-            (asked.ask == Ask::Read && is_there).then_some(Fault::Fail)
+        lun.set_rule(move |request| {
+            let is_there = (request.at..request.at + request.len as u64).contains(&bad);
+            (request.op == Op::Read && is_there).then_some(Fault::Fail)
         });
         served(&[&a], async {
             let b = mount(&env, "b").await;
             served(&[&b], async {
-                b.create(b.root(), b"f", file()).await.expect("works");
+                b.create(b.root(), b"f", file()).await.expect("create");
             })
             .await;
             env.fence.leave(b.slot());
-            within(&env, 30_000, crate::support::taken_over(&env, &a, 1)).await;
+            within(&env, 30_000, crate::support::wait_for_takeovers(&env, &a, 1)).await;
         })
         .await;
     });
 }
 
-/// A journal has two headers. One that could not be read refused every mount in that slot, and the
-/// recovery of its host.
+/// One unreadable header of the two prevented mounts in that slot and the recovery of its host.
 #[test]
 fn one_header_of_a_journal_is_enough() {
-    let World { env, time, disk } = world();
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let b = beside(a.serve(), async {
-            a.create(a.root(), b"f", file()).await.expect("works");
-            a.sync().await.expect("works");
-            // Until both headers are of this life.
-            while journal_headers(&disk.ram, &a).len() < 2 {
+        let b = while_serving(a.serve(), async {
+            a.create(a.root(), b"f", file()).await.expect("create");
+            a.sync().await.expect("sync");
+            // Wait until both headers are of this incarnation.
+            while journal_headers(&lun, &a).len() < 2 {
                 a.create(a.root(), b"more", file()).await.ok();
                 sleep(&env, 6_000).await;
             }
             mount(&env, "b").await
         })
         .await;
-        let headers = journal_headers(&disk.ram, &a);
+        let headers = journal_headers(&lun, &a);
         let oldest = headers.iter().min_by_key(|(_, header)| header.version.count);
         let bad = oldest.expect("two").0.offset();
-        disk.when(move |asked| (asked.ask == Ask::Read && asked.at == bad).then_some(Fault::Fail));
+        lun.set_rule(move |request| {
+            (request.op == Op::Read && request.at == bad).then_some(Fault::Fail)
+        });
         env.fence.leave(a.slot());
-        left_after(&b, async {
-            within(&env, 10_000, crate::support::taken_over(&env, &b, 1)).await;
-            b.lookup(b.root(), b"f").await.expect("was synced");
+        then_unmount(&b, async {
+            within(&env, 10_000, crate::support::wait_for_takeovers(&env, &b, 1)).await;
+            b.lookup(b.root(), b"f").await.expect("synced data survives");
             let c = mount(&env, "c").await;
             assert_eq!(c.slot(), a.slot());
-            left_after(&c, async {}).await;
+            then_unmount(&c, async {}).await;
         })
         .await;
     });
 }
 
-/// A further host had no place for its journal, and read all groups one after the other, twice in
-/// each of twelve rounds: a mount of a large volume took hours to say so.
+/// The mount read all groups serially, twice in each of twelve rounds, which took hours on a large
+/// volume.
 #[test]
-fn a_host_without_a_place_for_its_journal_is_told_so_soon() {
-    let World { env, time, disk } = world();
+fn a_mount_without_room_for_a_journal_fails_promptly() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
             for number in 0.. {
@@ -242,64 +237,63 @@ fn a_host_without_a_place_for_its_journal_is_told_so_soon() {
                     break;
                 }
             }
-            a.sync().await.expect("works");
-            // As many groups as a large volume has take as long.
+            a.sync().await.expect("sync");
+            // Slow reads stand in for the group count of a large volume.
             let slow = Fault::Slow(Duration::from_millis(100));
-            disk.when(move |asked| {
-                (asked.ask == Ask::Read && asked.len == 2 * BLOCK).then_some(slow)
+            lun.set_rule(move |request| {
+                (request.op == Op::Read && request.len == 2 * BLOCK).then_some(slow)
             });
-            // Dead hosts would get the time to prove that they live: two silences.
+            // Allow for two silence periods spent waiting for possibly dead hosts.
             let refused = within(&env, 24_000 + 15_000, lunfs_testkit::mount(&env, "b")).await;
-            assert_eq!(refused.map(drop).expect_err("there is no place").kind, Kind::NoSpace);
-            disk.well();
+            assert_eq!(refused.map(drop).expect_err("no room for a journal").kind, Kind::NoSpace);
+            lun.clear_rules();
         })
         .await;
     });
 }
 
-/// Hosts of version 3d66919 fence and recover only hosts that name the plain machine id. Beside a
-/// host that named a hash of it, nobody got what that one had locked when it was dead, and programs
-/// that waited for it could not be killed.
+/// Version 3d66919 fences and recovers only hosts that show the plain machine id. The locks of a
+/// dead host that showed the hash were never released, and their waiters could not be killed.
 #[test]
-fn slots_have_the_plain_machine_id_only_beside_a_host_of_3d66919() {
+fn slots_show_the_plain_machine_id_only_while_3d66919_is_live() {
     const ID: [u8; 16] = [5; 16];
-    let World { env, time, disk } = world();
+    let World { env, time, lun } = world();
     let mount = async |name: &str, run: u8| {
         let identity = Identity { run: [run; 16], machine_id: ID, ..Identity::default() };
         let options = MountOptions { name: name.into(), read_only: false, identity };
-        Volume::mount(env.clone(), options).await.expect("mounts")
+        Volume::mount(env.clone(), options).await.expect("mount")
     };
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount("a", 1).await;
         let (of, geometry) = (a.superblock().volume, a.superblock().geometry());
         let slot = |number| {
-            let bytes = disk.ram.get(geometry.slot_offset(SlotNo(number)), RECORD);
-            Heartbeat::decode(&bytes, of, SlotNo(number)).expect("a pulse")
+            let bytes = lun.get(geometry.slot_offset(SlotNo(number)), RECORD);
+            Heartbeat::decode(&bytes, of, SlotNo(number)).expect("decode")
         };
         let put = |heartbeat: &Heartbeat| {
-            disk.ram.put(geometry.slot_offset(heartbeat.slot), &heartbeat.encode(of)[..]);
+            lun.put(geometry.slot_offset(heartbeat.slot), &heartbeat.encode(of)[..]);
         };
         let show = |numbers: &[u32]| numbers.iter().all(|number| slot(*number).machine == ID);
-        beside(a.serve(), async {
+        while_serving(a.serve(), async {
             let b = mount("b", 2).await;
-            beside(b.serve(), async {
+            while_serving(b.serve(), async {
                 sleep(&env, 8_000).await;
                 assert!(!show(&[0]) && !show(&[1]), "no such host is there");
 
                 let free = slot(2);
                 let state = HeartbeatState::Live;
                 let (run, timing) = ([7; 16], slot(0).timing);
-                assert!(env.fence.enter(SlotNo(2)).expect("a mark"));
+                assert!(env.fence.enter(SlotNo(2)).expect("liveness lock"));
                 put(&Heartbeat { state, machine: ID, run, timing, ..free.clone() });
-                // Shorter than a silence after which it would be fenced.
+                // Shorter than the silence that leads to fencing.
                 sleep(&env, 8_000).await;
                 assert!(show(&[0, 1]), "it must be able to fence both");
                 let c = mount("c", 3).await;
-                assert!(show(&[3]), "from the first pulse on");
-                left_after(&c, async {}).await;
+                assert!(show(&[3]), "from the first heartbeat");
+                then_unmount(&c, async {}).await;
 
-                // It leaves. The other two must not take each other for it.
+                // The old host unmounts. The other two must not mistake each other for an old host.
                 put(&free);
                 env.fence.leave(SlotNo(2));
                 sleep(&env, 8_000).await;

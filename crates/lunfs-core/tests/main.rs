@@ -1,44 +1,46 @@
-//! Tests of the core as a whole: hosts on a disk in memory, under a clock that the tests move.
+//! Integration tests of the core: hosts on an in-memory LUN, in virtual time.
 //!
-//! One program for all of them: linking one for each file would take most of the time of a build.
+//! A comment in the past tense describes the bug that its test guards against. All tests share one
+//! binary, because linking one per file would dominate the build.
 
-mod adopt;
-mod alone;
-mod beside;
 mod changes;
+mod check;
 mod claims;
-mod corners;
-mod cuts;
+mod concurrent_writes;
+mod convert;
 mod damage;
-mod deep;
 mod deleted;
 mod disk_space;
 mod disks;
+mod edge_cases;
+mod exclusive_access;
 mod faults;
-mod given_up;
-mod handover;
-mod instants;
+mod forged;
+mod give_up_journals;
 mod joining;
-mod lies;
-mod load;
+mod lock_transfer;
+mod long_chains;
 mod merging;
+mod multi_snapshot;
+mod no_free_slot;
 mod one_host;
 mod openers;
 mod ordering;
 mod orphans;
 mod overlaps;
 mod page_cache;
+mod races;
 mod range_locks;
 mod repair;
 mod reserve;
 mod resignature;
 mod rollback;
+mod scale;
 mod silence;
 mod space;
-mod stories;
-mod stray;
+mod stray_writes;
 mod support;
 mod transfers;
+mod truncation;
 mod two_hosts;
 mod unrecovered;
-mod vacant;

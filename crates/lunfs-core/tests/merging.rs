@@ -1,5 +1,4 @@
-//! What deleted snapshots leave behind becomes one with what is above it: stories, and a random
-//! history against a model of bytes.
+//! Merging the layers of deleted snapshots, including a random history against a byte model.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -7,26 +6,25 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::support::disks::*;
-use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::*;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{Fallocate, FileId, SetAttr, Volume};
 use lunfs_format::{BLOCK, BlockNo, Inode, kind, kind_of};
 
-/// A deletion is followed up within so many milliseconds.
-const FOLLOWED_UP: u64 = 15_000;
+/// Time within which a deleted snapshot is merged.
+const MERGE_MS: u64 = 15_000;
 
-/// Free blocks of the volume when all is settled.
+/// Free blocks after a sync.
 async fn free(v: &Volume) -> u64 {
-    v.sync().await.expect("syncs");
-    v.space().await.expect("counts").free
+    v.sync().await.expect("sync");
+    v.space().await.expect("space").free
 }
 
 #[test]
-fn a_deleted_snapshot_costs_nothing_any_more() {
+fn a_merge_frees_the_space_of_a_deleted_snapshot() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 8 * MIB).await;
             let mut expected = pattern(4 * MIB as usize, 1);
@@ -35,15 +33,15 @@ fn a_deleted_snapshot_costs_nothing_any_more() {
             let before = free(a).await;
             for round in 0..4u8 {
                 // Some extents are only in the snapshot, some only above it, some are mixed.
-                a.snapshot(d, b"s").await.expect("freezes");
+                a.snapshot(d, b"s").await.expect("snapshot");
                 for n in 0..6u64 {
                     let at = n * 3 * EXTENT + u64::from(round) * 5000;
                     let data = pattern(9000, round ^ n as u8);
                     put(a, d, at, &data).await;
                     expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
                 }
-                a.delete_snapshot(d, b"s").await.expect("deletes");
-                sleep(&env, FOLLOWED_UP).await;
+                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                sleep(&env, MERGE_MS).await;
                 assert_eq!(a.counters().layers_merged, u64::from(round) + 1);
                 assert_eq!(bytes(a, d).await, expected, "round {round}");
             }
@@ -54,26 +52,26 @@ fn a_deleted_snapshot_costs_nothing_any_more() {
     });
 }
 
-/// An export of a snapshot took it for another one of that name, since a merge had put another
-/// layer in the place of its own.
+/// A merge replaced a snapshot's layer, and its export mistook it for a new snapshot of the same
+/// name.
 #[test]
-fn a_snapshot_stays_the_same_when_a_merge_changes_its_layer() {
+fn a_snapshot_keeps_its_identity_across_a_merge() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 8 * MIB).await;
             let mut expected = pattern(8 * MIB as usize, 1);
             put(a, d, 0, &expected).await;
-            a.snapshot(d, b"large").await.expect("freezes");
+            a.snapshot(d, b"large").await.expect("snapshot");
             put(a, d, 5000, &[7; 100]).await;
             expected[5000..5100].fill(7);
-            a.snapshot(d, b"small").await.expect("freezes");
-            let before = a.snapshots(d).await.expect("lists");
-            a.delete_snapshot(d, b"large").await.expect("deletes");
-            sleep(&env, FOLLOWED_UP).await;
-            let after = b.snapshots(d).await.expect("lists");
-            // The small map went down into the large one.
+            a.snapshot(d, b"small").await.expect("snapshot");
+            let before = a.snapshots(d).await.expect("snapshots");
+            a.delete_snapshot(d, b"large").await.expect("delete_snapshot");
+            sleep(&env, MERGE_MS).await;
+            let after = b.snapshots(d).await.expect("snapshots");
+            // The small map was merged down into the large one.
             assert_eq!(after[0].layer, before[0].layer);
             assert_ne!(after[0].layer, before[1].layer);
             assert_eq!(after[0].origin, before[1].origin);
@@ -84,60 +82,60 @@ fn a_snapshot_stays_the_same_when_a_merge_changes_its_layer() {
     });
 }
 
-/// One random operation on disks and model.
-async fn step(v: &Rc<Volume>, chance: &mut Chance, disks: &mut BTreeMap<String, Model>, n: u64) {
+/// Applies one random operation to the volume and the model.
+async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>, n: u64) {
     let names: Vec<String> = disks.keys().cloned().collect();
-    let name = names[chance.below(names.len() as u64) as usize].clone();
+    let name = names[rng.below(names.len() as u64) as usize].clone();
     let count = disks.len();
-    let model = disks.get_mut(&name).expect("it is there");
+    let model = disks.get_mut(&name).expect("get_mut");
     let (id, size) = (model.id, model.bytes.len() as u64);
-    match chance.below(26) {
+    match rng.below(26) {
         0..=8 => {
-            let (at, len) = chance.range(size);
+            let (at, len) = rng.range(size);
             let data = pattern(len as usize, n as u8 | 1);
             put(v, id, at, &data).await;
             model.bytes[at as usize..(at + len) as usize].copy_from_slice(&data);
         }
         9..=10 => {
-            let (at, len) = chance.range(size);
+            let (at, len) = rng.range(size);
             if len > 0 {
-                let is_kept = chance.below(3) == 0;
+                let is_kept = rng.below(3) == 0;
                 let keep_size = true;
                 let mode =
                     if is_kept { Fallocate::ZeroRange { keep_size } } else { Fallocate::PunchHole };
-                v.fallocate(id, at, len, mode).await.expect("punches");
+                v.fallocate(id, at, len, mode).await.expect("fallocate");
                 model.bytes[at as usize..(at + len) as usize].fill(0);
             }
         }
         11..=12 => {
-            let to = chance.below(6 * EXTENT);
+            let to = rng.below(6 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
-            v.setattr(id, set).await.expect("cuts or grows");
+            v.setattr(id, set).await.expect("setattr");
             model.bytes.resize(to as usize, 0);
         }
         13..=17 => {
             let snapshot = format!("s{n}");
-            v.snapshot(id, snapshot.as_bytes()).await.expect("freezes");
+            v.snapshot(id, snapshot.as_bytes()).await.expect("snapshot");
             model.snapshots.insert(snapshot, model.bytes.clone());
         }
         18..=21 => {
-            let some = chance.below(model.snapshots.len().max(1) as u64) as usize;
+            let some = rng.below(model.snapshots.len().max(1) as u64) as usize;
             if let Some(snapshot) = model.snapshots.keys().nth(some).cloned() {
-                v.delete_snapshot(id, snapshot.as_bytes()).await.expect("deletes");
+                v.delete_snapshot(id, snapshot.as_bytes()).await.expect("delete_snapshot");
                 model.snapshots.remove(&snapshot);
             }
         }
         22 if count < 4 => {
             let new = format!("d{n}");
             let last = model.snapshots.iter().next_back();
-            let last = last.filter(|_| chance.below(2) == 0);
+            let last = last.filter(|_| rng.below(2) == 0);
             let bytes = last.map_or(&model.bytes, |(_, bytes)| bytes).clone();
             let id = clone(v, id, last.map(|(name, _)| name.as_str()), &new).await;
             disks.insert(new, Model { id, bytes, snapshots: BTreeMap::new() });
         }
-        23..=24 => roll_back(v, chance, model).await,
+        23..=24 => roll_back(v, rng, model).await,
         _ if count > 1 => {
-            v.unlink(v.root(), name.as_bytes()).await.expect("removes");
+            v.unlink(v.root(), name.as_bytes()).await.expect("unlink");
             disks.remove(&name);
         }
         _ => {}
@@ -162,28 +160,28 @@ async fn check_all<'d>(
 }
 
 #[test]
-fn a_random_history_with_merges_is_that_of_a_model() {
+fn a_random_history_with_merges_matches_the_model() {
     let seeds = std::env::var("LUNFS_MERGE_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let mut merged = 0;
     for seed in 0..seeds.unwrap_or(4) {
         let (env, time) = env(1024 * MIB);
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             on_two_hosts(&env, async |a, b| {
-                let mut chance = Chance(seed);
+                let mut rng = Lcg(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;
                 let bytes = vec![0; 4 * EXTENT as usize];
                 let first = Model { id, bytes, snapshots: BTreeMap::new() };
                 let mut disks = BTreeMap::from([("d".to_owned(), first)]);
                 for n in 0..150 {
-                    let v = if chance.below(3) == 0 { b } else { a };
-                    step(v, &mut chance, &mut disks, n).await;
-                    if chance.below(4) == 0 {
-                        // Merges go on meanwhile, and may be anywhere then.
-                        sleep(&env, chance.below(7000)).await;
+                    let v = if rng.below(3) == 0 { b } else { a };
+                    step(v, &mut rng, &mut disks, n).await;
+                    if rng.below(4) == 0 {
+                        // Let merges advance to an arbitrary point.
+                        sleep(&env, rng.below(7000)).await;
                     }
-                    let v = if chance.below(3) == 0 { b } else { a };
-                    let some = chance.below(disks.len() as u64) as usize;
+                    let v = if rng.below(3) == 0 { b } else { a };
+                    let some = rng.below(disks.len() as u64) as usize;
                     let some = if n % 10 == 9 { 0..disks.len() } else { some..some + 1 };
                     let some = disks.iter().skip(some.start).take(some.len());
                     check_all(v, some, &format!("seed {seed}, step {n}")).await;
@@ -196,17 +194,17 @@ fn a_random_history_with_merges_is_that_of_a_model() {
     assert!(merged > 20, "only {merged} layers were merged");
 }
 
-/// The end of a merge took a layer for the top that was longer than the disk had become meanwhile.
+/// The last step of a merge installed a top layer longer than the disk, which had shrunk meanwhile.
 #[test]
-fn what_is_cut_off_during_a_merge_does_not_come_back() {
+fn data_truncated_during_a_merge_does_not_return() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, _| {
             for pause in 0..24u64 {
                 let (d, mut expected) = mixed(a, 6).await;
                 let merged = a.counters().layers_merged;
-                a.delete_snapshot(d, b"s").await.expect("deletes");
+                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let copied = a.counters().merges_copied;
                 while a.counters().merges_copied < copied + pause / 4 {
                     sleep(&env, 1).await;
@@ -216,7 +214,7 @@ fn what_is_cut_off_during_a_merge_does_not_come_back() {
                 let cut = EXTENT as usize * 2 + 5000 + pause as usize;
                 for size in [cut, size] {
                     let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
-                    a.setattr(d, set).await.expect("cuts and grows");
+                    a.setattr(d, set).await.expect("setattr");
                 }
                 expected[cut..].fill(0);
                 assert_eq!(bytes(a, d).await, expected, "pause {pause}");
@@ -224,49 +222,49 @@ fn what_is_cut_off_during_a_merge_does_not_come_back() {
                     sleep(&env, 100).await;
                 }
                 assert_eq!(bytes(a, d).await, expected, "pause {pause}");
-                a.unlink(a.root(), b"d").await.expect("removes");
+                a.unlink(a.root(), b"d").await.expect("unlink");
             }
         })
         .await;
     });
 }
 
-/// Every extent of a disk is mixed: what is in its snapshot, and a grain above it.
+/// A disk with a fully written snapshot and one overwritten block in each extent.
 async fn mixed(v: &Volume, blocks: u64) -> (FileId, Vec<u8>) {
     let d = disk(v, "d", blocks * EXTENT).await;
     let mut expected = pattern((blocks * EXTENT) as usize, 1);
     put(v, d, 0, &expected).await;
-    v.snapshot(d, b"s").await.expect("freezes");
-    for block in 0..blocks {
-        let at = block * EXTENT + block % 64 * GRAIN;
-        let data = pattern(GRAIN as usize, block as u8 ^ 7);
+    v.snapshot(d, b"s").await.expect("snapshot");
+    for extent in 0..blocks {
+        let at = extent * EXTENT + extent % 64 * BLOCK_SIZE;
+        let data = pattern(BLOCK_SIZE as usize, extent as u8 ^ 7);
         put(v, d, at, &data).await;
-        expected[at as usize..(at + GRAIN) as usize].copy_from_slice(&data);
+        expected[at as usize..(at + BLOCK_SIZE) as usize].copy_from_slice(&data);
     }
     (d, expected)
 }
 
 #[test]
-fn who_recovers_a_host_goes_on_with_its_merge() {
+fn the_recovering_host_resumes_a_merge() {
     for copied in [0, 1, 7, 20] {
         let (env, time) = env(512 * MIB);
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
-            let story = async {
+            let scenario = async {
                 let (d, expected) = mixed(&a, 40).await;
-                a.delete_snapshot(d, b"s").await.expect("deletes");
-                a.sync().await.expect("syncs");
+                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.sync().await.expect("sync");
                 while a.counters().merges_copied < copied {
                     sleep(&env, 1).await;
                 }
                 (d, expected)
             };
-            left_after(&b, async {
-                let (d, expected) = beside(a.serve(), story).await;
-                // A dies here: nobody polls it any more.
+            then_unmount(&b, async {
+                let (d, expected) = while_serving(a.serve(), scenario).await;
+                // `a` dies: it is no longer polled.
                 env.fence.leave(a.slot());
-                taken_over(&env, &b, 1).await;
+                wait_for_takeovers(&env, &b, 1).await;
                 assert_eq!(bytes(&b, d).await, expected, "after {copied} copies");
                 sleep(&env, 90_000).await;
                 assert_eq!(b.counters().layers_merged, 1, "after {copied} copies");
@@ -278,32 +276,32 @@ fn who_recovers_a_host_goes_on_with_its_merge() {
     }
 }
 
-/// A host deletes a snapshot at a moment of its clock, if one is given, and dies when its merge has
-/// copied something. Returns that moment; the other host must find the snapshot as it was, or gone.
+/// A host deletes a snapshot, at `delete_at` if given, and dies after the merge's first copy. The
+/// snapshot must be intact or gone. Returns the time of the copy.
 async fn dies_merging(env: &Env, delete_at: Option<Instant>) -> Instant {
-    formatted(env).await;
+    mkfs(env).await;
     let (a, b) = (mount(env, "a").await, mount(env, "b").await);
-    let story = async {
+    let scenario = async {
         let (d, expected) = mixed(&a, 6).await;
-        a.sync().await.expect("syncs");
+        a.sync().await.expect("sync");
         if let Some(moment) = delete_at {
             env.clock.sleep_until(moment).await;
         }
-        a.delete_snapshot(d, b"s").await.expect("deletes");
+        a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
         while a.counters().merges_copied == 0 {
             env.clock.sleep(Duration::from_micros(100)).await;
         }
         (d, expected, env.clock.now())
     };
-    left_after(&b, async {
-        let (d, expected, copied_at) = beside(a.serve(), story).await;
-        // A dies here: nobody polls it any more.
+    then_unmount(&b, async {
+        let (d, expected, copied_at) = while_serving(a.serve(), scenario).await;
+        // `a` dies: it is no longer polled.
         env.fence.leave(a.slot());
-        taken_over(env, &b, 1).await;
+        wait_for_takeovers(env, &b, 1).await;
         assert_eq!(bytes(&b, d).await, expected);
-        if !b.snapshots(d).await.expect("lists").is_empty() {
+        if !b.snapshots(d).await.expect("snapshots").is_empty() {
             let before = pattern(expected.len(), 1);
-            let found = b.read_snapshot(d, b"s", 0, expected.len()).await.expect("reads");
+            let found = b.read_snapshot(d, b"s", 0, expected.len()).await.expect("read_snapshot");
             assert!(found == before, "the snapshot came back, and is not what it was");
         }
         copied_at
@@ -311,69 +309,69 @@ async fn dies_merging(env: &Env, delete_at: Option<Instant>) -> Instant {
     .await
 }
 
-/// A merge writes over what a deleted snapshot had. Was the deletion in no record yet, a crash
-/// would bring the snapshot back without it.
+/// A merge overwrites blocks of the deleted snapshot. Unless the deletion is committed first, a
+/// crash restores a corrupt snapshot.
 #[test]
-fn a_snapshot_that_comes_back_with_a_crash_is_what_it_was() {
+fn a_snapshot_restored_by_a_crash_is_intact() {
     let run = |delete_at| {
         let (env, time) = env(256 * MIB);
         block_on(&time, dies_merging(&env, delete_at))
     };
-    // Merges begin every few seconds; the next ones begin right after the deletion.
+    // Merges start periodically. Time the deletion to come just before one.
     let copied_at = run(None);
     for before in 1..40 {
         run(Some(Instant(copied_at.0 - before * 2_000_000)));
     }
 }
 
-/// A merge had changed a layer, and only the lock of its disk said that this must be in place
-/// first. A clone that was made just then was read on another host through the layer as it had
-/// been: it led to one that was gone, and to blocks that may have been somebody else's.
+/// Only the disk's lock forced a checkpoint of a merged layer. Another host read a new clone
+/// through the old version of that layer, which pointed to a freed layer and to possibly reused
+/// blocks.
 #[test]
-fn a_clone_that_is_made_behind_a_merge_shows_what_was_merged() {
-    for is_of_now in [false, true] {
+fn a_clone_made_right_after_a_merge_sees_the_merged_layers() {
+    for from_top in [false, true] {
         let (env, time) = env(512 * MIB);
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             on_two_hosts(&env, async |a, b| {
-                // Idle locks that are given up with the one that is asked for, in the order of
-                // their addresses: those of the layers are not among them.
+                // Idle locks are released along with a requested one, in address order. These files
+                // keep the layers' locks out of that batch.
                 for n in 0..900 {
                     let name = format!("f{n}");
-                    a.create(a.root(), name.as_bytes(), file()).await.expect("makes a file");
+                    a.create(a.root(), name.as_bytes(), file()).await.expect("create");
                 }
                 let d = disk(a, "d", 20 * EXTENT).await;
-                put(a, d, 0, &pattern(GRAIN as usize, 1)).await;
-                a.snapshot(d, b"s").await.expect("freezes");
+                put(a, d, 0, &pattern(BLOCK_SIZE as usize, 1)).await;
+                a.snapshot(d, b"s").await.expect("snapshot");
                 let mut expected = pattern(20 * EXTENT as usize, 2);
-                put(a, d, GRAIN, &expected[GRAIN as usize..]).await;
-                expected[..GRAIN as usize].copy_from_slice(&pattern(GRAIN as usize, 1));
-                a.snapshot(d, b"upper").await.expect("freezes");
-                a.sync().await.expect("syncs");
-                a.delete_snapshot(d, b"s").await.expect("deletes");
+                put(a, d, BLOCK_SIZE, &expected[BLOCK_SIZE as usize..]).await;
+                expected[..BLOCK_SIZE as usize].copy_from_slice(&pattern(BLOCK_SIZE as usize, 1));
+                a.snapshot(d, b"upper").await.expect("snapshot");
+                a.sync().await.expect("sync");
+                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 while a.counters().layers_merged == 0 {
                     sleep(&env, 1).await;
                 }
-                let from = if is_of_now { None } else { Some("upper") };
+                let from = if from_top { None } else { Some("upper") };
                 let c = clone(a, d, from, "c").await;
-                assert!(bytes(b, c).await == expected, "of now: {is_of_now}");
+                assert!(bytes(b, c).await == expected, "of now: {from_top}");
             })
             .await;
         });
     }
 }
 
-/// Whoever merged below a disk that another host uses would free what that host reads.
+/// A merge on another host would free blocks that the disk's user reads.
 #[test]
 fn only_the_user_of_a_disk_merges_below_it() {
     let (env, time) = env(512 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let (d, mut expected) = mixed(a, 20).await;
-            a.open(d, Access::Write).await.expect("opens");
+            a.open(d, Access::Write).await.expect("open");
             assert_eq!(bytes(a, d).await, expected);
-            b.delete_snapshot(d, b"s").await.expect("deletes");
+            b.delete_snapshot(d, b"s").await.expect("delete_snapshot");
             for n in 0..90u64 {
                 let at = n * 50_001 % (20 * EXTENT - 100);
                 put(a, d, at, &[n as u8; 100]).await;
@@ -392,11 +390,11 @@ fn only_the_user_of_a_disk_merges_below_it() {
 fn a_guest_waits_for_one_extent_at_most() {
     let (env, time) = env(1024 * MIB);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, _| {
             let (d, mut expected) = mixed(a, 150).await;
-            a.open(d, Access::Write).await.expect("opens");
-            a.delete_snapshot(d, b"s").await.expect("deletes");
+            a.open(d, Access::Write).await.expect("open");
+            a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
             let mut longest = 0;
             let mut n = 0u64;
             while a.counters().layers_merged == 0 {
@@ -409,7 +407,7 @@ fn a_guest_waits_for_one_extent_at_most() {
                 sleep(&env, 3).await;
             }
             assert_eq!(bytes(a, d).await, expected);
-            // A flush takes 5 ms on this disk, a write 1.
+            // A flush takes 5 ms on this LUN, a write 1 ms.
             assert!(longest < 30, "a write took {longest} ms");
             assert!(a.counters().merges_copied > 100);
             a.close(d, Access::Write);
@@ -418,17 +416,17 @@ fn a_guest_waits_for_one_extent_at_most() {
     });
 }
 
-/// Whatever cannot be read for a while, the next try finds a stack that reads as before.
+/// The backing chain must read the same after the failed attempt.
 #[test]
-fn a_merge_that_fails_at_any_read_is_done_later() {
+fn a_merge_is_retried_after_any_failed_read() {
     for nth in 0.. {
-        let World { env, time, disk: device } = world();
+        let World { env, time, lun } = world();
         let failed = Rc::new(Cell::new(false));
         let has_failed = failed.clone();
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             let a = mount(&env, "a").await;
-            let (d, mut expected) = left_after(&a, async {
+            let (d, mut expected) = then_unmount(&a, async {
                 let (d, mut expected) = mixed(&a, 8).await;
                 let size = 3 * EXTENT + 5000;
                 resize(&a, d, size).await;
@@ -437,11 +435,11 @@ fn a_merge_that_fails_at_any_read_is_done_later() {
             })
             .await;
             let b = mount(&env, "b").await;
-            left_after(&b, async {
-                b.delete_snapshot(d, b"s").await.expect("deletes");
+            then_unmount(&b, async {
+                b.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let reads = Cell::new(0);
-                device.when(move |asked| {
-                    let is_metadata = asked.ask == Ask::Read && asked.at >= 8 * MIB;
+                lun.set_rule(move |request| {
+                    let is_metadata = request.op == Op::Read && request.at >= 8 * MIB;
                     reads.set(reads.get() + u64::from(is_metadata));
                     let fails = is_metadata && (nth + 1..nth + 4).contains(&reads.get());
                     has_failed.set(has_failed.get() || fails);
@@ -455,7 +453,7 @@ fn a_merge_that_fails_at_any_read_is_done_later() {
                 assert!(bytes(&b, d).await == expected, "after read {nth} had failed");
             })
             .await;
-            device.well();
+            lun.clear_rules();
             check_clean(&env).await;
         });
         if !failed.get() {
@@ -465,50 +463,48 @@ fn a_merge_that_fails_at_any_read_is_done_later() {
     }
 }
 
-/// All frozen layers, as they lie on the disk.
-fn frozen(ram: &Ram, of: &Volume) -> Vec<Inode> {
+/// All frozen layers, as stored on the LUN.
+fn frozen(lun: &MemoryLun, of: &Volume) -> Vec<Inode> {
     let blocks = (0..64 << 10).map(BlockNo);
-    let bodies = blocks.filter_map(|at| {
-        let bytes = ram.get(at.offset(), BLOCK);
-        let is_body = kind_of(&bytes) == Some(kind::INODE);
-        is_body.then(|| Inode::decode(&bytes, of.superblock().volume, at).ok()).flatten()
+    let inodes = blocks.filter_map(|at| {
+        let bytes = lun.get(at.offset(), BLOCK);
+        let is_inode = kind_of(&bytes) == Some(kind::INODE);
+        is_inode.then(|| Inode::decode(&bytes, of.superblock().volume, at).ok()).flatten()
     });
-    bodies.filter(|body| body.layer.frozen).collect()
+    inodes.filter(|inode| inode.layer.frozen).collect()
 }
 
-/// A merge that failed while it cut the lower layer left the cut pending. It was written back
-/// later, at any time, while another host read that layer without its lock, as one that never
-/// changes.
+/// A merge that failed while truncating the lower layer left pending extents. They were written
+/// back later, while another host read the supposedly immutable layer without its lock.
 #[test]
 fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
     let mut has_failed = 0;
     for nth in 3..7 {
-        let World { env, time, disk: device } = world();
+        let World { env, time, lun } = world();
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             let a = mount(&env, "a").await;
-            let (d, expected) = left_after(&a, async {
+            let (d, expected) = then_unmount(&a, async {
                 let d = disk(&a, "d", 600 * EXTENT).await;
-                for block in 0..600 {
-                    put(&a, d, block * EXTENT, &pattern(GRAIN as usize, block as u8)).await;
+                for extent in 0..600 {
+                    put(&a, d, extent * EXTENT, &pattern(BLOCK_SIZE as usize, extent as u8)).await;
                 }
-                a.snapshot(d, b"s").await.expect("freezes");
-                put(&a, d, 0, &pattern(GRAIN as usize, 9)).await;
+                a.snapshot(d, b"s").await.expect("snapshot");
+                put(&a, d, 0, &pattern(BLOCK_SIZE as usize, 9)).await;
                 resize(&a, d, 170 * EXTENT + 5000).await;
                 (d, bytes(&a, d).await)
             })
             .await;
             let b = mount(&env, "b").await;
-            left_after(&b, async {
-                b.delete_snapshot(d, b"s").await.expect("deletes");
+            then_unmount(&b, async {
+                b.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let (reads, until) = (Cell::new(0), Rc::new(Cell::new(Instant::FAR)));
-                let (clock, ram, fails_until) =
-                    (env.clock.clone(), device.ram.clone(), until.clone());
-                device.when(move |asked| {
-                    // A map, or the bits of blocks that the cut frees.
-                    let is_needed = asked.ask == Ask::Read
+                let (clock, contents, fails_until) = (env.clock.clone(), lun.path(), until.clone());
+                lun.set_rule(move |request| {
+                    // A map node, or the bitmap of blocks that the truncation frees.
+                    let is_needed = request.op == Op::Read
                         && matches!(
-                            kind_of(&ram.get(asked.at, BLOCK)),
+                            kind_of(&contents.get(request.at, BLOCK)),
                             Some(kind::NODE | kind::GROUP)
                         );
                     reads.set(reads.get() + u32::from(is_needed));
@@ -521,15 +517,16 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
                 while b.counters().layers_merged == 0 && env.clock.now() < until.get() {
                     sleep(&env, 1).await;
                 }
-                device.well();
-                // What was recorded is in place then, and what is pending is not recorded yet.
+                lun.clear_rules();
+                // By then committed changes are checkpointed, and pending ones are not yet
+                // committed.
                 sleep(&env, 2_000).await;
-                let before = frozen(&device.ram, &b);
+                let before = frozen(&lun, &b);
                 if !before.is_empty() {
                     has_failed += 1;
-                    b.sync().await.expect("works");
+                    b.sync().await.expect("sync");
                     sleep(&env, 10_000).await;
-                    assert!(frozen(&device.ram, &b) == before, "read {nth}");
+                    assert!(frozen(&lun, &b) == before, "read {nth}");
                 }
                 while b.counters().layers_merged == 0 {
                     sleep(&env, 1_000).await;

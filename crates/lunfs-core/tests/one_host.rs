@@ -1,34 +1,32 @@
-//! One host on a disk without faults: what operations do when nothing goes wrong.
+//! File operations on one host, without faults.
 
 use std::rc::Rc;
 
 use crate::support::disks::disk;
-use crate::support::{
-    Access, block_on, check_clean, directory, env, file, formatted_as, left_after, mount, pattern,
-};
+use crate::support::*;
 use lunfs_core::{
     Error, Fallocate, FileId, Identity, Kind, MountOptions, RenameMode, Seek, SetAttr, Volume,
     XattrMode,
 };
 use lunfs_format::Sizes;
 
-/// Formats, mounts, runs `story` while serving, unmounts, and has the walker look.
-fn with_volume(story: impl AsyncFnOnce(&Rc<Volume>)) {
+/// Formats, mounts, runs `scenario`, unmounts and checks the volume.
+fn with_volume(scenario: impl AsyncFnOnce(&Rc<Volume>)) {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let volume = mount(&env, "a").await;
-        left_after(&volume, story(&volume)).await;
+        then_unmount(&volume, scenario(&volume)).await;
         check_clean(&env).await;
     });
 }
 
 async fn make(v: &Volume, dir: FileId, name: &str) -> FileId {
-    v.create(dir, name.as_bytes(), file()).await.expect("creates").id
+    v.create(dir, name.as_bytes(), file()).await.expect("create").id
 }
 
 #[test]
-fn what_was_written_is_read_at_every_size() {
+fn writes_of_every_size_read_back() {
     with_volume(async |v| {
         for (i, size) in [0, 1, 2048, 2049, 4095, 4096, 70_000, 262_144, 262_145, 1_500_000]
             .into_iter()
@@ -36,10 +34,10 @@ fn what_was_written_is_read_at_every_size() {
         {
             let id = make(v, v.root(), &format!("f{i}")).await;
             let data = pattern(size, i as u8);
-            v.write(id, 0, data.clone()).await.expect("writes");
-            assert_eq!(v.read(id, 0, size + 100).await.expect("reads"), data, "size {size}");
-            v.fsync(id).await.expect("syncs");
-            assert_eq!(v.read(id, 0, size + 100).await.expect("reads"), data, "size {size}");
+            v.write(id, 0, data.clone()).await.expect("write");
+            assert_eq!(v.read(id, 0, size + 100).await.expect("read"), data, "size {size}");
+            v.fsync(id).await.expect("fsync");
+            assert_eq!(v.read(id, 0, size + 100).await.expect("read"), data, "size {size}");
         }
     });
 }
@@ -51,57 +49,57 @@ fn small_appends_add_up() {
         let mut all = Vec::new();
         for i in 0..900 {
             let line = pattern(777, i as u8);
-            v.write(id, all.len() as u64, line.clone()).await.expect("writes");
+            v.write(id, all.len() as u64, line.clone()).await.expect("write");
             all.extend(line);
             if i % 100 == 7 {
-                v.fsync(id).await.expect("syncs");
+                v.fsync(id).await.expect("fsync");
             }
         }
-        assert_eq!(v.read(id, 0, all.len()).await.expect("reads"), all);
+        assert_eq!(v.read(id, 0, all.len()).await.expect("read"), all);
     });
 }
 
 #[test]
-fn holes_and_cut_tails_read_zero() {
+fn holes_and_truncated_tails_read_zero() {
     with_volume(async |v| {
         let id = make(v, v.root(), "sparse").await;
-        v.write(id, 1_000_000, b"end".to_vec()).await.expect("writes");
-        assert_eq!(v.read(id, 0, 100).await.expect("reads"), vec![0; 100]);
-        assert_eq!(v.seek(id, 0, Seek::Data).await.expect("seeks"), 999_424);
-        assert_eq!(v.seek(id, 0, Seek::Hole).await.expect("seeks"), 0);
+        v.write(id, 1_000_000, b"end".to_vec()).await.expect("write");
+        assert_eq!(v.read(id, 0, 100).await.expect("read"), vec![0; 100]);
+        assert_eq!(v.seek(id, 0, Seek::Data).await.expect("seek"), 999_424);
+        assert_eq!(v.seek(id, 0, Seek::Hole).await.expect("seek"), 0);
         let full = make(v, v.root(), "full").await;
-        v.write(full, 0, pattern(30 << 20, 1)).await.expect("writes");
-        assert_eq!(v.seek(full, 0, Seek::Hole).await.expect("seeks"), 30 << 20);
-        let near = v.seek_before(full, (0, 1 << 20), Seek::Hole).await.expect("seeks");
+        v.write(full, 0, pattern(30 << 20, 1)).await.expect("write");
+        assert_eq!(v.seek(full, 0, Seek::Hole).await.expect("seek"), 30 << 20);
+        let near = v.seek_before(full, (0, 1 << 20), Seek::Hole).await.expect("seek_before");
         assert!((1 << 20..30 << 20).contains(&near), "{near}: it looked through all of it");
-        v.write(id, 0, pattern(9000, 1)).await.expect("writes");
+        v.write(id, 0, pattern(9000, 1)).await.expect("write");
         let size = |size| SetAttr { size: Some(size), ..SetAttr::default() };
-        v.setattr(id, size(5000)).await.expect("cuts");
-        v.setattr(id, size(9000)).await.expect("extends");
+        v.setattr(id, size(5000)).await.expect("setattr");
+        v.setattr(id, size(9000)).await.expect("setattr");
         let mut expect = pattern(9000, 1);
         expect[5000..].fill(0);
-        assert_eq!(v.read(id, 0, 10_000).await.expect("reads"), expect);
-        v.fallocate(id, 100, 5000, Fallocate::PunchHole).await.expect("punches");
+        assert_eq!(v.read(id, 0, 10_000).await.expect("read"), expect);
+        v.fallocate(id, 100, 5000, Fallocate::PunchHole).await.expect("fallocate");
         expect[100..5100].fill(0);
-        assert_eq!(v.read(id, 0, 10_000).await.expect("reads"), expect);
+        assert_eq!(v.read(id, 0, 10_000).await.expect("read"), expect);
         v.setattr(id, size(0)).await.expect("empties");
-        assert_eq!(v.getattr(id).await.expect("attrs").blocks, 0);
-        v.write(id, 3, b"x".to_vec()).await.expect("writes");
-        assert_eq!(v.read(id, 0, 10).await.expect("reads"), b"\0\0\0x");
+        assert_eq!(v.getattr(id).await.expect("getattr").blocks, 0);
+        v.write(id, 3, b"x".to_vec()).await.expect("write");
+        assert_eq!(v.read(id, 0, 10).await.expect("read"), b"\0\0\0x");
     });
 }
 
 #[test]
-fn thousands_of_names_come_and_go() {
+fn thousands_of_names_are_created_listed_and_removed() {
     with_volume(async |v| {
-        let dir = v.create(v.root(), b"many", directory()).await.expect("creates").id;
+        let dir = v.create(v.root(), b"many", directory()).await.expect("create").id;
         for i in 0..3000 {
             make(v, dir, &format!("a rather ordinary file name {i}")).await;
         }
         let mut seen = std::collections::BTreeSet::new();
         let mut after = 0;
         loop {
-            let some = v.readdir(dir, after, 100).await.expect("lists");
+            let some = v.readdir(dir, after, 100).await.expect("readdir");
             let Some(last) = some.last() else { break };
             after = last.cookie;
             seen.extend(some.iter().map(|e| e.name.clone()));
@@ -109,32 +107,32 @@ fn thousands_of_names_come_and_go() {
         assert_eq!(seen.len(), 3000);
         for i in (0..3000).rev() {
             let name = format!("a rather ordinary file name {i}");
-            v.unlink(dir, name.as_bytes()).await.expect("unlinks");
+            v.unlink(dir, name.as_bytes()).await.expect("unlink");
         }
-        v.rmdir(v.root(), b"many").await.expect("removes");
+        v.rmdir(v.root(), b"many").await.expect("rmdir");
     });
 }
 
 #[test]
-fn names_move_and_links_count() {
+fn renames_and_links_update_names_and_counts() {
     with_volume(async |v| {
-        let a = v.create(v.root(), b"a", directory()).await.expect("creates").id;
-        let b = v.create(v.root(), b"b", directory()).await.expect("creates").id;
+        let a = v.create(v.root(), b"a", directory()).await.expect("create").id;
+        let b = v.create(v.root(), b"b", directory()).await.expect("create").id;
         let f = make(v, a, "f").await;
-        v.write(f, 0, b"hello".to_vec()).await.expect("writes");
-        assert_eq!(v.link(f, b, b"g").await.expect("links").nlink, 2);
-        v.rename(a, b"f", b, b"h", RenameMode::Replace).await.expect("renames");
+        v.write(f, 0, b"hello".to_vec()).await.expect("write");
+        assert_eq!(v.link(f, b, b"g").await.expect("link").nlink, 2);
+        v.rename(a, b"f", b, b"h", RenameMode::Replace).await.expect("rename");
         assert_eq!(v.lookup(a, b"f").await.unwrap_err().kind, Kind::NotFound);
-        assert_eq!(v.lookup(b, b"h").await.expect("finds").id, f);
+        assert_eq!(v.lookup(b, b"h").await.expect("lookup").id, f);
         let g = make(v, b, "other").await;
         v.rename(b, b"other", b, b"g", RenameMode::Replace).await.expect("replaces");
-        assert_eq!(v.lookup(b, b"g").await.expect("finds").id, g);
-        assert_eq!(v.getattr(f).await.expect("attrs").nlink, 1);
+        assert_eq!(v.lookup(b, b"g").await.expect("lookup").id, g);
+        assert_eq!(v.getattr(f).await.expect("getattr").nlink, 1);
         v.rename(b, b"g", b, b"h", RenameMode::Exchange).await.expect("exchanges");
-        assert_eq!(v.lookup(b, b"g").await.expect("finds").id, f);
+        assert_eq!(v.lookup(b, b"g").await.expect("lookup").id, f);
         v.rename(v.root(), b"b", a, b"inner", RenameMode::Replace).await.expect("moves");
-        let circle = v.rename(v.root(), b"a", b, b"x", RenameMode::Replace).await;
-        assert_eq!(circle.unwrap_err().kind, Kind::Invalid);
+        let cycle = v.rename(v.root(), b"a", b, b"x", RenameMode::Replace).await;
+        assert_eq!(cycle.unwrap_err().kind, Kind::Invalid);
         assert_eq!(v.rmdir(v.root(), b"a").await.unwrap_err().kind, Kind::NotEmpty);
     });
 }
@@ -143,8 +141,8 @@ fn names_move_and_links_count() {
 fn a_name_has_255_bytes_at_most() {
     with_volume(async |v| {
         let (root, longest, longer) = (v.root(), [b'n'; 255], [b'n'; 256]);
-        let f = v.create(root, &longest, file()).await.expect("creates").id;
-        assert_eq!(v.lookup(root, &longest).await.expect("finds").id, f);
+        let f = v.create(root, &longest, file()).await.expect("create").id;
+        assert_eq!(v.lookup(root, &longest).await.expect("lookup").id, f);
         let replace = RenameMode::Replace;
         for kind in [
             v.lookup(root, &longer).await.unwrap_err().kind,
@@ -158,8 +156,8 @@ fn a_name_has_255_bytes_at_most() {
         ] {
             assert_eq!(kind, Kind::TooLong);
         }
-        assert_eq!(v.readdir(root, 0, 10).await.expect("lists").len(), 1);
-        v.unlink(root, &longest).await.expect("unlinks");
+        assert_eq!(v.readdir(root, 0, 10).await.expect("readdir").len(), 1);
+        v.unlink(root, &longest).await.expect("unlink");
     });
 }
 
@@ -170,13 +168,13 @@ fn attributes_of_any_length_are_kept() {
         for (i, len) in [0, 1, 900, 1024, 1025, 65_536].into_iter().enumerate() {
             let name = format!("user.n{i}");
             let value = pattern(len, 3);
-            v.set_xattr(id, name.as_bytes(), &value, XattrMode::Create).await.expect("sets");
-            assert_eq!(v.get_xattr(id, name.as_bytes()).await.expect("gets"), value);
+            v.set_xattr(id, name.as_bytes(), &value, XattrMode::Create).await.expect("set_xattr");
+            assert_eq!(v.get_xattr(id, name.as_bytes()).await.expect("get_xattr"), value);
         }
-        v.set_xattr(id, b"user.n5", b"short", XattrMode::Any).await.expect("sets");
-        assert_eq!(v.get_xattr(id, b"user.n5").await.expect("gets"), b"short");
-        assert_eq!(v.list_xattrs(id).await.expect("lists").len(), 6);
-        v.remove_xattr(id, b"user.n4").await.expect("removes");
+        v.set_xattr(id, b"user.n5", b"short", XattrMode::Any).await.expect("set_xattr");
+        assert_eq!(v.get_xattr(id, b"user.n5").await.expect("get_xattr"), b"short");
+        assert_eq!(v.list_xattrs(id).await.expect("list_xattrs").len(), 6);
+        v.remove_xattr(id, b"user.n4").await.expect("remove_xattr");
         assert_eq!(v.get_xattr(id, b"user.n4").await.unwrap_err().kind, Kind::NoAttribute);
     });
 }
@@ -185,16 +183,16 @@ fn attributes_of_any_length_are_kept() {
 fn a_deleted_file_lives_while_it_is_open() {
     with_volume(async |v| {
         let id = make(v, v.root(), "f").await;
-        v.write(id, 0, pattern(100_000, 5)).await.expect("writes");
-        v.open(id, Access::Write).await.expect("opens");
-        v.unlink(v.root(), b"f").await.expect("unlinks");
-        assert_eq!(v.read(id, 0, 100_000).await.expect("reads"), pattern(100_000, 5));
+        v.write(id, 0, pattern(100_000, 5)).await.expect("write");
+        v.open(id, Access::Write).await.expect("open");
+        v.unlink(v.root(), b"f").await.expect("unlink");
+        assert_eq!(v.read(id, 0, 100_000).await.expect("read"), pattern(100_000, 5));
         v.close(id, Access::Write);
     });
 }
 
 #[test]
-fn a_full_volume_says_so_and_is_whole() {
+fn a_full_volume_reports_no_space_and_stays_consistent() {
     with_volume(async |v| {
         let mut written = 0;
         let error = loop {
@@ -207,94 +205,94 @@ fn a_full_volume_says_so_and_is_whole() {
         assert_eq!(error.kind, Kind::NoSpace);
         assert!(written > 20, "only {written} files of 8 MiB fit into 256 MiB");
         for i in 0..written {
-            v.unlink(v.root(), format!("big{i}").as_bytes()).await.expect("unlinks");
+            v.unlink(v.root(), format!("big{i}").as_bytes()).await.expect("unlink");
         }
     });
 }
 
-/// What was allocated ahead is there, also where a short run had to grow for it.
+/// Includes a short run that has to grow.
 #[test]
-fn space_allocated_ahead_is_allocated() {
+fn preallocation_allocates_blocks() {
     with_volume(async |v| {
         let id = make(v, v.root(), "ahead").await;
         let data = pattern(16 * 1024, 1);
-        v.write(id, 0, data.clone()).await.expect("writes");
+        v.write(id, 0, data.clone()).await.expect("write");
         let allocate = Fallocate::Allocate { keep_size: false };
-        v.fallocate(id, 0, 300 * 1024, allocate).await.expect("allocates");
-        v.fsync(id).await.expect("syncs");
-        let attr = v.getattr(id).await.expect("attrs");
+        v.fallocate(id, 0, 300 * 1024, allocate).await.expect("fallocate");
+        v.fsync(id).await.expect("fsync");
+        let attr = v.getattr(id).await.expect("getattr");
         assert_eq!((attr.size, attr.blocks), (300 * 1024, 128));
         let mut expect = data;
         expect.resize(300 * 1024, 0);
-        assert_eq!(v.read(id, 0, 1 << 20).await.expect("reads"), expect);
+        assert_eq!(v.read(id, 0, 1 << 20).await.expect("read"), expect);
     });
 }
 
-/// Archivers take a file without blocks for a hole: GNU tar with -S stored zeroes for what had been
-/// written a second ago, or lay in the inode.
+/// Archivers treat a file without blocks as a hole: `tar -S` stored zeroes for inline or recently
+/// written data.
 #[test]
 fn a_file_with_contents_has_blocks() {
     with_volume(async |v| {
         for len in [1, 2000, 40_000, 1_000_000] {
             let id = make(v, v.root(), &format!("f{len}")).await;
-            v.write(id, 0, pattern(len, 1)).await.expect("writes");
-            let at_once = v.getattr(id).await.expect("attrs").blocks;
+            v.write(id, 0, pattern(len, 1)).await.expect("write");
+            let at_once = v.getattr(id).await.expect("getattr").blocks;
             assert!(at_once * 4096 >= len as u64, "{at_once} blocks for {len} bytes");
-            v.fsync(id).await.expect("syncs");
-            assert_eq!(v.getattr(id).await.expect("attrs").blocks, at_once);
+            v.fsync(id).await.expect("fsync");
+            assert_eq!(v.getattr(id).await.expect("getattr").blocks, at_once);
         }
     });
 }
 
-/// A program asked for more than there was, and got nothing; the volume stayed full of it.
+/// A failed oversized `fallocate` left the volume full.
 #[test]
-fn what_was_allocated_in_vain_is_given_back() {
+fn a_failed_preallocation_is_undone() {
     with_volume(async |v| {
         let id = make(v, v.root(), "vain").await;
-        v.write(id, 0, pattern(5000, 1)).await.expect("writes");
-        v.fsync(id).await.expect("syncs");
-        let before = v.getattr(id).await.expect("attrs").blocks;
+        v.write(id, 0, pattern(5000, 1)).await.expect("write");
+        v.fsync(id).await.expect("fsync");
+        let before = v.getattr(id).await.expect("getattr").blocks;
         let all = Fallocate::Allocate { keep_size: false };
-        let error = v.fallocate(id, 1 << 20, 1 << 40, all).await.expect_err("not that much");
+        let error = v.fallocate(id, 1 << 20, 1 << 40, all).await.expect_err("exceeds the volume");
         assert_eq!(error.kind, Kind::NoSpace);
-        let after = v.getattr(id).await.expect("attrs");
+        let after = v.getattr(id).await.expect("getattr");
         assert_eq!((after.size, after.blocks), (5000, before));
         let other = make(v, v.root(), "other").await;
         v.write(other, 0, pattern(64 << 20, 2)).await.expect("there is room");
     });
 }
 
-/// Punching costs what is there, not what the range says: this one has 2^38 extents.
+/// The cost must follow the allocated extents, not the 2^38 extents of the range.
 #[test]
 fn a_huge_sparse_file_is_punched_at_once() {
     with_volume(async |v| {
         let id = make(v, v.root(), "huge").await;
-        v.write(id, 1 << 40, pattern(600_000, 1)).await.expect("writes");
+        v.write(id, 1 << 40, pattern(600_000, 1)).await.expect("write");
         let size = SetAttr { size: Some(1 << 56), ..SetAttr::default() };
-        v.setattr(id, size).await.expect("extends");
-        v.fallocate(id, 5, (1 << 56) - 5, Fallocate::PunchHole).await.expect("punches");
-        assert_eq!(v.getattr(id).await.expect("attrs").blocks, 0);
-        assert_eq!(v.read(id, 1 << 40, 700_000).await.expect("reads"), vec![0; 700_000]);
+        v.setattr(id, size).await.expect("setattr");
+        v.fallocate(id, 5, (1 << 56) - 5, Fallocate::PunchHole).await.expect("fallocate");
+        assert_eq!(v.getattr(id).await.expect("getattr").blocks, 0);
+        assert_eq!(v.read(id, 1 << 40, 700_000).await.expect("read"), vec![0; 700_000]);
     });
 }
 
 #[test]
-fn a_volume_that_is_mounted_read_only_refuses_every_change() {
+fn a_read_only_mount_refuses_every_change() {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
-        let (f, d) = left_after(&a, async {
+        let (f, d) = then_unmount(&a, async {
             let d = disk(&a, "d", 1 << 20).await;
-            a.snapshot(d, b"s").await.expect("freezes");
-            (a.create(a.root(), b"f", file()).await.expect("works").id, d)
+            a.snapshot(d, b"s").await.expect("snapshot");
+            (a.create(a.root(), b"f", file()).await.expect("create").id, d)
         })
         .await;
         env.fence.leave(a.slot());
         let identity = Identity { run: [5; 16], ..Identity::default() };
         let options = MountOptions { name: "b".into(), read_only: true, identity };
-        let b = Volume::mount(env.clone(), options).await.expect("mounts");
-        left_after(&b, async {
+        let b = Volume::mount(env.clone(), options).await.expect("mount");
+        then_unmount(&b, async {
             let (root, set) = (b.root(), SetAttr { mode: Some(0o600), ..SetAttr::default() });
             let refused: [Option<Error>; 17] = [
                 b.write(f, 0, vec![1]).await.err(),

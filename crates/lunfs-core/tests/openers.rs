@@ -1,4 +1,4 @@
-//! Which hosts have a file open: what an opener learns of others, and they of it.
+//! Tracking which hosts have a file open.
 
 use std::rc::Rc;
 
@@ -11,21 +11,21 @@ fn writes(host: &Volume) -> Sharing {
 }
 
 async fn open(host: &Volume, file: FileId, access: Access) -> Sharing {
-    host.open(file, access).await.expect("opens")
+    host.open(file, access).await.expect("open")
 }
 
 async fn sharing(host: &Volume, file: FileId) -> Sharing {
-    host.sharing_now(file).await.expect("reads")
+    host.sharing_now(file).await.expect("sharing_now")
 }
 
-/// Runs `story` on two hosts and one file.
-fn on_a_file(story: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
+/// Runs `scenario` on two hosts and one file.
+fn on_a_file(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
-            let file = a.create(a.root(), b"f", file()).await.expect("makes").id;
-            story(a, b, file).await;
+            let file = a.create(a.root(), b"f", file()).await.expect("create").id;
+            scenario(a, b, file).await;
         })
         .await;
     });
@@ -53,29 +53,29 @@ fn a_reader_learns_of_writers_from_the_lookup_before_it() {
     on_a_file(async |a, b, f| {
         assert_eq!(open(a, f, Access::Read).await, Sharing::Alone);
         assert_eq!(open(b, f, Access::Write).await, Sharing::Alone, "a only reads");
-        a.lookup(a.root(), b"f").await.expect("is there");
+        a.lookup(a.root(), b"f").await.expect("lookup");
         assert_eq!(open(a, f, Access::Read).await, writes(b));
         b.close(f, Access::Write);
         while sharing(a, f).await != Sharing::Alone {}
-        a.lookup(a.root(), b"f").await.expect("is there");
+        a.lookup(a.root(), b"f").await.expect("lookup");
         assert_eq!(open(a, f, Access::Read).await, Sharing::Alone);
     });
 }
 
-/// It would be copied with the file, or be in the way of a backup.
+/// They would be copied with the file, or break a backup.
 #[test]
-fn programs_do_not_see_the_record_of_an_opener() {
+fn opener_entries_are_hidden_from_applications() {
     on_a_file(async |a, b, f| {
-        // So many attributes that the record lies outside of the body.
+        // The second round pushes the opener entry out of the inode.
         for round in [0, 3000] {
-            a.set_xattr(f, b"user.a", &vec![7; round], XattrMode::Any).await.expect("sets");
+            a.set_xattr(f, b"user.a", &vec![7; round], XattrMode::Any).await.expect("set_xattr");
             assert_eq!(open(a, f, Access::Write).await, Sharing::Alone);
             assert_eq!(open(b, f, Access::Write).await, writes(a));
-            assert_eq!(b.list_xattrs(f).await.expect("lists"), [b"user.a"]);
+            assert_eq!(b.list_xattrs(f).await.expect("list_xattrs"), [b"user.a"]);
             let name = format!("trusted.lunfs.open.{}.{}", a.me().slot, a.me().incarnation.0);
             let name = name.as_bytes();
             let refused = |kind, done: lunfs_core::Result<()>| {
-                assert_eq!(done.expect_err("it is not a program's").kind, kind);
+                assert_eq!(done.expect_err("reserved name").kind, kind);
             };
             refused(Kind::NoAttribute, b.get_xattr(f, name).await.map(drop));
             refused(Kind::NoAttribute, b.remove_xattr(f, name).await);
@@ -91,24 +91,24 @@ fn programs_do_not_see_the_record_of_an_opener() {
 fn a_host_that_was_recovered_has_nothing_open() {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let mut serve_b = Box::pin(b.serve());
-        let f = beside(join(a.serve(), &mut serve_b), async {
-            let f = a.create(a.root(), b"f", file()).await.expect("makes").id;
+        let f = while_serving(join(a.serve(), &mut serve_b), async {
+            let f = a.create(a.root(), b"f", file()).await.expect("create").id;
             open(&a, f, Access::Write).await;
             assert_eq!(open(&b, f, Access::Write).await, writes(&a));
             f
         })
         .await;
-        // A dies here: nobody polls it any more.
+        // `a` dies: it is no longer polled.
         env.fence.leave(a.slot());
-        let story = async {
-            taken_over(&env, &b, 1).await;
+        let scenario = async {
+            wait_for_takeovers(&env, &b, 1).await;
             assert_eq!(sharing(&b, f).await, Sharing::Alone);
-            b.unmount().await.expect("leaves");
+            b.unmount().await.expect("unmount");
         };
-        join(serve_b, story).await;
+        join(serve_b, scenario).await;
         check_clean(&env).await;
     });
 }

@@ -1,64 +1,53 @@
-//! What has to be durable before what: each test loses the power, or a host, just in between.
+//! Write ordering. Each test loses power, or a host, between two dependent writes.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use crate::support::disks::{self, EXTENT, put};
-use crate::support::moody::{Ask, Fault, World, world};
-use crate::support::{
-    beside, block_on, check_clean, file, formatted, left_after, made_and_left, mount, pattern,
-    served, sleep, taken_over,
-};
+use crate::support::*;
 use futures_util::future::{Either, select};
 use lunfs_core::SetAttr;
-use lunfs_format::{kind, kind_of};
+use lunfs_format::kind;
 
-/// R4: a slot is free only when what was replayed is durable. Nobody replays it once more after a
-/// power loss.
+/// R4: the journal of a free slot is not replayed again after a power loss.
 #[test]
 fn a_replay_is_durable_before_its_slot_is_free() {
-    let World { env, time, disk } = world();
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let (b, id) = beside(a.serve(), async {
+        let (b, id) = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
-            let id = a.create(a.root(), b"f", file()).await.expect("works").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("works");
-            a.fsync(id).await.expect("works");
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            a.fsync(id).await.expect("fsync");
             (b, id)
         })
         .await;
         env.fence.leave(a.slot());
-        beside(b.serve(), taken_over(&env, &b, 1)).await;
-        disk.lose_power();
-        env.fence.leave(b.slot());
-        let c = mount(&env, "c").await;
-        left_after(&c, async {
-            let data = c.read(id, 0, 1 << 20).await.expect("it was synced");
+        while_serving(b.serve(), wait_for_takeovers(&env, &b, 1)).await;
+        lun.lose_power();
+        recover_and_check(&env, &[&b], async |c| {
+            let data = c.read(id, 0, 1 << 20).await.expect("synced data survives");
             assert_eq!(data, pattern(10_000, 1));
-            taken_over(&env, &c, 1).await;
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R4: what is replayed is durable before the first write that follows from it. The record of a
-/// dead host had come as far as the disk's cache; its first image was in place when the power
-/// failed. The record was lost, the image was not, and half a transaction was left for ever.
+/// R4: a dead host's record was only in the cache, and power failed after its first image was
+/// replayed. The record was lost and the image survived, leaving half a transaction.
 #[test]
-fn a_record_in_a_cache_is_durable_before_it_is_replayed() {
-    let World { env, time, disk } = world();
+fn a_cached_record_is_flushed_before_replay() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let b = beside(a.serve(), async {
+        let b = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
-            disk.when(|asked| {
-                let is_record = kind_of(asked.new) == Some(kind::JOURNAL_RECORD);
-                (asked.ask == Ask::Write && is_record).then_some(Fault::Cache)
+            lun.set_rule(|request| {
+                request.writes(kind::JOURNAL_RECORD).then_some(Fault::LandAndHang)
             });
             a.create(a.root(), b"f", file()).await.expect("is only in memory");
             sleep(&env, 2_000).await;
@@ -66,43 +55,37 @@ fn a_record_in_a_cache_is_durable_before_it_is_replayed() {
         })
         .await;
         env.fence.leave(a.slot());
-        let placed = Rc::new(Cell::new(0));
-        let seen = placed.clone();
-        disk.when(move |asked| {
-            let is_second = asked.ask == Ask::Write && seen.replace(seen.get() + 1) == 1;
+        let writes = Rc::new(Cell::new(0));
+        let seen = writes.clone();
+        lun.set_rule(move |request| {
+            let is_second = request.op == Op::Write && seen.replace(seen.get() + 1) == 1;
             is_second.then_some(Fault::Hang)
         });
-        beside(b.serve(), async {
-            while placed.get() < 2 {
+        while_serving(b.serve(), async {
+            while writes.get() < 2 {
                 sleep(&env, 1).await;
             }
             sleep(&env, 10).await;
         })
         .await;
-        disk.lose_records();
-        disk.well();
-        env.fence.leave(b.slot());
-        let c = mount(&env, "c").await;
-        left_after(&c, async {
-            taken_over(&env, &c, 2).await;
-        })
-        .await;
-        check_clean(&env).await;
+        lun.lose_power_keeping(|write| !write.writes(kind::JOURNAL_RECORD));
+        lun.clear_rules();
+        recover_and_check(&env, &[&a, &b], async |_| {}).await;
     });
 }
 
-/// R9: the tail of the journal moves only when what lies before it is durable in its place.
+/// R9.
 #[test]
-fn the_tail_moves_when_what_it_passes_is_durable() {
-    let World { env, time, disk } = world();
+fn the_tail_advances_only_past_durable_checkpoints() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        beside(a.serve(), async {
+        while_serving(a.serve(), async {
             for i in 0..20 {
                 let name = format!("f{i}");
-                let id = a.create(a.root(), name.as_bytes(), file()).await.expect("works").id;
-                a.fsync(id).await.expect("works");
+                let id = a.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
+                a.fsync(id).await.expect("fsync");
             }
             let before = a.counters().checkpoints;
             while a.counters().checkpoints == before {
@@ -110,98 +93,87 @@ fn the_tail_moves_when_what_it_passes_is_durable() {
             }
         })
         .await;
-        disk.lose_power();
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
+        lun.lose_power();
+        recover_and_check(&env, &[&a], async |b| {
             for i in 0..20 {
-                b.lookup(b.root(), format!("f{i}").as_bytes()).await.expect("it was synced");
+                b.lookup(b.root(), format!("f{i}").as_bytes()).await.expect("synced data survives");
             }
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R10: a record names blocks of a file only when its bytes are durable there: others' bytes lay in
-/// them before.
+/// R10: otherwise the map exposes the previous contents of the blocks.
 #[test]
-fn the_bytes_of_a_file_are_durable_before_its_map() {
-    let World { env, time, disk } = world();
+fn file_data_is_durable_before_its_map() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         let new = pattern(256 << 10, 2);
-        let id = beside(a.serve(), async {
-            let id = a.create(a.root(), b"new", file()).await.expect("works").id;
-            a.fsync(id).await.expect("works");
+        let id = while_serving(a.serve(), async {
+            let id = a.create(a.root(), b"new", file()).await.expect("create").id;
+            a.fsync(id).await.expect("fsync");
             let before = a.counters().commits;
-            a.write(id, 0, new.clone()).await.expect("works");
+            a.write(id, 0, new.clone()).await.expect("write");
             while a.counters().commits == before {
                 sleep(&env, 1).await;
             }
             id
         })
         .await;
-        disk.lose_power();
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
-            let data = b.read(id, 0, 1 << 20).await.expect("reads");
+        lun.lose_power();
+        recover_and_check(&env, &[&a], async |b| {
+            let data = b.read(id, 0, 1 << 20).await.expect("read");
             assert!(data == new, "the record is there, {} bytes are not", data.len());
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R7, R11: the change of a lock was in doubt, and a look found it. It was in a cache only: a power
-/// loss gave the lock back, and the replay refused what had been synced under it.
+/// R7, R11: the lock read back as acquired but was only in the cache. A power loss reverted it, and
+/// replay refused the changes synced under it.
 #[test]
-fn a_lock_that_was_found_to_be_ours_is_durable() {
-    let World { env, time, disk } = world();
+fn a_lock_acquired_in_doubt_is_flushed() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
-        let (_, id) = made_and_left(&env).await;
+        mkfs(&env).await;
+        let (_, id) = create_and_unmount(&env).await;
         let b = mount(&env, "b").await;
-        beside(b.serve(), async {
-            disk.when(move |asked| {
-                let is_it = asked.ask == Ask::Swap && asked.at == id.addr.offset();
+        while_serving(b.serve(), async {
+            lun.set_rule(move |request| {
+                let matches = request.op == Op::CompareAndWrite && request.at == id.addr.offset();
                 let after = Duration::from_millis(1);
-                is_it.then_some(Fault::Doubt { lands: true, after })
+                matches.then_some(Fault::InDoubt { lands: true, after })
             });
             let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            b.setattr(id, mode).await.expect("works");
-            b.fsync(id).await.expect("works");
+            b.setattr(id, mode).await.expect("setattr");
+            b.fsync(id).await.expect("fsync");
         })
         .await;
-        assert_eq!(disk.doubts.get(), 1);
-        disk.lose_power();
-        disk.well();
-        env.fence.leave(b.slot());
-        let c = mount(&env, "c").await;
-        left_after(&c, async {
-            taken_over(&env, &c, 1).await;
-            assert_eq!(c.getattr(id).await.expect("works").mode, 0o600, "it was synced");
+        assert_eq!(lun.stats().in_doubt, 1);
+        lun.lose_power();
+        lun.clear_rules();
+        recover_and_check(&env, &[&b], async |c| {
+            assert_eq!(c.getattr(id).await.expect("getattr").mode, 0o600, "synced data survives");
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R12: what a file gave up is another's only when the record that frees it is durable. Here it
-/// never is, so the file has its old bytes still.
+/// R12: a block is reused only once the record that frees it is durable. Here it never is, so the
+/// file must keep its data.
 #[test]
 fn a_freed_block_waits_for_its_record() {
-    let World { env, time, disk } = world();
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let old = beside(a.serve(), async {
-            let old = a.create(a.root(), b"old", file()).await.expect("works").id;
-            a.write(old, 0, pattern(256 << 10, 1)).await.expect("works");
-            a.fsync(old).await.expect("works");
-            disk.hang_records();
+        let old = while_serving(a.serve(), async {
+            let old = a.create(a.root(), b"old", file()).await.expect("create").id;
+            a.write(old, 0, pattern(256 << 10, 1)).await.expect("write");
+            a.fsync(old).await.expect("fsync");
+            hang_records(&lun);
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
             a.setattr(old, nothing).await.expect("is only in memory");
             sleep(&env, 1_000).await;
@@ -212,62 +184,51 @@ fn a_freed_block_waits_for_its_record() {
             old
         })
         .await;
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
-            let data = b.read(old, 0, 1 << 20).await.expect("reads");
+        recover_and_check(&env, &[&a], async |b| {
+            let data = b.read(old, 0, 1 << 20).await.expect("read");
             assert!(data == pattern(256 << 10, 1), "the bytes of another file");
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R9: the record that makes a file reachable is written when the file's lock is durable. Replay
-/// refuses what no lock covers: after a power loss there was a name without a file.
+/// R9: replay refuses images without a matching lock, so a power loss left a name without a file.
 #[test]
 fn the_lock_of_a_new_file_is_durable_before_its_record() {
-    let World { env, time, disk } = world();
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let id = beside(a.serve(), async {
-            let id = a.create(a.root(), b"f", file()).await.expect("works").id;
-            a.fsync(id).await.expect("works");
+        let id = while_serving(a.serve(), async {
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.fsync(id).await.expect("fsync");
             id
         })
         .await;
-        disk.lose_power();
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
-            b.getattr(id).await.expect("it was synced");
+        lun.lose_power();
+        recover_and_check(&env, &[&a], async |b| {
+            b.getattr(id).await.expect("synced data survives");
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R9: records are written over older ones only when the header that gives those up is durable.
-/// Here it never is, so the journal fills, and all that was synced is found.
+/// R9: header writes hang, so the journal must fill up rather than wrap.
 #[test]
-fn a_journal_is_not_written_over_before_its_tail_has_moved() {
-    let World { env, time, disk } = world();
+fn the_ring_is_not_overwritten_before_the_tail_is_durable() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         let name = |i: u32| format!("f{i}").into_bytes();
-        let synced = beside(a.serve(), async {
-            disk.when(|asked| {
-                let is_header = kind_of(asked.new) == Some(kind::JOURNAL_HEADER);
-                (asked.ask == Ask::Write && is_header).then_some(Fault::Hang)
-            });
+        let synced = while_serving(a.serve(), async {
+            lun.set_rule(|request| request.writes(kind::JOURNAL_HEADER).then_some(Fault::Hang));
             let mut synced = 0;
             loop {
                 let name = name(synced);
                 let next = async {
-                    let id = a.create(a.root(), &name, file()).await.expect("works").id;
-                    a.fsync(id).await.expect("works");
+                    let id = a.create(a.root(), &name, file()).await.expect("create").id;
+                    a.fsync(id).await.expect("fsync");
                 };
                 match select(Box::pin(next), Box::pin(sleep(&env, 2_000))).await {
                     Either::Left(_) => synced += 1,
@@ -276,69 +237,60 @@ fn a_journal_is_not_written_over_before_its_tail_has_moved() {
             }
         })
         .await;
-        disk.well();
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
+        lun.clear_rules();
+        recover_and_check(&env, &[&a], async |b| {
             for i in 0..synced {
-                b.lookup(b.root(), &name(i)).await.expect("it was synced");
+                b.lookup(b.root(), &name(i)).await.expect("synced data survives");
             }
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R6: what a lock covers is durable in its place before another host gets the lock. Replay leaves
-/// it alone from then on, since the lock has moved on.
+/// R6: replay skips these blocks once the lock's generation has changed.
 #[test]
-fn what_a_lock_covers_is_durable_before_the_lock_is_given() {
-    let World { env, time, disk } = world();
+fn protected_blocks_are_durable_before_a_lock_is_released() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let id = served(&[&a, &b], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("works").id;
-            a.write(id, 0, pattern(5000, 1)).await.expect("works");
-            a.fsync(id).await.expect("works");
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.write(id, 0, pattern(5000, 1)).await.expect("write");
+            a.fsync(id).await.expect("fsync");
             assert_eq!(b.read(id, 0, 1 << 20).await.expect("is given"), pattern(5000, 1));
             id
         })
         .await;
-        disk.lose_power();
-        env.fence.leave(a.slot());
-        env.fence.leave(b.slot());
-        let c = mount(&env, "c").await;
-        left_after(&c, async {
-            let data = c.read(id, 0, 1 << 20).await.expect("it was synced");
+        lun.lose_power();
+        recover_and_check(&env, &[&a, &b], async |c| {
+            let data = c.read(id, 0, 1 << 20).await.expect("synced data survives");
             assert_eq!(data, pattern(5000, 1));
-            taken_over(&env, &c, 2).await;
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// R10, in a merge: the power fails after each of its first records, and the disk is what it was.
+/// R10: power fails after each of the merge's first records.
 #[test]
-fn what_a_merge_copied_is_durable_before_a_map_shows_it() {
+fn merged_data_is_durable_before_its_map() {
     for records in 1..=8 {
-        let World { env, time, disk } = world();
+        let World { env, time, lun } = world();
         block_on(&time, async {
-            formatted(&env).await;
+            mkfs(&env).await;
             let a = mount(&env, "a").await;
-            let (d, expected) = beside(a.serve(), async {
+            let (d, expected) = while_serving(a.serve(), async {
                 let d = disks::disk(&a, "d", 4 * EXTENT).await;
                 let mut expected = pattern(4 * EXTENT as usize, 1);
                 put(&a, d, 0, &expected).await;
-                a.snapshot(d, b"s").await.expect("freezes");
+                a.snapshot(d, b"s").await.expect("snapshot");
                 for at in (0..4).map(|n| n * EXTENT + 3000) {
                     let data = pattern(9000, 2);
                     put(&a, d, at, &data).await;
                     expected[at as usize..][..data.len()].copy_from_slice(&data);
                 }
-                a.delete_snapshot(d, b"s").await.expect("deletes");
-                a.sync().await.expect("works");
+                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.sync().await.expect("sync");
                 let before = a.counters().commits;
                 while a.counters().commits < before + records && a.counters().layers_merged == 0 {
                     sleep(&env, 1).await;
@@ -346,14 +298,11 @@ fn what_a_merge_copied_is_durable_before_a_map_shows_it() {
                 (d, expected)
             })
             .await;
-            disk.lose_power();
-            env.fence.leave(a.slot());
-            let b = mount(&env, "b").await;
-            left_after(&b, async {
-                assert!(disks::bytes(&b, d).await == expected, "after {records} records");
+            lun.lose_power();
+            recover_and_check(&env, &[&a], async |b| {
+                assert!(disks::bytes(b, d).await == expected, "after {records} records");
             })
             .await;
-            check_clean(&env).await;
         });
     }
 }

@@ -1,7 +1,5 @@
-//! The lists of what was deleted and is not free yet: who needs them, and what is on them by
-//! mistake.
+//! Orphan lists: contention for their locks, wrong entries and I/O errors.
 
-use crate::support::moody::{Ask, Fault, World, world};
 use crate::support::*;
 use lunfs_core::{FileId, Kind, SetAttr, Volume};
 use lunfs_format::{
@@ -9,19 +7,18 @@ use lunfs_format::{
     Tree,
 };
 
-/// The directory in which a host lists its orphans.
-fn orphans_of(disk: &Ram, host: &Volume) -> FileId {
+/// A host's orphan list.
+fn orphans_of(lun: &MemoryLun, host: &Volume) -> FileId {
     let sb = host.superblock();
-    let heartbeat = disk.get(sb.geometry().slot_offset(host.slot()), RECORD);
-    let heartbeat = Heartbeat::decode(&heartbeat, sb.volume, host.slot()).expect("a pulse");
+    let heartbeat = lun.get(sb.geometry().slot_offset(host.slot()), RECORD);
+    let heartbeat = Heartbeat::decode(&heartbeat, sb.volume, host.slot()).expect("decode");
     let addr = heartbeat.journal.expect("has a journal").plus(JOURNAL_ORPHANS);
-    let lock = Lock::decode(&disk.get(addr.offset(), RECORD), sb.volume, addr).expect("a lock");
+    let lock = Lock::decode(&lun.get(addr.offset(), RECORD), sb.volume, addr).expect("a lock");
     FileId { addr, birth: lock.generation.birth }
 }
 
-/// Asks a host for its orphan directory, as another one does that saw its slot free long ago, and
-/// takes over now what was left there.
-fn ask_for_orphans(disk: &Ram, host: &Volume, ringer: &Volume) {
+/// Requests a host's orphan list, like a host that acts late on having seen the slot free.
+fn ask_for_orphans(lun: &MemoryLun, host: &Volume, ringer: &Volume) {
     let (sb, entry) = (host.superblock(), 6);
     let bell = Doorbell {
         state: BellState::Rung,
@@ -29,101 +26,101 @@ fn ask_for_orphans(disk: &Ram, host: &Volume, ringer: &Volume) {
         ringer: ringer.me(),
         target_incarnation: host.me().incarnation,
         nonce: 77,
-        locks: vec![orphans_of(disk, host).addr],
+        locks: vec![orphans_of(lun, host).addr],
     };
     let at = sb.geometry().doorbell_offset(host.slot(), entry);
-    disk.put(at, &bell.encode(sb.volume, host.slot(), entry)[..]);
+    lun.put(at, &bell.encode(sb.volume, host.slot(), entry)[..]);
 }
 
-/// With its orphan directory a host gave up the locks of idle files beside it. One of them had a
-/// change to write back that freed a run in another host's group: that had to be listed, and
-/// waited for the directory, which its own task had.
+/// A host released nearby idle locks along with its orphan list. The write-back of one file freed a
+/// run in another host's group, and listing that run waited for the orphan list, which the same
+/// task held.
 #[test]
-fn a_host_that_is_asked_for_its_orphan_directory_goes_on() {
+fn releasing_the_orphan_list_does_not_deadlock() {
     // Four groups: one for the files of each host, and one for each journal.
-    let (env, time, disk) = env_with_lun(24 << 20);
+    let (env, time, lun) = env_with_lun(24 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |b, a| {
-            let f = a.create(a.root(), b"f", file()).await.expect("creates").id;
+            let f = a.create(a.root(), b"f", file()).await.expect("create").id;
             let group = u64::from(a.superblock().group_blocks);
-            let orphans = orphans_of(&disk, a).addr;
+            let orphans = orphans_of(&lun, a).addr;
             assert!(f.addr.0.abs_diff(orphans.0) <= group, "{} is far from {orphans}", f.addr);
-            b.write(f, 0, pattern(3000, 1)).await.expect("writes to its own cluster");
-            b.fsync(f).await.expect("syncs");
-            // A longer run takes the place of that one.
-            a.write(f, 0, pattern(9000, 2)).await.expect("writes");
-            ask_for_orphans(&disk, a, b);
-            // It looks at its doorbell, and has not written the file back by itself.
+            b.write(f, 0, pattern(3000, 1)).await.expect("allocates in its own group");
+            b.fsync(f).await.expect("fsync");
+            // Replaces that run by a longer one.
+            a.write(f, 0, pattern(9000, 2)).await.expect("write");
+            ask_for_orphans(&lun, a, b);
+            // Long enough for a doorbell scan, too short for background write-back.
             sleep(&env, 300).await;
             within(&env, 10_000, a.fsync(f)).await.expect("syncs");
-            assert_eq!(b.read(f, 0, 9000).await.expect("reads"), pattern(9000, 2));
+            assert_eq!(b.read(f, 0, 9000).await.expect("read"), pattern(9000, 2));
         })
         .await;
     });
 }
 
-/// A file was listed as deleted by mistake. What had been written to it and was not in the map yet
-/// was thrown away, every five seconds, before anybody looked whether it had a name.
+/// Every five seconds the file's pending extents were discarded, before the check whether it still
+/// had a name.
 #[test]
-fn a_file_that_is_listed_by_mistake_loses_nothing() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_wrongly_listed_file_loses_nothing() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let orphans = orphans_of(&disk, &a);
+        let orphans = orphans_of(&lun, &a);
         let f =
-            left_after(&a, async { a.create(a.root(), b"f", file()).await.expect("creates").id })
+            then_unmount(&a, async { a.create(a.root(), b"f", file()).await.expect("create").id })
                 .await;
         env.fence.leave(a.slot());
-        damage(&disk, &a, orphans, |body| {
+        damage(&lun, &a, orphans, |inode| {
             let key = [&[0][..], &f.addr.0.to_be_bytes(), &f.birth.to_be_bytes()].concat();
             let entries = vec![(key.into(), Default::default())];
-            body.content = Content::Tree(Tree::Inline(Node { level: 0, entries }));
-            body.size = 1;
+            inode.content = Content::Tree(Tree::Inline(Node { level: 0, entries }));
+            inode.size = 1;
         });
         let a = mount(&env, "a").await;
         served(&[&a], async {
             for n in 0..100 {
-                a.write(f, n * 4096, pattern(4096, n as u8)).await.expect("writes");
+                a.write(f, n * 4096, pattern(4096, n as u8)).await.expect("write");
                 sleep(&env, 100).await;
             }
             for n in 0..100 {
-                let found = a.read(f, n * 4096, 4096).await.expect("reads");
-                assert!(found == pattern(4096, n as u8), "grain {n}");
+                let found = a.read(f, n * 4096, 4096).await.expect("read");
+                assert!(found == pattern(4096, n as u8), "block {n}");
             }
         })
         .await;
     });
 }
 
-/// A file was deleted, and its lock could not be made void. A program that still knew the file
-/// without having it open set its mode, and the host ended.
+/// The lock of a deleted file could not be updated. A `chmod` through a stale handle then crashed
+/// the host.
 #[test]
-fn a_deleted_file_whose_lock_is_not_void_yet_is_gone() {
-    let World { env, time, disk } = world();
+fn a_deleted_file_is_stale_before_its_lock_is_marked_deleted() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        left_after(&a, async {
-            let f = a.create(a.root(), b"f", file()).await.expect("creates").id;
-            a.sync().await.expect("syncs");
+        then_unmount(&a, async {
+            let f = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.sync().await.expect("sync");
             let lock = f.addr.offset();
-            disk.when(move |asked| {
-                let is_change = asked.ask == Ask::Swap;
-                let is_look = asked.ask == Ask::Read && asked.len == RECORD;
-                (asked.at == lock && (is_change || is_look)).then_some(Fault::Fail)
+            lun.set_rule(move |request| {
+                let is_change = request.op == Op::CompareAndWrite;
+                let is_read = request.op == Op::Read && request.len == RECORD;
+                (request.at == lock && (is_change || is_read)).then_some(Fault::Fail)
             });
-            a.unlink(a.root(), b"f").await.expect("deletes");
+            a.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 1_000).await;
-            disk.well();
-            let body = disk.ram.get(f.addr.plus(1).offset(), 4096);
-            let body = Inode::decode(&body, a.superblock().volume, f.addr.plus(1));
-            assert_eq!(body.expect("a body").kind, lunfs_format::FileKind::Deleted);
+            lun.clear_rules();
+            let inode = lun.get(f.addr.plus(1).offset(), 4096);
+            let inode = Inode::decode(&inode, a.superblock().volume, f.addr.plus(1));
+            assert_eq!(inode.expect("a body").kind, lunfs_format::FileKind::Deleted);
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
             assert_eq!(a.setattr(f, set).await.expect_err("it is gone").kind, Kind::Stale);
             assert_eq!(a.getattr(f).await.expect_err("it is gone").kind, Kind::Stale);
-            // It is tried again.
+            // Wait for the retry.
             sleep(&env, 10_000).await;
         })
         .await;
@@ -131,45 +128,44 @@ fn a_deleted_file_whose_lock_is_not_void_yet_is_gone() {
     });
 }
 
-/// A cut found no place to list what it gave up. Who tried again was told that the file had that
-/// size already: the cut went on with whatever was written next, and a crash between the records of
-/// that left a part of what was cut off, reading zero.
+/// A truncation could not list its freed runs, yet a retry found the new size. The truncation
+/// continued with the next write-back, and a crash between its records left part of the tail
+/// reading as zeroes.
 #[test]
-fn a_cut_that_fails_has_not_begun() {
-    a_failed_cut(&[]);
+fn a_failed_truncation_changes_nothing() {
+    fail_truncation(&[]);
 }
 
-/// The same of a file with a change that cannot be written back either: that was accepted, and
-/// stays.
+/// The pending extents cannot be written back either, but they were acknowledged.
 #[test]
-fn what_was_written_before_a_cut_that_fails_stays() {
-    a_failed_cut(&pattern(40_000, 2));
+fn a_failed_truncation_keeps_earlier_writes() {
+    fail_truncation(&pattern(40_000, 2));
 }
 
-/// The file grows by `more` before it is cut.
-fn a_failed_cut(more: &[u8]) {
-    let World { env, time, disk } = world();
+/// Appends `more` before the truncation.
+fn fail_truncation(more: &[u8]) {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
-            let f = a.create(a.root(), b"f", file()).await.expect("creates").id;
-            b.write(f, 0, pattern(30_000, 1)).await.expect("writes to its own cluster");
-            b.fsync(f).await.expect("syncs");
-            ask_for_orphans(&disk.ram, a, b);
+            let f = a.create(a.root(), b"f", file()).await.expect("create").id;
+            b.write(f, 0, pattern(30_000, 1)).await.expect("allocates in its own group");
+            b.fsync(f).await.expect("fsync");
+            ask_for_orphans(&lun, a, b);
             sleep(&env, 300).await;
-            let list = orphans_of(&disk.ram, a).addr.offset();
-            disk.when(move |asked| {
-                (asked.ask == Ask::Read && asked.at == list).then_some(Fault::Fail)
+            let list = orphans_of(&lun, a).addr.offset();
+            lun.set_rule(move |request| {
+                (request.op == Op::Read && request.at == list).then_some(Fault::Fail)
             });
             a.write(f, 30_000, more.to_vec()).await.expect("accepts");
             let all = [&pattern(30_000, 1), more].concat();
-            let cut = || SetAttr { size: Some(5000), ..SetAttr::default() };
-            a.setattr(f, cut()).await.expect_err("what it gives up is not listed");
-            assert_eq!(a.getattr(f).await.expect("looks").size, all.len() as u64);
-            assert!(a.read(f, 0, 1 << 20).await.expect("reads") == all);
-            disk.well();
-            a.setattr(f, cut()).await.expect("cuts");
-            assert_eq!(b.read(f, 0, 30_000).await.expect("reads"), pattern(30_000, 1)[..5000]);
+            let truncation = || SetAttr { size: Some(5000), ..SetAttr::default() };
+            a.setattr(f, truncation()).await.expect_err("freed runs cannot be listed");
+            assert_eq!(a.getattr(f).await.expect("getattr").size, all.len() as u64);
+            assert!(a.read(f, 0, 1 << 20).await.expect("read") == all);
+            lun.clear_rules();
+            a.setattr(f, truncation()).await.expect("setattr");
+            assert_eq!(b.read(f, 0, 30_000).await.expect("read"), pattern(30_000, 1)[..5000]);
         })
         .await;
     });

@@ -1,13 +1,10 @@
-//! Requests that overlap: a write that lands when it is answered and not before, a flush that
-//! covers only what was answered when it began. The power fails, or the space is reused, while
-//! one of them is under way.
+//! Overlapping requests: power fails, or space is reused, while a write or flush is in flight.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::support::death::{Death, death};
-use crate::support::moody::{Ask, Fault, World, why, world};
+use crate::support::crash::{Crash, crash};
 use crate::support::*;
 use futures_util::future::{Either, join, pending, select};
 use lunfs_core::env::Env;
@@ -18,169 +15,164 @@ const BLOCK_SIZE: usize = 4096;
 /// Long enough that a directory needs a node for every few names.
 const NAME_LENGTH: usize = 200;
 
-/// A write that lands after so many milliseconds.
 fn lands_after(ms: u64) -> Option<Fault> {
-    Some(Fault::Behind(Duration::from_millis(ms)))
+    Some(Fault::Delayed(Duration::from_millis(ms)))
 }
 
 /// A file of one block, durable with its map.
 async fn synced_file(host: &Volume, name: &str, salt: u8) -> FileId {
-    let id = host.create(host.root(), name.as_bytes(), file()).await.expect("creates").id;
-    host.write(id, 0, pattern(BLOCK_SIZE, salt)).await.expect("writes");
-    host.fsync(id).await.expect("syncs");
+    let id = host.create(host.root(), name.as_bytes(), file()).await.expect("create").id;
+    host.write(id, 0, pattern(BLOCK_SIZE, salt)).await.expect("write");
+    host.fsync(id).await.expect("fsync");
     id
 }
 
-/// After a power loss another host recovers the volume and finds this in a file.
+/// Recovers `dead` and checks the contents of a file.
 async fn assert_survives(env: &Env, dead: &Volume, id: FileId, salt: u8) {
-    env.fence.leave(dead.slot());
-    let b = mount(env, "b").await;
-    left_after(&b, async {
-        let data = b.read(id, 0, 1 << 20).await.expect("reads");
+    recover_and_check(env, &[dead], async |b| {
+        let data = b.read(id, 0, 1 << 20).await.expect("read");
         assert!(data == pattern(BLOCK_SIZE, salt), "synced data is lost");
     })
     .await;
-    check_clean(env).await;
 }
 
-/// The number of the last flush was once taken before a write, in a mutation that no test caught: a
-/// flush that ran beside the write then counted as one behind it, and fsync did nothing.
+/// If the flush number were sampled before the write, a concurrent flush would count as a later one
+/// and fsync would do nothing.
 #[test]
-fn a_flush_beside_a_write_does_not_cover_it() {
-    let World { env, time, disk } = world();
+fn a_flush_does_not_cover_a_concurrent_write() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let id = beside(a.serve(), async {
+        let id = while_serving(a.serve(), async {
             let (slow, other) = (synced_file(&a, "f", 1).await, synced_file(&a, "g", 2).await);
             let new = pattern(BLOCK_SIZE, 3);
-            disk.when(move |asked| if asked.new == new { lands_after(300) } else { None });
+            lun.set_rule(
+                move |request| if *request.data == *new { lands_after(300) } else { None },
+            );
             let flushed_meanwhile = async {
                 sleep(&env, 10).await;
-                a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("writes");
-                a.fsync(other).await.expect("syncs");
+                a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+                a.fsync(other).await.expect("fsync");
             };
             let write = a.write(slow, 0, pattern(BLOCK_SIZE, 3));
             join(write, flushed_meanwhile).await.0.expect("writes");
-            a.fsync(slow).await.expect("syncs");
+            a.fsync(slow).await.expect("fsync");
             slow
         })
         .await;
-        disk.lose_power();
+        lun.lose_power();
         assert_survives(&env, &a, id, 3).await;
     });
 }
 
-/// The same of the lock of a new file, which is durable before its record.
+/// The lock of a new file must be durable before its record.
 #[test]
-fn a_flush_beside_the_write_of_a_lock_does_not_cover_it() {
-    let World { env, time, disk } = world();
+fn a_flush_does_not_cover_a_concurrent_lock_write() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let id = beside(a.serve(), async {
+        let id = while_serving(a.serve(), async {
             let other = synced_file(&a, "g", 2).await;
-            disk.when(|asked| {
-                let is_lock = asked.ask == Ask::Write && kind_of(asked.new) == Some(kind::LOCK);
+            lun.set_rule(|request| {
+                let is_lock = request.writes(kind::LOCK);
                 if is_lock { lands_after(300) } else { None }
             });
             let made = a.create(a.root(), b"f", file());
             let flushed_meanwhile = async {
                 sleep(&env, 10).await;
-                a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("writes");
-                a.fsync(other).await.expect("syncs");
+                a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+                a.fsync(other).await.expect("fsync");
             };
             let id = join(made, flushed_meanwhile).await.0.expect("works").id;
-            a.fsync(id).await.expect("syncs");
+            a.fsync(id).await.expect("fsync");
             id
         })
         .await;
-        disk.lose_power();
-        disk.well();
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
-            b.getattr(id).await.expect("it was synced");
+        lun.lose_power();
+        lun.clear_rules();
+        recover_and_check(&env, &[&a], async |b| {
+            b.getattr(id).await.expect("synced data survives");
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// A flush that ended once counted for all that had begun, in a mutation that no test caught: of
-/// two that overlap, the first then covered a write that only the second one would.
+/// Of two overlapping flushes, only the second covers a write that completed between their
+/// submissions.
 #[test]
-fn the_end_of_a_flush_says_nothing_about_a_later_one() {
-    let World { env, time, disk } = world();
+fn a_completed_flush_does_not_stand_in_for_a_later_one() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let id = beside(a.serve(), async {
+        let id = while_serving(a.serve(), async {
             let (id, other) = (synced_file(&a, "f", 1).await, synced_file(&a, "g", 2).await);
-            // The checkpoint writes in place for 100 ms, and flushes then.
-            let is_placing = Rc::new(Cell::new(false));
-            let seen = is_placing.clone();
-            disk.when(move |asked| {
-                let is_body = kind_of(asked.new) == Some(kind::INODE);
-                seen.set(seen.get() || (asked.ask == Ask::Write && is_body));
-                match asked.ask {
-                    Ask::Flush => Some(Fault::Slow(Duration::from_millis(300))),
-                    Ask::Write if is_body => lands_after(100),
+            // The checkpoint writes for 100 ms and then flushes.
+            let is_checkpointing = Rc::new(Cell::new(false));
+            let seen = is_checkpointing.clone();
+            lun.set_rule(move |request| {
+                let is_inode = kind_of(&request.data) == Some(kind::INODE);
+                seen.set(seen.get() || (request.op == Op::Write && is_inode));
+                match request.op {
+                    Op::Flush => Some(Fault::Slow(Duration::from_millis(300))),
+                    Op::Write if is_inode => lands_after(100),
                     _ => None,
                 }
             });
-            while !is_placing.get() {
+            while !is_checkpointing.get() {
                 sleep(&env, 1).await;
             }
-            a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("writes");
+            a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
             let first = async {
-                a.fsync(other).await.expect("syncs");
+                a.fsync(other).await.expect("fsync");
                 pending::<()>().await;
             };
             let second = async {
                 sleep(&env, 10).await;
-                a.write(id, 0, pattern(BLOCK_SIZE, 3)).await.expect("writes");
-                a.fsync(id).await.expect("syncs");
+                a.write(id, 0, pattern(BLOCK_SIZE, 3)).await.expect("write");
+                a.fsync(id).await.expect("fsync");
             };
             let synced = select(Box::pin(first), Box::pin(second)).await;
             assert!(matches!(synced, Either::Right(_)));
             id
         })
         .await;
-        disk.lose_power();
+        lun.lose_power();
         assert_survives(&env, &a, id, 3).await;
     });
 }
 
-/// A directory with nodes of its own, and how to take all names out of it.
+/// A directory large enough to have tree nodes.
 struct Names {
     dir: FileId,
     names: Vec<Vec<u8>>,
 }
 
 impl Names {
-    async fn put(host: &Volume) -> Names {
+    async fn create(host: &Volume) -> Names {
         let root = host.root();
-        let dir = host.create(root, b"names", directory()).await.expect("creates").id;
-        let linked = host.create(root, b"linked", file()).await.expect("creates").id;
+        let dir = host.create(root, b"names", directory()).await.expect("create").id;
+        let linked = host.create(root, b"linked", file()).await.expect("create").id;
         let name = |i: u8| [vec![b'n'; NAME_LENGTH], vec![b'0' + i / 10, b'0' + i % 10]].concat();
         let names: Vec<Vec<u8>> = (0..80).map(name).collect();
         for name in &names {
-            host.link(linked, dir, name).await.expect("links");
+            host.link(linked, dir, name).await.expect("link");
         }
-        host.sync().await.expect("syncs");
+        host.sync().await.expect("sync");
         Names { dir, names }
     }
 
-    async fn take(&self, host: &Volume) {
+    async fn unlink_all(&self, host: &Volume) {
         for name in &self.names {
-            host.unlink(self.dir, name).await.expect("unlinks");
+            host.unlink(self.dir, name).await.expect("unlink");
         }
-        host.sync().await.expect("syncs");
+        host.sync().await.expect("sync");
     }
 }
 
-/// Small files, which go where the nodes of a directory were.
+/// Creates small files, which reuse the blocks of freed nodes.
 async fn small_files(host: &Volume) -> Vec<FileId> {
     let mut files = Vec::new();
     for salt in 0..60 {
@@ -189,140 +181,136 @@ async fn small_files(host: &Volume) -> Vec<FileId> {
     files
 }
 
-async fn assert_whole(host: &Volume, files: &[FileId]) {
+async fn assert_intact(host: &Volume, files: &[FileId]) {
     for (salt, id) in (0..).zip(files) {
-        let data = host.read(*id, 0, 1 << 20).await.expect("reads");
+        let data = host.read(*id, 0, 1 << 20).await.expect("read");
         assert!(data == pattern(BLOCK_SIZE, salt), "something was written over file {salt}");
     }
 }
 
-/// The image of a freed node that was only in the journal was once kept, in a mutation that no test
-/// caught: the next checkpoint wrote it over the file that was there by then.
+/// If the dirty image of a freed node were kept, the next checkpoint would write it over file data.
 #[test]
-fn a_checkpoint_does_not_write_nodes_that_were_freed() {
+fn a_checkpoint_does_not_write_freed_nodes() {
     let World { env, time, .. } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        left_after(&a, async {
+        then_unmount(&a, async {
             let before = a.counters().checkpoints;
-            Names::put(&a).await.take(&a).await;
+            Names::create(&a).await.unlink_all(&a).await;
             let files = small_files(&a).await;
-            assert_eq!(a.counters().checkpoints, before, "nothing is in place yet");
+            assert_eq!(a.counters().checkpoints, before, "no checkpoint yet");
             while a.counters().checkpoints == before {
                 sleep(&env, 10).await;
             }
-            assert_whole(&a, &files).await;
+            assert_intact(&a, &files).await;
         })
         .await;
         check_clean(&env).await;
     });
 }
 
-/// A record that becomes durable during a checkpoint: the tail stops before it.
 #[test]
-fn the_tail_does_not_pass_what_is_synced_during_a_checkpoint() {
+fn the_tail_stops_before_a_record_synced_during_a_checkpoint() {
     synced_during_a_checkpoint(1);
 }
 
-/// And the next checkpoint puts its image in place, although an older one of the same block went
-/// there meanwhile.
 #[test]
-fn an_image_that_is_newer_than_what_a_checkpoint_writes_goes_in_place_later() {
+fn a_block_changed_during_its_checkpoint_is_checkpointed_again() {
     synced_during_a_checkpoint(2);
 }
 
-/// The power fails after so many checkpoints from the one on that a change overlaps.
+/// Syncs a change during a checkpoint. Power fails after `checkpoints` checkpoints, counting that
+/// one.
 fn synced_during_a_checkpoint(checkpoints: u64) {
-    let World { env, time, disk } = world();
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let id = beside(a.serve(), async {
+        let id = while_serving(a.serve(), async {
             let id = synced_file(&a, "f", 1).await;
             let before = a.counters().checkpoints;
-            let is_placing = Rc::new(Cell::new(false));
-            let seen = is_placing.clone();
-            disk.when(move |asked| {
-                let is_body = asked.ask == Ask::Write
-                    && asked.at == id.addr.plus(1).offset()
+            let is_checkpointing = Rc::new(Cell::new(false));
+            let seen = is_checkpointing.clone();
+            lun.set_rule(move |request| {
+                let is_inode = request.op == Op::Write
+                    && request.at == id.addr.plus(1).offset()
                     && !seen.replace(true);
-                if is_body { lands_after(1_000) } else { None }
+                if is_inode { lands_after(1_000) } else { None }
             });
-            while !is_placing.get() {
+            while !is_checkpointing.get() {
                 sleep(&env, 1).await;
             }
             let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            a.setattr(id, mode).await.expect("works");
-            a.fsync(id).await.expect("syncs");
-            assert_eq!(a.counters().checkpoints, before, "it is still under way");
+            a.setattr(id, mode).await.expect("setattr");
+            a.fsync(id).await.expect("fsync");
+            assert_eq!(a.counters().checkpoints, before, "the checkpoint is still in flight");
             while a.counters().checkpoints < before + checkpoints {
                 sleep(&env, 10).await;
             }
             id
         })
         .await;
-        disk.lose_power();
-        env.fence.leave(a.slot());
-        let b = mount(&env, "b").await;
-        left_after(&b, async {
-            assert_eq!(b.getattr(id).await.expect("reads").mode & 0o777, 0o600, "it was synced");
+        lun.lose_power();
+        recover_and_check(&env, &[&a], async |b| {
+            assert_eq!(
+                b.getattr(id).await.expect("getattr").mode & 0o777,
+                0o600,
+                "synced data survives"
+            );
         })
         .await;
-        check_clean(&env).await;
     });
 }
 
-/// Freed blocks were once reused while a write in place of what they had held was under way, in a
-/// mutation that no test caught: it landed over the file that was there by then.
+/// Otherwise the old node lands over the file that has reused its block.
 #[test]
-fn freed_blocks_wait_for_writes_in_place_that_are_under_way() {
-    let World { env, time, disk } = world();
+fn freed_blocks_wait_for_checkpoint_writes_in_flight() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        left_after(&a, async {
-            let names = Names::put(&a).await;
-            let is_placing = Rc::new(Cell::new(false));
-            let seen = is_placing.clone();
-            disk.when(move |asked| {
-                let is_node = kind_of(asked.new) == Some(kind::NODE);
+        then_unmount(&a, async {
+            let names = Names::create(&a).await;
+            let is_checkpointing = Rc::new(Cell::new(false));
+            let seen = is_checkpointing.clone();
+            lun.set_rule(move |request| {
+                let is_node = kind_of(&request.data) == Some(kind::NODE);
                 seen.set(seen.get() || is_node);
                 if is_node { lands_after(3_000) } else { None }
             });
-            while !is_placing.get() {
+            while !is_checkpointing.get() {
                 sleep(&env, 10).await;
             }
-            names.take(&a).await;
+            names.unlink_all(&a).await;
             let files = small_files(&a).await;
             sleep(&env, 5_000).await;
-            assert_whole(&a, &files).await;
+            assert_intact(&a, &files).await;
         })
         .await;
         check_clean(&env).await;
     });
 }
 
-/// An error of a read once hid that a write of the same replay had failed, in a mutation that
-/// no test caught: the claim was handed back, and the write could land under the next host.
+/// Otherwise the claim is handed back, and the write may land after the next host's replay.
 #[test]
-fn a_read_that_fails_does_not_hide_a_failed_write_of_the_same_replay() {
-    let World { env, time, disk } = world();
+fn a_read_error_does_not_hide_a_failed_replay_write() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
-        let Death { b, victim, .. } = death(&env).await;
+        mkfs(&env).await;
+        let Crash { b, victim, .. } = crash(&env).await;
         let (unread, unwritten) = (b.volume.root().addr, victim.addr.plus(1));
         assert!(unread < unwritten, "the error of the read comes first");
-        disk.when(move |asked| {
-            let fails = match asked.ask {
-                Ask::Read => asked.at == unread.offset(),
-                Ask::Write => asked.at == unwritten.offset(),
-                Ask::Flush | Ask::Swap => false,
+        lun.set_rule(move |request| {
+            let fails = match request.op {
+                Op::Read => request.at == unread.offset(),
+                Op::Write => request.at == unwritten.offset(),
+                Op::Flush | Op::CompareAndWrite => false,
             };
             fails.then_some(Fault::Fail)
         });
         let stopped = within(&env, 30_000, b.serve).await;
-        assert!(why(stopped).contains("replay of slot 0 failed"));
+        assert!(fence_reason(stopped).contains("replay of slot 0 failed"));
         assert_eq!(b.volume.counters().claims_handed_back, 0);
     });
 }

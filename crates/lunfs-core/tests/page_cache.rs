@@ -1,25 +1,25 @@
-//! What keeps copies of files that a kernel has from outliving changes by other hosts.
+//! Coherence between the kernel's page cache and changes by other hosts.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
-use crate::support::{block_on, env, file, formatted_as, on_two_hosts, pattern, within};
+use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::{Access, Boxed, CHANGING, FileId, Interrupt, Kind, PageCache, Volume};
 use lunfs_format::Sizes;
 use tokio::sync::Semaphore;
 
-/// Runs `story` on two hosts, with a file that the first one has open for writing.
-fn with_open_file(story: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
+/// Runs `scenario` on two hosts, with a file that the first one has open for writing.
+fn with_open_file(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         on_two_hosts(&env, async |a, b| {
-            let id = a.create(a.root(), b"f", file()).await.expect("creates").id;
-            a.open(id, Access::Write).await.expect("opens");
-            a.write(id, 0, pattern(8192, 1)).await.expect("writes");
-            story(a, b, id).await;
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.open(id, Access::Write).await.expect("open");
+            a.write(id, 0, pattern(8192, 1)).await.expect("write");
+            scenario(a, b, id).await;
             a.close(id, Access::Write);
         })
         .await;
@@ -27,31 +27,31 @@ fn with_open_file(story: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
 }
 
 #[test]
-fn an_old_page_is_not_written_over_what_another_host_wrote() {
+fn a_stale_page_does_not_overwrite_a_remote_write() {
     with_open_file(async |a, b, id| {
-        let page = a.read_to_keep(id, 0, 4096).await.expect("reads");
+        let page = a.read_to_keep(id, 0, 4096).await.expect("read_to_keep");
         let before = a.changes_elsewhere(id);
-        b.write(id, 10, b"new".to_vec()).await.expect("writes");
+        b.write(id, 10, b"new".to_vec()).await.expect("write");
         let late = a.write_back_cached(id, 0, page, before).await.expect_err("the page is old");
         assert_eq!(late.kind, Kind::Stale);
-        assert_eq!(b.read(id, 10, 3).await.expect("reads"), b"new");
-        let page = a.read_to_keep(id, 0, 4096).await.expect("reads");
+        assert_eq!(b.read(id, 10, 3).await.expect("read"), b"new");
+        let page = a.read_to_keep(id, 0, 4096).await.expect("read_to_keep");
         let now = a.changes_elsewhere(id);
         assert_ne!(now, before);
-        a.write_back_cached(id, 0, page, now).await.expect("nobody has changed the file since");
+        a.write_back_cached(id, 0, page, now).await.expect("the page is current");
     });
 }
 
 #[test]
-fn a_host_that_only_reads_makes_no_page_old() {
+fn remote_reads_do_not_invalidate_pages() {
     with_open_file(async |a, b, id| {
-        // The lock's first release leaves a record that the file is open here.
-        b.read(id, 0, 10).await.expect("reads");
-        let page = a.read_to_keep(id, 0, 4096).await.expect("reads");
+        // The first release of the lock writes this host's opener entry.
+        b.read(id, 0, 10).await.expect("read");
+        let page = a.read_to_keep(id, 0, 4096).await.expect("read_to_keep");
         let before = a.changes_elsewhere(id);
         for _ in 0..10 {
-            b.getattr(id).await.expect("looks");
-            b.read(id, 0, 8192).await.expect("reads");
+            b.getattr(id).await.expect("getattr");
+            b.read(id, 0, 8192).await.expect("read");
         }
         a.write_back_cached(id, 0, page, before).await.expect("it is as it was");
         assert_eq!(a.changes_elsewhere(id), before);
@@ -59,37 +59,37 @@ fn a_host_that_only_reads_makes_no_page_old() {
 }
 
 #[test]
-fn no_page_is_believed_while_an_export_writes() {
+fn pages_are_stale_while_an_export_writes() {
     with_open_file(async |a, _, id| {
         let before = a.changes_elsewhere(id);
         a.begin_uncached_writes(id).await;
         assert_eq!(a.changes_elsewhere(id), CHANGING);
         for changes in [before, CHANGING] {
             let late = a.write_back_cached(id, 0, vec![0; 10], changes).await;
-            assert_eq!(late.expect_err("nobody knows what is there").kind, Kind::Stale);
+            assert_eq!(late.expect_err("the contents are unknown").kind, Kind::Stale);
         }
         a.end_uncached_writes(id);
         assert!(![before, CHANGING].contains(&a.changes_elsewhere(id)));
     });
 }
 
-/// Has one dirty page, which it writes back when it is told to.
-struct Dirty {
+/// A page cache with one dirty page.
+struct DirtyCache {
     volume: Rc<Volume>,
     page: RefCell<Option<(FileId, Vec<u8>)>>,
     allowed: Rc<Cell<bool>>,
 }
 
 /// Allows pages again when dropped.
-struct Allows(Rc<Cell<bool>>);
+struct CachingBlocked(Rc<Cell<bool>>);
 
-impl Drop for Allows {
+impl Drop for CachingBlocked {
     fn drop(&mut self) {
         self.0.set(true);
     }
 }
 
-impl PageCache for Dirty {
+impl PageCache for DirtyCache {
     fn has_pages(&self, file: FileId) -> bool {
         self.page.borrow().as_ref().is_some_and(|(id, _)| *id == file)
     }
@@ -103,7 +103,7 @@ impl PageCache for Dirty {
                 let written = self.volume.write_back_cached(id, 0, bytes, changes).await;
                 written.expect("the lock is still here");
             }
-            Box::new(Allows(Rc::clone(&self.allowed))) as Box<dyn Any>
+            Box::new(CachingBlocked(Rc::clone(&self.allowed))) as Box<dyn Any>
         })
     }
 
@@ -117,35 +117,36 @@ fn pages_are_written_back_before_another_host_gets_the_lock() {
     with_open_file(async |a, b, id| {
         let page = RefCell::new(Some((id, b"stored through a mapping".to_vec())));
         let allowed = Rc::new(Cell::new(true));
-        let cache = Rc::new(Dirty { volume: Rc::clone(a), page, allowed: Rc::clone(&allowed) });
-        let weak: Weak<Dirty> = Rc::downgrade(&cache);
+        let cache =
+            Rc::new(DirtyCache { volume: Rc::clone(a), page, allowed: Rc::clone(&allowed) });
+        let weak: Weak<DirtyCache> = Rc::downgrade(&cache);
         a.set_page_cache(weak);
-        assert_eq!(b.read(id, 0, 24).await.expect("reads"), b"stored through a mapping");
+        assert_eq!(b.read(id, 0, 24).await.expect("read"), b"stored through a mapping");
         assert!(allowed.get(), "once the lock is released, there may be pages again");
         assert!(cache.page.borrow().is_none());
 
-        // An export that only reads is on the same host, and asks for no lock.
+        // A read-only export on the same host causes no lock request.
         cache.page.replace(Some((id, b"Stored".to_vec())));
         a.flush_pages(id, 0, 6).await;
-        assert_eq!(a.read(id, 0, 24).await.expect("reads"), b"Stored through a mapping");
+        assert_eq!(a.read(id, 0, 24).await.expect("read"), b"Stored through a mapping");
     });
 }
 
-/// Does not give its pages back before it may.
-struct Keeps {
-    asked: Semaphore,
-    may_give: Semaphore,
+/// A page cache whose invalidation blocks until the test allows it.
+struct StalledCache {
+    entered: Semaphore,
+    may_finish: Semaphore,
 }
 
-impl PageCache for Keeps {
+impl PageCache for StalledCache {
     fn has_pages(&self, _: FileId) -> bool {
         true
     }
 
     fn take_back(&self, _: FileId) -> Boxed<'_, Box<dyn Any>> {
         Box::pin(async move {
-            self.asked.add_permits(1);
-            drop(self.may_give.acquire().await);
+            self.entered.add_permits(1);
+            drop(self.may_finish.acquire().await);
             Box::new(()) as Box<dyn Any>
         })
     }
@@ -155,31 +156,32 @@ impl PageCache for Keeps {
     }
 }
 
-/// The second write waited for the first one's guard, and its program could not be killed before
-/// the other host had answered.
+/// The second write waited for the first one's guard, and its process could not be killed until the
+/// other host released the lock.
 #[test]
-fn a_signal_ends_a_write_that_waits_behind_another_one() {
+fn a_signal_interrupts_a_queued_write() {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         on_two_hosts(&env, async |a, b| {
-            let id = a.create(a.root(), b"f", file()).await.expect("creates").id;
-            a.write(id, 0, pattern(8192, 1)).await.expect("writes");
-            let cache = Rc::new(Keeps { asked: Semaphore::new(0), may_give: Semaphore::new(0) });
-            let weak: Weak<Keeps> = Rc::downgrade(&cache);
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.write(id, 0, pattern(8192, 1)).await.expect("write");
+            let cache =
+                Rc::new(StalledCache { entered: Semaphore::new(0), may_finish: Semaphore::new(0) });
+            let weak: Weak<StalledCache> = Rc::downgrade(&cache);
             a.set_page_cache(weak);
             let first = b.write(id, 0, b"first".to_vec());
             let second = async {
-                drop(cache.asked.acquire().await);
+                drop(cache.entered.acquire().await);
                 let interrupt = Rc::new(Interrupt::default());
                 let write = b.interruptible(&interrupt, b.write(id, 0, b"second".to_vec()));
                 let (written, ()) = join(write, async { interrupt.raise() }).await;
-                assert_eq!(written.expect_err("it gave up").kind, Kind::Interrupted);
-                cache.may_give.add_permits(1);
+                assert_eq!(written.expect_err("interrupted").kind, Kind::Interrupted);
+                cache.may_finish.add_permits(1);
             };
             let (first, ()) = within(&env, 3000, join(first, second)).await;
-            first.expect("its program has no signal");
-            assert_eq!(a.read(id, 0, 6).await.expect("reads")[..5], *b"first");
+            first.expect("not interrupted");
+            assert_eq!(a.read(id, 0, 6).await.expect("read")[..5], *b"first");
         })
         .await;
     });

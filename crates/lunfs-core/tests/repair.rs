@@ -1,9 +1,6 @@
-//! Damage that can be mended without guessing, and is: `lunfs check --repair`.
+//! `lunfs check --repair`, which fixes only damage that needs no guessing.
 
-use crate::support::{
-    Ram, beside, block_on, check_clean, env_with_lun, file, formatted, left_after, mount, pattern,
-    taken_over, within,
-};
+use crate::support::*;
 use lunfs_core::check::{self, Repair};
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, Volume};
@@ -13,110 +10,107 @@ use lunfs_format::{
 };
 
 async fn repaired(env: &Env) -> Vec<Repair> {
-    check::repair(env, &Identity::default(), false).await.expect("nobody has it mounted")
+    check::repair(env, &Identity::default(), false).await.expect("unmounted")
 }
 
 async fn superblock(env: &Env) -> Superblock {
     let at = SUPERBLOCK_COPIES[1];
-    Superblock::decode(&env.lun.read(at.offset(), 4096).await.expect("reads"), at).expect("whole")
+    Superblock::decode(&env.lun.read(at.offset(), 4096).await.expect("read"), at).expect("decode")
 }
 
-/// Writes a synced file and returns what must be there.
+/// Writes and syncs a file; returns its contents.
 async fn write_some(v: &Volume) -> Vec<u8> {
-    let id = v.create(v.root(), b"f", file()).await.expect("works").id;
-    v.write(id, 0, pattern(300_000, 3)).await.expect("works");
-    v.fsync(id).await.expect("works");
+    let id = v.create(v.root(), b"f", file()).await.expect("create").id;
+    v.write(id, 0, pattern(300_000, 3)).await.expect("write");
+    v.fsync(id).await.expect("fsync");
     pattern(300_000, 3)
 }
 
-async fn read_it(v: &Volume) -> Vec<u8> {
-    let id = v.lookup(v.root(), b"f").await.expect("is there").id;
-    v.read(id, 0, 300_000).await.expect("reads")
+async fn read_back(v: &Volume) -> Vec<u8> {
+    let id = v.lookup(v.root(), b"f").await.expect("lookup").id;
+    v.read(id, 0, 300_000).await.expect("read")
 }
 
-/// A host that died, whose heartbeat was damaged afterwards: its journal says which life it was, and
-/// what it had made durable is there once somebody has replayed it.
+/// The journal supplies the incarnation.
 #[test]
-fn a_dead_hosts_damaged_heartbeat_is_made_anew_and_its_journal_replayed() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_dead_hosts_damaged_heartbeat_is_rebuilt_and_its_journal_replayed() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let wanted = beside(a.serve(), write_some(&a)).await;
+        let wanted = while_serving(a.serve(), write_some(&a)).await;
         env.fence.leave(a.slot());
         let at = a.superblock().geometry().slot_offset(a.slot());
-        disk.put(at, &[7; 512]);
+        lun.put(at, &[7; 512]);
         let done = repaired(&env).await;
         let [Repair::Heartbeat { slot, has_died: true, .. }] = done[..] else { panic!("{done:?}") };
         assert_eq!(slot, a.slot());
-        is_replayed(&env, &wanted).await;
+        assert_replayed(&env, &wanted).await;
     });
 }
 
-/// A slot that was left cleanly, one that nobody ever used, a doorbell, and all that with a copy
-/// of the superblock: nothing is lost, and everybody can join again.
+/// Covers a cleanly freed slot and a slot that was never used.
 #[test]
-fn damaged_meeting_places_are_made_anew() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn damaged_slots_doorbells_and_superblocks_are_rebuilt() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let wanted = left_after(&a, async { write_some(&a).await }).await;
+        let wanted = then_unmount(&a, async { write_some(&a).await }).await;
         env.fence.leave(a.slot());
         let geometry = superblock(&env).await.geometry();
-        disk.put(geometry.slot_offset(a.slot()), &[7; 512]);
-        disk.put(geometry.slot_offset(SlotNo(9)), &[7; 512]);
-        disk.put(geometry.doorbell_offset(SlotNo(4), DOORBELLS - 1), &[7; 512]);
-        disk.put(SUPERBLOCK_COPIES[0].offset(), &[7; 4096]);
+        lun.put(geometry.slot_offset(a.slot()), &[7; 512]);
+        lun.put(geometry.slot_offset(SlotNo(9)), &[7; 512]);
+        lun.put(geometry.doorbell_offset(SlotNo(4), DOORBELLS - 1), &[7; 512]);
+        lun.put(SUPERBLOCK_COPIES[0].offset(), &[7; 4096]);
         assert_eq!(repaired(&env).await.len(), 4);
         assert_eq!(repaired(&env).await, []);
         let b = mount(&env, "b").await;
-        left_after(&b, async {
-            assert!(read_it(&b).await == wanted, "what was there");
+        then_unmount(&b, async {
+            assert!(read_back(&b).await == wanted, "file contents changed");
         })
         .await;
         check_clean(&env).await;
     });
 }
 
-/// Lets the header of a group say something else, with everything around it right.
-async fn edit_bitmap(env: &Env, disk: &Ram, index: u64, edit: impl Fn(&mut Group)) {
+/// Edits a group header and keeps its checksum and lock value block valid.
+async fn edit_bitmap(env: &Env, lun: &MemoryLun, index: u64, edit: impl Fn(&mut Group)) {
     let sb = superblock(env).await;
     let at = sb.geometry().group_start(index);
     let mut header =
-        Group::decode(&disk.get(at.plus(1).offset(), 4096), sb.volume, at.plus(1)).expect("one");
+        Group::decode(&lun.get(at.plus(1).offset(), 4096), sb.volume, at.plus(1)).expect("decode");
     edit(&mut header);
-    let body = header.encode(sb.volume, at.plus(1));
-    disk.put(at.plus(1).offset(), &body[..]);
-    let mut lock = Lock::decode(&disk.get(at.offset(), 512), sb.volume, at).expect("a lock");
-    lock.lvb.checksum = lunfs_format::stored_checksum(&body[..]);
-    disk.put(at.offset(), &lock.encode(sb.volume, at)[..]);
+    let bytes = header.encode(sb.volume, at.plus(1));
+    lun.put(at.plus(1).offset(), &bytes[..]);
+    let mut lock = Lock::decode(&lun.get(at.offset(), 512), sb.volume, at).expect("a lock");
+    lock.lvb.checksum = lunfs_format::stored_checksum(&bytes[..]);
+    lun.put(at.offset(), &lock.encode(sb.volume, at)[..]);
 }
 
-/// Blocks that a bitmap called free although a file has them would have been given to the next one;
-/// blocks that it called used although nothing has them were lost for ever.
+/// Used blocks marked free would be allocated twice; free blocks marked used would leak.
 #[test]
-fn a_bitmap_that_lies_is_counted_anew() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_wrong_bitmap_is_rebuilt() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        left_after(&a, async {
+        then_unmount(&a, async {
             write_some(&a).await;
         })
         .await;
         env.fence.leave(a.slot());
-        // The root's inode is in use, the end of a group that was never used is not.
-        edit_bitmap(&env, &disk, 0, |header| header.bitmap.set_run(2, 2, false)).await;
-        edit_bitmap(&env, &disk, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
+        // Mark the root inode free, and the end of an empty group used.
+        edit_bitmap(&env, &lun, 0, |header| header.bitmap.set_run(2, 2, false)).await;
+        edit_bitmap(&env, &lun, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
         let options = check::Options { offline: true, progress: None };
-        let report = check::check(&*env.lun, &options).await.expect("checks");
+        let report = check::check(&*env.lun, &options).await.expect("check");
         assert_eq!(report.errors().count(), 2, "{:#?}", report.findings);
         assert_eq!(repaired(&env).await.len(), 2);
         check_clean(&env).await;
         let b = mount(&env, "b").await;
-        left_after(&b, async {
-            assert_eq!(read_it(&b).await.len(), 300_000);
+        then_unmount(&b, async {
+            assert_eq!(read_back(&b).await.len(), 300_000);
             write_some_more(&b).await;
         })
         .await;
@@ -124,11 +118,11 @@ fn a_bitmap_that_lies_is_counted_anew() {
     });
 }
 
-/// The next host replays what the dead one had synced.
-async fn is_replayed(env: &Env, wanted: &[u8]) {
+/// Mounts and checks that the dead host's synced file is replayed.
+async fn assert_replayed(env: &Env, wanted: &[u8]) {
     let b = mount(env, "b").await;
-    left_after(&b, async {
-        assert!(read_it(&b).await == wanted, "what was synced");
+    then_unmount(&b, async {
+        assert!(read_back(&b).await == wanted, "synced data is lost");
         assert!(b.counters().images_applied > 0);
     })
     .await;
@@ -136,137 +130,137 @@ async fn is_replayed(env: &Env, wanted: &[u8]) {
 }
 
 async fn write_some_more(v: &Volume) {
-    let id = v.create(v.root(), b"g", file()).await.expect("works").id;
-    v.write(id, 0, pattern(30 << 20, 4)).await.expect("works");
+    let id = v.create(v.root(), b"g", file()).await.expect("create").id;
+    v.write(id, 0, pattern(30 << 20, 4)).await.expect("write");
 }
 
 #[test]
-fn nothing_is_repaired_while_somebody_has_it_mounted() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_mounted_volume_is_not_repaired() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         let at = a.superblock().geometry().slot_offset(SlotNo(9));
-        disk.put(at, &[7; 512]);
+        lun.put(at, &[7; 512]);
         let refused =
             check::repair(&env, &Identity::default(), false).await.expect_err("a is there");
         assert_eq!(refused.kind, Kind::Busy);
-        assert_eq!(disk.get(at, 512), [7; 512]);
+        assert_eq!(lun.get(at, 512), [7; 512]);
         let elsewhere = Identity { boot: [9; 16], ..Identity::default() };
         env.fence.leave(a.slot());
-        let refused = beside(a.serve(), check::repair(&env, &elsewhere, false)).await;
-        let refused = refused.expect_err("it lives there");
+        let refused = while_serving(a.serve(), check::repair(&env, &elsewhere, false)).await;
+        let refused = refused.expect_err("alive on another machine");
         assert!(refused.what.contains("unmount it"), "{refused}");
-        assert_eq!(disk.get(at, 512), [7; 512]);
+        assert_eq!(lun.get(at, 512), [7; 512]);
     });
 }
 
-/// Where the group begins that has this block.
+/// The first block of the group that contains `block`.
 fn group_of(v: &Volume, block: BlockNo) -> BlockNo {
     let geometry = v.superblock().geometry();
-    geometry.group_start(geometry.group_of(block).expect("in a cluster"))
+    geometry.group_start(geometry.group_of(block).expect("group_of"))
 }
 
-/// Both headers of the journal are gone: nobody knows which life it was, or what it had synced.
+/// Without either journal header, the incarnation and its synced changes are unknown.
 #[test]
-fn what_would_be_a_guess_is_left_alone() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_slot_of_unknown_incarnation_is_not_repaired() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        beside(a.serve(), write_some(&a)).await;
+        while_serving(a.serve(), write_some(&a)).await;
         env.fence.leave(a.slot());
-        let headers = crate::support::journal_headers(&disk, &a);
+        let headers = crate::support::journal_headers(&lun, &a);
         for (at, _) in &headers {
-            disk.put(at.offset(), &[7; 4096]);
+            lun.put(at.offset(), &[7; 4096]);
         }
         let at = a.superblock().geometry().slot_offset(a.slot());
-        disk.put(at, &[7; 512]);
+        lun.put(at, &[7; 512]);
         assert_eq!(repaired(&env).await, []);
-        assert_eq!(disk.get(at, 512), [7; 512]);
-        // Nobody sees any more that the slot had a journal. It is no slot without one all the same.
-        disk.put(group_of(&a, headers[0].0).offset(), &[7; 512]);
+        assert_eq!(lun.get(at, 512), [7; 512]);
+        // Even without the journal's lock, the slot must not be assumed to have had no journal.
+        lun.put(group_of(&a, headers[0].0).offset(), &[7; 512]);
         assert_eq!(repaired(&env).await, []);
-        assert_eq!(disk.get(at, 512), [7; 512]);
+        assert_eq!(lun.get(at, 512), [7; 512]);
     });
 }
 
-/// A host died with synced work in its journal. Its heartbeat rotted, and the lock that says whose
-/// journal that is: the slot was made free, as one that never had a journal, and the work was lost.
+/// A dead host's heartbeat and its journal's lock were both corrupt. Repair freed the slot as if it
+/// had no journal, and synced changes were lost.
 #[test]
 fn a_dead_hosts_journal_is_found_without_its_lock() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let wanted = beside(a.serve(), write_some(&a)).await;
+        let wanted = while_serving(a.serve(), write_some(&a)).await;
         env.fence.leave(a.slot());
-        let header = crate::support::journal_headers(&disk, &a)[0].0;
-        disk.put(group_of(&a, header).offset(), &[7; 512]);
-        disk.put(a.superblock().geometry().slot_offset(a.slot()), &[7; 512]);
+        let header = crate::support::journal_headers(&lun, &a)[0].0;
+        lun.put(group_of(&a, header).offset(), &[7; 512]);
+        lun.put(a.superblock().geometry().slot_offset(a.slot()), &[7; 512]);
         let done = repaired(&env).await;
         let [Repair::Journal { .. }, Repair::Heartbeat { has_died: true, .. }] = done[..] else {
             panic!("{done:?}")
         };
         assert_eq!(repaired(&env).await, []);
-        is_replayed(&env, &wanted).await;
+        assert_replayed(&env, &wanted).await;
     });
 }
 
-/// The storage lost the last write of a directory's leaf. The one before it is there, valid, and
-/// lacks a name: what that led to was freed, and the next files were written over it.
+/// The storage lost the last write of a leaf. The older leaf was valid but lacked a name; repair
+/// freed that file, and new files overwrote it.
 #[test]
-fn what_a_directory_has_lost_is_not_freed() {
+fn a_file_lost_from_a_directory_leaf_is_not_freed() {
     lose_a_name(|leaf, _| vec![leaf]);
 }
 
-/// The same with the directory's body, which says how many names there are: nothing contradicts.
+/// The directory's inode is reverted too, so its entry count matches.
 #[test]
-fn a_file_that_a_whole_directory_of_the_past_lacks_is_not_freed() {
+fn a_file_missing_from_a_consistent_old_directory_is_not_freed() {
     lose_a_name(|leaf, root| vec![leaf, root.plus(1)]);
 }
 
-/// Has the root directory lose a name, with the last writes of the blocks that `lost` chooses.
+/// Reverts the blocks that `lost` selects, so that the root directory loses a name.
 fn lose_a_name(lost: impl Fn(BlockNo, BlockNo) -> Vec<BlockNo>) {
-    let (env, time, disk) = env_with_lun(256 << 20);
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        left_after(&a, async {
+        then_unmount(&a, async {
             for number in 0..300 {
-                a.create(a.root(), format!("{number}").as_bytes(), file()).await.expect("works");
+                a.create(a.root(), format!("{number}").as_bytes(), file()).await.expect("create");
             }
         })
         .await;
         env.fence.leave(a.slot());
-        let before = disk.copy();
+        let before = lun.copy();
         let b = mount(&env, "b").await;
-        let wanted = left_after(&b, write_some(&b)).await;
+        let wanted = then_unmount(&b, write_some(&b)).await;
         env.fence.leave(b.slot());
-        let lost = lost(node_that_differs(&before, &disk), b.superblock().root);
-        let last = lost.iter().map(|at| (at.offset(), disk.get(at.offset(), 4096)));
+        let lost = lost(node_that_differs(&before, &lun), b.superblock().root);
+        let last = lost.iter().map(|at| (at.offset(), lun.get(at.offset(), 4096)));
         let last: Vec<(u64, Vec<u8>)> = last.collect();
         for (at, _) in &last {
-            disk.put(*at, &before.get(*at, 4096));
+            lun.put(*at, &before.get(*at, 4096));
         }
         assert_eq!(repaired(&env).await, []);
-        // Nothing is lost if those writes come back from somewhere.
+        // Restoring the lost writes restores the file.
         for (at, bytes) in last {
-            disk.put(at, &bytes);
+            lun.put(at, &bytes);
         }
         check_clean(&env).await;
         let c = mount(&env, "c").await;
-        left_after(&c, async {
-            assert!(read_it(&c).await == wanted, "what was there");
+        then_unmount(&c, async {
+            assert!(read_back(&c).await == wanted, "file contents changed");
         })
         .await;
     });
 }
 
-/// The one node of a tree that changed from one disk to the other.
-fn node_that_differs(one: &Ram, other: &Ram) -> BlockNo {
-    let node = |disk: &Ram, at: BlockNo| {
-        let bytes = disk.get(at.offset(), 4096);
+/// The single tree node that differs between two LUNs.
+fn node_that_differs(one: &MemoryLun, other: &MemoryLun) -> BlockNo {
+    let node = |lun: &MemoryLun, at: BlockNo| {
+        let bytes = lun.get(at.offset(), 4096);
         let header = peek_header(&bytes).ok()?;
         (header.kind == kind::NODE && header.address == at.0).then_some(bytes)
     };
@@ -279,39 +273,40 @@ fn node_that_differs(one: &Ram, other: &Ram) -> BlockNo {
     leaf
 }
 
-/// The storage lost the last writes of a group's header. The repair counted its blocks and went
-/// on from the old version: new files were born before deleted ones that had lain in their place.
+/// The storage lost the last writes of a group header. Repair continued from the old version, so
+/// new files got lower births than deleted files at the same address.
 #[test]
-fn a_header_of_the_past_goes_on_behind_all_that_came_since() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_rebuilt_group_header_gets_a_higher_version() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let first =
-            left_after(&a, async { a.create(a.root(), b"first", file()).await.expect("works").id })
-                .await;
+        let first = then_unmount(&a, async {
+            a.create(a.root(), b"first", file()).await.expect("create").id
+        })
+        .await;
         env.fence.leave(a.slot());
         let group = group_of(&a, first.addr);
         let header = group.plus(1).offset();
-        let past = disk.get(header, 4096);
+        let past = lun.get(header, 4096);
         let b = mount(&env, "b").await;
-        let deleted = left_after(&b, async {
+        let deleted = then_unmount(&b, async {
             write_some(&b).await;
             let mut last = first;
             for _ in 0..20 {
-                last = b.create(b.root(), b"short-lived", file()).await.expect("works").id;
-                b.unlink(b.root(), b"short-lived").await.expect("works");
-                b.sync().await.expect("works");
+                last = b.create(b.root(), b"short-lived", file()).await.expect("create").id;
+                b.unlink(b.root(), b"short-lived").await.expect("unlink");
+                b.sync().await.expect("sync");
             }
             last
         })
         .await;
         env.fence.leave(b.slot());
-        disk.put(header, &past);
+        lun.put(header, &past);
         assert_eq!(repaired(&env).await.len(), 1);
         let c = mount(&env, "c").await;
-        left_after(&c, async {
-            let new = c.create(c.root(), b"new", file()).await.expect("works").id;
+        then_unmount(&c, async {
+            let new = c.create(c.root(), b"new", file()).await.expect("create").id;
             assert_eq!(group_of(&c, new.addr), group);
             assert!(new.birth > deleted.birth, "{new:?} is no younger than {deleted:?}");
         })
@@ -320,25 +315,25 @@ fn a_header_of_the_past_goes_on_behind_all_that_came_since() {
     });
 }
 
-/// A power loss tears the header that a repair writes, where logical blocks have 512 bytes; and a
-/// lock rots. Nothing could be allocated or freed in such a group any more.
+/// With 512-byte logical blocks, a power loss can tear the header that repair writes. Nothing could
+/// be allocated or freed in such a group.
 #[test]
-fn a_group_with_a_torn_header_or_a_damaged_lock_is_made_anew() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_group_with_a_torn_header_or_damaged_lock_is_rebuilt() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let wanted = left_after(&a, write_some(&a)).await;
+        let wanted = then_unmount(&a, write_some(&a)).await;
         env.fence.leave(a.slot());
         let start = |index| a.superblock().geometry().group_start(index);
-        disk.put(start(0).plus(1).offset() + 512, &[7; 512]);
-        disk.put(start(1).offset(), &[7; 512]);
+        lun.put(start(0).plus(1).offset() + 512, &[7; 512]);
+        lun.put(start(1).offset(), &[7; 512]);
         assert_eq!(repaired(&env).await.len(), 2);
         assert_eq!(repaired(&env).await, []);
         check_clean(&env).await;
         let b = mount(&env, "b").await;
-        left_after(&b, async {
-            assert!(read_it(&b).await == wanted, "what was there");
+        then_unmount(&b, async {
+            assert!(read_back(&b).await == wanted, "file contents changed");
             write_some_more(&b).await;
         })
         .await;
@@ -346,23 +341,23 @@ fn a_group_with_a_torn_header_or_a_damaged_lock_is_made_anew() {
     });
 }
 
-/// Two dead hosts claimed each other, and one of them had still been joining: it had a journal
-/// without a header. That was taken for damage after the repair, and its slot was never free again.
+/// One of two dead hosts that claimed each other was still joining and had no journal header. After
+/// repair that counted as damage, and its slot was never freed.
 #[test]
-fn who_was_joining_in_a_circle_of_claims_is_recovered() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_joining_host_in_a_claim_cycle_is_recovered() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let sb = superblock(&env).await;
         let journal = sb.geometry().group_start(40);
-        let lock = Lock::decode(&disk.get(journal.offset(), RECORD), sb.volume, journal);
+        let lock = Lock::decode(&lun.get(journal.offset(), RECORD), sb.volume, journal);
         let taken = Lock {
             object: LockObject::Journal,
             payload: 9,
             lvb: Lvb::default(),
             ..lock.expect("a lock")
         };
-        disk.put(journal.offset(), &taken.encode(sb.volume, journal)[..]);
+        lun.put(journal.offset(), &taken.encode(sb.volume, journal)[..]);
         for (slot, claimer, journal) in [(9, 10, Some(journal)), (10, 9, None)] {
             let heartbeat = Heartbeat {
                 state: HeartbeatState::Claimed,
@@ -370,11 +365,11 @@ fn who_was_joining_in_a_circle_of_claims_is_recovered() {
                 journal,
                 ..Heartbeat::free(SlotNo(slot), Incarnation(1), 7)
             };
-            disk.put(sb.geometry().slot_offset(SlotNo(slot)), &heartbeat.encode(sb.volume)[..]);
+            lun.put(sb.geometry().slot_offset(SlotNo(slot)), &heartbeat.encode(sb.volume)[..]);
         }
         assert_eq!(repaired(&env).await.len(), 2);
         let a = mount(&env, "a").await;
-        left_after(&a, within(&env, 100_000, taken_over(&env, &a, 2))).await;
+        then_unmount(&a, within(&env, 100_000, wait_for_takeovers(&env, &a, 2))).await;
         check_clean(&env).await;
     });
 }

@@ -1,76 +1,37 @@
-//! A copy of a volume in use gets an identity of its own, whenever that is interrupted.
+//! Giving the copy of a mounted volume its own identity, interrupted at every write.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::support::{
-    Ram, block_on, check_clean, env_with_lun, file, formatted, left_after, mount, served,
-};
-use lunfs_core::env::{Capabilities, Compared, Env, Instant, IoError, IoFuture, Lun};
+use crate::support::*;
+use lunfs_core::env::Env;
 use lunfs_core::{Identity, read_superblock, resignature};
 use lunfs_format::{RECORD, SUPERBLOCK_COPIES, Superblock};
 
-/// A disk whose power fails at a write, of which only the first sector lands.
-struct Failing {
-    disk: Rc<Ram>,
-    left: Cell<u32>,
+/// Tears the `nth` write after its first sector and fails all later writes.
+fn interrupt_at(lun: &MemoryLun, nth: u32) {
+    let writes = Cell::new(0);
+    lun.set_rule(move |request| {
+        writes.set(writes.get() + u32::from(request.op == Op::Write));
+        let fault = if writes.get() == nth { Fault::Torn(512) } else { Fault::Fail };
+        (request.op == Op::Write && writes.get() >= nth).then_some(fault)
+    });
 }
 
-impl Lun for Failing {
-    fn capabilities(&self) -> Capabilities {
-        self.disk.capabilities()
-    }
-    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
-        self.disk.read(at, len)
-    }
-    fn write(
-        &self,
-        at: u64,
-        data: Vec<u8>,
-        fua: bool,
-        until: Instant,
-    ) -> IoFuture<Result<(), IoError>> {
-        let Some(left) = self.left.get().checked_sub(1) else {
-            return Box::pin(async { Err(IoError::Failed("no power".into())) });
-        };
-        self.left.set(left);
-        if left == 0 {
-            self.disk.put(at, &data[..512]);
-            return Box::pin(async { Err(IoError::InDoubt("no power".into())) });
-        }
-        self.disk.write(at, data, fua, until)
-    }
-    fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        self.disk.flush()
-    }
-    fn compare_and_write(
-        &self,
-        at: u64,
-        expect: Vec<u8>,
-        new: Vec<u8>,
-        until: Instant,
-    ) -> IoFuture<Result<Compared, IoError>> {
-        self.disk.compare_and_write(at, expect, new, until)
-    }
-    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
-        self.disk.unmap(at, len, until)
-    }
-}
-
-/// What any host would read, whichever copy it begins with.
-fn copies(disk: &Ram) -> [Option<Superblock>; 2] {
-    SUPERBLOCK_COPIES.map(|at| Superblock::decode(&disk.get(at.offset(), 4096), at).ok())
+/// Both superblock copies, where valid.
+fn copies(lun: &MemoryLun) -> [Option<Superblock>; 2] {
+    SUPERBLOCK_COPIES.map(|at| Superblock::decode(&lun.get(at.offset(), 4096), at).ok())
 }
 
 #[test]
-fn a_copy_is_one_volume_or_the_other_whenever_its_resignature_is_interrupted() {
+fn an_interrupted_resignature_leaves_the_old_or_the_new_identity() {
     let (env, time, original) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            a.create(a.root(), b"f", file()).await.expect("works");
-            a.sync().await.expect("works");
+            a.create(a.root(), b"f", file()).await.expect("create");
+            a.sync().await.expect("sync");
         })
         .await;
         env.fence.leave(a.slot());
@@ -85,31 +46,31 @@ fn a_copy_is_one_volume_or_the_other_whenever_its_resignature_is_interrupted() {
             if damaged == 1 {
                 copy.put(SUPERBLOCK_COPIES[0].offset(), &[7; 4096]);
             }
-            let failing = Rc::new(Failing { disk: copy.clone(), left: Cell::new(writes) });
-            let env = Env { lun: failing.clone(), ..env.clone() };
+            interrupt_at(&copy, writes);
+            let env = Env { lun: copy.clone(), ..env.clone() };
             let done = resignature(&env, &Identity::default(), false).await;
             assert_eq!(done.is_ok(), writes == 4 + damaged, "{done:?}");
             let [first, second] = copies(&copy);
             let now = first.or(second).expect("one of them is whole at any time");
-            assert_eq!(now.volume, before.volume, "all other blocks go on naming it");
+            assert_eq!(now.volume, before.volume, "the volume id is unchanged");
             assert_eq!(
                 now.identity != before.identity,
                 writes >= 2 + damaged,
                 "after {writes} writes"
             );
-            // A copy that was interrupted after its slots had the identity of the original, and
-            // nothing by which to tell the two apart.
+            // Clearing the slots first left a copy with the original's identity and no way to
+            // distinguish the two.
             let names_hosts = copy.get(slot, RECORD) == original.get(slot, RECORD);
             assert!(now.identity != before.identity || names_hosts, "after {writes} writes");
 
-            failing.left.set(u32::MAX);
+            copy.clear_rules();
             let after = resignature(&env, &Identity::default(), false).await.expect("finishes");
             assert_ne!(after.identity, before.identity);
             assert_eq!(copies(&copy), [Some(after.clone()), Some(after)]);
-            // What was durable in the copy is there.
+            // Synced changes survive in the copy.
             let b = mount(&env, "b").await;
-            left_after(&b, async {
-                b.lookup(b.root(), b"f").await.expect("is there");
+            then_unmount(&b, async {
+                b.lookup(b.root(), b"f").await.expect("lookup");
             })
             .await;
             env.fence.leave(b.slot());

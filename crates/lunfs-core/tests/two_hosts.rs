@@ -1,124 +1,121 @@
-//! Two hosts on a disk without faults: locks are handed over, and a dead host is taken over.
+//! Two hosts: lock transfers and takeovers.
 
 use std::rc::Rc;
 
-use crate::support::{
-    Ram, Time, beside, block_on, directory, env, env_with_lun, file, formatted_as, left_after,
-    mount, on_two_hosts, pattern, sleep,
-};
+use crate::support::*;
 use futures_util::future::{join, join_all};
 use lunfs_core::env::Env;
 use lunfs_core::{Kind, StopReason, Volume};
 use lunfs_format::Sizes;
 
-/// Runs `story` on two hosts that both serve.
-fn with_two(story: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>)) {
+/// Runs `scenario` on two hosts that both serve.
+fn with_two(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>)) {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
-        on_two_hosts(&env, story).await;
+        mkfs_with(&env, Sizes::default()).await;
+        on_two_hosts(&env, scenario).await;
     });
 }
 
 #[test]
-fn a_second_host_sees_what_the_first_wrote_and_back() {
+fn two_hosts_see_each_others_writes() {
     with_two(async |a, b| {
-        let dir = a.create(a.root(), b"dir", directory()).await.expect("creates").id;
+        let dir = a.create(a.root(), b"dir", directory()).await.expect("create").id;
         for i in 0..50 {
             let name = format!("f{i}");
-            let id = a.create(dir, name.as_bytes(), file()).await.expect("creates").id;
-            a.write(id, 0, pattern(i * 700, i as u8)).await.expect("writes");
+            let id = a.create(dir, name.as_bytes(), file()).await.expect("create").id;
+            a.write(id, 0, pattern(i * 700, i as u8)).await.expect("write");
         }
         for i in 0..50 {
             let name = format!("f{i}");
-            let id = b.lookup(dir, name.as_bytes()).await.expect("finds").id;
-            assert_eq!(b.read(id, 0, 1 << 20).await.expect("reads"), pattern(i * 700, i as u8));
-            b.write(id, 0, b"changed by b".to_vec()).await.expect("writes");
+            let id = b.lookup(dir, name.as_bytes()).await.expect("lookup").id;
+            assert_eq!(b.read(id, 0, 1 << 20).await.expect("read"), pattern(i * 700, i as u8));
+            b.write(id, 0, b"changed by b".to_vec()).await.expect("write");
         }
-        let id = a.lookup(dir, b"f7").await.expect("finds").id;
-        assert_eq!(a.read(id, 0, 12).await.expect("reads"), b"changed by b");
-        assert_eq!(b.readdir(dir, 0, 1000).await.expect("lists").len(), 50);
+        let id = a.lookup(dir, b"f7").await.expect("lookup").id;
+        assert_eq!(a.read(id, 0, 12).await.expect("read"), b"changed by b");
+        assert_eq!(b.readdir(dir, 0, 1000).await.expect("readdir").len(), 50);
         assert!(a.counters().handovers + a.counters().locks_released > 0);
     });
 }
 
 #[test]
-fn two_hosts_in_one_directory_both_get_on() {
+fn two_hosts_in_one_directory_both_make_progress() {
     with_two(async |a, b| {
-        let work = async |v: &Rc<Volume>, who: &str| {
+        let work = async |v: &Rc<Volume>, prefix: &str| {
             for i in 0..40 {
-                let name = format!("{who}{i}");
-                let id = v.create(v.root(), name.as_bytes(), file()).await.expect("creates").id;
-                v.write(id, 0, pattern(5000, i)).await.expect("writes");
+                let name = format!("{prefix}{i}");
+                let id = v.create(v.root(), name.as_bytes(), file()).await.expect("create").id;
+                v.write(id, 0, pattern(5000, i)).await.expect("write");
                 if i % 3 == 0 {
-                    v.unlink(v.root(), name.as_bytes()).await.expect("unlinks");
+                    v.unlink(v.root(), name.as_bytes()).await.expect("unlink");
                 }
             }
         };
         join(work(a, "a"), work(b, "b")).await;
-        assert_eq!(a.readdir(a.root(), 0, 1000).await.expect("lists").len(), 2 * 26);
-        assert_eq!(b.readdir(b.root(), 0, 1000).await.expect("lists").len(), 2 * 26);
+        assert_eq!(a.readdir(a.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
+        assert_eq!(b.readdir(b.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
     });
 }
 
-/// Taking a lock costs a flush: a listing that took each of 20,000 would last minutes.
+/// Acquiring a lock costs a flush, so listing 20,000 files would take minutes.
 #[test]
-fn who_only_looks_takes_no_lock_and_who_comes_back_does() {
+fn only_repeated_reads_acquire_a_lock() {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
-        let ids = left_after(&a, async {
+        let ids = then_unmount(&a, async {
             let mut ids = Vec::new();
             for i in 0..50 {
                 let name = format!("f{i}");
-                ids.push(a.create(a.root(), name.as_bytes(), file()).await.expect("creates").id);
+                ids.push(a.create(a.root(), name.as_bytes(), file()).await.expect("create").id);
             }
             ids
         })
         .await;
         let b = mount(&env, "b").await;
-        let look = async {
-            // It takes the lock of its own orphan directory first.
+        let scenario = async {
+            // Let it acquire its own orphan list first.
             sleep(&env, 100).await;
             let before = b.counters().locks_acquired;
             for id in ids.iter().flat_map(|id| [id; 3]) {
-                b.getattr(*id).await.expect("works");
+                b.getattr(*id).await.expect("getattr");
             }
             assert_eq!(b.counters().locks_acquired, before);
-            b.getattr(ids[0]).await.expect("works");
+            b.getattr(ids[0]).await.expect("getattr");
             assert_eq!(b.counters().locks_acquired, before + 1);
         };
-        beside(b.serve(), look).await;
+        while_serving(b.serve(), scenario).await;
     });
 }
 
 #[test]
-fn a_survivor_finds_what_the_dead_host_had_synced() {
+fn synced_files_survive_the_death_of_their_host() {
     let (env, time): (Env, Time) = env(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
         let dead = a.slot();
         let root = a.root();
-        let b = beside(a.serve(), async {
+        let b = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
             for i in 0..30 {
                 let name = format!("f{i}");
-                let id = a.create(root, name.as_bytes(), file()).await.expect("creates").id;
-                a.write(id, 0, pattern(30_000, i)).await.expect("writes");
-                a.fsync(id).await.expect("syncs");
+                let id = a.create(root, name.as_bytes(), file()).await.expect("create").id;
+                a.write(id, 0, pattern(30_000, i)).await.expect("write");
+                a.fsync(id).await.expect("fsync");
             }
             b
         })
         .await;
-        // A dies here: nobody polls it any more.
+        // `a` dies: it is no longer polled.
         env.fence.leave(dead);
-        beside(b.serve(), async {
+        while_serving(b.serve(), async {
             for i in 0..30 {
                 let name = format!("f{i}");
-                let id = b.lookup(root, name.as_bytes()).await.expect("finds").id;
-                assert_eq!(b.read(id, 0, 1 << 20).await.expect("reads"), pattern(30_000, i));
+                let id = b.lookup(root, name.as_bytes()).await.expect("lookup").id;
+                assert_eq!(b.read(id, 0, 1 << 20).await.expect("read"), pattern(30_000, i));
             }
             assert_eq!(b.counters().takeovers, 1);
             assert!(b.counters().images_applied > 0);
@@ -127,13 +124,13 @@ fn a_survivor_finds_what_the_dead_host_had_synced() {
     });
 }
 
-/// Two hosts fill one volume. What one of them deletes then, both may use.
+/// Space freed by either host is available to both.
 #[test]
-fn two_hosts_on_a_full_volume_both_get_on() {
+fn two_hosts_on_a_full_volume_both_make_progress() {
     with_two(async |a, b| {
         let mut made = Vec::new();
         for (host, name) in [(a, b"a"), (b, b"b")] {
-            let dir = host.create(host.root(), name, directory()).await.expect("works").id;
+            let dir = host.create(host.root(), name, directory()).await.expect("create").id;
             made.push((host, dir));
         }
         let full = join_all(made.iter().map(async |(host, dir)| {
@@ -151,83 +148,82 @@ fn two_hosts_on_a_full_volume_both_get_on() {
             for i in 0..3 {
                 host.unlink(*dir, format!("f{i}").as_bytes()).await.expect("frees 3 MiB");
             }
-            host.sync().await.expect("works");
+            host.sync().await.expect("sync");
             for (host, dir) in &made {
-                let id = host.create(*dir, b"again", file()).await.expect("works").id;
+                let id = host.create(*dir, b"again", file()).await.expect("create").id;
                 host.write(id, 0, pattern(2 << 20, 7)).await.expect("has space again");
-                host.fsync(id).await.expect("works");
-                host.unlink(*dir, b"again").await.expect("works");
+                host.fsync(id).await.expect("fsync");
+                host.unlink(*dir, b"again").await.expect("unlink");
             }
         }
     });
 }
 
-/// A host had filled the volume and deleted everything again: it held every group, empty as they
-/// were, and no other host found one for its journal.
+/// A host that had filled and emptied the volume held every group, so no other host found one for
+/// its journal.
 #[test]
-fn who_once_filled_the_volume_locks_nobody_out() {
+fn a_host_releases_empty_groups_for_a_new_journal() {
     let (env, time) = env(64 << 20);
     block_on(&time, async {
-        crate::support::formatted(&env).await;
+        crate::support::mkfs(&env).await;
         let a = mount(&env, "a").await;
         let mut serve_a = Box::pin(a.serve());
-        let b = beside(&mut serve_a, async {
-            let id = a.create(a.root(), b"f", file()).await.expect("works").id;
+        let b = while_serving(&mut serve_a, async {
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
             for i in 0.. {
                 if a.write(id, i << 20, pattern(1 << 20, 1)).await.is_err() {
                     break;
                 }
             }
-            a.unlink(a.root(), b"f").await.expect("works");
+            a.unlink(a.root(), b"f").await.expect("unlink");
             mount(&env, "b").await
         })
         .await;
-        let story = async {
-            b.create(b.root(), b"g", file()).await.expect("works");
-            a.unmount().await.expect("works");
-            b.unmount().await.expect("works");
+        let scenario = async {
+            b.create(b.root(), b"g", file()).await.expect("create");
+            a.unmount().await.expect("unmount");
+            b.unmount().await.expect("unmount");
         };
-        let (ends, ()) = join(join(serve_a, b.serve()), story).await;
+        let (ends, ()) = join(join(serve_a, b.serve()), scenario).await;
         assert_eq!(ends, (StopReason::Unmounted, StopReason::Unmounted));
         crate::support::check_clean(&env).await;
     });
 }
 
-/// Whole blocks of the disk that carry a header of this kind, by address in bytes.
-fn blocks_of_kind(disk: &Ram, from: u64, to: u64, kind: u16) -> Vec<u64> {
+/// Byte offsets of the blocks with a header of this kind.
+fn blocks_of_kind(lun: &MemoryLun, from: u64, to: u64, kind: u16) -> Vec<u64> {
     (from..to)
         .step_by(4096)
-        .filter(|at| lunfs_format::kind_of(&disk.get(*at, 4096)) == Some(kind))
+        .filter(|at| lunfs_format::kind_of(&lun.get(*at, 4096)) == Some(kind))
         .collect()
 }
 
-/// A record rots in the middle of a dead host's journal. Replaying what lies before it would
-/// drop what was acknowledged after it, so nothing is replayed, and the claim is handed back.
+/// A partial replay would drop later acknowledged changes, so the claim is handed back instead.
 #[test]
-fn a_journal_that_is_broken_in_its_middle_is_not_replayed() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_journal_with_a_damaged_middle_record_is_not_replayed() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
         let (root, dead) = (a.root(), a.slot());
-        let b = beside(a.serve(), async {
+        let b = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
             for i in 0..12 {
                 let name = format!("f{i}");
-                let id = a.create(root, name.as_bytes(), file()).await.expect("creates").id;
-                a.fsync(id).await.expect("syncs");
+                let id = a.create(root, name.as_bytes(), file()).await.expect("create").id;
+                a.fsync(id).await.expect("fsync");
             }
             b
         })
         .await;
-        let heads = blocks_of_kind(&disk, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
+        let heads = blocks_of_kind(&lun, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
         assert!(heads.len() >= 10);
         let middle = heads[5];
-        let mut bytes = disk.get(middle, 4096);
+        let mut bytes = lun.get(middle, 4096);
         bytes[200] ^= 1;
-        disk.put(middle, &bytes);
+        lun.put(middle, &bytes);
         env.fence.leave(dead);
-        beside(b.serve(), async {
+        while_serving(b.serve(), async {
             env.clock.sleep(std::time::Duration::from_secs(20)).await;
             assert!(b.counters().claims_handed_back > 0);
             assert_eq!((b.counters().takeovers, b.counters().images_applied), (0, 0));
@@ -236,32 +232,31 @@ fn a_journal_that_is_broken_in_its_middle_is_not_replayed() {
     });
 }
 
-/// R8: the last record is torn, inside of an image whose header is whole. It was never
-/// acknowledged; everything before it is.
+/// R8: the tear is inside an image with an intact header. Only this record was never acknowledged.
 #[test]
 fn a_torn_last_record_ends_the_journal() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
         let (root, dead) = (a.root(), a.slot());
-        let b = beside(a.serve(), async {
+        let b = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
             for i in 0..12 {
                 let name = format!("f{i}");
-                let id = a.create(root, name.as_bytes(), file()).await.expect("creates").id;
-                a.fsync(id).await.expect("syncs");
+                let id = a.create(root, name.as_bytes(), file()).await.expect("create").id;
+                a.fsync(id).await.expect("fsync");
             }
             b
         })
         .await;
-        let heads = blocks_of_kind(&disk, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
+        let heads = blocks_of_kind(&lun, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
         let first_image = heads[heads.len() - 1] + 4096;
-        disk.put(first_image + 2048, &[0x55; 512]);
+        lun.put(first_image + 2048, &[0x55; 512]);
         env.fence.leave(dead);
-        left_after(&b, async {
+        then_unmount(&b, async {
             for i in 0..11 {
-                b.lookup(root, format!("f{i}").as_bytes()).await.expect("was synced");
+                b.lookup(root, format!("f{i}").as_bytes()).await.expect("synced data survives");
             }
             let last = b.lookup(root, b"f11").await.expect_err("its record was torn");
             assert_eq!(last.kind, Kind::NotFound);
@@ -272,21 +267,21 @@ fn a_torn_last_record_ends_the_journal() {
     });
 }
 
-/// The array goes back to an earlier time under a running host. It stops and says so.
+/// As when the array reverts to a snapshot under a running host.
 #[test]
-fn a_host_whose_disk_goes_back_in_time_stops() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn a_host_self_fences_when_the_lun_goes_back_in_time() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted_as(&env, Sizes::default()).await;
+        mkfs_with(&env, Sizes::default()).await;
         let a = mount(&env, "a").await;
         let slot = a.superblock().geometry().slot_offset(a.slot());
-        let story = async {
-            let before = disk.get(slot, 512);
+        let scenario = async {
+            let before = lun.get(slot, 512);
             env.clock.sleep(std::time::Duration::from_secs(3)).await;
-            disk.put(slot, &before);
+            lun.put(slot, &before);
         };
-        let (why, ()) = join(a.serve(), story).await;
-        let StopReason::Stopped(why) = why else { panic!("it went on") };
+        let (why, ()) = join(a.serve(), scenario).await;
+        let StopReason::Stopped(why) = why else { panic!("the host did not self-fence") };
         assert!(why.contains("back in time"), "{why}");
     });
 }

@@ -1,13 +1,9 @@
-//! Hosts that died with damaged journals, and those who wait for what they had locked.
+//! Dead hosts with damaged journals, and operations that wait for their locks.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::support::moody::{Ask, Fault, World, world};
-use crate::support::{
-    Ram, block_on, check_clean, check_mounted, env_with_lun, file, formatted, journal_headers,
-    left_after, mount, pattern, served, sleep, taken_over, within,
-};
+use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::check::{self, Repair};
 use lunfs_core::env::Env;
@@ -18,80 +14,79 @@ const DAMAGED: [u8; BLOCK] = [7; BLOCK];
 
 /// A host changes the root directory `times` times, each time durably, and dies. Returns both
 /// headers of its journal, and the first block of the ring.
-async fn died(env: &Env, disk: &Ram, times: u32) -> ([BlockNo; 2], BlockNo) {
-    formatted(env).await;
+async fn sync_files_and_die(env: &Env, lun: &MemoryLun, times: u32) -> ([BlockNo; 2], BlockNo) {
+    mkfs(env).await;
     let a = mount(env, "a").await;
     served(&[&a], async {
         for number in 0..times {
             let id = a.create(a.root(), format!("{number}").as_bytes(), file()).await;
             let id = id.expect("works").id;
-            a.write(id, 0, pattern(5000, 3)).await.expect("works");
-            a.fsync(id).await.expect("works");
+            a.write(id, 0, pattern(5000, 3)).await.expect("write");
+            a.fsync(id).await.expect("fsync");
         }
     })
     .await;
     env.fence.leave(a.slot());
-    let headers = journal_headers(disk, &a);
+    let headers = journal_headers(lun, &a);
     let group = BlockNo(headers[0].0.0 - headers[0].0.0 % 1024);
     ([headers[0].0, headers[1].0], group.plus(JOURNAL_RING))
 }
 
-/// The same; then both headers are damaged. Returns the next host, and the first block of the ring.
-async fn left_behind(env: &Env, disk: &Ram, times: u32) -> (Rc<Volume>, BlockNo) {
-    let (headers, ring) = died(env, disk, times).await;
-    headers.iter().for_each(|at| disk.put(at.offset(), &DAMAGED));
+/// Also damages both headers. Returns the next host and the first block of the ring.
+async fn die_without_headers(env: &Env, lun: &MemoryLun, times: u32) -> (Rc<Volume>, BlockNo) {
+    let (headers, ring) = sync_files_and_die(env, lun, times).await;
+    headers.iter().for_each(|at| lun.put(at.offset(), &DAMAGED));
     (mount(env, "b").await, ring)
 }
 
 async fn read(v: &Volume, name: &str) -> Vec<u8> {
-    let id = v.lookup(v.root(), name.as_bytes()).await.expect("is there").id;
-    v.read(id, 0, 5000).await.expect("reads")
+    let id = v.lookup(v.root(), name.as_bytes()).await.expect("lookup").id;
+    v.read(id, 0, 5000).await.expect("read")
 }
 
-/// Everybody who asked for what the dead host had locked waited for ever.
 #[test]
-fn what_a_host_had_locked_that_cannot_be_recovered_is_an_error() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn locks_of_an_unrecoverable_host_fail_instead_of_hanging() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        let (b, ring) = left_behind(&env, &disk, 3).await;
-        disk.put(ring.offset(), &DAMAGED);
+        let (b, ring) = die_without_headers(&env, &lun, 3).await;
+        lun.put(ring.offset(), &DAMAGED);
         served(&[&b], async {
             let began = env.clock.now();
             let refused = within(&env, 60_000, b.lookup(b.root(), b"0")).await;
-            let refused = refused.expect_err("nobody knows what is there");
+            let refused = refused.expect_err("the contents are unknown");
             assert_eq!(refused.kind, Kind::Corrupt, "{refused}");
             assert!(refused.what.contains("run `lunfs check`"), "{refused}");
             let waited = env.clock.now().since(began).as_secs();
             assert!(waited >= 11, "given up after {waited} s");
-            // Whoever comes later need not wait for the same again.
+            // Later operations fail without the full wait.
             assert!(within(&env, 3000, b.lookup(b.root(), b"0")).await.is_err());
         })
         .await;
     });
 }
 
-/// `check` read the headers of journals and not their records. It called a volume clean whose root
-/// directory no host could read, before and after a host had tried to recover it.
+/// The checker read journal headers but not records. It reported a volume as clean whose root
+/// directory no host could read, both before and after a recovery attempt.
 #[test]
-fn a_journal_that_recovery_refuses_is_an_error_of_the_check() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn the_checker_reports_a_journal_that_recovery_refuses() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        let (_, ring) = died(&env, &disk, 3).await;
+        let (_, ring) = sync_files_and_die(&env, &lun, 3).await;
         check_mounted(&env).await;
-        disk.put(ring.offset(), &DAMAGED);
-        must_be_refused(&env).await;
+        lun.put(ring.offset(), &DAMAGED);
+        assert_refused(&env).await;
         let b = mount(&env, "b").await;
-        left_after(&b, async {
+        then_unmount(&b, async {
             let refused = within(&env, 60_000, b.lookup(b.root(), b"0")).await;
-            assert_eq!(refused.expect_err("nobody knows what is there").kind, Kind::Corrupt);
+            assert_eq!(refused.expect_err("the contents are unknown").kind, Kind::Corrupt);
         })
         .await;
-        must_be_refused(&env).await;
+        assert_refused(&env).await;
     });
 }
 
-async fn must_be_refused(env: &Env) {
-    let report = check::check(&*env.lun, &check::Options::default()).await.expect("checks");
+async fn assert_refused(env: &Env) {
+    let report = check::check(&*env.lun, &check::Options::default()).await.expect("check");
     let errors: Vec<String> = report.errors().map(ToString::to_string).collect();
     let [error] = &errors[..] else { panic!("{errors:#?}") };
     assert!(error.contains("cannot be replayed: record 1 in the journal"), "{error}");
@@ -101,13 +96,13 @@ async fn must_be_refused(env: &Env) {
 fn a_signal_ends_the_wait_for_another_host() {
     let (env, time, _) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            a.create(a.root(), b"f", file()).await.expect("works");
+            a.create(a.root(), b"f", file()).await.expect("create");
         })
         .await;
-        // From here on `a` hangs, and has the root directory.
+        // `a` now hangs while holding the root directory.
         let b = mount(&env, "b").await;
         served(&[&b], async {
             let interrupt = Rc::new(Interrupt::default());
@@ -117,77 +112,75 @@ fn a_signal_ends_the_wait_for_another_host() {
                 interrupt.raise();
             };
             let (made, ()) = within(&env, 1100, join(made, signal)).await;
-            assert_eq!(made.expect_err("it gave up").kind, Kind::Interrupted);
+            assert_eq!(made.expect_err("interrupted").kind, Kind::Interrupted);
         })
         .await;
     });
 }
 
-/// Both headers say where the replay begins. So do the records.
 #[test]
 fn a_journal_is_replayed_by_its_records_when_both_headers_are_damaged() {
-    // Once with the first record of that life still there, and once long behind it.
+    // Before and after the ring has wrapped.
     for times in [3, 400] {
-        let (env, time, disk) = env_with_lun(256 << 20);
+        let (env, time, lun) = env_with_lun(256 << 20);
         block_on(&time, async {
-            let (b, _) = left_behind(&env, &disk, times).await;
-            left_after(&b, async {
-                within(&env, 60_000, taken_over(&env, &b, 1)).await;
+            let (b, _) = die_without_headers(&env, &lun, times).await;
+            then_unmount(&b, async {
+                within(&env, 60_000, wait_for_takeovers(&env, &b, 1)).await;
                 for number in [0, times - 1] {
                     assert!(read(&b, &number.to_string()).await == pattern(5000, 3));
                 }
             })
             .await;
             env.fence.leave(b.slot());
-            // The next host in that slot makes the headers anew.
+            // The slot's next host rewrites the headers.
             let c = mount(&env, "c").await;
-            left_after(&c, async { assert!(read(&c, "0").await == pattern(5000, 3)) }).await;
+            then_unmount(&c, async { assert!(read(&c, "0").await == pattern(5000, 3)) }).await;
             check_clean(&env).await;
         });
     }
 }
 
-/// What is wrong with the header of a journal in which no record was ever written.
+/// Header faults of a journal without records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Header {
-    /// The copy that names this life is damaged; the other one is of the life before.
+enum HeaderFault {
+    /// This incarnation's copy is damaged; the other is from the previous incarnation.
     LastDamaged,
     Damaged,
     Unreadable,
 }
 
-/// A host that only read died: its journal has a header, and no record. It had locked the root
-/// directory. Returns it, with the world in which its header is lost.
-async fn read_only_host(world: &World, lost: Header) -> Rc<Volume> {
-    let World { env, disk, .. } = world;
-    formatted(env).await;
+/// A host that has only read dies holding the root directory, and its journal header is lost.
+async fn read_only_host(world: &World, lost: HeaderFault) -> Rc<Volume> {
+    let World { env, lun, .. } = world;
+    mkfs(env).await;
     let a = mount(env, "a").await;
-    left_after(&a, async { a.create(a.root(), b"f", file()).await.expect("works") }).await;
+    then_unmount(&a, async { a.create(a.root(), b"f", file()).await.expect("create") }).await;
     env.fence.leave(a.slot());
-    let before = journal_headers(&disk.ram, &a);
-    let before: Vec<_> =
-        before.iter().map(|(at, _)| (*at, disk.ram.get(at.offset(), BLOCK))).collect();
+    let before = journal_headers(&lun, &a);
+    let before: Vec<_> = before.iter().map(|(at, _)| (*at, lun.get(at.offset(), BLOCK))).collect();
     let b = mount(env, "b").await;
-    served(&[&b], async { b.lookup(b.root(), b"f").await.expect("is there") }).await;
+    served(&[&b], async { b.lookup(b.root(), b"f").await.expect("lookup") }).await;
     env.fence.leave(b.slot());
     assert_eq!(b.slot(), a.slot());
-    let places = [before[0].0.offset(), before[1].0.offset()];
+    let offsets = [before[0].0.offset(), before[1].0.offset()];
     match lost {
-        Header::LastDamaged => {
-            disk.ram.put(places[0], &before[0].1);
-            disk.ram.put(places[1], &DAMAGED);
+        HeaderFault::LastDamaged => {
+            lun.put(offsets[0], &before[0].1);
+            lun.put(offsets[1], &DAMAGED);
         }
-        Header::Damaged => places.iter().for_each(|at| disk.ram.put(*at, &DAMAGED)),
-        Header::Unreadable => disk.when(move |asked| {
-            (asked.ask == Ask::Read && places.contains(&asked.at)).then_some(Fault::Fail)
+        HeaderFault::Damaged => offsets.iter().for_each(|at| lun.put(*at, &DAMAGED)),
+        HeaderFault::Unreadable => lun.set_rule(move |request| {
+            (request.op == Op::Read && offsets.contains(&request.at)).then_some(Fault::Fail)
         }),
     }
     b
 }
 
-const LOST: [Header; 3] = [Header::LastDamaged, Header::Damaged, Header::Unreadable];
+const LOST: [HeaderFault; 3] =
+    [HeaderFault::LastDamaged, HeaderFault::Damaged, HeaderFault::Unreadable];
 
-/// Nobody could ever read the root directory again, although nothing was lost.
+/// The root directory stayed unreadable although nothing had been lost.
 #[test]
 fn a_journal_that_never_held_a_record_is_empty() {
     for lost in LOST {
@@ -195,24 +188,24 @@ fn a_journal_that_never_held_a_record_is_empty() {
         block_on(&world.time, async {
             let b = read_only_host(&world, lost).await;
             let c = mount(&world.env, "c").await;
-            left_after(&c, async {
-                within(&world.env, 60_000, taken_over(&world.env, &c, 1)).await;
+            then_unmount(&c, async {
+                within(&world.env, 60_000, wait_for_takeovers(&world.env, &c, 1)).await;
                 c.lookup(c.root(), b"f").await.expect("nothing was lost");
             })
             .await;
-            world.disk.well();
-            // The next host in that slot makes the headers anew.
+            world.lun.clear_rules();
+            // The slot's next host rewrites the headers.
             let d = mount(&world.env, "d").await;
-            left_after(&d, async {}).await;
+            then_unmount(&d, async {}).await;
             assert_eq!(d.slot(), b.slot());
             check_clean(&world.env).await;
         });
     }
 }
 
-/// `check` called that volume clean, and had nothing to repair.
+/// The checker reported this volume as clean and offered no repair.
 #[test]
-fn a_header_that_an_earlier_life_seems_to_have_written_is_damage() {
+fn a_header_of_an_earlier_incarnation_is_damage() {
     for lost in LOST {
         let world = world();
         block_on(&world.time, async {
@@ -221,17 +214,17 @@ fn a_header_that_an_earlier_life_seems_to_have_written_is_damage() {
             let report = check::check(&*env.lun, &check::Options::default()).await;
             let report = report.expect("checks");
             assert!(report.errors().any(|error| error.what.contains("of its header")), "{lost:?}");
-            let done = check::repair(env, &Identity::default(), false).await.expect("repairs");
+            let done = check::repair(env, &Identity::default(), false).await.expect("repair");
             let [Repair::Header { header, has_died: true, .. }] = done[..] else {
                 panic!("{lost:?}: {done:?}")
             };
             assert_eq!((header.slot, header.incarnation), (b.slot(), b.me().incarnation));
-            world.disk.well();
-            assert_eq!(check::repair(env, &Identity::default(), false).await.expect("works"), []);
+            world.lun.clear_rules();
+            assert_eq!(check::repair(env, &Identity::default(), false).await.expect("repair"), []);
             let c = mount(env, "c").await;
-            left_after(&c, async {
-                within(env, 60_000, taken_over(env, &c, 1)).await;
-                c.lookup(c.root(), b"f").await.expect("is there");
+            then_unmount(&c, async {
+                within(env, 60_000, wait_for_takeovers(env, &c, 1)).await;
+                c.lookup(c.root(), b"f").await.expect("lookup");
             })
             .await;
             check_clean(env).await;
@@ -239,89 +232,89 @@ fn a_header_that_an_earlier_life_seems_to_have_written_is_damage() {
     }
 }
 
-/// One bad block kept everybody from all that a dead host had locked: one of the ring that no
-/// record needed, or one whose last image the journal has.
+/// One bad block prevented recovery even if it was an unused part of the ring, or the journal had
+/// its latest image.
 #[test]
-fn a_bad_block_that_holds_nothing_of_its_own_hides_no_journal() {
-    let World { env, time, disk } = world();
+fn bad_blocks_that_replay_does_not_need_are_tolerated() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("works").id;
-            a.fsync(id).await.expect("works");
+            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            a.fsync(id).await.expect("fsync");
         })
         .await;
         env.fence.leave(a.slot());
-        let unused = journal_headers(&disk.ram, &a)[0].0.plus(900).offset();
+        let unused = journal_headers(&lun, &a)[0].0.plus(900).offset();
         let (root, is_good) = (a.root().addr.plus(1).offset(), Cell::new(false));
-        disk.when(move |asked| {
-            let meets = |bad| asked.at <= bad && bad < asked.at + asked.len as u64;
-            // Writing makes it good again, as most disks do.
-            is_good.set(is_good.get() || (asked.ask == Ask::Write && meets(root)));
-            let is_bad = meets(unused) || (meets(root) && !is_good.get());
-            (asked.ask == Ask::Read && is_bad).then_some(Fault::Fail)
+        lun.set_rule(move |request| {
+            let covers = |bad| request.at <= bad && bad < request.at + request.len as u64;
+            // As on most drives, a write remaps the bad block.
+            is_good.set(is_good.get() || (request.op == Op::Write && covers(root)));
+            let is_bad = covers(unused) || (covers(root) && !is_good.get());
+            (request.op == Op::Read && is_bad).then_some(Fault::Fail)
         });
         let b = mount(&env, "b").await;
-        left_after(&b, async {
-            within(&env, 60_000, taken_over(&env, &b, 1)).await;
-            b.lookup(b.root(), b"f").await.expect("was synced");
+        then_unmount(&b, async {
+            within(&env, 60_000, wait_for_takeovers(&env, &b, 1)).await;
+            b.lookup(b.root(), b"f").await.expect("synced data survives");
         })
         .await;
     });
 }
 
-/// Of two headers the newer one was damaged. The record with which the replay had to begin
-/// according to the older one was written over by then, and nothing was replayed.
+/// The newer header was damaged, and the older one pointed to an overwritten record, so nothing was
+/// replayed.
 #[test]
-fn a_header_whose_first_record_is_gone_hides_no_records() {
-    let (env, time, disk) = env_with_lun(256 << 20);
+fn an_outdated_header_hides_no_records() {
+    let (env, time, lun) = env_with_lun(256 << 20);
     block_on(&time, async {
-        formatted(&env).await;
+        mkfs(&env).await;
         let a = mount(&env, "a").await;
         let mut old = None;
         served(&[&a], async {
             for number in 0..400 {
                 let id = a.create(a.root(), format!("{number}").as_bytes(), file()).await;
-                a.fsync(id.expect("works").id).await.expect("works");
+                a.fsync(id.expect("works").id).await.expect("fsync");
                 if number == 100 {
-                    let headers = journal_headers(&disk, &a);
+                    let headers = journal_headers(&lun, &a);
                     let (at, _) =
-                        headers.iter().max_by_key(|(_, of)| of.version.count).expect("two");
-                    old = Some((*at, disk.get(at.offset(), BLOCK)));
+                        headers.iter().max_by_key(|(_, of)| of.version.count).expect("max_by_key");
+                    old = Some((*at, lun.get(at.offset(), BLOCK)));
                 }
             }
         })
         .await;
         env.fence.leave(a.slot());
-        let (place, bytes) = old.expect("it was read");
-        for (at, _) in journal_headers(&disk, &a) {
-            disk.put(at.offset(), if at == place { &bytes } else { &DAMAGED });
+        let (old_at, bytes) = old.expect("it was read");
+        for (at, _) in journal_headers(&lun, &a) {
+            lun.put(at.offset(), if at == old_at { &bytes } else { &DAMAGED });
         }
         let b = mount(&env, "b").await;
-        left_after(&b, async {
-            within(&env, 60_000, b.lookup(b.root(), b"399")).await.expect("was synced");
+        then_unmount(&b, async {
+            within(&env, 60_000, b.lookup(b.root(), b"399")).await.expect("synced data survives");
         })
         .await;
         check_clean(&env).await;
     });
 }
 
-/// A record is missing before the last ones: what it had made durable must not be passed over.
+/// Replay must not skip the synced changes of the missing record.
 #[test]
 fn a_journal_without_headers_that_lacks_a_record_is_not_replayed() {
     for times in [6, 400] {
-        let (env, time, disk) = env_with_lun(256 << 20);
+        let (env, time, lun) = env_with_lun(256 << 20);
         block_on(&time, async {
-            let (b, ring) = left_behind(&env, &disk, times).await;
+            let (b, ring) = die_without_headers(&env, &lun, times).await;
             let volume = b.superblock().volume;
             let blocks = (0..1024 - JOURNAL_RING).map(|offset| ring.plus(offset));
             let heads = blocks.filter_map(|at| {
-                Some((RecordHead::decode(&disk.get(at.offset(), BLOCK), volume, at).ok()?, at))
+                Some((RecordHead::decode(&lun.get(at.offset(), BLOCK), volume, at).ok()?, at))
             });
             let mut heads: Vec<_> = heads.map(|(head, at)| (head.sequence, at)).collect();
             heads.sort();
-            disk.put(heads[heads.len() - 3].1.offset(), &DAMAGED);
+            lun.put(heads[heads.len() - 3].1.offset(), &DAMAGED);
             served(&[&b], sleep(&env, 10_000)).await;
             assert_eq!(b.counters().takeovers, 0);
             assert!(b.counters().claims_handed_back > 0);

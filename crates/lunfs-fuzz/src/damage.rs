@@ -1,30 +1,30 @@
-//! How an input becomes damage: flips, swaps, replays from the past, and lies with right checksums.
+//! Turns an input into damage: bit flips, swaps, stale blocks and forged structures.
 //!
-//! One damage takes eight bytes of the input:
+//! Each damage consumes eight bytes of the input:
 //!
 //! ```text
 //!   byte    0        1        2..4      4..6     6..8
-//!         what    flags      place      one     other
+//!         action   flags     region     one     other
 //! ```
 
 use lunfs_format::{BLOCK, Lock, Lvb, RECORD, VolumeId, layout, peek_header, stored_checksum};
 
-use crate::history::{History, Place};
+use crate::history::{History, Region};
 use crate::input::Choices;
 use crate::seal::seal;
 use crate::world::Image;
 
-/// Damages of one input at most.
+/// Maximum number of damages per input.
 const DAMAGES_MAX: usize = 12;
 
-/// The checksum is made right again.
+/// Flag: recompute the checksum.
 const SEALED: u8 = 1;
-/// It says that it was written for the place where it is.
+/// Flag: set the header's address to the block's location.
 const READDRESSED: u8 = 2;
-/// The lock in front of it vouches for it.
-const STAMPED: u8 = 4;
+/// Flag: update the lock value block in the preceding lock.
+const LVB_UPDATED: u8 = 4;
 
-/// Numbers at which arithmetic ends.
+/// Boundary values.
 const EDGES: [u64; 32] = [
     0,
     1,
@@ -60,100 +60,101 @@ const EDGES: [u64; 32] = [
     u64::MAX,
 ];
 
-/// What became of an image.
+/// A damaged image.
 pub struct Damaged {
     /// The image.
     pub image: Image,
-    /// No checksum was made right: whatever changed is noise, or was true once.
-    pub is_honest: bool,
-    /// How many damages there were.
+    /// No checksum was forged: every change is noise or an earlier valid version.
+    pub is_unforged: bool,
+    /// Number of damages applied.
     pub count: usize,
 }
 
-/// Does to `image` what the input says, at the given places.
+/// Applies the input's damages to `regions` of `image`.
 pub fn damage(
     mut image: Image,
     history: &History,
-    places: &[Place],
+    regions: &[Region],
     choices: &mut Choices<'_>,
 ) -> Damaged {
-    let (mut is_honest, mut count) = (true, 0);
+    let (mut is_unforged, mut count) = (true, 0);
     while !choices.is_over() && count < DAMAGES_MAX {
-        let (what, flags) = (choices.byte(), choices.byte());
-        let (place, one, other) = (choices.word(), choices.word(), choices.word());
-        let place = pick(places, place);
-        // Nobody vouches for contents: bytes that change there show.
-        let is_structure = lunfs_format::kind_of(slice_of(&image, place)).is_some();
-        let is_whole = change(&mut image, history, places, (what, place, one, other));
-        let lies = flags & (SEALED | READDRESSED | STAMPED) != 0;
-        if lies {
-            vouch(&mut image, history.superblock.volume, place, flags);
+        let (action, flags) = (choices.byte(), choices.byte());
+        let (region, one, other) = (choices.word(), choices.word(), choices.word());
+        let region = pick(regions, region);
+        // File data has no checksum, so changes there are undetectable.
+        let is_structure = lunfs_format::kind_of(slice_of(&image, region)).is_some();
+        let is_detectable = change(&mut image, history, regions, (action, region, one, other));
+        let is_forged = flags & (SEALED | READDRESSED | LVB_UPDATED) != 0;
+        if is_forged {
+            forge(&mut image, history.superblock.volume, region, flags);
         }
-        is_honest &= is_structure && is_whole && !lies;
+        is_unforged &= is_structure && is_detectable && !is_forged;
         count += 1;
     }
-    Damaged { image, is_honest, count }
+    Damaged { image, is_unforged, count }
 }
 
-fn pick(places: &[Place], number: u16) -> Place {
-    places[usize::from(number) % places.len()]
+fn pick(regions: &[Region], number: u16) -> Region {
+    regions[usize::from(number) % regions.len()]
 }
 
-/// Changes the image; `false` if that can leave a right checksum over what was never true.
+/// Applies one damage. Returns `false` if checksums may hide a state that never existed.
 fn change(
     image: &mut Image,
     history: &History,
-    places: &[Place],
-    (what, place, one, other): (u8, Place, u16, u16),
+    regions: &[Region],
+    (action, region, one, other): (u8, Region, u16, u16),
 ) -> bool {
     let past = &history.snapshots[usize::from(one) % history.snapshots.len()];
-    let beside = pick(places, one);
-    match what % 16 {
+    let second = pick(regions, one);
+    match action % 16 {
         0 => {
-            let bit = usize::from(one) % (place.len * 8);
-            bytes_of(image, place)[bit / 8] ^= 1 << (bit % 8);
+            let bit = usize::from(one) % (region.len * 8);
+            bytes_of(image, region)[bit / 8] ^= 1 << (bit % 8);
         }
         1 => {
-            let at = usize::from(one) % place.len;
-            bytes_of(image, place)[at] = other as u8;
+            let at = usize::from(one) % region.len;
+            bytes_of(image, region)[at] = other as u8;
         }
         2 => {
-            swap(image, place, beside);
-            return lunfs_format::kind_of(slice_of(image, place)).is_some();
+            swap(image, region, second);
+            return lunfs_format::kind_of(slice_of(image, region)).is_some();
         }
-        3 => copy(past, place, image, place),
+        3 => copy(past, region, image, region),
         4 => {
             let from = image.clone();
-            copy(&from, beside, image, place);
+            copy(&from, second, image, region);
         }
-        5 => bytes_of(image, place).fill(0),
+        5 => bytes_of(image, region).fill(0),
         6 => {
-            // Torn: a part is of the past.
-            let keep = RECORD * (1 + usize::from(other) % 7).min(place.len / RECORD);
-            let old = slice_of(past, place)[keep.min(place.len)..].to_vec();
-            bytes_of(image, place)[keep.min(place.len)..].copy_from_slice(&old);
+            // A torn write: the tail is from an earlier snapshot.
+            let keep = RECORD * (1 + usize::from(other) % 7).min(region.len / RECORD);
+            let old = slice_of(past, region)[keep.min(region.len)..].to_vec();
+            bytes_of(image, region)[keep.min(region.len)..].copy_from_slice(&old);
         }
         7 => {
-            for same in places.iter().filter(|p| p.group() == place.group()) {
+            for same in regions.iter().filter(|p| p.group() == region.group()) {
                 copy(past, *same, image, *same);
             }
             return false;
         }
-        8..=10 => set_field(image, place, one, |_| edge(other, places)),
+        8..=10 => set_field(image, region, one, |_| edge(other, regions)),
         11 | 12 => {
             let delta = u64::from(other % 32).wrapping_sub(16);
-            set_field(image, place, one, |old| old.wrapping_add(delta));
+            set_field(image, region, one, |old| old.wrapping_add(delta));
         }
         13 | 14 => {
-            let from = pick(places, other);
+            let from = pick(regions, other);
             let value =
                 field(slice_of(image, from), one).map_or(0, |f| f.get(slice_of(image, from)));
-            set_field(image, place, one, |_| value);
+            set_field(image, region, one, |_| value);
         }
         _ => {
-            // Two words change places: entries, runs, children.
-            let (a, b) = (usize::from(one) % (place.len / 8), usize::from(other) % (place.len / 8));
-            let bytes = bytes_of(image, place);
+            // Swap two words, such as entries, runs or children.
+            let (a, b) =
+                (usize::from(one) % (region.len / 8), usize::from(other) % (region.len / 8));
+            let bytes = bytes_of(image, region);
             for i in 0..8 {
                 bytes.swap(a * 8 + i, b * 8 + i);
             }
@@ -162,15 +163,15 @@ fn change(
     true
 }
 
-fn edge(number: u16, places: &[Place]) -> u64 {
+fn edge(number: u16, regions: &[Region]) -> u64 {
     let number = usize::from(number);
     match EDGES.get(number % (2 * EDGES.len())) {
         Some(edge) => *edge,
-        None => pick(places, (number / (2 * EDGES.len())) as u16 * 7).block.0,
+        None => pick(regions, (number / (2 * EDGES.len())) as u16 * 7).block.0,
     }
 }
 
-/// A number inside a structure.
+/// The position of an integer in a structure.
 struct FieldAt {
     at: usize,
     len: usize,
@@ -186,13 +187,13 @@ impl FieldAt {
     }
 
     fn set(&self, bytes: &mut [u8], value: u64) {
-        if let Some(place) = bytes.get_mut(self.at..self.at + self.len) {
-            place.copy_from_slice(&value.to_le_bytes()[..self.len]);
+        if let Some(region) = bytes.get_mut(self.at..self.at + self.len) {
+            region.copy_from_slice(&value.to_le_bytes()[..self.len]);
         }
     }
 }
 
-/// The field that a number means: one that the format knows, or any word.
+/// Selects a field of the format for even numbers, and an arbitrary word otherwise.
 fn field(bytes: &[u8], number: u16) -> Option<FieldAt> {
     let number = usize::from(number);
     let known = lunfs_format::kind_of(bytes)
@@ -205,58 +206,54 @@ fn field(bytes: &[u8], number: u16) -> Option<FieldAt> {
     let header = layout::ALL[0].fields.iter();
     let fields: Vec<_> = header.chain(layout.fields.iter().skip(1)).collect();
     let number = number / 2;
-    let chosen = fields[number % fields.len()];
-    let words = chosen.size.div_ceil(8);
-    let at = chosen.offset + number / fields.len() % words * 8;
-    Some(FieldAt { at, len: chosen.size.min(8).min(chosen.offset + chosen.size - at) })
+    let selected = fields[number % fields.len()];
+    let words = selected.size.div_ceil(8);
+    let at = selected.offset + number / fields.len() % words * 8;
+    Some(FieldAt { at, len: selected.size.min(8).min(selected.offset + selected.size - at) })
 }
 
-fn set_field(image: &mut Image, place: Place, number: u16, new: impl FnOnce(u64) -> u64) {
-    let bytes = bytes_of(image, place);
+fn set_field(image: &mut Image, region: Region, number: u16, new: impl FnOnce(u64) -> u64) {
+    let bytes = bytes_of(image, region);
     if let Some(field) = field(bytes, number) {
         let value = new(field.get(bytes));
         field.set(bytes, value);
     }
 }
 
-fn slice_of(image: &Image, place: Place) -> &[u8] {
-    &image.block(place.block)[place.offset..place.offset + place.len]
+fn slice_of(image: &Image, region: Region) -> &[u8] {
+    &image.block(region.block)[region.offset..region.offset + region.len]
 }
 
-fn bytes_of(image: &mut Image, place: Place) -> &mut [u8] {
-    &mut image.block_mut(place.block)[place.offset..place.offset + place.len]
+fn bytes_of(image: &mut Image, region: Region) -> &mut [u8] {
+    &mut image.block_mut(region.block)[region.offset..region.offset + region.len]
 }
 
-fn copy(from: &Image, source: Place, into: &mut Image, target: Place) {
-    if source == target && target.len == BLOCK {
-        into.take_from(from, target.block);
-        return;
-    }
+fn copy(from: &Image, source: Region, into: &mut Image, target: Region) {
     let len = source.len.min(target.len);
     let bytes = slice_of(from, source)[..len].to_vec();
     bytes_of(into, target)[..len].copy_from_slice(&bytes);
 }
 
-fn swap(image: &mut Image, one: Place, other: Place) {
+fn swap(image: &mut Image, one: Region, other: Region) {
     let before = image.clone();
     copy(&before, other, image, one);
     copy(&before, one, image, other);
 }
 
-/// Makes wrong bytes look right: address, checksum, and the stamp in the lock that covers them.
-fn vouch(image: &mut Image, volume: VolumeId, place: Place, flags: u8) {
-    if flags & READDRESSED != 0 && place.offset == 0 && place.len == BLOCK {
-        let address = place.block.0.to_le_bytes();
-        bytes_of(image, place)[32..40].copy_from_slice(&address);
+/// Makes the address, checksum and lock value block match the damaged bytes.
+fn forge(image: &mut Image, volume: VolumeId, region: Region, flags: u8) {
+    if flags & READDRESSED != 0 && region.offset == 0 && region.len == BLOCK {
+        let address = region.block.0.to_le_bytes();
+        bytes_of(image, region)[32..40].copy_from_slice(&address);
     }
-    seal(bytes_of(image, place));
-    if flags & STAMPED == 0 || place.block.0 == 0 {
+    seal(bytes_of(image, region));
+    if flags & LVB_UPDATED == 0 || region.block.0 == 0 {
         return;
     }
-    let at = lunfs_format::BlockNo(place.block.0 - 1);
-    let Ok(header) = peek_header(slice_of(image, place)) else { return };
+    let at = lunfs_format::BlockNo(region.block.0 - 1);
+    let Ok(header) = peek_header(slice_of(image, region)) else { return };
     let Ok(mut lock) = Lock::decode(&image.block(at)[..RECORD], volume, at) else { return };
-    let checksum = stored_checksum(slice_of(image, place));
+    let checksum = stored_checksum(slice_of(image, region));
     lock.lvb = Lvb { version: header.version, checksum };
     image.block_mut(at)[..RECORD].copy_from_slice(&lock.encode(volume, at)[..]);
 }

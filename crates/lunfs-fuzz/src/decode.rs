@@ -1,10 +1,9 @@
 //! One target per decoder.
 //!
-//! The first byte of an input says whether the rest is taken as it is, or dressed: given the header
-//! and the checksum that the decoder looks for, so that it reaches the fields.
+//! The first input byte selects whether the rest is decoded as is, or gets a valid header and
+//! checksum so that it reaches the fields.
 //!
-//! What must hold: no bytes make a decoder panic, and what it accepts is what the encoder writes,
-//! byte for byte: one value has one image.
+//! No input may make a decoder panic, and an accepted input must re-encode to the same bytes.
 
 use lunfs_format::{
     Acl, BLOCK, BlockNo, Doorbell, EntryValue, Group, Heartbeat, Inode, JournalHeader, LayerRef,
@@ -12,14 +11,14 @@ use lunfs_format::{
     VolumeId, kind, kind_of, peek_header,
 };
 
-use crate::seal::dress;
+use crate::seal::add_header;
 
 const VOLUME: VolumeId = VolumeId(*b"sample volume 01");
-/// Where the golden images lie, as tests/golden.rs of lunfs-format has it.
+/// The addresses that tests/golden.rs of lunfs-format uses for the golden images.
 const AT: BlockNo = BlockNo(2051);
 const SLOT: SlotNo = SlotNo(7);
 const ENTRY: u32 = 6;
-/// Addresses in the heartbeat region: eight records a slot, the heartbeat first.
+/// A slot has eight sectors, the heartbeat first.
 const HEARTBEAT_ADDRESS: u64 = 7 * 8;
 const BELL_ADDRESS: u64 = HEARTBEAT_ADDRESS + 1 + ENTRY as u64;
 
@@ -35,26 +34,26 @@ fn with_mode(image: &[u8]) -> Vec<u8> {
     [&[1], image].concat()
 }
 
-/// The bytes to decode: exactly `len` if they are dressed.
-fn dressed(input: &[u8], len: usize, kind: u16, address: u64) -> Vec<u8> {
+/// The bytes to decode; resized to `len` if they get a header.
+fn prepared(input: &[u8], len: usize, kind: u16, address: u64) -> Vec<u8> {
     let Some((mode, rest)) = input.split_first() else { return Vec::new() };
     let mut bytes = rest.to_vec();
     if mode & 1 == 1 {
         bytes.resize(len, 0);
-        dress(&mut bytes, kind, VOLUME.0, address);
+        add_header(&mut bytes, kind, VOLUME.0, address);
     }
     bytes
 }
 
-/// A record may come with the rest of its logical block.
-fn is_same(found: &[u8], written: &[u8]) {
-    assert!(found.starts_with(written), "what was accepted is not what is written");
+/// A sector may be followed by the zero padding of its logical block.
+fn assert_round_trip(found: &[u8], written: &[u8]) {
+    assert!(found.starts_with(written), "accepted bytes do not round-trip");
     assert!(found[written.len()..].iter().all(|byte| *byte == 0));
 }
 
 pub fn header(input: &[u8]) {
     for (kind, len) in [(kind::NODE, BLOCK), (kind::LOCK, RECORD)] {
-        let bytes = dressed(input, len, kind, AT.0);
+        let bytes = prepared(input, len, kind, AT.0);
         if let Ok(header) = peek_header(&bytes) {
             assert_eq!(kind_of(&bytes), Some(header.kind));
         }
@@ -66,13 +65,13 @@ pub fn header_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn superblock(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::SUPERBLOCK, 0);
+    let bytes = prepared(input, BLOCK, kind::SUPERBLOCK, 0);
     if let Ok(value) = Superblock::decode(&bytes, BlockNo(0)) {
         let geometry = value.geometry();
         assert!(geometry.group_of(value.root).is_some());
         let end = geometry.group_start(geometry.group_count);
-        assert!(end.0 <= geometry.volume_blocks, "a cluster ends behind the volume");
-        is_same(&bytes, &value.encode(BlockNo(0))[..]);
+        assert!(end.0 <= geometry.volume_blocks, "a group extends beyond the volume");
+        assert_round_trip(&bytes, &value.encode(BlockNo(0))[..]);
     }
 }
 
@@ -81,9 +80,9 @@ pub fn superblock_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn heartbeat(input: &[u8]) {
-    let bytes = dressed(input, RECORD, kind::HEARTBEAT, HEARTBEAT_ADDRESS);
+    let bytes = prepared(input, RECORD, kind::HEARTBEAT, HEARTBEAT_ADDRESS);
     if let Ok(value) = Heartbeat::decode(&bytes, VOLUME, SLOT) {
-        is_same(&bytes, &value.encode(VOLUME)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME)[..]);
     }
 }
 
@@ -92,9 +91,9 @@ pub fn heartbeat_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn doorbell(input: &[u8]) {
-    let bytes = dressed(input, RECORD, kind::DOORBELL, BELL_ADDRESS);
+    let bytes = prepared(input, RECORD, kind::DOORBELL, BELL_ADDRESS);
     if let Ok(value) = Doorbell::decode(&bytes, VOLUME, SLOT, ENTRY) {
-        is_same(&bytes, &value.encode(VOLUME, SLOT, ENTRY)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, SLOT, ENTRY)[..]);
     }
 }
 
@@ -103,9 +102,9 @@ pub fn doorbell_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn lock(input: &[u8]) {
-    let bytes = dressed(input, RECORD, kind::LOCK, AT.0);
+    let bytes = prepared(input, RECORD, kind::LOCK, AT.0);
     if let Ok(value) = Lock::decode(&bytes, VOLUME, AT) {
-        is_same(&bytes, &value.encode(VOLUME, AT)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
@@ -114,9 +113,9 @@ pub fn lock_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn group(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::GROUP, AT.0);
+    let bytes = prepared(input, BLOCK, kind::GROUP, AT.0);
     if let Ok(value) = Group::decode(&bytes, VOLUME, AT) {
-        is_same(&bytes, &value.encode(VOLUME, AT)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
@@ -125,9 +124,9 @@ pub fn group_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn inode(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::INODE, AT.0);
+    let bytes = prepared(input, BLOCK, kind::INODE, AT.0);
     if let Ok(value) = Inode::decode(&bytes, VOLUME, AT) {
-        is_same(&bytes, &value.encode(VOLUME, AT)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
@@ -136,9 +135,9 @@ pub fn inode_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn node(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::NODE, AT.0);
+    let bytes = prepared(input, BLOCK, kind::NODE, AT.0);
     if let Ok(value) = NodeBlock::decode(&bytes, VOLUME, AT) {
-        is_same(&bytes, &value.encode(VOLUME, AT)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
@@ -147,9 +146,9 @@ pub fn node_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn journal_header(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::JOURNAL_HEADER, AT.0);
+    let bytes = prepared(input, BLOCK, kind::JOURNAL_HEADER, AT.0);
     if let Ok(value) = JournalHeader::decode(&bytes, VOLUME, AT) {
-        is_same(&bytes, &value.encode(VOLUME, AT)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
@@ -158,9 +157,9 @@ pub fn tail_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn journal_record(input: &[u8]) {
-    let bytes = dressed(input, BLOCK, kind::JOURNAL_RECORD, AT.0);
+    let bytes = prepared(input, BLOCK, kind::JOURNAL_RECORD, AT.0);
     if let Ok(value) = RecordHead::decode(&bytes, VOLUME, AT) {
-        is_same(&bytes, &value.encode(VOLUME, AT)[..]);
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }
 }
 
@@ -198,7 +197,7 @@ pub fn range_lock_seeds() -> Vec<Vec<u8>> {
     vec![include_bytes!("../../lunfs-format/tests/golden/range_lock.bin").to_vec()]
 }
 
-/// The record of a host that has a file open: its key, then the 17 bytes of its value.
+/// An opener entry: its key, then 17 bytes of value.
 pub fn opener(input: &[u8]) {
     let Some((key, value)) = input.split_last_chunk::<17>() else { return };
     if let Ok(opener) = Opener::decode(key, value) {
@@ -231,7 +230,7 @@ pub fn snapshot_seeds() -> Vec<Vec<u8>> {
     vec![include_bytes!("../../lunfs-format/tests/golden/snapshot.bin").to_vec()]
 }
 
-/// Layers below another: a hint, of which any part may be left out.
+/// The backing chain hint, of which the decoder may drop any part.
 pub fn layers_below(input: &[u8]) {
     let layers = LayerRef::decode_all(input);
     let written: Vec<u8> = layers.iter().flat_map(|layer| layer.encode()).collect();

@@ -1,6 +1,6 @@
-//! Bytes of an input as the choices that it makes, and inputs made by chance.
+//! Decoding of fuzz inputs, and generation of pseudo-random ones.
 
-/// Choices that an input makes, one after the other; zeroes when it has no more.
+/// Reads values from an input; yields zeroes after its end.
 pub struct Choices<'a>(&'a [u8]);
 
 impl<'a> Choices<'a> {
@@ -27,12 +27,12 @@ impl<'a> Choices<'a> {
     }
 }
 
-/// Longest noise.
+/// Maximum length of a noise input.
 const NOISE_MAX: u64 = 96;
-/// Most changes of a seed.
+/// Maximum number of mutations of a seed.
 const CHANGES_MAX: u64 = 6;
 
-/// Numbers that look random.
+/// A xorshift generator.
 pub struct Random(u64);
 
 impl Random {

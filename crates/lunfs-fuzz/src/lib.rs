@@ -1,18 +1,18 @@
-//! What any bytes may do to lunfs: fuzz targets as plain functions.
+//! Fuzz targets as plain functions.
 //!
-//! | module | what it owns |
+//! | module | role |
 //! |---|---|
 //! | `decode` | one target per decoder |
-//! | `volume` | whole images and journals: damage, then mount, use, check, mend |
-//! | `history` | an undamaged volume and its past, made once by the real core |
-//! | `damage` | how an input becomes flips, swaps, replays and lies with right checksums |
-//! | `session` | what a host does with a damaged volume |
-//! | `oracle` | what must hold whatever it met |
-//! | `world` | the four doors: a disk in memory, time, marks of life, chance; all bounded |
+//! | `volume` | whole images and journals: damage, mount, use, check, repair |
+//! | `history` | an undamaged volume and its earlier states |
+//! | `damage` | turns an input into damage |
+//! | `session` | the workload on a damaged volume |
+//! | `oracle` | invariants of the results |
+//! | `world` | the bounded in-memory environment |
 //!
-//! A target is given bytes and panics when a rule is broken. It draws on nothing else, so the same
-//! bytes do the same for ever: under libFuzzer (`fuzz/`), in `cargo test`, or from a file
-//! (`cargo run -p lunfs-fuzz`). See docs/testing.md#fuzzing.
+//! A target panics when an invariant is violated. It depends only on its input, so a finding
+//! reproduces under libFuzzer (`fuzz/`), in `cargo test` and from a file (`cargo run -p
+//! lunfs-fuzz`). See docs/testing.md.
 
 #![forbid(unsafe_code)]
 
@@ -26,12 +26,12 @@ mod session;
 mod volume;
 mod world;
 
-/// Something that must stand any bytes.
+/// A fuzz target.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// Its name, also that of its program under `fuzz/` and of its folder under `corpus/`.
+    /// Also the name of its binary under `fuzz/` and its directory under `corpus/`.
     pub name: &'static str,
-    /// Does everything with these bytes; panics when a rule is broken.
+    /// Runs one input; panics on a violation.
     pub run: fn(&[u8]),
     /// Inputs from which a fuzzer starts.
     pub seeds: fn() -> Vec<Vec<u8>>,
@@ -41,11 +41,11 @@ pub struct Target {
 pub const TARGETS: [Target; 20] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
-    Target { name: "pulse", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
+    Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
     Target { name: "doorbell", run: decode::doorbell, seeds: decode::doorbell_seeds },
     Target { name: "lock", run: decode::lock, seeds: decode::lock_seeds },
-    Target { name: "cluster", run: decode::group, seeds: decode::group_seeds },
-    Target { name: "descriptor", run: decode::inode, seeds: decode::inode_seeds },
+    Target { name: "group", run: decode::group, seeds: decode::group_seeds },
+    Target { name: "inode", run: decode::inode, seeds: decode::inode_seeds },
     Target { name: "node", run: decode::node, seeds: decode::node_seeds },
     Target { name: "journal_header", run: decode::journal_header, seeds: decode::tail_seeds },
     Target { name: "journal_record", run: decode::journal_record, seeds: decode::record_seeds },
@@ -66,17 +66,16 @@ pub fn target(name: &str) -> Option<Target> {
     TARGETS.into_iter().find(|target| target.name == name)
 }
 
-/// Runs the target with this name: what the programs under `fuzz/` are.
+/// Runs the named target: the entry point of the binaries under `fuzz/`.
 ///
 /// # Panics
-/// If there is no such target, or a rule is broken.
+/// If the target does not exist or finds a violation.
 pub fn run(name: &str, input: &[u8]) {
     let target = target(name).unwrap_or_else(|| panic!("no target {name}"));
     (target.run)(input);
 }
 
-/// The `number`th of endlessly many inputs that look random and are the same in each run: a seed
-/// of the target, changed a little, or noise.
-pub fn chosen(target: &Target, number: u64) -> Vec<u8> {
+/// The reproducible pseudo-random input with this number: a mutated seed, or noise.
+pub fn generated(target: &Target, number: u64) -> Vec<u8> {
     input::Random::new(number).varied(&(target.seeds)())
 }

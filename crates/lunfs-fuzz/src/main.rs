@@ -1,4 +1,4 @@
-//! Runs fuzz targets without a fuzzer: seeds, chosen inputs, or files.
+//! Runs fuzz targets without libFuzzer, on seeds, generated inputs or files.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,27 +9,27 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use lunfs_fuzz::{TARGETS, Target, chosen, target};
+use lunfs_fuzz::{TARGETS, Target, generated, target};
 
 thread_local! {
-    /// Where the last panic was.
-    static PLACE: Cell<String> = const { Cell::new(String::new()) };
+    /// Source location of the last panic.
+    static LOCATION: Cell<String> = const { Cell::new(String::new()) };
 }
 
 /// Runs one target, or all.
 #[derive(Parser)]
 struct Arguments {
-    /// Its name; all if it is left out
+    /// Target name; default: all targets
     target: Option<String>,
-    /// Files to run it on, instead of its seeds and chosen inputs
+    /// Input files to run instead of seeds and generated inputs
     files: Vec<PathBuf>,
-    /// Chosen inputs to run after the seeds
+    /// Number of generated inputs to run after the seeds
     #[arg(long, default_value_t = 200)]
     inputs: u64,
-    /// Seconds after which no further input is begun
+    /// Time limit per target in seconds
     #[arg(long, default_value_t = u64::MAX)]
     seconds: u64,
-    /// Number of the first chosen input
+    /// Number of the first generated input
     #[arg(long, default_value_t = 0)]
     from: u64,
     /// Write the seeds into this folder, and run nothing
@@ -40,18 +40,18 @@ struct Arguments {
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        PLACE.set(place);
-        if std::env::var("RUST_BACKTRACE").is_ok_and(|wish| wish == "full") {
+        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        LOCATION.set(location);
+        if std::env::var("RUST_BACKTRACE").is_ok_and(|value| value == "full") {
             eprintln!("{}", std::backtrace::Backtrace::force_capture());
         }
     }));
-    let chosen = match &arguments.target {
+    let targets = match &arguments.target {
         Some(name) => vec![target(name).with_context(|| format!("no target {name}"))?],
         None => TARGETS.to_vec(),
     };
     let mut findings = 0;
-    for target in &chosen {
+    for target in &targets {
         match &arguments.seeds_into {
             Some(folder) => write_seeds(target, folder)?,
             None => findings += run(target, &arguments)?,
@@ -69,7 +69,7 @@ fn write_seeds(target: &Target, folder: &std::path::Path) -> Result<()> {
     Ok(())
 }
 
-/// Inputs with a name by which each can be run again.
+/// The inputs, each with a label that reproduces it.
 fn inputs(target: &Target, arguments: &Arguments) -> Result<Vec<(String, Vec<u8>)>> {
     let named = |file: &PathBuf| {
         let bytes = std::fs::read(file).with_context(|| file.display().to_string())?;
@@ -81,7 +81,7 @@ fn inputs(target: &Target, arguments: &Arguments) -> Result<Vec<(String, Vec<u8>
     let seeds = (target.seeds)().into_iter().enumerate();
     let seeds = seeds.map(|(number, seed)| (format!("seed {number}"), seed));
     let numbers = arguments.from..arguments.from + arguments.inputs;
-    let others = numbers.map(|number| (format!("--from {number}"), chosen(target, number)));
+    let others = numbers.map(|number| (format!("--from {number}"), generated(target, number)));
     Ok(seeds.chain(others).collect())
 }
 
@@ -96,14 +96,14 @@ fn run(target: &Target, arguments: &Arguments) -> Result<u64> {
         }
         count += 1;
         let Err(panic) = catch_unwind(|| (target.run)(&input)) else { continue };
-        let what = panic
+        let message = panic
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
             .unwrap_or_default();
-        let what = format!("{}: {what}", PLACE.take());
-        let shape: String = what.chars().filter(|c| !c.is_ascii_digit()).take(90).collect();
-        findings.entry(shape).or_insert((0, format!("{name}: {what}\n  {input:02x?}"))).0 += 1;
+        let message = format!("{}: {message}", LOCATION.take());
+        let shape: String = message.chars().filter(|c| !c.is_ascii_digit()).take(90).collect();
+        findings.entry(shape).or_insert((0, format!("{name}: {message}\n  {input:02x?}"))).0 += 1;
     }
     let took = started.elapsed().as_secs_f64();
     println!(
@@ -111,8 +111,8 @@ fn run(target: &Target, arguments: &Arguments) -> Result<u64> {
         target.name,
         findings.len()
     );
-    for (times, what) in findings.values() {
-        println!("  {times} times, first {what}");
+    for (times, message) in findings.values() {
+        println!("  {times} times, first {message}");
     }
     Ok(findings.len() as u64)
 }

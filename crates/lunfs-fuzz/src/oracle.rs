@@ -1,4 +1,4 @@
-//! What must hold whatever a host met.
+//! Invariants that hold for any damage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,37 +11,37 @@ use crate::world::Image;
 const SECTOR: usize = 512;
 const ZEROES: [u8; SECTOR] = [0; SECTOR];
 
-/// What a host found on a volume.
+/// Observations of one session.
 #[derive(Default)]
-pub struct Found {
-    /// Errors that speak of damage.
+pub struct Observations {
+    /// Corruption errors.
     pub damage: Vec<String>,
-    /// Blocks of contents that two files showed.
+    /// Data blocks that were read through two files.
     pub shared: Vec<String>,
-    /// Sectors that are not of the file that showed them.
+    /// Sectors that belong to another file or offset.
     pub foreign: Vec<String>,
-    /// Whose contents each block was.
+    /// The first file that read each block.
     owners: BTreeMap<BlockNo, FileId>,
 }
 
-impl Found {
-    /// Takes note of an error.
+impl Observations {
+    /// Records a corruption error, or returns the value.
     ///
     /// # Panics
-    /// If it speaks of damage without saying where it is and what to do.
-    pub fn note<T>(&mut self, doing: &str, result: lunfs_core::Result<T>) -> Option<T> {
+    /// If a corruption error lacks a location or a remedy.
+    pub fn note<T>(&mut self, operation: &str, result: lunfs_core::Result<T>) -> Option<T> {
         let error = match result {
             Ok(value) => return Some(value),
             Err(error) => error,
         };
         if error.kind == Kind::Corrupt {
-            require_place_and_cure(&error);
-            self.damage.push(format!("{doing}: {error}"));
+            assert_actionable(&error);
+            self.damage.push(format!("{operation}: {error}"));
         }
         None
     }
 
-    /// Contents came from these blocks. What bears the mark of a structure was read on the way.
+    /// Attributes the blocks of one read to a file, ignoring metadata.
     pub fn owns(&mut self, id: FileId, blocks: BTreeSet<BlockNo>, image: &Image) {
         let is_contents = |block: &BlockNo| kind_of(image.block(*block)).is_none();
         for block in blocks.into_iter().filter(is_contents) {
@@ -52,11 +52,11 @@ impl Found {
         }
     }
 
-    /// These bytes were read from a file. Each sector of the past says whose it is.
+    /// Checks the tags of data read from a file.
     pub fn contents(&mut self, id: FileId, at: u64, bytes: &[u8]) {
         let first = at / SECTOR as u64;
         for (number, sector) in (first..).zip(bytes.chunks(SECTOR)) {
-            // Of a changed end only a part may be here.
+            // The last sector may be partial.
             let is_own = || sector == &sector_of(id, number)[..sector.len()];
             if sector != &ZEROES[..sector.len()] && !is_own() {
                 self.foreign.push(format!("sector {number} of {}", id.addr));
@@ -65,11 +65,10 @@ impl Found {
     }
 }
 
-/// # Panics
-/// If an error about damage does not say where it is and what to do.
-pub fn require_place_and_cure(error: &Error) {
-    let has_place = error.what.bytes().any(|byte| byte.is_ascii_digit());
-    let cures = ["`lunfs check", "check the path"];
-    let has_cure = cures.iter().any(|cure| error.what.contains(cure));
-    assert!(has_place && has_cure, "an error without place or cure: {error}");
+/// Panics if a corruption error lacks a location or a remedy.
+pub fn assert_actionable(error: &Error) {
+    let has_location = error.what.bytes().any(|byte| byte.is_ascii_digit());
+    let remedies = ["`lunfs check", "check the path"];
+    let has_remedy = remedies.iter().any(|remedy| error.what.contains(remedy));
+    assert!(has_location && has_remedy, "an error without location or remedy: {error}");
 }

@@ -1,10 +1,10 @@
-//! Right checksums for wrong bytes: lies that reach deeper than noise.
+//! Valid checksums for damaged bytes, so that damage gets past the decoders.
 
 use lunfs_format::{BLOCK, RECORD, kind, kind_of};
 
 const MAGIC: &[u8; 4] = b"LNFS";
 
-/// Bytes of the structure that starts here: of a record, or of a block.
+/// The length of the structure that starts here: a sector or a block.
 pub fn length(bytes: &[u8]) -> usize {
     match kind_of(bytes) {
         Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD.min(bytes.len()),
@@ -12,7 +12,7 @@ pub fn length(bytes: &[u8]) -> usize {
     }
 }
 
-/// Makes the checksum of a record or block right again.
+/// Recomputes the checksum of a sector or block.
 pub fn seal(bytes: &mut [u8]) {
     let len = length(bytes);
     if len < 8 {
@@ -23,9 +23,8 @@ pub fn seal(bytes: &mut [u8]) {
     bytes[4..8].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Makes the header say what a decoder looks for, whatever it said: magic, kind, format, volume and
-/// address; then seals it.
-pub fn dress(bytes: &mut [u8], kind: u16, volume: [u8; 16], address: u64) {
+/// Writes a valid magic, kind, format, volume, address and checksum.
+pub fn add_header(bytes: &mut [u8], kind: u16, volume: [u8; 16], address: u64) {
     bytes[..4].copy_from_slice(MAGIC);
     bytes[8..10].copy_from_slice(&kind.to_le_bytes());
     bytes[10..16].fill(0);

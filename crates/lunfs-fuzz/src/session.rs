@@ -1,7 +1,6 @@
-//! What a host does with a damaged volume: mount, look at everything, change much, leave.
+//! The workload on a damaged volume: mount, read everything, modify, unmount.
 //!
-//! An operation that waits for ever in virtual time is given up, and with it the session: a host
-//! that was killed.
+//! An operation that times out in virtual time ends the session, as if the host were killed.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -11,92 +10,99 @@ use lunfs_core::{
     Access, Attr, DirEntry, Fallocate, FileId, FileKind, Moment, RenameMode, Seek, SetAttr, Volume,
     XattrMode,
 };
+use lunfs_format::{BLOCK, BlockNo};
+use lunfs_testkit::{Event, Op, Stage};
 
 use crate::history::{DISKS, Host, mount, new, tagged};
-use crate::oracle::Found;
+use crate::oracle::Observations;
 use crate::world::World;
 
 /// How long an operation may wait: longer than recovering two hosts takes.
 const OPERATION_MS: u64 = 20_000;
 /// How long a session may take.
 const SESSION_MS: u64 = 120_000;
-/// Objects that a walk looks at.
+/// Maximum number of objects per walk.
 const OBJECTS_MAX: usize = 160;
-/// Entries of a directory that a walk looks at.
+/// Maximum number of entries read per directory.
 const ENTRIES_MAX: usize = 400;
 /// Bytes read at the start of a file.
 const READ: usize = 128 * 1024;
 
 /// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum SessionEnd {
     /// Unmounted.
-    Left,
-    /// It could not mount, or stopped.
+    Unmounted,
+    /// The mount or unmount failed, or the host self-fenced.
     Stopped,
-    /// Something waited for too long.
-    GaveUp,
+    /// An operation or the session timed out.
+    TimedOut,
 }
 
-/// What to do.
+/// The workload of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plan {
-    /// Only look.
-    Look,
-    /// Look, change, look again.
+    /// Read everything.
+    Read,
+    /// Read, modify, read again.
     Change,
 }
 
-struct GaveUp;
+struct TimedOut;
 
 struct Session<'w> {
     world: &'w World,
     volume: &'w Volume,
-    found: &'w mut Found,
-    /// What turned out to be a disk.
+    found: &'w mut Observations,
+    /// Files known to be disks.
     disks: BTreeSet<FileId>,
 }
 
 /// Mounts, does as planned, unmounts.
-pub async fn session(world: &World, plan: Plan, found: &mut Found) -> Ended {
+pub async fn session(world: &World, plan: Plan, found: &mut Observations) -> SessionEnd {
     let mounted = world.within(OPERATION_MS, mount(world, "z")).await;
-    let Some(mounted) = mounted else { return Ended::GaveUp };
-    let Some(mut host) = found.note("mount", mounted) else { return Ended::Stopped };
-    let ended = lived(world, &mut host, plan, found).await;
-    world.marks.kill(host.volume.slot());
+    let Some(mounted) = mounted else { return SessionEnd::TimedOut };
+    let Some(mut host) = found.note("mount", mounted) else { return SessionEnd::Stopped };
+    let ended = run_mounted(world, &mut host, plan, found).await;
+    world.fence.kill(host.volume.slot());
     ended
 }
 
-async fn lived(world: &World, host: &mut Host, plan: Plan, found: &mut Found) -> Ended {
+async fn run_mounted(
+    world: &World,
+    host: &mut Host,
+    plan: Plan,
+    found: &mut Observations,
+) -> SessionEnd {
     let volume = host.volume.clone();
-    let story = world.within(SESSION_MS, async {
+    let scenario = world.within(SESSION_MS, async {
         let disks = BTreeSet::new();
         let mut session = Session { world, volume: &volume, found, disks };
         session.run(plan).await?;
         let left = session.within("unmount", volume.unmount()).await?;
         Ok(left.is_some())
     });
-    match select(pin!(story), &mut host.serving).await {
-        Either::Left((Some(Ok(true)), _)) => Ended::Left,
-        Either::Left((Some(Ok(false)), _)) | Either::Right(_) => Ended::Stopped,
-        Either::Left((Some(Err(GaveUp)) | None, _)) => Ended::GaveUp,
+    match select(pin!(scenario), &mut host.serving).await {
+        Either::Left((Some(Ok(true)), _)) => SessionEnd::Unmounted,
+        Either::Left((Some(Ok(false)), _)) | Either::Right(_) => SessionEnd::Stopped,
+        Either::Left((Some(Err(TimedOut)) | None, _)) => SessionEnd::TimedOut,
     }
 }
 
 impl Session<'_> {
-    /// What an operation ended with, if it went well.
+    /// Runs an operation with a timeout; `None` if it failed.
     async fn within<T>(
         &mut self,
-        doing: &str,
-        story: impl Future<Output = lunfs_core::Result<T>>,
-    ) -> Result<Option<T>, GaveUp> {
-        let ended = self.world.within(OPERATION_MS, story).await.ok_or(GaveUp)?;
-        Ok(self.found.note(doing, ended))
+        operation: &str,
+        scenario: impl Future<Output = lunfs_core::Result<T>>,
+    ) -> Result<Option<T>, TimedOut> {
+        let ended = self.world.within(OPERATION_MS, scenario).await.ok_or(TimedOut)?;
+        Ok(self.found.note(operation, ended))
     }
 
-    async fn run(&mut self, plan: Plan) -> Result<(), GaveUp> {
+    async fn run(&mut self, plan: Plan) -> Result<(), TimedOut> {
         let files = self.walk().await?;
-        if plan == Plan::Look {
+        if plan == Plan::Read {
             return Ok(());
         }
         for (n, (dir, entry)) in files.iter().take(24).enumerate() {
@@ -105,14 +111,14 @@ impl Session<'_> {
         self.make().await?;
         self.within("hosts", self.volume.hosts()).await?;
         self.within("sync", self.volume.sync()).await?;
-        // Services run a few rounds more: reaping, adopting, putting in place.
-        self.world.pass_services().await;
+        // Let background tasks free orphans and checkpoint.
+        self.world.run_background_tasks().await;
         self.walk().await?;
         Ok(())
     }
 
-    /// Looks at everything below the root; returns all names but those of directories' insides.
-    async fn walk(&mut self) -> Result<Vec<(FileId, DirEntry)>, GaveUp> {
+    /// Reads the tree breadth-first and returns the entries with their directories.
+    async fn walk(&mut self) -> Result<Vec<(FileId, DirEntry)>, TimedOut> {
         let v = self.volume;
         self.within("space", v.space()).await?;
         let mut found = Vec::new();
@@ -125,9 +131,9 @@ impl Session<'_> {
                 if found.len() >= OBJECTS_MAX {
                     return Ok(found);
                 }
-                let looked = self.within("lookup", v.lookup(dir, &entry.name)).await?;
-                if let Some(attr) = looked.filter(|attr| seen.insert(attr.id)) {
-                    self.look(&attr).await?;
+                let attr = self.within("lookup", v.lookup(dir, &entry.name)).await?;
+                if let Some(attr) = attr.filter(|attr| seen.insert(attr.id)) {
+                    self.inspect(&attr).await?;
                     if attr.kind == FileKind::Directory {
                         dirs.push(attr.id);
                     }
@@ -138,25 +144,25 @@ impl Session<'_> {
         Ok(found)
     }
 
-    async fn names(&mut self, dir: FileId) -> Result<Vec<DirEntry>, GaveUp> {
+    async fn names(&mut self, dir: FileId) -> Result<Vec<DirEntry>, TimedOut> {
         let mut names: Vec<DirEntry> = Vec::new();
         let mut after = 0;
         while names.len() < ENTRIES_MAX {
             let page = self.within("readdir", self.volume.readdir(dir, after, 32)).await?;
             let Some(page) = page else { break };
             let Some(last) = page.last() else { break };
-            assert!(last.cookie > after, "a listing that does not go on ends never");
+            assert!(last.cookie > after, "the readdir cookie must advance");
             after = last.cookie;
             names.extend(page);
         }
         Ok(names)
     }
 
-    async fn look(&mut self, attr: &Attr) -> Result<(), GaveUp> {
+    async fn inspect(&mut self, attr: &Attr) -> Result<(), TimedOut> {
         let (v, id) = (self.volume, attr.id);
         if attr.is_disk {
             self.disks.insert(id);
-            self.look_at_snapshots(id).await?;
+            self.inspect_snapshots(id).await?;
         }
         if let Some(names) = self.within("listxattr", v.list_xattrs(id)).await? {
             for name in names.iter().take(8) {
@@ -171,8 +177,8 @@ impl Session<'_> {
                     let end = attr.size.saturating_sub(70_000) / 512 * 512;
                     self.read(id, end, 140_000).await?;
                 }
-                for what in [Seek::Data, Seek::Hole] {
-                    self.within("seek", v.seek(id, 5000, what)).await?;
+                for whence in [Seek::Data, Seek::Hole] {
+                    self.within("seek", v.seek(id, 5000, whence)).await?;
                 }
             }
             _ => {}
@@ -180,7 +186,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    async fn look_at_snapshots(&mut self, disk: FileId) -> Result<(), GaveUp> {
+    async fn inspect_snapshots(&mut self, disk: FileId) -> Result<(), TimedOut> {
         let found = self.within("list snapshots", self.volume.snapshots(disk)).await?;
         for snapshot in found.iter().flatten().take(8) {
             let contents = self.volume.read_snapshot(disk, &snapshot.name, 0, READ);
@@ -198,25 +204,25 @@ impl Session<'_> {
         Ok(())
     }
 
-    async fn read(&mut self, id: FileId, at: u64, len: usize) -> Result<(), GaveUp> {
-        self.world.medium.listen();
+    async fn read(&mut self, id: FileId, at: u64, len: usize) -> Result<(), TimedOut> {
+        self.world.lun.start_log();
         let bytes = self.within("read", self.volume.read(id, at, len)).await?;
-        let heard = self.world.medium.heard();
+        let blocks = blocks_read(&self.world.lun.take_log());
         if let Some(bytes) = bytes {
             let owner = self.owner(id);
-            self.world.medium.with(|image| self.found.owns(owner, heard, image));
+            self.found.owns(owner, blocks, &self.world.lun.image());
             self.found.contents(owner, at, &bytes);
         }
         Ok(())
     }
 
-    /// Whose name the contents of a file bear.
+    /// The owner tag expected in a file's data.
     fn owner(&self, id: FileId) -> FileId {
         if self.disks.contains(&id) { DISKS } else { id }
     }
 
-    /// Does one of several things to what has this name.
-    async fn change(&mut self, dir: FileId, entry: &DirEntry, n: usize) -> Result<(), GaveUp> {
+    /// Applies modifications, selected by `n`, to an entry.
+    async fn change(&mut self, dir: FileId, entry: &DirEntry, n: usize) -> Result<(), TimedOut> {
         let (v, id, root) = (self.volume, entry.id, self.volume.root());
         let bytes = tagged(self.owner(id), 0, 9 * 1024);
         let moved = format!("moved-{n}").into_bytes();
@@ -262,8 +268,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Takes a snapshot away, makes another one, goes back to an old one, and clones.
-    async fn change_snapshots(&mut self, disk: FileId, n: usize) -> Result<(), GaveUp> {
+    /// Deletes and creates a snapshot, rolls back, and clones.
+    async fn change_snapshots(&mut self, disk: FileId, n: usize) -> Result<(), TimedOut> {
         let v = self.volume;
         let found = self.within("list snapshots", v.snapshots(disk)).await?.unwrap_or_default();
         if let Some(first) = found.first() {
@@ -281,8 +287,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Makes things of its own.
-    async fn make(&mut self) -> Result<(), GaveUp> {
+    /// Creates and deletes new files.
+    async fn make(&mut self) -> Result<(), TimedOut> {
         let (v, root) = (self.volume, self.volume.root());
         for n in 0..6 {
             let name = format!("made-{n}").into_bytes();
@@ -296,4 +302,14 @@ impl Session<'_> {
         }
         Ok(())
     }
+}
+
+fn blocks_read(log: &[Event]) -> BTreeSet<BlockNo> {
+    let submitted = log.iter().filter(|e| e.stage == Stage::Submitted).map(|e| &e.request);
+    let reads = submitted.filter(|request| request.op == Op::Read);
+    let size = BLOCK as u64;
+    reads
+        .flat_map(|r| r.at / size..r.at.saturating_add(r.len as u64).div_ceil(size))
+        .map(BlockNo)
+        .collect()
 }

@@ -1,46 +1,45 @@
-//! Whole images and journals, damaged as an input says, used, checked, mended; and requests at the
-//! ends of all numbers.
+//! Targets that damage whole images or journals, and one that sends boundary values.
 //!
-//! What must hold, beside that nothing panics, turns in circles, or writes outside the volume:
-//! - Every error that speaks of damage says where it is and what to do.
-//! - What a check calls clean a host can read from end to end; no block shows in two files.
-//! - Where nobody forged a checksum, such a volume shows no byte of another file.
-//! - A damaged journal is refused or replayed up to a whole record: what was never damaged itself
-//!   stays consistent.
-//! - What a repair has done is not offered again, and what it calls clean can be used like that.
+//! Nothing may panic, loop or write outside the volume. In addition:
+//! - Every corruption error names a location and a remedy.
+//! - A volume that checks clean is fully readable, and no block appears in two files.
+//! - Unless a checksum was forged, no file of such a volume shows another file's data.
+//! - A damaged journal is refused, or replayed up to a record boundary and leaves a consistent
+//!   volume.
+//! - A completed repair is not proposed again.
 
 use lunfs_core::check::{Options, Report, check, repair};
 use lunfs_core::{Fallocate, Identity, Kind, Moment, Seek, SetAttr, XattrMode};
 use lunfs_format::{JOURNAL_HEADERS, JOURNAL_RING, kind, peek_header};
 
 use crate::damage::{Damaged, damage};
-use crate::history::{History, Place, beside, mount};
+use crate::history::{History, Region, mount, while_serving};
 use crate::input::Choices;
-use crate::oracle::{Found, require_place_and_cure};
-use crate::session::{Ended, Plan, session};
+use crate::oracle::{Observations, assert_actionable};
+use crate::session::{Plan, SessionEnd, session};
 use crate::world::{Image, World};
 
 thread_local! {
     static HISTORY: History = History::make();
 }
 
-/// Damages after which old contents may well be under old maps: nobody can tell.
-const HONEST_MAX: usize = 3;
-/// The snapshots whose last records were not in place yet when all died.
+/// With more damages, old maps and reused blocks may combine undetectably.
+const UNFORGED_MAX: usize = 3;
+/// The snapshots whose journals need replay.
 const PENDING: [usize; 2] = [4, 6];
 
-/// A whole volume is damaged; a host mounts it, works, and leaves; it is checked.
+/// Damages a volume, runs a session on it, and checks it.
 pub fn image(input: &[u8]) {
     HISTORY.with(|history| {
         let mut choices = Choices::new(input);
         let (start, mode) = (usize::from(choices.byte()), choices.byte());
         let start = history.snapshots[start % history.snapshots.len()].clone();
-        let damaged = damage(start, history, &history.places, &mut choices);
+        let damaged = damage(start, history, &history.regions, &mut choices);
         if mode & 1 == 1 {
-            checked(&World::new(damaged.image.clone()), false);
+            run_checker(&World::new(damaged.image.clone()), false);
         }
-        let plan = if mode & 2 == 2 { Plan::Look } else { Plan::Change };
-        used(damaged, plan);
+        let plan = if mode & 2 == 2 { Plan::Read } else { Plan::Change };
+        exercise(damaged, plan, crc32c::crc32c(input));
     });
 }
 
@@ -49,13 +48,14 @@ pub fn journal(input: &[u8]) {
     HISTORY.with(|history| {
         let mut choices = Choices::new(input);
         let start = PENDING[usize::from(choices.byte()) % PENDING.len()];
-        let places: Vec<Place> =
+        let regions: Vec<Region> =
             history.journal.iter().filter(|p| is_log(history, p)).copied().collect();
         let image = &history.snapshots[start];
-        let damaged = damage(image.clone(), history, &places, &mut choices);
-        let is_honest = damaged.is_honest && !looks_shorter(image, &damaged.image, &places);
-        let (ended, report) = used(damaged, Plan::Look);
-        if is_honest && ended == Ended::Left {
+        let damaged = damage(image.clone(), history, &regions, &mut choices);
+        let is_unforged =
+            damaged.is_unforged && !is_undetectable_truncation(image, &damaged.image, &regions);
+        let (ended, report) = exercise(damaged, Plan::Read, crc32c::crc32c(input));
+        if is_unforged && ended == SessionEnd::Unmounted {
             let Some(report) = report else { return };
             let slots = report.live_slots.len();
             let errors: Vec<String> = report.errors().map(ToString::to_string).collect();
@@ -65,106 +65,107 @@ pub fn journal(input: &[u8]) {
     });
 }
 
-/// Only the last record of a journal says that the one before it was durable. Where its head is
-/// damaged and something else as well, nobody can tell that there was more.
-fn looks_shorter(before: &Image, after: &Image, places: &[Place]) -> bool {
-    let record = |place: &Place| {
-        let header = peek_header(before.block(place.block)).ok()?;
+/// Only the last record proves that its predecessor was durable. If its head and another block are
+/// both damaged, the journal merely appears shorter.
+fn is_undetectable_truncation(before: &Image, after: &Image, regions: &[Region]) -> bool {
+    let record = |region: &Region| {
+        let header = peek_header(before.block(region.block)).ok()?;
         (header.kind == kind::JOURNAL_RECORD).then_some(header.version)
     };
-    let changed: Vec<&Place> =
-        places.iter().filter(|p| before.block(p.block) != after.block(p.block)).collect();
-    let is_last = |place: &&Place| {
-        let here = places.iter().filter(|other| other.group() == place.group());
-        record(place).is_some() && record(place) == here.filter_map(record).max()
+    let changed: Vec<&Region> =
+        regions.iter().filter(|p| before.block(p.block) != after.block(p.block)).collect();
+    let is_last = |region: &&Region| {
+        let here = regions.iter().filter(|other| other.group() == region.group());
+        record(region).is_some() && record(region) == here.filter_map(record).max()
     };
     changed.len() > 1 && changed.iter().any(is_last)
 }
 
-/// Headers and records of a journal, and what once lay in its ring: not its lock, its bitmap, and
-/// the orphan directory.
-fn is_log(history: &History, place: &Place) -> bool {
+/// Whether a region is a journal header or part of the ring.
+fn is_log(history: &History, region: &Region) -> bool {
     let geometry = history.superblock.geometry();
-    let Some(index) = geometry.group_of(place.block) else { return false };
-    let offset = place.block.0 - geometry.group_start(index).0;
+    let Some(index) = geometry.group_of(region.block) else { return false };
+    let offset = region.block.0 - geometry.group_start(index).0;
     JOURNAL_HEADERS.contains(&offset) || offset >= JOURNAL_RING
 }
 
-/// A host uses the volume, then it is checked, and what is called clean is looked at once more.
-fn used(damaged: Damaged, plan: Plan) -> (Ended, Option<Report>) {
-    let Damaged { image, is_honest, count } = damaged;
-    let mut found = Found::default();
+/// Runs a session with I/O delays, checks and repairs the volume, and reads it again if it is
+/// clean.
+fn exercise(damaged: Damaged, plan: Plan, delay_seed: u32) -> (SessionEnd, Option<Report>) {
+    let Damaged { image, is_unforged, count } = damaged;
+    let mut found = Observations::default();
     let world = World::new(image);
+    world.add_delays(delay_seed);
     let ended = world.run(session(&world, plan, &mut found));
-    let image = world.medium.image();
-    let report = checked(&World::new(image.clone()), true);
+    let image = world.lun.image();
+    let report = run_checker(&World::new(image.clone()), true);
     let (image, report) = match report {
-        Some(report) if !report.is_clean() => mended(image, report),
+        Some(report) if !report.is_clean() => run_repair(image, report),
         other => (image, other),
     };
     if report.as_ref().is_some_and(Report::is_clean) {
-        looked(image, is_honest && count <= HONEST_MAX);
+        assert_readable(image, is_unforged && count <= UNFORGED_MAX);
     }
     (ended, report)
 }
 
-/// What the walker says; `None` if nothing can be said.
-fn checked(world: &World, offline: bool) -> Option<Report> {
+/// Returns `None` if the checker fails.
+fn run_checker(world: &World, offline: bool) -> Option<Report> {
     let options = Options { offline, progress: None };
-    match world.run(check(&*world.medium, &options)) {
+    match world.run(check(&*world.lun, &options)) {
         Ok(report) => Some(report),
         Err(error) => {
             if error.kind == Kind::Corrupt {
-                require_place_and_cure(&error);
+                assert_actionable(&error);
             }
             None
         }
     }
 }
 
-/// Mends what can be mended. What is offered is done, and then not offered any more.
-fn mended(image: Image, found: Report) -> (Image, Option<Report>) {
+/// Repairs the volume and asserts that no repair is proposed again.
+fn run_repair(image: Image, found: Report) -> (Image, Option<Report>) {
     let world = World::new(image);
     let done = world.run(repair(&world.env(), &Identity::default(), false));
-    let image = world.medium.image();
-    let report = checked(&World::new(image.clone()), true);
+    let image = world.lun.image();
+    let report = run_checker(&World::new(image.clone()), true);
     match done {
         Ok(repairs) => {
             let left = report.as_ref().map(|report| report.repairs.clone()).unwrap_or_default();
             let again = repairs.iter().find(|repair| left.contains(repair));
-            assert_eq!(again, None, "it was mended, and is offered again");
+            assert_eq!(again, None, "a completed repair is proposed again");
         }
-        Err(error) if error.kind == Kind::Corrupt => require_place_and_cure(&error),
+        Err(error) if error.kind == Kind::Corrupt => assert_actionable(&error),
         Err(_) => {}
     }
     (image, if found.repairs.is_empty() { Some(found) } else { report })
 }
 
-/// Looks at everything on a volume that was called clean.
-fn looked(image: Image, is_honest: bool) {
+/// Reads all of a volume that checked clean.
+fn assert_readable(image: Image, is_unforged: bool) {
     let world = World::new(image);
-    let mut found = Found::default();
-    let ended = world.run(session(&world, Plan::Look, &mut found));
-    assert_eq!(ended, Ended::Left, "a clean volume cannot be used: {:#?}", found.damage);
+    let mut found = Observations::default();
+    let ended = world.run(session(&world, Plan::Read, &mut found));
+    assert_eq!(ended, SessionEnd::Unmounted, "a clean volume cannot be used: {:#?}", found.damage);
     assert!(found.damage.is_empty(), "called clean, but {:#?}", found.damage);
     assert!(found.shared.is_empty(), "called clean, but {:#?}", found.shared);
-    assert!(!is_honest || found.foreign.is_empty(), "called clean, but {:#?}", found.foreign);
+    assert!(!is_unforged || found.foreign.is_empty(), "called clean, but {:#?}", found.foreign);
 }
 
-/// Inputs for both: one damage of each kind at places spread over the volume.
+/// Seeds for `image` and `journal`: each kind of damage, spread over the volume.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![vec![4, 0], vec![5, 0], vec![6, 1]];
-    for what in 0..16u8 {
+    for action in 0..16u8 {
         for flags in [0, 1, 3, 5] {
-            let place = u16::from(what) * 37 + u16::from(flags) * 11;
-            let [low, high] = place.to_le_bytes();
-            seeds.push(vec![4 + what % 3, 0, what, flags, low, high, what * 9, 1, 3, 0]);
+            let region = u16::from(action) * 37 + u16::from(flags) * 11;
+            let [low, high] = region.to_le_bytes();
+            seeds.push(vec![4 + action % 3, 0, action, flags, low, high, action * 9, 1, 3, 0]);
         }
     }
     seeds
 }
 
-/// Offsets, sizes and names at the ends of what a request can say, on an undamaged volume.
+/// Sends extreme offsets, sizes and names to an undamaged volume.
 pub fn extremes(input: &[u8]) {
     HISTORY.with(|history| {
         let image = history.snapshots[5].clone();
@@ -173,7 +174,7 @@ pub fn extremes(input: &[u8]) {
             let mut host = mount(&world, "z").await.expect("an undamaged volume mounts");
             let volume = host.volume.clone();
             let mut choices = Choices::new(input);
-            beside(&mut [&mut host], async {
+            while_serving(&mut [&mut host], async {
                 for _ in 0..12 {
                     if !choices.is_over() {
                         request(&world, &volume, &mut choices).await;
@@ -185,7 +186,7 @@ pub fn extremes(input: &[u8]) {
     });
 }
 
-/// A number near an end, or any.
+/// A value near a boundary, or an arbitrary one.
 fn number(choices: &mut Choices<'_>) -> u64 {
     let near = u64::from(choices.byte());
     match choices.byte() % 8 {
@@ -205,12 +206,12 @@ async fn request(world: &World, v: &lunfs_core::Volume, choices: &mut Choices<'_
     let names: [&[u8]; 5] = [b"large", b"sparse", b"small", b"empty", b"disk"];
     let name = names[usize::from(choices.byte()) % names.len()];
     let Ok(attr) = v.lookup(root, name).await else { return };
-    let (what, at, len) = (choices.byte(), number(choices), number(choices));
+    let (action, at, len) = (choices.byte(), number(choices), number(choices));
     let small = usize::try_from(len % 70_000).unwrap_or(0);
     let id = attr.id;
-    let keep_size = what & 0x80 != 0;
-    let story = async {
-        match what % 17 {
+    let keep_size = action & 0x80 != 0;
+    let scenario = async {
+        match action % 17 {
             0 => v.read(id, at, usize::try_from(len.min(1 << 20)).unwrap_or(0)).await.map(drop),
             1 => v.write(id, at, vec![7; small]).await,
             2 => v.append(id, vec![8; small]).await.map(drop),
@@ -218,14 +219,14 @@ async fn request(world: &World, v: &lunfs_core::Volume, choices: &mut Choices<'_
             4 => v.fallocate(id, at, len, Fallocate::PunchHole).await,
             5 => v.fallocate(id, at, len, Fallocate::ZeroRange { keep_size }).await,
             6 => {
-                // What it may take is bounded by the volume; the request need not be.
+                // Cap the length, so that one request does not fill the volume.
                 v.fallocate(id, at, len.min(8 << 20), Fallocate::Allocate { keep_size }).await
             }
             7 => v.seek(id, at, if keep_size { Seek::Data } else { Seek::Hole }).await.map(drop),
             8 => v.readdir(root, at, 40).await.map(drop),
             9 => v.lookup(root, &vec![b'n'; small % 5000]).await.map(drop),
             10 => {
-                let (name, value) = (vec![b'x'; usize::from(what)], vec![1; small]);
+                let (name, value) = (vec![b'x'; usize::from(action)], vec![1; small]);
                 v.set_xattr(id, &name, &value, XattrMode::Any).await
             }
             11 => v.read_snapshot(id, b"one", at, small).await.map(drop),
@@ -239,20 +240,20 @@ async fn request(world: &World, v: &lunfs_core::Volume, choices: &mut Choices<'_
             _ => v.fsync(id).await,
         }
     };
-    let ended = world.within(60_000, story).await.expect("on a sound volume every request ends");
+    let ended = world.within(60_000, scenario).await.expect("on a sound volume every request ends");
     if let Err(error) = ended {
         assert_ne!(error.kind, Kind::Corrupt, "on a sound volume: {error}");
     }
 }
 
-/// Every request at every end.
+/// Every request type at every boundary.
 pub fn extreme_seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for what in 0..17u8 {
+    for action in 0..17u8 {
         for end in 0..8u8 {
             seeds.push(vec![
-                what,
-                what,
+                action,
+                action,
                 1,
                 end,
                 1,

@@ -1,11 +1,10 @@
-//! Every target on its seeds, on what once broke a rule, and on some inputs chosen by chance: a
-//! machine without libFuzzer finds again what was found.
+//! Runs every target without libFuzzer, on its seeds, generated inputs and the regression corpus.
 
 use std::path::PathBuf;
 
-use lunfs_fuzz::{TARGETS, Target, chosen};
+use lunfs_fuzz::{TARGETS, Target, generated};
 
-/// Inputs by chance, of a decoder and of what mounts a volume for each.
+/// Generated inputs per decoder target and per volume target.
 const INPUTS: (u64, u64) = (20_000, 60);
 
 fn inputs(target: &Target) -> u64 {
@@ -15,35 +14,35 @@ fn inputs(target: &Target) -> u64 {
     }
 }
 
-/// Runs a target, and says on what it broke.
+/// Runs a target and prints the input on failure.
 fn run(target: &Target, name: &str, input: &[u8]) {
     let broke = std::panic::catch_unwind(|| (target.run)(input)).is_err();
     assert!(!broke, "{} broke on {name}: {input:02x?}", target.name);
 }
 
-fn each_stands_its_seeds(is_wanted: fn(&Target) -> bool) {
+fn run_targets(is_wanted: fn(&Target) -> bool) {
     for target in TARGETS.iter().filter(|target| is_wanted(target)) {
         for (number, seed) in (target.seeds)().iter().enumerate() {
             run(target, &format!("seed {number}"), seed);
         }
         for number in 0..inputs(target) {
-            run(target, &format!("--from {number}"), &chosen(target, number));
+            run(target, &format!("--from {number}"), &generated(target, number));
         }
     }
 }
 
 #[test]
-fn every_decoder_stands_its_seeds_and_chance() {
-    each_stands_its_seeds(|target| inputs(target) == INPUTS.0);
+fn decoders_pass_seeds_and_generated_inputs() {
+    run_targets(|target| inputs(target) == INPUTS.0);
 }
 
 #[test]
-fn a_volume_stands_damage_and_requests_from_seeds_and_chance() {
-    each_stands_its_seeds(|target| inputs(target) == INPUTS.1);
+fn volume_targets_pass_seeds_and_generated_inputs() {
+    run_targets(|target| inputs(target) == INPUTS.1);
 }
 
 #[test]
-fn what_once_broke_a_rule_does_not_any_more() {
+fn the_regression_corpus_passes() {
     for target in &TARGETS {
         let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
         let Ok(files) = std::fs::read_dir(folder) else { continue };
@@ -56,7 +55,7 @@ fn what_once_broke_a_rule_does_not_any_more() {
 }
 
 #[test]
-fn every_target_has_a_program() {
+fn every_target_has_a_binary() {
     let fuzz = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../fuzz");
     let manifest = std::fs::read_to_string(fuzz.join("Cargo.toml")).expect("there is a manifest");
     for Target { name, .. } in &TARGETS {

@@ -1,4 +1,4 @@
-//! How a host mounts and waits in these worlds.
+//! Mounting and sleeping.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, MountOptions, Result, Volume};
 
-/// Mounts as a host of this name.
+/// Mounts as a new process with this host name.
 pub async fn mount(env: &Env, name: &str) -> Result<Rc<Volume>> {
     let mut run = [0; 16];
     run[..8].copy_from_slice(&env.rng.next().to_le_bytes());
@@ -15,7 +15,7 @@ pub async fn mount(env: &Env, name: &str) -> Result<Rc<Volume>> {
     Volume::mount(env.clone(), options).await
 }
 
-/// Lets some milliseconds pass.
+/// Sleeps for `ms` milliseconds of virtual time.
 pub async fn sleep(env: &Env, ms: u64) {
     env.clock.sleep(Duration::from_millis(ms)).await;
 }

@@ -1,29 +1,29 @@
-//! The doors of a host in a world where nothing goes wrong by itself: time that jumps, marks of
-//! life in a table, chance that is always the same.
+//! In-memory implementations of the core's environment traits, shared by the core's tests, the
+//! crash enumeration and the fuzz targets.
 //!
-//! | module | what it owns |
-//! |---|---|
-//! | `time` | the clock, and the loop that polls a story and moves it |
-//! | `marks` | who lives |
-//! | `dice` | chance |
-//! | `host` | how a host mounts and waits here |
-//!
-//! Disks are not here: each world has its own, and they differ on purpose. The tests of the core
-//! have one that breaks where a rule says so, the enumeration one that writes down what it is
-//! asked, the fuzz targets one that shares what it holds with its past.
+//! | type | trait | |
+//! |---|---|---|
+//! | [`MemoryLun`] | `Lun` | write cache, fault injection, request log |
+//! | [`Time`] | `Clock` | virtual time and the executor that advances it |
+//! | [`MemoryFence`] | `Fence` | a table of liveness locks |
+//! | [`XorShift`] | `Rng` | fixed seed |
 //!
 //! Invariants:
-//! - Nothing waits for real time; the same story runs the same way each time.
-//! - All hosts of a world run on one machine and boot, whose ids are zero.
+//! - Runs are deterministic and never wait for real time.
+//! - All hosts share one machine id and one boot id, both zero.
 
 #![forbid(unsafe_code)]
 
-mod dice;
+mod fence;
 mod host;
-mod marks;
+mod image;
+mod lun;
+mod rng;
 mod time;
 
-pub use dice::Dice;
+pub use fence::MemoryFence;
 pub use host::{mount, sleep};
-pub use marks::Marks;
-pub use time::{Endless, Limits, Time};
+pub use image::Image;
+pub use lun::{Event, Fault, Latency, MemoryLun, Op, Request, Stage, Stats};
+pub use rng::XorShift;
+pub use time::{Hang, Limits, Time};

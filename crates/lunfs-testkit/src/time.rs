@@ -1,4 +1,4 @@
-//! Time that jumps to the next timer when nothing else can be done.
+//! Virtual time, which jumps to the next timer when no task is runnable.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,73 +14,73 @@ use lunfs_format::Timestamp;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Virtual time in nanoseconds. Clones are the same time.
+/// Virtual time in nanoseconds. Clones share the clock.
 #[derive(Clone)]
 pub struct Time {
     now: Rc<Cell<u64>>,
     timers: Rc<RefCell<BTreeMap<u64, Vec<Waker>>>>,
 }
 
-/// What a story may use up.
+/// The budget of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Seconds of virtual time.
     pub seconds: u64,
     /// Polls.
     pub polls: u64,
-    /// Polls at one moment.
+    /// Polls without time advancing.
     pub polls_at_once: u64,
 }
 
 impl Limits {
-    /// Whatever it takes.
+    /// No limits.
     pub const NONE: Limits = Limits { seconds: u64::MAX, polls: u64::MAX, polls_at_once: u64::MAX };
 
-    /// So many seconds of virtual time.
+    /// Limits only virtual time.
     pub const fn seconds(seconds: u64) -> Limits {
         Limits { seconds, ..Limits::NONE }
     }
 }
 
-/// Why a story was given up.
+/// Why a run was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Endless {
-    /// It waits, and no timer is left.
-    Stuck,
-    /// It waits beyond these seconds.
+pub enum Hang {
+    /// No task is runnable and no timer is pending.
+    Deadlock,
+    /// The time limit was exceeded.
     Seconds(u64),
-    /// It turned in circles, for so many polls.
+    /// The poll limit was exceeded.
     Polls(u64),
-    /// It turned in circles at one moment, for so many polls.
+    /// Time did not advance for this many polls.
     PollsAtOnce(u64),
 }
 
-impl fmt::Display for Endless {
+impl fmt::Display for Hang {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Endless::Stuck => write!(f, "stuck: nothing can ever happen again"),
-            Endless::Seconds(seconds) => write!(f, "it does not end within {seconds} s"),
-            Endless::Polls(polls) => write!(f, "endless: {polls} polls, and no end in sight"),
-            Endless::PollsAtOnce(polls) => {
-                write!(f, "endless: {polls} polls, and time does not pass any more")
+            Hang::Deadlock => write!(f, "deadlock: no runnable task and no timer"),
+            Hang::Seconds(seconds) => write!(f, "timed out after {seconds} s"),
+            Hang::Polls(polls) => write!(f, "livelock: not finished after {polls} polls"),
+            Hang::PollsAtOnce(polls) => {
+                write!(f, "livelock: {polls} polls without time advancing")
             }
         }
     }
 }
 
 impl Time {
-    /// A world begins.
+    /// A new clock, starting at one second.
     pub fn begin() -> Time {
         Time { now: Rc::new(Cell::new(SECOND)), timers: Rc::default() }
     }
 
-    /// Polls a story until it is done; when nothing moves, time does.
+    /// Polls `scenario` to completion and advances time whenever it is idle.
     pub fn run<T>(
         &self,
         limits: Limits,
-        story: impl Future<Output = T>,
-    ) -> std::result::Result<T, Endless> {
-        let mut story = Box::pin(story);
+        scenario: impl Future<Output = T>,
+    ) -> std::result::Result<T, Hang> {
+        let mut scenario = Box::pin(scenario);
         let woken = Arc::new(Flag::default());
         let waker = Waker::from(woken.clone());
         let mut cx = Context::from_waker(&waker);
@@ -88,21 +88,21 @@ impl Time {
         let mut polls_at_once = 0;
         for _ in 0..limits.polls {
             woken.0.store(false, Ordering::Relaxed);
-            if let Poll::Ready(out) = story.as_mut().poll(&mut cx) {
-                // Wakers of what ended keep nothing alive that the next story could meet.
+            if let Poll::Ready(out) = scenario.as_mut().poll(&mut cx) {
+                // Leftover timers must not affect the next run.
                 self.timers.borrow_mut().clear();
                 return Ok(out);
             }
             polls_at_once += 1;
             if polls_at_once >= limits.polls_at_once {
-                return Err(Endless::PollsAtOnce(polls_at_once));
+                return Err(Hang::PollsAtOnce(polls_at_once));
             }
             if woken.0.load(Ordering::Relaxed) {
                 continue;
             }
-            let (at, wakers) = self.timers.borrow_mut().pop_first().ok_or(Endless::Stuck)?;
+            let (at, wakers) = self.timers.borrow_mut().pop_first().ok_or(Hang::Deadlock)?;
             if at > end {
-                return Err(Endless::Seconds(limits.seconds));
+                return Err(Hang::Seconds(limits.seconds));
             }
             if at > self.now.get() {
                 self.now.set(at);
@@ -110,7 +110,7 @@ impl Time {
             }
             wakers.into_iter().for_each(Waker::wake);
         }
-        Err(Endless::Polls(limits.polls))
+        Err(Hang::Polls(limits.polls))
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     /// Asks to be polled again, and never waits for anything.
-    async fn circles() {
+    async fn spin() {
         poll_fn(|cx| {
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
@@ -179,26 +179,26 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_nothing_is_stuck() {
+    fn waiting_without_a_timer_is_a_deadlock() {
         let time = Time::begin();
-        assert_eq!(time.run(Limits::NONE, pending::<()>()), Err(Endless::Stuck));
+        assert_eq!(time.run(Limits::NONE, pending::<()>()), Err(Hang::Deadlock));
     }
 
     #[test]
-    fn a_story_ends_within_its_seconds_or_not() {
+    fn the_time_limit_is_exact() {
         let time = Time::begin();
         let ten = || time.sleep(Duration::from_secs(10));
         assert_eq!(time.run(Limits::seconds(10), ten()), Ok(()));
-        assert_eq!(time.run(Limits::seconds(9), ten()), Err(Endless::Seconds(9)));
+        assert_eq!(time.run(Limits::seconds(9), ten()), Err(Hang::Seconds(9)));
     }
 
     #[test]
-    fn a_circle_is_given_up() {
+    fn a_busy_loop_exceeds_the_poll_limits() {
         let time = Time::begin();
         let polls = Limits { polls: 100, ..Limits::NONE };
-        assert_eq!(time.run(polls, circles()), Err(Endless::Polls(100)));
+        assert_eq!(time.run(polls, spin()), Err(Hang::Polls(100)));
         let at_once = Limits { polls_at_once: 10, ..polls };
-        assert_eq!(time.run(at_once, circles()), Err(Endless::PollsAtOnce(10)));
+        assert_eq!(time.run(at_once, spin()), Err(Hang::PollsAtOnce(10)));
         let slow = async {
             for _ in 0..50 {
                 time.sleep(Duration::from_millis(1)).await;

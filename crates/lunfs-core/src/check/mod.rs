@@ -53,8 +53,6 @@ mod run;
 mod slots;
 mod space;
 mod suspects;
-#[cfg(test)]
-mod tests;
 mod tree;
 mod unreplayed;
 mod walk;

@@ -1,4 +1,4 @@
-//! What stories of disks do again and again, and what random histories of them are made of.
+//! Helpers for tests of virtual disks and their random histories.
 
 use std::collections::BTreeMap;
 
@@ -7,38 +7,36 @@ use lunfs_core::{FileId, SetAttr, Volume};
 use super::file;
 
 pub const MIB: u64 = 1 << 20;
-pub const GRAIN: u64 = 4096;
-pub const EXTENT: u64 = 64 * GRAIN;
+pub const BLOCK_SIZE: u64 = 4096;
+pub const EXTENT: u64 = 64 * BLOCK_SIZE;
 
-/// An empty disk at the top.
+/// Creates an empty disk in the root directory.
 pub async fn disk(v: &Volume, name: &str, size: u64) -> FileId {
-    v.create_disk(v.root(), name.as_bytes(), file(), size).await.expect("makes a disk").id
+    v.create_disk(v.root(), name.as_bytes(), file(), size).await.expect("create_disk").id
 }
 
-/// A clone of a disk as it is now, or was at a snapshot.
+/// Clones a disk or one of its snapshots.
 pub async fn clone(v: &Volume, source: FileId, snapshot: Option<&str>, name: &str) -> FileId {
     let from = (source, snapshot.map(str::as_bytes));
-    v.clone_disk(from, v.root(), name.as_bytes(), file()).await.expect("clones").id
+    v.clone_disk(from, v.root(), name.as_bytes(), file()).await.expect("clone_disk").id
 }
 
-/// All that is in a file.
+/// Reads a whole file.
 pub async fn bytes(v: &Volume, id: FileId) -> Vec<u8> {
-    let size = v.getattr(id).await.expect("has attributes").size;
-    v.read(id, 0, usize::try_from(size).expect("fits")).await.expect("reads")
+    let size = v.getattr(id).await.expect("getattr").size;
+    v.read(id, 0, usize::try_from(size).expect("fits")).await.expect("read")
 }
 
-/// Writes somewhere.
 pub async fn put(v: &Volume, id: FileId, at: u64, data: &[u8]) {
-    v.write(id, at, data.to_vec()).await.expect("writes");
+    v.write(id, at, data.to_vec()).await.expect("write");
 }
 
-/// Cuts a file, or makes it longer.
 pub async fn resize(v: &Volume, id: FileId, size: u64) {
     let set = SetAttr { size: Some(size), ..SetAttr::default() };
-    v.setattr(id, set).await.expect("cuts or grows");
+    v.setattr(id, set).await.expect("setattr");
 }
 
-/// A disk as it must be.
+/// The expected state of a disk.
 #[derive(Clone)]
 pub struct Model {
     pub id: FileId,
@@ -46,32 +44,32 @@ pub struct Model {
     pub snapshots: BTreeMap<String, Vec<u8>>,
 }
 
-/// Numbers that depend on the seed only.
-pub struct Chance(pub u64);
+/// A seeded linear congruential generator.
+pub struct Lcg(pub u64);
 
-impl Chance {
+impl Lcg {
     /// The next number below `end`.
     pub fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         (self.0 >> 33) % end
     }
 
-    /// A place and a length, often at the edges of grains and extents.
+    /// An offset and a length, often aligned to blocks or extents.
     pub fn range(&mut self, size: u64) -> (u64, u64) {
-        let unit = [1, 512, GRAIN, EXTENT][self.below(4) as usize];
+        let unit = [1, 512, BLOCK_SIZE, EXTENT][self.below(4) as usize];
         let at = (self.below(size + 1) / unit * unit).min(size);
-        let most = [100, GRAIN, 3 * GRAIN, 2 * EXTENT][self.below(4) as usize];
+        let most = [100, BLOCK_SIZE, 3 * BLOCK_SIZE, 2 * EXTENT][self.below(4) as usize];
         let len = 1 + self.below(most);
         let len = if self.below(2) == 0 { len.next_multiple_of(unit) } else { len };
         (at, len.min(size - at))
     }
 }
 
-/// Makes a disk what it was at one of its snapshots.
-pub async fn roll_back(v: &Volume, chance: &mut Chance, model: &mut Model) {
-    let some = chance.below(model.snapshots.len().max(1) as u64) as usize;
+/// Rolls a disk back to a random snapshot.
+pub async fn roll_back(v: &Volume, rng: &mut Lcg, model: &mut Model) {
+    let some = rng.below(model.snapshots.len().max(1) as u64) as usize;
     if let Some((snapshot, bytes)) = model.snapshots.iter().nth(some) {
-        v.rollback(model.id, snapshot.as_bytes()).await.expect("rolls back");
+        v.rollback(model.id, snapshot.as_bytes()).await.expect("rollback");
         model.bytes.clone_from(bytes);
     }
 }

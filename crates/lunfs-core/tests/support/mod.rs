@@ -1,165 +1,78 @@
-//! A world without faults, with a disk in memory, and what stories on it begin and end with.
+//! Fixtures shared by all tests. See `lunfs_testkit::MemoryLun` for fault injection.
+//!
+//! A host runs only while its `serve` future is polled. To hang it, stop polling; to kill it, also
+//! call `env.fence.leave(slot)`.
 
-pub mod cache;
-pub mod death;
+pub mod crash;
 pub mod disks;
-pub mod moody;
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_util::future::{Either, LocalBoxFuture, join, select, select_all};
 pub use lunfs_core::Access;
-use lunfs_core::env::{
-    Capabilities, Clock, Compared, Env, Fence, FenceError, Instant, IoError, IoFuture, Lun,
-    ProcessState,
-};
+use lunfs_core::env::{Env, Fence, FenceError, IoFuture, ProcessState};
 use lunfs_core::{FileId, FileKind, FormatOptions, New, StopReason, Volume, format_volume};
 use lunfs_format::{
     BLOCK, BlockNo, Heartbeat, Inode, JournalHeader, Lock, Lvb, RECORD, Sizes, SlotNo, Timing,
     kind, kind_of, stored_checksum,
 };
-use lunfs_testkit::{Dice, Limits, Marks};
-pub use lunfs_testkit::{Time, sleep};
+pub use lunfs_testkit::{Fault, MemoryLun, Op, Request, Time, sleep};
+use lunfs_testkit::{Image, Limits};
 
-/// A disk in memory with the latency of a good one.
-pub struct Ram {
-    size: u64,
-    time: Time,
-    blocks: Rc<RefCell<BTreeMap<u64, [u8; 512]>>>,
-    /// Flushes so far.
-    pub flushes: Cell<u64>,
+/// A LUN and the environment that its hosts share.
+pub struct World {
+    pub env: Env,
+    pub time: Time,
+    pub lun: Rc<MemoryLun>,
 }
 
-fn put(blocks: &RefCell<BTreeMap<u64, [u8; 512]>>, at: u64, data: &[u8]) {
-    let mut blocks = blocks.borrow_mut();
-    for (i, sector) in data.chunks(512).enumerate() {
-        blocks.insert(at / 512 + i as u64, sector.try_into().expect("whole sectors"));
-    }
+/// An unformatted LUN of 256 MiB.
+pub fn world() -> World {
+    let (env, time, lun) = env_with_lun(256 << 20);
+    World { env, time, lun }
 }
 
-impl Ram {
-    /// Bytes of the disk.
-    pub fn get(&self, at: u64, len: usize) -> Vec<u8> {
-        let blocks = self.blocks.borrow();
-        let sectors = at / 512..(at + len as u64) / 512;
-        sectors.flat_map(|s| blocks.get(&s).copied().unwrap_or([0; 512])).collect()
-    }
-
-    /// Another disk that holds the same.
-    pub fn copy(&self) -> Ram {
-        let blocks = Rc::new(RefCell::new(self.blocks.borrow().clone()));
-        Ram { size: self.size, time: self.time.clone(), blocks, flushes: Cell::new(0) }
-    }
-
-    /// Changes bytes of the disk.
-    pub fn put(&self, at: u64, data: &[u8]) {
-        put(&self.blocks, at, data);
-    }
-
-    fn after(&self, micros: u64) -> IoFuture<()> {
-        self.time.sleep(std::time::Duration::from_micros(micros))
-    }
-}
-
-impl Lun for Ram {
-    fn capabilities(&self) -> Capabilities {
-        Capabilities { logical_block: 512, size: self.size }
-    }
-    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
-        let (data, wait) = (self.get(at, len), self.after(200));
-        Box::pin(async move {
-            wait.await;
-            Ok(data)
-        })
-    }
-    fn write(&self, at: u64, data: Vec<u8>, _: bool, _: Instant) -> IoFuture<Result<(), IoError>> {
-        let (blocks, wait) = (self.blocks.clone(), self.after(1000));
-        Box::pin(async move {
-            wait.await;
-            put(&blocks, at, &data);
-            Ok(())
-        })
-    }
-    fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        self.flushes.set(self.flushes.get() + 1);
-        let wait = self.after(5000);
-        Box::pin(async move {
-            wait.await;
-            Ok(())
-        })
-    }
-    fn compare_and_write(
-        &self,
-        at: u64,
-        expect: Vec<u8>,
-        new: Vec<u8>,
-        _: Instant,
-    ) -> IoFuture<Result<Compared, IoError>> {
-        let same = self.get(at, expect.len()) == expect;
-        if same {
-            self.put(at, &new);
-        }
-        let wait = self.after(300);
-        Box::pin(async move {
-            wait.await;
-            Ok(if same { Compared::Written } else { Compared::Miscompare })
-        })
-    }
-    fn unmap(&self, _: u64, _: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
-        Box::pin(async { Ok(()) })
-    }
-}
-
-/// The four doors of hosts on one new disk.
+/// An environment on a new LUN of `size` bytes.
 pub fn env(size: u64) -> (Env, Time) {
     let (env, time, _) = env_with_lun(size);
     (env, time)
 }
 
-/// The same, with the disk itself for looking at and damaging it.
-pub fn env_with_lun(size: u64) -> (Env, Time, Rc<Ram>) {
+/// Like `env`, but also returns the LUN.
+pub fn env_with_lun(size: u64) -> (Env, Time, Rc<MemoryLun>) {
     let time = Time::begin();
-    let disk =
-        Rc::new(Ram { size, time: time.clone(), blocks: Rc::default(), flushes: Cell::new(0) });
-    let env = Env {
-        lun: disk.clone(),
-        fence: Rc::new(Marks::default()),
-        clock: Rc::new(time.clone()),
-        rng: Rc::new(Dice::default()),
-    };
-    (env, time, disk)
+    let lun = Rc::new(MemoryLun::new(Image::zeroed(size), &time));
+    (lun.env(), time, lun)
 }
 
-/// More than any story takes: what waits for ever or turns in circles fails, and does not hang its
-/// test.
+/// Turns deadlocks and livelocks into test failures.
 const DAY: Limits = Limits { seconds: 86_400, polls: u64::MAX, polls_at_once: 1_000_000 };
 
-/// Polls until done; when nothing moves, time does.
-pub fn block_on<T>(time: &Time, story: impl Future<Output = T>) -> T {
-    time.run(DAY, story).unwrap_or_else(|endless| panic!("{endless}"))
+/// Runs a scenario in virtual time.
+pub fn block_on<T>(time: &Time, scenario: impl Future<Output = T>) -> T {
+    time.run(DAY, scenario).unwrap_or_else(|endless| panic!("{endless}"))
 }
 
-/// A fence that cannot do its work for a while.
-pub struct Refusing {
+/// A fence that fails while `refuses` is set.
+pub struct FailingFence {
     inner: Rc<dyn Fence>,
     pub refuses: Cell<bool>,
-    /// How often it was asked in vain.
+    /// Number of failed attempts.
     pub refusals: Cell<u32>,
 }
 
-impl Refusing {
-    /// It refuses until it is told otherwise.
-    pub fn put_before(env: &mut Env) -> Rc<Refusing> {
+impl FailingFence {
+    /// Wraps the environment's fence, initially failing.
+    pub fn install(env: &mut Env) -> Rc<FailingFence> {
         let (inner, refuses) = (env.fence.clone(), Cell::new(true));
-        let fence = Rc::new(Refusing { inner, refuses, refusals: Cell::new(0) });
+        let fence = Rc::new(FailingFence { inner, refuses, refusals: Cell::new(0) });
         env.fence = fence.clone();
         fence
     }
 }
 
-impl Fence for Refusing {
+impl Fence for FailingFence {
     fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
         self.inner.enter(slot)
     }
@@ -172,7 +85,7 @@ impl Fence for Refusing {
     fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         if self.refuses.get() {
             self.refusals.set(self.refusals.get() + 1);
-            return Box::pin(async { Err(FenceError("its process lives".to_owned())) });
+            return Box::pin(async { Err(FenceError("the process is alive".to_owned())) });
         }
         self.inner.fence(victim)
     }
@@ -184,100 +97,97 @@ impl Fence for Refusing {
     }
 }
 
-/// Mounts as a host of this name.
 pub async fn mount(env: &Env, name: &str) -> Rc<Volume> {
-    lunfs_testkit::mount(env, name).await.expect("mounts")
+    lunfs_testkit::mount(env, name).await.expect("mount")
 }
 
-/// A host that is polled now and then.
-pub struct Polled {
+/// A mount with its `serve` future, so that a test can pause and resume it.
+pub struct Host {
     pub volume: Rc<Volume>,
     pub serve: LocalBoxFuture<'static, StopReason>,
 }
 
-/// Mounts one.
-pub async fn polled(env: &Env, name: &str) -> Polled {
+pub async fn mount_host(env: &Env, name: &str) -> Host {
     let volume = mount(env, name).await;
     let served = volume.clone();
-    Polled { volume, serve: Box::pin(async move { served.serve().await }) }
+    Host { volume, serve: Box::pin(async move { served.serve().await }) }
 }
 
-/// A file to be made.
+/// Attributes of a new file.
 pub fn file() -> New {
     New { kind: FileKind::File, mode: 0o644, umask: 0, uid: 1, gid: 2, rdev: 0, target: Vec::new() }
 }
 
-/// A directory to be made.
+/// Attributes of a new directory.
 pub fn directory() -> New {
     New { kind: FileKind::Directory, mode: 0o755, ..file() }
 }
 
-/// Bytes that differ from place to place.
+/// Test data that depends on the offset and `salt`.
 pub fn pattern(len: usize, salt: u8) -> Vec<u8> {
     (0..len).map(|i| (i as u8).wrapping_mul(31).wrapping_add((i >> 8) as u8) ^ salt).collect()
 }
 
-/// Makes a volume of small groups, so that a test meets several.
-pub async fn formatted(env: &Env) {
-    formatted_as(env, Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() })
+/// Formats with small groups, so that a test uses several.
+pub async fn mkfs(env: &Env) {
+    mkfs_with(env, Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() })
         .await;
 }
 
-/// Makes a volume of these sizes.
-pub async fn formatted_as(env: &Env, sizes: Sizes) {
+pub async fn mkfs_with(env: &Env, sizes: Sizes) {
     let options = FormatOptions { label: "t".into(), timing: Timing::FAST, sizes };
-    format_volume(env, &options).await.expect("formats");
+    format_volume(env, &options).await.expect("format_volume");
 }
 
-/// What `story` ends with; it must not take longer than this.
-pub async fn within<T>(env: &Env, ms: u64, story: impl Future<Output = T>) -> T {
-    match select(Box::pin(story), Box::pin(sleep(env, ms))).await {
+/// Runs `scenario` and panics if it takes longer than `ms`.
+pub async fn within<T>(env: &Env, ms: u64, scenario: impl Future<Output = T>) -> T {
+    match select(Box::pin(scenario), Box::pin(sleep(env, ms))).await {
         Either::Left((out, _)) => out,
-        Either::Right(((), _)) => panic!("it has not ended after {ms} ms"),
+        Either::Right(((), _)) => panic!("timed out after {ms} ms"),
     }
 }
 
-/// Polls a host, or several joined, until `story` ends; they must not stop before.
-pub async fn beside<H: std::fmt::Debug, T>(
+/// Polls `host`, one or more `serve` futures, until `scenario` ends. Panics if `host` ends first.
+pub async fn while_serving<H: std::fmt::Debug, T>(
     host: impl Future<Output = H>,
-    story: impl Future<Output = T>,
+    scenario: impl Future<Output = T>,
 ) -> T {
-    match select(Box::pin(host), Box::pin(story)).await {
+    match select(Box::pin(host), Box::pin(scenario)).await {
         Either::Left((why, _)) => panic!("a host stopped: {why:?}"),
         Either::Right((out, _)) => out,
     }
 }
 
-/// Has the walker look at an unmounted volume.
+/// Asserts that an unmounted volume checks clean.
 pub async fn check_clean(env: &Env) {
     check(env, true).await;
 }
 
-/// The same of a mounted one.
+/// Asserts that a mounted volume checks clean.
 pub async fn check_mounted(env: &Env) {
     check(env, false).await;
 }
 
 async fn check(env: &Env, offline: bool) {
     let options = lunfs_core::check::Options { offline, progress: None };
-    let report = lunfs_core::check::check(&*env.lun, &options).await.expect("checks");
+    let report = lunfs_core::check::check(&*env.lun, &options).await.expect("check");
     assert!(report.is_clean(), "{:#?}", report.findings);
 }
 
 /// Both headers of a host's journal.
-pub fn journal_headers(ram: &Ram, of: &Volume) -> Vec<(BlockNo, JournalHeader)> {
+pub fn journal_headers(lun: &MemoryLun, of: &Volume) -> Vec<(BlockNo, JournalHeader)> {
     (0..256 << 8)
         .map(BlockNo)
-        .filter(|at| kind_of(&ram.get(at.offset(), 4096)) == Some(kind::JOURNAL_HEADER))
+        .filter(|at| kind_of(&lun.get(at.offset(), 4096)) == Some(kind::JOURNAL_HEADER))
         .filter_map(|at| {
-            let bytes = ram.get(at.offset(), 4096);
+            let bytes = lun.get(at.offset(), 4096);
             Some((at, JournalHeader::decode(&bytes, of.superblock().volume, at).ok()?))
         })
         .filter(|(_, header)| header.slot == of.slot())
         .collect()
 }
 
-/// Runs `work` while a host serves, which it does not survive by more than that.
+/// Serves `hosts` during `work`. They hang afterwards.
 pub async fn served<T>(hosts: &[&Rc<Volume>], work: impl Future<Output = T>) -> T {
     let all = select_all(hosts.iter().map(|v| Box::pin(v.serve())));
     match select(all, Box::pin(work)).await {
@@ -286,11 +196,11 @@ pub async fn served<T>(hosts: &[&Rc<Volume>], work: impl Future<Output = T>) -> 
     }
 }
 
-/// Does `work` while a host serves, which leaves then.
-pub async fn left_after<T>(host: &Rc<Volume>, work: impl Future<Output = T>) -> T {
+/// Serves `host` during `work`, then unmounts it.
+pub async fn then_unmount<T>(host: &Rc<Volume>, work: impl Future<Output = T>) -> T {
     let work = async {
         let done = work.await;
-        host.unmount().await.expect("leaves");
+        host.unmount().await.expect("unmount");
         done
     };
     let (ended, done) = join(host.serve(), work).await;
@@ -298,41 +208,67 @@ pub async fn left_after<T>(host: &Rc<Volume>, work: impl Future<Output = T>) -> 
     done
 }
 
-/// A host makes the file `f`, leaves, and gives its mark back.
-pub async fn made_and_left(env: &Env) -> (Rc<Volume>, FileId) {
+/// A host creates the file `f`, unmounts and exits.
+pub async fn create_and_unmount(env: &Env) -> (Rc<Volume>, FileId) {
     let a = mount(env, "a").await;
-    let id = left_after(&a, async { a.create(a.root(), b"f", file()).await.expect("works").id });
+    let id = then_unmount(&a, async { a.create(a.root(), b"f", file()).await.expect("create").id });
     let id = id.await;
     env.fence.leave(a.slot());
     (a, id)
 }
 
-/// Runs `story` on two hosts that both serve and leave then; the volume is clean after that.
-pub async fn on_two_hosts(env: &Env, story: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>)) {
+/// Runs `scenario` on two hosts, unmounts both and checks the volume.
+pub async fn on_two_hosts(env: &Env, scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>)) {
     let (a, b) = (mount(env, "a").await, mount(env, "b").await);
-    left_after(&b, left_after(&a, story(&a, &b))).await;
+    then_unmount(&b, then_unmount(&a, scenario(&a, &b))).await;
     check_clean(env).await;
 }
 
-/// Ends when a host has taken over so many.
-pub async fn taken_over(env: &Env, by: &Volume, count: u64) {
+pub async fn wait_for_takeovers(env: &Env, by: &Volume, count: u64) {
     while by.counters().takeovers < count {
         sleep(env, 1).await;
     }
 }
 
-/// The body of an object of an unmounted volume, changed and sealed again, also in its lock.
-pub fn damage(disk: &Ram, v: &Volume, id: FileId, change: impl FnOnce(&mut Inode)) {
+/// Edits an inode on the LUN and keeps its checksum and lock value block valid.
+pub fn damage(lun: &MemoryLun, v: &Volume, id: FileId, change: impl FnOnce(&mut Inode)) {
     let at = id.addr.plus(1);
     let volume = v.superblock().volume;
-    let bytes = disk.get(at.offset(), BLOCK);
-    let mut body = Inode::decode(&bytes, volume, at).expect("a descriptor");
-    change(&mut body);
-    body.version = body.version.next();
-    let bytes = body.encode(volume, at);
-    disk.put(at.offset(), &bytes[..]);
-    let lock = Lock::decode(&disk.get(id.addr.offset(), RECORD), volume, id.addr);
-    let lvb = Lvb { version: body.version, checksum: stored_checksum(&bytes[..]) };
+    let bytes = lun.get(at.offset(), BLOCK);
+    let mut inode = Inode::decode(&bytes, volume, at).expect("decode");
+    change(&mut inode);
+    inode.version = inode.version.next();
+    let bytes = inode.encode(volume, at);
+    lun.put(at.offset(), &bytes[..]);
+    let lock = Lock::decode(&lun.get(id.addr.offset(), RECORD), volume, id.addr);
+    let lvb = Lvb { version: inode.version, checksum: stored_checksum(&bytes[..]) };
     let lock = Lock { lvb, ..lock.expect("its lock") };
-    disk.put(id.addr.offset(), &lock.encode(volume, id.addr)[..]);
+    lun.put(id.addr.offset(), &lock.encode(volume, id.addr)[..]);
+}
+
+/// Kills the `dead` hosts and mounts another one, which runs `verify`, finishes recovering them and
+/// unmounts. The volume must then check clean. The dead hosts must not be polled any more.
+pub async fn recover_and_check(env: &Env, dead: &[&Volume], verify: impl AsyncFnOnce(&Volume)) {
+    dead.iter().for_each(|host| env.fence.leave(host.slot()));
+    let survivor = mount(env, "survivor").await;
+    then_unmount(&survivor, async {
+        verify(&survivor).await;
+        within(env, 600_000, wait_for_takeovers(env, &survivor, dead.len() as u64)).await;
+    })
+    .await;
+    env.fence.leave(survivor.slot());
+    check_clean(env).await;
+}
+
+/// Replaces the LUN's rules: every write of a journal record hangs.
+pub fn hang_records(lun: &MemoryLun) {
+    lun.set_rule(|request| request.writes(kind::JOURNAL_RECORD).then_some(Fault::Hang));
+}
+
+/// The reason for a self-fence. Panics if the host unmounted instead.
+pub fn fence_reason(stopped: StopReason) -> String {
+    match stopped {
+        StopReason::Stopped(reason) => reason,
+        StopReason::Unmounted => panic!("expected a self-fence, but the host unmounted"),
+    }
 }

@@ -1,50 +1,47 @@
 //! One case: some operations on the prepared volume, recorded from the first request to the end of
 //! the unmount.
 
-use std::rc::Rc;
-
 use futures_util::future::{join, try_join};
 use lunfs_core::StopReason;
 use lunfs_core::env::Env;
-use lunfs_testkit::{Time, mount, sleep};
+use lunfs_testkit::{Image, Time, mount, sleep};
 
-use super::act::Host;
-use super::doors::doors;
+use super::env::environment;
+use super::execute::Host;
 use super::fixture::{Fixture, Kind};
-use super::image::Image;
 use super::operation::Operation;
 use super::recorder::{Event, Recorder};
 use super::step::Step;
 use super::survivor::guarded;
 use super::verdict::History;
 
-/// Until whatever is pending has been written back and committed.
+/// Milliseconds until pending changes are written back and committed.
 const SETTLES: u64 = 900;
 
-/// A remark in the record of a case.
+/// A step boundary in the recording.
 #[derive(Clone, Copy, Debug)]
-pub enum Mark {
-    /// A step is asked for.
+pub enum Marker {
+    /// A step has started.
     Begun(usize),
-    /// A step was answered.
+    /// A step has returned.
     Done(usize),
 }
 
-/// When what is done is made durable.
+/// When a case calls fsync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syncs {
-    /// By the volume itself, in its own time.
+    /// Never: background commits make the changes durable.
     Never,
     /// After each operation.
     Each,
 }
 
-/// Some operations.
+/// A sequence of operations.
 #[derive(Clone, Debug)]
 pub struct Case {
     /// Their names.
     pub name: String,
-    /// What is done.
+    /// Their steps.
     pub steps: Vec<Step>,
 }
 
@@ -68,33 +65,33 @@ impl Case {
     }
 }
 
-/// What a case did to the disk.
+/// The I/O of one case.
 pub struct Recording {
-    /// The disk before.
+    /// The initial contents of the LUN.
     pub start: Image,
-    /// What happened.
-    pub events: Vec<Event<Mark>>,
+    /// The events, in order.
+    pub events: Vec<Event<Marker>>,
 }
 
 /// Runs a case without any crash.
 pub fn record(fixture: &Fixture, case: &Case, history: &History) -> Result<Recording, String> {
     let time = Time::begin();
-    let disk = Rc::new(Recorder::slow(fixture.image.clone(), fixture.place.size, &time));
-    let env = doors(disk.clone(), &time, 4);
-    let start = guarded(&time, run(&env, &disk, fixture.kind, case, history))?;
-    Ok(Recording { start, events: disk.events() })
+    let recorder = Recorder::new(fixture.image.clone(), &time);
+    let env = environment(recorder.lun.clone(), &time, 4);
+    let start = guarded(&time, run(&env, &recorder, fixture.kind, case, history))?;
+    Ok(Recording { start, events: recorder.events() })
 }
 
 async fn run(
     env: &Env,
-    disk: &Recorder<Mark>,
+    recorder: &Recorder<Marker>,
     kind: Kind,
     case: &Case,
     history: &History,
 ) -> Result<Image, String> {
-    let has_peer = case.steps.iter().any(Step::is_of_a_peer);
+    let has_peer = case.steps.iter().any(Step::needs_peer);
     let join_as = async |name| mount(env, name).await.map_err(|e| format!("mount: {e}"));
-    let mut start = (kind == Kind::New).then(|| disk.record());
+    let mut start = (kind == Kind::New).then(|| recorder.record());
     let first = Host::new(join_as("first").await?);
     let peer = if has_peer { Some(Host::new(join_as("peer").await?)) } else { None };
     let serve = async {
@@ -109,21 +106,21 @@ async fn run(
             stopped => Err(format!("a host stopped: {stopped:?}")),
         }
     };
-    let story = async {
+    let scenario = async {
         sleep(env, 100).await;
-        let start = start.take().unwrap_or_else(|| disk.record());
+        let start = start.take().unwrap_or_else(|| recorder.record());
         for (index, step) in case.steps.iter().enumerate() {
-            disk.mark(Mark::Begun(index));
-            take(env, &first, peer.as_ref(), step, history.succeeds(index)).await?;
-            disk.mark(Mark::Done(index));
+            recorder.add_marker(Marker::Begun(index));
+            run_step(env, &first, peer.as_ref(), step, history.succeeds(index)).await?;
+            recorder.add_marker(Marker::Done(index));
         }
         Ok(start)
     };
-    // After a step that failed nobody unmounts, and the hosts would serve for ever.
-    try_join(serve, story).await.map(|((), start)| start)
+    // After a failed step there is no unmount, so a plain join would never end.
+    try_join(serve, scenario).await.map(|((), start)| start)
 }
 
-async fn take(
+async fn run_step(
     env: &Env,
     first: &Host,
     peer: Option<&Host>,
@@ -131,12 +128,12 @@ async fn take(
     succeeds: bool,
 ) -> Result<(), String> {
     let done = match (step, peer) {
-        (Step::Peer(_) | Step::PeerLooks, Some(peer)) => peer.act(env, step).await,
+        (Step::Peer(_) | Step::PeerScans, Some(peer)) => peer.execute(env, step).await,
         (Step::Unmount, Some(peer)) => {
-            let left = peer.act(env, step).await;
-            first.act(env, step).await.and(left)
+            let left = peer.execute(env, step).await;
+            first.execute(env, step).await.and(left)
         }
-        _ => first.act(env, step).await,
+        _ => first.execute(env, step).await,
     };
     match (done, succeeds) {
         (Ok(()), true) | (Err(_), false) => Ok(()),
@@ -149,14 +146,14 @@ async fn take(
 mod tests {
     use super::*;
 
-    /// It was said of it that it does not end.
+    /// The failure was reported as a timeout.
     #[test]
-    fn a_step_that_fails_says_why() {
-        let fixture = Fixture::build(Kind::Usual).expect("prepares");
+    fn a_failed_step_reports_its_error() {
+        let fixture = Fixture::build(Kind::Usual).expect("build");
         let steps = vec![Step::Open("k".into()), Step::Rollback("k".into(), "old"), Step::Unmount];
         let case = Case { name: "open + rollback".into(), steps };
         let history = History::new(fixture.tree.clone(), &case.steps);
-        let said = record(&fixture, &case, &history).err().expect("the disk is open");
-        assert!(said.contains("in use on this host"), "{said}");
+        let error = record(&fixture, &case, &history).err().expect("the disk is open");
+        assert!(error.contains("in use on this host"), "{error}");
     }
 }

@@ -1,23 +1,22 @@
-//! `lunfs-sim enumerate`: which cases, how far, and the table that comes of it.
+//! `lunfs-sim enumerate`: options, case selection and the result table.
 
 use std::time::Instant;
 
 use clap::Args;
 
 use super::case::{Case, Syncs};
+use super::crash_states::{Bound, Tears};
 use super::engine::{Bounds, Counts, Engine};
 use super::fixture::{Fixture, Kind};
 use super::operation::{Operation, of_a_full_volume, of_the_first_host, of_two_hosts, operations};
-use super::surviving::{Bound, Tears};
 
-/// What to enumerate.
+/// Options of the enumeration.
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Up to so many writes that are not durable: every subset of them. 6 if not given, for
-    /// pairs 3.
+    /// Try every subset of up to this many volatile writes. Default: 6, for pairs 3.
     #[arg(long)]
     bound: Option<u32>,
-    /// The same while a recovery is crashed.
+    /// The same bound for crashes during recovery.
     #[arg(long, default_value_t = 4)]
     second_bound: u32,
     /// Only operations whose names contain one of these.
@@ -32,12 +31,12 @@ pub struct Options {
     /// Do not crash any recovery.
     #[arg(long, conflicts_with = "twice")]
     once: bool,
-    /// Of all cases only each so many-th.
+    /// Run only every n-th case.
     #[arg(long, default_value_t = 1)]
     every: usize,
 }
 
-/// Volumes of one kind, and what is tried on them.
+/// The cases that share a fixture.
 struct Group {
     kind: Kind,
     cases: Vec<Case>,
@@ -88,7 +87,7 @@ fn both<'a, const N: usize>(some: impl Iterator<Item = [&'a Operation; N]>) -> V
     some.flat_map(|one| [Syncs::Never, Syncs::Each].map(|syncs| Case::of(&one, syncs))).collect()
 }
 
-/// Runs it; `false`: something broke a rule.
+/// Runs the enumeration; returns `false` if there are findings.
 pub fn run(options: &Options) -> bool {
     let started = Instant::now();
     let mut total = Counts::default();

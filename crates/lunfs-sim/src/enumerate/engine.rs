@@ -1,20 +1,21 @@
-//! Crashes a case at every event and judges every image, and every crash of the recovery.
+//! Crashes a case at every event and verifies each image, and each crash of its recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::case::{Case, Mark, record};
+use lunfs_testkit::Image;
+
+use super::case::{Case, Marker, record};
+use super::crash_states::{Bound, CrashStates, Tally};
 use super::fixture::Fixture;
-use super::image::Image;
 use super::recorder::Event;
-use super::surviving::{Bound, Surviving, Tally};
 use super::survivor::{Outcome, Survivor};
 use super::verdict::{History, Limits};
 
-/// Findings of one case that are told.
+/// Maximum number of findings per case.
 const FINDINGS_MAX: usize = 3;
 
-/// How far both levels go.
+/// Bounds for both levels of crashes.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Crashes of the operations.
@@ -23,36 +24,36 @@ pub struct Bounds {
     pub second: Option<Bound>,
 }
 
-/// What was counted.
+/// Statistics of one or more cases.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
     /// Cases.
     pub cases: u64,
     /// Writes of the operations.
     pub writes: u64,
-    /// Points at which something else may survive than before.
+    /// Crash points: events that change the possible images or the guarantees.
     pub points: u64,
-    /// Images visited at the first level, and how many of them were torn.
+    /// Images visited at the first level.
     pub images: u64,
     /// Those with a torn write.
     pub torn: u64,
     /// Subsets beyond the bound.
     pub left_out: f64,
-    /// Images nobody had recovered before.
+    /// Images not recovered before.
     pub distinct: u64,
     /// Recoveries that were crashed.
     pub crashed: u64,
-    /// Points in them.
+    /// Crash points within recoveries.
     pub second_points: u64,
     /// Images visited at the second level.
     pub second_images: u64,
-    /// Subsets beyond the bound there.
+    /// Subsets beyond the bound at the second level.
     pub second_left_out: f64,
-    /// Images nobody had recovered before, there.
+    /// Second-level images not recovered before.
     pub second_distinct: u64,
-    /// What broke a rule.
+    /// Violations.
     pub findings: Vec<String>,
-    /// How long it took.
+    /// Elapsed time.
     pub took: Duration,
 }
 
@@ -76,15 +77,15 @@ impl Counts {
     }
 }
 
-/// A volume, and all that is known about its images.
+/// A fixture and the cached outcomes of its images.
 pub struct Engine {
     fixture: Fixture,
     survivor: Survivor,
     bounds: Bounds,
 }
 
-/// What is known while one case is judged.
-struct Judging<'a> {
+/// The state of one case's enumeration.
+struct CaseRun<'a> {
     case: &'a Case,
     history: History,
     limits: Limits,
@@ -96,7 +97,7 @@ struct Judging<'a> {
 impl Engine {
     /// An engine for one prepared volume.
     pub fn new(fixture: Fixture, bounds: Bounds) -> Engine {
-        let survivor = Survivor::new(fixture.place);
+        let survivor = Survivor::new(fixture.layout);
         Engine { fixture, survivor, bounds }
     }
 
@@ -104,7 +105,7 @@ impl Engine {
     pub fn run(&mut self, case: &Case) -> Counts {
         let started = Instant::now();
         let history = History::new(self.fixture.tree.clone(), &case.steps);
-        let mut judging = Judging {
+        let mut run = CaseRun {
             case,
             history,
             limits: Limits::default(),
@@ -112,128 +113,128 @@ impl Engine {
             crashed: BTreeSet::new(),
             counts: Counts { cases: 1, ..Counts::default() },
         };
-        match record(&self.fixture, case, &judging.history) {
-            Err(why) => judging.finding("without any crash", &why),
+        match record(&self.fixture, case, &run.history) {
+            Err(why) => run.finding("without any crash", &why),
             Ok(recording) => {
-                let mut surviving = Surviving::at_rest(recording.start);
+                let mut crash_states = CrashStates::at_rest(recording.start);
                 for (index, event) in recording.events.iter().enumerate() {
-                    self.event(&mut judging, &mut surviving, index, event);
-                    if judging.is_told() {
+                    self.event(&mut run, &mut crash_states, index, event);
+                    if run.has_enough_findings() {
                         break;
                     }
                 }
             }
         }
-        judging.counts.took = started.elapsed();
-        judging.counts
+        run.counts.took = started.elapsed();
+        run.counts
     }
 
     fn event(
         &mut self,
-        judging: &mut Judging<'_>,
-        surviving: &mut Surviving,
+        run: &mut CaseRun<'_>,
+        crash_states: &mut CrashStates,
         index: usize,
-        event: &Event<Mark>,
+        event: &Event<Marker>,
     ) {
         let changes = match event {
-            Event::Mark(Mark::Begun(step)) => {
-                judging.history.begin(&mut judging.limits, *step);
+            Event::Marker(Marker::Begun(step)) => {
+                run.history.begin(&mut run.limits, *step);
                 false
             }
-            Event::Mark(Mark::Done(step)) => {
-                judging.history.end(&mut judging.limits, *step);
+            Event::Marker(Marker::Done(step)) => {
+                run.history.end(&mut run.limits, *step);
                 true
             }
-            event => surviving.step(event),
+            event => crash_states.step(event),
         };
-        judging.counts.writes += u64::from(matches!(event, Event::Write { .. }));
+        run.counts.writes += u64::from(matches!(event, Event::Write { .. }));
         if !changes {
             return;
         }
-        judging.counts.points += 1;
+        run.counts.points += 1;
         let known = self.survivor.distinct();
         let mut outcomes: BTreeMap<usize, Image> = BTreeMap::new();
-        let tally = surviving.each_image(self.bounds.first, |image| {
+        let tally = crash_states.each_image(self.bounds.first, |image| {
             let outcome = self.survivor.recover(image.clone());
             outcomes.entry(outcome).or_insert(image);
         });
-        judging.counts.images += tally.subsets + tally.torn;
-        judging.counts.torn += tally.torn;
-        judging.counts.left_out += tally.left_out;
-        judging.counts.distinct += self.survivor.distinct() - known;
+        run.counts.images += tally.subsets + tally.torn;
+        run.counts.torn += tally.torn;
+        run.counts.left_out += tally.left_out;
+        run.counts.distinct += self.survivor.distinct() - known;
         for outcome in outcomes.keys() {
-            judging.judge(&self.survivor, *outcome, || format!("a crash at event {index}"));
+            run.judge(&self.survivor, *outcome, || format!("a crash at event {index}"));
         }
         if let Some(bound) = self.bounds.second {
-            self.crash_recoveries(judging, surviving, index, outcomes, bound);
+            self.crash_recoveries(run, crash_states, index, outcomes, bound);
         }
     }
 
     /// The power fails and comes back, or only the host dies; then the recovery is crashed.
     fn crash_recoveries(
         &mut self,
-        judging: &mut Judging<'_>,
-        surviving: &Surviving,
+        run: &mut CaseRun<'_>,
+        crash_states: &CrashStates,
         index: usize,
         outcomes: BTreeMap<usize, Image>,
         bound: Bound,
     ) {
         for (outcome, image) in outcomes {
-            if judging.crashed.insert((judging.limits.clone(), outcome, usize::MAX)) {
+            if run.crashed.insert((run.limits.clone(), outcome, usize::MAX)) {
                 let at = format!("a power loss at event {index}");
-                let rest = Surviving::at_rest(image.clone());
-                self.crash_recovery(judging, (rest, image), &at, bound, Some(outcome));
+                let rest = CrashStates::at_rest(image.clone());
+                self.crash_recovery(run, (rest, image), &at, bound, Some(outcome));
             }
         }
         for lands in [false, true] {
-            let (rest, visible) = surviving.killed(lands);
+            let (rest, visible) = crash_states.killed(lands);
             let outcome = self.survivor.recover(visible.clone());
-            if judging.crashed.insert((judging.limits.clone(), outcome, rest.open())) {
+            if run.crashed.insert((run.limits.clone(), outcome, rest.open())) {
                 let at = format!("a kill at event {index}");
-                self.crash_recovery(judging, (rest, visible), &at, bound, None);
+                self.crash_recovery(run, (rest, visible), &at, bound, None);
             }
         }
     }
 
     fn crash_recovery(
         &mut self,
-        judging: &mut Judging<'_>,
-        (mut surviving, visible): (Surviving, Image),
+        run: &mut CaseRun<'_>,
+        (mut crash_states, visible): (CrashStates, Image),
         at: &str,
         bound: Bound,
         expect: Option<usize>,
     ) {
-        judging.counts.crashed += 1;
+        run.counts.crashed += 1;
         let events = match self.survivor.record(visible) {
             Ok(events) => events,
-            Err(why) => return judging.finding(&format!("{at}, recovery by another"), &why),
+            Err(why) => return run.finding(&format!("{at}, recovery by another"), &why),
         };
         let known = self.survivor.distinct();
         for (second, event) in events.iter().enumerate() {
-            if !surviving.step(event) || judging.is_told() {
+            if !crash_states.step(event) || run.has_enough_findings() {
                 continue;
             }
             let mut outcomes = BTreeSet::new();
-            let tally: Tally = surviving.each_image(bound, |image| {
+            let tally: Tally = crash_states.each_image(bound, |image| {
                 outcomes.insert(self.survivor.recover(image));
             });
-            judging.counts.second_points += 1;
-            judging.counts.second_images += tally.subsets + tally.torn;
-            judging.counts.second_left_out += tally.left_out;
-            let place = || format!("{at}, and of the recovery at its event {second}");
+            run.counts.second_points += 1;
+            run.counts.second_images += tally.subsets + tally.torn;
+            run.counts.second_left_out += tally.left_out;
+            let location = || format!("{at}, and of the recovery at its event {second}");
             for outcome in outcomes {
-                judging.judge(&self.survivor, outcome, place);
+                run.judge(&self.survivor, outcome, location);
                 if let Some(expect) = expect {
-                    judging.is_same(&self.survivor, expect, outcome, place);
+                    run.check_same_state(&self.survivor, expect, outcome, location);
                 }
             }
         }
-        judging.counts.second_distinct += self.survivor.distinct() - known;
+        run.counts.second_distinct += self.survivor.distinct() - known;
     }
 }
 
-impl Judging<'_> {
-    fn is_told(&self) -> bool {
+impl CaseRun<'_> {
+    fn has_enough_findings(&self) -> bool {
         self.counts.findings.len() >= FINDINGS_MAX
     }
 
@@ -242,32 +243,35 @@ impl Judging<'_> {
     }
 
     fn judge(&mut self, survivor: &Survivor, outcome: usize, at: impl Fn() -> String) {
-        if self.is_told() || !self.judged.insert((self.limits.clone(), outcome)) {
+        if self.has_enough_findings() || !self.judged.insert((self.limits.clone(), outcome)) {
             return;
         }
         let why = match survivor.outcome(outcome) {
             Outcome::Broken(why) => Some(why.clone()),
-            Outcome::Sound { seen, .. } => self.history.refuse(&self.limits, survivor.seen(*seen)),
+            Outcome::Sound { listing, .. } => {
+                self.history.refuse(&self.limits, survivor.listing(*listing))
+            }
         };
         if let Some(why) = why {
             self.finding(&at(), &why);
         }
     }
 
-    /// After a power loss nothing is open any more: a crash of the recovery changes nothing.
-    fn is_same(
+    /// After a power loss all contents are durable, so crashing the recovery must not change its
+    /// result.
+    fn check_same_state(
         &mut self,
         survivor: &Survivor,
         expect: usize,
         outcome: usize,
         at: impl Fn() -> String,
     ) {
-        let (Outcome::Sound { seen: first, .. }, Outcome::Sound { seen, .. }) =
+        let (Outcome::Sound { listing: first, .. }, Outcome::Sound { listing, .. }) =
             (survivor.outcome(expect), survivor.outcome(outcome))
         else {
             return;
         };
-        if first != seen && !self.is_told() {
+        if first != listing && !self.has_enough_findings() {
             self.finding(&at(), "another state than without the second crash");
         }
     }
@@ -276,19 +280,19 @@ impl Judging<'_> {
 #[cfg(test)]
 mod tests {
     use super::super::case::Syncs;
+    use super::super::crash_states::Tears;
     use super::super::fixture::Kind;
     use super::super::operation::operations;
-    use super::super::surviving::Tears;
     use super::*;
 
-    /// `clear-changed-privileges`: a `chmod` had taken the set-id bits, and was not durable when a
-    /// stranger wrote to the program. After a crash it had the new contents and the old bits.
+    /// `clear-changed-privileges`: a `chmod` that cleared the set-id bits was not durable when
+    /// another user wrote to the executable. A crash left the new contents with the old bits.
     ///
-    /// `default-acl`: new disks did not get the ACL that their directory has for new files.
+    /// `default-acl`: new disks did not inherit their directory's default ACL.
     #[test]
-    fn crashes_that_have_shown_a_fault_show_none() {
+    fn cases_that_once_failed_have_no_findings() {
         let first = Bound { writes: 3, tears: Tears::None };
-        let fixture = Fixture::build(Kind::Usual).expect("prepares");
+        let fixture = Fixture::build(Kind::Usual).expect("build");
         let mut engine = Engine::new(fixture, Bounds { first, second: None });
         let all = operations();
         for name in ["clear-changed-privileges", "default-acl"] {

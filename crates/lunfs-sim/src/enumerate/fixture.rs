@@ -1,5 +1,5 @@
-//! The volume on which operations are tried: files, directories and links of every kind, some of
-//! them one step from growing or shrinking a tree, on a disk full of what was deleted before.
+//! The prepared volume: objects of every kind, trees one step from a split or merge, and free space
+//! full of deleted data.
 
 use std::rc::Rc;
 
@@ -7,52 +7,49 @@ use futures_util::future::{join, join_all};
 use lunfs_core::env::Env;
 use lunfs_core::{AclKind, Fallocate, FileKind, FormatOptions, Volume, format_volume};
 use lunfs_format::{Sizes, Timing};
-use lunfs_testkit::{Time, mount, sleep};
+use lunfs_testkit::{Image, Time, mount, sleep};
 
-use super::act::{FAR, Host};
-use super::doors::doors;
-use super::image::Image;
+use super::env::{environment, instant_lun};
+use super::execute::{FAR, Host};
 use super::model::Tree;
-use super::recorder::Recorder;
 use super::step::{CAPABILITY, Step};
-use super::survivor::{Place, guarded};
+use super::survivor::{Layout, guarded};
 
 /// Blocks of a group: the smallest there is.
 const GROUP: u32 = 1024;
-/// Slots of the volume: as few as there may be, since whoever joins reads all.
+/// The minimum slot count, since each mount reads all slots.
 const SLOTS: u32 = 64;
 /// Hosts that have a journal.
 const HOSTS: usize = 4;
-/// Entries of the directory that the next name turns from one within its inode into a node.
+/// One more entry moves a directory from its inode into a node.
 pub const INLINE_FULL: usize = 10;
-/// Entries of the directory whose only node the next name splits.
+/// One more entry splits a directory's only node.
 pub const LEAF_FULL: usize = 17;
-/// Entries of the directory with two leaves, and how many go until they are one leaf again, within
-/// the inode.
+/// Entries of the directory with two leaves.
 pub const TWO_LEAVES: usize = 18;
-/// See [`TWO_LEAVES`].
+/// Removals after which that directory is inline again.
 pub const MERGES: usize = 14;
 
-/// The file that takes all space, how many extents it takes, and where they end.
+/// The file that fills all initialised groups.
 pub const FILLER: &str = "filler";
-const FILLER_BLOCKS: u64 = 840;
+const FILLER_EXTENTS: u64 = 840;
 const EXTENT: u64 = 256 << 10;
-/// Where the next one would begin.
-pub const FILLER_END: u64 = FILLER_BLOCKS * EXTENT;
+/// The end of its last extent.
+pub const FILLER_END: u64 = FILLER_EXTENTS * EXTENT;
 
-/// A volume at rest, and what is on it.
+/// An unmounted volume and its model.
 pub struct Fixture {
-    /// What was prepared.
+    /// The kind of fixture.
     pub kind: Kind,
     /// The volume.
-    pub place: Place,
-    /// Its disk.
+    pub layout: Layout,
+    /// The contents of the LUN.
     pub image: Image,
     /// Its files.
     pub tree: Tree,
 }
 
-/// A name that takes much room.
+/// A long path, so that few entries fill a node.
 pub fn long(dir: &str, number: usize) -> String {
     format!("{dir}/{number:03}-{}", "x".repeat(200))
 }
@@ -65,10 +62,10 @@ fn write(path: &str, at: u64, len: usize, salt: u8) -> Step {
     Step::Write { path: path.into(), at, len, salt }
 }
 
-/// What fills the volume before anything is tried.
+/// The steps that build the usual fixture.
 fn steps() -> Vec<Step> {
     let mut steps = Vec::new();
-    // What is deleted here is what must never be read again.
+    // This deleted data must never become visible again.
     for (number, salt) in (0..6).zip([0xE0, 0xE1, 0xE2, 0xE3, 0xE4, 0xE5]) {
         let ghost = format!("ghost{number}");
         steps.push(create(&ghost, FileKind::File));
@@ -89,7 +86,7 @@ fn steps() -> Vec<Step> {
     steps.push(Step::Link { from: "l1".into(), to: "d/l2".into() });
     steps.extend([create("s", FileKind::Symlink), create(FAR, FileKind::Symlink)]);
     steps.push(Step::SetAcl("d/x".into(), AclKind::Access, Some(0o640)));
-    // A program that runs as its owner, and with more than that.
+    // A set-id executable with capabilities.
     steps.push(Step::SetMode("l1".into(), 0o6755));
     steps.push(Step::SetXattr { path: "l1".into(), name: CAPABILITY, len: 20, salt: 7 });
     steps.push(create("big", FileKind::File));
@@ -101,7 +98,7 @@ fn steps() -> Vec<Step> {
     steps.extend([write("k", 5000, 6000, 12), write("k", 530_000, 5000, 13)]);
     let (from, to) = ("k".to_owned(), "kc".to_owned());
     steps.push(Step::Clone { from, snapshot: Some("old"), to });
-    // One with two snapshots and nothing beside them: some extents are in all three layers.
+    // A disk with two snapshots and no clone; some extents are in all three layers.
     steps.extend([Step::CreateDisk("q".into(), 600_000), write("q", 0, 40_000, 14)]);
     steps.extend([write("q", 262_144, 16_384, 15), Step::Snapshot("q".into(), "first")]);
     steps.extend([write("q", 8192, 5000, 16), write("q", 530_000, 5000, 17)]);
@@ -135,9 +132,9 @@ fn fill_up(blocks: u64) -> Vec<Step> {
 pub enum Kind {
     /// Files of every kind.
     Usual,
-    /// Nobody has ever mounted it.
+    /// Never mounted.
     New,
-    /// The next extent lies behind the initialised limit.
+    /// The next extent is beyond the initialised limit.
     Full,
 }
 
@@ -153,18 +150,18 @@ impl Kind {
         match self {
             Kind::Usual => steps(),
             Kind::New => Vec::new(),
-            Kind::Full => fill_up(FILLER_BLOCKS),
+            Kind::Full => fill_up(FILLER_EXTENTS),
         }
     }
 }
 
 impl Fixture {
-    /// Prepares a volume; but for a new one, `HOSTS` hosts have had a journal on it.
+    /// Builds a fixture. Unless it is new, `HOSTS` slots have a journal.
     pub fn build(kind: Kind) -> Result<Fixture, String> {
         let size = (2048 + kind.groups() * u64::from(GROUP)) * 4096;
         let time = Time::begin();
-        let disk = Rc::new(Recorder::<()>::quick(Image::used(), size));
-        let env = doors(disk.clone(), &time, 1);
+        let lun = instant_lun(Image::used(size));
+        let env = environment(lun.clone(), &time, 1);
         let (tree, superblock) = guarded(&time, async {
             let options = FormatOptions {
                 label: "enumerated".into(),
@@ -189,8 +186,8 @@ impl Fixture {
             let (_, tree) = join(serving, fill(&env, &hosts, &kind.steps())).await;
             Ok((tree?, superblock))
         })?;
-        let place = Place { size, volume: superblock.volume, geometry: superblock.geometry() };
-        Ok(Fixture { kind, place, image: disk.visible().settled(), tree })
+        let layout = Layout { volume: superblock.volume, geometry: superblock.geometry() };
+        Ok(Fixture { kind, layout, image: lun.image(), tree })
     }
 }
 
@@ -201,8 +198,8 @@ async fn fill(env: &Env, hosts: &[Rc<Volume>], steps: &[Step]) -> Result<Tree, S
     }
     let (first, mut tree) = (Host::new(Rc::clone(&hosts[0])), Tree::empty());
     for step in steps {
-        first.act(env, step).await.map_err(|e| format!("{step:?}: {e}"))?;
-        if !tree.act(step) {
+        first.execute(env, step).await.map_err(|e| format!("{step:?}: {e}"))?;
+        if !tree.execute(step) {
             return Err(format!("the model refuses {step:?}"));
         }
     }
@@ -215,47 +212,47 @@ mod tests {
     use lunfs_format::{INIT_LIMIT_LOCK, Lock, RECORD};
     use lunfs_testkit::Limits;
 
-    use super::super::act::look;
+    use super::super::execute::scan;
     use super::super::operation::{of_a_full_volume, operations};
     use super::*;
 
-    /// Runs steps on a fixture and hands out the disk after it, with the blocks of a file.
+    /// Runs steps on a fixture; returns the image and the block count of `path`.
     fn after(fixture: &Fixture, steps: &[Step], path: &str) -> (Image, u64) {
         after_and(fixture, steps, async |host| host.blocks(path).await)
     }
 
-    /// The same with any number that the host tells then.
+    /// Like `after`, with any measurement.
     fn after_and(
         fixture: &Fixture,
         steps: &[Step],
-        tell: impl AsyncFnOnce(&Host) -> u64,
+        measure: impl AsyncFnOnce(&Host) -> u64,
     ) -> (Image, u64) {
         let time = Time::begin();
-        let disk = Rc::new(Recorder::<()>::quick(fixture.image.clone(), fixture.place.size));
-        let env = doors(disk.clone(), &time, 9);
-        let told = time.run(Limits::seconds(100), async {
-            let host = Host::new(mount(&env, "host").await.expect("mounts"));
-            let story = async {
+        let lun = instant_lun(fixture.image.clone());
+        let env = environment(lun.clone(), &time, 9);
+        let value = time.run(Limits::seconds(100), async {
+            let host = Host::new(mount(&env, "host").await.expect("mount"));
+            let scenario = async {
                 for step in steps {
-                    host.act(&env, step).await.expect("works");
+                    host.execute(&env, step).await.expect("execute");
                 }
-                let told = tell(&host).await;
+                let value = measure(&host).await;
                 host.volume.unmount().await.expect("unmounts");
-                told
+                value
             };
-            join(host.volume.serve(), story).await.1
+            join(host.volume.serve(), scenario).await.1
         });
-        (disk.visible(), told.expect("it ends"))
+        (lun.image(), value.expect("it ends"))
     }
 
     fn init_limit(fixture: &Fixture, image: &Image) -> u64 {
         let bytes = image.read(INIT_LIMIT_LOCK.offset(), RECORD);
-        Lock::decode(&bytes, fixture.place.volume, INIT_LIMIT_LOCK).expect("a lock").payload
+        Lock::decode(&bytes, fixture.layout.volume, INIT_LIMIT_LOCK).expect("a lock").payload
     }
 
     #[test]
-    fn trees_grow_and_shrink_in_the_operations_that_say_so() {
-        let fixture = Fixture::build(Kind::Usual).expect("prepares");
+    fn tree_operations_split_and_merge_nodes() {
+        let fixture = Fixture::build(Kind::Usual).expect("build");
         let change = |name: &str, path: &str| {
             let all = operations();
             let operation = all.iter().find(|o| o.name == name).expect("an operation");
@@ -271,8 +268,8 @@ mod tests {
     }
 
     #[test]
-    fn deleted_snapshots_are_merged_in_the_operations_that_say_so() {
-        let fixture = Fixture::build(Kind::Usual).expect("prepares");
+    fn merge_operations_merge_layers() {
+        let fixture = Fixture::build(Kind::Usual).expect("build");
         let merges = operations().into_iter().filter(|o| o.name.starts_with("merge-"));
         let merged = merges.map(|operation| {
             let of = async |host: &Host| host.volume.counters().layers_merged;
@@ -282,35 +279,35 @@ mod tests {
             ("merge-below-snapshot", 1),
             ("merge-below-top", 1),
             ("merge-both", 2),
-            ("merge-what-was-cut", 1),
+            ("merge-truncated", 1),
         ];
         assert_eq!(merged.collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn the_next_extent_of_a_full_volume_moves_the_init_limit() {
-        let fixture = Fixture::build(Kind::Full).expect("prepares");
+        let fixture = Fixture::build(Kind::Full).expect("build");
         let before = init_limit(&fixture, &fixture.image);
         let (image, _) = after(&fixture, &of_a_full_volume()[0].steps, FILLER);
-        assert!(init_limit(&fixture, &image) > before, "still {before} clusters");
+        assert!(init_limit(&fixture, &image) > before, "still {before} groups");
     }
 
     #[test]
-    fn what_is_prepared_is_what_the_model_says() {
-        let fixture = Fixture::build(Kind::Usual).expect("prepares");
+    fn the_fixture_matches_the_model() {
+        let fixture = Fixture::build(Kind::Usual).expect("build");
         let time = Time::begin();
-        let disk = Rc::new(Recorder::<()>::quick(fixture.image.clone(), fixture.place.size));
-        let env = doors(disk, &time, 9);
-        let seen = time.run(Limits::seconds(100), async {
-            let volume = mount(&env, "host").await.expect("mounts");
-            let story = async {
-                let seen = look(&volume).await.expect("looks");
+        let lun = instant_lun(fixture.image.clone());
+        let env = environment(lun, &time, 9);
+        let listing = time.run(Limits::seconds(100), async {
+            let volume = mount(&env, "host").await.expect("mount");
+            let scenario = async {
+                let listing = scan(&volume).await.expect("scan");
                 volume.unmount().await.expect("unmounts");
-                seen
+                listing
             };
-            join(volume.serve(), story).await.1
+            join(volume.serve(), scenario).await.1
         });
-        let paths: Vec<String> = seen.expect("it ends").0.into_iter().map(|(p, ..)| p).collect();
+        let paths: Vec<String> = listing.expect("it ends").0.into_iter().map(|(p, ..)| p).collect();
         assert!(paths.iter().eq(fixture.tree.names.keys()));
     }
 }

@@ -1,40 +1,38 @@
-//! Crash enumeration: every crash of every operation, not some of them.
+//! Crash enumeration: verifies the crash states of every operation, exhaustively up to a bound.
 //!
 //! ```text
-//!  fixture -> case: operations on a recording disk -> events
-//!                       |  before each event: every legal subset of what is not durable
+//!  fixture -> case: operations on a recorded LUN -> events
+//!                       |  at each event: every legal subset of the volatile writes
 //!                       v
-//!                     image -> another host recovers, looks, leaves; the walker -> verdict
-//!                       |                                          (once for equal images)
+//!                     image -> another host recovers, scans, unmounts; checker -> verdict
+//!                       |                                          (once per distinct image)
 //!                       v
-//!                     the recovery recorded -> its events -> images -> a third host -> verdict
+//!                     recorded recovery -> its events -> images -> a third host -> verdict
 //! ```
 //!
-//! | module | what it owns |
+//! | module | role |
 //! |---|---|
-//! | `image` | contents of a disk, cheap to copy and compare |
-//! | `recorder`, `doors` | the doors of the core |
-//! | `surviving` | what a crash may leave |
-//! | `step`, `operation`, `act` | what is asked of a mount |
-//! | `model`, `verdict`, `seen` | what may be seen afterwards |
+//! | `env`, `recorder` | the environment and the event log |
+//! | `crash_states` | the images that a crash may leave |
+//! | `step`, `operation`, `execute` | the workload |
+//! | `model`, `verdict`, `listing` | the states allowed after a crash |
 //! | `fixture`, `case` | the prepared volume; one recorded run |
-//! | `survivor` | recovery by another host, and the walker |
-//! | `engine`, `command` | all of it together, counted |
+//! | `survivor` | recovery and the checker |
+//! | `engine`, `command` | the driver and its statistics |
 //!
-//! Nothing here is random: the same code enumerates the same states.
+//! The enumeration is deterministic.
 
-mod act;
 mod case;
 pub mod command;
-mod doors;
+mod crash_states;
 mod engine;
+mod env;
+mod execute;
 mod fixture;
-mod image;
+mod listing;
 mod model;
 mod operation;
 mod recorder;
-mod seen;
 mod step;
-mod surviving;
 mod survivor;
 mod verdict;

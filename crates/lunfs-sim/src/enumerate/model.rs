@@ -1,17 +1,17 @@
-//! What a file system should do: names and files in two maps, no disk, no crash.
+//! A reference model of the file system, without storage or crashes.
 //!
-//! It is told the same steps as the core, and the core must succeed and fail as it does.
+//! It executes the same steps as the core, which must succeed and fail in the same cases.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
-use super::act::{OWNER, RDEV, target};
-use super::seen::hash;
+use super::execute::{OWNER, RDEV, target};
+use super::listing::hash;
 use super::step::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, Path, Step, acl, pattern, split};
 
-/// Permission bits by which a program runs as somebody else.
+/// The set-uid and set-gid bits.
 pub const SET_IDS: u32 = 0o6000;
 
 /// Number of a file in the model.
@@ -32,7 +32,7 @@ pub struct Node {
     pub xattrs: BTreeMap<String, u64>,
     /// Contents, or the target of a link.
     pub content: Rc<Vec<u8>>,
-    /// Is it a disk?
+    /// Whether it is a disk.
     pub is_disk: bool,
     /// Its snapshots, with their contents.
     pub snapshots: BTreeMap<String, Rc<Vec<u8>>>,
@@ -41,9 +41,9 @@ pub struct Node {
 /// A whole tree of files.
 #[derive(Clone, Debug)]
 pub struct Tree {
-    /// What each path stands for; the root is the empty path.
+    /// The file at each path; the root is the empty path.
     pub names: BTreeMap<Path, Number>,
-    /// Open files without a name, each with the path that means it until it is closed.
+    /// Open unnamed files, by the path that steps use for them.
     unnamed: BTreeMap<Path, Number>,
     /// All files, also those without a name.
     pub nodes: BTreeMap<Number, Node>,
@@ -73,7 +73,7 @@ impl Tree {
         Tree { names, unnamed: BTreeMap::new(), nodes, next: 1 }
     }
 
-    /// The file that a path stands for.
+    /// Resolves a path.
     pub fn find(&self, path: &str) -> Option<Number> {
         self.unnamed.get(path).or_else(|| self.names.get(path)).copied()
     }
@@ -92,7 +92,7 @@ impl Tree {
         self.names.keys().filter(inside).cloned().collect()
     }
 
-    /// Links of what a path stands for.
+    /// The link count of the file at `path`.
     pub fn links(&self, path: &str, number: Number) -> u32 {
         let dirs = |other: &&Path| is_child(path, other) && self.is_dir(other);
         let count = match self.nodes[&number].kind {
@@ -102,8 +102,8 @@ impl Tree {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Does a step; `false`: it must fail, and changes nothing.
-    pub fn act(&mut self, step: &Step) -> bool {
+    /// Executes a step. Returns `false`, with no change, if the step must fail.
+    pub fn execute(&mut self, step: &Step) -> bool {
         match step {
             Step::Create { path, kind } => self.create(path, *kind),
             Step::CreateUnnamed(path) => {
@@ -128,7 +128,7 @@ impl Tree {
             Step::SetSize(path, size) => {
                 self.of_file(path, |content| content.resize(to_usize(*size), 0))
             }
-            Step::Write { path, at, len, salt } | Step::Move { path, at, len, salt } => {
+            Step::Write { path, at, len, salt } | Step::DirectWrite { path, at, len, salt } => {
                 self.of_file(path, |content| put(content, *at, &pattern(*at, *len, *salt)))
             }
             Step::Append { path, len, salt } => self.of_file(path, |content| {
@@ -139,7 +139,7 @@ impl Tree {
                 self.of_file(path, |content| fallocate(content, *at, *len, *mode))
             }
             Step::CreateDisk(path, size) => self.create_disk(path, vec![0; to_usize(*size)].into()),
-            Step::AdoptDisk(path) => {
+            Step::ConvertToDisk(path) => {
                 let links = self.find(path).map(|number| self.links(path, number));
                 let is_plain = self.kind(path) == Some(FileKind::File) && links == Some(1);
                 let mut was_disk = true;
@@ -159,13 +159,14 @@ impl Tree {
             }
             Step::SnapshotAll(paths, name) => {
                 let before = self.clone();
-                let all = paths.iter().all(|path| self.act(&Step::Snapshot(path.clone(), name)));
+                let all =
+                    paths.iter().all(|path| self.execute(&Step::Snapshot(path.clone(), name)));
                 if !all {
                     *self = before;
                 }
                 all
             }
-            Step::ResizeDisk(path, size) => self.act(&Step::SetSize(path.clone(), *size)),
+            Step::ResizeDisk(path, size) => self.execute(&Step::SetSize(path.clone(), *size)),
             Step::Rollback(path, name) => self.of_disk(path, |disk| {
                 let content = disk.snapshots.get(*name).cloned();
                 content.map(|content| disk.content = content).is_some()
@@ -189,12 +190,12 @@ impl Tree {
                 self.unnamed.remove(path);
                 true
             }
-            Step::Peer(step) => self.act(step),
+            Step::Peer(step) => self.execute(step),
             Step::LeaveRanges(_)
             | Step::UnlockImage(_)
             | Step::Sync
             | Step::Idle(_)
-            | Step::PeerLooks
+            | Step::PeerScans
             | Step::Unmount => true,
             of_attributes => self.set_attribute(of_attributes),
         }
@@ -238,12 +239,12 @@ impl Tree {
         self.names.remove(path).is_some()
     }
 
-    fn has_place_for(&self, path: &str) -> bool {
+    fn can_create(&self, path: &str) -> bool {
         self.is_dir(split(path).0) && !self.names.contains_key(path)
     }
 
     fn create(&mut self, path: &str, kind: FileKind) -> bool {
-        if !self.has_place_for(path) {
+        if !self.can_create(path) {
             return false;
         }
         let file = self.add(path, kind);
@@ -251,8 +252,8 @@ impl Tree {
         true
     }
 
-    /// A new file, with the lists that its directory hands down. Those of directories leave all
-    /// permissions that are asked for.
+    /// Adds a file with inherited ACLs. The default ACLs used here never restrict the requested
+    /// mode.
     fn add(&mut self, path: &str, kind: FileKind) -> Number {
         let mut new = node(path, kind);
         let dir = self.find(split(path).0).and_then(|dir| self.nodes.get(&dir));
@@ -284,7 +285,7 @@ impl Tree {
 
     fn link(&mut self, from: &str, to: &str) -> bool {
         let Some(number) = self.find(from) else { return false };
-        if self.is_dir(from) || !self.has_place_for(to) {
+        if self.is_dir(from) || !self.can_create(to) {
             return false;
         }
         self.names.insert(to.to_owned(), number);
@@ -327,7 +328,7 @@ impl Tree {
                 return false;
             }
         }
-        self.carry(from, to);
+        self.move_subtree(from, to);
         if let RenameMode::Whiteout { uid, gid, .. } = mode {
             let whiteout = node(from, FileKind::CharDevice);
             let whiteout = Node { mode: 0, rdev: 0, owner: (uid, gid), ..whiteout };
@@ -342,13 +343,13 @@ impl Tree {
         if is_below(to, from) {
             return false;
         }
-        self.carry(from, "\0aside");
-        self.carry(to, from);
-        self.carry("\0aside", to);
+        self.move_subtree(from, "\0aside");
+        self.move_subtree(to, from);
+        self.move_subtree("\0aside", to);
         true
     }
 
-    fn carry(&mut self, from: &str, to: &str) {
+    fn move_subtree(&mut self, from: &str, to: &str) {
         let mut paths = self.below(from);
         paths.push(from.to_owned());
         for path in paths {
@@ -406,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_directory_takes_along_what_is_in_it() {
+    fn a_renamed_directory_keeps_its_children() {
         let mut tree = Tree::empty();
         for (path, kind) in [
             ("d", FileKind::Directory),
@@ -414,13 +415,13 @@ mod tests {
             ("e", FileKind::Directory),
             ("dx", FileKind::File),
         ] {
-            assert!(tree.act(&Step::Create { path: path.into(), kind }));
+            assert!(tree.execute(&Step::Create { path: path.into(), kind }));
         }
-        assert!(!tree.act(&rename("d", "d/y", RenameMode::Replace)));
-        assert!(!tree.act(&rename("e", "d", RenameMode::Replace)));
-        assert!(tree.act(&rename("d", "e", RenameMode::Replace)));
+        assert!(!tree.execute(&rename("d", "d/y", RenameMode::Replace)));
+        assert!(!tree.execute(&rename("e", "d", RenameMode::Replace)));
+        assert!(tree.execute(&rename("d", "e", RenameMode::Replace)));
         assert_eq!(tree.names.keys().collect::<Vec<_>>(), ["", "dx", "e", "e/x"]);
-        assert!(tree.act(&rename("dx", "e", RenameMode::Exchange)));
+        assert!(tree.execute(&rename("dx", "e", RenameMode::Exchange)));
         assert_eq!(tree.names.keys().collect::<Vec<_>>(), ["", "dx", "dx/x", "e"]);
         assert_eq!(tree.links("", 0), 3);
     }

@@ -1,11 +1,11 @@
-//! The operations that are tried: at least one for each `Step`, and for each way it can go.
+//! The enumerated operations: at least one per `Step` and per code path within it.
 
 use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
 use super::fixture::{FILLER, FILLER_END, INLINE_FULL, LEAF_FULL, MERGES, long};
 use super::step::{CAPABILITY, Step};
 
-/// Until the layer of a deleted snapshot has been merged.
+/// Milliseconds until a deleted snapshot is merged.
 const MERGED: u64 = 7000;
 
 /// An operation with a name.
@@ -13,9 +13,9 @@ const MERGED: u64 = 7000;
 pub struct Operation {
     /// Its name.
     pub name: &'static str,
-    /// What is done.
+    /// Its steps.
     pub steps: Vec<Step>,
-    /// What makes it durable.
+    /// The step that makes it durable.
     pub sync: Step,
 }
 
@@ -27,8 +27,8 @@ fn peer(step: Step) -> Step {
     Step::Peer(Box::new(step))
 }
 
-fn moved(path: &str, at: u64, salt: u8) -> Step {
-    Step::Move { path: path.into(), at, len: 8192, salt }
+fn direct_write(path: &str, at: u64, salt: u8) -> Step {
+    Step::DirectWrite { path: path.into(), at, len: 8192, salt }
 }
 
 fn create(path: &str, kind: FileKind) -> Step {
@@ -56,7 +56,7 @@ fn unnamed() -> Step {
     Step::CreateUnnamed("d/t".into())
 }
 
-/// Names: making and taking them.
+/// Creating and removing names.
 fn naming() -> Vec<Operation> {
     let unlinks: Vec<Step> = (0..MERGES).map(|number| Step::Unlink(long("n", number))).collect();
     vec![
@@ -94,7 +94,6 @@ fn naming() -> Vec<Operation> {
     ]
 }
 
-/// Names: moving them.
 fn renaming() -> Vec<Operation> {
     use RenameMode::{Exchange, NoReplace, Replace};
     let whiteout = RenameMode::Whiteout { replaces: true, uid: 1, gid: 2 };
@@ -122,7 +121,7 @@ fn contents() -> Vec<Operation> {
         operation("append", "f", [Step::Append { path: "f".into(), len: 3000, salt: 23 }]),
         operation("overwrite", "f", [write("f", 1000, 5000, 24)]),
         operation("write-hole", "big", [write("big", 100_000, 5000, 25)]),
-        operation("write-behind-end", "g", [write("g", 20_000, 3000, 26)]),
+        operation("write-beyond-end", "g", [write("g", 20_000, 3000, 26)]),
         operation(
             "fallocate",
             "f",
@@ -134,7 +133,7 @@ fn contents() -> Vec<Operation> {
             [fallocate("g", 0, 30_000, Fallocate::Allocate { keep_size })],
         ),
         operation("punch", "f", [fallocate("f", 1000, 8000, Fallocate::PunchHole)]),
-        operation("punch-block", "big", [fallocate("big", 0, 256 << 10, Fallocate::PunchHole)]),
+        operation("punch-extent", "big", [fallocate("big", 0, 256 << 10, Fallocate::PunchHole)]),
         operation(
             "zero-range",
             "f",
@@ -143,42 +142,41 @@ fn contents() -> Vec<Operation> {
     ]
 }
 
-/// Two disks, frozen together.
-fn freeze_both() -> Step {
+fn snapshot_both() -> Step {
     Step::SnapshotAll(vec!["q".into(), "k".into()], "both")
 }
 
 /// Disks, snapshots and clones.
 fn disks() -> Vec<Operation> {
-    let adopt = |path: &str| Step::AdoptDisk(path.into());
+    let convert = |path: &str| Step::ConvertToDisk(path.into());
     let delete = |if_no_snapshots| Step::DeleteDisk { path: "k".into(), if_no_snapshots };
     let clone = |snapshot, to: &str| Step::Clone { from: "k".into(), snapshot, to: to.into() };
     vec![
         operation("disk-create", "d/disk", [Step::CreateDisk("d/disk".into(), 1 << 20)]),
-        operation("disk-adopt", "big", [write("big", 5000, 9000, 65), adopt("big")]),
-        operation("disk-adopt-inline", "small", [adopt("small")]),
-        operation("disk-write-in-grain", "k", [write("k", 12_500, 100, 60)]),
-        operation("disk-write-new-block", "kc", [write("kc", 530_000, 9000, 61)]),
+        operation("disk-adopt", "big", [write("big", 5000, 9000, 65), convert("big")]),
+        operation("disk-adopt-inline", "small", [convert("small")]),
+        operation("disk-write-in-block", "k", [write("k", 12_500, 100, 60)]),
+        operation("disk-write-new-extent", "kc", [write("kc", 530_000, 9000, 61)]),
         operation(
-            "disk-move",
+            "disk-direct-write",
             "k",
             [
                 Step::Open("k".into()),
                 write("k", 0, 100, 68),
-                moved("k", 8192, 69),
-                moved("k", 4096, 70),
-                moved("k", 0, 171),
+                direct_write("k", 8192, 69),
+                direct_write("k", 4096, 70),
+                direct_write("k", 0, 171),
                 Step::Close("k".into()),
             ],
         ),
         operation("disk-punch", "k", [fallocate("k", 2000, 14_000, Fallocate::PunchHole)]),
         operation(
-            "disk-punch-block",
+            "disk-punch-extent",
             "kc",
             [fallocate("kc", 256 << 10, 256 << 10, Fallocate::PunchHole)],
         ),
         operation(
-            "disk-cut-and-grow",
+            "disk-truncate-and-grow",
             "k",
             [Step::SetSize("k".into(), 275_000), Step::SetSize("k".into(), 600_000)],
         ),
@@ -186,7 +184,7 @@ fn disks() -> Vec<Operation> {
         operation(
             "snapshot-all",
             "k",
-            [write("k", 1000, 3000, 66), write("q", 1000, 3000, 67), freeze_both()],
+            [write("k", 1000, 3000, 66), write("q", 1000, 3000, 67), snapshot_both()],
         ),
         operation("snapshot-delete", "k", [Step::DeleteSnapshot("k".into(), "old")]),
         operation("rollback", "k", [write("k", 1000, 3000, 64), Step::Rollback("k".into(), "old")]),
@@ -212,7 +210,7 @@ fn disks() -> Vec<Operation> {
     ]
 }
 
-/// What deleted snapshots leave is merged, within seconds.
+/// Background merges of deleted snapshots.
 fn merges() -> Vec<Operation> {
     let merge = |name, steps: Vec<Step>, snapshots: &[&'static str]| {
         let delete = snapshots.iter().map(|name| Step::DeleteSnapshot("q".into(), name));
@@ -225,7 +223,7 @@ fn merges() -> Vec<Operation> {
         merge("merge-below-top", vec![], &["second"]),
         merge("merge-both", vec![write("q", 3000, 9000, 70)], &["first", "second"]),
         merge(
-            "merge-what-was-cut",
+            "merge-truncated",
             vec![Step::SetSize("q".into(), 275_000), Step::SetSize("q".into(), 600_000)],
             &["second"],
         ),
@@ -241,12 +239,12 @@ fn attributes() -> Vec<Operation> {
     vec![
         operation("chmod", "f", [Step::SetMode("f".into(), 0o600)]),
         operation("grow", "g", [Step::SetSize("g".into(), 50_000)]),
-        operation("cut-in-grain", "f", [Step::SetSize("f".into(), 9000)]),
-        operation("cut-grains", "f", [Step::SetSize("f".into(), 100)]),
-        operation("cut-blocks", "big", [Step::SetSize("big".into(), 5000)]),
-        operation("cut-to-nothing", "l1", [Step::SetSize("l1".into(), 0)]),
+        operation("truncate-in-block", "f", [Step::SetSize("f".into(), 9000)]),
+        operation("truncate-blocks", "f", [Step::SetSize("f".into(), 100)]),
+        operation("truncate-extents", "big", [Step::SetSize("big".into(), 5000)]),
+        operation("truncate-to-nothing", "l1", [Step::SetSize("l1".into(), 0)]),
         operation(
-            "cut-and-grow",
+            "truncate-and-grow",
             "f",
             [Step::SetSize("f".into(), 5000), Step::SetSize("f".into(), 9500)],
         ),
@@ -293,22 +291,22 @@ fn attributes() -> Vec<Operation> {
     ]
 }
 
-/// What the volume does beside operations.
+/// Background work of the volume.
 fn services() -> Vec<Operation> {
     vec![
         Operation { name: "sync", steps: vec![], sync: Step::Sync },
         Operation { name: "checkpoint", steps: vec![Step::Idle(5500)], sync: Step::Sync },
-        Operation { name: "hand-over", steps: vec![Step::PeerLooks], sync: Step::Sync },
+        Operation { name: "lock-transfer", steps: vec![Step::PeerScans], sync: Step::Sync },
     ]
 }
 
-/// Everything that makes pairs.
+/// All operations that can be combined into pairs.
 pub fn operations() -> Vec<Operation> {
     [naming(), renaming(), contents(), disks(), merges(), attributes(), services()].concat()
 }
 
-/// What two hosts do to one file or directory; not for pairs, since the order in which the changes
-/// of two hosts become durable is promised for none but what they share.
+/// Two hosts on one object. Not used in pairs: durability is ordered across hosts only for shared
+/// objects.
 pub fn of_two_hosts() -> Vec<Operation> {
     vec![
         operation(
@@ -331,7 +329,7 @@ pub fn of_two_hosts() -> Vec<Operation> {
             [
                 Step::Open("k".into()),
                 write("k", 1000, 3000, 68),
-                peer(freeze_both()),
+                peer(snapshot_both()),
                 write("k", 2000, 3000, 69),
             ],
         ),
@@ -362,16 +360,16 @@ pub fn of_two_hosts() -> Vec<Operation> {
     ]
 }
 
-/// What happens on a volume that no host has ever had mounted; the mount is recorded, too.
+/// Operations on a never-mounted volume. The mount is recorded too.
 pub fn of_the_first_host() -> Vec<Operation> {
     vec![operation("first-mount", "f", [create("f", FileKind::File), write("f", 0, 5000, 50)])]
 }
 
-/// What happens on a volume whose next extent lies behind the initialised limit.
+/// Operations that raise the initialised limit.
 pub fn of_a_full_volume() -> Vec<Operation> {
     let keep_size = true;
     let more = fallocate(FILLER, FILLER_END, 1, Fallocate::Allocate { keep_size });
-    vec![operation("frontier-moves", FILLER, [more])]
+    vec![operation("init-limit-moves", FILLER, [more])]
 }
 
 #[cfg(test)]

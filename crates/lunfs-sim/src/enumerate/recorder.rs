@@ -1,200 +1,84 @@
-//! A disk in memory that writes down, in order, what was submitted and what was answered.
+//! Records the submission and completion of writes and flushes.
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
 
-use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, IoFuture, Lun};
-use lunfs_testkit::Time;
+use lunfs_testkit::{Image, MemoryLun, Op, Request, Stage, Time};
 
-use super::image::Image;
-
-/// Bytes of a logical block: the unit of compare-and-write, and that in which writes tear.
+/// Bytes of a logical block: the unit of compare-and-write and of torn writes.
 pub const UNIT: usize = 512;
 
-const READ: Duration = Duration::from_micros(200);
-const WRITE: Duration = Duration::from_millis(1);
-const FLUSH: Duration = Duration::from_millis(5);
-const COMPARE: Duration = Duration::from_micros(300);
-
-/// What happened at the disk, or what whoever uses it wants to find again later.
+/// An event that affects durability, or a marker.
 #[derive(Clone)]
 pub enum Event<M> {
-    /// A write was submitted; `durable`: it is durable when answered.
+    /// A write was submitted.
     Write {
-        /// Its number.
+        /// The request id.
         id: u32,
-        /// Where.
+        /// Byte offset.
         at: u64,
-        /// What.
+        /// The bytes written.
         data: Rc<[u8]>,
-        /// With FUA, or a compare-and-write.
+        /// Durable on completion: FUA or a compare-and-write.
         durable: bool,
-        /// A compare-and-write, which is whole or not at all.
+        /// A compare-and-write, which cannot tear.
         whole: bool,
     },
-    /// It was answered.
-    Answered(u32),
+    /// A write or compare-and-write completed.
+    Completed(u32),
     /// A flush was submitted.
     Flush(u32),
-    /// It was answered.
+    /// A flush completed.
     Flushed(u32),
-    /// A remark of whoever uses the disk.
-    Mark(M),
+    /// A marker inserted by the caller.
+    Marker(M),
 }
 
-struct State<M> {
-    visible: Image,
-    events: Vec<Event<M>>,
-    next: u32,
-    is_recording: bool,
-}
-
-impl<M> State<M> {
-    fn note(&mut self, event: Event<M>) {
-        if self.is_recording {
-            self.events.push(event);
-        }
-    }
-
-    fn number(&mut self) -> u32 {
-        self.next += 1;
-        self.next
-    }
-}
-
-/// The disk.
+/// Merges a LUN's request log with the caller's markers.
 pub struct Recorder<M> {
-    size: u64,
-    /// `None`: everything is answered at once.
-    time: Option<Time>,
-    state: Rc<RefCell<State<M>>>,
+    /// The recorded LUN.
+    pub lun: Rc<MemoryLun>,
+    events: RefCell<Vec<Event<M>>>,
 }
 
-impl<M: 'static> Recorder<M> {
-    /// A disk that holds `image`, and takes its time.
-    pub fn slow(image: Image, size: u64, time: &Time) -> Recorder<M> {
-        Recorder { size, time: Some(time.clone()), state: Recorder::state(image) }
+impl<M> Recorder<M> {
+    /// Creates a LUN with normal latency that holds `image`.
+    pub fn new(image: Image, time: &Time) -> Recorder<M> {
+        Recorder { lun: Rc::new(MemoryLun::new(image, time)), events: RefCell::default() }
     }
 
-    /// A disk that answers at once.
-    pub fn quick(image: Image, size: u64) -> Recorder<M> {
-        Recorder { size, time: None, state: Recorder::state(image) }
-    }
-
-    fn state(image: Image) -> Rc<RefCell<State<M>>> {
-        let state = State { visible: image, events: Vec::new(), next: 0, is_recording: false };
-        Rc::new(RefCell::new(state))
-    }
-
-    /// Writes down what comes from here on; returns what the disk holds now.
+    /// Starts recording and returns the current contents.
     pub fn record(&self) -> Image {
-        let mut state = self.state.borrow_mut();
-        state.is_recording = true;
-        state.visible.clone()
+        self.lun.start_log();
+        self.lun.image()
     }
 
-    /// What was written down.
+    /// Inserts a marker after the events so far.
+    pub fn add_marker(&self, marker: M) {
+        let mut events = self.events();
+        events.push(Event::Marker(marker));
+        self.events.replace(events);
+        self.lun.start_log();
+    }
+
+    /// Stops recording and returns the events.
     pub fn events(&self) -> Vec<Event<M>> {
-        std::mem::take(&mut self.state.borrow_mut().events)
-    }
-
-    /// What a read would find.
-    pub fn visible(&self) -> Image {
-        self.state.borrow().visible.clone()
-    }
-
-    /// A remark.
-    pub fn mark(&self, mark: M) {
-        self.state.borrow_mut().note(Event::Mark(mark));
-    }
-
-    fn after<T: 'static>(&self, wait: Duration, then: impl FnOnce() -> T + 'static) -> IoFuture<T> {
-        let Some(time) = &self.time else {
-            let value = then();
-            return Box::pin(async { value });
-        };
-        let wait = time.sleep(wait);
-        Box::pin(async move {
-            wait.await;
-            then()
-        })
+        let mut events = self.events.take();
+        events.extend(self.lun.take_log().into_iter().filter_map(|e| event(e.stage, e.request)));
+        events
     }
 }
 
-impl<M: 'static> Lun for Recorder<M> {
-    fn capabilities(&self) -> Capabilities {
-        Capabilities { logical_block: 512, size: self.size }
-    }
-
-    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
-        let state = Rc::clone(&self.state);
-        self.after(READ, move || Ok(state.borrow().visible.read(at, len)))
-    }
-
-    fn write(
-        &self,
-        at: u64,
-        data: Vec<u8>,
-        fua: bool,
-        _: Instant,
-    ) -> IoFuture<Result<(), IoError>> {
-        let (state, data) = (Rc::clone(&self.state), Rc::<[u8]>::from(data));
-        let id = {
-            let mut state = state.borrow_mut();
-            let id = state.number();
-            let write = Event::Write { id, at, data: Rc::clone(&data), durable: fua, whole: false };
-            state.note(write);
-            id
-        };
-        self.after(WRITE, move || {
-            let mut state = state.borrow_mut();
-            state.visible.write(at, &data);
-            state.note(Event::Answered(id));
-            Ok(())
-        })
-    }
-
-    fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        let state = Rc::clone(&self.state);
-        let id = {
-            let mut state = state.borrow_mut();
-            let id = state.number();
-            state.note(Event::Flush(id));
-            id
-        };
-        self.after(FLUSH, move || {
-            state.borrow_mut().note(Event::Flushed(id));
-            Ok(())
-        })
-    }
-
-    fn compare_and_write(
-        &self,
-        at: u64,
-        expect: Vec<u8>,
-        new: Vec<u8>,
-        _: Instant,
-    ) -> IoFuture<Result<Compared, IoError>> {
-        let state = Rc::clone(&self.state);
-        let written = {
-            let mut state = state.borrow_mut();
-            let is_same = state.visible.read(at, expect.len()) == expect;
-            is_same.then(|| {
-                let id = state.number();
-                state.visible.write(at, &new);
-                state.note(Event::Write { id, at, data: new.into(), durable: true, whole: true });
-                id
-            })
-        };
-        self.after(COMPARE, move || {
-            let Some(id) = written else { return Ok(Compared::Miscompare) };
-            state.borrow_mut().note(Event::Answered(id));
-            Ok(Compared::Written)
-        })
-    }
-
-    fn unmap(&self, _: u64, _: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
-        Box::pin(async { Ok(()) })
+fn event<M>(stage: Stage, request: Request) -> Option<Event<M>> {
+    let Request { id, op, at, data, fua, .. } = request;
+    match (op, stage) {
+        // A compare-and-write lands on submission, unless it miscompares.
+        (Op::Write, Stage::Submitted) | (Op::CompareAndWrite, Stage::Landed) => {
+            Some(Event::Write { id, at, data, durable: fua, whole: op == Op::CompareAndWrite })
+        }
+        (Op::Write | Op::CompareAndWrite, Stage::Completed) => Some(Event::Completed(id)),
+        (Op::Flush, Stage::Submitted) => Some(Event::Flush(id)),
+        (Op::Flush, Stage::Completed) => Some(Event::Flushed(id)),
+        _ => None,
     }
 }

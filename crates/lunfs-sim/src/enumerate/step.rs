@@ -1,12 +1,12 @@
-//! What a program can ask of a mount: one variant for each operation of `Volume` that changes
-//! anything, by path, so that the core and the model can both be told.
+//! One variant per modifying operation of `Volume`. Steps use paths, so that both the core and the
+//! model can execute them.
 
 use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
 /// A path without a slash at its start; empty: the root.
 pub type Path = String;
 
-/// The attributes that hold access control lists, and the one with a program's capabilities.
+/// Names of the extended attributes for ACLs and file capabilities.
 pub const ACCESS_ACL: &str = "system.posix_acl_access";
 pub const DEFAULT_ACL: &str = "system.posix_acl_default";
 pub const CAPABILITY: &str = "security.capability";
@@ -16,12 +16,12 @@ pub const CAPABILITY: &str = "security.capability";
 pub enum Step {
     /// `Volume::create`: a file, directory, link or node.
     Create {
-        /// Where.
+        /// The new path.
         path: Path,
-        /// What.
+        /// The file type.
         kind: FileKind,
     },
-    /// `Volume::create_unnamed`. Until `Close`, this path means the new file; nobody sees it there.
+    /// `Volume::create_unnamed`. Until `Close`, steps refer to the file by this path.
     CreateUnnamed(Path),
     /// `Volume::link`.
     Link {
@@ -40,7 +40,7 @@ pub enum Step {
         from: Path,
         /// To.
         to: Path,
-        /// What becomes of what is there.
+        /// How to treat an existing target.
         mode: RenameMode,
     },
     /// `Volume::setattr` of the permissions.
@@ -51,42 +51,42 @@ pub enum Step {
     Write {
         /// The file.
         path: Path,
-        /// Where.
+        /// Byte offset.
         at: u64,
-        /// How much.
+        /// Length in bytes.
         len: usize,
-        /// Tells these bytes from others.
+        /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `Volume::transfer_to`, with bytes that go straight to the disk.
-    Move {
+    /// `Volume::transfer_to`: direct I/O to the LUN.
+    DirectWrite {
         /// The file.
         path: Path,
-        /// Where.
+        /// Byte offset.
         at: u64,
-        /// How much.
+        /// Length in bytes.
         len: usize,
-        /// Tells these bytes from others.
+        /// Distinguishes this data from that of other steps.
         salt: u8,
     },
     /// `Volume::append`.
     Append {
         /// The file.
         path: Path,
-        /// How much.
+        /// Length in bytes.
         len: usize,
-        /// Tells these bytes from others.
+        /// Distinguishes this data from that of other steps.
         salt: u8,
     },
     /// `Volume::fallocate`.
     Fallocate {
         /// The file.
         path: Path,
-        /// Where.
+        /// Byte offset.
         at: u64,
-        /// How much.
+        /// Length in bytes.
         len: u64,
-        /// How.
+        /// The mode.
         mode: Fallocate,
     },
     /// `Volume::set_xattr`.
@@ -97,16 +97,16 @@ pub enum Step {
         name: &'static str,
         /// Bytes of its value.
         len: usize,
-        /// Tells these bytes from others.
+        /// Distinguishes this data from that of other steps.
         salt: u8,
     },
     /// `Volume::remove_xattr`.
     RemoveXattr(Path, &'static str),
-    /// `Volume::set_acl`: a list that shows as these permission bits, or none.
+    /// `Volume::set_acl` with an ACL equivalent to these permission bits, or none.
     SetAcl(Path, AclKind, Option<u32>),
-    /// `Volume::clear_privileges` for a writer who may keep none.
+    /// `Volume::clear_privileges` for an unprivileged writer.
     ClearPrivileges(Path),
-    /// `Volume::lock_range` of so many bytes, each by itself.
+    /// `Volume::lock_range` of this many separate bytes.
     LockRanges(Path, u64),
     /// `Volume::leave_ranges` with all of them.
     LeaveRanges(Path),
@@ -117,7 +117,7 @@ pub enum Step {
     /// `Volume::create_disk`.
     CreateDisk(Path, u64),
     /// `Volume::convert_to_disk`.
-    AdoptDisk(Path),
+    ConvertToDisk(Path),
     /// `Volume::delete_disk`.
     DeleteDisk {
         /// The disk.
@@ -139,37 +139,37 @@ pub enum Step {
     Clone {
         /// The disk.
         from: Path,
-        /// Its snapshot; or as it is now.
+        /// Its snapshot, or the current state.
         snapshot: Option<&'static str>,
         /// The new disk.
         to: Path,
     },
     /// `Volume::open`, and of a disk `Volume::take_disk`.
     Open(Path),
-    /// `Volume::close` of what was opened under this path.
+    /// `Volume::close` of the file opened at this path.
     Close(Path),
     /// `Volume::fsync`.
     Fsync(Path),
     /// `Volume::sync`.
     Sync,
-    /// Nothing is asked for some milliseconds: what the volume does by itself.
+    /// Lets background tasks run for this many milliseconds.
     Idle(u64),
-    /// Another host looks at everything, so that all locks must move.
-    PeerLooks,
-    /// Another host does this, in the same volume.
+    /// Another host reads everything, which forces the release of all locks.
+    PeerScans,
+    /// Another host executes the step.
     Peer(Box<Step>),
     /// `Volume::unmount`, of the other host first.
     Unmount,
 }
 
 impl Step {
-    /// Does it need another host?
-    pub fn is_of_a_peer(&self) -> bool {
-        matches!(self, Step::PeerLooks | Step::Peer(_))
+    /// Whether the step needs a second host.
+    pub fn needs_peer(&self) -> bool {
+        matches!(self, Step::PeerScans | Step::Peer(_))
     }
 }
 
-/// Bytes that say which write they come from, and where they belong.
+/// Data that depends on its offset and `salt`.
 pub fn pattern(at: u64, len: usize, salt: u8) -> Vec<u8> {
     let byte = |i: u64| {
         let [low, high, ..] = (at + i).to_le_bytes();
@@ -178,17 +178,16 @@ pub fn pattern(at: u64, len: usize, salt: u8) -> Vec<u8> {
     (0..len as u64).map(byte).collect()
 }
 
-/// The access control list that shows as the permission bits `mode` and names one user, in the
-/// form of Linux.
+/// An ACL in Linux xattr form, with the permission bits `mode` and one named user.
 pub fn acl(mode: u32) -> Vec<u8> {
-    const NOBODY: u32 = u32::MAX;
+    const UNDEFINED_ID: u32 = u32::MAX;
     let bits = |left: u32| (mode >> left & 7) as u16;
     let entries: [(u16, u16, u32); 5] = [
-        (1, bits(6), NOBODY),
+        (1, bits(6), UNDEFINED_ID),
         (2, 6, 5),
-        (4, 5, NOBODY),
-        (16, bits(3), NOBODY),
-        (32, bits(0), NOBODY),
+        (4, 5, UNDEFINED_ID),
+        (16, bits(3), UNDEFINED_ID),
+        (32, bits(0), UNDEFINED_ID),
     ];
     let mut list = vec![2, 0, 0, 0];
     for (tag, permissions, id) in entries {

@@ -1,7 +1,7 @@
-//! The host that comes after a crash: it mounts, takes the dead over, looks at everything, leaves,
-//! and the walker looks once more.
+//! Recovers a crash image: a new host mounts, takes over the dead hosts, scans the volume and
+//! unmounts; then the checker runs.
 //!
-//! Each image is recovered once, however many ways lead to it; the same holds for the walker.
+//! Results are cached by image hash.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,33 +12,30 @@ use lunfs_core::check::{Options, check};
 use lunfs_core::env::{Env, Lun};
 use lunfs_core::{Counters, Volume};
 use lunfs_format::{Geometry, Heartbeat, HeartbeatState, RECORD, SlotNo, VolumeId};
-use lunfs_testkit::{Limits, Time, mount, sleep};
+use lunfs_testkit::{Image, Limits, Time, mount, sleep};
 
-use super::act::look;
-use super::doors::doors;
-use super::image::Image;
+use super::env::{environment, instant_lun};
+use super::execute::scan;
+use super::listing::Listing;
 use super::recorder::{Event, Recorder};
-use super::seen::Seen;
 
 /// Slots that are ever used here.
 const SLOTS: u32 = 8;
-/// Seconds within which the dead are taken over, and the whole visit ends.
+/// Seconds within which all dead hosts must be recovered.
 const TAKEN_OVER: u64 = 60;
 const VISIT: Limits = Limits::seconds(300);
 
-/// Which volume it is.
+/// The identity and geometry of a volume.
 #[derive(Clone, Copy)]
-pub struct Place {
-    /// Bytes of the disk.
-    pub size: u64,
+pub struct Layout {
     /// The volume.
     pub volume: VolumeId,
     /// Its layout.
     pub geometry: Geometry,
 }
 
-impl Place {
-    /// Slots of hosts that did not leave.
+impl Layout {
+    /// Counts the slots that are not free.
     fn dead(&self, image: &Image) -> u64 {
         let in_use = |slot: &u32| {
             let slot = SlotNo(*slot);
@@ -50,53 +47,53 @@ impl Place {
     }
 }
 
-/// What a recovery came to.
+/// The result of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
-    /// Everything is well; number of what was seen, and what the replay did.
+    /// The volume was recovered and checks clean.
     Sound {
-        /// Number of what was seen.
-        seen: usize,
-        /// Images applied, in place already, refused, and cancelled by revokes.
+        /// Index of the resulting listing.
+        listing: usize,
+        /// Images applied, already checkpointed, refused, and revoked.
         replayed: [u64; 4],
     },
-    /// It broke a rule.
+    /// A violation.
     Broken(String),
 }
 
-/// Recovers images and remembers what came of it.
+/// Recovers images and caches the outcomes.
 pub struct Survivor {
-    place: Place,
+    layout: Layout,
     known: BTreeMap<u128, usize>,
     outcomes: Vec<Outcome>,
     numbers: BTreeMap<Outcome, usize>,
-    sights: Vec<Rc<Seen>>,
-    sight_numbers: BTreeMap<Rc<Seen>, usize>,
-    walked: BTreeMap<u128, Option<String>>,
+    listings: Vec<Rc<Listing>>,
+    listing_numbers: BTreeMap<Rc<Listing>, usize>,
+    first_error: BTreeMap<u128, Option<String>>,
     /// Recoveries run.
     pub recoveries: u64,
-    /// Walks run.
-    pub walks: u64,
+    /// Checker runs.
+    pub checks: u64,
 }
 
 struct Visit {
-    seen: Seen,
+    listing: Listing,
     counters: Counters,
 }
 
 impl Survivor {
-    /// One that has seen nothing yet.
-    pub fn new(place: Place) -> Survivor {
+    /// Starts with empty caches.
+    pub fn new(layout: Layout) -> Survivor {
         Survivor {
-            place,
+            layout,
             known: BTreeMap::new(),
             outcomes: Vec::new(),
             numbers: BTreeMap::new(),
-            sights: Vec::new(),
-            sight_numbers: BTreeMap::new(),
-            walked: BTreeMap::new(),
+            listings: Vec::new(),
+            listing_numbers: BTreeMap::new(),
+            first_error: BTreeMap::new(),
             recoveries: 0,
-            walks: 0,
+            checks: 0,
         }
     }
 
@@ -110,9 +107,9 @@ impl Survivor {
         &self.outcomes[number]
     }
 
-    /// What was seen, by its number.
-    pub fn seen(&self, number: usize) -> &Seen {
-        &self.sights[number]
+    /// A listing by its index.
+    pub fn listing(&self, number: usize) -> &Listing {
+        &self.listings[number]
     }
 
     /// Recovers an image; the number of the outcome.
@@ -138,16 +135,16 @@ impl Survivor {
     }
 
     fn recover_new(&mut self, image: Image) -> Outcome {
-        let dead = self.place.dead(&image);
-        let disk = Rc::new(Recorder::<()>::quick(image, self.place.size));
+        let dead = self.layout.dead(&image);
+        let lun = instant_lun(image);
         let time = Time::begin();
-        let env = doors(disk.clone(), &time, 3);
+        let env = environment(lun.clone(), &time, 3);
         match guarded(&time, visit(&env, "survivor", dead)) {
             Err(why) => Outcome::Broken(why),
-            Ok(Visit { seen, counters: c }) => match self.walk(&disk.visible()) {
+            Ok(Visit { listing, counters: c }) => match self.check_image(&lun.image()) {
                 Some(why) => Outcome::Broken(why),
                 None => Outcome::Sound {
-                    seen: self.sight(seen),
+                    listing: self.intern_listing(listing),
                     replayed: [
                         c.images_applied,
                         c.images_in_place,
@@ -159,56 +156,56 @@ impl Survivor {
         }
     }
 
-    fn sight(&mut self, seen: Seen) -> usize {
-        let seen = Rc::new(seen);
-        if let Some(number) = self.sight_numbers.get(&seen) {
+    fn intern_listing(&mut self, listing: Listing) -> usize {
+        let listing = Rc::new(listing);
+        if let Some(number) = self.listing_numbers.get(&listing) {
             return *number;
         }
-        self.sights.push(Rc::clone(&seen));
-        self.sight_numbers.insert(seen, self.sights.len() - 1);
-        self.sights.len() - 1
+        self.listings.push(Rc::clone(&listing));
+        self.listing_numbers.insert(listing, self.listings.len() - 1);
+        self.listings.len() - 1
     }
 
-    /// What the walker says of a volume that nobody has mounted.
-    pub fn walk(&mut self, image: &Image) -> Option<String> {
-        if let Some(said) = self.walked.get(&image.hash()) {
-            return said.clone();
+    /// The checker's first error on an unmounted image.
+    pub fn check_image(&mut self, image: &Image) -> Option<String> {
+        if let Some(error) = self.first_error.get(&image.hash()) {
+            return error.clone();
         }
-        self.walks += 1;
-        let disk = Recorder::<()>::quick(image.clone(), self.place.size);
-        let said = walked(&disk);
-        self.walked.insert(image.hash(), said.clone());
-        said
+        self.checks += 1;
+        let lun = instant_lun(image.clone());
+        let error = first_error(&*lun);
+        self.first_error.insert(image.hash(), error.clone());
+        error
     }
 
-    /// The recovery that is to be crashed: everything it did to a disk that shows `visible`.
+    /// Records the recovery of `visible`, so that it can be crashed in turn.
     pub fn record(&self, visible: Image) -> Result<Vec<Event<()>>, String> {
-        let dead = self.place.dead(&visible);
+        let dead = self.layout.dead(&visible);
         let time = Time::begin();
-        let disk = Rc::new(Recorder::slow(visible, self.place.size, &time));
-        disk.record();
-        let env = doors(disk.clone(), &time, 2);
+        let recorder = Recorder::new(visible, &time);
+        recorder.record();
+        let env = environment(recorder.lun.clone(), &time, 2);
         guarded(&time, visit(&env, "recoverer", dead))?;
-        Ok(disk.events())
+        Ok(recorder.events())
     }
 }
 
-fn walked(disk: &dyn Lun) -> Option<String> {
+fn first_error(lun: &dyn Lun) -> Option<String> {
     let time = Time::begin();
     let options = Options { offline: true, progress: None };
-    let walk = async { Ok(check(disk, &options).await) };
-    match guarded(&time, walk) {
-        Err(why) => Some(format!("the walker: {why}")),
-        Ok(Err(error)) => Some(format!("the walker: {error}")),
-        Ok(Ok(report)) => report.errors().next().map(|error| format!("the walker: {error}")),
+    let check_image = async { Ok(check(lun, &options).await) };
+    match guarded(&time, check_image) {
+        Err(why) => Some(format!("check: {why}")),
+        Ok(Err(error)) => Some(format!("check: {error}")),
+        Ok(Ok(report)) => report.errors().next().map(|error| format!("check: {error}")),
     }
 }
 
-/// Runs something that must end, and must not panic.
-pub fn guarded<T>(time: &Time, what: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    match catch_unwind(AssertUnwindSafe(|| time.run(VISIT, what))) {
+/// Runs `task` and turns a hang or panic into an error.
+pub fn guarded<T>(time: &Time, task: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    match catch_unwind(AssertUnwindSafe(|| time.run(VISIT, task))) {
         Ok(Ok(done)) => done,
-        Ok(Err(endless)) => Err(endless.to_string()),
+        Ok(Err(hang)) => Err(hang.to_string()),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
@@ -219,21 +216,21 @@ pub fn guarded<T>(time: &Time, what: impl Future<Output = Result<T, String>>) ->
 
 async fn visit(env: &Env, name: &str, dead: u64) -> Result<Visit, String> {
     let volume = mount(env, name).await.map_err(|e| format!("no mount: {e}"))?;
-    let (_, visit) = join(volume.serve(), stay(env, &volume, dead)).await;
+    let (_, visit) = join(volume.serve(), recover_and_scan(env, &volume, dead)).await;
     visit
 }
 
-async fn stay(env: &Env, volume: &Rc<Volume>, dead: u64) -> Result<Visit, String> {
+async fn recover_and_scan(env: &Env, volume: &Rc<Volume>, dead: u64) -> Result<Visit, String> {
     let until = env.clock.now() + std::time::Duration::from_secs(TAKEN_OVER);
     while volume.counters().takeovers < dead {
         if env.clock.now() > until {
-            return Err(format!("the dead are not taken over within {TAKEN_OVER} s"));
+            return Err(format!("dead hosts were not recovered within {TAKEN_OVER} s"));
         }
         sleep(env, 10).await;
     }
-    // What the dead had deleted is freed meanwhile.
+    // Let the dead hosts' orphans be freed.
     sleep(env, 40).await;
-    let seen = look(volume).await.map_err(|e| format!("a look: {e}"))?;
+    let listing = scan(volume).await.map_err(|e| format!("scan: {e}"))?;
     volume.unmount().await.map_err(|e| format!("unmount: {e}"))?;
-    Ok(Visit { seen, counters: volume.counters() })
+    Ok(Visit { listing, counters: volume.counters() })
 }

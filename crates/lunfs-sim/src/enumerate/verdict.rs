@@ -1,32 +1,30 @@
-//! Is what a survivor sees something that it may see?
+//! Decides whether a state is allowed after a crash (docs/guarantees.md).
 //!
-//! Names, links and extended attributes are as after one of the steps, and not before the last one
-//! that was made durable. Permissions, size and each logical block of the contents of a file are
-//! each as after some step, and not before the last one that was made durable for that file
-//! (docs/guarantees.md); a file that is cut may have lost a part of its whole extents. Set-id
-//! bits and capabilities stay away once they were cleared for a writer. Nothing is ever anything
-//! else.
+//! Names, links and extended attributes must match one step, no earlier than the last durable one.
+//! A file's permissions, size and logical blocks must each match some step, no earlier than the
+//! last one durable for that file. A file being truncated may have lost only some of its extents.
+//! Set-id bits and capabilities never return once cleared for a writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use super::listing::{FileState, Listing, hash, unit};
 use super::model::{Node, Number, SET_IDS, Tree};
 use super::recorder::UNIT;
-use super::seen::{Face, Seen, hash, unit};
 use super::step::{CAPABILITY, Step};
 
 /// Bytes of an extent.
 const EXTENT: u64 = 256 << 10;
 
-/// What was reached when a crash came.
+/// The range of steps that a crash may expose.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Limits {
     /// Names are as after this step or a later one.
     names: usize,
     /// Files are as after this step or a later one.
     files: BTreeMap<Number, usize>,
-    /// Files that a stranger may have changed: they have no privileges any more.
-    bare: BTreeSet<Number>,
+    /// Files whose privileges were cleared for a writer.
+    unprivileged: BTreeSet<Number>,
     /// The last step that has begun.
     begun: usize,
 }
@@ -39,18 +37,18 @@ pub struct History {
 }
 
 impl History {
-    /// What these steps make of a volume.
+    /// Runs the steps on the model.
     pub fn new(start: Tree, steps: &[Step]) -> History {
         let (mut trees, mut succeeds) = (vec![start], Vec::new());
         for step in steps {
             let mut next = trees[trees.len() - 1].clone();
-            succeeds.push(next.act(step));
+            succeeds.push(next.execute(step));
             trees.push(next);
         }
         History { steps: steps.to_vec(), trees, succeeds }
     }
 
-    /// Must this step succeed?
+    /// Whether this step must succeed.
     pub fn succeeds(&self, step: usize) -> bool {
         self.succeeds[step]
     }
@@ -60,7 +58,7 @@ impl History {
         limits.begun = index + 1;
     }
 
-    /// Step `index` was answered: what does that promise?
+    /// Applies the guarantees that the return of step `index` gives.
     pub fn end(&self, limits: &mut Limits, index: usize) {
         let now = &self.trees[index + 1];
         let step = match &self.steps[index] {
@@ -77,12 +75,12 @@ impl History {
                 let disks = paths.iter().filter_map(|path| now.find(path));
                 limits.files.extend(disks.map(|number| (number, index + 1)));
             }
-            Step::ClearPrivileges(path) => limits.bare.extend(now.find(path)),
+            Step::ClearPrivileges(path) => limits.unprivileged.extend(now.find(path)),
             Step::Sync | Step::Unmount => {
                 limits.names = index + 1;
                 limits.files.extend(now.nodes.keys().map(|number| (*number, index + 1)));
             }
-            // What is in a snapshot or under it is durable with it.
+            // A snapshot makes its contents durable.
             Step::Snapshot(path, _)
             | Step::Rollback(path, _)
             | Step::Clone { from: path, snapshot: None, .. }
@@ -92,17 +90,17 @@ impl History {
                 limits.names = limits.names.max(step);
                 limits.files.extend(now.find(path).map(|number| (number, index + 1)));
             }
-            // A lock moves after all under it is in place and flushed (R6).
-            Step::PeerLooks => limits.names = index + 1,
+            // A lock is released only after its blocks are checkpointed and flushed (R6).
+            Step::PeerScans => limits.names = index + 1,
             _ => {}
         }
     }
 
-    /// Why this may not be seen; `None`: it may.
-    pub fn refuse(&self, limits: &Limits, seen: &Seen) -> Option<String> {
+    /// The reason why this state is not allowed, if any.
+    pub fn refuse(&self, limits: &Limits, listing: &Listing) -> Option<String> {
         let mut why = String::new();
         for index in (limits.names..=limits.begun).rev() {
-            why = match self.differs(limits, index, seen) {
+            why = match self.differs(limits, index, listing) {
                 None => return None,
                 Some(difference) => format!("{why}\n      not as after step {index}: {difference}"),
             };
@@ -110,58 +108,70 @@ impl History {
         Some(why)
     }
 
-    fn differs(&self, limits: &Limits, index: usize, seen: &Seen) -> Option<String> {
+    fn differs(&self, limits: &Limits, index: usize, listing: &Listing) -> Option<String> {
         let tree = &self.trees[index];
         let least = least_names(tree);
-        let paths: Vec<&String> = seen.0.iter().map(|(path, ..)| path).collect();
+        let paths: Vec<&String> = listing.0.iter().map(|(path, ..)| path).collect();
         if !paths.iter().copied().eq(tree.names.keys()) {
             let other = paths.iter().find(|path| !tree.names.contains_key(**path));
             let missing = tree.names.keys().find(|path| !paths.contains(path));
             return Some(format!("{other:?} is there, {missing:?} is not"));
         }
-        for (path, same, face) in &seen.0 {
+        for (path, same, file_state) in &listing.0 {
             let number = tree.names[path];
             let node = &tree.nodes[&number];
             let links = tree.links(path, number);
-            let fixed = (face.kind, face.owner, face.rdev, face.nlink, &face.xattrs);
+            let fixed = (
+                file_state.kind,
+                file_state.owner,
+                file_state.rdev,
+                file_state.nlink,
+                &file_state.xattrs,
+            );
             let wanted = (node.kind as u8, node.owner, node.rdev, links, &node.xattrs);
             if fixed != wanted {
                 return Some(format!("{path:?} is {fixed:?} instead of {wanted:?}"));
             }
             let hashed = |(name, content): (&String, &Rc<Vec<u8>>)| (name.clone(), hash(content));
             let snapshots: BTreeMap<String, u64> = node.snapshots.iter().map(hashed).collect();
-            if face.snapshots != snapshots {
-                let found: Vec<&String> = face.snapshots.keys().collect();
+            if file_state.snapshots != snapshots {
+                let found: Vec<&String> = file_state.snapshots.keys().collect();
                 return Some(format!("{path:?} has other snapshots, or others in them: {found:?}"));
             }
             if same != least[&number] {
                 return Some(format!("{path:?} and {same:?} are one file"));
             }
-            if let Some(what) = self.loose(limits, number, face) {
+            if let Some(what) = self.check_contents(limits, number, file_state) {
                 return Some(format!("{path:?}: {what}"));
             }
         }
         None
     }
 
-    /// Whatever may be written back later than it was asked for.
-    fn loose(&self, limits: &Limits, number: Number, face: &Face) -> Option<String> {
+    /// Checks the properties that may be written back late.
+    fn check_contents(
+        &self,
+        limits: &Limits,
+        number: Number,
+        file_state: &FileState,
+    ) -> Option<String> {
         let first = limits.files.get(&number).copied().unwrap_or(0);
-        let is_privileged = face.mode & SET_IDS != 0 || face.xattrs.contains_key(CAPABILITY);
-        if is_privileged && limits.bare.contains(&number) {
+        let is_privileged =
+            file_state.mode & SET_IDS != 0 || file_state.xattrs.contains_key(CAPABILITY);
+        if is_privileged && limits.unprivileged.contains(&number) {
             return Some("it has its privileges back".into());
         }
         let versions: Vec<&Node> =
             self.trees[first..=limits.begun].iter().filter_map(|t| t.nodes.get(&number)).collect();
-        if !versions.iter().any(|node| node.mode == face.mode) {
-            return Some(format!("permissions {:o}", face.mode));
+        if !versions.iter().any(|node| node.mode == file_state.mode) {
+            return Some(format!("permissions {:o}", file_state.mode));
         }
         let sizes: Vec<u64> = versions.iter().map(|node| node.content.len() as u64).collect();
-        if !sizes.contains(&face.size) && !is_between(&sizes, face.size) {
-            return Some(format!("size {}", face.size));
+        if !sizes.contains(&file_state.size) && !is_between(&sizes, file_state.size) {
+            return Some(format!("size {}", file_state.size));
         }
-        let size = usize::try_from(face.size).unwrap_or(usize::MAX);
-        for (index, found) in face.units.iter().enumerate() {
+        let size = usize::try_from(file_state.size).unwrap_or(usize::MAX);
+        for (index, found) in file_state.units.iter().enumerate() {
             let of = |node: &&Node| {
                 let whole = &node.content[..node.content.len().min(size)];
                 let from = (index * UNIT).min(whole.len());
@@ -175,7 +185,7 @@ impl History {
     }
 }
 
-/// A file that is cut loses its blocks from the end, some in each transaction.
+/// Truncation removes extents from the end, over several transactions.
 fn is_between(sizes: &[u64], size: u64) -> bool {
     let is_cut = |pair: &[u64]| pair[1] < size && size < pair[0];
     size.is_multiple_of(EXTENT) && sizes.windows(2).any(is_cut)

@@ -1,0 +1,137 @@
+//! Concurrent writes of one guest.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use crate::support::disks::*;
+use crate::support::*;
+use futures_util::future::{join, join_all};
+
+#[test]
+fn guest_writes_do_not_wait_for_each_other() {
+    let (env, time) = env(512 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        on_two_hosts(&env, async |a, _| {
+            let d = disk(a, "d", 128 * MIB).await;
+            a.open(d, Access::Write).await.expect("open");
+            put(a, d, 0, &pattern(4096, 1)).await;
+            // A write takes 1 ms. Three rounds: first writes to their extents, which acquire
+            // groups; further writes to those extents; adjacent blocks.
+            for (step, ms) in [(EXTENT, 30), (EXTENT, 3), (BLOCK_SIZE, 3)] {
+                let all = (0..64).map(|n| a.write(d, n * step + ms * BLOCK_SIZE, pattern(4096, 2)));
+                for written in within(&env, ms, join_all(all)).await {
+                    written.expect("writes");
+                }
+            }
+            a.close(d, Access::Write);
+        })
+        .await;
+    });
+}
+
+/// Each write reads the map and finds no run for the extent. The later ones must still use the run
+/// that the first one allocates.
+#[test]
+fn first_writes_to_one_extent_share_its_run() {
+    let (env, time) = env(512 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let d = then_unmount(&a, async {
+            let d = disk(&a, "d", 128 * MIB).await;
+            // Enough entries for a multi-level map.
+            for n in 0..200 {
+                put(&a, d, 2 * n * EXTENT, &[1; 4096]).await;
+            }
+            d
+        })
+        .await;
+        env.fence.leave(a.slot());
+        let b = mount(&env, "b").await;
+        then_unmount(&b, async {
+            // Acquires the lock and reads a different leaf.
+            put(&b, d, 399 * EXTENT, &[1; 4096]).await;
+            let writes =
+                || (0..8u8).map(|n| (EXTENT + u64::from(n) * BLOCK_SIZE, pattern(4096, n)));
+            for written in join_all(writes().map(|(at, data)| b.write(d, at, data))).await {
+                written.expect("writes");
+            }
+            for (at, data) in writes() {
+                assert!(b.read(d, at, 4096).await.expect("read") == data, "lost at {at}");
+            }
+        })
+        .await;
+        check_clean(&env).await;
+    });
+}
+
+#[test]
+fn concurrent_writes_are_all_stored() {
+    const SIZE: u64 = 4 * MIB;
+    let (env, time) = env(512 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let mut rng = Lcg(11);
+        let mut model = vec![0; SIZE as usize];
+        on_two_hosts(&env, async |a, b| {
+            let d = disk(a, "d", SIZE).await;
+            for round in 0..60u8 {
+                let mut writes: Vec<(u64, u64)> = (0..40).map(|_| rng.range(SIZE)).collect();
+                writes.sort_unstable();
+                let mut end = 0;
+                writes.retain(|(at, len)| {
+                    let is_free = *at >= end && *len > 0;
+                    end = if is_free { at + len } else { end };
+                    is_free
+                });
+                let all = writes.iter().enumerate().map(async |(n, (at, len))| {
+                    let bytes = pattern(*len as usize, round ^ n as u8);
+                    a.write(d, *at, bytes.clone()).await.expect("write");
+                    assert_eq!(a.read(d, *at, *len as usize).await.expect("read"), bytes);
+                    (*at as usize, bytes)
+                });
+                for (at, bytes) in join_all(all).await {
+                    model[at..at + bytes.len()].copy_from_slice(&bytes);
+                }
+                match round % 8 {
+                    2 => a.snapshot(d, &[b'a' + round / 8]).await.map(drop).expect("freezes"),
+                    5 => a.fsync(d).await.expect("fsync"),
+                    _ => {}
+                }
+            }
+            assert!(bytes(a, d).await == model, "as written");
+            assert!(bytes(b, d).await == model, "on the other host");
+        })
+        .await;
+    });
+}
+
+/// A write replaced a pending run by a longer one while a read of the old run was in flight. The
+/// old run was freed at once, and the read returned another disk's data.
+#[test]
+fn a_replaced_run_is_not_reused_during_a_read() {
+    let World { env, time, lun } = world();
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let scenario = async {
+            // Runs of small disks grow by doubling.
+            let (d, other) = (disk(&a, "d", EXTENT).await, disk(&a, "e", EXTENT).await);
+            put(&a, d, 0, &pattern(4096, 1)).await;
+            let is_first = Cell::new(true);
+            lun.set_rule(move |request| {
+                let is_slow = request.op == Op::Read && is_first.replace(false);
+                is_slow.then_some(Fault::Delayed(Duration::from_millis(500)))
+            });
+            let writes = async {
+                sleep(&env, 1).await;
+                put(&a, d, BLOCK_SIZE, &pattern(40 * 4096, 2)).await;
+                put(&a, other, 0, &pattern(4096, 3)).await;
+            };
+            let (read, ()) = join(a.read(d, 0, 4096), writes).await;
+            assert!(read.expect("reads") == pattern(4096, 1), "read another disk's data");
+        };
+        while_serving(a.serve(), scenario).await;
+    });
+}

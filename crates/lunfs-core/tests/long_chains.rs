@@ -1,0 +1,208 @@
+//! Cost and correctness with a thousand snapshots or clones.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::support::disks::*;
+use crate::support::*;
+use lunfs_core::Volume;
+use lunfs_core::env::Env;
+use lunfs_format::{BLOCK, BlockNo, FileKind, Inode, Lock, Tree, stored_checksum};
+
+const MANY: u64 = 1000;
+
+/// Counts the reads and the time that `work` takes on a fresh mount.
+async fn cost<T>(
+    env: &Env,
+    lun: &MemoryLun,
+    work: impl AsyncFnOnce(&Rc<Volume>) -> T,
+) -> (T, u64, Duration) {
+    let v = mount(env, "counted").await;
+    then_unmount(&v, async {
+        let (began, reads) = (env.clock.now(), lun.stats().reads);
+        let done = work(&v).await;
+        (done, lun.stats().reads - reads, env.clock.now().since(began))
+    })
+    .await
+}
+
+/// Removes the lists of backing layers from all inodes of an unmounted volume.
+fn remove_chain_hints(lun: &MemoryLun, v: &Volume) {
+    let volume = v.superblock().volume;
+    for lock_at in (0..1024 * MIB / BLOCK as u64).map(BlockNo) {
+        let at = lock_at.plus(1);
+        let Ok(mut inode) = Inode::decode(&lun.get(at.offset(), BLOCK), volume, at) else {
+            continue;
+        };
+        if inode.kind == FileKind::Layer && inode.xattrs != Tree::Empty {
+            inode.xattrs = Tree::Empty;
+            let bytes = inode.encode(volume, at);
+            let lock = Lock::decode(&lun.get(lock_at.offset(), 512), volume, lock_at);
+            let mut lock = lock.expect("the lock of a layer");
+            lock.lvb.checksum = stored_checksum(&bytes[..]);
+            lun.put(at.offset(), &bytes[..]);
+            lun.put(lock_at.offset(), &lock.encode(volume, lock_at)[..]);
+        }
+    }
+}
+
+/// Each layer's inode pointed only to the next, so a thousand of them were read serially at guest
+/// start.
+#[test]
+fn layers_of_a_long_chain_are_read_concurrently() {
+    let (env, time, lun) = env_with_lun(1024 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let d = then_unmount(&a, async {
+            let d = disk(&a, "d", 64 * EXTENT).await;
+            for n in 0..MANY {
+                put(&a, d, n % 60 * EXTENT, &[n as u8; 512]).await;
+                a.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+            }
+            d
+        })
+        .await;
+        let first = async |v: &Rc<Volume>| v.read(d, 7 * EXTENT, 512).await.expect("read");
+        let (found, reads, took) = cost(&env, &lun, first).await;
+        assert_eq!(found, [967u64 as u8; 512]);
+        assert!(reads < MANY + 200 && took < Duration::from_millis(15), "{reads} reads, {took:?}");
+        remove_chain_hints(&lun, &a);
+        let (found, _, took) = cost(&env, &lun, first).await;
+        assert_eq!(found, [967u64 as u8; 512]);
+        assert!(took > Duration::from_millis(200), "{took:?}");
+    });
+}
+
+/// Each layer has a multi-level map. Every extent was searched layer by layer, and the result was
+/// not reused for its neighbours.
+#[test]
+fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
+    let (env, time, lun) = env_with_lun(4096 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        const LAYERS: u64 = 64;
+        let at = |block: u64| block * EXTENT;
+        let d = then_unmount(&a, async {
+            let d = disk(&a, "d", at(8192)).await;
+            for n in 0..LAYERS {
+                for block in 0..80 {
+                    put(&a, d, at((block * 97 + n) % 8000 + 128), &[n as u8; 512]).await;
+                }
+                if n == LAYERS - 1 {
+                    put(&a, d, at(64), &vec![9; (64 * EXTENT) as usize]).await;
+                }
+                a.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+            }
+            d
+        })
+        .await;
+        let read = async |v: &Rc<Volume>, block| v.read(d, at(block), 512).await.expect("read");
+        // The first read, of an unwritten region, loads the inodes of all layers.
+        let (_, cold, _) = cost(&env, &lun, async |v| read(v, 5).await).await;
+        let (_, again, _) = cost(&env, &lun, async |v| (read(v, 5).await, read(v, 60).await)).await;
+        let (_, warm, _) = cost(&env, &lun, async |v| read(v, 70).await).await;
+        assert_eq!(again, cold, "its neighbours cost nothing");
+        assert!(warm < LAYERS + 20, "{warm} reads");
+        assert!(cold < 4 * LAYERS + 20, "{cold} reads");
+    });
+}
+
+/// Each snapshot owns one extent, which its successor may still need.
+#[test]
+fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
+    let (env, time, lun) = env_with_lun(2048 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        // The write that precedes snapshot `n`.
+        let write = |n: u64| ((1 + n * 7 % 50) * EXTENT + n % 3 * BLOCK_SIZE, [n as u8; 700]);
+        let mut remaining: Vec<u64> = (0..MANY).collect();
+        let (d, used) = then_unmount(&a, async {
+            let d = disk(&a, "d", 51 * EXTENT).await;
+            let before = a.space().await.expect("space").free;
+            for n in 0..MANY {
+                let (at, data) = write(n);
+                put(&a, d, at, &data).await;
+                a.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+            }
+            let mut rng = 1u64;
+            for _ in 0..MANY / 2 {
+                rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                let n = remaining.remove((rng >> 33) as usize % remaining.len());
+                a.delete_snapshot(d, format!("s{n}").as_bytes()).await.expect("delete_snapshot");
+            }
+            let mut quiet = 0;
+            while quiet < 30 {
+                let merged = a.counters().layers_merged;
+                sleep(&env, 5000).await;
+                quiet = if a.counters().layers_merged == merged { quiet + 1 } else { 0 };
+            }
+            a.sync().await.expect("sync");
+            for n in remaining.iter().step_by(41) {
+                let name = format!("s{n}");
+                let mut expected = vec![0; 51 * EXTENT as usize];
+                for (at, data) in (0..=*n).map(write) {
+                    expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
+                }
+                let found = a.read_snapshot(d, name.as_bytes(), 0, expected.len()).await;
+                assert!(found.expect("reads") == expected, "{name}");
+            }
+            (d, before - a.space().await.expect("space").free)
+        })
+        .await;
+        check_clean(&env).await;
+        // Expected: a run per extent written between two snapshots, an inode per snapshot, and the
+        // snapshot table.
+        let mut runs = 0;
+        let mut from = 0;
+        for to in remaining.iter().map(|n| n + 1).chain([MANY]) {
+            let blocks: std::collections::BTreeSet<u64> =
+                (from..to).map(|n| write(n).0 / EXTENT).collect();
+            (runs, from) = (runs + blocks.len() as u64, to);
+        }
+        let at = d.addr.plus(1);
+        let inode = Inode::decode(&lun.get(at.offset(), BLOCK), a.superblock().volume, at);
+        let table = inode.expect("a disk").blocks;
+        assert_eq!(used, 64 * runs + 2 * remaining.len() as u64 + table);
+    });
+}
+
+#[test]
+fn deleting_one_of_a_thousand_clones_keeps_the_rest() {
+    let (env, time) = env(2048 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        on_two_hosts(&env, async |a, b| {
+            let golden = disk(a, "golden", 4 * EXTENT).await;
+            put(a, golden, 0, &pattern(4 * EXTENT as usize, 1)).await;
+            a.snapshot(golden, b"s").await.expect("snapshot");
+            let dir = a.create(a.root(), b"vms", directory()).await.expect("create").id;
+            let mut clones = Vec::new();
+            for n in 0..MANY {
+                let name = format!("vm{n}");
+                let from = (golden, Some(&b"s"[..]));
+                let made =
+                    a.clone_disk(from, dir, name.as_bytes(), file()).await.expect("clone_disk");
+                put(a, made.id, EXTENT + BLOCK_SIZE, &[n as u8; 600]).await;
+                clones.push(made.id);
+            }
+            a.sync().await.expect("sync");
+            let before = a.space().await.expect("space").free;
+            a.unlink(dir, b"vm500").await.expect("unlink");
+            sleep(&env, 20_000).await;
+            a.sync().await.expect("sync");
+            // Two inodes and the run of its own extent.
+            assert_eq!(a.space().await.expect("space").free - before, 68);
+            for n in (0..MANY).step_by(101) {
+                let mut expected = pattern(4 * EXTENT as usize, 1);
+                let at = (EXTENT + BLOCK_SIZE) as usize;
+                expected[at..at + 600].fill(n as u8);
+                let found = b.read(clones[n as usize], 0, expected.len()).await.expect("read");
+                assert!(found == expected, "vm{n}");
+            }
+        })
+        .await;
+    });
+}
