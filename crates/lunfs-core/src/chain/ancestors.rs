@@ -1,8 +1,8 @@
-//! Each layer lists some of those below it, the nearest first: so a stack is read a hundred bodies
-//! at a time, and not one after the other.
+//! Read-ahead for backing chains. Each layer lists its nearest ancestors, so that a chain is read a
+//! hundred inodes at a time.
 //!
-//! The list is a hint. What it names may be gone or merged by now; a stack is what the references
-//! from layer to layer say, and a body that was read ahead serves only where one leads to it.
+//! The list is a hint: a listed layer may have been freed or merged. The references between layers
+//! define the chain, and a prefetched inode is used only if a reference leads to it.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use super::Chains;
 use crate::error::Result;
 use crate::types::FileId;
 
-/// Layers that one lists at most: what fits beside the map in its body.
+/// Maximum length of the list, which shares the inode with the inline map.
 const LISTED_MAX: usize = 100;
 /// Key of the list among the hints of a layer.
 const KEY: &[u8] = b"below";
 
-/// The list of a layer that is to lie above these.
+/// Encodes the ancestor list of a new layer, nearest first.
 pub(crate) fn encode_hints(below: impl IntoIterator<Item = LayerRef>) -> Tree {
     let value: Vec<u8> = below.into_iter().take(LISTED_MAX).flat_map(LayerRef::encode).collect();
     if value.is_empty() {
@@ -27,52 +27,53 @@ pub(crate) fn encode_hints(below: impl IntoIterator<Item = LayerRef>) -> Tree {
     Tree::Inline(Node { level: 0, entries: vec![(KEY.into(), value.into())] })
 }
 
-/// The layers that one lists.
-pub(crate) fn listed(body: &Inode) -> Vec<LayerRef> {
-    let Tree::Inline(hints) = &body.xattrs else { return Vec::new() };
+/// Decodes the ancestor list of a layer.
+pub(crate) fn listed(inode: &Inode) -> Vec<LayerRef> {
+    let Tree::Inline(hints) = &inode.xattrs else { return Vec::new() };
     let list = hints.entries.iter().find(|(key, _)| key.as_slice() == KEY);
     match list {
-        Some((_, value)) if body.kind == FileKind::Layer => LayerRef::decode_all(value),
+        Some((_, value)) if inode.kind == FileKind::Layer => LayerRef::decode_all(value),
         Some(_) | None => Vec::new(),
     }
 }
 
-/// Bodies of the layers of one stack that were read ahead.
+/// Prefetched inodes of one chain.
 pub(crate) struct ReadAhead {
-    /// What the last one lists.
+    /// The ancestors to prefetch on the next miss.
     listed: Vec<LayerRef>,
     read: BTreeMap<LayerRef, Inode>,
 }
 
 impl ReadAhead {
-    /// Begins above a stack.
+    /// Starts at the inode that references the chain.
     pub fn new(above: &Inode) -> ReadAhead {
         ReadAhead { listed: listed(above), read: BTreeMap::new() }
     }
 
-    /// The body of the next layer, to which the last one refers.
+    /// Returns the inode of `layer`, which the previous layer references.
     pub async fn next(&mut self, chains: &Chains, layer: LayerRef) -> Result<Inode> {
-        let body = match self.read.remove(&layer) {
-            Some(body) => body,
+        let inode = match self.read.remove(&layer) {
+            Some(inode) => inode,
             None => {
                 let others = std::mem::take(&mut self.listed);
                 let others = others.into_iter().filter(|other| *other != layer);
                 let peeks =
                     join_all(others.map(async |other| (other, chains.peek_layer(other).await)));
-                let (body, peeked) = join(chains.read_layer(layer), peeks).await;
-                self.read = peeked.into_iter().filter_map(|(id, body)| Some((id, body?))).collect();
-                body?
+                let (inode, peeked) = join(chains.read_layer(layer), peeks).await;
+                self.read =
+                    peeked.into_iter().filter_map(|(id, inode)| Some((id, inode?))).collect();
+                inode?
             }
         };
-        if body.layer.below.is_some_and(|below| !self.read.contains_key(&below)) {
-            self.listed = listed(&body);
+        if inode.layer.below.is_some_and(|below| !self.read.contains_key(&below)) {
+            self.listed = listed(&inode);
         }
-        Ok(body)
+        Ok(inode)
     }
 }
 
 impl Chains {
-    /// The body of a layer that may be gone, or being written.
+    /// Reads a layer's inode once, without locking. `None` if it is freed, torn or unreadable.
     pub(crate) async fn peek_layer(&self, layer: LayerRef) -> Option<Inode> {
         let held = self.locks.table.find_exact(FileId::from(layer).into());
         if held.is_some_and(|entry| entry.held().is_some()) {

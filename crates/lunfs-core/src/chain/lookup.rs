@@ -1,9 +1,9 @@
-//! What shows from the layers below a top: found from above to below, once for each extent.
+//! Resolves extents through a backing chain, top down, and caches the result.
 //!
 //! Invariants:
-//! - A frozen layer below a disk that this host holds does not change: it is read
-//!   without its lock, and what was read stays right as long as the top's lock is held.
-//! - Memory is bounded: what is known of a stack is forgotten when it is too much.
+//! - A frozen layer below a disk that this host holds does not change. It is read without its
+//!   lock, and the result stays valid while the top's lock is held.
+//! - Memory is bounded: each cache is cleared when it reaches its limit.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,66 +18,66 @@ use super::ancestors::ReadAhead;
 use super::{Chains, LAYERS_MAX};
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, entry_of, mask_of};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, decode_entry, mask_of};
 use crate::lock::lvb_matches;
 use crate::store::cache::{Cached, Meta};
 use crate::store::transaction::content_tree;
 use crate::store::tree::{self, NodeStore};
 use crate::types::FileId;
 
-/// Nodes of frozen layers that are kept for one top: about 5 MiB.
+/// Cached map nodes per chain: about 5 MiB.
 const NODES_MAX: usize = 512;
-/// Patches that are kept for one top: about 2 MiB.
-const PATCHES_MAX: usize = 1 << 16;
-/// Extents whose patches are found together: about what a leaf of a map has.
+/// Cached block runs per chain: about 2 MiB.
+const RUNS_MAX: usize = 1 << 16;
+/// Extents resolved together: roughly one map leaf.
 pub(crate) const REGION: u64 = 64;
-/// Maps that are read at once, at most.
+/// Maximum number of maps read concurrently.
 const MAPS_MAX: usize = 64;
-/// Readings of a body that another host may be writing, before its holder is looked at.
-const READINGS: u32 = 3;
-/// How long a body may stay half-written under one image of its lock, and between two looks.
+/// Torn reads of an inode before its lock holder is checked for liveness.
+const TORN_READS_MAX: u32 = 3;
+/// How long an inode may stay torn under one lock image, and the pause between retries.
 const TORN_MAX: Duration = Duration::from_secs(30);
 const TORN_PAUSE: Duration = Duration::from_millis(5);
-/// Tops and snapshots of which the stacks are kept.
-const STACKS_MAX: usize = 128;
+/// Maximum number of cached chains, of tops and snapshots.
+const CHAINS_MAX: usize = 128;
 
-/// Some grains of an extent that show from below.
+/// Contiguous valid blocks of one extent in one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockRun {
-    /// The first of them,
+    /// First block within the extent.
     pub from: u64,
-    /// and the one behind the last.
+    /// End block, exclusive.
     pub to: u64,
-    /// Where the first one lies.
+    /// LUN address of the first block.
     pub block: BlockNo,
-    /// Byte of the disk at and above which zeroes are read instead.
+    /// Disk offset from which the run reads as zeroes.
     pub limit: u64,
 }
 
 impl BlockRun {
-    /// The runs of set bits of a mask, in blocks that begin with grain 0 at `start`.
+    /// Splits `mask` into runs. Block 0 of the extent is at `start`.
     pub fn runs(mask: u64, start: BlockNo, limit: u64) -> impl Iterator<Item = BlockRun> {
         runs(mask).map(move |(from, to)| BlockRun { from, to, block: start.plus(from), limit })
     }
 
-    /// How many grains.
+    /// Length in blocks.
     pub fn blocks(&self) -> u64 {
         self.to - self.from
     }
 
-    /// Which grains.
+    /// The run as a block mask.
     pub fn mask(&self) -> u64 {
         (u64::MAX >> (64 - self.blocks())) << self.from
     }
 
-    /// What is left of it among the grains wanted, without those that are hidden.
+    /// The parts of the run inside `wanted` and outside the mask `hidden`.
     pub fn without(&self, hidden: u64, wanted: &Range<u64>) -> impl Iterator<Item = BlockRun> {
         let wanted = mask_of(wanted.clone());
         let first = BlockNo(self.block.0 - self.from);
         BlockRun::runs(self.mask() & !hidden & wanted, first, self.limit)
     }
 
-    /// Bytes of the extent that it has of a part of it, below its limit.
+    /// The byte range of `part` that the run covers below its limit, relative to the extent.
     pub fn bytes_in(&self, part: &ExtentRange) -> (u64, u64) {
         let end = self.limit.saturating_sub(part.index * EXTENT);
         let to = part.to.min(self.to * BLOCK_SIZE).min(end);
@@ -85,49 +85,44 @@ impl BlockRun {
     }
 }
 
-/// A layer of a stack.
+/// One layer of a backing chain.
 #[derive(Clone)]
 pub(crate) struct BackingLayer {
-    /// Which one.
     pub id: FileId,
     map: Tree,
-    /// Bytes up to which it shows.
+    /// Disk offset up to which the layer is visible.
     pub limit: u64,
 }
 
-/// The layers below one top, from above.
+/// The layers below one top, nearest first.
 #[derive(Default)]
 pub(crate) struct Chain {
     layers: Vec<BackingLayer>,
-    /// By the lock of their layer and their address: whatever a damaged map points to, a layer gets
-    /// none but its own.
+    /// Keyed by layer lock and node address, so that a corrupt map cannot hit another layer's node.
     nodes: Rc<RefCell<BTreeMap<(BlockNo, BlockNo), Rc<Node>>>>,
-    patches: RefCell<BTreeMap<u64, Rc<[BlockRun]>>>,
-    patches_kept: std::cell::Cell<usize>,
+    runs: RefCell<BTreeMap<u64, Rc<[BlockRun]>>>,
+    runs_cached: std::cell::Cell<usize>,
 }
 
 impl Chain {
-    /// Does nothing show from below?
     pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
 
-    /// All of them, and where each shows.
     pub(crate) fn layers(&self) -> &[BackingLayer] {
         &self.layers
     }
 
-    /// Some of its layers, for themselves. What is read of their maps serves all such parts.
+    /// A chain of only `layers` that shares this chain's node cache.
     pub(crate) fn part(&self, layers: &[BackingLayer]) -> Chain {
         Chain { layers: layers.to_vec(), nodes: self.nodes.clone(), ..Chain::default() }
     }
 
-    /// The layers from above.
     pub(crate) fn ids(&self) -> Vec<FileId> {
         self.layers.iter().map(|lower| lower.id).collect()
     }
 
-    /// A merge changed the map of a layer.
+    /// Replaces a layer's map after a merge step.
     pub(crate) fn set_map(&mut self, id: FileId, map: &Tree) {
         if let Some(lower) = self.layers.iter_mut().find(|lower| lower.id == id) {
             lower.map = map.clone();
@@ -135,16 +130,16 @@ impl Chain {
         self.nodes.borrow_mut().clear();
     }
 
-    /// A merge moved what some extents have.
+    /// Drops the cached runs of extents that a merge moved.
     pub(crate) fn invalidate_extents(&mut self, indices: &[u64]) {
         for index in indices {
-            if let Some(old) = self.patches.get_mut().remove(index) {
-                self.patches_kept.set(self.patches_kept.get() - old.len() - 1);
+            if let Some(old) = self.runs.get_mut().remove(index) {
+                self.runs_cached.set(self.runs_cached.get() - old.len() - 1);
             }
         }
     }
 
-    /// A merge put one layer in the place of two.
+    /// Removes the layer `gone` after its merge into `stays`.
     pub(crate) fn replace(&mut self, gone: FileId, stays: FileId) {
         let Some(at) = self.layers.iter().position(|lower| lower.id == gone) else { return };
         let old = self.layers.remove(at);
@@ -153,44 +148,44 @@ impl Chain {
         }
     }
 
-    fn keep(&self, index: u64, found: &Rc<[BlockRun]>) {
-        let mut patches = self.patches.borrow_mut();
-        if self.patches_kept.get() > PATCHES_MAX {
-            patches.clear();
-            self.patches_kept.set(0);
+    fn cache_runs(&self, index: u64, found: &Rc<[BlockRun]>) {
+        let mut runs = self.runs.borrow_mut();
+        if self.runs_cached.get() > RUNS_MAX {
+            runs.clear();
+            self.runs_cached.set(0);
         }
-        self.patches_kept.set(self.patches_kept.get() + found.len() + 1);
-        patches.insert(index, found.clone());
+        self.runs_cached.set(self.runs_cached.get() + found.len() + 1);
+        runs.insert(index, found.clone());
     }
 }
 
-/// What is remembered of what layers say of an extent.
+/// Accumulates the result of resolving one extent.
 pub(crate) trait Collector: Default {
-    /// A layer, so many below the first one, says of these grains what its entry does.
-    fn add(&mut self, grains: u64, entry: &MapEntry, limit: u64, depth: usize);
+    /// Reports that `entry`, of the layer at `depth`, defines the blocks in `mask`.
+    fn add(&mut self, mask: u64, entry: &MapEntry, limit: u64, depth: usize);
 }
 
 impl Collector for Vec<BlockRun> {
-    fn add(&mut self, grains: u64, entry: &MapEntry, limit: u64, _: usize) {
+    fn add(&mut self, mask: u64, entry: &MapEntry, limit: u64, _: usize) {
         if let Some(start) = entry.block {
-            self.extend(BlockRun::runs(entry.mask & grains, start, limit));
+            self.extend(BlockRun::runs(entry.mask & mask, start, limit));
         }
     }
 }
 
-/// What was found of one extent so far, from above.
+/// The state of one extent during top-down resolution.
 pub(crate) struct Resolved<N> {
-    /// Which extent.
+    /// Extent number.
     pub index: u64,
-    /// Grains that may still show from further below.
+    /// Blocks that a lower layer may still define.
     pub missing: u64,
-    note: N,
+    collector: N,
     fault: Option<Error>,
 }
 
 impl<N: Collector> Resolved<N> {
     fn new(index: u64) -> Resolved<N> {
-        Resolved { index, missing: u64::MAX, note: N::default(), fault: None }
+        Resolved { index, missing: u64::MAX, collector: N::default(), fault: None }
     }
 
     fn is_missing(&self) -> bool {
@@ -198,29 +193,29 @@ impl<N: Collector> Resolved<N> {
     }
 
     fn add(&mut self, entry: &MapEntry, limit: u64, depth: usize) {
-        let said = if entry.zero { self.missing } else { self.missing & entry.mask };
-        if said != 0 {
-            self.note.add(said, entry, limit, depth);
+        let defined = if entry.zero { self.missing } else { self.missing & entry.mask };
+        if defined != 0 {
+            self.collector.add(defined, entry, limit, depth);
         }
-        self.missing &= !said;
+        self.missing &= !defined;
     }
 
-    /// What was remembered, unless an entry that is needed is damaged.
+    /// The collected result, or the error of a corrupt entry that it depends on.
     pub fn found(self) -> Result<N> {
-        self.fault.map_or(Ok(self.note), Err)
+        self.fault.map_or(Ok(self.collector), Err)
     }
 }
 
-/// The nodes of a frozen layer.
-struct Frozen<'s> {
+/// Reads the map nodes of a frozen layer.
+struct FrozenTree<'s> {
     chains: &'s Chains,
     chain: &'s Chain,
     id: FileId,
 }
 
-impl NodeStore for Frozen<'_> {
+impl NodeStore for FrozenTree<'_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
-        // Of a layer whose lock is ours a node may be newer than the disk.
+        // If this host holds the layer's lock, the cached node may be newer than the LUN.
         if let Some(Cached { meta: Meta::Node(node), lock, .. }) =
             self.chains.store.cache.borrow().get(at)
             && *lock == self.id.addr
@@ -242,7 +237,7 @@ impl NodeStore for Frozen<'_> {
 }
 
 impl Chains {
-    /// What is below an object whose guard the caller has. Of a plain file that is nothing.
+    /// The backing chain of `id`, empty for a plain file. The caller holds its guard.
     pub(crate) async fn chain(&self, id: FileId) -> Result<Rc<Chain>> {
         if let Some((_, chain)) = self.cached.borrow().get(&id) {
             return Ok(chain.clone());
@@ -258,8 +253,8 @@ impl Chains {
         Ok(chain)
     }
 
-    /// The layers from one on, which shows up to `visible`. `of`: who refers to it, whose guard the
-    /// caller has.
+    /// Loads the chain that starts at `from` and is visible up to `visible`. The caller holds the
+    /// guard of `of`, which references it.
     pub(crate) async fn chain_from(
         &self,
         of: FileId,
@@ -271,41 +266,41 @@ impl Chains {
         let mut ahead = ReadAhead::new(&self.inodes.current(of));
         while let Some(layer) = below {
             if layers.len() > LAYERS_MAX as usize {
-                return Err(Error::damaged(of.addr.plus(1), "its layers have no end"));
+                return Err(Error::damaged(of.addr.plus(1), "its backing chain has no end"));
             }
-            let mut body = ahead.next(self, layer).await?;
-            if !body.layer.frozen {
+            let mut inode = ahead.next(self, layer).await?;
+            if !inode.layer.frozen {
                 return Err(Error::damaged(layer.addr.plus(1), "a layer below is not frozen"));
             }
-            limit = limit.min(body.size);
-            layers.push(BackingLayer { id: layer.into(), map: content_tree(&mut body), limit });
-            (below, limit) = (body.layer.below, limit.min(body.layer.visible));
+            limit = limit.min(inode.size);
+            layers.push(BackingLayer { id: layer.into(), map: content_tree(&mut inode), limit });
+            (below, limit) = (inode.layer.below, limit.min(inode.layer.visible));
         }
         Ok(Chain { layers, ..Chain::default() })
     }
 
-    /// A top, whose guard the caller has, with what is below it. Nothing of it may be pending.
+    /// The chain including `top`. The caller holds its guard and has written it back.
     pub(crate) async fn chain_with_top(&self, top: FileId) -> Result<Chain> {
         let below = self.chain(top).await?;
-        let mut body = self.inodes.current(top);
-        let first = BackingLayer { id: top, limit: body.size, map: content_tree(&mut body) };
+        let mut inode = self.inodes.current(top);
+        let first = BackingLayer { id: top, limit: inode.size, map: content_tree(&mut inode) };
         let layers = [first].into_iter().chain(below.layers.iter().cloned()).collect();
         Ok(Chain { layers, ..Chain::default() })
     }
 
-    /// Keeps a stack as long as the lock at `by` is held.
+    /// Caches a chain while the lock at `by` is held.
     pub(crate) fn cache_chain(&self, id: FileId, by: BlockNo, chain: &Rc<Chain>) {
         let mut cached = self.cached.borrow_mut();
-        if cached.len() >= STACKS_MAX {
+        if cached.len() >= CHAINS_MAX {
             cached.clear();
         }
         cached.insert(id, (by, chain.clone()));
     }
 
-    /// What is known to be below a top is, with that, below the one that was put above it.
+    /// Moves the cached chain of a newly frozen top to its successor.
     pub(crate) fn push_top(&self, (old, mut frozen): (FileId, Inode), new: FileId) {
         let known = self.cached.borrow_mut().remove(&old);
-        // What is known of it as a top is not what it is as a snapshot.
+        // A snapshot's chain includes the layer itself; a top's does not.
         self.invalidate_chain(old.addr);
         if let Some(mut chain) = known.and_then(|(_, chain)| Rc::into_inner(chain)) {
             let map = content_tree(&mut frozen);
@@ -315,13 +310,14 @@ impl Chains {
         }
     }
 
-    /// Forgets what is below an object: its reference changes, or the lock goes that keeps it.
+    /// Drops the chains cached for `addr` or under its lock, when the backing reference changes or
+    /// the lock is released.
     pub(crate) fn invalidate_chain(&self, addr: BlockNo) {
         self.cached.borrow_mut().retain(|id, (by, _)| *by != addr && id.addr != addr);
     }
 
-    /// Changes what is known of the stacks of a disk and its snapshots, as a merge did. The caller
-    /// has the guards of disk and top: nobody reads through them.
+    /// Applies a merge to the cached chains of a disk and its snapshots. The caller holds the
+    /// guards of disk and top, which excludes readers.
     pub(crate) fn update_chains(&self, ids: [FileId; 2], mut change: impl FnMut(&mut Chain)) {
         self.cached.borrow_mut().retain(|_, (by, chain)| {
             if !ids.iter().any(|id| id.addr == *by) {
@@ -331,32 +327,32 @@ impl Chains {
         });
     }
 
-    /// What shows of an extent where its own entry has nothing. It is found for its neighbours,
-    /// too: a leaf that was read has them all.
+    /// The runs that the chain provides for an extent. Resolves the whole region, since the same
+    /// leaves cover it.
     pub(crate) async fn backing_runs(&self, chain: &Chain, index: u64) -> Result<Rc<[BlockRun]>> {
         if chain.is_empty() {
             return Ok(Rc::default());
         }
-        if let Some(known) = chain.patches.borrow().get(&index) {
+        if let Some(known) = chain.runs.borrow().get(&index) {
             return Ok(known.clone());
         }
         let first = index / REGION * REGION;
         let region = match self.resolve_extents(chain, first..first + REGION).await {
-            // What is damaged may be a neighbour's.
+            // The corruption may affect only a neighbouring extent.
             Err(e) if e.kind == Kind::Corrupt => {
                 self.resolve_extents(chain, index..index + 1).await?
             }
             region => region?,
         };
         let mut wanted = Ok(Rc::default());
-        for shown in region {
-            let number = shown.index;
-            let found = shown.found().map(|mut patches: Vec<BlockRun>| {
-                patches.sort_by_key(|patch| patch.from);
-                Rc::from(patches)
+        for extent in region {
+            let number = extent.index;
+            let found = extent.found().map(|mut runs: Vec<BlockRun>| {
+                runs.sort_by_key(|run| run.from);
+                Rc::from(runs)
             });
-            if let Ok(patches) = &found {
-                chain.keep(number, patches);
+            if let Ok(runs) = &found {
+                chain.cache_runs(number, runs);
             }
             if number == index {
                 wanted = found;
@@ -365,21 +361,21 @@ impl Chains {
         wanted
     }
 
-    /// What the layers of a stack say of some extents.
+    /// Resolves a range of extents through the chain.
     pub(crate) async fn resolve_extents<N: Collector>(
         &self,
         chain: &Chain,
-        blocks: Range<u64>,
+        extents: Range<u64>,
     ) -> Result<Vec<Resolved<N>>> {
-        let [from, to] = [blocks.start, blocks.end].map(u64::to_be_bytes);
-        let mut region: Vec<Resolved<N>> = blocks.map(Resolved::new).collect();
+        let [from, to] = [extents.start, extents.end].map(u64::to_be_bytes);
+        let mut region: Vec<Resolved<N>> = extents.map(Resolved::new).collect();
         let (mut rest, mut count) = (chain.layers.as_slice(), 1);
-        // Most of what is looked for is near the top. Where it is not, more and more maps are read
-        // at once, and never more than twice those that were needed.
+        // Most lookups end near the top. The batch doubles, so at most twice the necessary maps are
+        // read.
         while !rest.is_empty() && region.iter().any(Resolved::is_missing) {
-            let (some, behind) = rest.split_at(count.min(rest.len()));
-            let maps = some.iter().map(async |lower| {
-                let store = Frozen { chains: self, chain, id: lower.id };
+            let (batch, tail) = rest.split_at(count.min(rest.len()));
+            let maps = batch.iter().map(async |lower| {
+                let store = FrozenTree { chains: self, chain, id: lower.id };
                 tree::between(&store, &lower.map, &from, &to).await
             });
             let above = chain.layers.len() - rest.len();
@@ -388,40 +384,39 @@ impl Chains {
                     self.add_layer(&mut region, (depth, &chain.layers[depth]), &entries?);
                 }
             }
-            (rest, count) = (behind, (2 * count).min(MAPS_MAX));
+            (rest, count) = (tail, (2 * count).min(MAPS_MAX));
         }
         Ok(region)
     }
 
-    /// Adds what a layer has to what those above it have.
+    /// Applies a layer's entries to the blocks that higher layers left undefined.
     fn add_layer<N: Collector>(
         &self,
         region: &mut [Resolved<N>],
         (depth, lower): (usize, &BackingLayer),
         entries: &[Entry],
     ) {
-        for shown in region.iter_mut() {
-            shown.missing &= blocks_below_limit(shown.index, lower.limit);
+        for extent in region.iter_mut() {
+            extent.missing &= blocks_below_limit(extent.index, lower.limit);
         }
         for (key, value) in entries {
-            let entry = entry_of(lower.id, key, value);
+            let entry = decode_entry(lower.id, key, value);
             let checked =
                 entry.and_then(|(index, entry)| Ok((index, self.store.validate_entry(entry)?)));
             let index = <[u8; 8]>::try_from(key.as_slice()).map_or(u64::MAX, u64::from_be_bytes);
-            let Some(shown) = region.iter_mut().find(|shown| shown.index == index) else {
+            let Some(extent) = region.iter_mut().find(|extent| extent.index == index) else {
                 continue;
             };
             match checked {
-                _ if shown.missing == 0 => {}
-                Ok((_, entry)) => shown.add(&entry, lower.limit, depth),
-                // A damaged entry is the error of who needs it, and of no other.
-                Err(e) => (shown.missing, shown.fault) = (0, Some(e)),
+                _ if extent.missing == 0 => {}
+                Ok((_, entry)) => extent.add(&entry, lower.limit, depth),
+                // A corrupt entry fails only the extent that needs it.
+                Err(e) => (extent.missing, extent.fault) = (0, Some(e)),
             }
         }
     }
 
-    /// Extents at or above `from` of which a layer below says anything, at most `max`, in
-    /// order.
+    /// Up to `max` extents at or after `from` that have an entry in any layer, in order.
     pub(crate) async fn backing_extents(
         &self,
         chain: &Chain,
@@ -431,25 +426,25 @@ impl Chains {
         let mut found = BTreeSet::new();
         let mut end = u64::MAX;
         let key = from.to_be_bytes();
-        let scans = chain.layers.chunks(MAPS_MAX).map(async |some| {
-            let scans = some.iter().map(async |lower| {
-                let store = Frozen { chains: self, chain, id: lower.id };
+        let scans = chain.layers.chunks(MAPS_MAX).map(async |batch| {
+            let scans = batch.iter().map(async |lower| {
+                let store = FrozenTree { chains: self, chain, id: lower.id };
                 tree::scan(&store, &lower.map, Bound::Included(&key[..]), max).await
             });
             join_all(scans).await
         });
         let mut scanned = Vec::new();
-        for some in scans {
-            scanned.extend(some.await);
+        for batch in scans {
+            scanned.extend(batch.await);
         }
         for (lower, entries) in chain.layers.iter().zip(scanned) {
             let entries = entries?;
             let mut is_full = entries.len() == max;
             let mut last = from;
             for (key, value) in entries {
-                (last, _) = entry_of(lower.id, &key, &value)?;
+                (last, _) = decode_entry(lower.id, &key, &value)?;
                 if blocks_below_limit(last, lower.limit) == 0 {
-                    // And so is all behind it.
+                    // All later entries are beyond the limit too.
                     is_full = false;
                     break;
                 }
@@ -462,27 +457,27 @@ impl Chains {
         Ok(found.into_iter().filter(|index| *index <= end).take(max).collect())
     }
 
-    /// The body of a layer that is referred to by what this host holds. Another host may hold its
-    /// lock to count who refers to it, which changes nothing else.
+    /// Reads a layer that is referenced from an inode this host holds. Another host may hold the
+    /// layer's lock, but only to change its reference counts.
     pub(crate) async fn read_layer(&self, layer: LayerRef) -> Result<Inode> {
         let id = FileId::from(layer);
         if self.locks.table.find_exact(id.into()).is_some_and(|entry| entry.held().is_some()) {
             return Ok(self.inodes.current(id));
         }
-        let mut readings = 0;
+        let mut attempts = 0;
         let mut seen: Option<(Lock, Instant)> = None;
         loop {
             let (lock, bytes) = self.locks.read_inode_lock(layer.addr).await?;
             let lock = lock.filter(|lock| lock.generation.birth == layer.birth);
-            let gone = || Error::damaged(layer.addr, "a layer that is referred to is gone");
+            let gone = || Error::damaged(layer.addr, "a referenced layer is gone");
             let lock = lock.ok_or_else(gone)?;
-            if let Some(body) = self.decode_layer(layer, &lock, &bytes)? {
-                return Ok(body);
+            if let Some(inode) = self.decode_layer(layer, &lock, &bytes)? {
+                return Ok(inode);
             }
-            readings += 1;
+            attempts += 1;
             self.device.count(|c| c.reads_retried += 1);
-            if readings > READINGS {
-                // Under one image of the lock somebody can write the body once.
+            if attempts > TORN_READS_MAX {
+                // The inode is written at most once per lock image.
                 let since = match seen {
                     Some((before, since)) if before == lock => since,
                     _ => self.device.now(),
@@ -490,7 +485,7 @@ impl Chains {
                 seen = Some((lock, since));
                 let at = layer.addr.plus(1);
                 if self.device.now().since(since) > TORN_MAX {
-                    return Err(Error::damaged(at, "the body of a layer stays half-written"));
+                    return Err(Error::damaged(at, "a layer's inode remains torn"));
                 }
                 if let Some(holder) = lock.holder.filter(|holder| *holder != self.members.me()) {
                     self.members.recover_holder_if_dead(holder).await?;
@@ -500,7 +495,7 @@ impl Chains {
         }
     }
 
-    /// `None`: somebody is just writing it.
+    /// Validates a layer's inode against its lock. `None`: the read raced with a write.
     pub(crate) fn decode_layer(
         &self,
         layer: LayerRef,
@@ -508,32 +503,32 @@ impl Chains {
         bytes: &[u8],
     ) -> Result<Option<Inode>> {
         let at = layer.addr.plus(1);
-        let body = match Inode::decode(bytes, self.sb.volume, at) {
+        let inode = match Inode::decode(bytes, self.sb.volume, at) {
             Ok(_) if lock.holder.is_none() && !lvb_matches(&lock.lvb, bytes) => {
                 return Ok(None);
             }
-            Ok(body) if body.version < lock.lvb.version => return Ok(None),
-            Ok(body) => body,
+            Ok(inode) if inode.version < lock.lvb.version => return Ok(None),
+            Ok(inode) => inode,
             Err(_) => return Ok(None),
         };
-        let is_it = body.kind == FileKind::Layer && body.version.birth == layer.birth;
-        if !is_it || body.owner != layer.addr {
-            return Err(Error::damaged(at, "it is not the layer that is referred to"));
+        let matches = inode.kind == FileKind::Layer && inode.version.birth == layer.birth;
+        if !matches || inode.owner != layer.addr {
+            return Err(Error::damaged(at, "not the referenced layer"));
         }
-        Ok(Some(body))
+        Ok(Some(inode))
     }
 }
 
-/// Grains of an extent that begin below `limit`.
+/// Mask of the blocks of an extent that start below `limit`.
 pub(crate) fn blocks_below_limit(index: u64, limit: u64) -> u64 {
     let bytes = limit.saturating_sub(index.saturating_mul(EXTENT)).min(EXTENT);
     match bytes.div_ceil(BLOCK_SIZE) {
         64 => u64::MAX,
-        grains => (1 << grains) - 1,
+        count => (1 << count) - 1,
     }
 }
 
-/// Runs of set bits: first, and the one behind the last.
+/// The runs of set bits, as half-open ranges.
 fn runs(mut mask: u64) -> impl Iterator<Item = (u64, u64)> {
     std::iter::from_fn(move || {
         let from = mask.trailing_zeros();
@@ -552,7 +547,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_shows_the_grains_that_begin_below_it() {
+    fn limit_includes_blocks_that_start_below_it() {
         assert_eq!(blocks_below_limit(0, 0), 0);
         assert_eq!(blocks_below_limit(0, 1), 1);
         assert_eq!(blocks_below_limit(0, BLOCK_SIZE), 1);

@@ -1,9 +1,21 @@
 //! The chain layer: finds and locks the top layer of a disk, and reads through its backing chain.
+//! It owns the cache of chains and the merge schedule.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `lookup` | loading chains and resolving extents |
+//! | `ancestors` | read-ahead hints |
+//! | `user` | exclusive use of a disk by one host |
+//! | `schedule` | when chains are next examined for merging |
+//!
+//! Invariants:
+//! - A top is not frozen and has one name (its disk) and no children. Backing layers are frozen.
+//! - Layers are looked up first, then locked with their disks in address order and revalidated.
 
 pub(crate) mod ancestors;
 pub(crate) mod lookup;
 pub(crate) mod schedule;
-pub(crate) mod user;
+mod user;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -37,33 +49,28 @@ impl From<FileId> for LayerRef {
     }
 }
 
-/// Layers below a top at most.
+/// Maximum length of a backing chain.
 pub(crate) const LAYERS_MAX: u32 = 1024;
 
-/// The object that has the contents of a file, for changing them: the file itself, or the top of a
-/// disk.
+/// Exclusive access to the inode that holds a file's data: the file itself, or the top of a disk.
 pub(crate) struct Contents {
-    /// Which object.
+    /// The file or top layer.
     pub id: FileId,
-    /// Its guard.
     pub guard: WriteGuard,
-    /// That of the disk.
     _disk: Option<WriteGuard>,
 }
 
-/// The same beside others: for reading them, and for writes that change neither their size nor give
-/// up any blocks.
+/// Shared access to a file's data, for reads and for writes that neither resize nor free blocks.
 pub(crate) struct SharedContents {
-    /// Which object.
+    /// The file or top layer.
     pub id: FileId,
-    /// Its guard.
     pub guard: ReadGuard,
-    /// That of the disk.
+    /// The disk's guard, if `id` is a top layer.
     pub disk: Option<ReadGuard>,
 }
 
 impl Contents {
-    /// Those of a file that has them itself, or whose contents do not matter.
+    /// Wraps the guard of a plain file, or of an inode whose data is not accessed.
     pub fn of_file(file: FileId, guard: WriteGuard) -> Contents {
         Contents { id: file, guard, _disk: None }
     }
@@ -106,28 +113,28 @@ impl Chains {
         })
     }
 
-    /// What holds the contents of a file, for changing them.
+    /// Locks a file's data exclusively.
     pub(crate) async fn lock_contents(&self, file: FileId) -> Result<Contents> {
         let guard = self.locks.acquire(file).await?;
-        let body = self.inodes.current(file);
-        ensure_file(&body)?;
-        if body.top.is_none() {
+        let inode = self.inodes.current(file);
+        ensure_file(&inode)?;
+        if inode.top.is_none() {
             return Ok(Contents::of_file(file, guard));
         }
         drop(guard);
         let (disk, id, guard) = self.lock_disk(file).await?;
         self.become_user(file).await?;
-        self.inodes.state(file).used_before.set(None);
+        self.inodes.state(file).previous_user.set(None);
         Ok(Contents { id, guard, _disk: Some(disk) })
     }
 
-    /// The guards of a disk and of its top.
+    /// Locks a disk and its top. Returns the disk's guard, the top and its guard.
     pub(crate) async fn lock_disk(&self, disk: FileId) -> Result<(WriteGuard, FileId, WriteGuard)> {
         let (mut guards, top) = self.lock_disk_and(disk, None).await?;
         Ok((take_guard(&mut guards, disk)?, top, take_guard(&mut guards, top)?))
     }
 
-    /// The same, and that of another object.
+    /// Locks a disk, its top and `other`. Returns the guards and the top.
     pub(crate) async fn lock_disk_and(
         &self,
         disk: FileId,
@@ -137,8 +144,7 @@ impl Chains {
         Ok((guards, tops[0]))
     }
 
-    /// The guards of several disks and of their tops, all at one moment, and that of another
-    /// object.
+    /// Locks several disks, their tops and `other` together. Returns the guards and the tops.
     pub(crate) async fn lock_disks(
         &self,
         disks: &[FileId],
@@ -147,7 +153,8 @@ impl Chains {
         let mut tops = self.tops_of(disks).await?;
         loop {
             if disks.len() > 1 {
-                // Guests of other hosts wait for the slowest of these locks then, not for the sum.
+                // Acquire concurrently, so that remote guests stall for the slowest transfer rather
+                // than the sum.
                 join_all(tops.iter().map(async |top| drop(self.locks.acquire(*top).await))).await;
             }
             let objects = disks.iter().chain(&tops).copied().chain(other);
@@ -155,7 +162,7 @@ impl Chains {
             let held = self.locks.acquire_all(&lock_ids).await;
             let now = match &held {
                 Ok(_) => disks.iter().map(|disk| self.top_of(*disk)).collect::<Result<_>>()?,
-                // One was replaced and freed, or it is damaged.
+                // A top was replaced and freed, or the reference is corrupt.
                 Err(e) if e.kind == Kind::Stale => self.tops_of(disks).await?,
                 Err(_) => tops.clone(),
             };
@@ -180,7 +187,7 @@ impl Chains {
         join_all(tops).await.into_iter().collect()
     }
 
-    /// The guards of a disk and of its top, for reading both.
+    /// Takes shared guards on a disk and its top.
     pub(crate) async fn lock_disk_shared(&self, disk: FileId) -> Result<SharedContents> {
         if let Some(shared) = self.share_held(disk).await {
             return Ok(shared);
@@ -190,7 +197,7 @@ impl Chains {
         Ok(SharedContents { id, guard: top.downgrade(), disk: Some(guard.downgrade()) })
     }
 
-    /// The same if both are here and this host may use it.
+    /// The fast path: this host holds both locks and may use the disk.
     async fn share_held(&self, disk: FileId) -> Option<SharedContents> {
         let entry = self.locks.table.find_exact(disk.into())?;
         entry.held()?;
@@ -198,7 +205,7 @@ impl Chains {
         let lock_ids = if disk < top { [disk, top] } else { [top, disk] };
         let first = self.locks.shared_if_held(LockId::from(lock_ids[0])).await?;
         let second = self.locks.shared_if_held(LockId::from(lock_ids[1])).await?;
-        // Waiting for guards, it may have got another top.
+        // The top may have changed during the wait for the guards.
         if self.inodes.current(disk).top != Some(top.into()) || !self.is_used_by_us(disk) {
             return None;
         }
@@ -208,62 +215,62 @@ impl Chains {
         Some(SharedContents { id: top, guard, disk: Some(of_disk) })
     }
 
-    /// What holds the contents of a file, if all locks for them are here.
+    /// Takes shared guards on a file's data if this host already holds the locks.
     pub(crate) async fn try_lock_contents_shared(&self, file: FileId) -> Option<SharedContents> {
         let guard = self.locks.shared_if_held(file.into()).await?;
-        let body = self.inodes.current(file);
-        ensure_file(&body).ok()?;
-        if body.top.is_none() {
+        let inode = self.inodes.current(file);
+        ensure_file(&inode).ok()?;
+        if inode.top.is_none() {
             return Some(SharedContents { id: file, guard, disk: None });
         }
         drop(guard);
         self.share_held(file).await
     }
 
-    /// The top of a disk whose guard the caller has.
+    /// The top of a disk. The caller holds the disk's guard.
     pub(crate) fn top_of(&self, disk: FileId) -> Result<FileId> {
-        let body = self.inodes.current(disk);
-        let top = body.top.ok_or_else(|| match body.nlink {
+        let inode = self.inodes.current(disk);
+        let top = inode.top.ok_or_else(|| match inode.nlink {
             0 => Error::new(Kind::Stale, format!("the disk at {} is gone", disk.addr)),
             _ => Error::new(Kind::Invalid, "it is a plain file, not a disk"),
         })?;
         if top.addr == disk.addr {
-            return Err(two_roles(disk));
+            return Err(own_top_error(disk));
         }
         Ok(top.into())
     }
 
-    /// Has the layers below a disk looked at soon, unless it is known when.
+    /// Schedules a merge scan of the disk, unless one is scheduled.
     fn schedule_merge(&self, disk: FileId) {
         let now = self.device.now();
         self.merge_schedule.borrow_mut().disks.entry(disk).or_insert(now);
     }
 }
 
-/// The table of snapshots of a disk.
-pub(crate) fn snapshot_table(body: &mut Inode) -> Tree {
-    match std::mem::take(&mut body.content) {
+/// Takes the snapshot table out of a disk's inode.
+pub(crate) fn snapshot_table(inode: &mut Inode) -> Tree {
+    match std::mem::take(&mut inode.content) {
         Content::Tree(table) => table,
         Content::Empty | Content::Bytes(_) => Tree::Empty,
     }
 }
 
-/// One of several guards.
+/// Removes the guard of `id` from `guards`.
 pub(crate) fn take_guard(guards: &mut Vec<WriteGuard>, id: FileId) -> Result<WriteGuard> {
     let at = guards.iter().position(|guard| guard.entry.addr == id.addr);
-    at.map(|at| guards.swap_remove(at)).ok_or_else(|| two_roles(id))
+    at.map(|at| guards.swap_remove(at)).ok_or_else(|| own_top_error(id))
 }
 
-/// A disk writes to what it names as its top: that must be nobody else's.
-fn check_top(id: FileId, body: &Inode) -> Result<()> {
-    let layer = &body.layer;
-    let is_top = body.kind == FileKind::Layer && !layer.frozen;
+/// Verifies that a top is writable and unshared before the disk writes to it.
+fn check_top(id: FileId, inode: &Inode) -> Result<()> {
+    let layer = &inode.layer;
+    let is_top = inode.kind == FileKind::Layer && !layer.frozen;
     if is_top && (layer.names, layer.children) == (1, 0) {
         return Ok(());
     }
-    Err(Error::damaged(id.addr.plus(1), "a disk names it as its top, and it is none"))
+    Err(Error::damaged(id.addr.plus(1), "a disk's top is not a writable, unshared layer"))
 }
 
-fn two_roles(disk: FileId) -> Error {
+fn own_top_error(disk: FileId) -> Error {
     Error::damaged(disk.addr.plus(1), "a disk is its own top")
 }

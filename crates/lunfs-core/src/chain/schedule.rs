@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::env::Instant;
 use crate::types::FileId;
 
-/// When disks are looked at next that are used here, and layers that are listed.
+/// Next scan times of the disks in use here and of the layers on the orphan list.
 #[derive(Default)]
 pub(crate) struct MergeSchedule {
     pub disks: BTreeMap<FileId, Instant>,
@@ -21,7 +21,7 @@ impl MergeSchedule {
         self.layers.get(&layer).is_none_or(|at| *at <= now)
     }
 
-    /// A snapshot has one way up only: what is listed and lies below may be merged by now.
+    /// A layer is down to one child, so listed layers below it may have become mergeable.
     pub fn fork_ended(&mut self) {
         self.layers.clear();
     }

@@ -2,7 +2,7 @@
 //! the LUN and memory that the core never touches.
 //!
 //! ```text
-//!  lookup: guards, LUN ranges, `until`  ->  I/O by the caller  ->  `wrote` or `may_believe`
+//!  lookup: guards, LUN ranges, `until` -> I/O by the caller -> `complete_write`, `confirm_read`
 //! ```
 //!
 //! Invariants:
@@ -20,7 +20,7 @@ use std::rc::Rc;
 use lunfs_format::{Content, MapEntry};
 
 use super::DataPath;
-use super::read::own_patches;
+use super::read::own_runs;
 use crate::chain::SharedContents;
 use crate::chain::lookup::{BlockRun, Chain};
 use crate::env::Instant;
@@ -46,22 +46,22 @@ pub struct Transfer {
     pub pieces: Vec<Piece>,
     /// Nothing is submitted at this moment or later.
     pub until: Instant,
-    writes: Option<Writes>,
+    writes: Option<DirectWrite>,
     contents: SharedContents,
     data: Rc<DataPath>,
     _operation: Operation,
 }
 
 /// Registers a direct write with its inode, so that `fsync` flushes the LUN while it lives (R11).
-struct Writes {
-    inode: Rc<InodeState>,
+struct DirectWrite {
+    state: Rc<InodeState>,
     /// Shared extent locks. They exclude read-modify-write and relocation of the blocks.
-    _turns: Vec<ExtentGuard>,
+    _extent_guards: Vec<ExtentGuard>,
 }
 
-impl Drop for Writes {
+impl Drop for DirectWrite {
     fn drop(&mut self) {
-        self.inode.direct_writes.set(self.inode.direct_writes.get() - 1);
+        self.state.direct_writes.set(self.state.direct_writes.get() - 1);
     }
 }
 
@@ -71,8 +71,8 @@ impl Transfer {
     /// blocks may exist in memory only.
     pub fn wrote(mut self) {
         let Some(writes) = self.writes.take() else { return };
-        writes.inode.written.set(Some(self.data.device.flushes_begun()));
-        self.data.note_written(&writes.inode, self.contents.id, 0);
+        writes.state.written.set(Some(self.data.device.flushes_begun()));
+        self.data.note_written(&writes.state, self.contents.id, 0);
     }
 
     /// Self-fences after a write that failed but may have landed, or may still land.
@@ -96,15 +96,15 @@ impl DataPath {
         len: u64,
     ) -> Boxed<'_, Result<Option<Transfer>>> {
         Box::pin(async move {
-            let (data, _operation) = self.lend()?;
+            let (data, _operation) = self.pin()?;
             let Some(contents) = self.chains.try_lock_contents_shared(file).await else {
                 return Ok(None);
             };
-            let body = self.inodes.current(contents.id);
-            let is_inside = at.checked_add(len).is_some_and(|end| end <= body.size);
-            let has_map = match body.content {
+            let inode = self.inodes.current(contents.id);
+            let is_inside = at.checked_add(len).is_some_and(|end| end <= inode.size);
+            let has_map = match inode.content {
                 Content::Tree(_) => true,
-                Content::Empty => body.layer.below.is_some(),
+                Content::Empty => inode.layer.below.is_some(),
                 Content::Bytes(_) => false,
             };
             if !is_inside || !has_map {
@@ -114,7 +114,7 @@ impl DataPath {
             let mut pieces = Vec::new();
             for part in extent_ranges(at, len) {
                 let entry = self.current_entry(contents.id, part.index).await?;
-                add_shown(&mut pieces, self.shown(&chain, &entry, &part).await?, &part);
+                add_visible(&mut pieces, self.visible_runs(&chain, &entry, &part).await?, &part);
             }
             let unit = u64::from(self.device.env.lun.capabilities().logical_block);
             let is_whole = |piece: &Piece| {
@@ -143,22 +143,22 @@ impl DataPath {
             // `share_for_writing` may write pending extents back, which needs space.
             self.store
                 .with_space(async || {
-                    let Some((contents, inode, _)) = self.share_for_writing(file, end).await?
+                    let Some((contents, state, _)) = self.share_for_writing(file, end).await?
                     else {
                         return Ok(None);
                     };
                     let (mut pieces, mut extent_guards) = (Vec::new(), Vec::new());
                     // In ascending order, as in `write`, so that extent locks cannot deadlock.
                     for part in extent_ranges(at, len) {
-                        extent_guards.push(inode.extent_guards.shared(part.index).await);
+                        extent_guards.push(state.extent_guards.shared(part.index).await);
                         let entry = self.current_entry(contents.id, part.index).await?;
                         let Some(offset) = overwrite_offset(&entry, &part) else { return Ok(None) };
                         add(&mut pieces, Some(offset), part.to - part.from);
                     }
-                    inode.direct_writes.set(inode.direct_writes.get() + 1);
-                    let writes = Some(Writes { inode, _turns: extent_guards });
+                    state.direct_writes.set(state.direct_writes.get() + 1);
+                    let writes = Some(DirectWrite { state, _extent_guards: extent_guards });
                     let until = self.device.wait_for_lease().await?;
-                    let (data, _operation) = self.lend()?;
+                    let (data, _operation) = self.pin()?;
                     Ok(Some(Transfer { pieces, until, writes, contents, data, _operation }))
                 })
                 .await
@@ -166,25 +166,25 @@ impl DataPath {
     }
 
     /// Keeps the volume mounted until the direct I/O ends.
-    fn lend(&self) -> Result<(Rc<DataPath>, Operation)> {
+    fn pin(&self) -> Result<(Rc<DataPath>, Operation)> {
         Ok((self.weak.upgrade().ok_or(Kind::Stopped)?, self.lifecycle.operation()?))
     }
 
     /// The visible blocks of a part of an extent: the layer's own and those of its backing chain.
-    pub(super) async fn shown(
+    pub(super) async fn visible_runs(
         &self,
         chain: &Chain,
         entry: &MapEntry,
         part: &ExtentRange,
     ) -> Result<Vec<BlockRun>> {
         let wanted = block_range(part.from, part.to);
-        let mut patches = own_patches(entry, &wanted);
-        let shows_below = !entry.zero && mask_of(wanted.clone()) & !entry.mask != 0;
-        if shows_below && !chain.is_empty() {
+        let mut runs = own_runs(entry, &wanted);
+        let needs_backing = !entry.zero && mask_of(wanted.clone()) & !entry.mask != 0;
+        if needs_backing && !chain.is_empty() {
             let below = self.chains.backing_runs(chain, part.index).await?;
-            patches.extend(below.iter().flat_map(|patch| patch.without(entry.mask, &wanted)));
+            runs.extend(below.iter().flat_map(|run| run.without(entry.mask, &wanted)));
         }
-        Ok(patches)
+        Ok(runs)
     }
 }
 
@@ -197,14 +197,14 @@ fn overwrite_offset(entry: &MapEntry, part: &ExtentRange) -> Option<u64> {
 }
 
 /// Appends the visible blocks of a part, and holes between them.
-fn add_shown(pieces: &mut Vec<Piece>, mut patches: Vec<BlockRun>, part: &ExtentRange) {
-    patches.sort_by_key(|patch| patch.from);
+fn add_visible(pieces: &mut Vec<Piece>, mut runs: Vec<BlockRun>, part: &ExtentRange) {
+    runs.sort_by_key(|run| run.from);
     let mut next = part.from;
-    for patch in patches {
-        let (from, to) = patch.bytes_in(part);
+    for run in runs {
+        let (from, to) = run.bytes_in(part);
         if from < to {
             add(pieces, None, from - next);
-            add(pieces, Some(patch.block.offset() + from - patch.from * BLOCK_SIZE), to - from);
+            add(pieces, Some(run.block.offset() + from - run.from * BLOCK_SIZE), to - from);
             next = to;
         }
     }

@@ -1,9 +1,9 @@
-//! Ranges without data: allocating ahead, punching, zeroing, and finding them.
+//! `fallocate`, `SEEK_DATA` and `SEEK_HOLE`.
 //!
 //! Invariants:
-//! - A hole is a grain whose bit in the mask is clear, with or without a block below it.
-//! - Only whole grains leave the mask; the edges of a punched range are overwritten with zeroes.
-//! - Before a run is given up nothing about it is pending: it is written back first.
+//! - A hole is a block whose mask bit is clear, whether or not it is allocated.
+//! - Only whole blocks leave the mask; the edges of a punched range are overwritten with zeroes.
+//! - A pending extent is written back before its run is freed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,12 +13,12 @@ use std::rc::Rc;
 use lunfs_format::{BLOCK, Content, Entry, MapEntry};
 
 use super::truncate::STEPS_MAX;
-use super::{DataPath, ENTRIES_MAX, may_change, to_usize};
+use super::{DataPath, ENTRIES_MAX, ensure_mutable, to_usize};
 use crate::chain::lookup::Chain;
 use crate::error::{Error, Kind, Result};
 use crate::inode::ensure_file;
 use crate::inode::map::{
-    BLOCK_SIZE, EMPTY_ENTRY, EXTENT, ExtentRange, SIZE_MAX, entry_of, extent_ranges, mask_of,
+    BLOCK_SIZE, EMPTY_ENTRY, EXTENT, ExtentRange, SIZE_MAX, decode_entry, extent_ranges, mask_of,
 };
 use crate::inode::state::{InodeState, PendingExtent};
 use crate::inode::view::View;
@@ -29,17 +29,17 @@ use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::{Boxed, Fallocate, FileId, Seek};
 
-/// Groups' worth of a file that is allocated at a time. Others have the file in between, and each
-/// part may look for space as often as any operation does: each look brings two groups.
-const ALLOCATED_AT_ONCE: u64 = 8;
-/// Each so many extents, other tasks have a turn.
-const OTHERS_FIRST: u64 = 64;
+/// Size of one allocation step, in groups. The file is unlocked between steps, and each step has
+/// its own budget of retries for space; a retry yields two groups.
+const GROUPS_PER_STEP: u64 = 8;
+/// Extents between yields to other tasks.
+const YIELD_INTERVAL: u64 = 64;
 
-/// What becomes of the space of a range that is to read zero.
+/// Whether zeroing frees the range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
-    GivenBack,
-    Kept,
+enum ZeroMode {
+    Deallocate,
+    KeepAllocated,
 }
 
 impl DataPath {
@@ -60,14 +60,14 @@ impl DataPath {
             let end = end.ok_or_else(|| {
                 Error::new(Kind::TooLarge, "the range ends beyond the largest size of a file")
             })?;
-            let made = RefCell::new(Vec::new());
-            let part = ALLOCATED_AT_ONCE * u64::from(self.sb.group_blocks) * BLOCK as u64;
+            let allocated = RefCell::new(Vec::new());
+            let part = GROUPS_PER_STEP * u64::from(self.sb.group_blocks) * BLOCK as u64;
             let mut done = Ok(at);
             while let Ok(from) = done
                 && from < end
             {
                 let next = (from / part + 1) * part;
-                // The file grows with the last part: before that, all may have been in vain.
+                // Only the last step grows the file, since an earlier one may be undone.
                 let (to, step) = match mode {
                     Fallocate::Allocate { .. } if next < end => {
                         (next, Fallocate::Allocate { keep_size: true })
@@ -77,57 +77,62 @@ impl DataPath {
                     }
                     _ => (end, mode),
                 };
-                done = self.fallocate_seeking(file, (from, to - from, to), step, &made).await;
+                done = self.fallocate_step(file, (from, to - from, to), step, &allocated).await;
             }
             if done.as_ref().is_err_and(|e| e.kind == Kind::NoSpace) {
-                // What there was is no use to a program that wanted all of it, and none to others.
-                self.give_up_unused(file, made.into_inner()).await?;
+                // A partial allocation is useless to the caller and would leave the volume full.
+                self.free_unwritten(file, allocated.into_inner()).await?;
             }
             done.map(drop)
         })
     }
 
-    /// Returns where it ended, so that others may have the file before the rest. `made`: file
-    /// blocks that had no place before.
-    async fn fallocate_seeking(
+    /// Runs one step under the file's guard and returns the offset reached. Adds newly allocated
+    /// extents to `allocated`.
+    async fn fallocate_step(
         &self,
         file: FileId,
         (at, len, end): (u64, u64, u64),
         mode: Fallocate,
-        made: &RefCell<Vec<u64>>,
+        allocated: &RefCell<Vec<u64>>,
     ) -> Result<u64> {
         self.store
             .with_space(async || {
                 let held = self.chains.lock_contents(file).await?;
                 let (guard, file) = (&held.guard, held.id);
-                let inode = self.inodes.state(file);
-                let body = self.inodes.current(file);
-                may_change(file, &body).map_err(|e| match e.kind {
+                let state = self.inodes.state(file);
+                let inode = self.inodes.current(file);
+                ensure_mutable(file, &inode).map_err(|e| match e.kind {
                     Kind::IsDirectory => Kind::Invalid.into(),
                     _ => e,
                 })?;
-                if !matches!(body.content, Content::Tree(_)) {
-                    self.convert_inline(&inode, file).await?;
+                if !matches!(inode.content, Content::Tree(_)) {
+                    self.convert_inline(&state, file).await?;
                 }
                 let (reached, grow) = match mode {
                     Fallocate::Allocate { keep_size } => {
-                        self.allocate_range(guard, &inode, extent_ranges(at, len), made).await?;
+                        self.allocate_range(guard, &state, extent_ranges(at, len), allocated)
+                            .await?;
                         (at + len, !keep_size)
                     }
-                    Fallocate::PunchHole => {
-                        (self.zero(guard, &inode, file, (at, len), Place::GivenBack).await?, false)
-                    }
+                    Fallocate::PunchHole => (
+                        self.zero(guard, &state, file, (at, len), ZeroMode::Deallocate).await?,
+                        false,
+                    ),
                     Fallocate::ZeroRange { keep_size } => {
-                        let zeroed = self.zero(guard, &inode, file, (at, len), Place::Kept).await?;
-                        self.allocate_range(guard, &inode, extent_ranges(at, len), made).await?;
+                        let zeroed = self
+                            .zero(guard, &state, file, (at, len), ZeroMode::KeepAllocated)
+                            .await?;
+                        self.allocate_range(guard, &state, extent_ranges(at, len), allocated)
+                            .await?;
                         (zeroed, !keep_size)
                     }
                 };
-                if grow && end > body.size {
-                    self.zero_tail(&inode, file, body.size, end).await?;
+                if grow && end > inode.size {
+                    self.zero_tail(&state, file, inode.size, end).await?;
                 }
                 let now = self.device.wall();
-                inode.change(
+                state.change(
                     || self.store.cached_inode(file.addr),
                     |p| {
                         if grow {
@@ -145,41 +150,42 @@ impl DataPath {
     async fn allocate_range(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<InodeState>,
-        extent_ranges: impl Iterator<Item = ExtentRange>,
-        made: &RefCell<Vec<u64>>,
+        state: &Rc<InodeState>,
+        parts: impl Iterator<Item = ExtentRange>,
+        allocated: &RefCell<Vec<u64>>,
     ) -> Result<()> {
-        let id = inode.id;
-        for part in extent_ranges {
-            if part.index.is_multiple_of(OTHERS_FIRST) {
+        let id = state.id;
+        for part in parts {
+            if part.index.is_multiple_of(YIELD_INTERVAL) {
                 yield_now().await;
             }
             let old = self.current_entry(id, part.index).await?;
             if old.block.is_some() {
-                // A short run keeps no promise for what is behind it.
+                // A short run does not guarantee space for the rest of the extent.
                 if old.grains < 64 {
-                    self.lengthen(inode, id, part.index, &old).await?;
+                    self.grow_run(state, id, part.index, &old).await?;
                 }
-                if old.mask != 0 && inode.has_moved(part.index) {
-                    // A guest may write straight to the new place next. A crash of this program
-                    // alone must not show the old one. An earlier try may have found no space here.
+                if old.mask != 0 && state.has_moved(part.index) {
+                    // A guest may write directly to the new run next, so a daemon crash must not
+                    // bring back the old one. The move may stem from an earlier attempt that ran
+                    // out of space here.
                     self.inodes.write_back(guard).await?;
                     self.store.journal().commit(&self.device).await?;
                 }
                 continue;
             }
             let reserved = self.store.reserve(64, Purpose::New).await?;
-            made.borrow_mut().push(part.index);
+            allocated.borrow_mut().push(part.index);
             let entry = MapEntry { block: Some(reserved.start), grains: 64, mask: 0, ..old };
             let complete = self.device.flushes_begun();
-            let count = inode.change(
+            let count = state.change(
                 || self.store.cached_inode(id.addr),
                 |p| {
-                    // A delta that took this block out of the map gives up its old run still.
+                    // A pending removal of this extent must still free its old run.
                     let replaced = p.extents.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
                     let (reserved, outgrown) = (Some(reserved), Vec::new());
-                    let delta = PendingExtent { entry, reserved, replaced, outgrown, complete };
-                    p.extents.insert(part.index, delta);
+                    let extent = PendingExtent { entry, reserved, replaced, outgrown, complete };
+                    p.extents.insert(part.index, extent);
                     p.extents.len()
                 },
             );
@@ -190,19 +196,19 @@ impl DataPath {
         Ok(())
     }
 
-    /// Gives the places of these extents back, where nothing was written.
-    async fn give_up_unused(&self, id: FileId, indices: Vec<u64>) -> Result<()> {
+    /// Frees those of the given extents that hold no data.
+    async fn free_unwritten(&self, id: FileId, indices: Vec<u64>) -> Result<()> {
         self.store
             .with_space(async || {
                 let held = self.chains.lock_contents(id).await?;
                 let (guard, id) = (&held.guard, held.id);
-                let inode = self.inodes.state(id);
-                for some in indices.chunks(ENTRIES_MAX) {
+                let state = self.inodes.state(id);
+                for batch in indices.chunks(ENTRIES_MAX) {
                     self.inodes.write_back(guard).await?;
-                    for index in some {
+                    for index in batch {
                         let entry = self.current_entry(id, *index).await?;
                         if entry.block.is_some() && entry.mask == 0 {
-                            self.drop_run(&inode, id, *index, &entry, entry.zero);
+                            self.drop_run(&state, id, *index, &entry, entry.zero);
                         }
                     }
                 }
@@ -211,14 +217,14 @@ impl DataPath {
             .await
     }
 
-    /// Has a range read zero, or as much of it as others may wait for; returns where it ended.
+    /// Zeroes a range in a bounded number of transactions. Returns the offset reached.
     async fn zero(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         id: FileId,
         (at, len): (u64, u64),
-        place: Place,
+        mode: ZeroMode,
     ) -> Result<u64> {
         self.inodes.write_back(guard).await?;
         let size = self.inodes.current(id).size;
@@ -229,8 +235,8 @@ impl DataPath {
         let chain = self.chains.chain(id).await?;
         let mut next = at / EXTENT;
         for _ in 0..STEPS_MAX {
-            // Nothing is pending here, so the map has all entries, and holes cost nothing.
-            let entries = self.touched_from(&chain, id, next).await?;
+            // No extent is pending, so a map scan is complete and skips holes.
+            let entries = self.entries_with_backing(&chain, id, next).await?;
             let Some((last, _)) = entries.last() else { return Ok(at + len) };
             next = last + 1;
             for (index, old) in entries {
@@ -240,7 +246,7 @@ impl DataPath {
                 }
                 let (from, to) = (at.max(start) - start, end.min(start + EXTENT) - start);
                 let part = ExtentRange { index, from, to };
-                self.zero_part(guard, inode, (&chain, id, size), (part, place), old).await?;
+                self.zero_part(guard, state, (&chain, id, size), (part, mode), old).await?;
             }
             self.inodes.write_back(guard).await?;
             if next * EXTENT >= end {
@@ -253,49 +259,49 @@ impl DataPath {
     async fn zero_part(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         (chain, id, size): (&Chain, FileId, u64),
-        (part, place): (ExtentRange, Place),
+        (part, mode): (ExtentRange, ZeroMode),
         mut old: MapEntry,
     ) -> Result<()> {
         let below = self.chains.backing_runs(chain, part.index).await?;
-        let shown = if old.zero { 0 } else { below.iter().fold(0, |mask, p| mask | p.mask()) };
-        self.zero_edges(inode, id, size, part, old.mask | shown).await?;
+        let visible = if old.zero { 0 } else { below.iter().fold(0, |mask, p| mask | p.mask()) };
+        self.zero_edges(state, id, size, part, old.mask | visible).await?;
         let whole = part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE;
         if whole.is_empty() {
             return Ok(());
         }
         if self.pending_entry(id, part.index).is_some() {
-            // The edges were put together from below: that entry first.
+            // The edges were copied up from the chain; write that entry back first.
             self.inodes.write_back(guard).await?;
             old = self.current_entry(id, part.index).await?;
         }
         let whole = mask_of(whole);
         let mask = old.mask & !whole;
-        if shown & whole != 0 && shown & !whole & !mask != 0 {
-            // Something else of this extent shows from below, and must not be hidden with it.
-            // Behind the end nothing shows, and no grain may be valid.
+        if visible & whole != 0 && visible & !whole & !mask != 0 {
+            // The zero flag would also hide backing blocks outside the range, so write zeroes
+            // instead. No block beyond EOF may become valid.
             let end = size.next_multiple_of(BLOCK_SIZE).saturating_sub(part.index * EXTENT);
             let from = part.from.next_multiple_of(BLOCK_SIZE);
             let to = (part.to / BLOCK_SIZE * BLOCK_SIZE).min(end);
             let zeroes = vec![0; to_usize(to - from)];
             let at = part.index * EXTENT + from;
-            return self.write_mapped(inode, id, size, at, &zeroes).await;
+            return self.write_mapped(state, id, size, at, &zeroes).await;
         }
-        let zero = old.zero || shown & whole != 0;
+        let zero = old.zero || visible & whole != 0;
         if mask == 0 && old.block.is_none() && zero == old.zero {
-            // Neither here nor below is anything.
-        } else if mask == 0 && place == Place::GivenBack {
-            self.drop_run(inode, id, part.index, &old, zero);
+            // Already a hole.
+        } else if mask == 0 && mode == ZeroMode::Deallocate {
+            self.drop_run(state, id, part.index, &old, zero);
         } else if (mask, zero) != (old.mask, old.zero) {
             let entry = MapEntry { mask, zero, ..old };
-            self.change_entry(inode, id, part.index, entry, None);
+            self.change_entry(state, id, part.index, entry, None);
         }
         Ok(())
     }
 
-    /// The same as `entries_from`, and with them those extents that only show from below.
-    async fn touched_from(
+    /// Like `entries_from`, plus empty entries for extents that only the chain maps.
+    async fn entries_with_backing(
         &self,
         chain: &Chain,
         id: FileId,
@@ -303,7 +309,7 @@ impl DataPath {
     ) -> Result<Vec<(u64, MapEntry)>> {
         let own = self.entries_from(id, from).await?;
         let below = self.chains.backing_extents(chain, from, ENTRIES_MAX).await?;
-        Ok(merged(own, below, ENTRIES_MAX))
+        Ok(merge_scans(own, below, ENTRIES_MAX))
     }
 
     /// At most a transaction's worth of entries of the map at or above `from`, in order.
@@ -312,47 +318,47 @@ impl DataPath {
         let (store, key) = (HeldTree { store: &self.store, id }, from.to_be_bytes());
         let found = tree::scan(&store, &map, Bound::Included(&key[..]), ENTRIES_MAX).await?;
         let checked = |(key, value): &Entry| {
-            let (index, entry) = entry_of(id, key, value)?;
+            let (index, entry) = decode_entry(id, key, value)?;
             Ok((index, self.store.validate_entry(entry)?))
         };
         found.iter().map(checked).collect()
     }
 
-    /// Zeroes the grains of a part that are only partly inside it, where they show anything. Own
-    /// ones are written in place, so nothing about them is pending behind it.
+    /// Zeroes the partially covered blocks of `part` that hold data. The layer's own blocks are
+    /// overwritten in place and leave no pending extent.
     async fn zero_edges(
         &self,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         id: FileId,
         size: u64,
         part: ExtentRange,
-        shown: u64,
+        visible: u64,
     ) -> Result<()> {
         let start = part.index * EXTENT;
         let first_end = part.to.min(part.from.next_multiple_of(BLOCK_SIZE));
         let last_start = part.from.max(part.to / BLOCK_SIZE * BLOCK_SIZE);
         for (from, to) in [(part.from, first_end), (last_start, part.to)] {
-            let valid = from < to && shown >> (from / BLOCK_SIZE) & 1 == 1;
+            let valid = from < to && visible >> (from / BLOCK_SIZE) & 1 == 1;
             if valid && to - from < BLOCK_SIZE {
                 let zeroes = vec![0; to_usize(to - from)];
-                self.write_mapped(inode, id, size, start + from, &zeroes).await?;
+                self.write_mapped(state, id, size, start + from, &zeroes).await?;
             }
         }
         Ok(())
     }
 
     /// The next data or hole at or after `at`.
-    pub fn seek(&self, file: FileId, at: u64, what: Seek) -> Boxed<'_, Result<u64>> {
-        self.seek_before(file, (at, u64::MAX), what)
+    pub fn seek(&self, file: FileId, at: u64, whence: Seek) -> Boxed<'_, Result<u64>> {
+        self.seek_before(file, (at, u64::MAX), whence)
     }
 
-    /// The same for who needs to know no more than whether it lies before `end`: otherwise the
-    /// answer is `end`, or something behind it. To look through a map takes a second for some TiB.
+    /// Like `seek`, but may stop at `end` and return an offset at or after it. A full map scan
+    /// takes a second for a few TiB.
     pub fn seek_before(
         &self,
         file: FileId,
         (at, end): (u64, u64),
-        what: Seek,
+        whence: Seek,
     ) -> Boxed<'_, Result<u64>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
@@ -363,29 +369,29 @@ impl DataPath {
                     ensure_file(&view.body)?;
                     match view.body.top {
                         Some(_) => Ok(None),
-                        None => self.seek_view(view, file, (at, end), what).await.map(Some),
+                        None => self.seek_view(view, file, (at, end), whence).await.map(Some),
                     }
                 })
                 .await?;
             match found {
                 Some(found) => Ok(found),
-                None => self.seek_disk(file, (at, end), what).await,
+                None => self.seek_disk(file, (at, end), whence).await,
             }
         })
     }
 
-    async fn seek_disk(&self, disk: FileId, range: (u64, u64), what: Seek) -> Result<u64> {
+    async fn seek_disk(&self, disk: FileId, range: (u64, u64), whence: Seek) -> Result<u64> {
         loop {
             let shared = self.chains.lock_disk_shared(disk).await?;
             let top = shared.id;
-            if self.inodes.states.borrow().get(&top).is_some_and(|inode| inode.is_dirty()) {
-                // What is pending is in no map yet.
+            if self.inodes.states.borrow().get(&top).is_some_and(|state| state.is_dirty()) {
+                // The scan does not see pending extents.
                 drop(shared);
                 self.inodes.write_back_id(top).await?;
                 continue;
             }
             let view = View::held(&self.inodes, top, shared.guard);
-            let found = self.seek_view(&view, top, range, what).await;
+            let found = self.seek_view(&view, top, range, whence).await;
             self.device.wait_for_lease().await?;
             return found;
         }
@@ -396,21 +402,21 @@ impl DataPath {
         view: &View<'_>,
         id: FileId,
         (at, end): (u64, u64),
-        what: Seek,
+        whence: Seek,
     ) -> Result<u64> {
         let size = view.body.size;
         if at >= size {
             return Err(Error::new(Kind::NotFound, "beyond the end of the file"));
         }
         if let Content::Bytes(_) = &view.body.content {
-            return Ok(if what == Seek::Data { at } else { size });
+            return Ok(if whence == Seek::Data { at } else { size });
         }
         let chain = match view.body.layer.below {
             Some(_) => self.chains.chain(id).await?,
             None => Rc::default(),
         };
-        let found = self.seek_map((view, &chain), id, (at, end), what).await?;
-        match what {
+        let found = self.seek_map((view, &chain), id, (at, end), whence).await?;
+        match whence {
             Seek::Data if found >= size => {
                 Err(Error::new(Kind::NotFound, "no data up to the end of the file"))
             }
@@ -418,13 +424,13 @@ impl DataPath {
         }
     }
 
-    /// Where the next data or hole begins, by the maps alone.
+    /// Finds the next data or hole from the maps alone.
     async fn seek_map(
         &self,
         (view, chain): (&View<'_>, &Chain),
         id: FileId,
         (at, end): (u64, u64),
-        what: Seek,
+        whence: Seek,
     ) -> Result<u64> {
         let map = view.content_tree();
         let mut position = at;
@@ -436,58 +442,58 @@ impl DataPath {
             let key = next.to_be_bytes();
             let own = tree::scan(view, &map, Bound::Included(&key[..]), 64).await?;
             let own: Result<Vec<_>> =
-                own.iter().map(|(key, value)| entry_of(id, key, value)).collect();
+                own.iter().map(|(key, value)| decode_entry(id, key, value)).collect();
             let below = self.chains.backing_extents(chain, next, 64).await?;
-            let touched = merged(own?, below, 64);
+            let touched = merge_scans(own?, below, 64);
             if touched.is_empty() {
-                return Ok(if what == Seek::Hole { position } else { view.body.size });
+                return Ok(if whence == Seek::Hole { position } else { view.body.size });
             }
             for (index, entry) in touched {
                 let start = index * EXTENT;
                 if start > position {
-                    if what == Seek::Hole {
+                    if whence == Seek::Hole {
                         return Ok(position);
                     }
                     position = start;
                 }
                 let mask = self.data_in(chain, index, &entry).await?;
-                let mut grain = (position - start) / BLOCK_SIZE;
-                while grain < 64 {
-                    if (mask >> grain & 1 == 1) == (what == Seek::Data) {
+                let mut block = (position - start) / BLOCK_SIZE;
+                while block < 64 {
+                    if (mask >> block & 1 == 1) == (whence == Seek::Data) {
                         return Ok(position);
                     }
-                    grain += 1;
-                    position = start + grain * BLOCK_SIZE;
+                    block += 1;
+                    position = start + block * BLOCK_SIZE;
                 }
                 next = index + 1;
             }
-            // The nodes may all be cached, and this host has to heartbeat.
+            // With all nodes cached, this loop would starve the heartbeat.
             yield_now().await;
         }
     }
 
-    /// Grains of an extent that hold data, here or below.
+    /// Mask of the blocks of an extent that hold data, in this layer or its chain.
     async fn data_in(&self, chain: &Chain, index: u64, entry: &MapEntry) -> Result<u64> {
         let own = if entry.block.is_some() { entry.mask } else { 0 };
         if entry.zero {
             return Ok(own);
         }
         let below = self.chains.backing_runs(chain, index).await?;
-        Ok(below.iter().fold(own, |mask, patch| mask | patch.mask()))
+        Ok(below.iter().fold(own, |mask, run| mask | run.mask()))
     }
 }
 
-/// Entries of a map in order, and the extents that only show from below. Of both at most `max`
-/// were looked for: what is behind the last of a full one is left out.
-fn merged(own: Vec<(u64, MapEntry)>, below: Vec<u64>, max: usize) -> Vec<(u64, MapEntry)> {
+/// Merges a layer's entries with the chain's extents, in order. Both scans were limited to `max`,
+/// so the result ends where a full scan did.
+fn merge_scans(own: Vec<(u64, MapEntry)>, below: Vec<u64>, max: usize) -> Vec<(u64, MapEntry)> {
     let end_of = |len: usize, last: Option<u64>| match last {
         Some(last) if len >= max => last,
         _ => u64::MAX,
     };
     let end = end_of(own.len(), own.last().map(|(index, _)| *index));
     let end = end.min(end_of(below.len(), below.last().copied()));
-    let mut merged: BTreeMap<u64, MapEntry> =
+    let mut merge_scans: BTreeMap<u64, MapEntry> =
         below.into_iter().map(|index| (index, EMPTY_ENTRY)).collect();
-    merged.extend(own);
-    merged.into_iter().filter(|(index, _)| *index <= end).take(max).collect()
+    merge_scans.extend(own);
+    merge_scans.into_iter().filter(|(index, _)| *index <= end).take(max).collect()
 }

@@ -1,31 +1,32 @@
-//! Contents of plain files: their geometry, their map as it is now, reading and syncing.
+//! The data path of plain files and disks: read, write, truncate and `fsync`. Its state lives in
+//! the inode layer.
 //!
-//! | module | what it holds |
+//! | file | contents |
 //! |---|---|
-//! | `write` | writing and appending |
-//! | `plan` | where the parts of a write go |
-//! | `extent_guards` | which writes of one file go on beside each other |
-//! | `transfer` | bytes that somebody else moves |
-//! | `truncate` | setting the size |
-//! | `holes` | allocating ahead, punching, finding data and holes |
+//! | `read` | copying reads |
+//! | `write` | copying writes and appends |
+//! | `plan` | allocation, read-modify-write and copy-up for one extent |
+//! | `direct` | map lookup for direct I/O by the caller |
+//! | `truncate` | changing the size |
+//! | `holes` | `fallocate`, seeking data and holes |
 //!
-//! A file is made of extents of 64 grains. Its map has an entry for each extent: a run of
-//! blocks, and a mask that says which of its grains hold data.
+//! A file consists of extents of 64 blocks. The map entry of an extent has a run of allocated
+//! blocks and a mask of those that hold data.
 //!
 //! Invariants:
-//! - R10: data goes to reserved or own blocks first; the map that shows it follows in a later
-//!   transaction (inode.rs).
-//! - What lies beyond the end of a file is never trusted: whoever raises the size zeroes or
-//!   overwrites it up to the end of its grain first.
-//! - Who changes the size or gives up blocks of a file has its write guard, and is alone. Writes
-//!   that do neither go on beside each other, each extent in turns, so a grain has one owner.
+//! - R10: data goes to reserved or owned blocks first; the map entry follows in a later
+//!   transaction (`inode/write_back.rs`).
+//! - Bytes beyond EOF are undefined. Growing a file first zeroes or overwrites the rest of the
+//!   old last block.
+//! - Resizing and freeing blocks need the file's write guard. Other writes run concurrently under
+//!   extent guards.
 
 pub(crate) mod direct;
-pub(crate) mod holes;
-pub(crate) mod plan;
-pub(crate) mod read;
-pub(crate) mod truncate;
-pub(crate) mod write;
+mod holes;
+mod plan;
+mod read;
+mod truncate;
+mod write;
 
 use std::rc::{Rc, Weak};
 
@@ -36,7 +37,7 @@ use crate::chain::Chains;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::Inodes;
-use crate::inode::map::{EMPTY_ENTRY, entry_in};
+use crate::inode::map::{EMPTY_ENTRY, lookup_entry};
 use crate::inode::state::{InodeState, PendingExtent};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
@@ -44,9 +45,9 @@ use crate::store::Store;
 use crate::store::load::HeldTree;
 use crate::types::{Boxed, FileId, MountOptions};
 
-/// Bytes of a file that its inode keeps in itself.
+/// Maximum size of inline data.
 const INLINE_MAX: u64 = 2048;
-/// Map entries that one step of punching or cutting changes.
+/// Map entries changed per transaction when punching or truncating.
 const ENTRIES_MAX: usize = 40;
 
 /// Reads and writes file data.
@@ -89,41 +90,41 @@ impl DataPath {
         Some(pending.as_ref()?.extents.get(&index)?.entry)
     }
 
-    /// The map entry with pending changes, of a file whose guard the caller has.
+    /// The map entry including pending changes. The caller holds the file's guard.
     async fn current_entry(&self, id: FileId, index: u64) -> Result<MapEntry> {
         if let Some(entry) = self.pending_entry(id, index) {
             return Ok(entry);
         }
         match self.inodes.current(id).content {
             Content::Tree(map) => self.store.validate_entry(
-                entry_in(&HeldTree { store: &self.store, id }, id, &map, index).await?,
+                lookup_entry(&HeldTree { store: &self.store, id }, id, &map, index).await?,
             ),
             Content::Empty | Content::Bytes(_) => Ok(EMPTY_ENTRY),
         }
     }
 
-    /// Gives up the run of an entry. What it hid of the layers below stays hidden.
-    fn drop_run(&self, inode: &InodeState, id: FileId, index: u64, old: &MapEntry, zero: bool) {
+    /// Frees an entry's run. With `zero`, the entry keeps hiding the backing chain.
+    fn drop_run(&self, state: &InodeState, id: FileId, index: u64, old: &MapEntry, zero: bool) {
         let entry = MapEntry { zero, ..EMPTY_ENTRY };
-        self.change_entry(inode, id, index, entry, old.block.map(|b| (b, old.grains)));
+        self.change_entry(state, id, index, entry, old.block.map(|b| (b, old.grains)));
     }
 
-    /// Puts a changed entry among the pending ones, giving up `run`. Reserved space in it that no
-    /// transaction knows must have been written back before.
+    /// Makes `entry` pending and frees `run` with it. An earlier reservation for the extent must
+    /// have been written back.
     fn change_entry(
         &self,
-        inode: &InodeState,
+        state: &InodeState,
         id: FileId,
         index: u64,
         entry: MapEntry,
         run: Option<(BlockNo, u8)>,
     ) {
-        inode.change(
+        state.change(
             || self.store.cached_inode(id.addr),
             |p| {
                 let replaced = run.map(|(b, n)| (b, u64::from(n))).into_iter().collect();
-                // It shows nothing that was not there before: its record waits for no other flush.
-                let complete = p.extents.get(&index).map_or(0, |delta| delta.complete);
+                // The entry exposes no new data, so it needs no further flush.
+                let complete = p.extents.get(&index).map_or(0, |extent| extent.complete);
                 let old = p.extents.insert(
                     index,
                     PendingExtent {
@@ -139,24 +140,26 @@ impl DataPath {
         );
     }
 
-    /// Everything of the file that was acknowledged survives any crash from now on.
+    /// Makes all acknowledged changes to the file durable.
     pub fn fsync(&self, file: FileId) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            // What was accepted may need a block for its map that only another host has.
+            // Write-back may need a map block from a group that another host holds.
             self.store.with_space(async || self.fsync_once(file).await).await
         })
     }
 
     async fn fsync_once(&self, file: FileId) -> Result<()> {
-        // What is pending here was written through a top that is remembered as long as it is.
-        let top = self.inodes.states.borrow().get(&file).and_then(|inode| inode.top.get());
+        // A disk's state remembers its top for as long as the top has unsynced changes.
+        let top = self.inodes.states.borrow().get(&file).and_then(|state| state.top.get());
         for id in [Some(file), top].into_iter().flatten() {
             self.inodes.write_back_id(id).await?;
-            let inode = self.inodes.states.borrow().get(&id).cloned();
-            // Of what somebody else writes we may hear after who wrote it was answered.
-            let is_lent = inode.as_ref().is_some_and(|inode| inode.direct_writes.get() > 0);
-            let written = inode.and_then(|inode| inode.written.get());
-            let written = if is_lent { Some(self.device.flushes_begun()) } else { written };
+            let state = self.inodes.states.borrow().get(&id).cloned();
+            // A direct write may be acknowledged to the guest before it is reported here.
+            let has_direct_writes =
+                state.as_ref().is_some_and(|state| state.direct_writes.get() > 0);
+            let written = state.and_then(|state| state.written.get());
+            let written =
+                if has_direct_writes { Some(self.device.flushes_begun()) } else { written };
             if let Some(complete) = written {
                 self.inodes.flush_data(complete).await?;
             }
@@ -169,20 +172,20 @@ fn to_usize(n: u64) -> usize {
     usize::try_from(n).expect("lengths fit the address space")
 }
 
-/// Refuses what has no bytes to read or write.
-fn may_have_map(body: &Inode) -> Result<()> {
-    match body.kind {
+/// Rejects inode kinds that have no file data.
+fn ensure_has_data(inode: &Inode) -> Result<()> {
+    match inode.kind {
         FileKind::File | FileKind::Layer => Ok(()),
         FileKind::Directory => Err(Kind::IsDirectory.into()),
         _ => Err(Kind::Invalid.into()),
     }
 }
 
-/// The same for writing: what is frozen is somebody's snapshot.
-fn may_change(id: FileId, body: &Inode) -> Result<()> {
-    may_have_map(body)?;
-    if body.layer.frozen || body.top.is_some() {
-        return Err(Error::damaged(id.addr.plus(1), "a frozen layer was to be written to"));
+/// Also rejects frozen layers, which belong to snapshots, and the inode of a disk itself.
+fn ensure_mutable(id: FileId, inode: &Inode) -> Result<()> {
+    ensure_has_data(inode)?;
+    if inode.layer.frozen || inode.top.is_some() {
+        return Err(Error::damaged(id.addr.plus(1), "attempt to write to a frozen layer"));
     }
     Ok(())
 }

@@ -5,19 +5,19 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use lunfs_format::{Content, MapEntry, Tree};
 
-use super::{DataPath, may_have_map, to_usize};
+use super::{DataPath, ensure_has_data, to_usize};
 use crate::chain::lookup::{BlockRun, Chain};
 use crate::error::Result;
 use crate::inode::ensure_file;
 use crate::inode::map::{
-    BLOCK_SIZE, EXTENT, ExtentRange, block_range, entry_in, extent_ranges, mask_of,
+    BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_ranges, lookup_entry, mask_of,
 };
 use crate::inode::view::View;
 use crate::lock::table::LockId;
 use crate::types::{Boxed, FileId};
 
-/// Runs of an entry's valid grains among those wanted.
-pub(super) fn own_patches(entry: &MapEntry, wanted: &std::ops::Range<u64>) -> Vec<BlockRun> {
+/// The runs of an entry's valid blocks within `wanted`.
+pub(super) fn own_runs(entry: &MapEntry, wanted: &std::ops::Range<u64>) -> Vec<BlockRun> {
     let Some(start) = entry.block else { return Vec::new() };
     BlockRun::runs(entry.mask & mask_of(wanted.clone()), start, u64::MAX).collect()
 }
@@ -29,7 +29,7 @@ impl View<'_> {
         {
             return Ok(entry);
         }
-        data.store.validate_entry(entry_in(self, self.id, map, index).await?)
+        data.store.validate_entry(lookup_entry(self, self.id, map, index).await?)
     }
 }
 
@@ -60,21 +60,21 @@ impl DataPath {
         let view = View::held(&self.inodes, shared.id, shared.guard);
         let bytes = self.read_view(&view, at, len).await;
         drop(shared.disk);
-        // R1: what was read is given only by a host whose lease is open.
+        // R1: data is returned only under a valid lease.
         self.device.wait_for_lease().await?;
         bytes
     }
 
     async fn read_view(&self, view: &View<'_>, at: u64, len: usize) -> Result<Vec<u8>> {
-        let body = &view.body;
-        may_have_map(body)?;
-        let len = (len as u64).min(body.size.saturating_sub(at));
+        let inode = &view.body;
+        ensure_has_data(inode)?;
+        let len = (len as u64).min(inode.size.saturating_sub(at));
         if len == 0 {
             return Ok(Vec::new());
         }
         let mut out = vec![0; to_usize(len)];
-        match &body.content {
-            Content::Empty if body.layer.below.is_some() => {
+        match &inode.content {
+            Content::Empty if inode.layer.below.is_some() => {
                 self.read_map(view, &Tree::Empty, at, &mut out).await?;
             }
             Content::Empty => {}
@@ -96,20 +96,20 @@ impl DataPath {
         let mut pieces = Vec::new();
         for part in extent_ranges(at, out.len() as u64) {
             let entry = view.entry(self, map, part.index).await?;
-            let patches = self.shown(&chain, &entry, &part).await?;
-            pieces.extend(patches.into_iter().map(|patch| (part, patch)));
+            let runs = self.visible_runs(&chain, &entry, &part).await?;
+            pieces.extend(runs.into_iter().map(|run| (part, run)));
         }
         self.read_pieces(&pieces, at, out).await
     }
 
-    /// Reads what a stack alone shows.
+    /// Reads from a chain without a top. Leaves `out` untouched at holes.
     pub(crate) async fn read_chain(&self, chain: &Chain, at: u64, out: &mut [u8]) -> Result<()> {
         let mut pieces = Vec::new();
         for part in extent_ranges(at, out.len() as u64) {
             let wanted = block_range(part.from, part.to);
             let below = self.chains.backing_runs(chain, part.index).await?;
-            let patches = below.iter().flat_map(|patch| patch.without(0, &wanted));
-            pieces.extend(patches.map(|patch| (part, patch)));
+            let runs = below.iter().flat_map(|run| run.without(0, &wanted));
+            pieces.extend(runs.map(|run| (part, run)));
         }
         self.read_pieces(&pieces, at, out).await
     }
@@ -121,15 +121,15 @@ impl DataPath {
         out: &mut [u8],
     ) -> Result<()> {
         let reads =
-            pieces.iter().map(|(_, patch)| self.device.read(patch.block, to_usize(patch.blocks())));
-        for (data, (part, patch)) in join_all(reads).await.into_iter().zip(pieces) {
+            pieces.iter().map(|(_, run)| self.device.read(run.block, to_usize(run.blocks())));
+        for (data, (part, run)) in join_all(reads).await.into_iter().zip(pieces) {
             let data = data?;
-            let (from, to) = patch.bytes_in(part);
+            let (from, to) = run.bytes_in(part);
             if from >= to {
                 continue;
             }
             let dst = to_usize(part.index * EXTENT + from - at);
-            let src = to_usize(from - patch.from * BLOCK_SIZE);
+            let src = to_usize(from - run.from * BLOCK_SIZE);
             let n = to_usize(to - from);
             out[dst..dst + n].copy_from_slice(&data[src..src + n]);
         }

@@ -1,61 +1,61 @@
-//! Setting the size of a file, and giving up what lies beyond it.
+//! Changes the size of a file and frees the blocks beyond it.
 //!
 //! Invariants:
-//! - A file is cut from its end, a bounded number of map entries in each transaction, and its size
-//!   goes down with them: a crash leaves a size in between, never a hole in what remains.
-//! - Who cuts a huge file lets others have it in between. They find a size in between, too.
-//! - A size that rises shows no old bytes: the grain of the old end is zeroed first.
+//! - A file shrinks from its end, a bounded number of entries per transaction, and the size
+//!   follows. A crash leaves an intermediate size, never a hole in the remainder.
+//! - A long truncation unlocks the file between batches, which exposes intermediate sizes too.
+//! - Growing exposes no stale bytes: the tail of the old last block is zeroed first.
 
 use std::rc::Rc;
 
 use lunfs_format::{Content, MapEntry};
 
-use super::{DataPath, ENTRIES_MAX, may_change, to_usize};
+use super::{DataPath, ENTRIES_MAX, ensure_mutable, to_usize};
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, entry_of};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, decode_entry};
 use crate::inode::state::InodeState;
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::FileId;
 
-/// Transactions that cut a file or a hole into it while others wait for the file, on all hosts:
-/// about 2 GiB, and less than a second.
+/// Transactions per truncate or punch batch, during which all hosts wait for the file: about 2 GiB,
+/// in under a second.
 pub(super) const STEPS_MAX: usize = 256;
 
 impl DataPath {
-    /// Sets the size of a file whose guard the caller has. `false`: it was cut, but not as short as
-    /// that yet. The caller lets others have the file and calls again.
+    /// Sets the size of a file. Returns `false` if more remains to be freed; the caller then drops
+    /// the guard and calls again.
     pub(crate) async fn truncate(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
         if size > SIZE_MAX {
             return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
         }
-        let body = self.inodes.current(id);
-        may_change(id, &body)?;
-        if size >= body.size || matches!(body.content, Content::Bytes(_)) {
+        let inode = self.inodes.current(id);
+        ensure_mutable(id, &inode)?;
+        if size >= inode.size || matches!(inode.content, Content::Bytes(_)) {
             return self.resize(guard, id, size).await.map(|()| true);
         }
-        // What was accepted before stays, whatever becomes of the cut.
+        // Acknowledged writes must survive a failed truncation.
         self.inodes.write_back(guard).await?;
-        let cut = self.cut_for_now(guard, id, size).await;
-        if cut.is_err() {
-            // What is in no record has not happened. It would go on with whatever is written next,
-            // and whoever tries again would find the new size, and nothing left to do.
+        let result = self.truncate_batch(guard, id, size).await;
+        if result.is_err() {
+            // Discard the unlogged part. Otherwise the next write-back would log it, and a retry
+            // would see the new size and do nothing.
             self.inodes.state(id).forget_changes();
             self.chains.invalidate_chain(id.addr);
         }
-        cut
+        result
     }
 
-    /// Takes a bounded number of steps towards a size. `false`: more are left.
-    async fn cut_for_now(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
+    /// Runs up to `STEPS_MAX` steps. Returns whether the truncation is complete.
+    async fn truncate_batch(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
         let (mut is_more, mut steps) = (true, 0);
         while is_more && steps < STEPS_MAX {
             is_more = self.truncate_step(guard, id, size).await?;
             steps += 1;
         }
-        // The file seems to have its size with the last step already: who sets it is to come to its
-        // end, since the next look would find nothing to do.
+        // If the last step reached the target size, finish now: a second call would see that size
+        // and do nothing.
         if is_more && self.inodes.current(id).size > size {
             return Ok(false);
         }
@@ -63,19 +63,19 @@ impl DataPath {
         Ok(true)
     }
 
-    /// The same of any layer: a merge changes frozen ones, too.
+    /// Sets the size in one call. Accepts frozen layers, for merging.
     pub(crate) async fn resize(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<()> {
-        let inode = self.inodes.state(id);
-        let body = self.inodes.current(id);
-        if size > body.size {
-            if matches!(body.content, Content::Tree(_)) {
-                self.zero_tail(&inode, id, body.size, size).await?;
+        let state = self.inodes.state(id);
+        let inode = self.inodes.current(id);
+        if size > inode.size {
+            if matches!(inode.content, Content::Tree(_)) {
+                self.zero_tail(&state, id, inode.size, size).await?;
             }
-        } else if let Content::Tree(_) = body.content {
-            self.cut(guard, &inode, id, size).await?;
+        } else if let Content::Tree(_) = inode.content {
+            self.unmap_beyond(guard, &state, id, size).await?;
         }
         let now = self.device.wall();
-        inode.change(
+        state.change(
             || self.store.cached_inode(id.addr),
             |p| {
                 if let Content::Bytes(bytes) = &mut p.body.content {
@@ -88,20 +88,19 @@ impl DataPath {
         );
         self.chains.invalidate_chain(id.addr);
         self.inodes.wake_write_back();
-        if size < body.size && !matches!(body.content, Content::Bytes(_)) {
-            // Alone: what is written behind this may take several transactions, and after a crash
-            // between them a part of what is cut off would be there and read zero.
+        if size < inode.size && !matches!(inode.content, Content::Bytes(_)) {
+            // Log the truncation on its own. Later writes may take several transactions, and a
+            // crash between them would leave part of the truncated range present as zeroes.
             self.inodes.write_back(guard).await?;
         }
         Ok(())
     }
 
-    /// Takes everything above `size` out of the map, from the end, a bounded number of entries in
-    /// each transaction: a crash leaves a size in between, never a hole in what remains.
-    async fn cut(
+    /// Unmaps everything beyond `size`, from the end.
+    async fn unmap_beyond(
         &self,
         guard: &WriteGuard,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         id: FileId,
         size: u64,
     ) -> Result<()> {
@@ -110,12 +109,12 @@ impl DataPath {
         if !size.is_multiple_of(EXTENT) {
             let index = size / EXTENT;
             let old = self.current_entry(id, index).await?;
-            self.shorten(inode, id, index, &old, (size % EXTENT).div_ceil(BLOCK_SIZE));
+            self.shorten(state, id, index, &old, (size % EXTENT).div_ceil(BLOCK_SIZE));
         }
         Ok(())
     }
 
-    /// Takes the last entries out of the map, where they lie above `size`. `false`: none does.
+    /// Unmaps the last entries beyond `size` in one transaction. Returns `false` if there are none.
     pub(crate) async fn truncate_step(
         &self,
         guard: &WriteGuard,
@@ -124,12 +123,12 @@ impl DataPath {
     ) -> Result<bool> {
         let entries = self.entries_from_end(id, size.div_ceil(EXTENT)).await?;
         let Some((lowest, _)) = entries.last() else { return Ok(false) };
-        let (inode, lowest) = (self.inodes.state(id), *lowest);
+        let (state, lowest) = (self.inodes.state(id), *lowest);
         for (index, old) in entries {
-            self.drop_run(&inode, id, index, &old, false);
+            self.drop_run(&state, id, index, &old, false);
         }
-        // What was hidden of the layers below stays so: they show no further than the end.
-        inode.change(
+        // Lower `visible` too, so that backing data hidden by these entries stays hidden.
+        state.change(
             || self.store.cached_inode(id.addr),
             |p| {
                 p.body.size = p.body.size.min(lowest * EXTENT).max(size);
@@ -151,7 +150,7 @@ impl DataPath {
             let key = below.map(u64::to_be_bytes);
             let last = tree::last(&store, &map, key.as_ref().map(<[u8; 8]>::as_slice)).await?;
             let Some((key, value)) = last else { break };
-            let (index, entry) = entry_of(id, &key, &value)?;
+            let (index, entry) = decode_entry(id, &key, &value)?;
             if index < from {
                 break;
             }
@@ -164,19 +163,19 @@ impl DataPath {
         Ok(found)
     }
 
-    /// Keeps the first `keep` grains of an extent.
-    fn shorten(&self, inode: &InodeState, id: FileId, index: u64, old: &MapEntry, keep: u64) {
+    /// Keeps the first `keep` blocks of an extent.
+    fn shorten(&self, state: &InodeState, id: FileId, index: u64, old: &MapEntry, keep: u64) {
         let Some(start) = old.block else { return };
         let len = u64::from(old.grains);
         let mask = if keep < 64 { old.mask & ((1 << keep) - 1) } else { old.mask };
         if keep >= len || mask == 0 {
             if mask == 0 {
-                self.drop_run(inode, id, index, old, old.zero);
+                self.drop_run(state, id, index, old, old.zero);
             }
             return;
         }
         let entry = MapEntry { grains: u8::try_from(keep).expect("below 64"), mask, ..*old };
         let rest = u8::try_from(len - keep).expect("below 64");
-        self.change_entry(inode, id, index, entry, Some((start.plus(keep), rest)));
+        self.change_entry(state, id, index, entry, Some((start.plus(keep), rest)));
     }
 }

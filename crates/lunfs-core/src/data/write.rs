@@ -1,17 +1,17 @@
-//! Writing: grains go to own or reserved blocks first, then their map entries are pending.
+//! Copying writes: data goes to owned or reserved blocks, then the map entries become pending.
 //!
 //! Invariants:
-//! - R10: no block is named by an entry before its grains were written; the entry remembers which
-//!   flush makes them durable.
-//! - A grain is written whole. What of it lies beyond the old end of the file is zeroed first.
-//! - A run that grows takes its valid grains along; the old one is given up with the same entry.
+//! - R10: an entry references blocks only after they were written, and tracks the flush that
+//!   makes them durable.
+//! - Blocks are written whole, with the part beyond the old EOF zeroed.
+//! - A growing run is relocated with its valid blocks; the same entry frees the old run.
 
 use std::rc::Rc;
 
 use futures_util::future::join_all;
 use lunfs_format::{Content, FileKind, Tree};
 
-use super::{DataPath, INLINE_MAX, may_change, to_usize};
+use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
 use crate::chain::SharedContents;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, extent_ranges};
@@ -19,29 +19,28 @@ use crate::inode::state::InodeState;
 use crate::lock::table::WriteGuard;
 use crate::types::{Boxed, FileId};
 
-/// When a write is refused.
+/// Preconditions of a write.
 #[derive(Clone, Copy)]
 struct Conditions {
-    /// Unless set: if it ends behind the end of the file.
+    /// Whether the write may end beyond EOF.
     may_grow: bool,
-    /// If `changes_elsewhere` is not this.
+    /// The required value of `remote_changes`.
     unless_changed: Option<u64>,
 }
 
 impl DataPath {
     /// Writes all of `data`. It is durable after `fsync`.
     pub fn write(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
-        self.write_where(file, at, data, Conditions { may_grow: true, unless_changed: None })
+        self.write_if(file, at, data, Conditions { may_grow: true, unless_changed: None })
     }
 
-    /// The same, but the file never becomes longer than it is: for who has it as a disk, and may
-    /// not know yet that it was cut.
+    /// Like `write`, but never extends the file: a guest may not know yet that its disk has shrunk.
     pub fn write_inside(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
-        self.write_where(file, at, data, Conditions { may_grow: false, unless_changed: None })
+        self.write_if(file, at, data, Conditions { may_grow: false, unless_changed: None })
     }
 
-    /// Writes back what was cached when `changes_elsewhere` was `changes`. An error of kind
-    /// `Stale`: another host has changed the file since, and nothing was written over that.
+    /// Writes back pages cached when `remote_changes` was `changes`. Fails with `Stale`, writing
+    /// nothing, if another host has changed the file since.
     pub fn write_back_cached(
         &self,
         file: FileId,
@@ -50,10 +49,10 @@ impl DataPath {
         changes: u64,
     ) -> Boxed<'_, Result<()>> {
         let conditions = Conditions { may_grow: false, unless_changed: Some(changes) };
-        self.write_where(file, at, data, conditions)
+        self.write_if(file, at, data, conditions)
     }
 
-    fn write_where(
+    fn write_if(
         &self,
         file: FileId,
         at: u64,
@@ -67,7 +66,7 @@ impl DataPath {
                 end.ok_or_else(|| Error::new(Kind::TooLarge, "beyond the largest size of a file"))?;
             self.store
                 .with_space(async || {
-                    if self.write_beside(file, at, &data, conditions).await? {
+                    if self.try_write_shared(file, at, &data, conditions).await? {
                         return Ok(());
                     }
                     let held = self.chains.lock_contents(file).await?;
@@ -75,13 +74,13 @@ impl DataPath {
                     if !conditions.may_grow && end > self.inodes.current(held.id).size {
                         return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
                     }
-                    self.write_guarded(&held.guard, held.id, at, &data).await
+                    self.write_exclusive(&held.guard, held.id, at, &data).await
                 })
                 .await
         })
     }
 
-    /// Writes at the end of the file, wherever that is when the lock is ours; returns where it was.
+    /// Appends atomically under the file's lock. Returns the offset written to.
     pub fn append(&self, file: FileId, data: Vec<u8>) -> Boxed<'_, Result<u64>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
@@ -95,16 +94,16 @@ impl DataPath {
                             "beyond the largest size of a file",
                         ));
                     }
-                    self.write_guarded(&held.guard, held.id, at, &data).await?;
+                    self.write_exclusive(&held.guard, held.id, at, &data).await?;
                     Ok(at)
                 })
                 .await
         })
     }
 
-    /// Writes where neither the size changes nor what kind of contents it is, beside others who do
-    /// the same; a guest has many writes under way. `false`: it takes a write guard.
-    async fn write_beside(
+    /// Writes under shared guards, so that a guest can have many writes in flight. Returns `false`
+    /// if the write needs the write guard, for example to grow the file.
+    async fn try_write_shared(
         &self,
         file: FileId,
         at: u64,
@@ -115,31 +114,32 @@ impl DataPath {
             return Ok(false);
         }
         let end = at + data.len() as u64;
-        let Some((contents, inode, size)) = self.share_for_writing(file, end).await? else {
+        let Some((contents, state, size)) = self.share_for_writing(file, end).await? else {
             return Ok(false);
         };
         self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
-        self.write_mapped(&inode, contents.id, size, at, data).await?;
-        self.note_written(&inode, contents.id, end);
+        self.write_mapped(&state, contents.id, size, at, data).await?;
+        self.note_written(&state, contents.id, end);
         Ok(true)
     }
 
-    /// Guards for that, if neither changes up to `end`, and the size.
+    /// Takes shared guards if the file has a map and reaches `end`. Also returns its state and
+    /// size.
     pub(super) async fn share_for_writing(
         &self,
         file: FileId,
         end: u64,
     ) -> Result<Option<(SharedContents, Rc<InodeState>, u64)>> {
         while let Some(shared) = self.chains.try_lock_contents_shared(file).await {
-            let (id, body) = (shared.id, self.inodes.current(shared.id));
-            if end > body.size || !matches!(body.content, Content::Tree(_)) {
+            let (id, inode) = (shared.id, self.inodes.current(shared.id));
+            if end > inode.size || !matches!(inode.content, Content::Tree(_)) {
                 return Ok(None);
             }
-            may_change(id, &body)?;
-            let inode = self.inodes.state(id);
-            self.inodes.state(file).used_before.set(None);
-            if !self.is_full(&inode) {
-                return Ok(Some((shared, inode, body.size)));
+            ensure_mutable(id, &inode)?;
+            let state = self.inodes.state(id);
+            self.inodes.state(file).previous_user.set(None);
+            if !self.needs_write_back(&state) {
+                return Ok(Some((shared, state, inode.size)));
             }
             drop(shared);
             self.inodes.write_back_id(id).await?;
@@ -147,15 +147,15 @@ impl DataPath {
         Ok(None)
     }
 
-    fn is_full(&self, inode: &InodeState) -> bool {
+    fn needs_write_back(&self, state: &InodeState) -> bool {
         let max = self.inodes.write_back_limits.get().pending;
-        inode.pending.borrow().as_ref().is_some_and(|p| p.extents.len() > max)
+        state.pending.borrow().as_ref().is_some_and(|p| p.extents.len() > max)
     }
 
-    /// Notes that something was written up to `end`.
-    pub(super) fn note_written(&self, inode: &InodeState, id: FileId, end: u64) {
+    /// Updates size and timestamps after a write up to `end`.
+    pub(super) fn note_written(&self, state: &InodeState, id: FileId, end: u64) {
         let now = self.device.wall();
-        inode.change(
+        state.change(
             || self.store.cached_inode(id.addr),
             |p| {
                 p.body.size = p.body.size.max(end);
@@ -165,7 +165,7 @@ impl DataPath {
         self.inodes.wake_write_back();
     }
 
-    async fn write_guarded(
+    async fn write_exclusive(
         &self,
         guard: &WriteGuard,
         id: FileId,
@@ -175,34 +175,34 @@ impl DataPath {
         if data.is_empty() {
             return Ok(());
         }
-        let inode = self.inodes.state(id);
-        let body = self.inodes.current(id);
-        may_change(id, &body)?;
-        let may_be_inline = body.kind == FileKind::File;
-        // Before, not behind: once this write has entries in the map, the size that covers them
-        // must be there too, or a crash leaves valid grains beyond the end of the file.
-        if self.is_full(&inode) {
+        let state = self.inodes.state(id);
+        let inode = self.inodes.current(id);
+        ensure_mutable(id, &inode)?;
+        let may_be_inline = inode.kind == FileKind::File;
+        // Write back first: this write's entries must not be logged without the size that covers
+        // them, or a crash leaves valid blocks beyond EOF.
+        if self.needs_write_back(&state) {
             self.inodes.write_back(guard).await?;
         }
         let end = at + data.len() as u64;
-        match &body.content {
+        match &inode.content {
             Content::Empty | Content::Bytes(_)
-                if may_be_inline && end <= INLINE_MAX && body.size <= INLINE_MAX =>
+                if may_be_inline && end <= INLINE_MAX && inode.size <= INLINE_MAX =>
             {
-                self.write_inline(&inode, id, at, data);
+                self.write_inline(&state, id, at, data);
             }
             Content::Empty | Content::Bytes(_) => {
-                self.convert_inline(&inode, id).await?;
-                self.write_extending(&inode, id, at, data).await?;
+                self.convert_inline(&state, id).await?;
+                self.write_extending(&state, id, at, data).await?;
             }
-            Content::Tree(_) => self.write_extending(&inode, id, at, data).await?,
+            Content::Tree(_) => self.write_extending(&state, id, at, data).await?,
         }
-        self.note_written(&inode, id, end);
+        self.note_written(&state, id, end);
         Ok(())
     }
 
-    fn write_inline(&self, inode: &InodeState, id: FileId, at: u64, data: &[u8]) {
-        inode.change(
+    fn write_inline(&self, state: &InodeState, id: FileId, at: u64, data: &[u8]) {
+        state.change(
             || self.store.cached_inode(id.addr),
             |p| {
                 let mut bytes = match std::mem::replace(&mut p.body.content, Content::Empty) {
@@ -219,86 +219,86 @@ impl DataPath {
         );
     }
 
-    /// Moves bytes out of the inode into blocks.
-    pub(crate) async fn convert_inline(&self, inode: &Rc<InodeState>, id: FileId) -> Result<()> {
-        let body = self.inodes.current(id);
-        let bytes = match body.content {
+    /// Moves inline data into blocks.
+    pub(crate) async fn convert_inline(&self, state: &Rc<InodeState>, id: FileId) -> Result<()> {
+        let inode = self.inodes.current(id);
+        let bytes = match inode.content {
             Content::Bytes(bytes) => bytes,
             Content::Empty | Content::Tree(_) => Vec::new(),
         };
-        let size = body.size;
+        let size = inode.size;
         if !bytes.is_empty() {
-            self.write_mapped(inode, id, size, 0, &bytes).await?;
+            self.write_mapped(state, id, size, 0, &bytes).await?;
         }
-        inode.change(
+        state.change(
             || self.store.cached_inode(id.addr),
             |p| p.body.content = Content::Tree(Tree::Empty),
         );
         Ok(())
     }
 
-    /// Writes to blocks, zeroing what lies between the old end and `at` in the old end's grain.
+    /// Writes to blocks, first zeroing the tail of the last block if `at` is beyond EOF.
     async fn write_extending(
         &self,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         id: FileId,
         at: u64,
         data: &[u8],
     ) -> Result<()> {
         let size = self.inodes.current(id).size;
         if at > size {
-            self.zero_tail(inode, id, size, at).await?;
+            self.zero_tail(state, id, size, at).await?;
         }
-        self.write_mapped(inode, id, size, at, data).await
+        self.write_mapped(state, id, size, at, data).await
     }
 
-    /// Zeroes from the old end to the end of its grain, or to `to` if that is nearer.
+    /// Zeroes from the old EOF to the end of its block, or to `to` if that is nearer.
     pub(super) async fn zero_tail(
         &self,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         id: FileId,
         size: u64,
         to: u64,
     ) -> Result<()> {
         let end = to.min(size.next_multiple_of(BLOCK_SIZE));
-        // What is below shows up to `visible` at most, which no end of this layer was below.
+        // Backing data needs no zeroing: `visible` never exceeds any size this layer has had.
         if end <= size {
             return Ok(());
         }
         let entry = self.current_entry(id, size / EXTENT).await?;
-        let grain = size % EXTENT / BLOCK_SIZE;
-        if entry.block.is_none() || entry.mask >> grain & 1 == 0 {
+        let block = size % EXTENT / BLOCK_SIZE;
+        if entry.block.is_none() || entry.mask >> block & 1 == 0 {
             return Ok(());
         }
         let zeroes = vec![0; to_usize(end - size)];
-        self.write_mapped(inode, id, size, size, &zeroes).await
+        self.write_mapped(state, id, size, size, &zeroes).await
     }
 
     pub(super) async fn write_mapped(
         &self,
-        inode: &Rc<InodeState>,
+        state: &Rc<InodeState>,
         id: FileId,
         size: u64,
         at: u64,
         data: &[u8],
     ) -> Result<()> {
         let chain = self.chains.chain(id).await?;
-        let mut jobs = Vec::new();
+        let mut plans = Vec::new();
         for part in extent_ranges(at, data.len() as u64) {
             let from = to_usize(part.index * EXTENT + part.from - at);
             let bytes = &data[from..from + to_usize(part.to - part.from)];
-            jobs.push(self.plan(inode, &chain, size, part, bytes).await?);
+            plans.push(self.plan(state, &chain, size, part, bytes).await?);
         }
-        let writes = jobs
+        let writes = plans
             .iter_mut()
-            .map(|job| self.device.write(job.at, std::mem::take(&mut job.bytes), false));
-        for answer in join_all(writes).await {
-            answer?;
+            .map(|plan| self.device.write(plan.at, std::mem::take(&mut plan.bytes), false));
+        for result in join_all(writes).await {
+            result?;
         }
         let complete = self.device.flushes_begun();
-        inode.written.set(Some(complete));
-        for job in jobs {
-            job.install(inode, complete, || self.store.cached_inode(id.addr));
+        state.written.set(Some(complete));
+        for plan in plans {
+            plan.install(state, complete, || self.store.cached_inode(id.addr));
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Turns at the extents of one file: its writes go on beside each other, but who decides where
-//! an extent lies, or completes one of its grains, is alone with it.
+//! Per-extent locks of one file. Aligned writes to an allocated run share the extent; allocation
+//! and read-modify-write are exclusive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,47 +7,45 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
-/// Extents that are remembered before those that nobody writes to are forgotten.
-const KNOWN_MAX: usize = 256;
+/// Table size at which idle locks are pruned.
+const PRUNE_AT: usize = 256;
 
-/// The extents of a file that are written to.
+/// The locks by extent number.
 #[derive(Default)]
 pub struct ExtentGuards(RefCell<BTreeMap<u64, Arc<RwLock<()>>>>);
 
-/// Leave to write to an extent, until it is dropped.
+/// Permission to write to an extent.
 pub enum ExtentGuard {
-    /// Whole grains of the run that is there.
-    Beside { _guard: OwnedRwLockReadGuard<()> },
-    /// Whatever it takes.
-    Alone(OwnedRwLockWriteGuard<()>),
+    /// Allows writing whole blocks of the existing run.
+    Shared { _guard: OwnedRwLockReadGuard<()> },
+    /// Also allows allocation, relocation and read-modify-write.
+    Exclusive(OwnedRwLockWriteGuard<()>),
 }
 
 impl ExtentGuards {
     fn of(&self, index: u64) -> Arc<RwLock<()>> {
-        let mut known = self.0.borrow_mut();
-        if known.len() >= KNOWN_MAX {
-            known.retain(|_, extent_guards| Arc::strong_count(extent_guards) > 1);
+        let mut locks = self.0.borrow_mut();
+        if locks.len() >= PRUNE_AT {
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         }
-        known.entry(index).or_default().clone()
+        locks.entry(index).or_default().clone()
     }
 
-    /// A turn beside others.
     pub async fn shared(&self, index: u64) -> ExtentGuard {
-        ExtentGuard::Beside { _guard: self.of(index).read_owned().await }
+        ExtentGuard::Shared { _guard: self.of(index).read_owned().await }
     }
 
-    /// A turn alone.
     pub async fn exclusive(&self, index: u64) -> ExtentGuard {
-        ExtentGuard::Alone(self.of(index).write_owned().await)
+        ExtentGuard::Exclusive(self.of(index).write_owned().await)
     }
 }
 
 impl ExtentGuard {
-    /// Lets others go on beside this one.
+    /// Downgrades to a shared guard.
     pub fn share(self) -> ExtentGuard {
         match self {
-            ExtentGuard::Alone(guard) => ExtentGuard::Beside { _guard: guard.downgrade() },
-            ExtentGuard::Beside { .. } => self,
+            ExtentGuard::Exclusive(guard) => ExtentGuard::Shared { _guard: guard.downgrade() },
+            ExtentGuard::Shared { .. } => self,
         }
     }
 }

@@ -9,24 +9,23 @@ use crate::error::{Error, Kind, Result};
 use crate::store::tree;
 use crate::types::FileId;
 
-/// The handles that programs of this host have of a file.
+/// Counts this host's handles of a file.
 #[derive(Default)]
 pub struct Handles {
-    /// Those that are being opened, too.
+    /// Includes opens in progress.
     pub all: Cell<u32>,
     pub opening: Cell<u32>,
     pub writing: Cell<u32>,
-    /// What the body says of this host.
+    /// The access in this host's opener entry in the inode.
     pub recorded: Cell<Option<Access>>,
 }
 
 impl Handles {
-    /// Must this host remember them, or what the body says of them?
+    /// Whether a handle or an opener entry keeps this state in memory.
     pub fn is_needed(&self) -> bool {
         self.is_any() || self.recorded.get().is_some()
     }
 
-    /// Is there any?
     pub fn is_any(&self) -> bool {
         self.all.get() > 0
     }
@@ -37,8 +36,8 @@ impl Handles {
         self.writing.set(self.writing.get().saturating_sub(writing));
     }
 
-    /// What the body has to say of this host before another one sees it. Who only reads matters to
-    /// others when they want to free the file.
+    /// The opener entry that the inode needs before another host sees it. Readers matter only for a
+    /// deleted file, which other hosts would free.
     pub fn to_record(&self, is_deleted: bool) -> Option<Access> {
         match (self.writing.get(), is_deleted && self.is_any()) {
             (0, false) => None,
@@ -47,7 +46,7 @@ impl Handles {
         }
     }
 
-    /// Does the body say more of this host than is true?
+    /// Whether the opener entry overstates this host's access.
     pub fn is_record_outdated(&self) -> bool {
         match self.recorded.get() {
             None => false,
@@ -56,41 +55,40 @@ impl Handles {
         }
     }
 
-    /// A file without a name may be opened only beside a handle that is open already.
-    pub fn ensure_linked(&self, body: &Inode) -> Result<()> {
-        if body.nlink == 0 && self.all.get() == self.opening.get() {
+    /// An unlinked file can be opened only while another handle is open.
+    pub fn ensure_linked(&self, inode: &Inode) -> Result<()> {
+        if inode.nlink == 0 && self.all.get() == self.opening.get() {
             return Err(Error::new(Kind::Stale, "the file was deleted"));
         }
         Ok(())
     }
 }
 
-/// Files whose bodies were read without their locks and name hosts. `None`: the records did not fit
-/// the body.
+/// Opener entries seen in unlocked inode reads. `None`: the entries are not inline.
 #[derive(Default)]
 pub struct RemoteOpeners(pub BTreeMap<FileId, Option<Vec<Opener>>>);
 
 impl RemoteOpeners {
-    /// Takes note of a body that was read without its lock.
-    pub fn note(&mut self, file: FileId, body: &Inode) {
-        let openers = inline_openers(&body.xattrs);
+    /// Remembers the openers of an inode that was read without its lock.
+    pub fn note(&mut self, file: FileId, inode: &Inode) {
+        let openers = inline_openers(&inode.xattrs);
         if openers.as_ref().is_some_and(Vec::is_empty) {
             self.0.remove(&file);
             return;
         }
         self.0.insert(file, openers);
         if self.0.len() > SEEN_MAX {
-            // A file is opened right after it was looked up: an old one is no longer needed.
+            // An open directly follows its lookup, so any older entry can be evicted.
             let other = self.0.keys().copied().find(|other| *other != file);
             other.map(|other| self.0.remove(&other));
         }
     }
 }
 
-/// Files that other hosts have open for writing, of which this host remembers that.
+/// Maximum number of files in `RemoteOpeners`.
 const SEEN_MAX: usize = 16_384;
 
-/// The records in a tree that fits its inode.
+/// The opener entries of an attribute tree; `None` unless it is inline.
 pub(crate) fn inline_openers(xattrs: &Tree) -> Option<Vec<Opener>> {
     let opener = |(key, value): &(EntryBytes, EntryBytes)| Opener::decode(key, value).ok();
     match xattrs {

@@ -6,26 +6,27 @@ use crate::error::{Error, Result};
 use crate::store::tree::{self, NodeStore};
 use crate::types::FileId;
 
-/// Bytes of an extent.
+/// Extent size in bytes.
 pub(crate) const EXTENT: u64 = 64 * BLOCK_SIZE;
-/// Bytes of a grain.
+/// Block size in bytes.
 pub(crate) const BLOCK_SIZE: u64 = BLOCK as u64;
-/// Largest size of a file.
+/// Maximum file size.
 pub(crate) const SIZE_MAX: u64 = lunfs_format::SIZE_MAX;
-/// Part of one extent.
+
+/// A byte range within one extent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExtentRange {
-    /// Which extent.
+    /// Extent number.
     pub index: u64,
-    /// First byte in it,
+    /// Start offset within the extent.
     pub from: u64,
-    /// and the one behind the last.
+    /// End offset, exclusive.
     pub to: u64,
 }
 
-/// What takes an entry out of the map.
+/// An unmapped extent. Writing it back removes the entry from the map.
 pub const EMPTY_ENTRY: MapEntry = MapEntry { block: None, zero: false, grains: 1, mask: 0 };
-/// Bytes of map entries that an inode keeps in itself.
+/// Maximum size of an inline map in bytes.
 pub const MAP_INLINE: usize = 2000;
 
 /// The extents that a byte range touches.
@@ -41,13 +42,13 @@ pub(crate) fn block_range(from: u64, to: u64) -> std::ops::Range<u64> {
     from / BLOCK_SIZE..to.div_ceil(BLOCK_SIZE)
 }
 
-/// The bits of some grains.
-pub(crate) fn mask_of(grains: std::ops::Range<u64>) -> u64 {
-    grains.fold(0, |mask, g| mask | 1 << g)
+/// The mask of a range of blocks.
+pub(crate) fn mask_of(blocks: std::ops::Range<u64>) -> u64 {
+    blocks.fold(0, |mask, block| mask | 1 << block)
 }
 
-/// The entry of an extent, as the map has it.
-pub(crate) async fn entry_in(
+/// Looks up an extent, ignoring pending changes.
+pub(crate) async fn lookup_entry(
     store: &impl NodeStore,
     id: FileId,
     map: &Tree,
@@ -55,17 +56,17 @@ pub(crate) async fn entry_in(
 ) -> Result<MapEntry> {
     let key = index.to_be_bytes();
     match tree::get(store, map, &key).await? {
-        Some(value) => Ok(entry_of(id, &key, &value)?.1),
+        Some(value) => Ok(decode_entry(id, &key, &value)?.1),
         None => Ok(EMPTY_ENTRY),
     }
 }
 
-/// An extent's number and its entry, as the map has them.
-pub(crate) fn entry_of(id: FileId, key: &[u8], value: &[u8]) -> Result<(u64, MapEntry)> {
+/// Decodes a map item into extent number and entry.
+pub(crate) fn decode_entry(id: FileId, key: &[u8], value: &[u8]) -> Result<(u64, MapEntry)> {
     let index = key.try_into().ok().map(u64::from_be_bytes);
-    // Behind the largest file lies nothing, and no arithmetic reaches there.
+    // Bounding the index keeps offset arithmetic from overflowing.
     let index = index.filter(|index| *index <= SIZE_MAX / EXTENT);
-    let index = index.ok_or_else(|| Error::damaged(id.addr, "its map has a key of no file"))?;
+    let index = index.ok_or_else(|| Error::damaged(id.addr, "its map has an invalid key"))?;
     let entry = MapEntry::decode(value)
         .map_err(|e| Error::damaged(id.addr, format!("entry {index} of its map: {e}")))?;
     Ok((index, entry))

@@ -1,4 +1,18 @@
 //! The inode layer: in-memory inodes, their write-back, and reading with or without the lock.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `state` | the in-memory inode and its pending changes |
+//! | `map` | units and entries of the extent map |
+//! | `write_back` | turning pending changes into transactions |
+//! | `view` | locked and optimistic reads |
+//! | `handles` | open handles, local and remote |
+//! | `extent_guards` | per-extent locks for concurrent writes |
+//! | `page_cache` | coherence with the kernel's page cache |
+//!
+//! Invariants:
+//! - R6: pending changes exist only while the file's lock is held; a release writes them back.
+//! - R10: an extent stays pending until its data is durable.
 
 pub(crate) mod extent_guards;
 pub(crate) mod handles;
@@ -6,7 +20,7 @@ pub(crate) mod map;
 pub(crate) mod page_cache;
 pub(crate) mod state;
 pub(crate) mod view;
-pub(crate) mod write_back;
+mod write_back;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +55,12 @@ pub struct Inodes {
     /// Inodes that are open, dirty or in use.
     pub(crate) states: RefCell<BTreeMap<FileId, Rc<InodeState>>>,
     /// Counts reads without the lock.
-    readings: RefCell<UnlockedReads>,
+    unlocked_reads: RefCell<UnlockedReads>,
     /// Files that other hosts have open for writing.
     pub(crate) remote_openers: RefCell<RemoteOpeners>,
     /// The kernel's page cache, if there is one.
     page_cache: OnceCell<Weak<dyn PageCache>>,
-    /// HeldTree during a data flush, so that waiting callers share the next one.
+    /// Held during a data flush, so that waiting callers share the next one.
     flushing: Mutex<()>,
     /// Bounds on pending extents.
     pub(crate) write_back_limits: Cell<WriteBackLimits>,
@@ -65,7 +79,7 @@ impl Inodes {
             locks: locks.clone(),
             store: store.clone(),
             states: RefCell::default(),
-            readings: RefCell::default(),
+            unlocked_reads: RefCell::default(),
             remote_openers: RefCell::default(),
             page_cache: OnceCell::default(),
             flushing: Mutex::default(),
@@ -74,7 +88,7 @@ impl Inodes {
         })
     }
 
-    /// The file's entry among those in use.
+    /// Returns the in-memory state of a file, creating it if necessary.
     pub(crate) fn state(&self, id: FileId) -> Rc<InodeState> {
         self.states
             .borrow_mut()
@@ -85,58 +99,57 @@ impl Inodes {
                     handles: Handles::default(),
                     written: Cell::new(None),
                     top: Cell::new(None),
-                    used_before: Cell::new(None),
+                    previous_user: Cell::new(None),
                     unlinked: Cell::new(false),
                     unnamed: Cell::new(false),
                     pending: RefCell::new(None),
                     extent_guards: ExtentGuards::default(),
                     direct_writes: Cell::new(0),
-                    elsewhere: Cell::default(),
+                    remote: Cell::default(),
                 })
             })
             .clone()
     }
 
-    /// Forgets files that nobody has open and that have nothing pending.
+    /// Evicts states that are closed, clean and unreferenced.
     pub(crate) fn trim_inodes(&self) {
-        // Data that was overwritten in place leaves no delta: fsync must still flush it.
-        let is_needed = |inode: &Rc<InodeState>| {
-            let unflushed = inode.written.get().is_some_and(|w| !self.device.is_flushed_after(w));
+        // An overwrite leaves no pending extent, but `fsync` must still flush it.
+        let is_needed = |state: &Rc<InodeState>| {
+            let unflushed = state.written.get().is_some_and(|w| !self.device.is_flushed_after(w));
             unflushed
-                || inode.handles.is_needed()
-                || inode.is_dirty()
-                || Rc::strong_count(inode) > 1
+                || state.handles.is_needed()
+                || state.is_dirty()
+                || Rc::strong_count(state) > 1
         };
         let mut inodes = self.states.borrow_mut();
         let needed: BTreeSet<FileId> =
-            inodes.values().filter(|inode| is_needed(inode)).map(|inode| inode.id).collect();
-        // A disk leads to what is pending of its top.
-        inodes.retain(|id, inode| {
-            needed.contains(id) || inode.top.get().is_some_and(|top| needed.contains(&top))
+            inodes.values().filter(|state| is_needed(state)).map(|state| state.id).collect();
+        // `fsync` finds the top through the disk's state.
+        inodes.retain(|id, state| {
+            needed.contains(id) || state.top.get().is_some_and(|top| needed.contains(&top))
         });
     }
 
-    /// The body with pending changes, of a file whose lock this host holds.
+    /// The inode including pending changes. This host must hold its lock.
     pub(crate) fn current(&self, id: FileId) -> Inode {
-        if let Some(inode) = self.states.borrow().get(&id)
-            && let Some(pending) = inode.pending.borrow().as_ref()
+        if let Some(state) = self.states.borrow().get(&id)
+            && let Some(pending) = state.pending.borrow().as_ref()
         {
             return pending.body.clone();
         }
         self.store.cached_inode(id.addr)
     }
 
-    /// Has a program of this host a handle of the file?
+    /// Whether the file is open on this host.
     pub fn is_open(&self, file: FileId) -> bool {
-        self.states.borrow().get(&file).is_some_and(|inode| inode.handles.is_any())
+        self.states.borrow().get(&file).is_some_and(|state| state.handles.is_any())
     }
 }
 
-/// Nobody outside has a layer, but for who opened a file on one host that was made a disk on
-/// another one. Nor a void body, but for who still knows a deleted file whose lock could not be
-/// made void yet.
-pub(crate) fn ensure_file(body: &Inode) -> Result<()> {
-    let why = match body.kind {
+/// Rejects stale file IDs. A caller reaches a layer if another host converted its open file to a
+/// disk, and a deleted inode if the lock is not yet marked deleted.
+pub(crate) fn ensure_file(inode: &Inode) -> Result<()> {
+    let why = match inode.kind {
         FileKind::Layer => "the file was made a disk since it was opened: open it again",
         FileKind::Deleted => "the file was deleted",
         _ => return Ok(()),

@@ -1,15 +1,14 @@
-//! The page cache of the kernel above: it keeps copies of files that outlive a request.
+//! Coherence with the kernel's page cache, whose copies of file data outlive a request.
 //!
 //! ```text
 //!  lock requested --> pages written back and dropped --> write guard --> release --> pages allowed
 //! ```
 //!
 //! Invariants:
-//! - A file's lock is released on request only after the cached pages of that file were written
-//!   back and dropped. That happens before the write guard is requested: writing a page back needs
-//!   a guard.
-//! - `changes_elsewhere` rises before anything is answered that another host has changed. A cached
-//!   page that was filled at another count may be old.
+//! - A file's lock is released on request only after its pages were written back and dropped.
+//!   That precedes taking the write guard, because writing a page back needs a guard.
+//! - `remote_changes` rises before any change by another host is returned to a caller. A page
+//!   filled at another count may be stale.
 
 use std::any::Any;
 use std::rc::{Rc, Weak};
@@ -27,17 +26,17 @@ pub trait PageCache {
     /// Whether it may have pages of a file.
     fn has_pages(&self, file: FileId) -> bool;
 
-    /// Writes the pages of a file back and drops them. No page is added until the answer is
-    /// dropped. An implementation that cannot do that in time returns nevertheless; it must then
-    /// notice by `changes_elsewhere` which pages are old.
+    /// Writes back and drops a file's pages, and blocks new ones until the result is dropped. An
+    /// implementation that times out returns anyway and must then detect stale pages by
+    /// `remote_changes`.
     fn take_back(&self, file: FileId) -> Boxed<'_, Box<dyn Any>>;
 
-    /// Writes back what programs changed in pages of a range.
+    /// Writes back the dirty pages of a range.
     fn flush(&self, file: FileId, at: u64, len: u64) -> Boxed<'_, ()>;
 }
 
-/// What `changes_elsewhere` says while the file changes without the page cache: no page that is
-/// filled meanwhile can be believed later.
+/// The value of `remote_changes` while writes bypass the page cache. Pages filled meanwhile cannot
+/// be trusted later.
 pub const CHANGING: u64 = u64::MAX;
 
 fn file_of(entry: &Entry) -> FileId {
@@ -54,14 +53,14 @@ impl Inodes {
         self.page_cache.get()?.upgrade()
     }
 
-    /// Whether a lock can be released only after cached pages were taken back.
+    /// Whether releasing this lock requires evicting pages first.
     pub(crate) fn has_pages(&self, entry: &Entry) -> bool {
         entry.object == LockObject::Inode
             && self.cached_pages().is_some_and(|pages| pages.has_pages(file_of(entry)))
     }
 
-    /// Takes the cached pages back of a file whose lock is about to be released. The caller has no
-    /// guard of it, and keeps the answer until the lock is released.
+    /// Evicts a file's pages before its lock is released. The caller holds no guard on the file and
+    /// keeps the result until after the release.
     pub(crate) async fn evict_pages(&self, entry: &Entry) -> Option<Box<dyn Any>> {
         if !self.has_pages(entry) {
             return None;
@@ -70,14 +69,14 @@ impl Inodes {
         Some(pages.take_back(file_of(entry)).await)
     }
 
-    /// How often other hosts may have changed a file since it was opened here, as far as this host
-    /// has seen. It does not rise while this host holds the lock.
+    /// Counts the possible changes by other hosts observed since the file was opened here. It does
+    /// not rise while this host holds the lock.
     pub fn changes_elsewhere(&self, file: FileId) -> u64 {
-        let elsewhere = self.states.borrow().get(&file).map(|inode| inode.elsewhere.get());
-        elsewhere.map_or(0, |it| if it.uncached > 0 { CHANGING } else { it.changes })
+        let remote = self.states.borrow().get(&file).map(|state| state.remote.get());
+        remote.map_or(0, |remote| if remote.uncached > 0 { CHANGING } else { remote.changes })
     }
 
-    /// Has cached pages written back before somebody on this host reads a range past them.
+    /// Writes back dirty pages before a local read that bypasses the page cache.
     pub fn flush_pages(&self, file: FileId, at: u64, len: u64) -> Boxed<'_, ()> {
         Box::pin(async move {
             if let Some(pages) = self.cached_pages().filter(|pages| pages.has_pages(file)) {
@@ -86,20 +85,20 @@ impl Inodes {
         })
     }
 
-    /// From now on a writer on this host bypasses the page cache of an open file. Pages are written
-    /// back before that, and not any more after it.
+    /// Registers a local writer that bypasses the page cache of an open file. Dirty pages are
+    /// written back first; later write-back is refused.
     pub fn begin_uncached_writes(&self, file: FileId) -> Boxed<'_, ()> {
         Box::pin(async move {
-            let taken_back = match self.cached_pages().filter(|pages| pages.has_pages(file)) {
+            let evicted = match self.cached_pages().filter(|pages| pages.has_pages(file)) {
                 Some(pages) => Some(pages.take_back(file).await),
                 None => None,
             };
             self.count_uncached(file, |count| count + 1);
-            drop(taken_back);
+            drop(evicted);
         })
     }
 
-    /// One such writer has ended. Pages that were filled meanwhile are dropped soon.
+    /// Unregisters such a writer. Pages filled meanwhile are evicted in the background.
     pub fn end_uncached_writes(&self, file: FileId) {
         self.count_uncached(file, |count| count.saturating_sub(1));
         self.lifecycle.spawn(&self.weak, move |inodes| async move {
@@ -110,35 +109,35 @@ impl Inodes {
     }
 
     fn count_uncached(&self, file: FileId, count: impl FnOnce(u32) -> u32) {
-        let inode = self.state(file);
-        let it = inode.elsewhere.get();
-        // What was filled before is old.
-        inode.elsewhere.set(RemoteChanges {
-            uncached: count(it.uncached),
-            changes: it.changes + 1,
-            ..it
+        let state = self.state(file);
+        let remote = state.remote.get();
+        // Pages filled before now are stale.
+        state.remote.set(RemoteChanges {
+            uncached: count(remote.uncached),
+            changes: remote.changes + 1,
+            ..remote
         });
     }
 
-    /// Takes note of a lock that this host does not hold, before anything that it covers is used.
-    pub(crate) fn note_lock(&self, file: FileId, lock: &Lock, binds: bool) {
-        if let Some(inode) = self.states.borrow().get(&file) {
-            let mut elsewhere = inode.elsewhere.get();
-            elsewhere.note(lock, binds);
-            inode.elsewhere.set(elsewhere);
+    /// Observes a lock that this host does not hold. Must precede any use of the data it covers.
+    pub(crate) fn note_lock(&self, file: FileId, lock: &Lock, lvb_valid: bool) {
+        if let Some(state) = self.states.borrow().get(&file) {
+            let mut remote = state.remote.get();
+            remote.note(lock, lvb_valid);
+            state.remote.set(remote);
         }
     }
 
-    /// Takes note of a lock as this host releases it.
+    /// Remembers the lock image that this host writes on release.
     pub(crate) fn note_released(&self, entry: &Entry, lock: &Lock) {
-        if let Some(inode) = self.states.borrow().get(&file_of(entry)) {
-            let elsewhere = inode.elsewhere.get();
-            inode.elsewhere.set(RemoteChanges { seen: Some(*lock), ..elsewhere });
+        if let Some(state) = self.states.borrow().get(&file_of(entry)) {
+            let remote = state.remote.get();
+            state.remote.set(RemoteChanges { seen: Some(*lock), ..remote });
         }
     }
 
-    /// An error of kind `Stale` if the file was changed since `changes_elsewhere` was `changes`.
-    /// The caller has its guard.
+    /// Fails with `Stale` unless `remote_changes` still equals `changes`. The caller holds the
+    /// guard.
     pub(crate) fn ensure_unchanged(&self, file: FileId, changes: Option<u64>) -> Result<()> {
         match changes {
             Some(changes) if changes == CHANGING || changes != self.changes_elsewhere(file) => {

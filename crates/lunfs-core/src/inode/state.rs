@@ -10,18 +10,18 @@ use super::handles::Handles;
 use crate::store::allocate::Reservation;
 use crate::types::FileId;
 
-/// How many changed map entries there are at a time.
+/// Bounds on the pending extents of one file.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBackLimits {
-    /// Changed in memory before they are written back.
+    /// Pending extents above which a write forces write-back.
     ///
-    /// There is always space for that: a leaf has about 150 entries, whose runs take more than half
-    /// a group, and each group keeps more blocks for metadata than a leaf can be split into.
+    /// Write-back always has space: a leaf holds about 150 entries, whose runs fill more than half
+    /// a group, and each group reserves more metadata blocks than a leaf can split into.
     pub pending: usize,
-    /// In one transaction.
+    /// Extents per transaction.
     pub together: usize,
-    /// Each transaction is durable before the next one begins. They share records otherwise, until
-    /// one is full or somebody waits for it.
+    /// Commit each transaction before the next. Otherwise they share a record until it is full or a
+    /// caller waits for it.
     pub apart: bool,
 }
 
@@ -33,21 +33,21 @@ impl Default for WriteBackLimits {
 
 /// A changed map entry whose data may not be durable yet.
 pub struct PendingExtent {
-    /// The entry as it will be.
+    /// The new entry.
     pub entry: MapEntry,
-    /// Space it uses that no transaction knows.
+    /// Its run, if no transaction has allocated it yet.
     pub reserved: Option<Reservation>,
-    /// Runs it gives up.
+    /// Runs to free when the entry is logged.
     pub replaced: Vec<(BlockNo, u64)>,
-    /// The same of space that no transaction knows: who reads beside a write may be there still, so
-    /// it is let go under a write guard.
+    /// Superseded reservations. A concurrent read may still use them, so they are dropped only
+    /// under the write guard.
     pub outgrown: Vec<Reservation>,
-    /// Flushes begun when its data was complete.
+    /// Flushes begun when the data write completed.
     pub complete: u64,
 }
 
 impl PendingExtent {
-    /// Blocks that the file has more once it is in a transaction.
+    /// The change in the file's block count once this extent is logged.
     pub fn growth(&self) -> i64 {
         let reserved = self.reserved.as_ref().map_or(0, |reserved| reserved.len as i64);
         reserved - self.replaced.iter().map(|(_, len)| *len as i64).sum::<i64>()
@@ -56,40 +56,39 @@ impl PendingExtent {
 
 /// Changes that are not in a transaction yet.
 pub struct Pending {
-    /// The body as it will be, but for the map.
+    /// The new inode. Its map does not include `extents`.
     pub body: Inode,
     /// Changed map entries by extent.
     pub extents: BTreeMap<u64, PendingExtent>,
 }
 
-/// A file that this host uses.
+/// The in-memory state of an inode that this host uses.
 pub struct InodeState {
-    /// The file.
     pub id: FileId,
     /// Open handles on this host.
     pub handles: Handles,
     /// Flushes begun when data was last written.
     pub written: Cell<Option<u64>>,
-    /// Of a disk: the top that this host last used.
+    /// For a disk: the top that this host last used.
     pub top: Cell<Option<FileId>>,
-    /// Of a disk that is only read here: the life that used it before and is over.
-    pub used_before: Cell<Option<Holder>>,
-    /// Its last name is gone; its space goes with the last handle.
+    /// For a disk only read here so far: its previous user, an ended incarnation.
+    pub previous_user: Cell<Option<Holder>>,
+    /// The last link is gone; the last close frees the file.
     pub unlinked: Cell<bool>,
-    /// It was made without a name and may still get one.
+    /// Created without a name (`O_TMPFILE`) and may still be linked.
     pub unnamed: Cell<bool>,
     /// Changes that are not in a transaction yet.
     pub pending: RefCell<Option<Pending>>,
-    /// Who writes to which of its extents.
+    /// Locks for concurrent writes.
     pub extent_guards: ExtentGuards,
-    /// Writes that somebody else makes, and may have been answered already.
+    /// Direct writes in flight, possibly already acknowledged to the guest.
     pub direct_writes: Cell<u32>,
     /// Changes by other hosts.
-    pub elsewhere: Cell<RemoteChanges>,
+    pub remote: Cell<RemoteChanges>,
 }
 
 impl InodeState {
-    /// Does it have space reserved in the group with this lock?
+    /// Whether a pending extent has a reservation in the group with this lock.
     pub fn reserves_in(&self, group: BlockNo) -> bool {
         self.pending.borrow().as_ref().is_some_and(|p| {
             p.extents
@@ -99,25 +98,25 @@ impl InodeState {
         })
     }
 
-    /// Blocks that it has more than its body says.
+    /// The change in the block count from all pending extents.
     pub fn growth(&self) -> i64 {
         let pending = self.pending.borrow();
         pending.as_ref().map_or(0, |p| p.extents.values().map(PendingExtent::growth).sum())
     }
 
-    /// Has this extent another run than any transaction knows?
+    /// Whether the extent has a new run that is not logged yet.
     pub fn has_moved(&self, index: u64) -> bool {
         let pending = self.pending.borrow();
-        let delta = pending.as_ref().and_then(|p| p.extents.get(&index));
-        delta.is_some_and(|delta| delta.reserved.is_some())
+        let extent = pending.as_ref().and_then(|p| p.extents.get(&index));
+        extent.is_some_and(|extent| extent.reserved.is_some())
     }
 
-    /// Are there changes that no transaction has?
+    /// Whether changes are pending.
     pub fn is_dirty(&self) -> bool {
         self.pending.borrow().is_some()
     }
 
-    /// Is what is pending something else than `written`? If not, it is forgotten.
+    /// Whether the pending state differs from `written`. Clears it if not.
     pub fn is_changed_from(&self, written: &Inode) -> bool {
         let mut pending = self.pending.borrow_mut();
         if pending.as_ref().is_some_and(|p| p.extents.is_empty() && p.body == *written) {
@@ -126,13 +125,12 @@ impl InodeState {
         pending.is_some()
     }
 
-    /// Forgets what is pending; space that was reserved for it is free again. The caller has the
-    /// file's write guard.
+    /// Discards pending changes and their reservations. The caller holds the write guard.
     pub fn forget_changes(&self) {
         drop(self.pending.take());
     }
 
-    /// Changes the pending body, which starts as `current`.
+    /// Edits the pending state, initialised from `current` if the inode is clean.
     pub fn change<T>(
         &self,
         current: impl FnOnce() -> Inode,
@@ -145,7 +143,7 @@ impl InodeState {
     }
 }
 
-/// What is known of changes by other hosts to a file that is open here.
+/// Tracks changes by other hosts to a file that is open here.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct RemoteChanges {
     /// The lock as this host released it, or last read it.
@@ -156,11 +154,11 @@ pub(crate) struct RemoteChanges {
 }
 
 impl RemoteChanges {
-    /// Takes note of the lock as it is on disk. `binds`: its stamp describes the body.
-    pub(super) fn note(&mut self, lock: &Lock, binds: bool) {
+    /// Observes a lock image from the LUN. `lvb_valid`: its lock value block describes the inode.
+    pub(super) fn note(&mut self, lock: &Lock, lvb_valid: bool) {
         let is_same = self.seen.is_none_or(|seen| {
             let has_lvb = lock.lvb != lunfs_format::Lvb::default();
-            seen == *lock || (binds && has_lvb && seen.lvb == lock.lvb)
+            seen == *lock || (lvb_valid && has_lvb && seen.lvb == lock.lvb)
         });
         self.changes += u64::from(!is_same);
         self.seen = Some(*lock);

@@ -1,10 +1,10 @@
-//! Reading an object: under its lock, or without it as a snapshot that is checked afterwards.
+//! Reads an inode under its lock, or optimistically without it.
 //!
-//! Taking a lock costs a flush. Who looks at an object once or twice (a listing, a copy of a tree)
-//! reads it without; who comes back takes the lock, and then reads from memory.
+//! Acquiring a lock costs a flush. The first few reads of an inode (a listing, a tree copy)
+//! therefore take none; repeated reads acquire it and are served from memory.
 //!
-//! A lock that nobody holds exclusively changes its image before its object changes. So what was
-//! read between two readings of one image is consistent (docs/protocol.md#locks).
+//! A lock without an exclusive holder changes its image before the inode changes. Data read between
+//! two reads of the same image is thus consistent (docs/protocol.md#locks).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,30 +21,30 @@ use crate::lock::table::{LockId, ReadGuard};
 use crate::store::tree::NodeStore;
 use crate::types::FileId;
 
-/// Attempts without the lock before it is taken.
+/// Optimistic attempts before falling back to the lock.
 const ATTEMPTS_MAX: u32 = 4;
-/// Requests to let go before the lock is asked for by name: a writer that takes it again at once
-/// must not keep readers waiting.
-const ASKED_MAX: u32 = 2;
-/// Readings without the lock before it is taken for more of them. A listing reads each object once
-/// to three times; a copy of a file about eight times, which costs more than the lock.
-const READINGS_MAX: u32 = 3;
-/// Objects whose readings are counted. Beyond it counting begins anew.
+/// Release requests before acquiring the lock instead, so that a writer that reacquires it at once
+/// cannot starve readers.
+const REQUESTS_MAX: u32 = 2;
+/// Unlocked reads of an inode before its lock is acquired. A listing needs one to three; a file
+/// copy about eight, which costs more than the lock.
+const UNLOCKED_READS_MAX: u32 = 3;
+/// Number of tracked inodes at which the counts are reset.
 const COUNTED_MAX: usize = 16_384;
 
-/// How often objects were read without their locks.
+/// Counts unlocked reads per inode.
 #[derive(Default)]
 pub struct UnlockedReads(BTreeMap<FileId, u32>);
 
 impl UnlockedReads {
-    /// Counts one more; true when it is time to take the lock.
-    fn is_worth_the_lock(&mut self, id: FileId) -> bool {
+    /// Counts a read. Returns whether to acquire the lock.
+    fn count_read(&mut self, id: FileId) -> bool {
         if self.0.len() >= COUNTED_MAX {
             self.0.clear();
         }
         let count = self.0.entry(id).or_default();
         *count += 1;
-        if *count <= READINGS_MAX {
+        if *count <= UNLOCKED_READS_MAX {
             return false;
         }
         self.0.remove(&id);
@@ -52,43 +52,44 @@ impl UnlockedReads {
     }
 }
 
-/// How the object was reached.
-enum Hold {
-    /// Its lock is ours.
+/// The source of a view's consistency.
+enum Protection {
+    /// This host holds the lock.
     Held { _guard: ReadGuard },
-    /// Nobody holds it; this image must still be there afterwards.
-    Seen { lock: Lock },
+    /// The lock has no live holder; its image must be unchanged after the read.
+    Optimistic { lock: Lock },
 }
 
-/// One object, for reading.
+/// Read access to one inode.
 pub struct View<'v> {
     inodes: &'v Inodes,
-    /// Which file.
     pub id: FileId,
-    /// Its body, pending changes included.
+    /// The inode, including pending changes.
     pub body: Rc<Inode>,
-    hold: Hold,
+    protection: Protection,
 }
 
 impl<'v> View<'v> {
-    /// An object whose guard the caller had.
+    /// Creates a view under `guard`.
     pub fn held(inodes: &'v Inodes, id: FileId, guard: ReadGuard) -> View<'v> {
-        let body = Rc::new(inodes.current(id));
-        View { inodes, id, body, hold: Hold::Held { _guard: guard } }
+        View {
+            inodes,
+            id,
+            body: Rc::new(inodes.current(id)),
+            protection: Protection::Held { _guard: guard },
+        }
     }
-}
 
-impl View<'_> {
-    /// Is what was read through this view consistent?
+    /// Whether the reads through this view so far are consistent.
     pub async fn is_valid(&self) -> Result<bool> {
-        let Hold::Seen { lock } = &self.hold else { return Ok(true) };
+        let Protection::Optimistic { lock } = &self.protection else { return Ok(true) };
         let (now, _) = self.inodes.locks.read_lock(self.id.addr).await?;
         Ok(now.as_ref() == Some(lock))
     }
 
-    /// Does this host hold the lock?
+    /// Whether this host holds the lock.
     pub fn is_held(&self) -> bool {
-        matches!(self.hold, Hold::Held { .. })
+        matches!(self.protection, Protection::Held { .. })
     }
 
     /// The content as a tree.
@@ -102,57 +103,61 @@ impl View<'_> {
 
 impl NodeStore for View<'_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
-        match &self.hold {
-            Hold::Held { .. } => self.inodes.store.node_of(self.id.addr, at).await,
-            Hold::Seen { .. } => {
+        match &self.protection {
+            Protection::Held { .. } => self.inodes.store.node_of(self.id.addr, at).await,
+            Protection::Optimistic { .. } => {
                 Ok(Rc::new(self.inodes.store.read_node(self.id.addr, at).await?.node))
             }
         }
     }
 }
 
-enum Look {
-    Seen(Box<Inode>, Lock),
+enum UnlockedRead {
+    Valid(Box<Inode>, Lock),
     Torn,
-    Take,
-    Ask(Holder, Version),
+    NeedsLock,
+    HeldBy(Holder, Version),
 }
 
 impl Inodes {
-    /// An object for reading.
+    /// Opens a view, acquiring the lock if an unlocked read fails or does not pay.
     async fn view_or_acquire(&self, id: FileId) -> Result<View<'_>> {
         let lock_id = LockId::from(id);
-        let (mut torn, mut asked) = (0, 0);
+        let (mut torn, mut requests) = (0, 0);
         loop {
             if let Some(guard) = self.locks.shared_if_held(lock_id).await {
                 return Ok(View::held(self, id, guard));
             }
-            match self.look_unheld(id).await? {
-                Look::Seen(body, lock) => {
-                    let body = Rc::from(body);
-                    return Ok(View { inodes: self, id, body, hold: Hold::Seen { lock } });
+            match self.read_unlocked(id).await? {
+                UnlockedRead::Valid(inode, lock) => {
+                    return Ok(View {
+                        inodes: self,
+                        id,
+                        body: Rc::from(inode),
+                        protection: Protection::Optimistic { lock },
+                    });
                 }
-                Look::Take => drop(self.locks.acquire(lock_id).await?),
-                Look::Ask(holder, generation) if asked < ASKED_MAX => {
-                    asked += 1;
+                UnlockedRead::NeedsLock => drop(self.locks.acquire(lock_id).await?),
+                UnlockedRead::HeldBy(holder, generation) if requests < REQUESTS_MAX => {
+                    requests += 1;
                     self.locks.request_release(lock_id, holder, generation).await?;
                 }
-                Look::Ask(..) => drop(self.locks.acquire(lock_id).await?),
-                Look::Torn if torn < ATTEMPTS_MAX => {
+                UnlockedRead::HeldBy(..) => drop(self.locks.acquire(lock_id).await?),
+                UnlockedRead::Torn if torn < ATTEMPTS_MAX => {
                     torn += 1;
                     self.device.count(|c| c.reads_retried += 1);
                 }
-                Look::Torn => drop(self.locks.acquire(lock_id).await?),
+                UnlockedRead::Torn => drop(self.locks.acquire(lock_id).await?),
             }
         }
     }
 
-    async fn look_unheld(&self, id: FileId) -> Result<Look> {
+    async fn read_unlocked(&self, id: FileId) -> Result<UnlockedRead> {
         let (lock, bytes) = loop {
             let began = self.members.lives_learned.get();
             let (lock, bytes) = self.locks.read_inode_lock(id.addr).await?;
             let holder = lock.and_then(|lock| lock.holder);
-            // Only what was read after its holder was recovered has what that replay brought.
+            // A read that began before the holder was recovered may predate the journal replay.
             if holder.is_none_or(|holder| !self.members.learned_since(holder.slot, began)) {
                 break (lock, bytes);
             }
@@ -163,33 +168,36 @@ impl Inodes {
             return Err(gone());
         }
         let judged = judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
-        let binds = match judged {
+        let lvb_valid = match judged {
             Judged::Free => true,
             Judged::Stale(_) => false,
-            Judged::Held(holder) => return Ok(Look::Ask(holder, lock.generation)),
-            Judged::Ours | Judged::Unsupported => return Ok(Look::Take),
+            Judged::Held(holder) => return Ok(UnlockedRead::HeldBy(holder, lock.generation)),
+            Judged::Ours | Judged::Unsupported => return Ok(UnlockedRead::NeedsLock),
             Judged::Gone => return Err(gone()),
         };
-        if !self.locks.is_contended(id.addr) && self.readings.borrow_mut().is_worth_the_lock(id) {
-            return Ok(Look::Take);
+        if !self.locks.is_contended(id.addr) && self.unlocked_reads.borrow_mut().count_read(id) {
+            return Ok(UnlockedRead::NeedsLock);
         }
-        let Ok(body) = Inode::decode(&bytes, self.sb.volume, id.addr.plus(1)) else {
-            return Ok(Look::Torn);
+        let Ok(inode) = Inode::decode(&bytes, self.sb.volume, id.addr.plus(1)) else {
+            return Ok(UnlockedRead::Torn);
         };
-        let torn =
-            if binds { !lvb_matches(&lock.lvb, &bytes) } else { body.version < lock.lvb.version };
+        let torn = if lvb_valid {
+            !lvb_matches(&lock.lvb, &bytes)
+        } else {
+            inode.version < lock.lvb.version
+        };
         if torn {
-            return Ok(Look::Torn);
+            return Ok(UnlockedRead::Torn);
         }
-        if body.kind == FileKind::Deleted {
+        if inode.kind == FileKind::Deleted {
             return Err(gone());
         }
-        self.remote_openers.borrow_mut().note(id, &body);
-        self.note_lock(id, &lock, binds);
-        Ok(Look::Seen(Box::new(body), lock))
+        self.remote_openers.borrow_mut().note(id, &inode);
+        self.note_lock(id, &lock, lvb_valid);
+        Ok(UnlockedRead::Valid(Box::new(inode), lock))
     }
 
-    /// Runs `read` on a view until what it read is consistent. Errors count only if it was.
+    /// Retries `read` until its view was consistent. Errors from an inconsistent view are ignored.
     pub(crate) async fn with_view<T>(
         &self,
         id: FileId,
@@ -197,7 +205,7 @@ impl Inodes {
     ) -> Result<T> {
         let _operation = self.lifecycle.operation()?;
         let result = self.read_consistently(id, &mut read).await;
-        // R1: a cached answer too is given only by a host whose lease is open.
+        // R1: even cached data is returned only under a valid lease.
         self.device.wait_for_lease().await?;
         result
     }
@@ -215,7 +223,7 @@ impl Inodes {
             }
             self.device.count(|c| c.reads_retried += 1);
         }
-        // Writers are faster than we read: read under the lock.
+        // Writers keep invalidating the view; read under the lock.
         loop {
             drop(self.locks.acquire(LockId::from(id)).await?);
             if let Some(guard) = self.locks.shared_if_held(LockId::from(id)).await {

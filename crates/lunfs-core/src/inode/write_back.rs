@@ -1,10 +1,7 @@
-//! What this host knows of a file beyond its cached blocks: open handles, and changes that are
-//! not in a transaction yet.
+//! Turns the pending changes of an inode into transactions.
 //!
-//! Invariants:
-//! - R10: a map entry reaches a transaction only after the data it points to was written and a
-//!   flush that began later ended. Until then it is a delta here.
-//! - Pending changes exist only while the file's lock is held; releasing it writes them back (R6).
+//! R10: a map entry enters a transaction only after its data was written and a flush that began
+//! later has completed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,54 +16,52 @@ use crate::store::allocate::Purpose;
 use crate::store::tree;
 use crate::types::FileId;
 
-/// Images for which one delta asks room in the journal. Where each changes a path of its own, fewer
-/// go into one transaction.
-const IMAGES_PER_DELTA: u64 = 3;
+/// Journal images reserved per pending extent. If each changes a separate tree path, fewer extents
+/// fit a transaction.
+const IMAGES_PER_EXTENT: u64 = 3;
 
 impl Inodes {
-    /// A flush shared by all who ask while it waits its turn. Returns once a flush that began after
-    /// `complete` flushes had begun is over.
+    /// Waits for a flush later than the first `complete` flushes. Concurrent callers share one.
     pub(crate) async fn flush_data(&self, complete: u64) -> Result<()> {
-        let _turn = self.flushing.lock().await;
+        let _flushing = self.flushing.lock().await;
         self.device.flush_after(complete).await
     }
 
     /// Writes back the pending changes of a file.
     pub(crate) async fn write_back_id(&self, id: FileId) -> Result<()> {
-        match self.hold_dirty(id).await? {
+        match self.lock_if_dirty(id).await? {
             Some(guard) => self.write_back(&guard).await,
             None => Ok(()),
         }
     }
 
-    /// The guard of a file with pending changes; `None`: it has none.
-    async fn hold_dirty(&self, id: FileId) -> Result<Option<WriteGuard>> {
+    /// Locks a file if it has pending changes.
+    async fn lock_if_dirty(&self, id: FileId) -> Result<Option<WriteGuard>> {
         if !self.states.borrow().get(&id).is_some_and(|i| i.is_dirty()) {
             return Ok(None);
         }
         self.locks.acquire(LockId::from(id)).await.map(Some)
     }
 
-    /// Writes back the pending changes of a file whose guard the caller has: flush, then one or
-    /// more transactions.
+    /// Flushes a file's data, then logs its pending changes in one or more transactions.
     pub(crate) async fn write_back(&self, guard: &WriteGuard) -> Result<()> {
         let id = FileId { addr: guard.entry.addr, birth: guard.entry.birth };
-        let Some(inode) = self.states.borrow().get(&id).cloned() else { return Ok(()) };
+        let Some(state) = self.states.borrow().get(&id).cloned() else { return Ok(()) };
         let newest = {
-            let pending = inode.pending.borrow();
+            let pending = state.pending.borrow();
             let Some(pending) = pending.as_ref() else { return Ok(()) };
-            // A size that grows within a grain brings no delta, but zeroes or data below it: they
-            // must be there when the record with the new size is durable.
+            // Growth within a block creates no pending extent, but the zeroes or data must be
+            // durable before the new size, or a crash exposes stale bytes.
             let grows = pending.body.size > self.store.cached_inode(id.addr).size;
-            let below = inode.written.get().filter(|_| grows);
+            let below = state.written.get().filter(|_| grows);
             pending.extents.values().map(|d| d.complete).max().max(below)
         };
         if let Some(complete) = newest {
-            // A crash before this flush ends may lose the data, but no record points to it yet
-            //  (R10).
+            // R10: a crash before this flush completes may lose the data, but no record references
+            // it yet.
             self.flush_data(complete).await?;
         }
-        while self.write_back_some(&inode).await? {
+        while self.write_back_batch(&state).await? {
             if self.write_back_limits.get().apart {
                 self.store.journal().commit(&self.device).await?;
             }
@@ -74,68 +69,69 @@ impl Inodes {
         Ok(())
     }
 
-    /// Smaller limits make more transactions: for who looks for what may happen between them, which
-    /// takes large files or a full journal otherwise.
+    /// Sets the limits. Small ones let tests reach states between transactions that otherwise need
+    /// large files or a full journal.
     pub fn limit_write_back(&self, limits: WriteBackLimits) {
         self.write_back_limits.set(limits);
     }
 
-    /// One transaction of deltas; the last one carries the body. `true`: more are left.
-    async fn write_back_some(&self, inode: &InodeState) -> Result<bool> {
+    /// Logs one batch of extents; the last batch carries the final inode. Returns whether more
+    /// remain.
+    async fn write_back_batch(&self, state: &InodeState) -> Result<bool> {
         let extents = {
-            let mut pending = inode.pending.borrow_mut();
+            let mut pending = state.pending.borrow_mut();
             let Some(p) = pending.as_mut() else { return Ok(false) };
-            let is_cut = p.body.size < self.store.cached_inode(inode.id.addr).size;
+            let shrinks = p.body.size < self.store.cached_inode(state.id.addr).size;
             let keys = p.extents.keys().copied();
-            // A file is cut from its end.
-            let mut keys: Vec<u64> = if is_cut { keys.rev().collect() } else { keys.collect() };
+            // A file shrinks from its end.
+            let mut keys: Vec<u64> = if shrinks { keys.rev().collect() } else { keys.collect() };
             keys.truncate(self.write_back_limits.get().together);
             keys.iter().filter_map(|k| Some((*k, p.extents.remove(k)?))).collect()
         };
-        match self.log_deltas(inode, extents).await {
+        match self.log_extents(state, extents).await {
             Ok(more) => Ok(more),
             Err((extents, e)) => {
-                // What could not be logged stays pending; its space stays reserved.
-                put_back(inode, extents);
+                // Unlogged extents stay pending and keep their reservations.
+                put_back(state, extents);
                 Err(e)
             }
         }
     }
 
-    /// Logs as many of these deltas as one transaction has room for. `true`: more are left.
-    async fn log_deltas(
+    /// Logs as many of `extents` as fit one transaction. Returns whether more remain.
+    async fn log_extents(
         &self,
-        inode: &InodeState,
+        state: &InodeState,
         mut extents: Vec<(u64, PendingExtent)>,
     ) -> std::result::Result<bool, (Vec<(u64, PendingExtent)>, Error)> {
-        let lock = inode.id.addr;
-        let images = IMAGES_PER_DELTA * extents.len() as u64 + 8;
+        let lock = state.id.addr;
+        let images = IMAGES_PER_EXTENT * extents.len() as u64 + 8;
         let mut tx = match self.store.begin(images, Purpose::Metadata).await {
             Ok(tx) => tx,
             Err(e) => return Err((extents, e)),
         };
-        let mut map = match inode.pending.borrow().as_ref().map(|p| p.body.content.clone()) {
+        let mut map = match state.pending.borrow().as_ref().map(|p| p.body.content.clone()) {
             Some(Content::Tree(map)) => map,
             Some(Content::Empty | Content::Bytes(_)) | None => Tree::Empty,
         };
         let mut nodes = 0;
         let mut logged = 0;
         let mut headers = BTreeSet::new();
-        for (index, delta) in &extents {
-            let runs = delta.reserved.iter().map(|r| r.start);
-            let runs = runs.chain(delta.replaced.iter().map(|(start, _)| *start));
+        for (index, extent) in &extents {
+            let runs = extent.reserved.iter().map(|r| r.start);
+            let runs = runs.chain(extent.replaced.iter().map(|(start, _)| *start));
             headers.extend(runs.filter_map(|start| self.members.geometry().group_of(start)));
-            // Entries far apart in a large map each change a path of their own.
+            // Distant entries of a large map each change a separate path.
             let worst = headers.len() as u64 + tree::NODES_TOUCHED_MAX as u64;
             if logged > 0 && !tx.has_room(worst) {
                 break;
             }
             let mut store = tx.tree(lock);
             let key = index.to_be_bytes();
-            let done = if delta.entry == EMPTY_ENTRY {
+            let done = if extent.entry == EMPTY_ENTRY {
                 tree::remove(&mut store, &mut map, MAP_INLINE, &key).await
             } else {
-                let value = delta.entry.encode();
+                let value = extent.entry.encode();
                 tree::insert(&mut store, &mut map, MAP_INLINE, &key, &value).await
             };
             nodes += store.nodes;
@@ -144,18 +140,19 @@ impl Inodes {
             }
             logged += 1;
         }
-        put_back(inode, extents.split_off(logged));
-        let blocks = nodes + extents.iter().map(|(_, delta)| delta.growth()).sum::<i64>();
-        let (body, more) = {
-            let pending = inode.pending.borrow();
+        put_back(state, extents.split_off(logged));
+        let blocks = nodes + extents.iter().map(|(_, extent)| extent.growth()).sum::<i64>();
+        let (inode, more) = {
+            let pending = state.pending.borrow();
             let p = pending.as_ref().expect("pending until written back");
-            let mut body = p.body.clone();
-            if !(extents.is_empty() && matches!(body.content, Content::Empty | Content::Bytes(_))) {
-                body.content = Content::Tree(map);
+            let mut inode = p.body.clone();
+            if !(extents.is_empty() && matches!(inode.content, Content::Empty | Content::Bytes(_)))
+            {
+                inode.content = Content::Tree(map);
             }
-            body.blocks = body.blocks.saturating_add_signed(blocks);
-            end_between(&self.store.cached_inode(lock), &mut body, &p.extents);
-            (body, !p.extents.is_empty())
+            inode.blocks = inode.blocks.saturating_add_signed(blocks);
+            set_intermediate_size(&self.store.cached_inode(lock), &mut inode, &p.extents);
+            (inode, !p.extents.is_empty())
         };
         for (start, len) in extents.iter().flat_map(|(_, d)| &d.replaced) {
             tx.free_run(*start, *len);
@@ -164,20 +161,20 @@ impl Inodes {
             return Err((extents, e));
         }
         {
-            let mut pending = inode.pending.borrow_mut();
+            let mut pending = state.pending.borrow_mut();
             let p = pending.as_mut().expect("pending until written back");
-            p.body.content = body.content.clone();
-            p.body.blocks = body.blocks;
+            p.body.content = inode.content.clone();
+            p.body.blocks = inode.blocks;
         }
-        for (_, mut delta) in extents {
-            if let Some(reserved) = delta.reserved.take() {
+        for (_, mut extent) in extents {
+            if let Some(reserved) = extent.reserved.take() {
                 tx.use_reserved(reserved);
             }
         }
-        tx.put_inode(lock, body);
+        tx.put_inode(lock, inode);
         tx.apply();
         if !more {
-            *inode.pending.borrow_mut() = None;
+            *state.pending.borrow_mut() = None;
         }
         Ok(more)
     }
@@ -191,13 +188,13 @@ impl Inodes {
         self.store.retry_for_space(async || self.write_back_dirty().await).await
     }
 
-    /// Writes back every file with pending changes. An error of one does not keep the others.
+    /// Writes back all dirty files, continuing after errors. Returns the first error.
     async fn write_back_dirty(&self) -> Result<()> {
         let dirty: Vec<FileId> =
             self.states.borrow().values().filter(|i| i.is_dirty()).map(|i| i.id).collect();
         let mut first = Ok(());
         for id in dirty {
-            match self.write_back_living(id).await {
+            match self.write_back_unless_deleted(id).await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 Err(e) => {
                     let what = format!("file {} cannot be written back: {e}", id.addr);
@@ -209,10 +206,11 @@ impl Inodes {
         first
     }
 
-    /// Writes back a file's pending changes; what was pending of a file that is gone went with it.
-    async fn write_back_living(&self, id: FileId) -> Result<()> {
-        match self.hold_dirty(id).await {
-            // Its own lock says so. Of any other lock the same would be a failure like others.
+    /// Writes back a file unless it was deleted, which discarded its pending changes.
+    async fn write_back_unless_deleted(&self, id: FileId) -> Result<()> {
+        match self.lock_if_dirty(id).await {
+            // Only `Stale` from the file's own lock means deleted; from any other lock it is a
+            // failure.
             Err(e) if e.kind == Kind::Stale => Ok(()),
             Err(e) => Err(e),
             Ok(Some(guard)) => self.write_back(&guard).await,
@@ -220,14 +218,14 @@ impl Inodes {
         }
     }
 
-    /// Writes back the files that have space reserved in this group; `false`: not all could be.
+    /// Writes back the files with reservations in this group. Returns whether all succeeded.
     pub(crate) async fn write_back_group(&self, group: BlockNo) -> Result<bool> {
         let users: Vec<_> = self
             .states
             .borrow()
             .values()
-            .filter(|inode| inode.reserves_in(group))
-            .map(|inode| inode.id)
+            .filter(|state| state.reserves_in(group))
+            .map(|state| state.id)
             .collect();
         let mut all = true;
         for id in users {
@@ -249,13 +247,12 @@ impl Inodes {
     }
 }
 
-/// Where a file ends in a transaction that others will follow.
+/// Sets the size for a transaction that leaves the extents in `left` pending.
 ///
-/// A size that rises covers what is mapped by then, and nothing that the next one will map: a crash
-/// in between leaves a shorter file, without holes where data was written and without valid grains
-/// beyond its end. One that falls covers what is not taken away yet, and what is below still shows
-/// there: a crash leaves no hole in what remains.
-fn end_between(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, PendingExtent>) {
+/// A growing size covers only the extents mapped so far: a crash leaves a shorter file, with no
+/// holes in written data and no valid blocks beyond EOF. A shrinking size, and `visible`, cover the
+/// extents not yet removed: a crash leaves no hole in the remainder.
+fn set_intermediate_size(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, PendingExtent>) {
     let (Some((first, _)), Some((last, _))) = (left.first_key_value(), left.last_key_value())
     else {
         return;
@@ -268,11 +265,11 @@ fn end_between(old: &Inode, new: &mut Inode, left: &BTreeMap<u64, PendingExtent>
     }
 }
 
-/// Makes deltas pending again that no transaction has.
-fn put_back(inode: &InodeState, extents: Vec<(u64, PendingExtent)>) {
-    if let Some(pending) = inode.pending.borrow_mut().as_mut() {
-        for (index, delta) in extents {
-            pending.extents.entry(index).or_insert(delta);
+/// Returns unlogged extents to the pending set.
+fn put_back(state: &InodeState, extents: Vec<(u64, PendingExtent)>) {
+    if let Some(pending) = state.pending.borrow_mut().as_mut() {
+        for (index, extent) in extents {
+            pending.extents.entry(index).or_insert(extent);
         }
     }
 }

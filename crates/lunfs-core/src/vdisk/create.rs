@@ -1,8 +1,8 @@
-//! Making disks and clones.
+//! Creates disks and clones.
 //!
-//! Invariant: locks of new objects are on disk, ours and durable, before the record that makes
-//! them reachable commits. One record has the name, the file, its top, and what the layer
-//! below counts.
+//! The locks of new inodes are held and durable before the record that makes them reachable
+//! commits. One record holds the directory entry, the disk, its top and the backing layer's
+//! reference count.
 
 use lunfs_format::{Content, Inode, Lock};
 
@@ -17,12 +17,11 @@ use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
 use crate::types::{Attr, Boxed, FileId, FileKind, New};
 
-/// Images of a record that makes a disk: file and its attributes, top, layer below, directory and
-/// its path.
+/// Journal images: the disk and its attributes, top, backing layer, directory and its tree path.
 const IMAGES: u64 = 18;
 
 impl Disks {
-    /// Makes a disk of `size` bytes, which read zero.
+    /// Creates a sparse disk of `size` bytes.
     pub fn create_disk<'a>(
         &'a self,
         dir: FileId,
@@ -33,7 +32,7 @@ impl Disks {
         Box::pin(async move {
             self.options.ensure_writable()?;
             Directories::validate_name(name)?;
-            Self::checked_disk(&new, size)?;
+            Self::validate_disk(&new, size)?;
             let made = self
                 .store
                 .with_space(async || {
@@ -46,7 +45,7 @@ impl Disks {
         })
     }
 
-    /// Makes a disk that begins as a snapshot of another, or as that is now.
+    /// Clones a snapshot of `source`, or its current state.
     pub fn clone_disk<'a>(
         &'a self,
         (source, snapshot): (FileId, Option<&'a [u8]>),
@@ -57,12 +56,12 @@ impl Disks {
         Box::pin(async move {
             self.options.ensure_writable()?;
             Directories::validate_name(name)?;
-            Self::checked_disk(&new, 0)?;
+            Self::validate_disk(&new, 0)?;
             let made = self
                 .store
                 .with_space(async || match snapshot {
                     Some(from) => self.clone_snapshot((source, from), dir, name, &new).await,
-                    None => self.clone_now(source, dir, name, &new).await,
+                    None => self.clone_current(source, dir, name, &new).await,
                 })
                 .await?;
             self.files.getattr(made).await
@@ -76,14 +75,17 @@ impl Disks {
         name: &[u8],
         new: &New,
     ) -> Result<FileId> {
-        // A merge may put another layer in its place between the look and the guards.
+        // A merge may replace the layer between lookup and locking.
         loop {
-            let below = self.named(source, snapshot).await?.ok_or_else(|| no_snapshot(snapshot))?;
+            let below = self
+                .find_snapshot_layer(source, snapshot)
+                .await?
+                .ok_or_else(|| no_snapshot(snapshot))?;
             let lock_ids = [dir.into(), source.into(), below.into()];
             let guards = match self.locks.acquire_all(&lock_ids).await {
                 Err(e) if e.kind == Kind::Stale => {
                     drop(self.locks.acquire(dir).await?);
-                    self.is_layer_lost(source, snapshot, below.into()).await?;
+                    self.ensure_not_dangling(source, snapshot, below.into()).await?;
                     continue;
                 }
                 other => other?,
@@ -98,9 +100,9 @@ impl Disks {
         }
     }
 
-    /// Freezes a disk and puts the tops of both above it, in one record: between two, somebody
-    /// could merge what was just frozen.
-    async fn clone_now(
+    /// Freezes the source and adds both new tops in one record. Between two records the frozen
+    /// layer could be merged.
+    async fn clone_current(
         &self,
         source: FileId,
         dir: FileId,
@@ -113,23 +115,23 @@ impl Disks {
         }
         self.inodes.write_back_all(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
-        let raised = self.freeze_in(&mut tx, source, top, None).await?;
-        let below = (raised.frozen.size, Some((top, raised.frozen.clone())));
-        let clone = self.disk_in(&mut tx, (dir, name), new, below).await?;
+        let switch = self.freeze_in(&mut tx, source, top, None).await?;
+        let below = (switch.frozen.size, Some((top, switch.frozen.clone())));
+        let clone = self.create_in(&mut tx, (dir, name), new, below).await?;
         tx.prepare().await?;
         for (id, lock) in clone {
             self.locks.insert_new(id.addr, lock);
         }
-        self.apply_with_tops(tx, vec![raised]);
+        self.apply_with_tops(tx, vec![switch]);
         self.share_merged(source, clone[0].0);
-        // As for a snapshot: whoever reaches it from here on finds it in place.
+        // As for a snapshot, the release checkpoints the frozen layer for unlocked readers.
         let old = take_guard(&mut guards, top)?;
         self.locks.release_held(vec![old]).await?;
-        self.give_back(vec![take_guard(&mut guards, source)?]).await?;
+        self.release_borrowed(vec![take_guard(&mut guards, source)?]).await?;
         Ok(clone[0].0)
     }
 
-    fn checked_disk(new: &New, size: u64) -> Result<()> {
+    fn validate_disk(new: &New, size: u64) -> Result<()> {
         if new.kind != FileKind::File {
             return Err(Error::new(Kind::Invalid, "only a file can be a disk"));
         }
@@ -139,17 +141,17 @@ impl Disks {
         Ok(())
     }
 
-    async fn named(&self, source: FileId, snapshot: &[u8]) -> Result<Option<FileId>> {
+    async fn find_snapshot_layer(&self, source: FileId, snapshot: &[u8]) -> Result<Option<FileId>> {
         let _guard = self.locks.acquire(source).await?;
-        Ok(self.snapshot_held(source, snapshot).await?.map(|found| found.layer.into()))
+        Ok(self.find_snapshot(source, snapshot).await?.map(|found| found.layer.into()))
     }
 
     async fn names_layer(&self, source: FileId, snapshot: &[u8], layer: FileId) -> Result<bool> {
-        let found = self.snapshot_held(source, snapshot).await?;
+        let found = self.find_snapshot(source, snapshot).await?;
         Ok(found.is_some_and(|found| FileId::from(found.layer) == layer))
     }
 
-    /// The caller has the guards of the directory and of the layer below.
+    /// The caller holds the guards of the directory and the backing layer.
     async fn make_disk(
         &self,
         dir: FileId,
@@ -159,7 +161,7 @@ impl Disks {
     ) -> Result<FileId> {
         let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
         let below = below.map(|below| (below, self.inodes.current(below)));
-        let made = self.disk_in(&mut tx, (dir, name), new, (size, below)).await?;
+        let made = self.create_in(&mut tx, (dir, name), new, (size, below)).await?;
         tx.prepare().await?;
         for (id, lock) in made {
             self.locks.insert_new(id.addr, lock);
@@ -168,9 +170,9 @@ impl Disks {
         Ok(made[0].0)
     }
 
-    /// Has a transaction make a disk, above a layer if that is given with its body. Returns the
-    /// disk and its top, with their locks.
-    async fn disk_in(
+    /// Adds a new disk to `tx`, backed by `below` if given. Returns the disk and its top with their
+    /// locks.
+    async fn create_in(
         &self,
         tx: &mut Transaction<'_>,
         (dir, name): (FileId, &[u8]),
@@ -189,7 +191,7 @@ impl Disks {
         let made =
             [(id, self.dirs.init_lock(&file).await?), (top_id, self.dirs.init_lock(&top).await?)];
         let inherited = self.files.inherited(dir, new).await?;
-        let mut body = Inode {
+        let mut inode = Inode {
             mode: inherited.mode,
             top: Some(top_id.into()),
             size: 0,
@@ -197,24 +199,24 @@ impl Disks {
             ..self.dirs.new_inode(dir, new)
         };
         let mut store = tx.tree(id.addr);
-        edit(&mut store, &mut body.xattrs, &inherited.attributes).await?;
-        body.blocks = body.blocks.saturating_add_signed(store.nodes);
+        edit(&mut store, &mut inode.xattrs, &inherited.attributes).await?;
+        inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
         self.dirs.insert(tx, &mut parent, name, id, FileKind::File).await?;
         tx.put_inode(dir.addr, parent.into_inode());
-        tx.put_new_inode(file, body);
-        if let Some((below, body)) = &mut below {
-            self.count_depth(*below, body).await?;
+        tx.put_new_inode(file, inode);
+        if let Some((below, inode)) = &mut below {
+            self.count_depth(*below, inode).await?;
         }
-        let layer = below.as_ref().map(|(below, body)| (*below, body));
+        let layer = below.as_ref().map(|(below, inode)| (*below, inode));
         let mut new_top = self.new_layer(size, layer)?;
         new_top.layer.disk = Some(id.into());
         tx.put_new_inode(top, new_top);
-        if let Some((below, mut body)) = below {
-            if !body.layer.frozen {
+        if let Some((below, mut inode)) = below {
+            if !inode.layer.frozen {
                 return Err(Error::damaged(below.addr.plus(1), "a snapshot that is not frozen"));
             }
-            Self::add_child(&mut body, top_id)?;
-            tx.put_inode(below.addr, body);
+            Self::add_child(&mut inode, top_id)?;
+            tx.put_inode(below.addr, inode);
         }
         Ok(made)
     }

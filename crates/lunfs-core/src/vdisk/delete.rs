@@ -1,9 +1,9 @@
-//! Giving up layers: a deleted disk gives up its snapshots and its top, a layer that nobody refers
-//! to the one below it.
+//! Drops layer references: those of a deleted disk to its snapshots and top, and that of an
+//! unreferenced layer to its backing layer.
 //!
-//! Invariant: each step is one transaction that takes a reference and the count of it, and lists
-//! what has none left (R12). A crash between two steps leaves the orphan listed, and it goes on
-//! with what is left.
+//! Each step is one transaction that removes a reference, decrements its count and orphans the
+//! layer at zero (R12). After a crash between steps the orphan is still listed and deletion
+//! resumes.
 
 use lunfs_format::{FileKind, Inode};
 
@@ -12,57 +12,57 @@ use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
 use crate::types::FileId;
 
-/// Images of a record that takes a reference.
+/// Journal images for dropping one reference.
 const IMAGES: u64 = 8;
 
 impl Disks {
-    /// Has a layer freed that nobody refers to any more.
-    pub(super) fn reap_if_unused(&self, id: FileId, body: &Inode) {
-        if body.layer.names == 0 && body.layer.children == 0 {
+    /// Schedules an unreferenced layer for freeing.
+    pub(super) fn reap_if_unused(&self, id: FileId, inode: &Inode) {
+        if inode.layer.names == 0 && inode.layer.children == 0 {
             self.inodes.state(id).unlinked.set(true);
             self.files.reap_if_closed(id);
         }
     }
 
-    /// Gives up all layers of a deleted disk.
+    /// Drops all layer references of a deleted disk.
     pub(crate) async fn release_layers(&self, disk: FileId) -> Result<()> {
         loop {
             let found = {
                 let _guard = self.locks.acquire(disk).await?;
-                let body = self.inodes.current(disk);
-                if body.top.is_none() {
+                let inode = self.inodes.current(disk);
+                if inode.top.is_none() {
                     return Ok(());
                 }
-                is_nameless(disk, &body)?;
+                ensure_unlinked(disk, &inode)?;
                 self.first_snapshot(disk).await?
             };
             match found {
                 Some((name, layer)) => {
                     self.drop_snapshot(disk, &name, layer).await?;
                 }
-                None if self.give_up_top(disk).await? => return Ok(()),
+                None if self.drop_top(disk).await? => return Ok(()),
                 None => {}
             }
         }
     }
 
-    /// `false`: a snapshot came meanwhile.
-    async fn give_up_top(&self, disk: FileId) -> Result<bool> {
+    /// Returns `false` if a snapshot was created meanwhile.
+    async fn drop_top(&self, disk: FileId) -> Result<bool> {
         let (guard, id, top) = self.chains.lock_disk(disk).await?;
-        is_nameless(disk, &self.inodes.current(disk))?;
+        ensure_unlinked(disk, &self.inodes.current(disk))?;
         if self.first_snapshot(disk).await?.is_some() {
             return Ok(false);
         }
-        if let Some(inode) = self.inodes.states.borrow().get(&id) {
-            // What was never in a transaction dies with the disk.
-            *inode.pending.borrow_mut() = None;
+        if let Some(state) = self.inodes.states.borrow().get(&id) {
+            // Pending changes are discarded with the disk.
+            *state.pending.borrow_mut() = None;
         }
         self.inodes.write_back(&guard).await?;
-        let (mut body, mut layer) = (self.inodes.current(disk), self.inodes.current(id));
+        let (mut inode, mut layer) = (self.inodes.current(disk), self.inodes.current(id));
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        (body.top, body.user) = (None, None);
+        (inode.top, inode.user) = (None, None);
         self.drop_name(&mut tx, id, &mut layer)?;
-        tx.put_inode(disk.addr, body);
+        tx.put_inode(disk.addr, inode);
         tx.put_inode(id.addr, layer.clone());
         tx.finish().await?;
         drop((guard, top));
@@ -70,19 +70,19 @@ impl Disks {
         Ok(true)
     }
 
-    /// Takes the reference of a layer that is being freed to the one below it.
+    /// Drops the backing reference of a layer that is being freed.
     pub(crate) async fn release_backing(&self, id: FileId) -> Result<()> {
         let below = {
             let _guard = self.locks.acquire(id).await?;
-            let body = self.inodes.current(id);
-            if body.kind != FileKind::Layer {
+            let inode = self.inodes.current(id);
+            if inode.kind != FileKind::Layer {
                 return Ok(());
             }
-            if body.layer.names > 0 || body.layer.children > 0 {
+            if inode.layer.names > 0 || inode.layer.children > 0 {
                 let why = "a layer is listed as an orphan and has referrers";
                 return Err(Error::damaged(id.addr.plus(1), why));
             }
-            let Some(below) = body.layer.below else { return Ok(()) };
+            let Some(below) = inode.layer.below else { return Ok(()) };
             FileId::from(below)
         };
         let guards =
@@ -92,14 +92,14 @@ impl Disks {
             })?;
         // A merge that failed may have left changes pending.
         self.inodes.write_back_all(&guards).await?;
-        let (mut body, mut lower) = (self.inodes.current(id), self.inodes.current(below));
-        if body.layer.below != Some(below.into()) {
+        let (mut inode, mut lower) = (self.inodes.current(id), self.inodes.current(below));
+        if inode.layer.below != Some(below.into()) {
             return Ok(());
         }
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        (body.layer.below, body.layer.visible) = (None, 0);
+        (inode.layer.below, inode.layer.visible) = (None, 0);
         self.drop_child(&mut tx, below, &mut lower, id)?;
-        tx.put_inode(id.addr, body);
+        tx.put_inode(id.addr, inode);
         tx.put_inode(below.addr, lower.clone());
         tx.finish().await?;
         drop(guards);
@@ -111,9 +111,9 @@ impl Disks {
     }
 }
 
-/// An orphan has no name. One that has was listed by mistake, and nothing of it may go.
-fn is_nameless(disk: FileId, body: &Inode) -> Result<()> {
-    if body.nlink > 0 {
+/// A linked disk on the orphan list is corruption, and must not be freed.
+fn ensure_unlinked(disk: FileId, inode: &Inode) -> Result<()> {
+    if inode.nlink > 0 {
         return Err(Error::damaged(disk.addr, "it is listed as an orphan and has a name"));
     }
     Ok(())

@@ -1,15 +1,15 @@
-//! What may differ between a snapshot and a disk as it is now, or between two snapshots.
+//! Changed ranges between a snapshot and a disk or another snapshot.
 //!
 //! ```text
-//!   disk --> T --> 3 --> 2 --+--> 1 --> ...     what 3 and 2 and T say may differ,
-//!                            |                  and what the other side says for itself,
-//!   snapshot -----------> 4 -+                  and where only one side shows 1
+//!   disk --> T --> 3 --> 2 --+--> 1 --> ...     reported: blocks defined by T, 3, 2 or 4,
+//!                            |                  and blocks of 1 visible on one side only
+//!   snapshot -----------> 4 -+
 //! ```
 //!
 //! Invariants:
-//! - Whatever differs is named. What is named may be the same: somebody wrote what was there.
-//! - Nothing but layers and limits counts, so a merge of layers between two moments changes no
-//!   answer.
+//! - Every difference is reported. A range rewritten with the same data may be reported too.
+//! - The result depends only on layers and limits, so merging layers between the two versions
+//!   does not change it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,20 +17,20 @@ use std::ops::Range;
 use lunfs_format::MapEntry;
 
 use super::Disks;
-use super::moment::{Moment, Page, Run, Runs, Still, Walk};
+use super::moment::{Cursor, LockedVersion, Moment, Page, Run, Runs};
 use crate::chain::lookup::{Chain, Collector, blocks_below_limit};
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
 use crate::types::{Boxed, FileId};
 
-/// A run of bytes that may differ from what it was.
+/// A byte range that may have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Its first byte.
+    /// Offset in the disk.
     pub at: u64,
-    /// How many there are.
+    /// Length in bytes.
     pub len: u64,
-    /// Something was written there; if not, it reads zero now.
+    /// Whether the range holds data; otherwise it now reads as zeroes.
     pub has_data: bool,
 }
 
@@ -39,7 +39,7 @@ impl Run for Change {
         self.at + self.len
     }
 
-    fn take_in(&mut self, next: &Change) -> bool {
+    fn try_extend(&mut self, next: &Change) -> bool {
         let is_same = self.has_data == next.has_data;
         if is_same {
             self.len += next.len;
@@ -48,35 +48,35 @@ impl Run for Change {
     }
 }
 
-/// Grains of an extent that were written.
+/// Mask of the blocks of an extent that hold data.
 #[derive(Default)]
 struct Written(u64);
 
 impl Collector for Written {
-    fn add(&mut self, grains: u64, entry: &MapEntry, _: u64, _: usize) {
-        self.0 |= entry.mask & grains;
+    fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, _: usize) {
+        self.0 |= entry.mask & mask;
     }
 }
 
-/// What a moment has of an extent.
+/// One side's block masks for an extent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Own {
-    /// Grains with data that the other moment has not.
+struct SideMasks {
+    /// Blocks with data in this side's private layers.
     data: u64,
-    /// Grains that show what both have.
+    /// Blocks that fall through to the shared layers.
     shared: u64,
 }
 
-/// One of two moments.
+/// One of the two compared versions.
 struct Side {
-    /// The layers that the other one has not.
+    /// Its private layers.
     own: Chain,
-    /// Bytes up to which it shows what both have, as far as the new one reaches.
+    /// Offset up to which the shared layers are visible, capped at the new size.
     limit: u64,
     size: u64,
 }
 
-/// Two moments, and the layers that both have.
+/// Two versions and their shared layers.
 struct Fork {
     old: Side,
     new: Side,
@@ -84,22 +84,22 @@ struct Fork {
 }
 
 impl Fork {
-    fn of(old: &Still, new: &Still) -> Fork {
+    fn of(old: &LockedVersion, new: &LockedVersion) -> Fork {
         let (above, below) = (old.chain.layers(), new.chain.layers());
         let known: BTreeMap<FileId, usize> = above.iter().map(|it| it.id).zip(0..).collect();
-        // Below the first layer that both have, both have all.
+        // The chains are identical from their first common layer down.
         let meet = below.iter().position(|layer| known.contains_key(&layer.id));
         let [from_old, from_new] = match meet {
             Some(at) => [known[&below[at].id], at],
             None => [above.len(), below.len()],
         };
-        let side = |still: &Still, from: usize| Side {
-            own: still.chain.part(&still.chain.layers()[..from]),
-            limit: still.chain.layers().get(from).map_or(0, |layer| layer.limit.min(new.size)),
-            size: still.size,
+        let side = |locked: &LockedVersion, from: usize| Side {
+            own: locked.chain.part(&locked.chain.layers()[..from]),
+            limit: locked.chain.layers().get(from).map_or(0, |layer| layer.limit.min(new.size)),
+            size: locked.size,
         };
         let (before, now) = (side(old, from_old), side(new, from_new));
-        // All that shows on either side.
+        // The higher limit covers everything visible on either side.
         let shared = match before.limit > now.limit {
             true => old.chain.part(&above[from_old..]),
             false => new.chain.part(&below[from_new..]),
@@ -107,36 +107,36 @@ impl Fork {
         Fork { old: before, new: now, shared }
     }
 
-    /// Grains of an extent that may differ, and those with data now. `shared`: those with data
-    /// in the layers that both have.
-    fn judge(&self, index: u64, old: Own, new: Own, shared: u64) -> (u64, u64) {
-        let apart = (old.shared | new.shared) & !self.same(index, old, new);
-        let changed = old.data | new.data | (apart & shared) | self.added(index);
+    /// Returns the masks of changed blocks and of blocks that now hold data. `shared` masks the
+    /// data in the shared layers.
+    fn classify(&self, index: u64, old: SideMasks, new: SideMasks, shared: u64) -> (u64, u64) {
+        let diverging = (old.shared | new.shared) & !self.same(index, old, new);
+        let changed = old.data | new.data | (diverging & shared) | self.added(index);
         (changed, new.data | (new.shared & shared))
     }
 
-    /// Does it matter whether the layers that both have hold data in an extent?
-    fn needs_shared(&self, index: u64, old: Own, new: Own) -> bool {
-        let apart = (old.shared | new.shared) & !self.same(index, old, new);
-        apart | (new.shared & (old.data | self.added(index))) != 0
+    /// Whether the result for an extent depends on the shared layers.
+    fn needs_shared(&self, index: u64, old: SideMasks, new: SideMasks) -> bool {
+        let diverging = (old.shared | new.shared) & !self.same(index, old, new);
+        diverging | (new.shared & (old.data | self.added(index))) != 0
     }
 
-    /// Grains that show the same of what both have.
-    fn same(&self, index: u64, old: Own, new: Own) -> u64 {
+    /// Blocks that read identically from the shared layers on both sides.
+    fn same(&self, index: u64, old: SideMasks, new: SideMasks) -> u64 {
         let both = old.shared & new.shared;
         match self.old.limit == self.new.limit {
             true => both,
-            // The grain with the lower limit shows only in part.
+            // The block containing the lower limit is only partly visible.
             false => both & whole_below(index, self.edge()),
         }
     }
 
-    /// Byte from which on what both have may show on one side only.
+    /// Offset from which the shared layers may be visible on one side only.
     fn edge(&self) -> u64 {
         self.old.limit.min(self.new.limit)
     }
 
-    /// Grains that there were not, or not wholly.
+    /// Blocks wholly or partly beyond the old size, if the disk grew.
     fn added(&self, index: u64) -> u64 {
         match self.new.size > self.old.size {
             true => !whole_below(index, self.old.size),
@@ -145,26 +145,26 @@ impl Fork {
     }
 }
 
-/// Grains of an extent that end at or below a byte.
+/// Mask of the blocks of an extent that end at or below `byte`.
 fn whole_below(index: u64, byte: u64) -> u64 {
     blocks_below_limit(index, byte / BLOCK_SIZE * BLOCK_SIZE)
 }
 
 impl Disks {
-    /// Which bytes of a disk at a moment, from one on, may differ from a snapshot, of the same disk
-    /// or of another one. What lies behind the end of the snapshot may; behind the end of the disk
-    /// there is nothing to name.
+    /// Lists the ranges from `from` on in which `version` may differ from the snapshot `since`, of
+    /// any disk. Everything beyond the snapshot's end counts as changed; nothing beyond the end of
+    /// `version` is listed.
     pub fn changes<'a>(
         &'a self,
         since: (FileId, &'a [u8]),
-        moment: Moment<'a>,
+        version: Moment<'a>,
         from: u64,
     ) -> Boxed<'a, Result<Page<Change>>> {
         Box::pin(async move {
             self.store
                 .with_space(async || {
-                    let (_guards, new, old) = self.hold_moment(moment, Some(since)).await?;
-                    let old = old.expect("it was asked for");
+                    let (_guards, new, old) = self.lock_version(version, Some(since)).await?;
+                    let old = old.expect("a second version was requested");
                     let (runs, next) = self.compare(&Fork::of(&old, &new), from).await?;
                     let origins = new.origin.into_iter().chain(old.origin).collect();
                     Ok(Page { runs, next, size: new.size, origins })
@@ -176,44 +176,44 @@ impl Disks {
     async fn compare(&self, fork: &Fork, from: u64) -> Result<(Vec<Change>, Option<u64>)> {
         let size = fork.new.size;
         let mut found = Runs::new(from, size);
-        let mut walk = Walk::new(from, size);
-        while let Some(blocks) = walk.region(found.list.len()) {
-            if self.compare_region(fork, blocks, &mut found).await? {
-                let gap = walk.next;
-                walk.skip_to(self.next_apart(fork, gap).await?);
+        let mut cursor = Cursor::new(from, size);
+        while let Some(extents) = cursor.region(found.list.len()) {
+            if self.compare_region(fork, extents, &mut found).await? {
+                let gap = cursor.next;
+                cursor.skip_to(self.next_diverging(fork, gap).await?);
                 if size > fork.old.size {
                     let added = (gap * EXTENT).max(fork.old.size / BLOCK_SIZE * BLOCK_SIZE);
                     let hole = |at, len| Change { at, len, has_data: false };
-                    found.add(added, walk.next * EXTENT, hole);
+                    found.add(added, cursor.next * EXTENT, hole);
                 }
             }
         }
-        Ok((found.list, walk.rest()))
+        Ok((found.list, cursor.rest()))
     }
 
-    /// Adds what may differ in some extents. `true`: no layer says anything of them.
+    /// Adds the changes in a region. Returns whether no data was found in it.
     async fn compare_region(
         &self,
         fork: &Fork,
-        blocks: Range<u64>,
+        extents: Range<u64>,
         found: &mut Runs<Change>,
     ) -> Result<bool> {
-        let old = self.own_of(&fork.old, blocks.clone()).await?;
-        let new = self.own_of(&fork.new, blocks.clone()).await?;
-        let each = || blocks.clone().zip(old.iter().copied().zip(new.iter().copied()));
+        let old = self.side_masks(&fork.old, extents.clone()).await?;
+        let new = self.side_masks(&fork.new, extents.clone()).await?;
+        let each = || extents.clone().zip(old.iter().copied().zip(new.iter().copied()));
         let mut shared = vec![0; old.len()];
         if each().any(|(index, (old, new))| fork.needs_shared(index, old, new)) {
-            let looked =
-                self.chains.resolve_extents::<Written>(&fork.shared, blocks.clone()).await?;
-            for (data, shown) in shared.iter_mut().zip(looked) {
-                *data = shown.found()?.0;
+            let resolved =
+                self.chains.resolve_extents::<Written>(&fork.shared, extents.clone()).await?;
+            for (data, extent) in shared.iter_mut().zip(resolved) {
+                *data = extent.found()?.0;
             }
         }
         let mut is_blank = true;
         for ((index, (old, new)), shared) in each().zip(shared) {
-            let (changed, data) = fork.judge(index, old, new, shared);
-            for grain in (0..u64::from(u64::BITS)).filter(|grain| changed >> grain & 1 == 1) {
-                let (at, has_data) = (index * EXTENT + grain * BLOCK_SIZE, data >> grain & 1 == 1);
+            let (changed, data) = fork.classify(index, old, new, shared);
+            for block in (0..u64::from(u64::BITS)).filter(|block| changed >> block & 1 == 1) {
+                let (at, has_data) = (index * EXTENT + block * BLOCK_SIZE, data >> block & 1 == 1);
                 found.add(at, at + BLOCK_SIZE, |at, len| Change { at, len, has_data });
             }
             is_blank &= old.data | new.data | shared == 0;
@@ -221,23 +221,23 @@ impl Disks {
         Ok(is_blank)
     }
 
-    async fn own_of(&self, side: &Side, blocks: Range<u64>) -> Result<Vec<Own>> {
-        let looked = self.chains.resolve_extents::<Written>(&side.own, blocks).await?;
-        let own = looked.into_iter().map(|shown| {
-            let shared = shown.missing & blocks_below_limit(shown.index, side.limit);
-            Ok(Own { data: shown.found()?.0, shared })
+    async fn side_masks(&self, side: &Side, extents: Range<u64>) -> Result<Vec<SideMasks>> {
+        let resolved = self.chains.resolve_extents::<Written>(&side.own, extents).await?;
+        let own = resolved.into_iter().map(|extent| {
+            let shared = extent.missing & blocks_below_limit(extent.index, side.limit);
+            Ok(SideMasks { data: extent.found()?.0, shared })
         });
         own.collect()
     }
 
-    /// The next extent from one on that may differ for another reason than the sizes.
-    async fn next_apart(&self, fork: &Fork, from: u64) -> Result<Option<u64>> {
-        let next = self.next_said(&[&fork.old.own, &fork.new.own], from).await?;
+    /// The next extent at or after `from` that may differ for a reason other than size.
+    async fn next_diverging(&self, fork: &Fork, from: u64) -> Result<Option<u64>> {
+        let next = self.next_mapped(&[&fork.old.own, &fork.new.own], from).await?;
         let edge = fork.edge() / EXTENT;
         if fork.old.limit == fork.new.limit || next.is_some_and(|next| next <= edge) {
             return Ok(next);
         }
-        let shared = self.next_said(&[&fork.shared], from.max(edge)).await?;
+        let shared = self.next_mapped(&[&fork.shared], from.max(edge)).await?;
         Ok(next.into_iter().chain(shared).min())
     }
 }

@@ -10,20 +10,20 @@ use crate::store::transaction::Transaction;
 use crate::types::FileId;
 
 impl Disks {
-    /// A layer says how many are below it, at most: merges make less of them. Where that keeps
-    /// another one from being put above it, they are counted.
-    pub(super) async fn count_depth(&self, id: FileId, body: &mut Inode) -> Result<()> {
-        if body.layer.depth >= LAYERS_MAX {
-            let chain = self.chains.chain_from(id, body.layer.below, body.layer.visible).await?;
-            body.layer.depth = u32::try_from(chain.ids().len()).unwrap_or(u32::MAX);
+    /// Recounts a layer's depth if it is at the limit. The stored depth is an upper bound, because
+    /// merges shorten the chain.
+    pub(super) async fn count_depth(&self, id: FileId, inode: &mut Inode) -> Result<()> {
+        if inode.layer.depth >= LAYERS_MAX {
+            let chain = self.chains.chain_from(id, inode.layer.below, inode.layer.visible).await?;
+            inode.layer.depth = u32::try_from(chain.ids().len()).unwrap_or(u32::MAX);
         }
         Ok(())
     }
 
-    /// A layer to be made above `below`, which shows up to its size.
+    /// Builds the inode of an empty top layer backed by `below`.
     pub(super) fn new_layer(&self, size: u64, below: Option<(FileId, &Inode)>) -> Result<Inode> {
         let now = self.device.wall();
-        let depth = below.map_or(0, |(_, body)| body.layer.depth.saturating_add(1));
+        let depth = below.map_or(0, |(_, inode)| inode.layer.depth.saturating_add(1));
         if depth > LAYERS_MAX {
             let why = format!(
                 "the disk has {LAYERS_MAX} layers below it already; nothing was changed, copy it \
@@ -31,9 +31,9 @@ impl Disks {
             );
             return Err(Error::new(Kind::TooManyLinks, why));
         }
-        let disk = below.and_then(|(_, body)| body.layer.disk);
-        let hints = below.map_or(Tree::Empty, |(id, body)| {
-            ancestors::encode_hints([id.into()].into_iter().chain(ancestors::listed(body)))
+        let disk = below.and_then(|(_, inode)| inode.layer.disk);
+        let hints = below.map_or(Tree::Empty, |(id, inode)| {
+            ancestors::encode_hints([id.into()].into_iter().chain(ancestors::listed(inode)))
         });
         let below = below.map(|(id, _)| LayerRef::from(id));
         Ok(Inode {
@@ -68,7 +68,7 @@ impl Disks {
         })
     }
 
-    /// A layer has a child more.
+    /// Adds a child reference.
     pub(super) fn add_child(layer: &mut Inode, child: FileId) -> Result<()> {
         let more = layer.layer.children.checked_add(1);
         layer.layer.children = more.ok_or(Kind::TooManyLinks)?;
@@ -76,53 +76,53 @@ impl Disks {
         Ok(())
     }
 
-    /// Takes a name from a layer; who has nothing left is listed as an orphan.
+    /// Drops a name reference, and orphans the layer if it is now unreferenced.
     pub(super) fn drop_name(
         &self,
         tx: &mut Transaction<'_>,
         id: FileId,
-        body: &mut Inode,
+        inode: &mut Inode,
     ) -> Result<()> {
-        let fewer = body.layer.names.checked_sub(1);
-        body.layer.names = fewer.ok_or_else(|| miscounted(id, "names"))?;
-        list_if_unused(tx, id, body);
+        let fewer = inode.layer.names.checked_sub(1);
+        inode.layer.names = fewer.ok_or_else(|| miscounted(id, "names"))?;
+        list_if_unused(tx, id, inode);
         Ok(())
     }
 
-    /// Takes a child from a layer.
+    /// Drops a child reference, and lists the layer for freeing or merging if possible.
     pub(super) fn drop_child(
         &self,
         tx: &mut Transaction<'_>,
         id: FileId,
-        body: &mut Inode,
+        inode: &mut Inode,
         child: FileId,
     ) -> Result<()> {
-        let fewer = body.layer.children.checked_sub(1);
-        body.layer.children = fewer.ok_or_else(|| miscounted(id, "children"))?;
-        body.layer.combine(child.into());
-        let rest = (body.layer.children_addresses, body.layer.children_births);
-        if body.layer.children == 0 && rest != (0, 0) {
+        let fewer = inode.layer.children.checked_sub(1);
+        inode.layer.children = fewer.ok_or_else(|| miscounted(id, "children"))?;
+        inode.layer.combine(child.into());
+        let rest = (inode.layer.children_addresses, inode.layer.children_births);
+        if inode.layer.children == 0 && rest != (0, 0) {
             return Err(miscounted(id, "children"));
         }
-        list_if_unused(tx, id, body);
-        list_if_loose(tx, id, body);
+        list_if_unused(tx, id, inode);
+        list_if_mergeable(tx, id, inode);
         Ok(())
     }
 }
 
-fn list_if_unused(tx: &mut Transaction<'_>, id: FileId, body: &Inode) {
-    if body.layer.names == 0 && body.layer.children == 0 {
+fn list_if_unused(tx: &mut Transaction<'_>, id: FileId, inode: &Inode) {
+    if inode.layer.names == 0 && inode.layer.children == 0 {
         tx.list_orphan(Orphan::File(id));
     }
 }
 
-/// Only the layer above needs this one: they can become one.
-pub(super) fn list_if_loose(tx: &mut Transaction<'_>, id: FileId, body: &Inode) {
-    if body.layer.names == 0 && body.layer.children == 1 {
+/// Lists a layer for merging if a single child is its only reference.
+pub(super) fn list_if_mergeable(tx: &mut Transaction<'_>, id: FileId, inode: &Inode) {
+    if inode.layer.names == 0 && inode.layer.children == 1 {
         tx.list_orphan(Orphan::Layer(id));
     }
 }
 
 fn miscounted(id: FileId, what: &str) -> Error {
-    Error::damaged(id.addr.plus(1), format!("a layer counts other {what} than it has"))
+    Error::damaged(id.addr.plus(1), format!("a layer has a wrong count of {what}"))
 }

@@ -1,36 +1,35 @@
-//! Where the bytes of a disk lie: which layer has them, and on which place of the volume.
+//! Maps the ranges of a disk to layers and LUN offsets.
 
 use std::ops::Range;
 
 use lunfs_format::MapEntry;
 
 use super::Disks;
-use super::moment::{Moment, Page, Run, Runs, Still, Walk};
+use super::moment::{Cursor, LockedVersion, Moment, Page, Run, Runs};
 use crate::chain::lookup::Collector;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
 use crate::types::Boxed;
 
-/// Grains of an extent.
-const GRAINS: usize = 64;
+const EXTENT_BLOCKS: usize = 64;
 
-/// A run of bytes of a disk, and where it lies.
+/// A byte range of a disk and its location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mapped {
-    /// Its first byte.
+    /// Offset in the disk.
     pub at: u64,
-    /// How many there are.
+    /// Length in bytes.
     pub len: u64,
-    /// Who says so; `None`: no layer does, and it reads zero.
+    /// The defining layer; `None` if the range is unmapped and reads as zeroes.
     pub said: Option<Said>,
 }
 
-/// What a layer says of some bytes.
+/// The layer that defines a range, and the location of the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Said {
-    /// How many layers lie above it.
+    /// Number of layers above it.
     pub depth: usize,
-    /// The byte of the volume where the first one lies; `None`: they read zero.
+    /// Byte offset on the LUN; `None` if the layer zeroes the range.
     pub place: Option<u64>,
 }
 
@@ -39,7 +38,7 @@ impl Run for Mapped {
         self.at + self.len
     }
 
-    fn take_in(&mut self, next: &Mapped) -> bool {
+    fn try_extend(&mut self, next: &Mapped) -> bool {
         let is_same = match (self.said, next.said) {
             (Some(one), Some(other)) => {
                 let follows = one.place.map(|place| place + self.len);
@@ -54,66 +53,66 @@ impl Run for Mapped {
     }
 }
 
-/// What is said of each grain of an extent.
-struct Grains([Option<Said>; GRAINS]);
+/// The source of each block of an extent.
+struct BlockSources([Option<Said>; EXTENT_BLOCKS]);
 
-impl Default for Grains {
-    fn default() -> Grains {
-        Grains([None; GRAINS])
+impl Default for BlockSources {
+    fn default() -> BlockSources {
+        BlockSources([None; EXTENT_BLOCKS])
     }
 }
 
-impl Collector for Grains {
-    fn add(&mut self, grains: u64, entry: &MapEntry, _: u64, depth: usize) {
-        for (grain, said) in (0..).zip(&mut self.0).filter(|(grain, _)| grains >> grain & 1 == 1) {
-            let start = entry.block.filter(|_| entry.mask >> grain & 1 == 1);
-            let place = start.map(|start| start.plus(grain).offset());
+impl Collector for BlockSources {
+    fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, depth: usize) {
+        for (block, said) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
+            let start = entry.block.filter(|_| entry.mask >> block & 1 == 1);
+            let place = start.map(|start| start.plus(block).offset());
             *said = Some(Said { depth, place });
         }
     }
 }
 
 impl Disks {
-    /// Where the bytes of a disk at a moment lie, from one on, without a gap.
-    pub fn map<'a>(&'a self, moment: Moment<'a>, from: u64) -> Boxed<'a, Result<Page<Mapped>>> {
+    /// Maps `version` from offset `from` on, without gaps.
+    pub fn map<'a>(&'a self, version: Moment<'a>, from: u64) -> Boxed<'a, Result<Page<Mapped>>> {
         Box::pin(async move {
             self.store
                 .with_space(async || {
-                    let (_guards, still, _) = self.hold_moment(moment, None).await?;
-                    let mut found = Runs::new(from, still.size);
-                    let mut walk = Walk::new(from, still.size);
-                    while let Some(blocks) = walk.region(found.list.len()) {
-                        if self.map_region(&still, blocks, &mut found).await? {
-                            let gap = walk.next;
-                            let said = self.next_said(&[&still.chain], gap).await?;
-                            walk.skip_to(said);
-                            found.add(gap * EXTENT, walk.next * EXTENT, |at, len| Mapped {
+                    let (_guards, locked, _) = self.lock_version(version, None).await?;
+                    let mut found = Runs::new(from, locked.size);
+                    let mut cursor = Cursor::new(from, locked.size);
+                    while let Some(extents) = cursor.region(found.list.len()) {
+                        if self.map_region(&locked, extents, &mut found).await? {
+                            let gap = cursor.next;
+                            let next = self.next_mapped(&[&locked.chain], gap).await?;
+                            cursor.skip_to(next);
+                            found.add(gap * EXTENT, cursor.next * EXTENT, |at, len| Mapped {
                                 at,
                                 len,
                                 said: None,
                             });
                         }
                     }
-                    let origins = still.origin.into_iter().collect();
-                    Ok(Page { runs: found.list, next: walk.rest(), size: still.size, origins })
+                    let origins = locked.origin.into_iter().collect();
+                    Ok(Page { runs: found.list, next: cursor.rest(), size: locked.size, origins })
                 })
                 .await
         })
     }
 
-    /// Adds where some extents lie. `true`: no layer says anything of them.
+    /// Adds the mappings of a region. Returns whether it is entirely unmapped.
     async fn map_region(
         &self,
-        still: &Still,
-        blocks: Range<u64>,
+        locked: &LockedVersion,
+        extents: Range<u64>,
         found: &mut Runs<Mapped>,
     ) -> Result<bool> {
         let mut is_blank = true;
-        for shown in self.chains.resolve_extents::<Grains>(&still.chain, blocks).await? {
-            let start = shown.index * EXTENT;
-            for (grain, said) in (0..).zip(shown.found()?.0) {
+        for extent in self.chains.resolve_extents::<BlockSources>(&locked.chain, extents).await? {
+            let start = extent.index * EXTENT;
+            for (block, said) in (0..).zip(extent.found()?.0) {
                 is_blank &= said.is_none();
-                let from = start + grain * BLOCK_SIZE;
+                let from = start + block * BLOCK_SIZE;
                 found.add(from, from + BLOCK_SIZE, |at, len| {
                     let place = |place| place + (at - from);
                     let said = said.map(|it| Said { place: it.place.map(place), ..it });

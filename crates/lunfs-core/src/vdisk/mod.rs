@@ -1,22 +1,21 @@
-//! Disks: files whose contents are a stack of layers (docs/protocol.md#disks).
+//! Virtual disks: files whose data is a chain of layers (docs/protocol.md#disks). This layer
+//! changes the shape of chains and owns the merge state; guest I/O goes through `data` and `chain`.
 //!
-//! | module | what it holds |
+//! | file | contents |
 //! |---|---|
-//! | `create` | making disks and clones |
-//! | `adopt` | making a plain file a disk |
-//! | `snapshot` | freezing, listing and deleting snapshots |
-//! | `rollback` | making a disk what it was at one of them |
-//! | `read` | reading a snapshot in place |
-//! | `chain` | what shows from the layers below |
-//! | `ancestors` | which these are, as a hint |
-//! | `moment` | a disk as it is now or was at a snapshot, with all its layers |
-//! | `changes` | what may differ between two moments |
-//! | `map` | where the bytes of a disk lie |
-//! | `space` | what a disk and its snapshots take |
-//! | `gone` | giving up layers that nobody refers to |
-//! | `merge` | what deleted snapshots left becomes one with what is above |
-//! | `user` | who may use a disk |
-//! | `lent` | what is done to a disk that another host uses |
+//! | `layer` | new layers and reference counts |
+//! | `create` | creating disks and clones |
+//! | `convert` | converting a plain file to a disk |
+//! | `snapshot` | creating, listing and deleting snapshots |
+//! | `rollback` | reverting to a snapshot |
+//! | `resize` | resizing; returning locks to the disk's user |
+//! | `delete` | dropping layer references |
+//! | `merge` | merging the layers of deleted snapshots |
+//! | `read` | reading a snapshot |
+//! | `moment` | locking and paging for `diff` and `map` |
+//! | `diff` | changed ranges between two versions |
+//! | `map` | the location of a disk's data |
+//! | `space` | space accounting |
 //!
 //! ```text
 //!   name ---> file --top--> T --below--> L2 --below--> L1
@@ -24,25 +23,22 @@
 //!               +--snapshots: "b" --------+    "a" -----+
 //! ```
 //!
-//! Invariants:
-//! - The top of a disk is not frozen, has one name (the disk) and no children. All else in a stack
-//!   is frozen.
-//! - A layer counts its names and children; one without either is listed as an orphan by the
-//!   transaction that took the last (R12).
-//! - Guards of a disk and of layers are taken as those of several files are: looked for without
-//!   holding any, then in the order of addresses.
+//! Invariants, in addition to those of `chain`:
+//! - A layer counts its names and children. The transaction that drops the last reference puts it
+//!   on the orphan list (R12).
+//! - A host changes a disk that another host uses by acquiring its locks (see `resize`).
 
-pub(crate) mod convert;
-pub(crate) mod create;
-pub(crate) mod delete;
+mod convert;
+mod create;
+mod delete;
 pub(crate) mod diff;
-pub(crate) mod layer;
+mod layer;
 pub(crate) mod map;
-pub(crate) mod merge;
+mod merge;
 pub(crate) mod moment;
-pub(crate) mod read;
-pub(crate) mod resize;
-pub(crate) mod rollback;
+mod read;
+mod resize;
+mod rollback;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 
@@ -84,7 +80,7 @@ pub struct Disks {
     files: Rc<Files>,
     dirs: Rc<Directories>,
     file_locks: Rc<FileLocks>,
-    /// HeldTree during a merge.
+    /// Held during a merge.
     merging: Mutex<()>,
     /// By disk: the layers that merges changed since this host acquired its lock.
     merged: RefCell<BTreeMap<BlockNo, BTreeSet<BlockNo>>>,
@@ -123,9 +119,9 @@ impl Disks {
         })
     }
 
-    /// Takes a disk for the programs of this host: also after a crash its mark says so. `last`:
-    /// only if nobody but these lives has changed it since they used it. `false`: somebody may
-    /// have, and nothing was done. Of a plain file nobody knows.
+    /// Makes this host the user of an open disk, durably. With `last`, returns `false` and does
+    /// nothing if an incarnation outside `last` may have changed the disk since. Plain files track
+    /// no user and always succeed.
     pub fn take_disk<'a>(
         &'a self,
         disk: FileId,
@@ -140,11 +136,12 @@ impl Disks {
             drop(guard);
             let guards = self.chains.lock_disk(disk).await?;
             let user = self.inodes.current(disk).user;
-            // Only under a mark of ours: a rollback takes away the mark, and it means both.
+            // Valid only while this host is the user: a rollback clears the user field, which
+            // invalidates both.
             let before = self
                 .inodes
                 .state(disk)
-                .used_before
+                .previous_user
                 .get()
                 .filter(|_| user == Some(self.members.me()));
             let users = [user, before];
@@ -158,7 +155,7 @@ impl Disks {
         })
     }
 
-    /// Says so if another host uses a disk.
+    /// Fails with `Busy` if another host uses the disk.
     pub fn is_used_elsewhere(&self, disk: FileId) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             let _guard = self.locks.acquire(disk).await?;

@@ -1,7 +1,7 @@
-//! Reading a snapshot without making a clone of it.
+//! Reads a snapshot without cloning it.
 //!
-//! Invariant: who has the guard of a disk keeps its snapshots: their names go under that guard, and
-//! what is below them goes after they do.
+//! The disk's guard pins its snapshots: names are removed under that guard, and layers are freed
+//! only afterwards.
 
 use std::rc::Rc;
 
@@ -29,23 +29,23 @@ impl Disks {
                 Some(guard) => guard,
                 None => self.locks.acquire(disk).await?.downgrade(),
             };
-            let found = self.snapshot_held(disk, name).await?;
+            let found = self.find_snapshot(disk, name).await?;
             let found = found.ok_or_else(|| no_snapshot(name))?;
             let len = (len as u64).min(found.size.saturating_sub(at.min(SIZE_MAX)));
             let mut out = vec![0; usize::try_from(len).map_err(|_| Kind::TooLong)?];
             if !out.is_empty() {
-                let chain = self.stack_of_snapshot(disk, found.layer, found.size).await?;
+                let chain = self.snapshot_chain(disk, found.layer, found.size).await?;
                 self.data.read_chain(&chain, at, &mut out).await?;
             }
             drop(guard);
-            // R1: what was read is given only by a host whose lease is open.
+            // R1: data is returned only under a valid lease.
             self.device.wait_for_lease().await?;
             Ok(out)
         })
     }
 
-    /// A snapshot and what is below it; kept as long as the disk's lock is.
-    pub(super) async fn stack_of_snapshot(
+    /// The chain of a snapshot, including its own layer. Cached while the disk's lock is held.
+    pub(super) async fn snapshot_chain(
         &self,
         disk: FileId,
         layer: lunfs_format::LayerRef,

@@ -1,15 +1,15 @@
-//! What is done to a disk that another host uses (docs/protocol.md#disks).
+//! Resizes a disk, and returns locks borrowed from the host that uses it (docs/protocol.md#disks).
 //!
 //! ```text
-//!   user:   ... I/O, gives disk and top (R6)                       takes them, I/O ...
-//!   we:                                       freeze or resize, give them back
+//!   user:       I/O, release disk and top (R6)                            acquire, I/O
+//!   this host:                                 freeze or resize, release
 //! ```
 //!
 //! Invariants:
-//! - Who asks does it himself, in one record of his own journal: there is no request that could be
-//!   lost, done twice, or done for somebody who is dead.
-//! - The user's mark stays in the disk's body: nobody else reads or writes there meanwhile.
-//! - The guests of the user wait as long as the locks are away, so they are given back at once.
+//! - The requesting host makes the change in its own journal. There is no remote request that
+//!   could be lost, repeated, or executed for a dead host.
+//! - The disk's user field is unchanged, so no other host does I/O meanwhile.
+//! - The user's guests stall while the locks are away, so the locks are released at once.
 
 use super::Disks;
 use crate::error::{Error, Kind, Result};
@@ -17,7 +17,7 @@ use crate::lock::table::WriteGuard;
 use crate::types::{Boxed, FileId};
 
 impl Disks {
-    /// Makes a disk longer or cuts it, whoever uses it. Durable when this returns.
+    /// Grows or shrinks a disk, even one that another host uses. Durable on return.
     pub fn resize_disk(&self, disk: FileId, size: u64) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
@@ -31,7 +31,7 @@ impl Disks {
                         let is_done = self.data.truncate(&top, id, size).await?;
                         self.inodes.write_back(&top).await?;
                         drop(top);
-                        self.give_back(vec![guard]).await?;
+                        self.release_borrowed(vec![guard]).await?;
                         if is_done {
                             return Ok(());
                         }
@@ -42,21 +42,20 @@ impl Disks {
         })
     }
 
-    /// Of disks whose guards the caller has, gives those back that another host uses, each with its
-    /// top.
-    pub(super) async fn give_back(&self, disks: Vec<WriteGuard>) -> Result<()> {
-        let mut lent = Vec::new();
+    /// Releases the locks of those disks that another host uses, and of their tops.
+    pub(super) async fn release_borrowed(&self, disks: Vec<WriteGuard>) -> Result<()> {
+        let mut borrowed = Vec::new();
         for guard in disks {
-            let body =
+            let inode =
                 self.inodes.current(FileId { addr: guard.entry.addr, birth: guard.entry.birth });
-            if body.user.is_some_and(|user| user != self.members.me()) {
-                // Not waited for: who has it may himself wait for the disk.
+            if inode.user.is_some_and(|user| user != self.members.me()) {
+                // Do not wait for the top's guard: its holder may be waiting for the disk.
                 let top =
-                    body.top.and_then(|top| self.locks.table.find_exact(FileId::from(top).into()));
-                lent.extend(top.and_then(|top| top.try_write()));
-                lent.push(guard);
+                    inode.top.and_then(|top| self.locks.table.find_exact(FileId::from(top).into()));
+                borrowed.extend(top.and_then(|top| top.try_write()));
+                borrowed.push(guard);
             }
         }
-        if lent.is_empty() { Ok(()) } else { self.locks.release_held(lent).await }
+        if borrowed.is_empty() { Ok(()) } else { self.locks.release_held(borrowed).await }
     }
 }

@@ -1,4 +1,4 @@
-//! Rolling back: a disk is again what it was at one of its snapshots.
+//! Reverts a disk to one of its snapshots.
 //!
 //! ```text
 //!   disk --> T --> 2 --> 1            disk --> new --> 1 <-- 2
@@ -7,12 +7,10 @@
 //! ```
 //!
 //! Invariants:
-//! - One record has the new top, the disk, what the snapshot's layer counts, and the old top as an
-//!   orphan: a crash leaves the disk as it was, or as it is to be, and leaks neither.
-//! - Nobody has the disk open: who goes on with it would write what he remembers over what he has
-//!   never seen.
-//! - Snapshots that were made later stay. Their layers are a branch on which the disk does not lie,
-//!   and it can be rolled back to them as well.
+//! - One record holds the new top, the disk, the snapshot's reference count and the orphaned old
+//!   top. A crash leaves the old or the new state and leaks neither.
+//! - The disk is closed: a running guest would write its cached state over different contents.
+//! - Later snapshots remain as a side branch, and are valid rollback targets.
 
 use super::Disks;
 use crate::chain::take_guard;
@@ -21,37 +19,37 @@ use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::types::{Boxed, FileId};
 
-/// Images of the record: disk, both tops, the snapshot's layer.
+/// Journal images: the disk, both tops and the snapshot's layer.
 const IMAGES: u64 = 8;
 
 impl Disks {
-    /// Makes a disk what it was at a snapshot. What was written since is gone, but for what later
-    /// snapshots have. It is durable when this returns.
+    /// Reverts a disk to a snapshot. Later writes survive only in later snapshots. Durable on
+    /// return.
     pub fn rollback<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             self.store.with_space(async || self.roll_back(disk, name).await).await?;
-            // Somebody starts the machine next, and a crash must not give it the old disk again.
+            // The VM may start next, and a crash must not undo the rollback.
             self.store.journal().commit(&self.device).await
         })
     }
 
     async fn roll_back(&self, disk: FileId, name: &[u8]) -> Result<()> {
-        let (mut guards, top, below) = self.hold_snapshot(disk, name).await?;
-        let body = self.inodes.current(disk);
-        if body.nlink == 0 {
+        let (mut guards, top, below) = self.lock_snapshot(disk, name).await?;
+        let inode = self.inodes.current(disk);
+        if inode.nlink == 0 {
             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
         }
-        self.chains.ensure_no_other_user(&body).await?;
-        self.is_closed_here(disk)?;
-        // What is pending of the disk and of the layer would be put over what is made here. What
-        // is pending of the old top goes with it, without a place that it may not find.
+        self.chains.ensure_no_other_user(&inode).await?;
+        self.ensure_closed(disk)?;
+        // Pending changes of the disk or layer would later overwrite this transaction. Those of the
+        // old top are discarded, since writing them back could fail for lack of space.
         for id in [disk, below] {
             let guard = take_guard(&mut guards, id)?;
             self.inodes.write_back(&guard).await?;
             guards.push(guard);
         }
-        self.put_top_on(disk, top, below).await?;
+        self.replace_top(disk, top, below).await?;
         drop(guards);
         let old = self.inodes.state(top);
         old.unlinked.set(true);
@@ -59,10 +57,9 @@ impl Disks {
         Ok(())
     }
 
-    /// The guards of a disk, its top, and the layer that a snapshot of it names; and these two
-    /// layers. It looks again as often as merges put another layer in the place of that one, which
-    /// is once for each layer at most.
-    async fn hold_snapshot(
+    /// Locks a disk, its top and a snapshot's layer, and returns both layers. Retries when a merge
+    /// replaces the snapshot's layer, at most once per layer.
+    async fn lock_snapshot(
         &self,
         disk: FileId,
         name: &[u8],
@@ -71,29 +68,29 @@ impl Disks {
             let layer = self.layer_of(disk, name).await?;
             let (guards, top) = match self.chains.lock_disk_and(disk, Some(layer.into())).await {
                 Err(e) if e.kind == Kind::Stale => {
-                    self.is_layer_lost(disk, name, layer).await?;
+                    self.ensure_not_dangling(disk, name, layer).await?;
                     continue;
                 }
                 held => held?,
             };
-            if self.snapshot_held(disk, name).await?.is_some_and(|found| found.layer == layer) {
+            if self.find_snapshot(disk, name).await?.is_some_and(|found| found.layer == layer) {
                 return Ok((guards, top, layer.into()));
             }
         }
     }
 
-    fn is_closed_here(&self, disk: FileId) -> Result<()> {
+    fn ensure_closed(&self, disk: FileId) -> Result<()> {
         if self.inodes.is_open(disk) {
             return Err(Error::new(Kind::Busy, "the disk is in use on this host"));
         }
         Ok(())
     }
 
-    /// Puts a new top on a frozen layer, in place of the old one. The caller has the guards of all,
-    /// and nothing is pending but of the old top.
-    async fn put_top_on(&self, disk: FileId, old: FileId, below: FileId) -> Result<()> {
+    /// Replaces the top by a new one backed by `below`. The caller holds all three guards; only the
+    /// old top may be dirty.
+    async fn replace_top(&self, disk: FileId, old: FileId, below: FileId) -> Result<()> {
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        let (mut body, mut lower) = (self.inodes.current(disk), self.inodes.current(below));
+        let (mut inode, mut lower) = (self.inodes.current(disk), self.inodes.current(below));
         if !lower.layer.frozen {
             return Err(Error::damaged(below.addr.plus(1), "a snapshot that is not frozen"));
         }
@@ -102,7 +99,8 @@ impl Disks {
         top.layer.disk = Some(disk.into());
         let made = self.store.reserve(2, Purpose::Metadata).await?;
         let new = FileId { addr: made.start, birth: made.birth };
-        // Its lock is durable before the record that makes it reachable.
+        // The lock is durable before the record, or a crash could leave a reachable top without
+        // one.
         let lock = self.dirs.init_lock(&made).await?;
         tx.put_new_inode(made, top);
         Self::add_child(&mut lower, new)?;
@@ -110,12 +108,12 @@ impl Disks {
         let mut gone = self.store.cached_inode(old.addr);
         self.drop_name(&mut tx, old, &mut gone)?;
         tx.put_inode(old.addr, gone);
-        (body.top, body.user) = (Some(new.into()), None);
-        tx.put_inode(disk.addr, body);
+        (inode.top, inode.user) = (Some(new.into()), None);
+        tx.put_inode(disk.addr, inode);
         tx.prepare().await?;
-        // From here on nothing waits: who opened the disk meanwhile has the old one, and whoever
-        // does it later gets the new one.
-        self.is_closed_here(disk)?;
+        // No await from here on: an earlier open fails the rollback, and a later one sees the new
+        // top.
+        self.ensure_closed(disk)?;
         *self.inodes.state(old).pending.borrow_mut() = None;
         self.locks.insert_new(new.addr, lock);
         tx.apply();

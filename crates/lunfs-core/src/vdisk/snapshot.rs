@@ -1,12 +1,12 @@
-//! Snapshots: the top is frozen under its name, and an empty layer above it is the new top.
+//! Snapshots: the top is frozen and named, and an empty layer above it becomes the new top.
 //!
 //! Invariants:
-//! - One record has the frozen old top, the new one and the disk, of all disks that are
-//!   frozen together: a crash leaves all or nothing of it.
-//! - The guards of all these disks and tops are held at one moment, before the first is frozen. So
-//!   what was answered before something else began is in the snapshots if that is.
-//! - The old top's lock is given up before the guards of disk and new top are (R6): whoever reaches
-//!   it finds it in place, and no image of its map can be replayed any more.
+//! - One record holds the disk and both tops, for all disks frozen together. A crash leaves all
+//!   snapshots or none.
+//! - All these disks and tops are locked before the first is frozen. If the snapshots contain a
+//!   write, they contain every write acknowledged before it began.
+//! - The old top's lock is released before the guards of the disk and the new top (R6). Readers
+//!   find it checkpointed, and no image of its map can be replayed any more.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -14,7 +14,7 @@ use std::ops::Bound;
 use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp};
 
 use super::Disks;
-use super::layer::list_if_loose;
+use super::layer::list_if_mergeable;
 use crate::chain::{ancestors, snapshot_table, take_guard};
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
@@ -23,55 +23,55 @@ use crate::store::transaction::Transaction;
 use crate::store::tree;
 use crate::types::{Boxed, FileId};
 
-/// Bytes of the table of snapshots that a disk keeps in its inode.
+/// Maximum size of an inline snapshot table in bytes.
 pub(super) const SNAPSHOTS_INLINE: usize = 2400;
 /// Longest name of a snapshot in bytes.
 const NAME_MAX: usize = 255;
-/// Snapshots that are read at a time.
+/// Snapshots per table scan.
 const BATCH: usize = 256;
-/// Images of a record that makes or deletes a snapshot: disk, old top, new top, path in the table.
+/// Journal images to create or delete a snapshot: disk, both tops and a path in the table.
 const IMAGES: u64 = 12;
-/// Disks that can be frozen together: one record has them all, also in the smallest journal.
+/// Maximum number of disks in one atomic snapshot. The record must fit the smallest journal.
 pub const DISKS_AT_ONCE_MAX: usize = 32;
 
-/// A snapshot, for showing it.
+/// An entry of a snapshot listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotStatus {
     /// Its name.
     pub name: Vec<u8>,
-    /// Bytes of the disk then.
+    /// Disk size in bytes at creation.
     pub size: u64,
-    /// When it was made.
+    /// Creation time.
     pub created: Timestamp,
-    /// The layer that is its top. A merge may put another one in its place.
+    /// Its uppermost layer, which a merge may replace.
     pub layer: FileId,
-    /// What tells it from all other snapshots, also from one that gets its name later.
+    /// A stable identity, distinct from that of a later snapshot with the same name.
     pub origin: FileId,
 }
 
-/// A disk that gets a new top.
-pub(super) struct Raised {
+/// The replacement of a disk's top, prepared in a transaction.
+pub(super) struct TopSwitch {
     pub disk: FileId,
-    /// What was its top,
+    /// The old top.
     pub old: FileId,
-    /// and what becomes of that.
+    /// Its inode after freezing.
     pub frozen: Inode,
-    /// The new one,
+    /// The new top.
     pub new: FileId,
-    /// and its lock.
+    /// The new top's lock.
     pub lock: Lock,
 }
 
 impl Disks {
-    /// Makes a snapshot: the disk's contents as they are now, all writes that were answered
-    /// included. It is durable when this returns, and so is what is in it.
+    /// Creates a snapshot that includes all acknowledged writes. It and its data are durable on
+    /// return.
     pub fn snapshot<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
         Box::pin(async move { self.snapshot_all(&[(disk, name)]).await })
     }
 
-    /// The same of several disks at one instant, whichever hosts use them: where a write was
-    /// answered before another one began, no snapshot has the other one without it. All are made or
-    /// none, also after a crash.
+    /// Snapshots several disks at one instant, whichever hosts use them. If the snapshots contain a
+    /// write, they contain every write acknowledged before it began. All or none are created, even
+    /// after a crash.
     pub fn snapshot_all<'a>(&'a self, all: &'a [(FileId, &'a [u8])]) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
@@ -98,54 +98,53 @@ impl Disks {
             if self.inodes.current(*disk).nlink == 0 {
                 return Err(Error::new(Kind::NotFound, "the disk was deleted"));
             }
-            if self.snapshot_held(*disk, name).await?.is_some() {
+            if self.find_snapshot(*disk, name).await?.is_some() {
                 return Err(Kind::Exists.into());
             }
         }
         self.inodes.write_back_all(&guards).await?;
-        // What was written and answered is in the snapshots: the maps first, then they are frozen.
+        // Acknowledged writes must be in the maps before the freeze.
         self.inodes.write_back_all(&old).await?;
-        self.put_tops_above(all, &tops).await?;
-        // A crash before the locks are given leaves disks, old and new tops with us: replay makes
-        // all of them or none. After it nothing of ours in any journal fits the old tops.
+        self.add_tops(all, &tops).await?;
+        // After a crash before this release, this host still holds all locks and replay creates all
+        // snapshots or none. After it, no journal image applies to the old tops.
         self.locks.release_held(old).await?;
-        self.give_back(guards).await
+        self.release_borrowed(guards).await
     }
 
-    /// The caller has the guards of the disks and of their tops, which have nothing pending.
-    async fn put_tops_above(&self, all: &[(FileId, &[u8])], tops: &[FileId]) -> Result<()> {
+    /// The caller holds the guards of the disks and tops and has written them back.
+    async fn add_tops(&self, all: &[(FileId, &[u8])], tops: &[FileId]) -> Result<()> {
         let mut tx = self.store.begin(IMAGES * all.len() as u64, Purpose::New).await?;
-        let mut raised = Vec::new();
+        let mut switches = Vec::new();
         for ((disk, name), old) in all.iter().zip(tops) {
             let one = self.freeze_in(&mut tx, *disk, *old, Some(name)).await?;
             tx.put_inode(old.addr, one.frozen.clone());
-            raised.push(one);
+            switches.push(one);
         }
         tx.prepare().await?;
-        self.apply_with_tops(tx, raised);
+        self.apply_with_tops(tx, switches);
         Ok(())
     }
 
-    /// Has a transaction put an empty top above that of a disk. The caller has to put the body of
-    /// the old one.
+    /// Adds a new empty top to `tx`. The caller must log the frozen inode.
     pub(super) async fn freeze_in(
         &self,
         tx: &mut Transaction<'_>,
         disk: FileId,
         old: FileId,
         name: Option<&[u8]>,
-    ) -> Result<Raised> {
-        let mut body = self.inodes.current(disk);
+    ) -> Result<TopSwitch> {
+        let mut inode = self.inodes.current(disk);
         let mut frozen = self.inodes.current(old);
         self.count_depth(old, &mut frozen).await?;
         let made = self.store.reserve(2, Purpose::New).await?;
         let new = FileId { addr: made.start, birth: made.birth };
-        // The record waits for a flush because of this lock. That also covers what was written in
-        // place to the old top: who syncs the disk from now on looks at the new one only.
+        // Writing this lock makes the record wait for a flush. That also covers overwrites in the
+        // old top, which a later `fsync` no longer sees and a crash would lose.
         let lock = self.dirs.init_lock(&made).await?;
         let mut top = self.new_layer(frozen.size, Some((old, &frozen)))?;
         if let Some((_, chain)) = self.chains.cached.borrow().get(&old) {
-            // What is known is better than what was listed once.
+            // The cached chain is more recent than the old top's hints.
             let below = [old].into_iter().chain(chain.ids()).map(LayerRef::from);
             top.xattrs = ancestors::encode_hints(below);
         }
@@ -157,24 +156,24 @@ impl Disks {
             let created = self.device.wall();
             let (layer, origin) = (old.into(), old.into());
             let value = Snapshot { layer, size: frozen.size, created, origin }.encode();
-            let mut table = snapshot_table(&mut body);
+            let mut table = snapshot_table(&mut inode);
             let mut store = tx.tree(disk.addr);
             tree::insert(&mut store, &mut table, SNAPSHOTS_INLINE, name, &value).await?;
-            body.blocks = body.blocks.saturating_add_signed(store.nodes);
-            body.content = Content::Tree(table);
+            inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
+            inode.content = Content::Tree(table);
         }
-        body.top = Some(new.into());
-        tx.put_inode(disk.addr, body);
-        Ok(Raised { disk, old, frozen, new, lock })
+        inode.top = Some(new.into());
+        tx.put_inode(disk.addr, inode);
+        Ok(TopSwitch { disk, old, frozen, new, lock })
     }
 
-    /// Makes a prepared transaction visible that gives disks new tops.
-    pub(super) fn apply_with_tops(&self, tx: Transaction<'_>, raised: Vec<Raised>) {
-        for Raised { new, lock, .. } in &raised {
+    /// Applies a prepared transaction and switches the in-memory state to the new tops.
+    pub(super) fn apply_with_tops(&self, tx: Transaction<'_>, switches: Vec<TopSwitch>) {
+        for TopSwitch { new, lock, .. } in &switches {
             self.locks.insert_new(new.addr, *lock);
         }
         tx.apply();
-        for Raised { disk, old, frozen, new, .. } in raised {
+        for TopSwitch { disk, old, frozen, new, .. } in switches {
             self.chains.push_top((old, frozen), new);
             self.inodes.state(disk).top.set(Some(new));
         }
@@ -214,7 +213,7 @@ impl Disks {
             self.options.ensure_writable()?;
             self.store
                 .with_space(async || {
-                    // A merge may put another layer in its place between look and deletion.
+                    // A merge may replace the layer between lookup and deletion.
                     loop {
                         let layer = self.layer_of(disk, name).await?;
                         if self.drop_snapshot(disk, name, layer).await? {
@@ -226,7 +225,7 @@ impl Disks {
         })
     }
 
-    /// Takes a snapshot's name away; `false`: it names that layer no more.
+    /// Removes a snapshot. Returns `false` if it no longer names `layer`.
     pub(super) async fn drop_snapshot(
         &self,
         disk: FileId,
@@ -235,26 +234,28 @@ impl Disks {
     ) -> Result<bool> {
         let id = FileId::from(layer);
         let guards = match self.locks.acquire_all(&[disk.into(), id.into()]).await {
-            Err(e) if e.kind == Kind::Stale => return self.is_layer_lost(disk, name, layer).await,
+            Err(e) if e.kind == Kind::Stale => {
+                return self.ensure_not_dangling(disk, name, layer).await;
+            }
             other => other?,
         };
         self.inodes.write_back_all(&guards).await?;
-        if self.snapshot_held(disk, name).await?.map(|found| found.layer) != Some(layer) {
+        if self.find_snapshot(disk, name).await?.map(|found| found.layer) != Some(layer) {
             return Ok(false);
         }
-        let (mut body, mut frozen) = (self.inodes.current(disk), self.inodes.current(id));
+        let (mut inode, mut frozen) = (self.inodes.current(disk), self.inodes.current(id));
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        let mut table = snapshot_table(&mut body);
+        let mut table = snapshot_table(&mut inode);
         let mut store = tx.tree(disk.addr);
         tree::remove(&mut store, &mut table, SNAPSHOTS_INLINE, name).await?;
-        body.blocks = body.blocks.saturating_add_signed(store.nodes);
-        body.content = Content::Tree(table);
+        inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
+        inode.content = Content::Tree(table);
         self.drop_name(&mut tx, id, &mut frozen)?;
-        if body.nlink > 0 {
-            // Else all of the disk goes, and what is left then is listed as its layers are freed.
-            list_if_loose(&mut tx, id, &frozen);
+        if inode.nlink > 0 {
+            // For a deleted disk, surviving layers are listed as their children are freed.
+            list_if_mergeable(&mut tx, id, &frozen);
         }
-        tx.put_inode(disk.addr, body);
+        tx.put_inode(disk.addr, inode);
         tx.put_inode(id.addr, frozen.clone());
         tx.finish().await?;
         self.chains.invalidate_chain(id.addr);
@@ -263,31 +264,31 @@ impl Disks {
         Ok(true)
     }
 
-    /// The layer that a snapshot of a disk names. Without the disk's guard a merge may put another
-    /// one in its place.
+    /// The layer of a snapshot. The guard is dropped on return, so a merge may replace it.
     pub(super) async fn layer_of(&self, disk: FileId, name: &[u8]) -> Result<LayerRef> {
         let _guard = self.locks.acquire(disk).await?;
         self.chains.top_of(disk)?;
-        let found = self.snapshot_held(disk, name).await?;
+        let found = self.find_snapshot(disk, name).await?;
         Ok(found.ok_or_else(|| no_snapshot(name))?.layer)
     }
 
-    /// A name goes before its layer does: a name without one is damage.
-    pub(super) async fn is_layer_lost(
+    /// Checks that a snapshot no longer names the freed `layer`, and returns `false`. Names are
+    /// removed first, so a dangling one is corruption.
+    pub(super) async fn ensure_not_dangling(
         &self,
         disk: FileId,
         name: &[u8],
         layer: LayerRef,
     ) -> Result<bool> {
         let _guard = self.locks.acquire(disk).await?;
-        if self.snapshot_held(disk, name).await?.map(|found| found.layer) != Some(layer) {
+        if self.find_snapshot(disk, name).await?.map(|found| found.layer) != Some(layer) {
             return Ok(false);
         }
         Err(Error::damaged(disk.addr.plus(1), "a snapshot names a layer that is gone"))
     }
 
-    /// What a name stands for, in a disk whose guard the caller has.
-    pub(super) async fn snapshot_held(
+    /// Looks up a snapshot. The caller holds the disk's guard.
+    pub(super) async fn find_snapshot(
         &self,
         disk: FileId,
         name: &[u8],
@@ -298,7 +299,7 @@ impl Disks {
         value.map(|value| decode(disk, &value)).transpose()
     }
 
-    /// The first snapshot of a disk whose guard the caller has.
+    /// The first snapshot by name. The caller holds the disk's guard.
     pub(super) async fn first_snapshot(&self, disk: FileId) -> Result<Option<(Vec<u8>, LayerRef)>> {
         let table = snapshot_table(&mut self.inodes.current(disk));
         let store = HeldTree { store: &self.store, id: disk };
@@ -308,7 +309,7 @@ impl Disks {
     }
 }
 
-/// What who names a snapshot is told that a disk does not have.
+/// The error for an unknown snapshot name.
 pub(super) fn no_snapshot(name: &[u8]) -> Error {
     let name = String::from_utf8_lossy(name);
     Error::new(Kind::NotFound, format!("the disk has no snapshot \"{name}\""))
@@ -324,7 +325,7 @@ fn validate_name(name: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// An entry of that table.
+/// Decodes an entry of the snapshot table.
 pub(super) fn decode(disk: FileId, value: &[u8]) -> Result<Snapshot> {
     Snapshot::decode(value)
         .map_err(|e| Error::damaged(disk.addr, format!("an entry of its snapshots: {e}")))

@@ -1,5 +1,4 @@
-//! What a disk and its snapshots take of the volume: by what each layer counts, without a look at
-//! any map.
+//! Space accounting for a disk and its snapshots, from the layers' block counts alone.
 //!
 //! ```text
 //!   disk --> T --> 3 --> 2 --+--> 1        T is the disk's own, 3 and 2 are kept for its
@@ -7,8 +6,8 @@
 //!   another disk ----> T ----+
 //! ```
 //!
-//! What two layers have of one extent is known by their maps only. So what merging them gives
-//! back is a bound.
+//! The overlap of two layers is known only from their maps, so the space that a merge frees is
+//! given as a bound.
 
 use std::collections::BTreeMap;
 
@@ -20,36 +19,36 @@ use crate::chain::ancestors::ReadAhead;
 use crate::error::{Error, Result};
 use crate::types::{Boxed, FileId};
 
-/// Blocks that the layers below the top of a disk take. Those of the top are in its attributes.
+/// Blocks used by a disk's backing layers. The disk's attributes count those of the top.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Only this disk has them: they go with it.
+    /// In private layers, freed with the disk.
     pub kept: u64,
-    /// In layers that other disks have, too.
+    /// In layers shared with other disks.
     pub shared: u64,
-    /// Those of its snapshots, by their names.
+    /// Usage by snapshot name.
     pub snapshots: BTreeMap<Vec<u8>, SnapshotSpace>,
 }
 
 /// Blocks of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotSpace {
-    /// Of what was written between the snapshot before it and this one.
+    /// Blocks written since the previous snapshot.
     pub own: u64,
-    /// Its deletion gives back so many at least,
+    /// Lower bound on the blocks that deleting it frees.
     pub freed_min: u64,
-    /// and so many at most, but for a few of maps; `None`: nobody knows.
+    /// Upper bound, apart from a few map blocks; `None` if unknown.
     pub freed_max: Option<u64>,
 }
 
 /// Blocks of a layer's inode.
-const INODE: u64 = 2;
+const INODE_BLOCKS: u64 = 2;
 
-/// A layer below a top, as far as its space goes.
-struct Counted {
+/// The usage of one backing layer.
+struct LayerUsage {
     blocks: u64,
-    /// Only this disk has it.
-    is_lone: bool,
+    /// No other disk references it.
+    is_private: bool,
 }
 
 impl Disks {
@@ -69,60 +68,60 @@ impl Disks {
     async fn count_space(&self, disk: FileId, top: FileId) -> Result<DiskSpace> {
         let names = self.named_layers(disk).await?;
         let layers = self.count_layers(disk, top, &names).await?;
-        let sum = |is_lone| {
-            let some = layers.values().filter(|layer| layer.is_lone == is_lone);
-            some.fold(0, |sum: u64, layer| sum.saturating_add(layer.blocks))
+        let sum = |is_private| {
+            let batch = layers.values().filter(|layer| layer.is_private == is_private);
+            batch.fold(0, |sum: u64, layer| sum.saturating_add(layer.blocks))
         };
         let mut snapshots = BTreeMap::new();
         for (layer, name) in names {
             let space = match layers.get(&layer) {
-                Some(Counted { blocks, is_lone }) => SnapshotSpace {
+                Some(LayerUsage { blocks, is_private }) => SnapshotSpace {
                     own: *blocks,
                     freed_min: 0,
-                    // Where others lie above it, all of it stays until one is left.
-                    freed_max: Some(if *is_lone { *blocks } else { 0 }),
+                    // A shared layer stays whole until one child is left.
+                    freed_max: Some(if *is_private { *blocks } else { 0 }),
                 },
-                None => self.beside(layer).await?,
+                None => self.side_branch_space(layer).await?,
             };
             snapshots.insert(name, space);
         }
         Ok(DiskSpace { kept: sum(true), shared: sum(false), snapshots })
     }
 
-    /// The layers below a top. `names`: those that snapshots of the disk name.
+    /// Counts the backing layers of `top`. `names` holds the disk's snapshots by layer.
     async fn count_layers(
         &self,
         disk: FileId,
         top: FileId,
         names: &BTreeMap<FileId, Vec<u8>>,
-    ) -> Result<BTreeMap<FileId, Counted>> {
+    ) -> Result<BTreeMap<FileId, LayerUsage>> {
         let above = self.inodes.current(top);
         let (mut ahead, mut below) = (ReadAhead::new(&above), above.layer.below);
-        let (mut layers, mut is_lone) = (BTreeMap::new(), true);
+        let (mut layers, mut is_private) = (BTreeMap::new(), true);
         while let Some(layer) = below {
             if layers.len() > LAYERS_MAX as usize {
-                return Err(Error::damaged(disk.addr.plus(1), "its layers have no end"));
+                return Err(Error::damaged(disk.addr.plus(1), "its backing chain has no end"));
             }
             let id = FileId::from(layer);
-            let body = ahead.next(&self.chains, layer).await?;
+            let inode = ahead.next(&self.chains, layer).await?;
             let named = u32::from(names.contains_key(&id));
-            is_lone &= (body.layer.names, body.layer.children) == (named, 1);
-            layers.insert(id, Counted { blocks: blocks(&body), is_lone });
-            below = body.layer.below;
+            is_private &= (inode.layer.names, inode.layer.children) == (named, 1);
+            layers.insert(id, LayerUsage { blocks: blocks(&inode), is_private });
+            below = inode.layer.below;
         }
         Ok(layers)
     }
 
-    /// A snapshot above which the disk does not lie.
-    async fn beside(&self, layer: FileId) -> Result<SnapshotSpace> {
-        let body = self.chains.read_layer(LayerRef::from(layer)).await?;
-        let own = blocks(&body);
-        // Without anything above it, it goes at once, and perhaps more with it.
-        let freed_min = if body.layer.children == 0 { own } else { 0 };
+    /// The usage of a snapshot outside the disk's current chain.
+    async fn side_branch_space(&self, layer: FileId) -> Result<SnapshotSpace> {
+        let inode = self.chains.read_layer(LayerRef::from(layer)).await?;
+        let own = blocks(&inode);
+        // A childless layer is freed at once, possibly with backing layers.
+        let freed_min = if inode.layer.children == 0 { own } else { 0 };
         Ok(SnapshotSpace { own, freed_min, freed_max: None })
     }
 }
 
 fn blocks(layer: &Inode) -> u64 {
-    layer.blocks.saturating_add(INODE)
+    layer.blocks.saturating_add(INODE_BLOCKS)
 }

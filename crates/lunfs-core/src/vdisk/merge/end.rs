@@ -1,13 +1,12 @@
-//! The last step of a merge: nothing is left in one of two layers, and the other takes the place of
-//! both.
+//! The last step of a merge: removes the emptied layer from the chain.
 //!
 //! ```text
-//!   the lower one goes:  V --> U --> L --> M        V --> U --> M
-//!   the upper one goes:  V --> U --> L --> M        V --> L --> M     L has all that U was
+//!   lower removed:  V --> U --> L --> M        V --> U --> M
+//!   upper removed:  V --> U --> L --> M        V --> L --> M     L takes over U's references
 //! ```
 //!
-//! One transaction has it all, and lists the empty layer as an orphan: a crash leaves two layers,
-//! or one and an orphan.
+//! One transaction relinks the chain and orphans the empty layer: a crash leaves two layers, or one
+//! and an orphan.
 
 use lunfs_format::{Content, Inode, Layer, Snapshot, Tree};
 
@@ -22,66 +21,67 @@ use crate::types::FileId;
 use crate::vdisk::Disks;
 use crate::vdisk::snapshot::SNAPSHOTS_INLINE;
 
-/// Images of the record: four layers, the disk, a path in its table.
+/// Journal images: four layers, the disk and a path in its snapshot table.
 const IMAGES: u64 = 30;
 
 impl Disks {
-    /// Ends a merge, if nothing came to the layer that goes meanwhile.
+    /// Completes a merge if the source layer is still empty.
     pub(super) async fn end_merge(&self, merge: &Merge<'_>) -> Result<Step> {
-        let Merge { lone, top, upper, lower, .. } = *merge;
-        let (gone, stays) = merge.way();
-        // What the layer that goes refers to, or who refers to it.
+        let Merge { private, top, upper, lower, .. } = *merge;
+        let (gone, stays) = merge.direction();
+        // The source layer's other neighbour, which must be relinked.
         let next = || {
             let layer = self.inodes.current(gone).layer;
             let next = if gone == lower { layer.below } else { layer.only_child() };
             next.map(FileId::from)
         };
-        let found = match self.hold_layers(&[upper, lower]).await? {
+        let found = match self.lock_layers(&[upper, lower]).await? {
             Some(_guards) => next(),
             None => return Ok(Step::Changed),
         };
-        let objects = [Some(lone.disk), Some(top), Some(upper), Some(lower), found];
+        let objects = [Some(private.disk), Some(top), Some(upper), Some(lower), found];
         let objects: Vec<FileId> = objects.into_iter().flatten().collect();
-        let Some(guards) = self.hold_layers(&objects).await? else { return Ok(Step::Changed) };
+        let Some(guards) = self.lock_layers(&objects).await? else { return Ok(Step::Changed) };
         self.inodes.write_back_all(&guards).await?;
-        if !self.may_merge(lone, top, (upper, lower)) || next() != found {
+        if !self.may_merge(private, top, (upper, lower)) || next() != found {
             return Ok(Step::Changed);
         }
         if content_tree(&mut self.inodes.current(gone)) != Tree::Empty
-            || !self.is_level(upper, lower)
+            || !self.sizes_match(upper, lower)
         {
-            // A guest was faster.
+            // A guest wrote or resized meanwhile.
             return Ok(Step::More);
         }
         if gone == top {
-            // Whoever syncs the disk later looks for what was written in place at its new top. And
-            // a guest writes there without us: a crash must not show a grain where it was before.
+            // A later `fsync` sees only the new top, so flush the overwrites of the old one. The
+            // guest will write directly to the new top, so commit: a crash must not map a block to
+            // its old location.
             self.inodes.flush_data(self.device.flushes_begun()).await?;
             self.store.journal().commit(&self.device).await?;
         }
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         if gone == lower {
-            self.lower_goes(&mut tx, (upper, lower), found);
-        } else if !self.upper_goes(&mut tx, merge, found).await? {
+            self.remove_lower(&mut tx, (upper, lower), found);
+        } else if !self.remove_upper(&mut tx, merge, found).await? {
             return Ok(Step::Changed);
         }
         let emptied = emptied(self.inodes.current(gone));
         tx.put_inode(gone.addr, emptied.clone());
         tx.list_orphan(Orphan::File(gone));
         tx.finish().await?;
-        self.note_merged(lone.disk, objects);
+        self.note_merged(private.disk, objects);
         if gone == top {
-            self.inodes.state(lone.disk).top.set(Some(stays));
+            self.inodes.state(private.disk).top.set(Some(stays));
             self.chains.invalidate_chain(top.addr);
         }
-        self.chains.update_chains([lone.disk, top], |chain| chain.replace(gone, stays));
+        self.chains.update_chains([private.disk, top], |chain| chain.replace(gone, stays));
         drop(guards);
         self.reap_if_unused(gone, &emptied);
         Ok(Step::Done(stays))
     }
 
-    /// The upper layer lies above what was below the lower one.
-    fn lower_goes(
+    /// Links the upper layer to the lower layer's backing layer.
+    fn remove_lower(
         &self,
         tx: &mut Transaction<'_>,
         (upper, lower): (FileId, FileId),
@@ -93,56 +93,56 @@ impl Disks {
         above.layer.depth = old.depth;
         tx.put_inode(upper.addr, above);
         if let Some(below) = below {
-            let mut body = self.inodes.current(below);
-            body.layer.combine(lower.into());
-            body.layer.combine(upper.into());
-            tx.put_inode(below.addr, body);
+            let mut inode = self.inodes.current(below);
+            inode.layer.combine(lower.into());
+            inode.layer.combine(upper.into());
+            tx.put_inode(below.addr, inode);
         }
     }
 
-    /// The lower layer becomes what the upper one was to the disk, its snapshots and its layers.
-    /// `false`: its snapshot has another name by now.
-    async fn upper_goes(
+    /// Redirects the disk, snapshot and child from the upper to the lower layer. Returns `false` if
+    /// the snapshot no longer names the upper layer.
+    async fn remove_upper(
         &self,
         tx: &mut Transaction<'_>,
         merge: &Merge<'_>,
         child: Option<FileId>,
     ) -> Result<bool> {
-        let Merge { lone, top, upper, lower, .. } = *merge;
-        let (old, mut body) = (self.inodes.current(upper), self.inodes.current(lower));
-        let (below, visible, depth) = (body.layer.below, body.layer.visible, body.layer.depth);
-        body.layer = Layer { below, visible, depth, ..old.layer };
-        (body.atime, body.mtime, body.ctime, body.btime) =
+        let Merge { private, top, upper, lower, .. } = *merge;
+        let (old, mut inode) = (self.inodes.current(upper), self.inodes.current(lower));
+        let (below, visible, depth) = (inode.layer.below, inode.layer.visible, inode.layer.depth);
+        inode.layer = Layer { below, visible, depth, ..old.layer };
+        (inode.atime, inode.mtime, inode.ctime, inode.btime) =
             (old.atime, old.mtime, old.ctime, old.btime);
-        tx.put_inode(lower.addr, body);
+        tx.put_inode(lower.addr, inode);
         if let Some(child) = child {
             let mut above = self.inodes.current(child);
             above.layer.below = Some(lower.into());
             tx.put_inode(child.addr, above);
         }
-        let mut disk = self.inodes.current(lone.disk);
+        let mut disk = self.inodes.current(private.disk);
         if upper == top {
             disk.top = Some(lower.into());
         } else if old.layer.names > 0 {
             let name = merge.name.unwrap_or_default();
-            let found = self.snapshot_held(lone.disk, name).await?;
+            let found = self.find_snapshot(private.disk, name).await?;
             let Some(found) = found.filter(|found| found.layer == upper.into()) else {
                 return Ok(false);
             };
             let value = Snapshot { layer: lower.into(), ..found }.encode();
             let mut table = snapshot_table(&mut disk);
-            let mut store = tx.tree(lone.disk.addr);
+            let mut store = tx.tree(private.disk.addr);
             tree::insert(&mut store, &mut table, SNAPSHOTS_INLINE, name, &value).await?;
             disk.blocks = disk.blocks.saturating_add_signed(store.nodes);
             disk.content = Content::Tree(table);
         }
-        tx.put_inode(lone.disk.addr, disk);
+        tx.put_inode(private.disk.addr, disk);
         Ok(true)
     }
 }
 
-/// A layer that nobody refers to, and that refers to none.
-fn emptied(body: Inode) -> Inode {
-    let layer = Layer { frozen: body.layer.frozen, ..Layer::default() };
-    Inode { layer, ..body }
+/// Clears all references from and to a layer.
+fn emptied(inode: Inode) -> Inode {
+    let layer = Layer { frozen: inode.layer.frozen, ..Layer::default() };
+    Inode { layer, ..inode }
 }

@@ -1,48 +1,47 @@
-//! What becomes of an extent that two layers have. Pure.
+//! Combines the entries of two layers for one extent, without I/O.
 //!
 //! ```text
-//!   upper   run a: . 1 2 . . .        grains 1 and 2 hide those of the lower layer
-//!   lower   run b: 0 x . 3 4 .        0, 3 and 4 show
-//!   copy the smaller set to where the other run does not show: 1 and 2 to b
-//!   joined  run b: 0 1 2 3 4 .        run a is free
+//!   upper   run a: . 1 2 . . .        blocks 1 and 2 hide those of the lower layer
+//!   lower   run b: 0 x . 3 4 .        0, 3 and 4 are visible
+//!   copy the smaller set into hidden blocks of the other run: 1 and 2 to b
+//!   joined  run b: 0 1 2 3 4 .        run a is freed
 //! ```
 
 use lunfs_format::{BlockNo, MapEntry};
 
 use crate::inode::map::EMPTY_ENTRY;
 
-/// Grains of one run that are to lie in another, each at its own place.
+/// Blocks to copy to the same positions in another run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Copy {
-    /// Which grains.
+pub(super) struct BlockCopy {
     pub mask: u64,
-    /// The run that has them,
+    /// Start of the source run.
     pub from: BlockNo,
-    /// and the one that is to have them. What it has there shows nowhere.
+    /// Start of the target run. The overwritten blocks are not visible to any reader.
     pub to: BlockNo,
 }
 
-/// One extent of two layers, as one.
+/// The result of joining two entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Joined {
-    /// The entry that says what both said.
+    /// The entry equivalent to both.
     pub entry: MapEntry,
-    /// What has to be durable before that entry is.
-    pub copy: Option<Copy>,
-    /// The run that it does not need: first block, blocks.
+    /// A copy that must be durable before the entry.
+    pub copy: Option<BlockCopy>,
+    /// The run to free: start and length.
     pub freed: Option<(BlockNo, u64)>,
 }
 
-/// Joins two entries of one extent. `has_below`: something is below the lower layer, which a
-/// hole would show.
+/// Joins two entries of one extent. `has_below`: the lower layer has a backing layer, which a hole
+/// would expose.
 pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, has_below: bool) -> Joined {
-    let shown = if upper.zero { 0 } else { lower.mask & !upper.mask };
+    let visible = if upper.zero { 0 } else { lower.mask & !upper.mask };
     let zero = has_below && (upper.zero || lower.zero);
-    let entry = |run: &MapEntry| MapEntry { zero, mask: upper.mask | shown, ..*run };
+    let entry = |run: &MapEntry| MapEntry { zero, mask: upper.mask | visible, ..*run };
     let freed = |run: &MapEntry| run.block.map(|start| (start, u64::from(run.grains)));
     let kept = |run: &MapEntry, other: &MapEntry, mask: u64| {
         let copy = match (run.block, other.block) {
-            (Some(to), Some(from)) if mask != 0 => Some(Copy { mask, from, to }),
+            (Some(to), Some(from)) if mask != 0 => Some(BlockCopy { mask, from, to }),
             _ => None,
         };
         Joined { entry: entry(run), copy, freed: freed(other) }
@@ -56,18 +55,18 @@ pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, has_below: bool) -> Joi
             freed: freed(lower).filter(|_| is_hidden),
         };
     }
-    // The longer run has room for all that either has; a shorter one may not.
-    let is_lower_smaller = shown.count_ones() <= upper.mask.count_ones();
+    // Only the longer run is certain to fit the blocks of both.
+    let is_lower_smaller = visible.count_ones() <= upper.mask.count_ones();
     let keeps_upper = match upper.grains.cmp(&lower.grains) {
-        _ if shown == 0 => true,
+        _ if visible == 0 => true,
         std::cmp::Ordering::Equal => is_lower_smaller,
         longer => longer.is_gt(),
     };
-    if keeps_upper { kept(upper, lower, shown) } else { kept(lower, upper, upper.mask) }
+    if keeps_upper { kept(upper, lower, visible) } else { kept(lower, upper, upper.mask) }
 }
 
-/// Blocks that an entry holds.
-pub(super) fn held(entry: &MapEntry) -> i64 {
+/// The number of blocks allocated to an entry.
+pub(super) fn allocated(entry: &MapEntry) -> i64 {
     entry.block.map_or(0, |_| i64::from(entry.grains))
 }
 
@@ -75,13 +74,13 @@ pub(super) fn held(entry: &MapEntry) -> i64 {
 mod tests {
     use super::*;
 
-    const GRAINS: u8 = 3;
+    const BLOCKS: u8 = 3;
     const BELOW: char = 'm';
 
-    /// All entries with a run of up to three grains at `start`, and without one.
+    /// All entries with a run of up to three blocks at `start`, or with none.
     fn entries(start: u64) -> Vec<MapEntry> {
         let mut all = vec![EMPTY_ENTRY, MapEntry { zero: true, ..EMPTY_ENTRY }];
-        for grains in 1..=GRAINS {
+        for grains in 1..=BLOCKS {
             for mask in 0..1 << grains {
                 for zero in [false, true] {
                     let block = Some(BlockNo(start));
@@ -92,13 +91,13 @@ mod tests {
         all
     }
 
-    /// What a reader finds of each grain, through some entries from above. `disk`: its blocks.
-    fn seen(disk: &[char], entries: &[&MapEntry], below: char) -> Vec<char> {
-        let grain = |grain: usize| {
+    /// Reads each block through `entries`, top down.
+    fn read_through(lun: &[char], entries: &[&MapEntry], below: char) -> Vec<char> {
+        let block = |block: usize| {
             for entry in entries {
                 match entry.block {
-                    Some(start) if entry.mask >> grain & 1 == 1 => {
-                        return disk[start.0 as usize + grain];
+                    Some(start) if entry.mask >> block & 1 == 1 => {
+                        return lun[start.0 as usize + block];
                     }
                     _ if entry.zero => return '0',
                     _ => {}
@@ -106,28 +105,32 @@ mod tests {
             }
             below
         };
-        (0..usize::from(GRAINS)).map(grain).collect()
+        (0..usize::from(BLOCKS)).map(block).collect()
     }
 
     #[test]
-    fn the_joined_entry_reads_as_both_did_and_so_does_each_moment_before() {
+    fn join_preserves_contents_at_every_step() {
         for (upper, lower) in
             entries(1).iter().flat_map(|u| entries(5).into_iter().map(move |l| (*u, l)))
         {
             for below in [BELOW, '0'] {
-                let mut disk: Vec<char> = "-abcdefgh".chars().collect();
-                let before = seen(&disk, &[&upper, &lower], below);
+                let mut lun: Vec<char> = "-abcdefgh".chars().collect();
+                let before = read_through(&lun, &[&upper, &lower], below);
                 let Joined { entry, copy, freed } = joined(&upper, &lower, below == BELOW);
-                if let Some(Copy { mask, from, to }) = copy {
-                    for grain in (0..usize::from(GRAINS)).filter(|grain| mask >> grain & 1 == 1) {
-                        disk[to.0 as usize + grain] = disk[from.0 as usize + grain];
-                        let now = seen(&disk, &[&upper, &lower], below);
-                        assert_eq!(now, before, "{upper:?} over {lower:?}, grain {grain} copied");
+                if let Some(BlockCopy { mask, from, to }) = copy {
+                    for block in (0..usize::from(BLOCKS)).filter(|block| mask >> block & 1 == 1) {
+                        lun[to.0 as usize + block] = lun[from.0 as usize + block];
+                        let now = read_through(&lun, &[&upper, &lower], below);
+                        assert_eq!(now, before, "{upper:?} over {lower:?}, block {block} copied");
                     }
                 }
-                assert_eq!(seen(&disk, &[&entry], below), before, "{upper:?} over {lower:?}");
+                assert_eq!(
+                    read_through(&lun, &[&entry], below),
+                    before,
+                    "{upper:?} over {lower:?}"
+                );
                 let freed = freed.map_or(0, |(_, len)| len as i64);
-                assert_eq!(held(&upper) + held(&lower), held(&entry) + freed);
+                assert_eq!(allocated(&upper) + allocated(&lower), allocated(&entry) + freed);
                 assert_eq!(MapEntry::decode(&entry.encode()), Ok(entry));
             }
         }

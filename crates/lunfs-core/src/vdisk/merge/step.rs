@@ -1,12 +1,12 @@
-//! One step of a merge: some entries go from the smaller map to the other.
+//! One merge step: moves a batch of entries from the smaller map to the other.
 //!
-//! Order of writes, with the crash between each two:
+//! Write order and crash states:
 //!
-//! 1. What hides the places that are written over is durable: a crash shows the stack as it is.
-//! 2. Grains are copied to where nothing shows. A crash leaves them there, and nobody sees them.
-//! 3. They are flushed (R10).
-//! 4. One transaction has both maps and the freed run: each entry is in one of them, always.
-//! 5. It is durable before a guest may write to what was copied to its own layer.
+//! 1. Commit the metadata that hides the copy's target. A crash leaves the current chain.
+//! 2. Copy blocks to the hidden target. After a crash they are invisible.
+//! 3. Flush them (R10).
+//! 4. Log both maps and the freed run in one transaction, so no crash loses an entry.
+//! 5. Commit before a guest may write to blocks that moved into its top.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -14,11 +14,11 @@ use std::ops::Bound;
 use futures_util::future::join_all;
 use lunfs_format::{Content, Inode, MapEntry};
 
-use super::join::{Copy, Joined, held, joined};
+use super::join::{BlockCopy, Joined, allocated, joined};
 use super::{Merge, Step};
 use crate::chain::lookup::BlockRun;
 use crate::error::{Error, Result};
-use crate::inode::map::{MAP_INLINE, entry_in, entry_of};
+use crate::inode::map::{MAP_INLINE, decode_entry, lookup_entry};
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
@@ -27,39 +27,39 @@ use crate::store::tree;
 use crate::types::FileId;
 use crate::vdisk::Disks;
 
-/// Entries that one step moves at most.
+/// Maximum number of entries per step.
 const MOVES_MAX: usize = 64;
-/// Images of a record that moves some of them.
+/// Journal images per step.
 const IMAGES: u64 = 120;
 
 /// An entry that moves.
 struct Move {
     index: u64,
-    /// What the layer that goes says,
+    /// The entry in the source layer.
     from: MapEntry,
-    /// and the one that stays.
+    /// The entry in the target layer.
     to: MapEntry,
     joined: Joined,
 }
 
 impl Disks {
-    /// Moves some entries, or ends the merge where none is left.
-    pub(super) async fn merge_some(&self, merge: &mut Merge<'_>) -> Result<Step> {
-        let Merge { lone, top, upper, lower, .. } = *merge;
-        let Some(mut guards) = self.hold_layers(&[lone.disk, top, upper, lower]).await? else {
+    /// Moves a batch of entries, or completes the merge if none is left.
+    pub(super) async fn merge_step(&self, merge: &mut Merge<'_>) -> Result<Step> {
+        let Merge { private, top, upper, lower, .. } = *merge;
+        let Some(mut guards) = self.lock_layers(&[private.disk, top, upper, lower]).await? else {
             return Ok(Step::Changed);
         };
-        if !self.may_merge(lone, top, (upper, lower)) {
+        if !self.may_merge(private, top, (upper, lower)) {
             return Ok(Step::Changed);
         }
-        // What a guest wrote to its top is in the map then.
+        // Bring the guest's pending extents into the map.
         self.inodes.write_back_all(&guards).await?;
-        match self.level(&guards, merge).await {
+        match self.match_sizes(&guards, merge).await {
             Ok(false) => {}
             Ok(true) => return Ok(Step::More),
             Err(e) => {
-                // Nothing of it stays pending: written back later, it would change a frozen layer
-                // beside others, who read those without a lock.
+                // Discard pending changes: a later write-back would modify a frozen layer while
+                // other hosts read it unlocked.
                 self.inodes.state(lower).forget_changes();
                 self.chains.invalidate_chain(lower.addr);
                 return Err(e);
@@ -72,11 +72,11 @@ impl Disks {
         }
         let copy = moves.iter().find_map(|m| m.joined.copy);
         if let Some(copy) = copy.filter(|copy| merge.copied != Some(*copy)) {
-            // Nobody writes to what is frozen: a guest goes on while that is copied.
+            // Frozen layers take no writes, so the guest may run during the copy.
             let is_frozen = upper != top;
             guards
                 .retain(|guard| !is_frozen || [upper.addr, lower.addr].contains(&guard.entry.addr));
-            self.copy_grains(copy).await?;
+            self.copy_blocks(copy).await?;
             if is_frozen {
                 merge.copied = Some(copy);
                 return Ok(Step::More);
@@ -85,17 +85,17 @@ impl Disks {
         merge.copied = None;
         let moved = self.move_entries(merge, moves).await?;
         merge.down = merge.down.saturating_sub(moved);
-        if merge.way().1 == top {
-            // A guest's next bytes go straight to where its own layer shows a grain. A crash before
-            // that is recorded might show it where it was before, and not them.
+        if merge.direction().1 == top {
+            // The guest will overwrite these blocks directly. A crash before the commit could map
+            // them to their old location and lose those writes.
             self.store.journal().commit(&self.device).await?;
         }
         Ok(Step::More)
     }
 
-    /// The next entries of the smaller map, and what they become; one of them at most with a copy.
+    /// Plans the next batch, which includes at most one copy.
     async fn next_moves(&self, merge: &Merge<'_>) -> Result<Vec<Move>> {
-        let (from, to) = merge.way();
+        let (from, to) = merge.direction();
         let has_below = self.inodes.current(merge.lower).layer.below.is_some();
         let [source, target] = [from, to].map(|id| content_tree(&mut self.inodes.current(id)));
         let store = HeldTree { store: &self.store, id: from };
@@ -103,14 +103,14 @@ impl Disks {
         let mut moves: Vec<Move> = Vec::new();
         let mut is_copying = false;
         for (key, value) in found {
-            let (index, entry) = entry_of(from, &key, &value)?;
+            let (index, entry) = decode_entry(from, &key, &value)?;
             let store = HeldTree { store: &self.store, id: to };
             let (from, to) = (
                 self.store.validate_entry(entry)?,
-                self.store.validate_entry(entry_in(&store, to, &target, index).await?)?,
+                self.store.validate_entry(lookup_entry(&store, to, &target, index).await?)?,
             );
             let (upper, lower) =
-                if merge.way().0 == merge.upper { (&from, &to) } else { (&to, &from) };
+                if merge.direction().0 == merge.upper { (&from, &to) } else { (&to, &from) };
             let joined = joined(upper, lower, has_below);
             if joined.copy.is_some() && std::mem::replace(&mut is_copying, true) {
                 break;
@@ -120,26 +120,26 @@ impl Disks {
         Ok(moves)
     }
 
-    async fn copy_grains(&self, Copy { mask, from, to }: Copy) -> Result<()> {
-        // A crash between this and the next record must not bring anything back that shows what is
-        // written over: a name, another layer above, an entry without these grains.
+    async fn copy_blocks(&self, BlockCopy { mask, from, to }: BlockCopy) -> Result<()> {
+        // Commit first: a crash during the copy must not restore a snapshot, child or old entry
+        // that exposes the overwritten blocks.
         self.store.journal().commit(&self.device).await?;
         let copies = BlockRun::runs(mask, from, u64::MAX).map(async |run| {
-            let grains = usize::try_from(run.blocks()).expect("at most 64");
-            let data = self.device.read(run.block, grains).await?;
+            let blocks = usize::try_from(run.blocks()).expect("at most 64");
+            let data = self.device.read(run.block, blocks).await?;
             self.device.write(to.plus(run.from), data, false).await
         });
         for copied in join_all(copies).await {
             copied?;
         }
         self.device.count(|c| c.merges_copied += 1);
-        // R10: the entry that shows them follows in a record of its own.
+        // R10: flush before the entry is logged, or a crash could expose stale blocks.
         self.inodes.flush_data(self.device.flushes_begun()).await
     }
 
-    /// Has both maps changed in one transaction. Returns how many entries it had room for.
+    /// Updates both maps in one transaction. Returns the number of entries that fitted.
     async fn move_entries(&self, merge: &Merge<'_>, moves: Vec<Move>) -> Result<u64> {
-        let (from, to) = merge.way();
+        let (from, to) = merge.direction();
         let (mut source, mut target) = (self.inodes.current(from), self.inodes.current(to));
         let (mut source_map, mut target_map) =
             (content_tree(&mut source), content_tree(&mut target));
@@ -156,7 +156,7 @@ impl Disks {
             let key = index.to_be_bytes();
             let mut store = tx.tree(from.addr);
             tree::remove(&mut store, &mut source_map, MAP_INLINE, &key).await?;
-            count(&mut source, store.nodes - held(&old));
+            add_blocks(&mut source, store.nodes - allocated(&old));
             let mut store = tx.tree(to.addr);
             let entry = joined.entry;
             if entry.block.is_none() && !entry.zero {
@@ -165,7 +165,7 @@ impl Disks {
                 let value = entry.encode();
                 tree::insert(&mut store, &mut target_map, MAP_INLINE, &key, &value).await?;
             }
-            count(&mut target, store.nodes + held(&entry) - held(&before));
+            add_blocks(&mut target, store.nodes + allocated(&entry) - allocated(&before));
             if let Some((start, len)) = joined.freed {
                 tx.free_run(start, len);
             }
@@ -176,8 +176,8 @@ impl Disks {
         tx.put_inode(from.addr, source);
         tx.put_inode(to.addr, target);
         tx.finish().await?;
-        self.note_merged(merge.lone.disk, [from, to]);
-        self.chains.update_chains([merge.lone.disk, merge.top], |chain| {
+        self.note_merged(merge.private.disk, [from, to]);
+        self.chains.update_chains([merge.private.disk, merge.top], |chain| {
             chain.set_map(from, &source_map);
             chain.set_map(to, &target_map);
             chain.invalidate_extents(&moved);
@@ -185,26 +185,26 @@ impl Disks {
         Ok(moved.len() as u64)
     }
 
-    /// Does the lower layer reach as far as the upper one, and show there wholly?
-    pub(super) fn is_level(&self, upper: FileId, lower: FileId) -> bool {
+    /// Whether both layers have the same size and the lower one is fully visible.
+    pub(super) fn sizes_match(&self, upper: FileId, lower: FileId) -> bool {
         let (above, below) = (self.inodes.current(upper), self.inodes.current(lower));
         (above.layer.visible, below.size) == (above.size, above.size)
     }
 
-    /// Has the lower layer reach exactly as far as the upper one, and all of it show there, so that
-    /// an entry means the same in both. `true`: that took a step.
-    async fn level(&self, guards: &[WriteGuard], merge: &Merge<'_>) -> Result<bool> {
-        let Merge { lone, top, upper, lower, .. } = *merge;
-        if self.is_level(upper, lower) {
+    /// Resizes the lower layer to match the upper one and makes it fully visible, so that an entry
+    /// means the same in both. Returns whether there was work to do.
+    async fn match_sizes(&self, guards: &[WriteGuard], merge: &Merge<'_>) -> Result<bool> {
+        let Merge { private, top, upper, lower, .. } = *merge;
+        if self.sizes_match(upper, lower) {
             return Ok(false);
         }
         let mut above = self.inodes.current(upper);
         let visible = above.layer.visible;
         let guard = guard_of(guards, lower)?;
-        // What is cut off here must not show after a crash: the limit that hides it is durable.
+        // Commit the limit that hides the truncated range, or a crash could expose it.
         self.store.journal().commit(&self.device).await?;
-        self.note_merged(lone.disk, [upper, lower]);
-        self.chains.invalidate_chain(lone.disk.addr);
+        self.note_merged(private.disk, [upper, lower]);
+        self.chains.invalidate_chain(private.disk.addr);
         self.chains.invalidate_chain(top.addr);
         if self.data.truncate_step(guard, lower, visible).await? {
             return Ok(true);
@@ -212,10 +212,10 @@ impl Disks {
         self.data.resize(guard, lower, visible).await?;
         self.data.resize(guard, lower, above.size).await?;
         self.inodes.write_back(guard).await?;
-        // What it took to zero a grain is known of no layer that is frozen.
+        // Zeroing the tail cached a chain for this frozen layer as if it were a top.
         self.chains.invalidate_chain(lower.addr);
-        // A crash before this record shows less of the lower layer, and there is nothing behind
-        // that. After it the zeroes behind the old end must be there.
+        // A crash before this record keeps the old limit, beyond which the lower layer is empty.
+        // After it, the zeroes beyond the old end must be durable.
         self.inodes.flush_data(self.device.flushes_begun()).await?;
         above.layer.visible = above.size;
         let mut tx = self.store.begin(2, Purpose::Metadata).await?;
@@ -225,12 +225,11 @@ impl Disks {
     }
 }
 
-/// The guard of one of the objects that are held.
 fn guard_of(guards: &[WriteGuard], id: FileId) -> Result<&WriteGuard> {
     let guard = guards.iter().find(|guard| guard.entry.addr == id.addr);
-    guard.ok_or_else(|| Error::damaged(id.addr, "two layers are one"))
+    guard.ok_or_else(|| Error::damaged(id.addr, "two layers share an address"))
 }
 
-fn count(body: &mut Inode, blocks: i64) {
-    body.blocks = body.blocks.saturating_add_signed(blocks);
+fn add_blocks(inode: &mut Inode, blocks: i64) {
+    inode.blocks = inode.blocks.saturating_add_signed(blocks);
 }

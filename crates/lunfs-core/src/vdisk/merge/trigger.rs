@@ -1,10 +1,9 @@
-//! When layers are merged: what lost its name is listed, and disks in use are looked at.
+//! Starts merges. There are two triggers:
 //!
-//! - A transaction that leaves a layer without a name and with one child lists it among the orphans
-//!   of its host. So it is merged also where nobody uses the disk, and by whoever recovers that
-//!   host.
-//! - Who uses a disk looks at its layers when it begins, and then now and then: another host may
-//!   have deleted a snapshot or the last clone beside it.
+//! - A transaction that leaves a layer unnamed with one child puts it on the host's orphan list.
+//!   It is thus merged even if the disk is idle, or by the recovering host after a crash.
+//! - A disk's user scans the chain on first use and then periodically, since another host may have
+//!   deleted a snapshot or the last sibling clone.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -20,32 +19,32 @@ use crate::store::tree;
 use crate::types::FileId;
 use crate::vdisk::Disks;
 
-/// Pause between two looks at a disk that is used here, or has a listed layer: at least, and for
-/// each of its layers, so that it is about one read a second.
-const LOOK_MIN: Duration = Duration::from_secs(60);
-const LOOK_EACH: Duration = Duration::from_secs(1);
-/// The same where another host uses the disk, which looks itself, or above a fork.
-const LOOK_ELSEWHERE: Duration = Duration::from_secs(600);
-/// Listed layers that are looked at in one round.
+/// Interval between scans of a disk: a minimum, and a time per layer that keeps the load at about
+/// one read a second.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL_PER_LAYER: Duration = Duration::from_secs(1);
+/// The interval below a fork, or if another host uses the disk and scans it itself.
+const SCAN_INTERVAL_LONG: Duration = Duration::from_secs(600);
+/// Listed layers examined per round.
 const LISTED_MAX: usize = 64;
 
-/// What is above a layer that is listed.
+/// The result of following a listed layer's children.
 #[derive(PartialEq, Eq)]
 enum Above {
-    /// The layers of one disk, and no others.
+    /// They lead to exactly one disk.
     Disk(FileId),
-    /// It is gone, or has a name, or there is more than one way up from a layer without a name:
-    /// whoever takes the last but one away lists that one.
+    /// The layer is freed or named, or the path forks at an unnamed layer. That layer is listed
+    /// itself when its fork ends.
     Nothing,
-    /// A snapshot with more than one way up. Whoever takes the last but one away sees the name and
-    /// lists nothing: what is below has to be looked at again.
+    /// The path forks at a snapshot. A named layer is not listed when its fork ends, so this one
+    /// must be polled.
     Fork,
-    /// Somebody is just changing it.
+    /// A concurrent change interrupted the walk.
     Unknown,
 }
 
 impl Disks {
-    /// Begins to merge what can be merged, unless that is under way.
+    /// Starts the merges that are due, unless one is running.
     pub(crate) fn merge_if_due(&self) {
         let is_due = self.store.has_orphans()
             || !self.chains.merge_schedule.borrow().disks_due(self.device.now()).is_empty();
@@ -54,24 +53,24 @@ impl Disks {
                 if let Err(e) = disks.merge_due().await
                     && e.kind != Kind::Stopped
                 {
-                    tracing::warn!(event = "merge", error = %e, "layers stay for now");
+                    tracing::warn!(event = "merge", error = %e, "merging postponed");
                 }
             });
         }
     }
 
     async fn merge_due(&self) -> Result<()> {
-        let _alone = self.merging.lock().await;
+        let _merging = self.merging.lock().await;
         for layer in self.listed_layers().await? {
             if self.lifecycle.is_closing() {
                 return Ok(());
             }
             let next = match self.merge_above(layer).await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
-                // One that is damaged keeps no other one.
+                // A corrupt layer must not block the others.
                 Err(e) => {
-                    tracing::warn!(event = "merge", layer = %layer.addr, error = %e, "it stays");
-                    Some(LOOK_ELSEWHERE)
+                    tracing::warn!(event = "merge", layer = %layer.addr, error = %e, "postponed");
+                    Some(SCAN_INTERVAL_LONG)
                 }
                 Ok(next) => next,
             };
@@ -88,38 +87,39 @@ impl Disks {
         }
         let due = self.chains.merge_schedule.borrow().disks_due(self.device.now());
         for disk in due {
-            self.merge_or_put_off(disk).await?;
+            self.merge_and_reschedule(disk).await?;
         }
         Ok(())
     }
 
-    /// Merges what is above a listed layer, and says when to look at it again. `None`: it needs to
-    /// be listed no more.
+    /// Merges the disk above a listed layer. Returns the delay until the next scan, or `None` to
+    /// unlist the layer.
     async fn merge_above(&self, layer: FileId) -> Result<Option<Duration>> {
         let next = match self.above(layer).await? {
-            Above::Disk(disk) => self.merge_or_put_off(disk).await?,
-            Above::Nothing | Above::Unknown => LOOK_MIN,
-            // It may stay for as long as the volume does.
-            Above::Fork => LOOK_ELSEWHERE,
+            Above::Disk(disk) => self.merge_and_reschedule(disk).await?,
+            Above::Nothing | Above::Unknown => SCAN_INTERVAL_MIN,
+            // A fork may last indefinitely.
+            Above::Fork => SCAN_INTERVAL_LONG,
         };
         let is_needed = self.above(layer).await? != Above::Nothing;
         Ok(is_needed.then_some(next))
     }
 
-    /// Merges the layers of a disk, and says when to look at it again. One that cannot be merged
-    /// keeps no other one.
-    async fn merge_or_put_off(&self, disk: FileId) -> Result<Duration> {
+    /// Merges a disk's layers and returns the delay until the next scan. Failures are logged, so
+    /// that they do not block other disks.
+    async fn merge_and_reschedule(&self, disk: FileId) -> Result<Duration> {
         if self.lifecycle.is_closing() {
-            return Ok(LOOK_MIN);
+            return Ok(SCAN_INTERVAL_MIN);
         }
         let next = match self.merge_disk(disk).await {
             Err(e) if e.kind == Kind::Stopped => return Err(e),
-            Err(e) if e.kind == Kind::Busy => LOOK_ELSEWHERE,
+            Err(e) if e.kind == Kind::Busy => SCAN_INTERVAL_LONG,
             Err(e) => {
-                tracing::warn!(event = "merge", disk = %disk.addr, error = %e, "its layers stay");
-                LOOK_MIN
+                tracing::warn!(event = "merge", disk = %disk.addr, error = %e, "postponed");
+                SCAN_INTERVAL_MIN
             }
-            Ok(layers) => LOOK_MIN.max(LOOK_EACH * u32::try_from(layers).unwrap_or(u32::MAX)),
+            Ok(layers) => SCAN_INTERVAL_MIN
+                .max(SCAN_INTERVAL_PER_LAYER * u32::try_from(layers).unwrap_or(u32::MAX)),
         };
         let mut merge_schedule = self.chains.merge_schedule.borrow_mut();
         merge_schedule.disks.remove(&disk);
@@ -129,7 +129,7 @@ impl Disks {
         Ok(next)
     }
 
-    /// Layers that are listed here, and whose time has come.
+    /// The layers on this host's orphan list that are due.
     async fn listed_layers(&self) -> Result<Vec<FileId>> {
         let own = self.store.orphan_list();
         let _guard = self.locks.acquire(own).await?;
@@ -170,7 +170,7 @@ impl Disks {
         }
     }
 
-    /// What is above a listed layer. But for that layer it is a hint: nothing is held meanwhile.
+    /// Follows the children of a listed layer. They are read unlocked, so the result is a hint.
     async fn above(&self, layer: FileId) -> Result<Above> {
         let (lock, _) = self.locks.read_inode_lock(layer.addr).await?;
         let is_there =
@@ -178,23 +178,23 @@ impl Disks {
         if !lock.as_ref().is_some_and(is_there) {
             return Ok(Above::Nothing);
         }
-        let mut body = match self.layer_now(layer).await {
+        let mut inode = match self.read_or_acquire_layer(layer).await {
             Err(e) if e.kind == Kind::Stale => return Ok(Above::Nothing),
-            body => body?,
+            inode => inode?,
         };
-        if body.layer.names > 0 {
+        if inode.layer.names > 0 {
             return Ok(Above::Nothing);
         }
         for _ in 0..=LAYERS_MAX {
-            let Some(child) = body.layer.only_child() else {
-                if body.layer.names > 0 && body.layer.children > 1 {
+            let Some(child) = inode.layer.only_child() else {
+                if inode.layer.names > 0 && inode.layer.children > 1 {
                     return Ok(Above::Fork);
                 }
-                let disk = body.layer.disk.filter(|_| body.layer.children == 0);
+                let disk = inode.layer.disk.filter(|_| inode.layer.children == 0);
                 return Ok(disk.map_or(Above::Nothing, |disk| Above::Disk(disk.into())));
             };
             match self.chains.peek_layer(child).await {
-                Some(above) => body = above,
+                Some(above) => inode = above,
                 None => return Ok(Above::Unknown),
             }
         }

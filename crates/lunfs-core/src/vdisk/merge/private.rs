@@ -1,14 +1,14 @@
-//! Which layers one disk has for itself: nobody else reads them, or can come to.
+//! Finds the private layers of a disk: those that no other disk can reach.
 //!
 //! ```text
-//!   disk --> T --> 3 --> 2 --> 1 --> ...      T, 3 and 2 are the disk's alone
+//!   disk --> T --> 3 --> 2 --> 1 --> ...      T, 3 and 2 are private
 //!                              ^
 //!   another disk -------> T ---+
 //! ```
 //!
-//! A layer gets another child only under the lock of a disk whose stack or table has it. So what
-//! was found once stays so as long as this host keeps that lock, if it makes no clone itself; and
-//! both can be seen.
+//! A layer gains a child only under the lock of a disk whose chain or snapshot table contains it.
+//! The result thus holds while this host keeps that lock and creates no clone; `may_merge` checks
+//! both.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -25,97 +25,97 @@ use crate::types::FileId;
 use crate::vdisk::Disks;
 use crate::vdisk::snapshot::decode;
 
-/// Bodies that are read at once, at most.
+/// Maximum number of concurrent inode reads.
 const READS_MAX: usize = 64;
-/// Snapshots that are read at a time.
+/// Snapshots per table scan.
 const BATCH: usize = 256;
 
-/// The layers of one disk that no other one has.
-pub(super) struct Lone {
+/// The private part of a disk's chain.
+pub(super) struct PrivateChain {
     pub disk: FileId,
     pub top: FileId,
-    /// Those below the top, from above.
-    pub below: Vec<LoneLayer>,
-    /// Layers below the top, with those of others.
+    /// Private backing layers, nearest first.
+    pub below: Vec<PrivateLayer>,
+    /// Length of the whole backing chain.
     pub depth: usize,
-    /// Generation of the disk's lock since then.
+    /// Generation of the disk's lock at the scan.
     generation: Version,
-    /// How often a layer had got another child here.
+    /// The store's count of newly shared layers at the scan.
     shared: u64,
 }
 
-pub(super) struct LoneLayer {
+pub(super) struct PrivateLayer {
     pub id: FileId,
     /// The snapshot that names it.
     pub name: Option<Vec<u8>>,
 }
 
-impl Lone {
-    /// Is there anything to merge?
+impl PrivateChain {
+    /// Whether any private layer is unnamed.
     pub fn is_mergeable(&self) -> bool {
         self.below.iter().any(|layer| layer.name.is_none())
     }
 }
 
 impl Disks {
-    /// The layers that a disk has for itself. `None`: it is gone. Busy: another host uses it.
-    pub(super) async fn lone_layers(&self, disk: FileId) -> Result<Option<Lone>> {
-        let (mut lone, ids, named) = {
+    /// Scans a disk's chain. `None` if it was deleted; fails with `Busy` if another host uses it.
+    pub(super) async fn private_layers(&self, disk: FileId) -> Result<Option<PrivateChain>> {
+        let (mut private, ids, named) = {
             let (_guard, top, _top) = match self.chains.lock_disk(disk).await {
                 Err(e) if e.kind == Kind::Stale => return Ok(None),
                 held => held?,
             };
-            let body = self.inodes.current(disk);
-            if body.nlink == 0 {
+            let inode = self.inodes.current(disk);
+            if inode.nlink == 0 {
                 return Ok(None);
             }
-            self.chains.ensure_no_other_user(&body).await?;
+            self.chains.ensure_no_other_user(&inode).await?;
             let generation = self.locks.table.generation(disk.addr).unwrap_or_default();
             let ids = self.chains.chain(top).await?.ids();
             let (below, depth, shared) = (Vec::new(), ids.len(), self.store.layers_shared.get());
-            let lone = Lone { disk, top, below, depth, generation, shared };
-            (lone, ids, self.named_layers(disk).await?)
+            let private = PrivateChain { disk, top, below, depth, generation, shared };
+            (private, ids, self.named_layers(disk).await?)
         };
-        let mut above = lone.top;
+        let mut above = private.top;
         let mut rest = ids.as_slice();
         let mut count = 1;
         while !rest.is_empty() {
-            let (some, behind) = rest.split_at(count.min(rest.len()));
-            let bodies = join_all(some.iter().map(|id| self.layer_now(*id))).await;
-            for (id, body) in some.iter().zip(bodies) {
+            let (batch, tail) = rest.split_at(count.min(rest.len()));
+            let inodes = join_all(batch.iter().map(|id| self.read_or_acquire_layer(*id))).await;
+            for (id, inode) in batch.iter().zip(inodes) {
                 let name = named.get(id).cloned();
-                match body {
-                    Ok(body) if is_lone(&body.layer, above, name.is_some()) => {}
-                    // Without the guards of the disk it may be gone. Whoever needs it will find
-                    // out.
-                    Ok(_) | Err(_) => return Ok(Some(lone)),
+                match inode {
+                    Ok(inode) if is_private(&inode.layer, above, name.is_some()) => {}
+                    // The disk is unlocked, so the layer may be gone. Real errors surface when it
+                    // is read.
+                    Ok(_) | Err(_) => return Ok(Some(private)),
                 }
-                lone.below.push(LoneLayer { id: *id, name });
+                private.below.push(PrivateLayer { id: *id, name });
                 above = *id;
             }
-            (rest, count) = (behind, (count * 2).min(READS_MAX));
+            (rest, count) = (tail, (count * 2).min(READS_MAX));
         }
-        Ok(Some(lone))
+        Ok(Some(private))
     }
 
-    /// Is all of it as it was? The caller has the guards of disk, top and both layers.
+    /// Whether the scan still holds. The caller holds the guards of disk, top and both layers.
     pub(super) fn may_merge(
         &self,
-        lone: &Lone,
+        private: &PrivateChain,
         top: FileId,
         (upper, lower): (FileId, FileId),
     ) -> bool {
-        let disk = self.inodes.current(lone.disk);
+        let disk = self.inodes.current(private.disk);
         let (above, below) = (self.inodes.current(upper).layer, self.inodes.current(lower).layer);
         disk.nlink > 0
             && disk.top == Some(top.into())
-            && self.locks.table.generation(lone.disk.addr) == Some(lone.generation)
-            && self.store.layers_shared.get() == lone.shared
+            && self.locks.table.generation(private.disk.addr) == Some(private.generation)
+            && self.store.layers_shared.get() == private.shared
             && above.below == Some(lower.into())
-            && is_lone(&below, upper, false)
+            && is_private(&below, upper, false)
     }
 
-    /// Layers that the snapshots of a disk name, whose guard the caller has.
+    /// The snapshot names of a disk, by layer. The caller holds its guard.
     pub(in crate::vdisk) async fn named_layers(
         &self,
         disk: FileId,
@@ -135,9 +135,9 @@ impl Disks {
         }
     }
 
-    /// The body of a layer with all that anybody has counted. On the disk it is so only where
-    /// nobody holds the lock.
-    pub(super) async fn layer_now(&self, id: FileId) -> Result<Inode> {
+    /// Reads a layer with current reference counts. The copy on the LUN is current only if the lock
+    /// is free; otherwise this acquires it.
+    pub(super) async fn read_or_acquire_layer(&self, id: FileId) -> Result<Inode> {
         let known =
             self.locks.table.find_exact(id.into()).is_some_and(|entry| entry.held().is_some());
         if !known {
@@ -145,9 +145,9 @@ impl Disks {
             if let Some(lock) = lock.filter(|lock| lock.generation.birth == id.birth)
                 && judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot))
                     == Judged::Free
-                && let Some(body) = self.chains.decode_layer(id.into(), &lock, &bytes)?
+                && let Some(inode) = self.chains.decode_layer(id.into(), &lock, &bytes)?
             {
-                return Ok(body);
+                return Ok(inode);
             }
         }
         let _guard = self.locks.acquire(id).await?;
@@ -155,7 +155,7 @@ impl Disks {
     }
 }
 
-/// Does nobody have a layer but the one above it, and the disk that names it?
-fn is_lone(layer: &Layer, above: FileId, is_named: bool) -> bool {
+/// Whether a layer is referenced only by `above` and, if named, by one snapshot.
+fn is_private(layer: &Layer, above: FileId, is_named: bool) -> bool {
     layer.frozen && layer.names == u32::from(is_named) && layer.only_child() == Some(above.into())
 }
