@@ -285,6 +285,13 @@ pub(crate) struct Unrecovered {
 const WAITER_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Unrecovered {
+    /// Records a further failure. A kept claim is final: its replay write may still land.
+    fn update(&mut self, failure: Unrecovered) {
+        if self.retry != Retry::ClaimKept {
+            *self = Unrecovered { since: self.since, ..failure };
+        }
+    }
+
     /// The error for an operation that has waited since `began`, if it should give up. The fault
     /// may have been fixed since the last attempt, so a retry is scheduled first.
     fn obstacle(&mut self, began: Instant, now: Instant, timeout: Duration) -> Option<Error> {
@@ -317,9 +324,11 @@ impl Membership {
     pub(super) fn note_failure(&self, dead: &Heartbeat, retry: Retry, why: Error) {
         let now = self.device.now();
         let mut unrecovered = self.unrecovered.borrow_mut();
-        let since = unrecovered.get(&holder_of(dead)).map_or(now, |before| before.since);
-        let failed = Unrecovered { retry, since, last: now, why };
-        let _ = unrecovered.insert(holder_of(dead), failed);
+        let failure = Unrecovered { retry, since: now, last: now, why };
+        match unrecovered.get_mut(&holder_of(dead)) {
+            Some(earlier) => earlier.update(failure),
+            None => drop(unrecovered.insert(holder_of(dead), failure)),
+        }
     }
 
     /// Forgets the failed fence of a host that has resumed its heartbeats. A kept claim remains.
@@ -353,5 +362,28 @@ impl Membership {
         let unrecovered = self.unrecovered.borrow();
         let kept = unrecovered.iter().find(|(_, failed)| failed.retry == Retry::ClaimKept);
         kept.map(|(dead, _)| dead.slot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A host with a blocked heartbeat fences silent hosts concurrently with its takeovers. If such
+    /// a fence failed after the takeover had kept its claim, the claim was scheduled for a retry,
+    /// and the slot could be freed while the failed replay write was still pending.
+    #[test]
+    fn a_later_failure_does_not_schedule_a_kept_claim_for_a_retry() {
+        let failure = |retry, at| Unrecovered {
+            retry,
+            since: Instant(at),
+            last: Instant(at),
+            why: Kind::Io.into(),
+        };
+        let mut state = failure(Retry::At(Instant(2)), 1);
+        state.update(failure(Retry::ClaimKept, 3));
+        state.update(failure(Retry::At(Instant(5)), 4));
+        assert_eq!(state.retry, Retry::ClaimKept);
+        assert_eq!((state.since, state.last), (Instant(1), Instant(3)));
     }
 }
