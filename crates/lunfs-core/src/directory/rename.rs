@@ -164,7 +164,7 @@ impl Directories {
         let kind = FileKind::of(from_inode.kind).ok_or(Kind::Stale)?;
         let to_inode = op.to.map(|to| self.inodes.current(to));
         op.ensure_replaceable(kind, to_inode.as_ref())?;
-        let snapshots = match op.to.filter(|_| op.mode == RenameMode::Replace) {
+        let snapshots = match op.to.filter(|_| op.mode.replaces()) {
             // A damaged snapshot table must not prevent replacement.
             Some(to) => self.snapshots_of_last_name(to).await.unwrap_or_default(),
             None => Vec::new(),
