@@ -21,26 +21,23 @@ use crate::{root, shell};
 
 /// Path prefixes of the code that is mutated: the code in which a bug loses data.
 const CHANGED: &[&str] = &[
-    // Journal.
+    // Journal and allocation.
     "device/",
+    "file/orphans.rs",
     "journal/",
-    "meta.rs",
-    "transaction.rs",
-    // Recovery.
+    "store/",
+    // Recovery and locks.
     "join",
     "leave.rs",
+    "lock/",
     "membership/",
-    "service.rs",
-    // Locks.
-    "lock",
-    // Allocation.
-    "allocate",
-    "orphans.rs",
+    "tasks.rs",
+    "upcalls.rs",
     // Data path and merging.
-    "data",
-    "disk/merge",
-    "inode.rs",
-    "view.rs",
+    "chain/",
+    "data/",
+    "inode/",
+    "vdisk/merge",
 ];
 const CHECK_ROUNDS_MAX: u32 = 20;
 const SWITCH: &str = include_str!("switch.rs");

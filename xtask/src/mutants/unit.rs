@@ -21,6 +21,10 @@ impl UnitTests {
         let tree = syn::parse_file(text).with_context(|| format!("cannot parse {path}"))?;
         let module = path.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
         let is_test_file = module.contains("::tests");
+        // Tests may use test-only items outside their own module.
+        for (at, attribute) in text.match_indices("#[cfg(test)]") {
+            edits.replace(at..at + attribute.len(), 0, "");
+        }
         self.items(&module, is_test_file, &tree.items, edits);
         Ok(())
     }
@@ -44,7 +48,6 @@ impl UnitTests {
     }
 
     fn module(&mut self, parent: &str, module: &ItemMod, edits: &mut Edits) {
-        remove(&module.attrs, edits);
         if matches!(module.vis, Visibility::Inherited) {
             edits.open(range(&module.mod_token).start, 0, "pub(crate) ");
         }
@@ -72,7 +75,7 @@ impl UnitTests {
     }
 }
 
-/// Removes `#[test]` and `#[cfg(test)]`.
+/// Removes `#[test]`.
 fn remove(attributes: &[Attribute], edits: &mut Edits) {
     for attribute in attributes.iter().filter(|a| is_test(std::slice::from_ref(a))) {
         edits.replace(range(attribute), 0, "");
