@@ -48,8 +48,10 @@ impl UnitTests {
     }
 
     fn module(&mut self, parent: &str, module: &ItemMod, edits: &mut Edits) {
-        if matches!(module.vis, Visibility::Inherited) {
-            edits.open(range(&module.mod_token).start, 0, "pub(crate) ");
+        match &module.vis {
+            Visibility::Inherited => edits.open(range(&module.mod_token).start, 0, "pub(crate) "),
+            Visibility::Restricted(old) => edits.replace(range(old), 0, "pub(crate)"),
+            Visibility::Public(_) => {}
         }
         if let Some((_, items)) = &module.content {
             self.items(&format!("{parent}::{}", module.ident), true, items, edits);
