@@ -13,7 +13,7 @@
 //! | journal record | its locks are held; they, its data and all earlier records are durable |
 //! | checkpoint write | the image is in a durable record, and the block has not been reused |
 //! | journal tail | all images before it are checkpointed and durable |
-//! | lock release | all images and data under the lock are checkpointed and durable |
+//! | lock release | its images are checkpointed; they and its acknowledged data are durable |
 //! | replay write | the LUN was flushed after the claim |
 //! | claim handed back | no replay write has failed or is in flight |
 //! | slot freed | all writes on behalf of that slot are durable |
@@ -226,7 +226,12 @@ impl Writer {
         lock: BlockNo,
         lock_of: &dyn Fn(u64) -> Option<BlockNo>,
     ) -> Result<(), String> {
-        let is_covered = |write: &&Write| write.file().and_then(lock_of) == Some(lock);
+        // A completed write of a failed operation may stay volatile, such as the zeroes beyond the
+        // end of a file that then found no space to grow.
+        let is_covered = |write: &&Write| {
+            (write.completed_after.is_none() || write.acknowledged.is_some())
+                && write.file().and_then(lock_of) == Some(lock)
+        };
         if let Some(write) = self.writes(Purpose::Data).find(is_covered) {
             return Err(format!("data is volatile at the release of lock {lock}: {write}"));
         }
