@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
-use crate::{Ending, root, shell};
+use crate::{TaskResult, root, shell};
 
 /// Options of `cargo xtask fuzz`.
 #[derive(Args)]
@@ -48,10 +48,10 @@ pub struct Run {
 }
 
 /// Runs the selected targets; fails if any has a finding.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     let runs = fuzz(options.target.as_deref(), options.seconds)?;
     let is_good = runs.iter().all(|run| run.findings == 0);
-    Ok(if is_good { Ending::Passed } else { Ending::Failed })
+    Ok(if is_good { TaskResult::Passed } else { TaskResult::Failed })
 }
 
 /// Builds and runs one target, or all, for `seconds` each.

@@ -52,7 +52,7 @@ enum Task {
 }
 
 /// The result of a task that ran without an internal error.
-enum Ending {
+enum TaskResult {
     Passed,
     Failed,
     CouldNotRun,
@@ -74,9 +74,9 @@ fn main() -> ExitCode {
         Task::ProveGuest(options) => prove::guest::run_init(&options),
     };
     match result {
-        Ok(Ending::Passed) => ExitCode::SUCCESS,
-        Ok(Ending::Failed) => ExitCode::FAILURE,
-        Ok(Ending::CouldNotRun) => ExitCode::from(2),
+        Ok(TaskResult::Passed) => ExitCode::SUCCESS,
+        Ok(TaskResult::Failed) => ExitCode::FAILURE,
+        Ok(TaskResult::CouldNotRun) => ExitCode::from(2),
         Err(error) => {
             eprintln!("xtask: {error:#}");
             ExitCode::FAILURE

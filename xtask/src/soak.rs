@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::prove::{world, writer};
-use crate::{Ending, fuzz, shell};
+use crate::{TaskResult, fuzz, shell};
 
 /// Each search with its share of the time in percent. The enumeration always runs to completion,
 /// and the swarm gets the time that is left.
@@ -40,7 +40,7 @@ enum Search {
 }
 
 /// Runs the selected searches. One that cannot run on this machine counts as failed.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     let started = Instant::now();
     for (search, percent) in SEARCHES {
         let share = match options.only {
@@ -51,7 +51,7 @@ pub fn run(options: &Options) -> Result<Ending> {
         let left = options.hours.saturating_sub(started.elapsed());
         shell::run(&mut command(search, share.min(left), options)?)?;
     }
-    Ok(Ending::Passed)
+    Ok(TaskResult::Passed)
 }
 
 fn command(search: Search, time: Duration, options: &Options) -> Result<Command> {

@@ -11,7 +11,7 @@ use clap::Args;
 
 use crate::jobs::{self, Finished, Job};
 use crate::prove::world;
-use crate::{Ending, deny, in_ci, root, shell, tidy, tools};
+use crate::{TaskResult, deny, in_ci, root, shell, tidy, tools};
 
 /// Which parts to run.
 #[derive(Args)]
@@ -89,7 +89,7 @@ struct Summary {
 
 /// Runs the parts in order and prints their times. Continues after a failure, so that one run
 /// reports all problems.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     let (parts, slices) = select(options)?;
     let mut summary = Summary::default();
     let began = Instant::now();
@@ -112,8 +112,8 @@ pub fn run(options: &Options) -> Result<Ending> {
     let planned = if options.deep { PLANNED_DEEP } else { PLANNED };
     println!("{:24}{:8.1}{planned:8}  for all parts", "sum", began.elapsed().as_secs_f64());
     let (verdict, result) = match summary.failed {
-        0 => ("PASS".into(), Ending::Passed),
-        failed => (format!("FAIL: {failed} parts"), Ending::Failed),
+        0 => ("PASS".into(), TaskResult::Passed),
+        failed => (format!("FAIL: {failed} parts"), TaskResult::Failed),
     };
     println!("xtask test: {verdict}");
     Ok(result)
@@ -203,8 +203,8 @@ fn clippy() -> Result<String> {
 
 fn tidy() -> Result<String> {
     match tidy::run()? {
-        Ending::Passed => Ok(String::new()),
-        Ending::Failed | Ending::CouldNotRun => bail!("see the findings above"),
+        TaskResult::Passed => Ok(String::new()),
+        TaskResult::Failed | TaskResult::CouldNotRun => bail!("see the findings above"),
     }
 }
 

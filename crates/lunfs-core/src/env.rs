@@ -55,7 +55,7 @@ pub enum IoError {
     Failed(String),
     /// The lease expired before submission. The request had no effect.
     #[error("not submitted: the lease has expired")]
-    TooLate,
+    LeaseExpired,
     /// An explicit or implied flush failed. Writes completed since the last successful flush may be
     /// lost, even if later flushes succeed. The request itself may have taken effect.
     #[error("unflushed writes may be lost: {0}")]
@@ -138,9 +138,9 @@ pub struct FenceError(pub String);
 /// Makes sure that a host can no longer write.
 pub trait Fence {
     /// Acquires the liveness lock of `slot`. `false`: another process holds it.
-    fn enter(&self, slot: SlotNo) -> Result<bool, FenceError>;
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError>;
     /// Releases the liveness lock of a slot that this process does not occupy.
-    fn leave(&self, slot: SlotNo);
+    fn release_liveness_lock(&self, slot: SlotNo);
     /// Probes the liveness lock of `slot`.
     fn process_state(&self, slot: SlotNo) -> ProcessState;
     /// Whether the liveness locks of all slots except `own` are free.
@@ -153,7 +153,7 @@ pub trait Fence {
     fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>>;
     /// Waits a bounded time for the process of `victim` to exit, without killing it. Its liveness
     /// lock is free or ours. `Ok` is as good as a fence.
-    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>>;
+    fn wait_for_exit(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>>;
     /// Whether another process blocks the heartbeat of `victim`, the sector at `at`, by holding the
     /// lock of its write unit. `false` if the victim itself holds such a lock within `slots`: a
     /// running process does so only for one write.

@@ -142,7 +142,7 @@ impl From<Kind> for Error {
 impl From<IoError> for Error {
     fn from(e: IoError) -> Error {
         match e {
-            IoError::TooLate => Error::new(Kind::Stopped, e.to_string()),
+            IoError::LeaseExpired => Error::new(Kind::Stopped, e.to_string()),
             IoError::InDoubt(_)
             | IoError::Stray(_)
             | IoError::StrayUnit(_)

@@ -3,7 +3,7 @@
 use lunfs_format::{
     BLOCK, Block, BlockNo, COMPAT_SERIALS, Content, DOORBELLS, Doorbell, FileKind, Geometry, Group,
     HEARTBEAT_START, Heartbeat, INIT_LIMIT_LOCK, Incarnation, Inode, Lock, LockMode, LockObject,
-    Lvb, RECORD, RENAME_LOCK, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock, Timing, Tree, Version,
+    Lvb, RENAME_LOCK, SECTOR, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock, Timing, Tree, Version,
     VolumeId, stored_checksum,
 };
 
@@ -41,7 +41,7 @@ fn lock(object: LockObject, birth: u64, lvb: Lvb, payload: u64, nonce: u64) -> L
 /// Encodes a lock sector, padded to a block.
 pub(crate) fn lock_block(volume: VolumeId, at: BlockNo, lock: &Lock) -> Vec<u8> {
     let mut block = vec![0; BLOCK];
-    block[..RECORD].copy_from_slice(&lock.encode(volume, at)[..]);
+    block[..SECTOR].copy_from_slice(&lock.encode(volume, at)[..]);
     block
 }
 
@@ -191,11 +191,11 @@ fn empty_slots(env: &Env, sb: &Superblock) -> Vec<u8> {
     for slot in (0..geometry.slot_count).map(SlotNo) {
         let at = geometry.slot_len() * slot.0 as usize;
         let heartbeat = Heartbeat::free(slot, Incarnation(1), env.rng.next());
-        bytes[at..at + RECORD].copy_from_slice(&heartbeat.encode(sb.volume)[..]);
+        bytes[at..at + SECTOR].copy_from_slice(&heartbeat.encode(sb.volume)[..]);
         for entry in 0..DOORBELLS {
             let at = at + step * (entry as usize + 1);
             let bell = Doorbell::empty(env.rng.next());
-            bytes[at..at + RECORD].copy_from_slice(&bell.encode(sb.volume, slot, entry)[..]);
+            bytes[at..at + SECTOR].copy_from_slice(&bell.encode(sb.volume, slot, entry)[..]);
         }
     }
     bytes

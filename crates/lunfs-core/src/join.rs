@@ -25,7 +25,7 @@ use crate::format::{empty_directory, lock_block, read_superblock};
 use crate::journal::replay::newest_header;
 use crate::lock::state::{acquired, prepared};
 use crate::lock::table::LockId;
-use crate::membership::{Intent, Unfit};
+use crate::membership::{Intent, UnusableSlots};
 use crate::store::journal::Journal;
 use crate::types::{Boxed, FileId, MountOptions};
 use crate::volume::Volume;
@@ -37,7 +37,7 @@ impl Volume {
             if options.name.is_empty() || options.name.len() > 64 {
                 return Err(Error::new(Kind::Invalid, "a host name has 1 to 64 bytes"));
             }
-            let mut unfit = Unfit::new();
+            let mut unfit = UnusableSlots::new();
             loop {
                 let joined = Volume::join(env.clone(), options.clone(), &mut unfit).await?;
                 if let Some(volume) = joined {
@@ -53,22 +53,22 @@ impl Volume {
     async fn join(
         env: Env,
         options: MountOptions,
-        unfit: &mut Unfit,
+        unfit: &mut UnusableSlots,
     ) -> Result<Option<Rc<Volume>>> {
         let sb = read_superblock(&env).await?;
         let device = Device::new(env, sb.logical_block);
         // There is no lease without a slot; the only write until then acquires the slot.
         device.set_lease(Instant::FAR);
         let volume = Volume::new(sb, device, options);
-        let joined = volume.members.take_slot(unfit).await?;
+        let joined = volume.members.acquire_slot(unfit).await?;
         volume.store.set_slot(joined.slot);
         tracing::info!(event = "joining", slot = joined.slot.0, incarnation = joined.incarnation.0);
         let setup = Box::pin(async {
             let done = volume.set_up(joined.journal).await;
-            if matches!(done, Ok(true)) || volume.device.stopped().is_some() {
+            if matches!(done, Ok(true)) || volume.device.stop_reason().is_some() {
                 return done;
             }
-            volume.members.give_slot_back().await?;
+            volume.members.abort_join().await?;
             match done {
                 Err(e)
                     if joined.journal.is_some() && matches!(e.kind, Kind::Corrupt | Kind::Io) =>
@@ -94,7 +94,7 @@ impl Volume {
                 volume.drain_heartbeats(heartbeats).await.map(|()| true)
             }
             Either::Left((done, _)) => done,
-            Either::Right(((), setup)) => match volume.device.stopped() {
+            Either::Right(((), setup)) => match volume.device.stop_reason() {
                 Some(why) => Err(Error::new(Kind::Stopped, why)),
                 None => setup.await,
             },
@@ -122,7 +122,7 @@ impl Volume {
                 .device
                 .self_fence("a heartbeat of this host has been hanging for 30 s"));
         }
-        self.device.stopped().map_or(Ok(()), |why| Err(Error::new(Kind::Stopped, why)))
+        self.device.stop_reason().map_or(Ok(()), |why| Err(Error::new(Kind::Stopped, why)))
     }
 
     /// Advances from Joining to Live, under the lease. Returns `false` if there was no space for a
@@ -131,7 +131,7 @@ impl Volume {
         // From here on the slot names the process to kill if this host hangs.
         self.members.announce(self.members.intent.get()).await?;
         let seen = self.members.region.scan(&self.device).await?;
-        self.members.refuse_twin(&seen)?;
+        self.members.resolve_concurrent_join(&seen)?;
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {
             self.members.observe(heartbeat, self.device.now());
         }
@@ -146,7 +146,7 @@ impl Volume {
                 made => made?,
             },
         };
-        let location = self.members.journal_place(group);
+        let location = self.members.journal_location(group);
         let header = newest_header(&self.device, &location).await?;
         let orphans = group.plus(JOURNAL_ORPHANS);
         if header.is_none() {
@@ -174,7 +174,7 @@ impl Volume {
         .await?;
         self.store.set_journal(journal);
         self.members.has_journal.set(true);
-        self.members.recover_strangers(&seen).await?;
+        self.members.recover_foreign_hosts(&seen).await?;
         self.members.progress.set(1);
         self.members.announce(Intent { state: HeartbeatState::Live, journal: Some(group) }).await?;
         Ok(true)

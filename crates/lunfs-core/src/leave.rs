@@ -15,7 +15,7 @@ impl Volume {
         Box::pin(async move {
             // Refuse new operations and drain those in flight: nothing may be acknowledged that the
             // final checkpoint does not include.
-            self.lifecycle.reach(Phase::Closing);
+            self.lifecycle.advance_to(Phase::Closing);
             loop {
                 let done = self.lifecycle.tasks_done.notified();
                 if self.lifecycle.tasks.get() == 0 && self.lifecycle.operations.get() == 0 {
@@ -24,7 +24,7 @@ impl Volume {
                 select(std::pin::pin!(done), Box::pin(self.device.until_stopped())).await;
                 self.device.wait_for_lease().await?;
             }
-            self.lifecycle.reach(Phase::Drained);
+            self.lifecycle.advance_to(Phase::Drained);
             // Exclude the write-back task: it would retry a failed write-back, and might find space
             // while the slot is being freed.
             let _writing_back = self.writing_back.lock().await;
@@ -37,7 +37,7 @@ impl Volume {
                 self.store.journal().checkpoint(&self.device).await?;
             }
             self.device.flush().await?;
-            if let Leaving::Stop(dead) = leaving(self.members.kept_claim()) {
+            if let Leaving::SelfFence(dead) = leaving(self.members.kept_claim()) {
                 let own = match &written {
                     Ok(()) => "all changes of this host are durable".to_owned(),
                     Err(e) => format!("some changes of this host are not durable: {e}"),
@@ -47,7 +47,7 @@ impl Volume {
             self.members.leave_slot().await?;
             tracing::info!(event = "unmounted", slot = self.members.slot().0);
             // No further write may reach the LUN: another host may already own the slot.
-            self.lifecycle.reach(Phase::Ended);
+            self.lifecycle.advance_to(Phase::Ended);
             self.device.close();
             self.lifecycle.ending.notify_waiters();
             written

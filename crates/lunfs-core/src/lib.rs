@@ -28,7 +28,6 @@
 //! Rules R1..R14 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
-mod api;
 mod base;
 mod chain;
 pub mod check;
@@ -60,7 +59,7 @@ mod volume;
 
 pub use counters::Counters;
 pub use data::DataPath;
-pub use data::direct::{Piece, Transfer};
+pub use data::direct::{DirectIo, Segment};
 pub use device::settle;
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
@@ -73,21 +72,21 @@ pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
 pub use interrupt::Interrupt;
 pub use lunfs_format::Access;
-pub use membership::{claim, exit_record, keep_hosts_out, liveness};
+pub use membership::{claim, exclude_hosts, exit_record, liveness};
 pub use overlay::Overlay;
 pub use range_lock::FileLocks;
 pub use range_lock::RangeRequest;
-pub use range_lock::owners::Turn;
+pub use range_lock::owners::LockWaiter;
 pub use resignature::{mark_slots_dead, resignature};
 pub use store::Store;
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,
-    MountOptions, New, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,
+    MountOptions, NewFile, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,
 };
 pub use vdisk::Disks;
 pub use vdisk::diff::Change;
-pub use vdisk::map::{Mapped, Said};
-pub use vdisk::moment::{Moment, Page};
+pub use vdisk::map::{Mapping, MappingSource};
 pub use vdisk::snapshot::{DISKS_AT_ONCE_MAX, SnapshotStatus};
 pub use vdisk::space::{DiskSpace, SnapshotSpace};
+pub use vdisk::version::{DiskVersion, Page};
 pub use volume::Volume;

@@ -89,7 +89,7 @@ impl Lifecycle {
 
     /// Advances to `phase`, never back: a failed unmount can be retried, but does not resume
     /// service.
-    pub fn reach(&self, phase: Phase) {
+    pub fn advance_to(&self, phase: Phase) {
         self.phase.set(self.phase.get().max(phase));
     }
 

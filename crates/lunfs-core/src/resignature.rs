@@ -17,19 +17,19 @@
 //! any of these states.
 
 use lunfs_format::{
-    BLOCK, Heartbeat, HeartbeatState, RECORD, SUPERBLOCK_COPIES, Superblock, VolumeId,
+    BLOCK, Heartbeat, HeartbeatState, SECTOR, SUPERBLOCK_COPIES, Superblock, VolumeId,
 };
 
 use crate::device::Device;
 use crate::env::{Env, Instant};
 use crate::error::Result;
 use crate::format::{random16, read_superblock};
-use crate::membership::{Region, keep_hosts_out};
+use crate::membership::{Region, exclude_hosts};
 use crate::types::{Boxed, Identity};
 
 /// Gives an unmounted copy of a volume its own identity.
 ///
-/// `identity` and `others_are_gone`: see [`keep_hosts_out`].
+/// `identity` and `others_are_gone`: see [`exclude_hosts`].
 ///
 /// # Errors
 /// `Busy`: the copy may be mounted; nothing was changed. After an I/O error, run it again.
@@ -39,7 +39,7 @@ pub fn resignature<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Superblock>> {
     Box::pin(async move {
-        let _exclusive = keep_hosts_out(env, identity, others_are_gone).await?;
+        let _exclusive = exclude_hosts(env, identity, others_are_gone).await?;
         let before = read_superblock(env).await?;
         let [first, second] = SUPERBLOCK_COPIES;
         let bytes = env.lun.read(first.offset(), BLOCK).await.unwrap_or_default();
@@ -90,7 +90,7 @@ pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Re
                 ..heartbeat.clone()
             };
             let mut block = vec![0; superblock.logical_block as usize];
-            block[..RECORD].copy_from_slice(&dead.encode(superblock.volume)[..]);
+            block[..SECTOR].copy_from_slice(&dead.encode(superblock.volume)[..]);
             write(env, region.geometry.slot_offset(heartbeat.slot), block).await?;
         }
         Ok(env.lun.flush().await?)

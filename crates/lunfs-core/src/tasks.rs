@@ -151,7 +151,7 @@ impl Volume {
                 Err(e) if e.kind != Kind::Stopped => {
                     // The entry stays pending and is retried.
                     tracing::warn!(event = "bell", error = %e, "a query failed; retrying");
-                    volume.device.sleep_about(QUERY_RETRY).await;
+                    volume.device.sleep_with_jitter(QUERY_RETRY).await;
                 }
                 Ok(()) | Err(_) => {}
             }
@@ -167,13 +167,13 @@ impl Volume {
             Request::ShowSpace => self.store.publish_free_space().await,
             Request::LookAtRanges => {
                 self.file_locks.wake_waiters(&bell.locks);
-                self.files.answer_deleted_query(&bell.locks).await
+                self.files.serve_deleted_query(&bell.locks).await
             }
         }
     }
 
     async fn serve_query(&self, entry: u32, bell: &Doorbell) -> Result<()> {
-        if !self.members.is_over(bell.ringer) {
+        if !self.members.has_ended(bell.ringer) {
             self.serve_bell(bell.clone()).await?;
         }
         let served =
@@ -202,7 +202,7 @@ impl Volume {
     async fn monitor_loop(&self) -> Result<()> {
         let mut round = 0u64;
         loop {
-            self.device.sleep_about(interval(self.sb.timing)).await;
+            self.device.sleep_with_jitter(interval(self.sb.timing)).await;
             self.device.wait_for_lease().await?;
             round += 1;
             let (first, count) = if round.is_multiple_of(SCAN_ALL) {
@@ -328,7 +328,7 @@ impl Volume {
 
 async fn run_or_self_fence(volume: Rc<Volume>, service: impl AsyncFn(&Volume) -> Result<()>) {
     if let Err(e) = service(&volume).await
-        && volume.device.stopped().is_none()
+        && volume.device.stop_reason().is_none()
         && volume.lifecycle.phase.get() < Phase::Ended
     {
         // A host with a failed service must not keep appearing alive.

@@ -126,7 +126,7 @@ pub struct SetAttr {
 
 /// Attributes of a file to create.
 #[derive(Clone, Debug)]
-pub struct New {
+pub struct NewFile {
     /// Its kind.
     pub kind: FileKind,
     /// Permission bits.

@@ -62,7 +62,7 @@ impl Protected for Volume {
     fn prepare_release<'a>(&'a self, guard: &'a WriteGuard) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             // A crash needs no such entry: handles end with their host's incarnation.
-            self.files.record_handles(guard).await?;
+            self.files.publish_opener(guard).await?;
             self.inodes.write_back(guard).await
         })
     }

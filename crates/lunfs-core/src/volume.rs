@@ -137,7 +137,7 @@ impl Volume {
         if self.lifecycle.phase.get() == Phase::Ended {
             return Some(StopReason::Unmounted);
         }
-        self.device.stopped().map(StopReason::Stopped)
+        self.device.stop_reason().map(StopReason::Stopped)
     }
 
     /// Whether a flush has failed. Completed writes may then be lost, and no later flush reports

@@ -5,17 +5,18 @@ use std::rc::Rc;
 
 use crate::support::disks::*;
 use crate::support::*;
-use lunfs_core::{Change, Fallocate, FileId, Kind, Moment, Volume};
+use lunfs_core::{Change, DiskVersion, Fallocate, FileId, Kind, Volume};
 
-fn now(disk: FileId) -> Moment<'static> {
-    Moment { disk, snapshot: None }
+fn now(disk: FileId) -> DiskVersion<'static> {
+    DiskVersion { disk, snapshot: None }
 }
 
 /// Collects all pages of a diff and joins adjacent runs.
-async fn changes(v: &Volume, since: (FileId, &str), moment: Moment<'_>) -> Vec<Change> {
+async fn changes(v: &Volume, since: (FileId, &str), moment: DiskVersion<'_>) -> Vec<Change> {
     let (mut all, mut next) = (Vec::<Change>::new(), Some(0));
     while let Some(from) = next {
-        let page = v.changes((since.0, since.1.as_bytes()), moment, from).await.expect("changes");
+        let page =
+            v.disks.changes((since.0, since.1.as_bytes()), moment, from).await.expect("changes");
         assert!(page.next.is_none_or(|next| next > from), "the cursor must advance");
         for run in page.runs {
             match all.last_mut() {
@@ -45,26 +46,26 @@ fn changes_since_a_snapshot_are_reported_per_block() {
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 64 * MIB).await;
             put(a, d, 0, &pattern(3 * MIB as usize, 1)).await;
-            a.snapshot(d, b"one").await.expect("snapshot");
+            a.disks.snapshot(d, b"one").await.expect("snapshot");
             assert_eq!(changes(a, (d, "one"), now(d)).await, []);
             put(a, d, 5000, b"x").await;
             put(a, d, 40 * MIB - 1, b"yz").await;
-            a.fallocate(d, MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
+            a.data.fallocate(d, MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
             // Punching an existing hole is not a change.
-            a.fallocate(d, 50 * MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
+            a.data.fallocate(d, 50 * MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
             let first = [
                 change(BLOCK_SIZE, BLOCK_SIZE, true),
                 change(MIB, MIB, false),
                 change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, true),
             ];
             assert_eq!(changes(a, (d, "one"), now(d)).await, first, "written a moment ago");
-            a.snapshot(d, b"two").await.expect("snapshot");
+            a.disks.snapshot(d, b"two").await.expect("snapshot");
             put(a, d, 8 * MIB, b"later").await;
-            let two = Moment { disk: d, snapshot: Some(b"two") };
+            let two = DiskVersion { disk: d, snapshot: Some(b"two") };
             assert_eq!(changes(b, (d, "one"), two).await, first, "from the other host");
             assert_eq!(changes(b, (d, "two"), now(d)).await, [change(8 * MIB, BLOCK_SIZE, true)]);
             // In reverse, newly written ranges are reported as holes.
-            let one = Moment { disk: d, snapshot: Some(b"one") };
+            let one = DiskVersion { disk: d, snapshot: Some(b"one") };
             let back = [
                 change(BLOCK_SIZE, BLOCK_SIZE, true),
                 change(MIB, MIB, true),
@@ -84,7 +85,7 @@ fn truncated_and_added_ranges_are_reported() {
         on_two_hosts(&env, async |a, _| {
             let d = disk(a, "d", 4 * MIB).await;
             put(a, d, 2 * MIB, &pattern(MIB as usize, 1)).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
             resize(a, d, 2 * MIB + BLOCK_SIZE + 5).await;
             assert_eq!(changes(a, (d, "s"), now(d)).await, [], "the remainder is unchanged");
             resize(a, d, 4 * MIB).await;
@@ -109,11 +110,11 @@ fn a_clone_differs_from_its_origin_by_the_writes_of_both() {
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 4 * MIB).await;
             put(a, d, 0, &pattern(4 * MIB as usize, 1)).await;
-            a.snapshot(d, b"base").await.expect("snapshot");
+            a.disks.snapshot(d, b"base").await.expect("snapshot");
             let from = (d, Some(&b"base"[..]));
-            let c = b.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk").id;
+            let c = b.disks.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk").id;
             put(a, d, 0, b"mine").await;
-            a.snapshot(d, b"mine").await.expect("snapshot");
+            a.disks.snapshot(d, b"mine").await.expect("snapshot");
             put(b, c, 2 * MIB, b"yours").await;
             assert_eq!(changes(b, (d, "base"), now(c)).await, [change(2 * MIB, BLOCK_SIZE, true)]);
             let both = [change(0, BLOCK_SIZE, true), change(2 * MIB, BLOCK_SIZE, true)];
@@ -133,18 +134,18 @@ fn invalid_comparisons_are_refused() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", MIB).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
-            a.open(d, Access::Write).await.expect("open");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, b"mine").await;
             let kind = async |v: &Volume, since: &[u8], moment| {
-                v.changes((d, since), moment, 0).await.expect_err("it is refused").kind
+                v.disks.changes((d, since), moment, 0).await.expect_err("it is refused").kind
             };
             assert_eq!(kind(a, b"gone", now(d)).await, Kind::NotFound);
             assert_eq!(kind(b, b"s", now(d)).await, Kind::Busy, "in use on another host");
-            let plain = a.create(a.root(), b"plain", file()).await.expect("create").id;
+            let plain = a.dirs.create(a.root(), b"plain", file()).await.expect("create").id;
             put(a, plain, 0, &pattern(10_000, 1)).await;
             assert_eq!(kind(a, b"s", now(plain)).await, Kind::Invalid);
-            a.close(d, Access::Write);
+            a.files.close(d, Access::Write);
         })
         .await;
     });
@@ -188,7 +189,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
         7..=9 if len > 0 => {
             let zero = Fallocate::ZeroRange { keep_size: true };
             let mode = if rng.below(2) == 0 { Fallocate::PunchHole } else { zero };
-            v.fallocate(id, at, len, mode).await.expect("fallocate");
+            v.data.fallocate(id, at, len, mode).await.expect("fallocate");
             now.bytes[range].fill(0);
             now.touch(at, at + len);
         }
@@ -200,20 +201,20 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
         }
         11..=14 => {
             let name = format!("s{n}");
-            v.snapshot(id, name.as_bytes()).await.expect("snapshot");
+            v.disks.snapshot(id, name.as_bytes()).await.expect("snapshot");
             snapshots.insert(name.clone(), now.clone());
             now.since.insert((number, name), BTreeSet::new());
         }
         15..=16 if snapshots.len() > 1 => {
             let at = rng.below(snapshots.len() as u64) as usize;
             let name = snapshots.keys().nth(at).cloned().expect("below");
-            v.delete_snapshot(id, name.as_bytes()).await.expect("delete_snapshot");
+            v.disks.delete_snapshot(id, name.as_bytes()).await.expect("delete_snapshot");
             snapshots.remove(&name);
         }
         17 if count < 4 => {
             let Some((name, image)) = snapshots.iter().next_back() else { return };
             let (from, new) = ((id, Some(name.as_bytes())), format!("d{n}"));
-            let made = v.clone_disk(from, v.root(), new.as_bytes(), file()).await;
+            let made = v.disks.clone_disk(from, v.root(), new.as_bytes(), file()).await;
             let mut now = image.clone();
             now.since.insert((number, name.clone()), BTreeSet::new());
             let id = made.expect("clones").id;
@@ -252,15 +253,15 @@ fn assert_exact(found: &[Change], old: &Image, new: &Image, touched: Option<&BTr
 }
 
 /// The map covers the whole disk, and its data runs point at the right bytes.
-async fn assert_mapped(v: &Volume, lun: &MemoryLun, moment: Moment<'_>, image: &Image) {
+async fn assert_mapped(v: &Volume, lun: &MemoryLun, moment: DiskVersion<'_>, image: &Image) {
     let (mut at, mut next) = (0, Some(0));
     while let Some(from) = next {
-        let page = v.map(moment, from).await.expect("looks");
+        let page = v.disks.map(moment, from).await.expect("looks");
         for run in page.runs {
             assert_eq!(run.at, at, "without a gap");
             at += run.len;
             let bytes = &image.bytes[run.at as usize..at as usize];
-            let Some(place) = run.said.and_then(|said| said.place) else {
+            let Some(place) = run.source.and_then(|said| said.offset) else {
                 assert!(bytes.iter().all(|byte| *byte == 0), "no data from {} on", run.at);
                 continue;
             };
@@ -289,7 +290,7 @@ async fn compare_some(v: &Volume, lun: &MemoryLun, rng: &mut Lcg, disks: &[Model
     let later = other.snapshots.iter().nth(to % (other.snapshots.len() + 1));
     let snapshot = later.map(|(name, _)| name.as_bytes());
     let new = later.map_or(&other.now, |(_, image)| image);
-    let moment = Moment { disk: other.id, snapshot };
+    let moment = DiskVersion { disk: other.id, snapshot };
     assert_mapped(v, lun, moment, new).await;
     let found = changes(v, (one.id, name), moment).await;
     assert_exact(&found, old, new, new.since.get(&(number, name.clone())));

@@ -10,7 +10,7 @@ use futures_util::future::{Either, join, select};
 use lunfs_core::check::repair;
 use lunfs_core::env::Env;
 use lunfs_core::{Fallocate, Identity, Kind, MountOptions, SetAttr, StopReason, Volume};
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, Incarnation, RECORD, Sizes, SlotNo, kind};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, Incarnation, SECTOR, Sizes, SlotNo, kind};
 
 /// The hung writes may still land, so the claim cannot be handed back. The next claimer fences this
 /// one first.
@@ -52,7 +52,7 @@ fn only_first_claimer_self_fences(fault: Fault) {
         break_block(&lun, victim.addr.plus(1), fault);
         let stopped = b.serve.await;
         assert!(fence_reason(stopped).contains("replay of slot 0 failed"));
-        env.fence.leave(b.volume.slot());
+        env.fence.release_liveness_lock(b.volume.slot());
 
         let (c, mut serving) = (c.volume, c.serve);
         let d = while_serving(&mut serving, async {
@@ -61,8 +61,8 @@ fn only_first_claimer_self_fences(fault: Fault) {
             }
             sleep(&env, 100_000).await;
             assert_eq!((c.counters().claims_kept, c.counters().claims_handed_back), (1, 0));
-            c.write(own, 0, pattern(10_000, 1)).await.expect("the host still works");
-            c.fsync(own).await.expect("the host still works");
+            c.data.write(own, 0, pattern(10_000, 1)).await.expect("the host still works");
+            c.data.fsync(own).await.expect("the host still works");
             mount(&env, "d").await
         })
         .await;
@@ -76,12 +76,12 @@ fn only_first_claimer_self_fences(fault: Fault) {
         let mut serving_d = Box::pin(d.serve());
         let (left, ()) = while_serving(&mut serving_d, join(serving, scenario)).await;
         assert!(fence_reason(left).contains("have to take this host over"));
-        env.fence.leave(c.slot());
+        env.fence.release_liveness_lock(c.slot());
         lun.clear_rules();
 
         let scenario = async {
-            d.getattr(victim).await.expect("synced file survives");
-            assert_eq!(d.read(own, 0, 1 << 20).await.expect("read"), pattern(10_000, 1));
+            d.files.getattr(victim).await.expect("synced file survives");
+            assert_eq!(d.data.read(own, 0, 1 << 20).await.expect("read"), pattern(10_000, 1));
             assert_eq!(d.counters().takeovers, 2, "{} and {}", a.slot(), c.slot());
             d.unmount().await.expect("unmount");
         };
@@ -103,23 +103,25 @@ fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
         let Crash { a, b, c, victim, .. } = crash_after(&env, async |a, c, (victim, own)| {
             a.sync().await.expect("sync");
             let all = 1 << 40;
-            c.setattr(own, SetAttr { size: Some(all), ..SetAttr::default() })
+            c.files
+                .setattr(own, SetAttr { size: Some(all), ..SetAttr::default() })
                 .await
                 .expect("setattr");
             let allocate = Fallocate::Allocate { keep_size: true };
-            let full = c.fallocate(own, 0, all, allocate).await.expect_err("exceeds the volume");
+            let full =
+                c.data.fallocate(own, 0, all, allocate).await.expect_err("exceeds the volume");
             assert_eq!(full.kind, Kind::NoSpace);
             c.sync().await.expect("sync");
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            a.setattr(victim, set).await.expect("setattr");
-            a.fsync(victim).await.expect("fsync");
+            a.files.setattr(victim, set).await.expect("setattr");
+            a.data.fsync(victim).await.expect("fsync");
         })
         .await;
         let c = c.volume;
-        env.fence.leave(c.slot());
+        env.fence.release_liveness_lock(c.slot());
         break_block(&lun, victim.addr.plus(1), Fault::Fail);
         assert!(fence_reason(b.serve.await).contains("replay of slot 0 failed"));
-        env.fence.leave(b.volume.slot());
+        env.fence.release_liveness_lock(b.volume.slot());
         drop((a, b.volume, c));
 
         let identity = Identity { run: [77; 16], ..Identity::default() };
@@ -152,7 +154,7 @@ fn a_free_liveness_lock_proves_nothing_about_another_boot() {
                 elsewhere.counter += 1;
                 lun.put(at, &elsewhere.encode(sb.volume)[..]);
                 sleep(&env, 1_000).await;
-                assert_eq!(lun.get(at, RECORD), elsewhere.encode(sb.volume)[..]);
+                assert_eq!(lun.get(at, SECTOR), elsewhere.encode(sb.volume)[..]);
             }
         })
         .await;
@@ -170,7 +172,7 @@ fn write_back_during_unmount_does_not_block_recovery() {
         let Crash { c, own, .. } = crash(&env).await;
         let (c, mut serve) = (c.volume, c.serve);
         let leaves = async {
-            c.write(own, 0, pattern(5000, 1)).await.expect("write");
+            c.data.write(own, 0, pattern(5000, 1)).await.expect("write");
             // The first flush of the write-back hangs.
             let is_first = Cell::new(true);
             lun.set_rule(move |request| {
@@ -202,7 +204,7 @@ fn a_claim_is_handed_back_when_fencing_fails() {
             assert_eq!(of_b.0 + of_c.0, 0, "replayed without a fence");
             assert!(of_b.1 + of_c.1 > 0, "no attempt was made");
             fence.refuses.set(false);
-            b.0.getattr(victim).await.expect("synced file survives");
+            b.0.files.getattr(victim).await.expect("synced file survives");
             assert_eq!(b.0.counters().takeovers + c.0.counters().takeovers, 1);
         };
         while_serving(join(b.1, c.1), scenario).await;
@@ -232,14 +234,14 @@ fn a_waiting_task_does_not_resume_a_kept_claim() {
         });
         let stopped = b.serve.await;
         assert!(fence_reason(stopped).contains("replay of slot 0 failed"));
-        env.fence.leave(b.volume.slot());
+        env.fence.release_liveness_lock(b.volume.slot());
         let (root, one) = (c.volume.root(), &c.volume);
-        let for_the_root = Box::pin(one.create(root, b"x", file()));
+        let for_the_root = Box::pin(one.dirs.create(root, b"x", file()));
         // Arrives while the replay write is in flight and finds its own host's claim.
         let for_the_file = Box::pin(async {
             wait_for_takeovers(&env, one, 1).await;
             sleep(&env, 100).await;
-            one.write(victim, 0, pattern(100, 1)).await
+            one.data.write(victim, 0, pattern(100, 1)).await
         });
         let waiters = join(
             select(for_the_root, Box::pin(sleep(&env, 20_000))),
@@ -265,10 +267,10 @@ fn an_unrecoverable_slot_does_not_delay_others() {
         let handed_back = |of: &Host| of.volume.counters().claims_handed_back;
         while_serving(join(&mut b.serve, &mut c.serve), sleep(&env, 20_000)).await;
         assert!(handed_back(&b) + handed_back(&c) > 3, "the pause is long by now");
-        env.fence.leave(c.volume.slot());
+        env.fence.release_liveness_lock(c.volume.slot());
         let died = env.clock.now();
         let scenario = async {
-            b.volume.getattr(own).await.expect("is recovered");
+            b.volume.files.getattr(own).await.expect("is recovered");
             b.volume.unmount().await.expect("unmount");
         };
         assert_eq!(join(b.serve, scenario).await.0, StopReason::Unmounted);
@@ -288,14 +290,14 @@ fn an_unwritable_slot_does_not_delay_others() {
         let (slot, of) = (a.slot(), a.superblock().volume);
         lun.set_rule(move |request| {
             let matches = request.op == Op::CompareAndWrite
-                && Heartbeat::decode(&request.data[..RECORD.min(request.len)], of, slot).is_ok();
+                && Heartbeat::decode(&request.data[..SECTOR.min(request.len)], of, slot).is_ok();
             matches.then_some(Fault::InDoubt { lands: false, after: Duration::from_millis(1) })
         });
         while_serving(join(&mut b.serve, &mut c.serve), sleep(&env, 20_000)).await;
         assert!(lun.stats().in_doubt > 0, "no attempt was made");
-        env.fence.leave(c.volume.slot());
+        env.fence.release_liveness_lock(c.volume.slot());
         let scenario = async {
-            within(&env, 10_000, b.volume.getattr(own)).await.expect("is recovered");
+            within(&env, 10_000, b.volume.files.getattr(own)).await.expect("is recovered");
             within(&env, 10_000, b.volume.unmount()).await.expect("leaves");
         };
         assert_eq!(join(b.serve, scenario).await.0, StopReason::Unmounted);
@@ -316,9 +318,9 @@ fn a_slow_replay_is_not_treated_as_hung() {
         let Crash { mut b, mut c, victim, .. } = crash_after(&env, async |a, _, _| {
             for i in 0..100 {
                 let name = format!("f{i}");
-                a.create(a.root(), name.as_bytes(), file()).await.expect("create");
+                a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create");
             }
-            a.fsync(a.root()).await.expect("fsync");
+            a.data.fsync(a.root()).await.expect("fsync");
         })
         .await;
         let slow = Duration::from_secs(25);
@@ -329,7 +331,7 @@ fn a_slow_replay_is_not_treated_as_hung() {
         let took = recovered_by_either(&env, &mut b, &mut c).await;
         assert!(took > Duration::from_secs(70), "{took:?}: it was not slow");
         lun.clear_rules();
-        let found = b.volume.getattr(victim);
+        let found = b.volume.files.getattr(victim);
         while_serving(join(b.serve, c.serve), found).await.expect("synced file survives");
     });
 }
@@ -345,7 +347,7 @@ fn slow_journal_reads_cause_no_self_fence() {
         fault_ring_reads(&lun, &a, Fault::Slow(Duration::from_secs(25)));
         recovered_by_either(&env, &mut b, &mut c).await;
         lun.clear_rules();
-        let found = b.volume.getattr(victim);
+        let found = b.volume.files.getattr(victim);
         while_serving(join(b.serve, c.serve), found).await.expect("synced file survives");
     });
 }
@@ -363,8 +365,8 @@ fn hung_journal_reads_cause_no_self_fence() {
         assert!(handed_back(&b) + handed_back(&c) > 2, "no attempt was made");
         lun.clear_rules();
         let found = async {
-            c.volume.getattr(own).await.expect("the host still works");
-            within(&env, 100_000, b.volume.create(b.volume.root(), b"x", file())).await
+            c.volume.files.getattr(own).await.expect("the host still works");
+            within(&env, 100_000, b.volume.dirs.create(b.volume.root(), b"x", file())).await
         };
         while_serving(join(b.serve, c.serve), found).await.expect("the dead host is recovered");
     });
@@ -410,7 +412,7 @@ fn a_claim_handed_back_in_doubt_may_be_taken_at_once() {
         let after = Duration::from_secs(2);
         lun.set_rule(move |request| {
             let hands_back = request.op == Op::CompareAndWrite
-                && Heartbeat::decode(&request.data[..RECORD.min(request.len)], of, slot)
+                && Heartbeat::decode(&request.data[..SECTOR.min(request.len)], of, slot)
                     .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Dead);
             match request.op {
                 Op::Read if journal.contains(&request.at) => Some(Fault::Fail),
@@ -427,7 +429,7 @@ fn a_claim_handed_back_in_doubt_may_be_taken_at_once() {
 /// Marks `slot` as claimed by the first incarnation of `claimer`.
 fn forge_claim(lun: &MemoryLun, of: &Volume, slot: SlotNo, claimer: SlotNo) {
     let (at, volume) = (of.superblock().geometry().slot_offset(slot), of.superblock().volume);
-    let mut heartbeat = Heartbeat::decode(&lun.get(at, RECORD), volume, slot).expect("decode");
+    let mut heartbeat = Heartbeat::decode(&lun.get(at, SECTOR), volume, slot).expect("decode");
     heartbeat.state = HeartbeatState::Claimed;
     heartbeat.claimer = Some(Holder { slot: claimer, incarnation: Incarnation(1) });
     lun.put(at, &heartbeat.encode(volume)[..]);
@@ -442,22 +444,22 @@ fn a_claim_cycle_does_not_loop_and_can_be_repaired() {
         mkfs(&env).await;
         let Crash { a, b, mut c, own, victim } = crash(&env).await;
         let (one, other) = (a.slot(), b.volume.slot());
-        env.fence.leave(other);
+        env.fence.release_liveness_lock(other);
         for (slot, claimer) in [(one, other), (other, one)] {
             forge_claim(&lun, &a, slot, claimer);
         }
         let scenario = async {
             sleep(&env, 20_000).await;
-            c.volume.getattr(own).await.expect("the host still works");
+            c.volume.files.getattr(own).await.expect("the host still works");
             c.volume.unmount().await.expect("unmount");
         };
         assert_eq!(join(&mut c.serve, scenario).await.0, StopReason::Unmounted);
-        env.fence.leave(c.volume.slot());
+        env.fence.release_liveness_lock(c.volume.slot());
         let repairs = repair(&env, &Identity::default(), false).await.expect("repair");
         assert_eq!(repairs.len(), 2, "{repairs:?}");
         let d = mount(&env, "d").await;
         then_unmount(&d, async {
-            d.getattr(victim).await.expect("synced file survives");
+            d.files.getattr(victim).await.expect("synced file survives");
             within(&env, 100_000, wait_for_takeovers(&env, &d, 2)).await;
         })
         .await;
@@ -475,7 +477,7 @@ fn a_cancelled_takeover_self_fences() {
         let Crash { b, victim, .. } = crash(&env).await;
         break_block(&lun, victim.addr.plus(1), Fault::Hang);
         let request = async {
-            select(b.volume.getattr(victim), Box::pin(sleep(&env, 5_000))).await;
+            select(b.volume.files.getattr(victim), Box::pin(sleep(&env, 5_000))).await;
             sleep(&env, 5_000).await;
         };
         let Either::Left((stopped, _)) = select(b.serve, Box::pin(request)).await else {
@@ -495,11 +497,11 @@ fn waiters_fail_when_the_slot_of_the_claimer_is_damaged() {
         let Crash { a, b, mut c, victim, .. } = crash(&env).await;
         forge_claim(&lun, &a, a.slot(), b.volume.slot());
         let at = a.superblock().geometry().slot_offset(b.volume.slot());
-        let mut bytes = lun.get(at, RECORD);
+        let mut bytes = lun.get(at, SECTOR);
         bytes[100] ^= 1;
         lun.put(at, &bytes);
-        env.fence.leave(b.volume.slot());
-        let request = within(&env, 100_000, c.volume.getattr(victim));
+        env.fence.release_liveness_lock(b.volume.slot());
+        let request = within(&env, 100_000, c.volume.files.getattr(victim));
         let refused = while_serving(&mut c.serve, request).await.expect_err("unrecoverable");
         assert_eq!(refused.kind, Kind::Corrupt, "{refused}");
     });
@@ -544,7 +546,7 @@ fn unmount_does_not_wait_for_a_claim_kept_by_another_host() {
         let Crash { b, mut c, victim, .. } = crash(&env).await;
         break_block(&lun, victim.addr.plus(1), Fault::Fail);
         assert!(fence_reason(b.serve.await).contains("replay of slot 0 failed"));
-        env.fence.leave(b.volume.slot());
+        env.fence.release_liveness_lock(b.volume.slot());
         let d = while_serving(&mut c.serve, async {
             while c.volume.counters().claims_kept == 0 {
                 sleep(&env, 100).await;
@@ -554,7 +556,7 @@ fn unmount_does_not_wait_for_a_claim_kept_by_another_host() {
         .await;
         let scenario = async {
             let waits = async {
-                d.create(d.root(), b"x", file()).await.expect_err("its directory stays locked")
+                d.dirs.create(d.root(), b"x", file()).await.expect_err("its directory stays locked")
             };
             let leaves = async {
                 sleep(&env, 100_000).await;
@@ -576,7 +578,7 @@ fn a_stale_claim_is_not_part_of_a_cycle() {
         mkfs(&env).await;
         let Crash { a, b, mut c, .. } = crash(&env).await;
         let (one, other) = (a.slot(), b.volume.slot());
-        env.fence.leave(other);
+        env.fence.release_liveness_lock(other);
         forge_claim(&lun, &a, one, other);
         let (sb, claimer) = (a.superblock(), Some(a.me()));
         let next = Heartbeat {

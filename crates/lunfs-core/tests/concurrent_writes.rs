@@ -14,17 +14,18 @@ fn guest_writes_do_not_wait_for_each_other() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, _| {
             let d = disk(a, "d", 128 * MIB).await;
-            a.open(d, Access::Write).await.expect("open");
+            a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, &pattern(4096, 1)).await;
             // A write takes 1 ms. Three rounds: first writes to their extents, which acquire
             // groups; further writes to those extents; adjacent blocks.
             for (step, ms) in [(EXTENT, 30), (EXTENT, 3), (BLOCK_SIZE, 3)] {
-                let all = (0..64).map(|n| a.write(d, n * step + ms * BLOCK_SIZE, pattern(4096, 2)));
+                let all =
+                    (0..64).map(|n| a.data.write(d, n * step + ms * BLOCK_SIZE, pattern(4096, 2)));
                 for written in within(&env, ms, join_all(all)).await {
                     written.expect("writes");
                 }
             }
-            a.close(d, Access::Write);
+            a.files.close(d, Access::Write);
         })
         .await;
     });
@@ -47,18 +48,18 @@ fn first_writes_to_one_extent_share_its_run() {
             d
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let b = mount(&env, "b").await;
         then_unmount(&b, async {
             // Acquires the lock and reads a different leaf.
             put(&b, d, 399 * EXTENT, &[1; 4096]).await;
             let writes =
                 || (0..8u8).map(|n| (EXTENT + u64::from(n) * BLOCK_SIZE, pattern(4096, n)));
-            for written in join_all(writes().map(|(at, data)| b.write(d, at, data))).await {
+            for written in join_all(writes().map(|(at, data)| b.data.write(d, at, data))).await {
                 written.expect("writes");
             }
             for (at, data) in writes() {
-                assert!(b.read(d, at, 4096).await.expect("read") == data, "lost at {at}");
+                assert!(b.data.read(d, at, 4096).await.expect("read") == data, "lost at {at}");
             }
         })
         .await;
@@ -87,16 +88,16 @@ fn concurrent_writes_are_all_stored() {
                 });
                 let all = writes.iter().enumerate().map(async |(n, (at, len))| {
                     let bytes = pattern(*len as usize, round ^ n as u8);
-                    a.write(d, *at, bytes.clone()).await.expect("write");
-                    assert_eq!(a.read(d, *at, *len as usize).await.expect("read"), bytes);
+                    a.data.write(d, *at, bytes.clone()).await.expect("write");
+                    assert_eq!(a.data.read(d, *at, *len as usize).await.expect("read"), bytes);
                     (*at as usize, bytes)
                 });
                 for (at, bytes) in join_all(all).await {
                     model[at..at + bytes.len()].copy_from_slice(&bytes);
                 }
                 match round % 8 {
-                    2 => a.snapshot(d, &[b'a' + round / 8]).await.map(drop).expect("freezes"),
-                    5 => a.fsync(d).await.expect("fsync"),
+                    2 => a.disks.snapshot(d, &[b'a' + round / 8]).await.map(drop).expect("freezes"),
+                    5 => a.data.fsync(d).await.expect("fsync"),
                     _ => {}
                 }
             }
@@ -129,7 +130,7 @@ fn a_replaced_run_is_not_reused_during_a_read() {
                 put(&a, d, BLOCK_SIZE, &pattern(40 * 4096, 2)).await;
                 put(&a, other, 0, &pattern(4096, 3)).await;
             };
-            let (read, ()) = join(a.read(d, 0, 4096), writes).await;
+            let (read, ()) = join(a.data.read(d, 0, 4096), writes).await;
             assert!(read.expect("reads") == pattern(4096, 1), "read another disk's data");
         };
         while_serving(a.serve(), scenario).await;

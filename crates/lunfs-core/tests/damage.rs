@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use crate::support::*;
 use futures_util::future::join;
-use lunfs_core::{FileId, Kind, RangeRequest, Turn, Volume};
+use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest, Volume};
 use lunfs_format::{
-    Holder, Incarnation, LOCK_LAST, Lock, LockCall, LockMode, LockOwner, Node, RECORD, RangeLock,
-    RangeMode, RangeState, SlotNo, Tree,
+    Holder, Incarnation, LOCK_LAST, Lock, LockCall, LockMode, LockOwner, Node, RangeLock,
+    RangeMode, RangeState, SECTOR, SlotNo, Tree,
 };
 
 fn damage_heartbeat(lun: &MemoryLun, of: &Volume) {
@@ -20,8 +20,8 @@ fn damage_heartbeat(lun: &MemoryLun, of: &Volume) {
 async fn create_and_hang(env: &lunfs_core::env::Env) -> (Rc<Volume>, FileId) {
     let a = mount(env, "a").await;
     let work = async {
-        let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-        a.write(id, 0, pattern(5000, 1)).await.expect("write");
+        let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+        a.data.write(id, 0, pattern(5000, 1)).await.expect("write");
         a.sync().await.expect("sync");
         id
     };
@@ -37,15 +37,15 @@ fn locks_of_a_damaged_slot_fail_instead_of_hanging() {
         mkfs(&env).await;
         let (a, id) = create_and_hang(&env).await;
         damage_heartbeat(&lun, &a);
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let b = mount(&env, "b").await;
         let scenario = async {
             let read =
-                within(&env, 30_000, b.getattr(id)).await.expect_err("the holder is unknown");
+                within(&env, 30_000, b.files.getattr(id)).await.expect_err("the holder is unknown");
             assert_eq!(read.kind, Kind::Corrupt);
             assert!(read.what.contains(&format!("slot {}", a.slot())), "{read}");
             assert!(read.what.contains("--repair"), "{read}");
-            let made = within(&env, 30_000, b.create(b.root(), b"g", file())).await;
+            let made = within(&env, 30_000, b.dirs.create(b.root(), b"g", file())).await;
             assert_eq!(made.expect_err("the directory is locked").kind, Kind::Corrupt);
             within(&env, 60_000, b.unmount()).await.expect("leaves");
         };
@@ -85,9 +85,9 @@ fn a_briefly_damaged_slot_is_recovered_normally() {
             let restore = async {
                 sleep(&env, 6_000).await;
                 lun.put(at, &heartbeat);
-                env.fence.leave(a.slot());
+                env.fence.release_liveness_lock(a.slot());
             };
-            let read = within(&env, 30_000, join(b.getattr(id), restore)).await.0;
+            let read = within(&env, 30_000, join(b.files.getattr(id), restore)).await.0;
             assert_eq!(read.expect("was recovered").size, 5000);
         };
         while_serving(b.serve(), scenario).await;
@@ -104,10 +104,10 @@ fn a_damaged_lock_is_corruption_not_a_stale_handle() {
         lun.put(id.addr.offset(), &[0xFF; 512]);
         let b = mount(&env, "b").await;
         let scenario = async {
-            let found = b.lookup(b.root(), b"f").await.expect_err("damaged");
+            let found = b.dirs.lookup(b.root(), b"f").await.expect_err("damaged");
             assert_eq!(found.kind, Kind::Corrupt);
             assert!(found.what.contains(&id.addr.to_string()), "{found}");
-            let removed = b.unlink(b.root(), b"f").await.expect_err("damaged");
+            let removed = b.dirs.unlink(b.root(), b"f").await.expect_err("damaged");
             assert_eq!(removed.kind, Kind::Corrupt);
         };
         while_serving(b.serve(), scenario).await;
@@ -135,13 +135,15 @@ fn a_lock_held_by_a_nonexistent_slot_is_an_error() {
         mkfs(&env).await;
         let corrupt = |a: &Volume, id: FileId| {
             let (at, volume) = (id.addr.offset(), a.superblock().volume);
-            let lock = Lock::decode(&lun.get(at, RECORD), volume, id.addr).expect("a lock");
+            let lock = Lock::decode(&lun.get(at, SECTOR), volume, id.addr).expect("a lock");
             let lock = Lock { mode: LockMode::Exclusive, holder: Some(INVALID_HOST), ..lock };
             lun.put(at, &lock.encode(volume, id.addr)[..]);
         };
         let (a, id) = damaged_file(&env, corrupt).await;
         served(&[&a], async {
-            for error in [a.getattr(id).await.err(), a.write(id, 0, vec![1; 10]).await.err()] {
+            for error in
+                [a.files.getattr(id).await.err(), a.data.write(id, 0, vec![1; 10]).await.err()]
+            {
                 let error = error.expect("invalid holder");
                 assert_eq!(error.kind, Kind::Corrupt, "{error}");
                 assert!(error.what.contains(&format!("block {}", id.addr)), "{error}");
@@ -178,9 +180,9 @@ fn a_waiter_in_a_nonexistent_slot_is_granted_without_a_ring() {
             let (call, mode) = (LockCall::Fcntl, RangeMode::Write);
             let range =
                 RangeRequest { first: 10, last: LOCK_LAST, id: 2, handle: 2, pid: 2, call, mode };
-            a.lock_range(id, &range, &Turn::new(false)).await.expect("is free");
+            a.file_locks.lock_range(id, &range, &LockWaiter::new(false)).await.expect("is free");
             sleep(&env, 1_000).await;
-            let all = a.range_locks(id).await.expect("are readable");
+            let all = a.file_locks.range_locks(id).await.expect("are readable");
             assert!(all.contains(&RangeLock { state: RangeState::Granted, ..waits }), "{all:?}");
         })
         .await;

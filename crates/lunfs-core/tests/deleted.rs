@@ -5,19 +5,19 @@ use crate::support::*;
 use futures_util::future::{join, join_all};
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, RenameMode, Volume};
-use lunfs_format::{BellState, DOORBELLS, Doorbell, RECORD, Request};
+use lunfs_format::{BellState, DOORBELLS, Doorbell, Request, SECTOR};
 
 const MIB: usize = 1 << 20;
 
 async fn make(host: &Volume, name: &str, bytes: Vec<u8>) -> FileId {
-    let file = host.create(host.root(), name.as_bytes(), file()).await.expect("create").id;
-    host.write(file, 0, bytes).await.expect("write");
+    let file = host.dirs.create(host.root(), name.as_bytes(), file()).await.expect("create").id;
+    host.data.write(file, 0, bytes).await.expect("write");
     file
 }
 
 async fn free(host: &Volume) -> u64 {
     host.sync().await.expect("sync");
-    host.space().await.expect("space").free
+    host.store.space().await.expect("space").free
 }
 
 async fn wait_until_freed(env: &Env, host: &Volume, before: u64) {
@@ -32,11 +32,11 @@ async fn wait_until_freed(env: &Env, host: &Volume, before: u64) {
 /// Writes, appends, syncs, reads and stats an open deleted file.
 async fn exercise(host: &Volume, file: FileId, salt: u8) {
     let bytes = pattern(MIB, salt);
-    host.write(file, 0, bytes.clone()).await.expect("is open: writes");
-    host.append(file, bytes.clone()).await.expect("is open: grows");
-    host.fsync(file).await.expect("is open: syncs");
-    assert!(host.read(file, 0, MIB).await.expect("is open: reads") == bytes);
-    assert_eq!(host.getattr(file).await.expect("is open").nlink, 0);
+    host.data.write(file, 0, bytes.clone()).await.expect("is open: writes");
+    host.data.append(file, bytes.clone()).await.expect("is open: grows");
+    host.data.fsync(file).await.expect("is open: syncs");
+    assert!(host.data.read(file, 0, MIB).await.expect("is open: reads") == bytes);
+    assert_eq!(host.files.getattr(file).await.expect("is open").nlink, 0);
 }
 
 /// The process got ESTALE, and a guest lost its disk.
@@ -50,21 +50,24 @@ fn a_file_that_is_open_on_another_host_outlives_its_name() {
             let before = free(a).await;
             for (access, replaced) in [(Access::Write, false), (Access::Read, true)] {
                 let f = make(a, "f", pattern(4 * MIB, 1)).await;
-                b.lookup(b.root(), b"f").await.expect("lookup");
-                b.open(f, access).await.expect("open");
+                b.dirs.lookup(b.root(), b"f").await.expect("lookup");
+                b.files.open(f, access).await.expect("open");
                 if replaced {
                     make(a, "g", pattern(1, 1)).await;
                     let root = a.root();
-                    a.rename(root, b"g", root, b"f", RenameMode::Replace).await.expect("rename");
+                    a.dirs
+                        .rename(root, b"g", root, b"f", RenameMode::Replace)
+                        .await
+                        .expect("rename");
                 }
-                a.unlink(a.root(), b"f").await.expect("unlink");
+                a.dirs.unlink(a.root(), b"f").await.expect("unlink");
                 for round in 0..4 {
                     sleep(&env, 20_000).await;
                     exercise(b, f, round).await;
                 }
-                b.close(f, access);
+                b.files.close(f, access);
                 wait_until_freed(&env, a, before).await;
-                let gone = b.read(f, 0, 1).await.expect_err("freed after close");
+                let gone = b.data.read(f, 0, 1).await.expect_err("freed after close");
                 assert_eq!(gone.kind, Kind::Stale);
             }
         })
@@ -82,22 +85,25 @@ fn a_file_deleted_after_lookup_cannot_be_opened() {
             let f = make(a, "f", pattern(MIB, 1)).await;
             let g = make(a, "g", pattern(MIB, 1)).await;
             for name in [b"f", b"g"] {
-                b.lookup(b.root(), name).await.expect("lookup");
+                b.dirs.lookup(b.root(), name).await.expect("lookup");
             }
-            a.open(g, Access::Read).await.expect("open");
+            a.files.open(g, Access::Read).await.expect("open");
             for name in [b"f", b"g"] {
-                a.unlink(a.root(), name).await.expect("unlink");
+                a.dirs.unlink(a.root(), name).await.expect("unlink");
             }
-            a.open(g, Access::Read).await.expect("is open here already");
+            a.files.open(g, Access::Read).await.expect("is open here already");
             sleep(&env, 3000).await;
             for access in [Access::Read, Access::Write] {
-                let refused = b.open(f, access).await.expect_err("it has no name");
+                let refused = b.files.open(f, access).await.expect_err("it has no name");
                 assert_eq!(refused.kind, Kind::Stale);
             }
-            assert_eq!(b.open(g, Access::Write).await.expect_err("no name").kind, Kind::Stale);
-            a.read(g, 0, 1).await.expect("is open");
-            a.close(g, Access::Read);
-            a.close(g, Access::Read);
+            assert_eq!(
+                b.files.open(g, Access::Write).await.expect_err("no name").kind,
+                Kind::Stale
+            );
+            a.data.read(g, 0, 1).await.expect("is open");
+            a.files.close(g, Access::Read);
+            a.files.close(g, Access::Read);
         })
         .await;
     });
@@ -116,8 +122,8 @@ fn an_open_file_outlives_the_host_that_deleted_it() {
                 make(&b, "first", pattern(1, 1)).await;
                 before = free(&b).await;
                 f = make(&a, "f", pattern(4 * MIB, 1)).await;
-                b.open(f, Access::Write).await.expect("open");
-                a.unlink(a.root(), b"f").await.expect("unlink");
+                b.files.open(f, Access::Write).await.expect("open");
+                a.dirs.unlink(a.root(), b"f").await.expect("unlink");
                 a.sync().await.expect("sync");
             };
             if dies {
@@ -125,13 +131,13 @@ fn an_open_file_outlives_the_host_that_deleted_it() {
             } else {
                 while_serving(&mut serve_b, then_unmount(&a, scenario)).await;
             }
-            env.fence.leave(a.slot());
+            env.fence.release_liveness_lock(a.slot());
             let scenario = async {
                 for round in 0..8 {
                     exercise(&b, f, round).await;
                     sleep(&env, 20_000).await;
                 }
-                b.close(f, Access::Write);
+                b.files.close(f, Access::Write);
                 wait_until_freed(&env, &b, before).await;
                 b.unmount().await.expect("unmount");
             };
@@ -152,15 +158,15 @@ fn an_open_deleted_file_is_freed_when_its_opener_dies() {
             make(&a, "first", pattern(1, 1)).await;
             let before = free(&a).await;
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
-            b.open(f, Access::Read).await.expect("open");
-            a.unlink(a.root(), b"f").await.expect("unlink");
+            b.files.open(f, Access::Read).await.expect("open");
+            a.dirs.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 3000).await;
-            b.read(f, 0, 1).await.expect("is open");
+            b.data.read(f, 0, 1).await.expect("is open");
             before
         })
         .await;
         // `b` dies: it is no longer polled.
-        env.fence.leave(b.slot());
+        env.fence.release_liveness_lock(b.slot());
         let scenario = async {
             wait_until_freed(&env, &a, before).await;
             a.unmount().await.expect("unmount");
@@ -177,17 +183,17 @@ fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 8 << 20).await;
-            a.write(d, 0, pattern(MIB, 1)).await.expect("write");
-            a.snapshot(d, b"s").await.expect("snapshot");
-            b.open(d, Access::Write).await.expect("open");
+            a.data.write(d, 0, pattern(MIB, 1)).await.expect("write");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            b.files.open(d, Access::Write).await.expect("open");
             // The disk has no user before its first I/O, so it may be deleted.
-            a.unlink(a.root(), b"d").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
             sleep(&env, 20_000).await;
-            assert!(b.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
-            b.write(d, 0, pattern(MIB, 2)).await.expect("is open");
-            b.close(d, Access::Write);
+            assert!(b.data.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
+            b.data.write(d, 0, pattern(MIB, 2)).await.expect("is open");
+            b.files.close(d, Access::Write);
             sleep(&env, 60_000).await;
-            assert_eq!(b.getattr(d).await.expect_err("is freed").kind, Kind::Stale);
+            assert_eq!(b.files.getattr(d).await.expect_err("is freed").kind, Kind::Stale);
         })
         .await;
     });
@@ -208,13 +214,13 @@ fn mass_deletion_batches_opener_queries() {
             }
             a.sync().await.expect("sync");
             let rings = a.counters().rings;
-            let removals = names.iter().map(|name| a.unlink(a.root(), name.as_bytes()));
+            let removals = names.iter().map(|name| a.dirs.unlink(a.root(), name.as_bytes()));
             for removed in join_all(removals).await {
                 removed.expect("unlinks");
             }
             within(&env, 10_000, async {
                 for file in &files {
-                    while a.getattr(*file).await.is_ok() {
+                    while a.files.getattr(*file).await.is_ok() {
                         sleep(&env, 10).await;
                     }
                 }
@@ -236,18 +242,18 @@ fn a_hung_host_keeps_its_files_until_it_is_recovered() {
         let mut serve_a = Box::pin(a.serve());
         let f = while_serving(join(b.serve(), &mut serve_a), async {
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
-            b.open(f, Access::Read).await.expect("open");
+            b.files.open(f, Access::Read).await.expect("open");
             f
         })
         .await;
         // `b` hangs: it is not polled but holds its liveness lock.
         let scenario = async {
-            a.unlink(a.root(), b"f").await.expect("does not wait");
+            a.dirs.unlink(a.root(), b"f").await.expect("does not wait");
             sleep(&env, 5000).await;
-            assert!(a.read(f, 0, MIB).await.expect("is not freed") == pattern(MIB, 1));
+            assert!(a.data.read(f, 0, MIB).await.expect("is not freed") == pattern(MIB, 1));
             wait_for_takeovers(&env, &a, 1).await;
             within(&env, 60_000, async {
-                while a.read(f, 0, 1).await.is_ok() {
+                while a.data.read(f, 0, 1).await.is_ok() {
                     sleep(&env, 100).await;
                 }
             })
@@ -268,7 +274,7 @@ fn an_unanswered_opener_query_is_withdrawn() {
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let f = then_unmount(&a, async {
             let f = make(&a, "f", pattern(1, 1)).await;
-            a.unlink(a.root(), b"f").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 100).await;
             f
         })
@@ -276,7 +282,7 @@ fn an_unanswered_opener_query_is_withdrawn() {
         let slot = b.superblock().geometry().slot_offset(b.slot());
         let waiting = (0..DOORBELLS).filter(|entry| {
             let at = slot + (1 + u64::from(*entry)) * 512;
-            let bytes = lun.get(at, RECORD);
+            let bytes = lun.get(at, SECTOR);
             let bell = Doorbell::decode(&bytes, b.superblock().volume, b.slot(), *entry);
             let bell = bell.expect("an entry");
             bell.state == BellState::Rung

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::support::disks::*;
 use crate::support::*;
-use lunfs_core::{Mapped, Moment, Said, Volume};
+use lunfs_core::{DiskVersion, Mapping, MappingSource, Volume};
 
 const BLOCK: u64 = 4096;
 
@@ -16,23 +16,25 @@ fn a_map_reports_the_layer_and_address_of_each_run() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 1 << 40).await;
-            a.write(d, MIB, pattern(3 * BLOCK as usize, 1)).await.expect("write");
-            a.snapshot(d, b"s").await.expect("snapshot");
-            a.write(d, MIB + BLOCK, pattern(BLOCK as usize, 2)).await.expect("write");
-            let moment = Moment { disk: d, snapshot: None };
-            let page = a.map(moment, 0).await.expect("looks");
+            a.data.write(d, MIB, pattern(3 * BLOCK as usize, 1)).await.expect("write");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            a.data.write(d, MIB + BLOCK, pattern(BLOCK as usize, 2)).await.expect("write");
+            let moment = DiskVersion { disk: d, snapshot: None };
+            let page = a.disks.map(moment, 0).await.expect("looks");
             assert_eq!((page.next, page.size), (None, 1 << 40));
-            let hole = |at, len| Mapped { at, len, said: None };
+            let hole = |at, len| Mapping { at, len, source: None };
             let depths: Vec<_> =
-                page.runs.iter().map(|run| (run.len, run.said.map(|it| it.depth))).collect();
+                page.runs.iter().map(|run| (run.len, run.source.map(|it| it.depth))).collect();
             let own = |depth| (BLOCK, Some(depth));
             let rest = (1 << 40) - MIB - 3 * BLOCK;
             assert_eq!(depths, [(MIB, None), own(1), own(0), own(1), (rest, None)]);
             assert_eq!(page.runs[4], hole(MIB + 3 * BLOCK, rest));
-            let at = |run: &Mapped| run.said.and_then(|Said { place, .. }| place).expect("data");
+            let at = |run: &Mapping| {
+                run.source.and_then(|MappingSource { offset: place, .. }| place).expect("data")
+            };
             assert_eq!(lun.get(at(&page.runs[2]), BLOCK as usize), pattern(BLOCK as usize, 2));
-            let then = Moment { disk: d, snapshot: Some(b"s") };
-            let page = b.map(then, MIB).await.expect("looks");
+            let then = DiskVersion { disk: d, snapshot: Some(b"s") };
+            let page = b.disks.map(then, MIB).await.expect("looks");
             let data = page.runs[0];
             assert_eq!((data.at, data.len), (MIB, 3 * BLOCK));
             assert_eq!(lun.get(at(&data), 3 * BLOCK as usize), pattern(3 * BLOCK as usize, 1));
@@ -48,21 +50,21 @@ fn deleting_a_snapshot_frees_space_within_the_reported_bounds() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", 16 * MIB).await;
-            a.write(d, 0, pattern(4 * MIB as usize, 1)).await.expect("write");
-            a.snapshot(d, b"one").await.expect("snapshot");
-            a.write(d, 0, pattern(MIB as usize, 2)).await.expect("write");
-            a.write(d, 8 * MIB, pattern(MIB as usize, 2)).await.expect("write");
-            a.snapshot(d, b"two").await.expect("snapshot");
-            a.write(d, 0, pattern(MIB as usize, 3)).await.expect("write");
+            a.data.write(d, 0, pattern(4 * MIB as usize, 1)).await.expect("write");
+            a.disks.snapshot(d, b"one").await.expect("snapshot");
+            a.data.write(d, 0, pattern(MIB as usize, 2)).await.expect("write");
+            a.data.write(d, 8 * MIB, pattern(MIB as usize, 2)).await.expect("write");
+            a.disks.snapshot(d, b"two").await.expect("snapshot");
+            a.data.write(d, 0, pattern(MIB as usize, 3)).await.expect("write");
             let from = (d, Some(&b"one"[..]));
-            b.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk");
+            b.disks.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk");
 
             // Data, plus the layer's inode and map.
             let about = |blocks: u64, mib: u64| {
                 let contents = mib * MIB / BLOCK;
                 assert!((contents + 2..contents + 5).contains(&blocks), "{blocks}, not {mib} MiB");
             };
-            let space = b.disk_space(d).await.expect("disk_space");
+            let space = b.disks.disk_space(d).await.expect("disk_space");
             about(space.kept, 2);
             about(space.shared, 4);
             let of = |name: &[u8]| space.snapshots[name];
@@ -70,23 +72,23 @@ fn deleting_a_snapshot_frees_space_within_the_reported_bounds() {
             assert_eq!(of(b"one").freed_max, Some(0), "the clone needs it");
             assert_eq!(of(b"two").freed_max, Some(space.kept));
 
-            b.unlink(b.root(), b"c").await.expect("unlink");
+            b.dirs.unlink(b.root(), b"c").await.expect("unlink");
             sleep(&env, 10_000).await;
             for name in [&b"two"[..], b"one"] {
-                let space = a.disk_space(d).await.expect("disk_space");
+                let space = a.disks.disk_space(d).await.expect("disk_space");
                 assert_eq!(space.shared, 0);
                 a.sync().await.expect("sync");
-                let before = a.space().await.expect("space").free;
-                a.delete_snapshot(d, name).await.expect("delete_snapshot");
+                let before = a.store.space().await.expect("space").free;
+                a.disks.delete_snapshot(d, name).await.expect("delete_snapshot");
                 sleep(&env, 70_000).await;
                 a.sync().await.expect("sync");
-                let freed = a.space().await.expect("space").free - before;
+                let freed = a.store.space().await.expect("space").free - before;
                 let bounds = space.snapshots[name];
                 let most = bounds.freed_max.expect("it is known") + 2;
                 assert!((bounds.freed_min..=most).contains(&freed), "{freed}: {bounds:?}");
                 assert!(freed >= MIB / BLOCK, "overlap was not freed");
             }
-            let space = a.disk_space(d).await.expect("disk_space");
+            let space = a.disks.disk_space(d).await.expect("disk_space");
             assert_eq!((space.kept, space.shared), (0, 0));
         })
         .await;
@@ -96,7 +98,7 @@ fn deleting_a_snapshot_frees_space_within_the_reported_bounds() {
 /// Free blocks after a sync.
 async fn free(v: &Volume) -> u64 {
     v.sync().await.expect("sync");
-    v.space().await.expect("space").free
+    v.store.space().await.expect("space").free
 }
 
 /// A deleted snapshot could not be merged because a later one had a clone. Deleting the clone did
@@ -112,13 +114,13 @@ fn deleting_a_clone_resumes_blocked_merges() {
                 let before = free(a).await;
                 for (salt, name) in [b"v1", b"v2"].into_iter().enumerate() {
                     put(a, d, 0, &pattern(8 * MIB as usize, salt as u8)).await;
-                    a.snapshot(d, name).await.expect("snapshot");
+                    a.disks.snapshot(d, name).await.expect("snapshot");
                 }
                 clone(a, d, Some("v2"), "c").await;
-                a.delete_snapshot(d, b"v1").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"v1").await.expect("delete_snapshot");
                 sleep(&env, 120_000).await;
                 assert!(before - free(a).await > 16 * MIB / BLOCK, "the clone needs it");
-                host.unlink(host.root(), b"c").await.expect("unlink");
+                host.dirs.unlink(host.root(), b"c").await.expect("unlink");
                 sleep(&env, seconds * 1000).await;
                 assert!(before - free(a).await < 9 * MIB / BLOCK, "round {round}");
                 assert!(bytes(b, d).await == pattern(8 * MIB as usize, 1));
@@ -146,17 +148,17 @@ fn a_merge_on_a_full_volume_keeps_written_blocks_writable() {
                 expected[at as usize..][..data.len()].copy_from_slice(data);
             };
             write(10, &pattern(30 * EXTENT as usize, 1)).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
             for block in 0..11 {
                 write(block, &[2; BLOCK_LEN]).await;
             }
             write(11, &[3; BLOCK_LEN]).await;
-            let full = a.create(a.root(), b"full", file()).await.expect("create").id;
+            let full = a.dirs.create(a.root(), b"full", file()).await.expect("create").id;
             let mut end = 0;
-            while a.write(full, end, vec![4; EXTENT as usize]).await.is_ok() {
+            while a.data.write(full, end, vec![4; EXTENT as usize]).await.is_ok() {
                 end += EXTENT;
             }
-            a.open(d, Access::Write).await.expect("open");
+            a.files.open(d, Access::Write).await.expect("open");
             // Stop the merge at the second extent that both layers have.
             let (contents, tries) = (lun.path(), Rc::new(Cell::new(0)));
             let tried = tries.clone();
@@ -166,7 +168,7 @@ fn a_merge_on_a_full_volume_keeps_written_blocks_writable() {
                 tried.set(tried.get() + u32::from(fails));
                 fails.then_some(Fault::Fail)
             });
-            a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
             while tries.get() == 0 {
                 sleep(&env, 100).await;
             }
@@ -178,7 +180,7 @@ fn a_merge_on_a_full_volume_keeps_written_blocks_writable() {
                 sleep(&env, 1000).await;
             }
             assert!(bytes(&a, d).await == expected);
-            a.close(d, Access::Write);
+            a.files.close(d, Access::Write);
         })
         .await;
         check_clean(&env).await;

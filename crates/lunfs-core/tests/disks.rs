@@ -18,7 +18,7 @@ fn snapshots_and_clones_preserve_contents() {
             assert_eq!(bytes(a, d).await, vec![0; 2 * MIB as usize]);
             let first = pattern(700_000, 1);
             put(a, d, 1000, &first).await;
-            a.snapshot(d, b"one").await.expect("snapshot");
+            a.disks.snapshot(d, b"one").await.expect("snapshot");
             let second = pattern(5000, 2);
             put(a, d, 3000, &second).await;
             let mut old = vec![0; 2 * MIB as usize];
@@ -34,7 +34,8 @@ fn snapshots_and_clones_preserve_contents() {
             let e = clone(a, c, None, "e").await;
             old[..10].copy_from_slice(&pattern(10, 3));
             assert_eq!(bytes(a, e).await, old);
-            let names: Vec<_> = a.snapshots(d).await.expect("snapshots").into_iter().collect();
+            let names: Vec<_> =
+                a.disks.snapshots(d).await.expect("snapshots").into_iter().collect();
             assert_eq!(names.len(), 1);
             assert_eq!((names[0].name.as_slice(), names[0].size), (&b"one"[..], 2 * MIB));
         })
@@ -50,17 +51,17 @@ fn deleting_a_disk_frees_all_its_space() {
         on_two_hosts(&env, async |a, b| {
             // Grow the directories first: they do not shrink again.
             disk(a, "x", MIB).await;
-            a.unlink(a.root(), b"x").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"x").await.expect("unlink");
             sleep(&env, 2000).await;
-            let before = a.space().await.expect("space").free;
+            let before = a.store.space().await.expect("space").free;
             let d = disk(a, "d", 8 * MIB).await;
             for n in 0..5u8 {
                 put(a, d, u64::from(n) * MIB, &pattern(MIB as usize, n)).await;
-                a.snapshot(d, &[b'a' + n]).await.expect("snapshot");
+                a.disks.snapshot(d, &[b'a' + n]).await.expect("snapshot");
             }
             let c = clone(b, d, Some("c"), "c").await;
             put(b, c, 0, &pattern(1000, 9)).await;
-            a.unlink(a.root(), b"d").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
             sleep(&env, 2000).await;
             let mut expected = vec![0; 8 * MIB as usize];
             for n in 0..3u8 {
@@ -70,10 +71,10 @@ fn deleting_a_disk_frees_all_its_space() {
             expected[..1000].copy_from_slice(&pattern(1000, 9));
             assert_eq!(bytes(b, c).await, expected);
             check_mounted(&env).await;
-            b.unlink(b.root(), b"c").await.expect("unlink");
+            b.dirs.unlink(b.root(), b"c").await.expect("unlink");
             sleep(&env, 65_000).await;
             b.sync().await.expect("sync");
-            assert_eq!(a.space().await.expect("space").free, before);
+            assert_eq!(a.store.space().await.expect("space").free, before);
         })
         .await;
     });
@@ -87,11 +88,11 @@ fn shrinking_and_growing_a_disk_does_not_expose_its_snapshot() {
         on_two_hosts(&env, async |a, _| {
             let d = disk(a, "d", 2 * MIB).await;
             put(a, d, 0, &pattern(2 * MIB as usize, 1)).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
             let size = |size| SetAttr { size: Some(size), ..SetAttr::default() };
             let cut = MIB + 5000;
-            a.setattr(d, size(cut)).await.expect("setattr");
-            a.setattr(d, size(2 * MIB)).await.expect("setattr");
+            a.files.setattr(d, size(cut)).await.expect("setattr");
+            a.files.setattr(d, size(2 * MIB)).await.expect("setattr");
             let mut expected = pattern(2 * MIB as usize, 1);
             expected[cut as usize..].fill(0);
             assert_eq!(bytes(a, d).await, expected);
@@ -110,19 +111,19 @@ fn a_disk_in_use_is_refused_to_others_until_its_last_close() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", MIB).await;
-            a.open(d, Access::Write).await.expect("open");
+            a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, b"mine").await;
             let busy = |done: Result<(), lunfs_core::Error>| {
                 assert_eq!(done.expect_err("it is in use").kind, Kind::Busy);
             };
-            busy(b.read(d, 0, 4).await.map(drop));
-            busy(b.write(d, 0, b"yours".to_vec()).await);
-            busy(b.unlink(b.root(), b"d").await);
+            busy(b.data.read(d, 0, 4).await.map(drop));
+            busy(b.data.write(d, 0, b"yours".to_vec()).await);
+            busy(b.dirs.unlink(b.root(), b"d").await);
             put(a, d, 4, b" still").await;
-            assert_eq!(b.getattr(d).await.expect("stat never fails").size, MIB);
-            a.close(d, Access::Write);
+            assert_eq!(b.files.getattr(d).await.expect("stat never fails").size, MIB);
+            a.files.close(d, Access::Write);
             sleep(&env, 500).await;
-            assert_eq!(b.read(d, 0, 10).await.expect("it is free"), b"mine still");
+            assert_eq!(b.data.read(d, 0, 10).await.expect("it is free"), b"mine still");
         })
         .await;
     });
@@ -138,32 +139,41 @@ fn a_returning_user_detects_other_writers() {
         let a = mount(&env, "a").await;
         let d = while_serving(a.serve(), async {
             let d = disk(&a, "d", MIB).await;
-            a.open(d, Access::Write).await.expect("open");
-            assert!(a.take_disk(d, None).await.expect("take_disk"));
+            a.files.open(d, Access::Write).await.expect("open");
+            assert!(a.disks.acquire_disk(d, None).await.expect("take_disk"));
             d
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         on_two_hosts(&env, async |b, c| {
             // A snapshot does not make its host the disk's user.
-            b.snapshot(d, b"s").await.expect("snapshot");
+            b.disks.snapshot(d, b"s").await.expect("snapshot");
             let last = [a.me()];
-            b.open(d, Access::Write).await.expect("open");
-            assert_eq!(b.read(d, 0, 10).await.expect("read"), [0; 10]);
-            b.close(d, Access::Write);
+            b.files.open(d, Access::Write).await.expect("open");
+            assert_eq!(b.data.read(d, 0, 10).await.expect("read"), [0; 10]);
+            b.files.close(d, Access::Write);
             sleep(&env, 1_000).await;
-            c.open(d, Access::Write).await.expect("open");
+            c.files.open(d, Access::Write).await.expect("open");
             for _ in 0..2 {
-                assert!(c.take_disk(d, Some(&last)).await.expect("take_disk"), "it was only read");
+                assert!(
+                    c.disks.acquire_disk(d, Some(&last)).await.expect("take_disk"),
+                    "it was only read"
+                );
             }
             put(c, d, 0, &[1]).await;
-            assert!(!c.take_disk(d, Some(&last)).await.expect("take_disk"), "it was changed");
-            c.close(d, Access::Write);
+            assert!(
+                !c.disks.acquire_disk(d, Some(&last)).await.expect("take_disk"),
+                "it was changed"
+            );
+            c.files.close(d, Access::Write);
             sleep(&env, 1_000).await;
-            b.open(d, Access::Write).await.expect("open");
-            assert!(!b.take_disk(d, Some(&[c.me()])).await.expect("take_disk"), "it was closed");
-            assert!(b.take_disk(d, None).await.expect("take_disk"));
-            b.close(d, Access::Write);
+            b.files.open(d, Access::Write).await.expect("open");
+            assert!(
+                !b.disks.acquire_disk(d, Some(&[c.me()])).await.expect("take_disk"),
+                "it was closed"
+            );
+            assert!(b.disks.acquire_disk(d, None).await.expect("take_disk"));
+            b.files.close(d, Access::Write);
         })
         .await;
     });
@@ -179,21 +189,21 @@ fn a_returning_user_detects_a_rollback() {
         let a = mount(&env, "a").await;
         let d = while_serving(a.serve(), async {
             let d = disk(&a, "d", MIB).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
-            a.open(d, Access::Write).await.expect("open");
-            assert!(a.take_disk(d, None).await.expect("take_disk"));
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            a.files.open(d, Access::Write).await.expect("open");
+            assert!(a.disks.acquire_disk(d, None).await.expect("take_disk"));
             d
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         on_two_hosts(&env, async |b, _| {
-            b.open(d, Access::Read).await.expect("open");
-            b.read(d, 0, 10).await.expect("read");
-            b.close(d, Access::Read);
-            b.rollback(d, b"s").await.expect("not in use");
-            b.open(d, Access::Write).await.expect("open");
-            assert!(!b.take_disk(d, Some(&[a.me()])).await.expect("take_disk"));
-            b.close(d, Access::Write);
+            b.files.open(d, Access::Read).await.expect("open");
+            b.data.read(d, 0, 10).await.expect("read");
+            b.files.close(d, Access::Read);
+            b.disks.rollback(d, b"s").await.expect("not in use");
+            b.files.open(d, Access::Write).await.expect("open");
+            assert!(!b.disks.acquire_disk(d, Some(&[a.me()])).await.expect("take_disk"));
+            b.files.close(d, Access::Write);
         })
         .await;
     });
@@ -237,17 +247,17 @@ fn a_snapshot_beyond_the_chain_limit_is_refused() {
                 if n.is_multiple_of(100) {
                     put(a, d, n * 512, &[n as u8; 512]).await;
                 }
-                if let Err(e) = a.snapshot(d, format!("s{n}").as_bytes()).await {
+                if let Err(e) = a.disks.snapshot(d, format!("s{n}").as_bytes()).await {
                     refused = Some((n, e.kind));
                     break;
                 }
             }
             assert_eq!(refused, Some((1024, Kind::TooManyLinks)));
-            a.delete_snapshot(d, b"s500").await.expect("delete_snapshot");
+            a.disks.delete_snapshot(d, b"s500").await.expect("delete_snapshot");
             // The merge makes room for another layer.
             sleep(&env, 30_000).await;
-            a.snapshot(d, b"one more").await.expect("snapshot");
-            assert_eq!(b.read(d, 1000 * 512, 512).await.expect("read"), [1000u64 as u8; 512]);
+            a.disks.snapshot(d, b"one more").await.expect("snapshot");
+            assert_eq!(b.data.read(d, 1000 * 512, 512).await.expect("read"), [1000u64 as u8; 512]);
         })
         .await;
     });
@@ -264,10 +274,10 @@ fn a_snapshot_racing_with_deletion_leaks_nothing() {
             for pause in 0..40 {
                 let d = disk(a, "d", MIB).await;
                 put(a, d, 0, &pattern(100_000, 1)).await;
-                a.snapshot(d, b"one").await.expect("snapshot");
-                a.unlink(a.root(), b"d").await.expect("unlink");
+                a.disks.snapshot(d, b"one").await.expect("snapshot");
+                a.dirs.unlink(a.root(), b"d").await.expect("unlink");
                 sleep(&env, pause).await;
-                let late = b.snapshot(d, b"late").await.expect_err("it is gone");
+                let late = b.disks.snapshot(d, b"late").await.expect_err("it is gone");
                 assert!(matches!(late.kind, Kind::NotFound | Kind::Stale), "{late}");
             }
             sleep(&env, 65_000).await;
@@ -286,15 +296,15 @@ fn a_deleted_disk_that_is_still_open_takes_no_snapshot() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", MIB).await;
-            a.open(d, Access::Write).await.expect("open");
+            a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, b"mine").await;
-            a.unlink(a.root(), b"d").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
             for host in [a, b] {
-                let late = host.snapshot(d, b"late").await.expect_err("it has no name");
+                let late = host.disks.snapshot(d, b"late").await.expect_err("it has no name");
                 assert_eq!(late.kind, Kind::NotFound, "{late}");
             }
-            assert_eq!(a.read(d, 0, 4).await.expect("it is open"), b"mine");
-            a.close(d, Access::Write);
+            assert_eq!(a.data.read(d, 0, 4).await.expect("it is open"), b"mine");
+            a.files.close(d, Access::Write);
         })
         .await;
     });
@@ -319,19 +329,22 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
             mkfs(&env).await;
             let a = mount(&env, "a").await;
             let (d, plain) = then_unmount(&a, async {
-                let plain = a.create(a.root(), b"plain", file()).await.expect("create").id;
+                let plain = a.dirs.create(a.root(), b"plain", file()).await.expect("create").id;
                 put(&a, plain, 0, &pattern(10_000, 1)).await;
                 (disk(&a, "d", MIB).await, plain)
             })
             .await;
-            env.fence.leave(a.slot());
+            env.fence.release_liveness_lock(a.slot());
             let a = mount(&env, "a").await;
             damage(&lun, &a, d, |inode| change(inode, d, plain));
             then_unmount(&a, async {
                 let kinds = [
-                    a.write(d, 0, vec![9; 4096]).await.expect_err("it is damaged"),
-                    a.read(d, 0, 4096).await.expect_err("it is damaged"),
-                    a.fallocate(d, 0, 4096, Fallocate::PunchHole).await.expect_err("it is damaged"),
+                    a.data.write(d, 0, vec![9; 4096]).await.expect_err("it is damaged"),
+                    a.data.read(d, 0, 4096).await.expect_err("it is damaged"),
+                    a.data
+                        .fallocate(d, 0, 4096, Fallocate::PunchHole)
+                        .await
+                        .expect_err("it is damaged"),
                 ]
                 .map(|e| e.kind);
                 assert!(
@@ -359,9 +372,10 @@ fn a_map_that_points_into_another_layer_is_an_error() {
                 for extent in 0..100 {
                     put(&a, d, extent * EXTENT + layer as u64 * BLOCK_SIZE, &[7; 4096]).await;
                 }
-                a.snapshot(d, name).await.expect("snapshot");
+                a.disks.snapshot(d, name).await.expect("snapshot");
             }
-            let layers = a.snapshots(d).await.expect("snapshots").into_iter().map(|it| it.layer);
+            let layers =
+                a.disks.snapshots(d).await.expect("snapshots").into_iter().map(|it| it.layer);
             (d, layers.collect::<Vec<_>>().try_into().expect("try_into"))
         })
         .await;
@@ -370,7 +384,7 @@ fn a_map_that_points_into_another_layer_is_an_error() {
         damage(&lun, &a, lower, |inode| inode.content = map.expect("it has one"));
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
-            let read = a.read(d, EXTENT, 4096).await.map(drop);
+            let read = a.data.read(d, EXTENT, 4096).await.map(drop);
             let error = read.expect_err("foreign node");
             assert_eq!(error.kind, Kind::Corrupt, "{error}");
             assert!(error.what.contains("it is a node of"), "{error}");
@@ -402,7 +416,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
                     1 => Fallocate::PunchHole,
                     _ => Fallocate::ZeroRange { keep_size: true },
                 };
-                v.fallocate(id, at, len, mode).await.expect("fallocate");
+                v.data.fallocate(id, at, len, mode).await.expect("fallocate");
                 if !matches!(mode, Fallocate::Allocate { .. }) {
                     model.bytes[at as usize..(at + len) as usize].fill(0);
                 }
@@ -411,17 +425,17 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
         12..=13 => {
             let to = rng.below(5 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
-            v.setattr(id, set).await.expect("setattr");
+            v.files.setattr(id, set).await.expect("setattr");
             model.bytes.resize(to as usize, 0);
         }
         14..=16 => {
             let snapshot = format!("s{n}");
-            v.snapshot(id, snapshot.as_bytes()).await.expect("snapshot");
+            v.disks.snapshot(id, snapshot.as_bytes()).await.expect("snapshot");
             model.snapshots.insert(snapshot, model.bytes.clone());
         }
         17 => {
             if let Some(snapshot) = model.snapshots.keys().next().cloned() {
-                v.delete_snapshot(id, snapshot.as_bytes()).await.expect("delete_snapshot");
+                v.disks.delete_snapshot(id, snapshot.as_bytes()).await.expect("delete_snapshot");
                 model.snapshots.remove(&snapshot);
             }
         }
@@ -434,20 +448,20 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
             disks.insert(new, Model { id, bytes, snapshots: BTreeMap::new() });
         }
         21 if count > 1 => {
-            v.unlink(v.root(), name.as_bytes()).await.expect("unlink");
+            v.dirs.unlink(v.root(), name.as_bytes()).await.expect("unlink");
             disks.remove(&name);
         }
-        22 if n.is_multiple_of(2) => v.fsync(id).await.expect("fsync"),
+        22 if n.is_multiple_of(2) => v.data.fsync(id).await.expect("fsync"),
         22 => {
             if let Some((snapshot, bytes)) = model.snapshots.iter().next_back() {
-                let found = v.read_snapshot(id, snapshot.as_bytes(), 0, bytes.len()).await;
+                let found = v.disks.read_snapshot(id, snapshot.as_bytes(), 0, bytes.len()).await;
                 assert!(found.expect("reads") == *bytes, "{name}@{snapshot}");
             }
         }
         23..=24 => roll_back(v, rng, model).await,
         _ => {
             let at = rng.below(size + 1);
-            let data = v.seek(id, at, Seek::Data).await.ok();
+            let data = v.data.seek(id, at, Seek::Data).await.ok();
             let is_hole = |from: u64, to: u64| {
                 model.bytes[from as usize..to as usize].iter().all(|byte| *byte == 0)
             };

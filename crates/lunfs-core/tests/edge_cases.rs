@@ -19,21 +19,21 @@ fn punching_a_huge_sparse_file_is_fast() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let id = a.create(a.root(), b"sparse", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"sparse", file()).await.expect("create").id;
             let size = 1 << 46;
             let set = SetAttr { size: Some(size), ..SetAttr::default() };
-            a.setattr(id, set).await.expect("setattr");
-            a.write(id, 1 << 40, pattern(300_000, 1)).await.expect("write");
-            a.write(id, 1 << 44, pattern(300_000, 2)).await.expect("write");
-            a.fallocate(id, 5000, 1 << 44, Fallocate::PunchHole).await.expect("fallocate");
-            assert_eq!(a.read(id, 1 << 40, 300_000).await.expect("read"), vec![0; 300_000]);
-            let rest = a.read(id, 1 << 44, 300_000).await.expect("read");
+            a.files.setattr(id, set).await.expect("setattr");
+            a.data.write(id, 1 << 40, pattern(300_000, 1)).await.expect("write");
+            a.data.write(id, 1 << 44, pattern(300_000, 2)).await.expect("write");
+            a.data.fallocate(id, 5000, 1 << 44, Fallocate::PunchHole).await.expect("fallocate");
+            assert_eq!(a.data.read(id, 1 << 40, 300_000).await.expect("read"), vec![0; 300_000]);
+            let rest = a.data.read(id, 1 << 44, 300_000).await.expect("read");
             assert_eq!(rest[..5000], vec![0; 5000]);
             assert_eq!(rest[5000..], pattern(300_000, 2)[5000..]);
-            a.fallocate(id, 0, size, Fallocate::PunchHole).await.expect("fallocate");
-            assert_eq!(a.read(id, 1 << 44, 300_000).await.expect("read"), vec![0; 300_000]);
+            a.data.fallocate(id, 0, size, Fallocate::PunchHole).await.expect("fallocate");
+            assert_eq!(a.data.read(id, 1 << 44, 300_000).await.expect("read"), vec![0; 300_000]);
             a.sync().await.expect("sync");
-            assert_eq!(a.getattr(id).await.expect("getattr").blocks, 0);
+            assert_eq!(a.files.getattr(id).await.expect("getattr").blocks, 0);
         })
         .await;
     });
@@ -48,17 +48,17 @@ fn zeroing_keeps_preallocated_space() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let id = a.create(a.root(), b"thick", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"thick", file()).await.expect("create").id;
             let whole = Fallocate::Allocate { keep_size: false };
-            a.fallocate(id, 0, 4 << 20, whole).await.expect("fallocate");
-            a.write(id, 1 << 20, pattern(1 << 20, 1)).await.expect("write");
+            a.data.fallocate(id, 0, 4 << 20, whole).await.expect("fallocate");
+            a.data.write(id, 1 << 20, pattern(1 << 20, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            let before = a.getattr(id).await.expect("getattr").blocks;
+            let before = a.files.getattr(id).await.expect("getattr").blocks;
             let zero = Fallocate::ZeroRange { keep_size: true };
-            a.fallocate(id, 5000, 3 << 20, zero).await.expect("fallocate");
+            a.data.fallocate(id, 5000, 3 << 20, zero).await.expect("fallocate");
             a.sync().await.expect("sync");
-            assert_eq!(a.getattr(id).await.expect("getattr").blocks, before);
-            assert_eq!(a.read(id, 1 << 20, 1 << 20).await.expect("read"), vec![0; 1 << 20]);
+            assert_eq!(a.files.getattr(id).await.expect("getattr").blocks, before);
+            assert_eq!(a.data.read(id, 1 << 20, 1 << 20).await.expect("read"), vec![0; 1 << 20]);
         })
         .await;
     });
@@ -75,18 +75,18 @@ fn a_crash_leaves_no_data_beyond_the_end_of_a_file() {
         let b = mount(&env, "b").await;
         served(&[&b], async {
             let id = served(&[&a], async {
-                let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-                a.fsync(id).await.expect("fsync");
-                a.write(id, 0, pattern(11 << 20, 1)).await.expect("write");
+                let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+                a.data.fsync(id).await.expect("fsync");
+                a.data.write(id, 0, pattern(11 << 20, 1)).await.expect("write");
                 sleep(&env, 200).await;
                 id
             })
             .await;
-            env.fence.leave(a.slot());
-            let size = b.getattr(id).await.expect("getattr").size;
+            env.fence.release_liveness_lock(a.slot());
+            let size = b.files.getattr(id).await.expect("getattr").size;
             let set = SetAttr { size: Some(11 << 20), ..SetAttr::default() };
-            b.setattr(id, set).await.expect("setattr");
-            let found = b.read(id, size, 11 << 20).await.expect("read");
+            b.files.setattr(id, set).await.expect("setattr");
+            let found = b.data.read(id, size, 11 << 20).await.expect("read");
             assert!(found.iter().all(|byte| *byte == 0), "size was {size}");
         })
         .await;
@@ -105,13 +105,14 @@ fn an_unmounting_host_keeps_releasing_locks() {
             let scenario = async {
                 let b = mount(&env, "b").await;
                 let dir = served(&[&b], async {
-                    let dir = b.create(b.root(), b"dir", directory()).await.expect("create").id;
-                    b.create(dir, b"f", file()).await.expect("create");
+                    let dir =
+                        b.dirs.create(b.root(), b"dir", directory()).await.expect("create").id;
+                    b.dirs.create(dir, b"f", file()).await.expect("create");
                     b.sync().await.expect("sync");
                     dir
                 })
                 .await;
-                env.fence.leave(b.slot());
+                env.fence.release_liveness_lock(b.slot());
                 drop(b);
                 // `a` recovers `b` and keeps the lock of its orphan list.
                 sleep(&env, 8000 + round * 50).await;
@@ -119,10 +120,10 @@ fn an_unmounting_host_keeps_releasing_locks() {
                 let b = mount(&env, "b").await;
                 served(&[&b], async {
                     // Holds the directory and waits for the orphan list.
-                    let other = b.unlink(dir, b"f");
+                    let other = b.dirs.unlink(dir, b"f");
                     let mine = async {
                         sleep(&env, 20).await;
-                        a.create(dir, b"g", file()).await
+                        a.dirs.create(dir, b"g", file()).await
                     };
                     let leave = async {
                         sleep(&env, 40).await;
@@ -152,10 +153,10 @@ fn a_damaged_file_is_an_error_on_every_host() {
         let b = mount(&env, "b").await;
         served(&[&a, &b], async {
             for v in [&a, &b, &a] {
-                let result = within(&env, 60_000, v.getattr(id)).await;
+                let result = within(&env, 60_000, v.files.getattr(id)).await;
                 assert_eq!(result.expect_err("damaged").kind, Kind::Corrupt);
                 let set = SetAttr { mode: Some(0), ..SetAttr::default() };
-                let result = within(&env, 60_000, v.setattr(id, set)).await;
+                let result = within(&env, 60_000, v.files.setattr(id, set)).await;
                 assert_eq!(result.expect_err("damaged").kind, Kind::Corrupt);
             }
         })
@@ -173,12 +174,12 @@ fn a_map_with_an_invalid_address_is_an_error() {
             mkfs(&env).await;
             let a = mount(&env, "a").await;
             let id = then_unmount(&a, async {
-                let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-                a.write(id, 0, pattern(300_000, 1)).await.expect("write");
+                let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+                a.data.write(id, 0, pattern(300_000, 1)).await.expect("write");
                 id
             })
             .await;
-            env.fence.leave(a.slot());
+            env.fence.release_liveness_lock(a.slot());
             damage(&lun, &a, id, |inode| {
                 let Content::Tree(Tree::Inline(node)) = &mut inode.content else { panic!("a map") };
                 let entry = lunfs_format::MapEntry::decode(&node.entries[1].1).expect("an entry");
@@ -198,15 +199,15 @@ fn a_map_with_an_invalid_address_is_an_error() {
             let a = mount(&env, "a").await;
             served(&[&a], async {
                 let set = SetAttr { size: Some(10), ..SetAttr::default() };
-                let cut = a.setattr(id, set).await;
+                let cut = a.files.setattr(id, set).await;
                 // A double free is detected only once this host holds the group.
                 let found = cut.map_or_else(|e| e.kind == Kind::Corrupt, |_| block == 3);
                 assert!(found, "{block}");
-                let id = a.create(a.root(), b"g", file()).await.expect("create").id;
-                a.unlink(a.root(), b"f").await.expect("unlink");
+                let id = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
+                a.dirs.unlink(a.root(), b"f").await.expect("unlink");
                 sleep(&env, 20_000).await;
-                a.write(id, 0, pattern(300_000, 1)).await.expect("write");
-                a.fsync(id).await.expect("fsync");
+                a.data.write(id, 0, pattern(300_000, 1)).await.expect("write");
+                a.data.fsync(id).await.expect("fsync");
             })
             .await;
         });
@@ -221,17 +222,17 @@ fn a_rename_over_a_dangling_name_fails() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let id = then_unmount(&a, async {
-            let id = a.create(a.root(), b"gone", file()).await.expect("create").id;
-            a.create(a.root(), b"f", file()).await.expect("create");
+            let id = a.dirs.create(a.root(), b"gone", file()).await.expect("create").id;
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
             id
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         lun.put(id.addr.offset(), &[0; 512]);
         let a = mount(&env, "a").await;
         served(&[&a], async {
             let root = a.root();
-            let over = a.rename(root, b"f", root, b"gone", RenameMode::Replace);
+            let over = a.dirs.rename(root, b"f", root, b"gone", RenameMode::Replace);
             let result = within(&env, 60_000, over).await;
             assert_eq!(result.expect_err("damaged").kind, Kind::Corrupt);
         })
@@ -250,20 +251,20 @@ fn orphans_of_an_unmounted_host_are_freed() {
         let b = mount(&env, "b").await;
         served(&[&a], async {
             let before = then_unmount(&b, async {
-                b.create(b.root(), b"other", file()).await.expect("create");
-                let before = a.space().await.expect("space").free;
-                let id = b.create(b.root(), b"f", file()).await.expect("create").id;
-                b.open(id, Access::Write).await.expect("open");
-                b.write(id, 0, pattern(40 << 20, 1)).await.expect("write");
+                b.dirs.create(b.root(), b"other", file()).await.expect("create");
+                let before = a.store.space().await.expect("space").free;
+                let id = b.dirs.create(b.root(), b"f", file()).await.expect("create").id;
+                b.files.open(id, Access::Write).await.expect("open");
+                b.data.write(id, 0, pattern(40 << 20, 1)).await.expect("write");
                 b.sync().await.expect("sync");
-                b.unlink(b.root(), b"f").await.expect("unlink");
+                b.dirs.unlink(b.root(), b"f").await.expect("unlink");
                 before
             })
             .await;
-            env.fence.leave(b.slot());
+            env.fence.release_liveness_lock(b.slot());
             sleep(&env, 200_000).await;
-            a.space().await.expect("space");
-            let after = a.space().await.expect("space").free;
+            a.store.space().await.expect("space");
+            let after = a.store.space().await.expect("space").free;
             assert!(after + 100 > before, "{before} before, {after} after");
         })
         .await;
@@ -278,18 +279,21 @@ fn a_file_with_many_attributes_can_be_deleted() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            a.create(a.root(), b"first", file()).await.expect("create");
+            a.dirs.create(a.root(), b"first", file()).await.expect("create");
             a.sync().await.expect("sync");
-            let before = a.space().await.expect("space").free;
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let before = a.store.space().await.expect("space").free;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             for i in 0..200 {
                 let name = format!("user.{i:0200}");
                 let value = pattern(64 << 10, i as u8);
-                a.set_xattr(id, name.as_bytes(), &value, XattrMode::Any).await.expect("set_xattr");
+                a.files
+                    .set_xattr(id, name.as_bytes(), &value, XattrMode::Any)
+                    .await
+                    .expect("set_xattr");
             }
-            a.unlink(a.root(), b"f").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 30_000).await;
-            assert_eq!(a.space().await.expect("space").free, before);
+            assert_eq!(a.store.space().await.expect("space").free, before);
         })
         .await;
     });
@@ -306,27 +310,28 @@ fn a_full_volume_whose_hosts_died_can_be_mounted() {
         let last = served(&[&a], async {
             for i in 0.. {
                 let name = format!("f{i}");
-                let id = match a.create(a.root(), name.as_bytes(), file()).await {
+                let id = match a.dirs.create(a.root(), name.as_bytes(), file()).await {
                     Ok(made) => made.id,
                     Err(_) => return i - 1,
                 };
-                if a.write(id, 0, pattern(8 << 20, i as u8)).await.is_err() {
+                if a.data.write(id, 0, pattern(8 << 20, i as u8)).await.is_err() {
                     return i - 1;
                 }
-                a.fsync(id).await.expect("fsync");
+                a.data.fsync(id).await.expect("fsync");
             }
             unreachable!("a volume has an end")
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let b = mount(&env, "b").await;
         assert_eq!(b.slot(), a.slot(), "there is one journal");
         then_unmount(&b, async {
             let name = format!("f{last}");
-            let id = b.lookup(b.root(), name.as_bytes()).await.expect("synced data survives").id;
-            let data = b.read(id, 0, 8 << 20).await.expect("read");
+            let id =
+                b.dirs.lookup(b.root(), name.as_bytes()).await.expect("synced data survives").id;
+            let data = b.data.read(id, 0, 8 << 20).await.expect("read");
             assert!(data == pattern(8 << 20, last as u8), "the bytes of {name}");
-            b.unlink(b.root(), name.as_bytes()).await.expect("unlink");
+            b.dirs.unlink(b.root(), name.as_bytes()).await.expect("unlink");
         })
         .await;
         check_clean(&env).await;
@@ -337,8 +342,8 @@ fn a_full_volume_whose_hosts_died_can_be_mounted() {
 async fn fill(a: &Volume, size: usize) -> u32 {
     for i in 0.. {
         let name = format!("f{i} of {size}");
-        let Ok(made) = a.create(a.root(), name.as_bytes(), file()).await else { return i };
-        if a.write(made.id, 0, pattern(size, i as u8)).await.is_err() {
+        let Ok(made) = a.dirs.create(a.root(), name.as_bytes(), file()).await else { return i };
+        if a.data.write(made.id, 0, pattern(size, i as u8)).await.is_err() {
             return i;
         }
     }
@@ -360,18 +365,18 @@ fn space_of_just_deleted_files_is_available() {
             files
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let a = mount(&env, "a").await;
         served(&[&a], async {
             for i in 0..files {
                 let name = format!("f{i} of {size}");
-                a.unlink(a.root(), name.as_bytes()).await.expect("unlink");
+                a.dirs.unlink(a.root(), name.as_bytes()).await.expect("unlink");
             }
-            let id = a.create(a.root(), b"new", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"new", file()).await.expect("create").id;
             for i in 0..100u64 {
-                a.write(id, i << 20, pattern(1 << 20, 7)).await.expect("there is space");
+                a.data.write(id, i << 20, pattern(1 << 20, 7)).await.expect("there is space");
             }
-            a.fsync(id).await.expect("fsync");
+            a.data.fsync(id).await.expect("fsync");
         })
         .await;
     });
@@ -388,7 +393,7 @@ fn the_metadata_reserve_is_free_but_not_available() {
             fill(&a, 1 << 20).await;
             fill(&a, 4096).await;
             a.sync().await.expect("sync");
-            let space = a.space().await.expect("space");
+            let space = a.store.space().await.expect("space");
             let groups = a.superblock().group_count;
             assert!(space.available <= 4 * groups, "{space:?}");
             assert!(space.free >= 32 * groups, "{space:?}");
@@ -406,25 +411,27 @@ fn a_damaged_lock_is_not_a_deleted_file() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let id = served(&[&a], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
             id
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let mut lock = lun.get(id.addr.offset(), 512);
         lock[100] ^= 4;
         lun.put(id.addr.offset(), &lock);
         let b = mount(&env, "b").await;
         served(&[&b], async {
-            for error in [b.getattr(id).await.err(), b.write(id, 0, vec![1; 10]).await.err()] {
+            for error in
+                [b.files.getattr(id).await.err(), b.data.write(id, 0, vec![1; 10]).await.err()]
+            {
                 let error = error.expect("damaged lock");
                 assert_eq!(error.kind, Kind::Corrupt, "{error}");
                 assert!(error.to_string().contains(&format!("block {}", id.addr)), "{error}");
             }
             lock[100] ^= 4;
             lun.put(id.addr.offset(), &lock);
-            b.getattr(id).await.expect("it was there all the time");
+            b.files.getattr(id).await.expect("it was there all the time");
         })
         .await;
     });
@@ -514,7 +521,7 @@ fn join_over_uncommitted_create(mode: LockMode) {
             assert_eq!(lock.holder, Some(b.me()));
             assert_eq!(lock.generation.birth, 2, "same birth as the leftover lock");
             served(&[&b], async {
-                b.create(root, b"f", file()).await.expect("create");
+                b.dirs.create(root, b"f", file()).await.expect("create");
             })
             .await;
         })
@@ -530,10 +537,10 @@ fn a_slow_read_does_not_count_as_silence() {
     let mut live = Heartbeat::free(SlotNo(3), Incarnation(7), 1);
     live.timing = Timing::FAST;
     let half = live.timing.lease_ms / 2;
-    for (took, is_silence) in [(half, true), (half + 1, false)] {
+    for (took, is_timeout) in [(half, true), (half + 1, false)] {
         let mut seen = Observation::first(live.clone(), at(0));
-        seen.look(&live, at(1000), at(1000 + u64::from(took)), true);
-        assert_eq!(!seen.silence().is_zero(), is_silence);
+        seen.observe(&live, at(1000), at(1000 + u64::from(took)), true);
+        assert_eq!(!seen.silence().is_zero(), is_timeout);
     }
 }
 

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use crate::support::*;
 use lunfs_core::env::{Env, Fence, FenceError, IoFuture, ProcessState};
-use lunfs_core::{Identity, Kind, MountOptions, Volume, keep_hosts_out};
-use lunfs_format::{ClaimFailure, Heartbeat, HeartbeatState, RECORD, SlotNo};
+use lunfs_core::{Identity, Kind, MountOptions, Volume, exclude_hosts};
+use lunfs_format::{ClaimFailure, Heartbeat, HeartbeatState, SECTOR, SlotNo};
 use lunfs_testkit::MemoryFence;
 
 const ELSEWHERE: [u8; 16] = [9; 16];
@@ -14,11 +14,11 @@ const ELSEWHERE: [u8; 16] = [9; 16];
 struct LocalFence(MemoryFence);
 
 impl Fence for LocalFence {
-    fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
-        self.0.enter(slot)
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
+        self.0.acquire_liveness_lock(slot)
     }
-    fn leave(&self, slot: SlotNo) {
-        self.0.leave(slot);
+    fn release_liveness_lock(&self, slot: SlotNo) {
+        self.0.release_liveness_lock(slot);
     }
     fn process_state(&self, slot: SlotNo) -> ProcessState {
         self.0.process_state(slot)
@@ -26,7 +26,7 @@ impl Fence for LocalFence {
     fn fence(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         self.0.fence(victim)
     }
-    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+    fn wait_for_exit(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         let is_here = victim.machine == Identity::default().machine;
         let proof = if is_here { Ok(()) } else { Err(FenceError("it is elsewhere".into())) };
         Box::pin(async { proof })
@@ -50,7 +50,7 @@ async fn mount_elsewhere(env: &Env) -> Rc<Volume> {
 
 /// The reason why the volume cannot be overwritten, if any.
 async fn refusal(env: &Env, others_are_gone: bool) -> Option<String> {
-    let refused = keep_hosts_out(env, &Identity::default(), others_are_gone).await.err()?;
+    let refused = exclude_hosts(env, &Identity::default(), others_are_gone).await.err()?;
     assert_eq!(refused.kind, Kind::Busy);
     assert!(refused.what.contains("nothing was "), "{refused}");
     Some(refused.what)
@@ -90,10 +90,10 @@ fn a_volume_being_overwritten_cannot_be_mounted() {
         let a = mount(&env, "a").await;
         assert!(refusal(&env, true).await.is_some_and(|why| why.contains("uses slot 0")));
         // The death of a local host is known at once.
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let began = env.clock.now();
         let identity = Identity::default();
-        let alone = keep_hosts_out(&env, &identity, false).await.expect("no live host");
+        let alone = exclude_hosts(&env, &identity, false).await.expect("no live host");
         assert!(env.clock.now().since(began).as_secs() < 1);
         let late = lunfs_testkit::mount(&env, "b").await.err().expect("there is no slot");
         assert_eq!(late.kind, Kind::Busy);
@@ -114,7 +114,7 @@ fn a_host_that_could_not_be_fenced_may_still_write() {
         let (volume, slot) = (a.superblock().volume, a.slot());
         let at = a.superblock().geometry().slot_offset(slot);
         let mut heartbeat =
-            Heartbeat::decode(&lun.get(at, RECORD), volume, slot).expect("a heartbeat");
+            Heartbeat::decode(&lun.get(at, SECTOR), volume, slot).expect("a heartbeat");
         (heartbeat.state, heartbeat.claim_failure) = (HeartbeatState::Dead, ClaimFailure::Fence);
         lun.put(at, &heartbeat.encode(volume)[..]);
         let here = on_another_machine(&far);

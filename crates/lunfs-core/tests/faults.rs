@@ -8,7 +8,7 @@ use crate::support::*;
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{SetAttr, StopReason};
-use lunfs_format::{Heartbeat, HeartbeatState, RECORD, SlotNo, VolumeId, kind};
+use lunfs_format::{Heartbeat, HeartbeatState, SECTOR, SlotNo, VolumeId, kind};
 
 /// The cache contents are unknown after a failed flush, so nothing more may be acknowledged.
 #[test]
@@ -18,10 +18,10 @@ fn a_failed_flush_self_fences() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
             lun.set_rule(|request| (request.op == Op::Flush).then_some(Fault::Fail));
-            a.fsync(id).await.expect_err("the flush failed");
+            a.data.fsync(id).await.expect_err("the flush failed");
         };
         let (stopped, ()) = join(a.serve(), scenario).await;
         assert!(fence_reason(stopped).contains("a flush failed"));
@@ -38,8 +38,8 @@ fn a_failed_heartbeat_flush_self_fences() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
             let slot = a.superblock().geometry().slot_offset(a.slot());
             lun.set_rule(move |request| {
                 (request.op == Op::CompareAndWrite && request.at == slot)
@@ -47,7 +47,7 @@ fn a_failed_heartbeat_flush_self_fences() {
             });
             sleep(&env, 1_500).await;
             lun.clear_rules();
-            a.fsync(id).await.expect_err("earlier writes may be lost");
+            a.data.fsync(id).await.expect_err("earlier writes may be lost");
         };
         let (stopped, ()) = join(a.serve(), scenario).await;
         assert!(fence_reason(stopped).contains("a flush failed"));
@@ -63,9 +63,9 @@ fn a_failed_lock_flush_self_fences() {
         let a = mount(&env, "a").await;
         let b = mount(&env, "b").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            let other = a.create(a.root(), b"g", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            let other = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
             a.sync().await.expect("sync");
             let lock = id.addr.offset();
             lun.set_rule(move |request| {
@@ -73,11 +73,12 @@ fn a_failed_lock_flush_self_fences() {
                     .then_some(Fault::Unflushed)
             });
             // The fault hits the first change of the lock: `a` releases it or `b` acquires it.
-            let read = select(Box::pin(b.read(id, 0, 100)), Box::pin(sleep(&env, 1_000))).await;
+            let read =
+                select(Box::pin(b.data.read(id, 0, 100)), Box::pin(sleep(&env, 1_000))).await;
             drop(read);
             lun.clear_rules();
-            a.write(other, 0, pattern(10_000, 2)).await.expect_err("the host has self-fenced");
-            a.fsync(other).await.expect_err("earlier writes may be lost");
+            a.data.write(other, 0, pattern(10_000, 2)).await.expect_err("the host has self-fenced");
+            a.data.fsync(other).await.expect_err("earlier writes may be lost");
         };
         let (stopped, _) = join(a.serve(), select(Box::pin(b.serve()), Box::pin(scenario))).await;
         assert!(fence_reason(stopped).contains("a flush failed"));
@@ -92,12 +93,12 @@ fn a_failed_write_self_fences() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             lun.set_rule(|request| (request.op == Op::Write).then_some(Fault::Fail));
-            a.write(id, 0, pattern(10_000, 1)).await.expect_err("the write failed");
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect_err("the write failed");
             lun.clear_rules();
-            a.write(id, 0, pattern(10_000, 2)).await.expect_err("the host has self-fenced");
-            a.fsync(id).await.expect_err("earlier writes may be lost");
+            a.data.write(id, 0, pattern(10_000, 2)).await.expect_err("the host has self-fenced");
+            a.data.fsync(id).await.expect_err("earlier writes may be lost");
         };
         let (stopped, ()) = join(a.serve(), scenario).await;
         assert!(fence_reason(stopped).contains("a write of block"));
@@ -135,8 +136,8 @@ fn a_hung_commit_self_fences() {
         let scenario = async {
             hang_records(&lun);
             let began = env.clock.now();
-            let id = a.create(a.root(), b"f", file()).await.expect("is only in memory").id;
-            a.fsync(id).await.expect_err("the record hangs");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("is only in memory").id;
+            a.data.fsync(id).await.expect_err("the record hangs");
             let took = env.clock.now().since(began);
             assert!(took > Duration::from_secs(30) && took < Duration::from_secs(33), "{took:?}");
         };
@@ -153,14 +154,14 @@ fn a_temporary_path_failure_only_expires_the_lease() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.sync().await.expect("sync");
             sleep(&env, 10_000).await;
             lun.set_rule(|_| Some(Fault::Fail));
             sleep(&env, 10_000).await;
             assert!(a.is_lease_expired());
             lun.clear_rules();
-            a.getattr(id).await.expect("works again");
+            a.files.getattr(id).await.expect("works again");
             assert_eq!(a.counters().resumes, 1);
         })
         .await;
@@ -177,12 +178,12 @@ fn a_lock_release_that_stays_in_doubt_self_fences() {
         let a = mount(&env, "a").await;
         let b = mount(&env, "b").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(100, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(100, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            b.lookup(b.root(), b"f").await.expect("lookup");
+            b.dirs.lookup(b.root(), b"f").await.expect("lookup");
             let lock = id.addr.offset();
-            a.write(id, 0, pattern(100, 2)).await.expect("write");
+            a.data.write(id, 0, pattern(100, 2)).await.expect("write");
             let (is_doubtful, after) = (Cell::new(false), Duration::from_millis(5));
             lun.set_rule(move |request| match request.op {
                 Op::CompareAndWrite if request.at == lock && !is_doubtful.replace(true) => {
@@ -193,7 +194,7 @@ fn a_lock_release_that_stays_in_doubt_self_fences() {
                 }
                 _ => None,
             });
-            b.write(id, 0, pattern(100, 3)).await.expect("write");
+            b.data.write(id, 0, pattern(100, 3)).await.expect("write");
             sleep(&env, 3_000).await;
         };
         let both = join(a.serve(), select(Box::pin(b.serve()), Box::pin(scenario)));
@@ -213,12 +214,12 @@ fn an_unverifiable_miscompare_self_fences() {
         let a = mount(&env, "a").await;
         let b = mount(&env, "b").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(100, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(100, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            b.lookup(b.root(), b"f").await.expect("lookup");
+            b.dirs.lookup(b.root(), b"f").await.expect("lookup");
             let lock = id.addr.offset();
-            a.write(id, 0, pattern(100, 2)).await.expect("write");
+            a.data.write(id, 0, pattern(100, 2)).await.expect("write");
             let is_done = Cell::new(false);
             lun.set_rule(move |request| match request.op {
                 Op::CompareAndWrite if request.at == lock && !is_done.replace(true) => {
@@ -229,7 +230,7 @@ fn an_unverifiable_miscompare_self_fences() {
                 }
                 _ => None,
             });
-            b.write(id, 0, pattern(100, 3)).await.expect("write");
+            b.data.write(id, 0, pattern(100, 3)).await.expect("write");
             sleep(&env, 3_000).await;
         };
         let both = join(a.serve(), select(Box::pin(b.serve()), Box::pin(scenario)));
@@ -241,7 +242,7 @@ fn an_unverifiable_miscompare_self_fences() {
 /// Whether this is the compare-and-write that frees `slot`.
 fn frees_slot(request: &Request, of: VolumeId, slot: SlotNo) -> bool {
     request.op == Op::CompareAndWrite
-        && Heartbeat::decode(&request.data[..RECORD.min(request.len)], of, slot)
+        && Heartbeat::decode(&request.data[..SECTOR.min(request.len)], of, slot)
             .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Free)
 }
 
@@ -258,13 +259,13 @@ fn a_slot_freed_in_doubt_may_be_reused_at_once() {
             while lun.stats().in_doubt == 0 {
                 sleep(&env, 10).await;
             }
-            env.fence.leave(slot);
+            env.fence.release_liveness_lock(slot);
             let c = mount(&env, "c").await;
             assert_eq!(c.slot(), slot);
             c
         };
         let leave = async {
-            a.create(a.root(), b"f", file()).await.expect("create");
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
             let after = Duration::from_secs(1);
             lun.set_rule(move |request| {
                 frees_slot(request, of, slot).then_some(Fault::InDoubt { lands: true, after })
@@ -273,8 +274,10 @@ fn a_slot_freed_in_doubt_may_be_reused_at_once() {
         };
         let (end, ((), c)) = join(a.serve(), join(leave, follow)).await;
         assert_eq!(end, StopReason::Unmounted);
-        while_serving(c.serve(), async { c.lookup(c.root(), b"f").await.expect("made durable") })
-            .await;
+        while_serving(c.serve(), async {
+            c.dirs.lookup(c.root(), b"f").await.expect("made durable")
+        })
+        .await;
     });
 }
 
@@ -342,18 +345,18 @@ fn a_record_in_flight_survives_unmount() {
             mkfs(&env).await;
             let a = mount(&env, "a").await;
             then_unmount(&a, async {
-                a.create(a.root(), b"first", file()).await.expect("create");
+                a.dirs.create(a.root(), b"first", file()).await.expect("create");
                 a.sync().await.expect("sync");
                 sleep(&env, 10_000).await;
-                a.create(a.root(), b"f", file()).await.expect("create");
+                a.dirs.create(a.root(), b"f", file()).await.expect("create");
                 env.clock.sleep(Duration::from_micros(micros)).await;
             })
             .await;
-            env.fence.leave(a.slot());
+            env.fence.release_liveness_lock(a.slot());
             check_clean(&env).await;
             let b = mount(&env, "b").await;
             while_serving(b.serve(), async {
-                let found = b.lookup(b.root(), b"f").await;
+                let found = b.dirs.lookup(b.root(), b"f").await;
                 assert!(found.is_ok(), "lost by an unmount {micros} us after the create");
             })
             .await;
@@ -371,22 +374,25 @@ fn truncated_data_does_not_return_after_a_power_loss() {
         let a = mount(&env, "a").await;
         let root = a.root();
         while_serving(a.serve(), async {
-            let id = a.create(root, b"f", file()).await.expect("create").id;
-            a.write(id, 0, vec![7; 100_000]).await.expect("write");
-            a.fsync(id).await.expect("fsync");
-            a.setattr(id, SetAttr { size: Some(10), ..SetAttr::default() }).await.expect("setattr");
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, vec![7; 100_000]).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
+            a.files
+                .setattr(id, SetAttr { size: Some(10), ..SetAttr::default() })
+                .await
+                .expect("setattr");
+            a.data.fsync(id).await.expect("fsync");
             sleep(&env, 10_000).await;
-            a.write(id, 2000, vec![8; 10]).await.expect("write");
+            a.data.write(id, 2000, vec![8; 10]).await.expect("write");
             sleep(&env, 1_000).await;
         })
         .await;
         lun.lose_power();
-        env.fence.leave(SlotNo(0));
+        env.fence.release_liveness_lock(SlotNo(0));
         let b = mount(&env, "b").await;
         while_serving(b.serve(), async {
-            let id = b.lookup(root, b"f").await.expect("synced data survives").id;
-            let found = b.read(id, 0, 4096).await.expect("read");
+            let id = b.dirs.lookup(root, b"f").await.expect("synced data survives").id;
+            let found = b.data.read(id, 0, 4096).await.expect("read");
             assert!(found[10.min(found.len())..].iter().all(|b| *b == 0 || *b == 8), "{found:?}");
         })
         .await;
@@ -403,14 +409,14 @@ fn a_journal_without_its_newest_header_is_not_treated_as_empty() {
         // An earlier incarnation makes the other header valid.
         let first = mount(&env, "a").await;
         then_unmount(&first, async {}).await;
-        env.fence.leave(first.slot());
+        env.fence.release_liveness_lock(first.slot());
         let a = mount(&env, "a").await;
         assert_eq!(a.slot(), first.slot());
         let root = a.root();
         let b = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
-            let id = a.create(root, b"f", file()).await.expect("create").id;
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
             b
         })
         .await;
@@ -418,12 +424,12 @@ fn a_journal_without_its_newest_header_is_not_treated_as_empty() {
         assert!(headers.len() == 2, "{headers:?}");
         let newest = headers.into_iter().max_by_key(|(_, header)| header.version.count);
         lun.put(newest.expect("two").0.offset(), &[0x55; 512]);
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         while_serving(b.serve(), async {
             sleep(&env, 20_000).await;
             // The records identify the incarnation.
             assert_eq!(b.counters().takeovers, 1);
-            b.lookup(root, b"f").await.expect("synced data survives");
+            b.dirs.lookup(root, b"f").await.expect("synced data survives");
         })
         .await;
     });
@@ -440,7 +446,7 @@ fn a_damaged_slot_is_neither_claimed_nor_joined() {
         let mut bytes = lun.get(slot, 512);
         bytes[100] ^= 1;
         lun.put(slot, &bytes);
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         while_serving(b.serve(), async {
             sleep(&env, 60_000).await;
             assert_eq!(b.counters().takeovers + b.counters().claims_handed_back, 0);
@@ -463,20 +469,20 @@ fn an_interrupted_deletion_is_finished_by_another_host() {
         let root = a.root();
         let b = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
-            let id = a.create(root, b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
             a.sync().await.expect("sync");
             let lock = id.addr.offset();
             lun.set_rule(move |request| {
                 (request.op == Op::CompareAndWrite && request.at == lock).then_some(Fault::Hang)
             });
-            a.unlink(root, b"f").await.expect("unlink");
+            a.dirs.unlink(root, b"f").await.expect("unlink");
             sleep(&env, 1_000).await;
             b
         })
         .await;
         lun.clear_rules();
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         then_unmount(&b, async {
             wait_for_takeovers(&env, &b, 1).await;
             sleep(&env, 10_000).await;
@@ -495,16 +501,16 @@ fn a_copy_of_a_mounted_image_is_recovered() {
         let a = mount(&env, "a").await;
         let root = a.root();
         while_serving(a.serve(), async {
-            let id = a.create(root, b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
             let copy = Rc::new(lun.copy());
             let fence = env_with_lun(0).0.fence;
             let copied = Env { lun: copy, fence, ..env.clone() };
             let c = mount(&copied, "c").await;
             while_serving(c.serve(), async {
-                let id = c.lookup(root, b"f").await.expect("synced data survives").id;
-                assert_eq!(c.read(id, 0, 1 << 20).await.expect("read"), pattern(10_000, 1));
+                let id = c.dirs.lookup(root, b"f").await.expect("synced data survives").id;
+                assert_eq!(c.data.read(id, 0, 1 << 20).await.expect("read"), pattern(10_000, 1));
                 assert_eq!(c.counters().takeovers, 1);
             })
             .await;
@@ -545,25 +551,25 @@ fn an_orphan_list_held_by_a_recovering_host_is_not_recreated() {
             lun.clear_rules();
             let hosts = a.hosts().await.expect("hosts");
             let dead = hosts.iter().find(|host| !host.is_self).expect("it began to join").slot;
-            env.fence.leave(dead);
+            env.fence.release_liveness_lock(dead);
             sleep(&env, 10_000).await;
             assert_eq!(a.counters().takeovers, 1);
             let c = mount(&env, "c").await;
             assert_eq!(c.slot(), dead, "it has a journal");
-            let before = a.space().await.expect("space").free;
+            let before = a.store.space().await.expect("space").free;
             let work = async {
-                let id = c.create(c.root(), b"f", file()).await.expect("create").id;
-                c.write(id, 0, pattern(8 << 20, 1)).await.expect("write");
-                c.open(id, Access::Write).await.expect("open");
-                c.unlink(c.root(), b"f").await.expect("unlink");
+                let id = c.dirs.create(c.root(), b"f", file()).await.expect("create").id;
+                c.data.write(id, 0, pattern(8 << 20, 1)).await.expect("write");
+                c.files.open(id, Access::Write).await.expect("open");
+                c.dirs.unlink(c.root(), b"f").await.expect("unlink");
                 c.sync().await.expect("sync");
             };
             while_serving(c.serve(), work).await;
-            env.fence.leave(dead);
+            env.fence.release_liveness_lock(dead);
             sleep(&env, 30_000).await;
             assert_eq!(a.counters().takeovers, 2);
-            a.space().await.expect("space");
-            let after = a.space().await.expect("space").free;
+            a.store.space().await.expect("space");
+            let after = a.store.space().await.expect("space").free;
             assert!(after + 100 > before, "orphans leaked: {before}, {after}");
         })
         .await;

@@ -24,13 +24,13 @@ fn sample() -> Sample {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let made = then_unmount(&a, async {
-            let d = a.create(a.root(), b"d", directory()).await.expect("create").id;
-            let f = a.create(d, b"f", file()).await.expect("create").id;
-            a.write(f, 0, pattern(600_000, 1)).await.expect("write");
+            let d = a.dirs.create(a.root(), b"d", directory()).await.expect("create").id;
+            let f = a.dirs.create(d, b"f", file()).await.expect("create").id;
+            a.data.write(f, 0, pattern(600_000, 1)).await.expect("write");
             (d, f)
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         made
     });
     Sample { env, time, lun, d, f }
@@ -48,7 +48,7 @@ fn with_forged_inode<T>(
         damage(&lun, &a, if is_directory { d } else { f }, change);
         served(&[&a], async {
             let found = work(&a, d, f).await;
-            a.create(a.root(), b"new", file()).await.expect("the host works");
+            a.dirs.create(a.root(), b"new", file()).await.expect("the host works");
             a.sync().await.expect("the host works");
             found
         })
@@ -64,13 +64,13 @@ fn assert_corrupt(found: &Error) {
 
 #[test]
 fn a_file_with_a_name_and_no_links_is_an_error() {
-    let unlink = async |v: &Volume, d, _| v.unlink(d, b"f").await.expect_err("it is damaged");
+    let unlink = async |v: &Volume, d, _| v.dirs.unlink(d, b"f").await.expect_err("it is damaged");
     assert_corrupt(&with_forged_inode(false, |inode| inode.nlink = 0, unlink));
 }
 
 #[test]
 fn a_directory_that_counts_too_few_entries_is_an_error() {
-    let unlink = async |v: &Volume, d, _| v.unlink(d, b"f").await.expect_err("it is damaged");
+    let unlink = async |v: &Volume, d, _| v.dirs.unlink(d, b"f").await.expect_err("it is damaged");
     assert_corrupt(&with_forged_inode(true, |inode| inode.size = 0, unlink));
 }
 
@@ -82,10 +82,11 @@ fn a_map_key_beyond_the_largest_file_is_an_error() {
     };
     let cut = async |v: &Volume, _, f| {
         let set = SetAttr { size: Some(5), ..SetAttr::default() };
-        v.setattr(f, set).await.expect_err("it is damaged")
+        v.files.setattr(f, set).await.expect_err("it is damaged")
     };
     assert_corrupt(&with_forged_inode(false, last, cut));
-    let seek = async |v: &Volume, _, f| v.seek(f, 525_000, Seek::Data).await.expect_err("damaged");
+    let seek =
+        async |v: &Volume, _, f| v.data.seek(f, 525_000, Seek::Data).await.expect_err("damaged");
     assert_corrupt(&with_forged_inode(false, last, seek));
 }
 
@@ -100,7 +101,10 @@ fn an_overfull_inode_fails_before_it_is_journalled() {
         inode.content = Content::Tree(Tree::Inline(Node { level: 0, entries }));
     };
     let set = async |v: &Volume, _, f| {
-        v.set_xattr(f, b"user.c", &[3; 900], XattrMode::Any).await.expect_err("there is no room")
+        v.files
+            .set_xattr(f, b"user.c", &[3; 900], XattrMode::Any)
+            .await
+            .expect_err("there is no room")
     };
     assert_corrupt(&with_forged_inode(false, fill, set));
 }
@@ -108,13 +112,14 @@ fn an_overfull_inode_fails_before_it_is_journalled() {
 /// Wrapping to the first page would make a listing endless.
 #[test]
 fn readdir_after_the_last_cookie_is_empty() {
-    let list = async |v: &Volume, d, _| v.readdir(d, u64::MAX, 10).await.expect("readdir").len();
+    let list =
+        async |v: &Volume, d, _| v.dirs.readdir(d, u64::MAX, 10).await.expect("readdir").len();
     assert_eq!(with_forged_inode(true, |_| {}, list), 0);
 }
 
 #[test]
 fn a_read_at_the_largest_offset_is_empty() {
-    let read = async |v: &Volume, _, f| v.read(f, u64::MAX - 1, 9).await.expect("read");
+    let read = async |v: &Volume, _, f| v.data.read(f, u64::MAX - 1, 9).await.expect("read");
     assert_eq!(with_forged_inode(false, |_| {}, read), b"");
 }
 
@@ -135,20 +140,22 @@ fn a_wrong_bitmap_does_not_reallocate_held_inodes() {
         lun.put(at.offset(), &group.encode(a.superblock().volume, at)[..]);
         served(&[&a], async {
             // Acquire both locks.
-            a.setattr(d, SetAttr { mode: Some(0o700), ..SetAttr::default() })
+            a.files
+                .setattr(d, SetAttr { mode: Some(0o700), ..SetAttr::default() })
                 .await
                 .expect("setattr");
-            a.setattr(f, SetAttr { mode: Some(0o600), ..SetAttr::default() })
+            a.files
+                .setattr(f, SetAttr { mode: Some(0o600), ..SetAttr::default() })
                 .await
                 .expect("setattr");
             for n in 0..8 {
                 let name = format!("n{n}").into_bytes();
-                if let Err(e) = a.create(a.root(), &name, file()).await {
+                if let Err(e) = a.dirs.create(a.root(), &name, file()).await {
                     assert_corrupt(&e);
                 }
             }
             a.sync().await.expect("the host works");
-            let (kind, found) = (a.getattr(d).await, a.getattr(f).await);
+            let (kind, found) = (a.files.getattr(d).await, a.files.getattr(f).await);
             assert_eq!(kind.expect("it is there still").mode, 0o700);
             assert_eq!(found.expect("it is there still").mode, 0o600);
             sleep(&env, 3000).await;
@@ -166,11 +173,11 @@ fn an_image_with_a_mismatched_address_is_not_replayed() {
         let a = mount(&env, "a").await;
         let (slot, volume) = (a.slot(), a.superblock().volume);
         served(&[&a], async {
-            let f = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.fsync(f).await.expect("fsync");
+            let f = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.fsync(f).await.expect("fsync");
         })
         .await;
-        env.fence.leave(slot);
+        env.fence.release_liveness_lock(slot);
         let (at, _) = crate::support::journal_headers(&lun, &a)[0];
         let group = BlockNo(at.0 - at.0 % 1024);
         drop(a);
@@ -204,11 +211,11 @@ fn a_journal_whose_tail_is_outside_its_ring_is_not_replayed() {
         let a = mount(&env, "a").await;
         let volume = a.superblock().volume;
         served(&[&a], async {
-            a.create(a.root(), b"f", file()).await.expect("create");
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
             a.sync().await.expect("sync");
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         for (at, header) in crate::support::journal_headers(&lun, &a) {
             let forged = JournalHeader { tail_position: u64::MAX, ..header };
             lun.put(at.offset(), &forged.encode(volume, at)[..]);

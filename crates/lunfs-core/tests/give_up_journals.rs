@@ -18,13 +18,14 @@ async fn sync_files_and_die(env: &Env, lun: &MemoryLun) -> Vec<BlockNo> {
     let a = mount(env, "a").await;
     served(&[&a], async {
         for number in 0..FILES {
-            let id = a.create(a.root(), name(number).as_bytes(), file()).await.expect("create").id;
-            a.write(id, 0, contents(number)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            let id =
+                a.dirs.create(a.root(), name(number).as_bytes(), file()).await.expect("create").id;
+            a.data.write(id, 0, contents(number)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
         }
     })
     .await;
-    env.fence.leave(a.slot());
+    env.fence.release_liveness_lock(a.slot());
     let header = journal_headers(lun, &a)[0].0.0;
     let ring = BlockNo(header - header % 1024).plus(JOURNAL_RING);
     let written = (0..1024 - JOURNAL_RING).map(|offset| ring.plus(offset));
@@ -45,8 +46,8 @@ async fn give_up(env: &Env) -> Vec<GivenUp> {
 
 /// Whether a file has its synced contents. Panics if it shows another file's data.
 async fn is_intact(v: &Volume, number: u32) -> bool {
-    let Ok(found) = v.lookup(v.root(), name(number).as_bytes()).await else { return false };
-    let Ok(bytes) = v.read(found.id, 0, LEN).await else { return false };
+    let Ok(found) = v.dirs.lookup(v.root(), name(number).as_bytes()).await else { return false };
+    let Ok(bytes) = v.data.read(found.id, 0, LEN).await else { return false };
     let wanted = contents(number);
     assert!(bytes.iter().zip(&wanted).all(|(is, was)| is == was || *is == 0), "foreign bytes");
     bytes == wanted
@@ -76,11 +77,11 @@ fn one_bad_journal_block_loses_at_most_its_own_record() {
                 for number in 0..FILES {
                     intact += u32::from(is_intact(&b, number).await);
                 }
-                b.create(b.root(), b"new", file()).await.expect("the directory can be used");
+                b.dirs.create(b.root(), b"new", file()).await.expect("the directory can be used");
                 intact
             })
             .await;
-            env.fence.leave(b.slot());
+            env.fence.release_liveness_lock(b.slot());
             assert!(intact + 1 >= FILES, "block {bad}: {intact} of {FILES} files");
             let report = check::check(&*env.lun, &Options::default()).await.expect("check");
             let is_unsafe = |what: &str| what.contains("twice") || what.contains("is free in");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::*;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, MountOptions, Result, Volume};
-use lunfs_format::{BLOCK, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, RECORD, SlotNo};
+use lunfs_format::{BLOCK, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, SECTOR, SlotNo};
 use lunfs_testkit::MemoryFence;
 
 /// Mounts with different boot and machine ids.
@@ -27,13 +27,13 @@ fn a_host_of_a_vanished_machine_does_not_block_mounts() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let id = while_serving(a.serve(), async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
             id
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let began = env.clock.now();
         let b = mount_after_boot(&env, "a").await.expect("no live host");
         assert!(env.clock.now().since(began) >= Duration::from_secs(12), "a full silence period");
@@ -41,7 +41,7 @@ fn a_host_of_a_vanished_machine_does_not_block_mounts() {
         assert!(env.clock.now().since(began) < Duration::from_secs(18));
         assert_eq!(b.counters().takeovers, 1, "the next one need not ask again");
         then_unmount(&b, async {
-            let read = within(&env, 1_000, b.read(id, 0, 1 << 20)).await;
+            let read = within(&env, 1_000, b.data.read(id, 0, 1 << 20)).await;
             assert_eq!(read.expect("synced data survives"), pattern(10_000, 1));
         })
         .await;
@@ -63,7 +63,7 @@ fn a_live_host_on_another_machine_blocks_mounts() {
             assert_eq!(refused.kind, Kind::Busy);
             assert!(refused.what.contains("another machine"), "{refused}");
             sleep(&env, 20_000).await;
-            a.create(a.root(), b"f", file()).await.expect("the host still works");
+            a.dirs.create(a.root(), b"f", file()).await.expect("the host still works");
         })
         .await;
     });
@@ -74,21 +74,21 @@ async fn joins_elsewhere(world: &World, break_journal: impl AsyncFnOnce(&Volume)
     let World { env, lun, .. } = world;
     mkfs(env).await;
     let a = mount(env, "a").await;
-    then_unmount(&a, a.create(a.root(), b"f", file())).await.expect("works");
-    env.fence.leave(a.slot());
+    then_unmount(&a, a.dirs.create(a.root(), b"f", file())).await.expect("works");
+    env.fence.release_liveness_lock(a.slot());
     break_journal(&a).await;
     for _ in 0..2 {
         let b = mount(env, "b").await;
         assert_ne!(b.slot(), a.slot(), "its journal is of no use");
-        then_unmount(&b, async { b.lookup(b.root(), b"f").await.expect("lookup") }).await;
-        env.fence.leave(b.slot());
+        then_unmount(&b, async { b.dirs.lookup(b.root(), b"f").await.expect("lookup") }).await;
+        env.fence.release_liveness_lock(b.slot());
     }
     lun.clear_rules();
 }
 
 fn journal_of(lun: &crate::support::MemoryLun, of: &Volume) -> u64 {
     let at = of.superblock().geometry().slot_offset(of.slot());
-    let heartbeat = Heartbeat::decode(&lun.get(at, RECORD), of.superblock().volume, of.slot());
+    let heartbeat = Heartbeat::decode(&lun.get(at, SECTOR), of.superblock().volume, of.slot());
     heartbeat.expect("decode").journal.expect("journal").offset()
 }
 
@@ -136,7 +136,7 @@ fn an_unwritable_free_slot_is_skipped() {
         let a = mount(&env, "a").await;
         let (of, bad) = (a.superblock().volume, a.superblock().geometry().slot_offset(SlotNo(0)));
         then_unmount(&a, async {}).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let tried = Rc::new(RefCell::new(Vec::new()));
         let to = tried.clone();
         lun.set_rule(move |request| {
@@ -148,7 +148,7 @@ fn an_unwritable_free_slot_is_skipped() {
         assert_eq!(b.slot(), SlotNo(1));
         then_unmount(&b, async {
             lun.clear_rules();
-            let late = Heartbeat::decode(&tried.borrow()[..RECORD], of, SlotNo(0)).expect("decode");
+            let late = Heartbeat::decode(&tried.borrow()[..SECTOR], of, SlotNo(0)).expect("decode");
             assert_eq!(late.pid, 0, "it must name no process to kill");
             lun.put(bad, &tried.borrow());
             within(&env, 10_000, crate::support::wait_for_takeovers(&env, &b, 1)).await;
@@ -175,10 +175,10 @@ fn an_unreadable_slot_does_not_block_mounts() {
         served(&[&a], async {
             let b = mount(&env, "b").await;
             served(&[&b], async {
-                b.create(b.root(), b"f", file()).await.expect("create");
+                b.dirs.create(b.root(), b"f", file()).await.expect("create");
             })
             .await;
-            env.fence.leave(b.slot());
+            env.fence.release_liveness_lock(b.slot());
             within(&env, 30_000, crate::support::wait_for_takeovers(&env, &a, 1)).await;
         })
         .await;
@@ -193,11 +193,11 @@ fn one_header_of_a_journal_is_enough() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let b = while_serving(a.serve(), async {
-            a.create(a.root(), b"f", file()).await.expect("create");
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
             a.sync().await.expect("sync");
             // Wait until both headers are of this incarnation.
             while journal_headers(&lun, &a).len() < 2 {
-                a.create(a.root(), b"more", file()).await.ok();
+                a.dirs.create(a.root(), b"more", file()).await.ok();
                 sleep(&env, 6_000).await;
             }
             mount(&env, "b").await
@@ -209,10 +209,10 @@ fn one_header_of_a_journal_is_enough() {
         lun.set_rule(move |request| {
             (request.op == Op::Read && request.at == bad).then_some(Fault::Fail)
         });
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         then_unmount(&b, async {
             within(&env, 10_000, crate::support::wait_for_takeovers(&env, &b, 1)).await;
-            b.lookup(b.root(), b"f").await.expect("synced data survives");
+            b.dirs.lookup(b.root(), b"f").await.expect("synced data survives");
             let c = mount(&env, "c").await;
             assert_eq!(c.slot(), a.slot());
             then_unmount(&c, async {}).await;
@@ -231,9 +231,9 @@ fn a_mount_without_room_for_a_journal_fails_promptly() {
         let a = mount(&env, "a").await;
         served(&[&a], async {
             for number in 0.. {
-                let made = a.create(a.root(), format!("f{number}").as_bytes(), file()).await;
+                let made = a.dirs.create(a.root(), format!("f{number}").as_bytes(), file()).await;
                 let Ok(made) = made else { break };
-                if a.write(made.id, 0, pattern(4 << 20, 1)).await.is_err() {
+                if a.data.write(made.id, 0, pattern(4 << 20, 1)).await.is_err() {
                     break;
                 }
             }
@@ -268,7 +268,7 @@ fn slots_show_the_plain_machine_id_only_while_3d66919_is_live() {
         let a = mount("a", 1).await;
         let (of, geometry) = (a.superblock().volume, a.superblock().geometry());
         let slot = |number| {
-            let bytes = lun.get(geometry.slot_offset(SlotNo(number)), RECORD);
+            let bytes = lun.get(geometry.slot_offset(SlotNo(number)), SECTOR);
             Heartbeat::decode(&bytes, of, SlotNo(number)).expect("decode")
         };
         let put = |heartbeat: &Heartbeat| {
@@ -284,7 +284,7 @@ fn slots_show_the_plain_machine_id_only_while_3d66919_is_live() {
                 let free = slot(2);
                 let state = HeartbeatState::Live;
                 let (run, timing) = ([7; 16], slot(0).timing);
-                assert!(env.fence.enter(SlotNo(2)).expect("liveness lock"));
+                assert!(env.fence.acquire_liveness_lock(SlotNo(2)).expect("liveness lock"));
                 put(&Heartbeat { state, machine: ID, run, timing, ..free.clone() });
                 // Shorter than the silence that leads to fencing.
                 sleep(&env, 8_000).await;
@@ -295,7 +295,7 @@ fn slots_show_the_plain_machine_id_only_while_3d66919_is_live() {
 
                 // The old host unmounts. The other two must not mistake each other for an old host.
                 put(&free);
-                env.fence.leave(SlotNo(2));
+                env.fence.release_liveness_lock(SlotNo(2));
                 sleep(&env, 8_000).await;
                 assert!(!show(&[0]) && !show(&[1]), "the id says which machine it is");
             })

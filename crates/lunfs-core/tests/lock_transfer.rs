@@ -8,7 +8,7 @@ use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, RenameMode, StopReason, Volume};
-use lunfs_format::{BlockNo, HEARTBEAT_START, Lock, RECORD, RENAME_LOCK, RecordHead};
+use lunfs_format::{BlockNo, HEARTBEAT_START, Lock, RENAME_LOCK, RecordHead, SECTOR};
 
 /// Transfers of the root lock reach only the cache and never complete. Returns their count.
 fn leave_root_transfers_in_cache(lun: &MemoryLun, v: &Volume) -> Rc<Cell<u32>> {
@@ -36,27 +36,27 @@ fn a_transferred_lock_is_durable_before_commits_under_it() {
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let root = b.root();
         served(&[&a, &b], async {
-            let id = b.create(root, b"old", file()).await.expect("create").id;
-            b.write(id, 0, pattern(5000, 2)).await.expect("write");
+            let id = b.dirs.create(root, b"old", file()).await.expect("create").id;
+            b.data.write(id, 0, pattern(5000, 2)).await.expect("write");
             b.sync().await.expect("sync");
-            a.create(root, b"of a", file()).await.expect("create");
+            a.dirs.create(root, b"of a", file()).await.expect("create");
             a.sync().await.expect("sync");
             let transfers = leave_root_transfers_in_cache(&lun, &a);
-            b.link(id, root, b"new").await.expect("link");
-            b.fsync(root).await.expect("fsync");
+            b.dirs.link(id, root, b"new").await.expect("link");
+            b.data.fsync(root).await.expect("fsync");
             assert_eq!(transfers.get(), 1);
         })
         .await;
         lun.lose_power();
         lun.clear_rules();
-        env.fence.leave(a.slot());
-        env.fence.leave(b.slot());
+        env.fence.release_liveness_lock(a.slot());
+        env.fence.release_liveness_lock(b.slot());
         drop((a, b));
 
         let c = mount(&env, "c").await;
         then_unmount(&c, async {
-            let kept = c.lookup(root, b"new").await.expect("synced data survives").id;
-            assert_eq!(c.read(kept, 0, 1 << 20).await.expect("read"), pattern(5000, 2));
+            let kept = c.dirs.lookup(root, b"new").await.expect("synced data survives").id;
+            assert_eq!(c.data.read(kept, 0, 1 << 20).await.expect("read"), pattern(5000, 2));
             // Both dead hosts are recovered.
             sleep(&env, 10_000).await;
         })
@@ -76,13 +76,13 @@ fn a_read_that_spans_a_recovery_is_not_trusted() {
         let root = a.root();
         let (mut serve_a, mut serve_b) = (Box::pin(a.serve()), Box::pin(b.serve()));
         let id = while_serving(join(&mut serve_a, &mut serve_b), async {
-            let id = a.create(root, b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(1000, 1)).await.expect("write");
+            let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(1000, 1)).await.expect("write");
             a.sync().await.expect("sync");
             // Wait for a checkpoint.
             sleep(&env, 7000).await;
-            a.write(id, 0, pattern(5000, 2)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            a.data.write(id, 0, pattern(5000, 2)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
             id
         })
         .await;
@@ -91,10 +91,10 @@ fn a_read_that_spans_a_recovery_is_not_trusted() {
             let matches = request.op == Op::Read && request.at == id.addr.offset();
             (matches && is_first.replace(false)).then_some(Fault::Slow(Duration::from_secs(3)))
         });
-        env.fence.leave(a.slot());
-        let reads = async { b.getattr(id).await.expect("synced data survives").size };
+        env.fence.release_liveness_lock(a.slot());
+        let reads = async { b.files.getattr(id).await.expect("synced data survives").size };
         let recovers = async {
-            b.create(root, b"other", file()).await.expect("the root was of the dead host");
+            b.dirs.create(root, b"other", file()).await.expect("the root was of the dead host");
             assert_eq!(b.counters().takeovers, 1);
         };
         let both = join(reads, within(&env, 2500, recovers));
@@ -110,13 +110,13 @@ async fn dies_with_a_file(
     other: impl Future<Output = StopReason>,
 ) -> FileId {
     let id = while_serving(join(a.serve(), other), async {
-        let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-        a.write(id, 0, pattern(5000, 2)).await.expect("write");
-        a.fsync(id).await.expect("fsync");
+        let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+        a.data.write(id, 0, pattern(5000, 2)).await.expect("write");
+        a.data.fsync(id).await.expect("fsync");
         id
     })
     .await;
-    env.fence.leave(a.slot());
+    env.fence.release_liveness_lock(a.slot());
     id
 }
 
@@ -137,12 +137,12 @@ fn a_lock_whose_inode_is_unreadable_is_restored_unchanged() {
             (is_inode && recovers.counters().takeovers > 0).then_some(Fault::Fail)
         });
         let unmounted = async {
-            let write = b.write(id, 0, pattern(10, 3));
+            let write = b.data.write(id, 0, pattern(10, 3));
             let failed = within(&env, 10_000, write).await.expect_err("unreadable inode");
             assert_eq!(failed.kind, Kind::Io, "{failed}");
             lun.clear_rules();
             check_mounted(&env).await;
-            let read = b.read(id, 0, 1 << 20).await.expect("it can be read again");
+            let read = b.data.read(id, 0, 1 << 20).await.expect("it can be read again");
             assert_eq!(read, pattern(5000, 2));
             b.unmount().await.expect("unmount");
         };
@@ -172,9 +172,9 @@ fn recover_despite_misread(
             (matches && is_first.replace(false)).then(|| fault(offset))
         });
         let unmounted = async {
-            let found = b.lookup(root, b"f").await.expect("synced data survives").id;
+            let found = b.dirs.lookup(root, b"f").await.expect("synced data survives").id;
             assert!(!is_pending.get(), "nothing was misread");
-            assert_eq!(b.read(found, 0, 1 << 20).await.expect("read"), pattern(5000, 2));
+            assert_eq!(b.data.read(found, 0, 1 << 20).await.expect("read"), pattern(5000, 2));
             b.unmount().await.expect("unmount");
         };
         join(serve_b, unmounted).await;
@@ -214,14 +214,14 @@ fn a_misread_system_lock_is_corruption_not_a_stale_handle() {
         let work = async {
             let root = a.root();
             for name in [b"d", b"e"] {
-                a.create(root, name, directory()).await.expect("create");
+                a.dirs.create(root, name, directory()).await.expect("create");
             }
-            let into = a.lookup(root, b"e").await.expect("lookup").id;
+            let into = a.dirs.lookup(root, b"e").await.expect("lookup").id;
             let offset = RENAME_LOCK.offset();
             lun.set_rule(move |request| {
                 (request.op == Op::Read && request.at == offset).then_some(Fault::FlipBit(offset))
             });
-            let moved = || a.rename(root, b"d", into, b"d", RenameMode::Replace);
+            let moved = || a.dirs.rename(root, b"d", into, b"d", RenameMode::Replace);
             let misread = moved().await.expect_err("its lock is misread");
             assert_eq!(misread.kind, Kind::Corrupt, "{misread}");
             lun.clear_rules();
@@ -241,24 +241,24 @@ fn an_inode_older_than_its_free_lock_is_rejected() {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         served(&[&a, &b], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let inode = id.addr.plus(1).offset();
             let mut before = Vec::new();
             for size in [1000, 2000] {
                 before = lun.get(inode, 4096);
-                a.write(id, 0, pattern(size, 1)).await.expect("write");
+                a.data.write(id, 0, pattern(size, 1)).await.expect("write");
                 // A reader's request leaves the lock free.
-                assert_eq!(b.getattr(id).await.expect("getattr").size, size as u64);
+                assert_eq!(b.files.getattr(id).await.expect("getattr").size, size as u64);
             }
             let lock =
                 Lock::decode(&lun.get(id.addr.offset(), 512), a.superblock().volume, id.addr);
             assert_eq!(lock.expect("a lock").holder, None);
             let now = lun.get(inode, 4096);
             lun.put(inode, &before);
-            let old = b.getattr(id).await.expect_err("stale inode");
+            let old = b.files.getattr(id).await.expect_err("stale inode");
             assert_eq!(old.kind, Kind::Corrupt, "{old}");
             lun.put(inode, &now);
-            assert_eq!(b.getattr(id).await.expect("getattr").size, 2000);
+            assert_eq!(b.files.getattr(id).await.expect("getattr").size, 2000);
         })
         .await;
     });
@@ -271,24 +271,24 @@ fn a_stale_handle_does_not_reach_a_new_file_at_its_address() {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         served(&[&a, &b], async {
-            let old = a.create(a.root(), b"old", file()).await.expect("create").id;
-            a.write(old, 0, pattern(100, 1)).await.expect("write");
-            b.getattr(old).await.expect("getattr");
-            a.unlink(a.root(), b"old").await.expect("unlink");
+            let old = a.dirs.create(a.root(), b"old", file()).await.expect("create").id;
+            a.data.write(old, 0, pattern(100, 1)).await.expect("write");
+            b.files.getattr(old).await.expect("getattr");
+            a.dirs.unlink(a.root(), b"old").await.expect("unlink");
             a.sync().await.expect("sync");
             sleep(&env, 10_000).await;
             let mut next = old;
             for n in 0..2000 {
                 let name = format!("new-{n}");
-                next = a.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
+                next = a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
                 if next.addr == old.addr {
                     break;
                 }
             }
             assert_eq!(next.addr, old.addr, "no file came there");
             // Makes `a` release the lock.
-            b.getattr(next).await.expect("getattr");
-            let shown = b.getattr(old).await.expect_err("another file");
+            b.files.getattr(next).await.expect("getattr");
+            let shown = b.files.getattr(old).await.expect_err("another file");
             assert_eq!(shown.kind, Kind::Stale, "{shown}");
         })
         .await;
@@ -304,16 +304,16 @@ fn a_lost_ring_is_repeated() {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         served(&[&a, &b], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            let bells = HEARTBEAT_START.plus(a.slot().0.into()).offset() + RECORD as u64;
-            let quiet = lun.get(bells, 7 * RECORD);
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            let bells = HEARTBEAT_START.plus(a.slot().0.into()).offset() + SECTOR as u64;
+            let quiet = lun.get(bells, 7 * SECTOR);
             let losing = async {
-                while lun.get(bells, 7 * RECORD) == quiet {
+                while lun.get(bells, 7 * SECTOR) == quiet {
                     sleep(&env, 1).await;
                 }
                 lun.put(bells, &quiet);
             };
-            let writing = within(&env, 3_000, b.write(id, 0, pattern(100, 1)));
+            let writing = within(&env, 3_000, b.data.write(id, 0, pattern(100, 1)));
             let (written, ()) = join(writing, losing).await;
             written.expect("it got the lock");
         })
@@ -331,8 +331,8 @@ fn a_lock_transferred_in_doubt_may_be_acquired_at_once() {
         let a = mount(&env, "a").await;
         let b = mount(&env, "b").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(100, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(100, 1)).await.expect("write");
             a.sync().await.expect("sync");
             let (lock, is_first) = (id.addr.offset(), Cell::new(true));
             lun.set_rule(move |request| {
@@ -341,10 +341,10 @@ fn a_lock_transferred_in_doubt_may_be_acquired_at_once() {
                 (is_transfer && is_first.replace(false))
                     .then_some(Fault::InDoubt { lands: true, after })
             });
-            b.write(id, 0, pattern(100, 3)).await.expect("write");
+            b.data.write(id, 0, pattern(100, 3)).await.expect("write");
             assert_eq!(lun.stats().in_doubt, 1);
             sleep(&env, 3_000).await;
-            assert_eq!(a.read(id, 0, 100).await.expect("read"), pattern(100, 3));
+            assert_eq!(a.data.read(id, 0, 100).await.expect("read"), pattern(100, 3));
         };
         while_serving(join(a.serve(), b.serve()), scenario).await;
     });

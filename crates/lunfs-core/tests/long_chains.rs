@@ -58,12 +58,12 @@ fn layers_of_a_long_chain_are_read_concurrently() {
             let d = disk(&a, "d", 64 * EXTENT).await;
             for n in 0..MANY {
                 put(&a, d, n % 60 * EXTENT, &[n as u8; 512]).await;
-                a.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+                a.disks.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
             }
             d
         })
         .await;
-        let first = async |v: &Rc<Volume>| v.read(d, 7 * EXTENT, 512).await.expect("read");
+        let first = async |v: &Rc<Volume>| v.data.read(d, 7 * EXTENT, 512).await.expect("read");
         let (found, reads, took) = cost(&env, &lun, first).await;
         assert_eq!(found, [967u64 as u8; 512]);
         assert!(reads < MANY + 200 && took < Duration::from_millis(15), "{reads} reads, {took:?}");
@@ -93,12 +93,13 @@ fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
                 if n == LAYERS - 1 {
                     put(&a, d, at(64), &vec![9; (64 * EXTENT) as usize]).await;
                 }
-                a.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+                a.disks.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
             }
             d
         })
         .await;
-        let read = async |v: &Rc<Volume>, block| v.read(d, at(block), 512).await.expect("read");
+        let read =
+            async |v: &Rc<Volume>, block| v.data.read(d, at(block), 512).await.expect("read");
         // The first read, of an unwritten region, loads the inodes of all layers.
         let (_, cold, _) = cost(&env, &lun, async |v| read(v, 5).await).await;
         let (_, again, _) = cost(&env, &lun, async |v| (read(v, 5).await, read(v, 60).await)).await;
@@ -121,17 +122,20 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
         let mut remaining: Vec<u64> = (0..MANY).collect();
         let (d, used) = then_unmount(&a, async {
             let d = disk(&a, "d", 51 * EXTENT).await;
-            let before = a.space().await.expect("space").free;
+            let before = a.store.space().await.expect("space").free;
             for n in 0..MANY {
                 let (at, data) = write(n);
                 put(&a, d, at, &data).await;
-                a.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+                a.disks.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
             }
             let mut rng = 1u64;
             for _ in 0..MANY / 2 {
                 rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let n = remaining.remove((rng >> 33) as usize % remaining.len());
-                a.delete_snapshot(d, format!("s{n}").as_bytes()).await.expect("delete_snapshot");
+                a.disks
+                    .delete_snapshot(d, format!("s{n}").as_bytes())
+                    .await
+                    .expect("delete_snapshot");
             }
             let mut quiet = 0;
             while quiet < 30 {
@@ -146,10 +150,10 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
                 for (at, data) in (0..=*n).map(write) {
                     expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
                 }
-                let found = a.read_snapshot(d, name.as_bytes(), 0, expected.len()).await;
+                let found = a.disks.read_snapshot(d, name.as_bytes(), 0, expected.len()).await;
                 assert!(found.expect("reads") == expected, "{name}");
             }
-            (d, before - a.space().await.expect("space").free)
+            (d, before - a.store.space().await.expect("space").free)
         })
         .await;
         check_clean(&env).await;
@@ -177,29 +181,32 @@ fn deleting_one_of_a_thousand_clones_keeps_the_rest() {
         on_two_hosts(&env, async |a, b| {
             let golden = disk(a, "golden", 4 * EXTENT).await;
             put(a, golden, 0, &pattern(4 * EXTENT as usize, 1)).await;
-            a.snapshot(golden, b"s").await.expect("snapshot");
-            let dir = a.create(a.root(), b"vms", directory()).await.expect("create").id;
+            a.disks.snapshot(golden, b"s").await.expect("snapshot");
+            let dir = a.dirs.create(a.root(), b"vms", directory()).await.expect("create").id;
             let mut clones = Vec::new();
             for n in 0..MANY {
                 let name = format!("vm{n}");
                 let from = (golden, Some(&b"s"[..]));
-                let made =
-                    a.clone_disk(from, dir, name.as_bytes(), file()).await.expect("clone_disk");
+                let made = a
+                    .disks
+                    .clone_disk(from, dir, name.as_bytes(), file())
+                    .await
+                    .expect("clone_disk");
                 put(a, made.id, EXTENT + BLOCK_SIZE, &[n as u8; 600]).await;
                 clones.push(made.id);
             }
             a.sync().await.expect("sync");
-            let before = a.space().await.expect("space").free;
-            a.unlink(dir, b"vm500").await.expect("unlink");
+            let before = a.store.space().await.expect("space").free;
+            a.dirs.unlink(dir, b"vm500").await.expect("unlink");
             sleep(&env, 20_000).await;
             a.sync().await.expect("sync");
             // Two inodes and the run of its own extent.
-            assert_eq!(a.space().await.expect("space").free - before, 68);
+            assert_eq!(a.store.space().await.expect("space").free - before, 68);
             for n in (0..MANY).step_by(101) {
                 let mut expected = pattern(4 * EXTENT as usize, 1);
                 let at = (EXTENT + BLOCK_SIZE) as usize;
                 expected[at..at + 600].fill(n as u8);
-                let found = b.read(clones[n as usize], 0, expected.len()).await.expect("read");
+                let found = b.data.read(clones[n as usize], 0, expected.len()).await.expect("read");
                 assert!(found == expected, "vm{n}");
             }
         })

@@ -17,7 +17,7 @@ const MERGE_MS: u64 = 15_000;
 /// Free blocks after a sync.
 async fn free(v: &Volume) -> u64 {
     v.sync().await.expect("sync");
-    v.space().await.expect("space").free
+    v.store.space().await.expect("space").free
 }
 
 #[test]
@@ -33,14 +33,14 @@ fn a_merge_frees_the_space_of_a_deleted_snapshot() {
             let before = free(a).await;
             for round in 0..4u8 {
                 // Some extents are only in the snapshot, some only above it, some are mixed.
-                a.snapshot(d, b"s").await.expect("snapshot");
+                a.disks.snapshot(d, b"s").await.expect("snapshot");
                 for n in 0..6u64 {
                     let at = n * 3 * EXTENT + u64::from(round) * 5000;
                     let data = pattern(9000, round ^ n as u8);
                     put(a, d, at, &data).await;
                     expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
                 }
-                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 sleep(&env, MERGE_MS).await;
                 assert_eq!(a.counters().layers_merged, u64::from(round) + 1);
                 assert_eq!(bytes(a, d).await, expected, "round {round}");
@@ -63,19 +63,19 @@ fn a_snapshot_keeps_its_identity_across_a_merge() {
             let d = disk(a, "d", 8 * MIB).await;
             let mut expected = pattern(8 * MIB as usize, 1);
             put(a, d, 0, &expected).await;
-            a.snapshot(d, b"large").await.expect("snapshot");
+            a.disks.snapshot(d, b"large").await.expect("snapshot");
             put(a, d, 5000, &[7; 100]).await;
             expected[5000..5100].fill(7);
-            a.snapshot(d, b"small").await.expect("snapshot");
-            let before = a.snapshots(d).await.expect("snapshots");
-            a.delete_snapshot(d, b"large").await.expect("delete_snapshot");
+            a.disks.snapshot(d, b"small").await.expect("snapshot");
+            let before = a.disks.snapshots(d).await.expect("snapshots");
+            a.disks.delete_snapshot(d, b"large").await.expect("delete_snapshot");
             sleep(&env, MERGE_MS).await;
-            let after = b.snapshots(d).await.expect("snapshots");
+            let after = b.disks.snapshots(d).await.expect("snapshots");
             // The small map was merged down into the large one.
             assert_eq!(after[0].layer, before[0].layer);
             assert_ne!(after[0].layer, before[1].layer);
             assert_eq!(after[0].origin, before[1].origin);
-            let found = b.read_snapshot(d, b"small", 0, expected.len()).await;
+            let found = b.disks.read_snapshot(d, b"small", 0, expected.len()).await;
             assert!(found.expect("reads") == expected);
         })
         .await;
@@ -103,25 +103,25 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
                 let keep_size = true;
                 let mode =
                     if is_kept { Fallocate::ZeroRange { keep_size } } else { Fallocate::PunchHole };
-                v.fallocate(id, at, len, mode).await.expect("fallocate");
+                v.data.fallocate(id, at, len, mode).await.expect("fallocate");
                 model.bytes[at as usize..(at + len) as usize].fill(0);
             }
         }
         11..=12 => {
             let to = rng.below(6 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
-            v.setattr(id, set).await.expect("setattr");
+            v.files.setattr(id, set).await.expect("setattr");
             model.bytes.resize(to as usize, 0);
         }
         13..=17 => {
             let snapshot = format!("s{n}");
-            v.snapshot(id, snapshot.as_bytes()).await.expect("snapshot");
+            v.disks.snapshot(id, snapshot.as_bytes()).await.expect("snapshot");
             model.snapshots.insert(snapshot, model.bytes.clone());
         }
         18..=21 => {
             let some = rng.below(model.snapshots.len().max(1) as u64) as usize;
             if let Some(snapshot) = model.snapshots.keys().nth(some).cloned() {
-                v.delete_snapshot(id, snapshot.as_bytes()).await.expect("delete_snapshot");
+                v.disks.delete_snapshot(id, snapshot.as_bytes()).await.expect("delete_snapshot");
                 model.snapshots.remove(&snapshot);
             }
         }
@@ -135,7 +135,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
         }
         23..=24 => roll_back(v, rng, model).await,
         _ if count > 1 => {
-            v.unlink(v.root(), name.as_bytes()).await.expect("unlink");
+            v.dirs.unlink(v.root(), name.as_bytes()).await.expect("unlink");
             disks.remove(&name);
         }
         _ => {}
@@ -153,7 +153,7 @@ async fn check_all<'d>(
         assert_eq!(wrong, None, "{when}: first wrong byte of {name}");
         assert_eq!(found.len(), model.bytes.len(), "{when}: {name}");
         for (snapshot, bytes) in &model.snapshots {
-            let found = v.read_snapshot(model.id, snapshot.as_bytes(), 0, bytes.len()).await;
+            let found = v.disks.read_snapshot(model.id, snapshot.as_bytes(), 0, bytes.len()).await;
             assert!(found.expect("reads") == *bytes, "{when}: {name}@{snapshot}");
         }
     }
@@ -204,7 +204,7 @@ fn data_truncated_during_a_merge_does_not_return() {
             for pause in 0..24u64 {
                 let (d, mut expected) = mixed(a, 6).await;
                 let merged = a.counters().layers_merged;
-                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let copied = a.counters().merges_copied;
                 while a.counters().merges_copied < copied + pause / 4 {
                     sleep(&env, 1).await;
@@ -214,7 +214,7 @@ fn data_truncated_during_a_merge_does_not_return() {
                 let cut = EXTENT as usize * 2 + 5000 + pause as usize;
                 for size in [cut, size] {
                     let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
-                    a.setattr(d, set).await.expect("setattr");
+                    a.files.setattr(d, set).await.expect("setattr");
                 }
                 expected[cut..].fill(0);
                 assert_eq!(bytes(a, d).await, expected, "pause {pause}");
@@ -222,7 +222,7 @@ fn data_truncated_during_a_merge_does_not_return() {
                     sleep(&env, 100).await;
                 }
                 assert_eq!(bytes(a, d).await, expected, "pause {pause}");
-                a.unlink(a.root(), b"d").await.expect("unlink");
+                a.dirs.unlink(a.root(), b"d").await.expect("unlink");
             }
         })
         .await;
@@ -234,7 +234,7 @@ async fn mixed(v: &Volume, blocks: u64) -> (FileId, Vec<u8>) {
     let d = disk(v, "d", blocks * EXTENT).await;
     let mut expected = pattern((blocks * EXTENT) as usize, 1);
     put(v, d, 0, &expected).await;
-    v.snapshot(d, b"s").await.expect("snapshot");
+    v.disks.snapshot(d, b"s").await.expect("snapshot");
     for extent in 0..blocks {
         let at = extent * EXTENT + extent % 64 * BLOCK_SIZE;
         let data = pattern(BLOCK_SIZE as usize, extent as u8 ^ 7);
@@ -253,7 +253,7 @@ fn the_recovering_host_resumes_a_merge() {
             let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
             let scenario = async {
                 let (d, expected) = mixed(&a, 40).await;
-                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 a.sync().await.expect("sync");
                 while a.counters().merges_copied < copied {
                     sleep(&env, 1).await;
@@ -263,7 +263,7 @@ fn the_recovering_host_resumes_a_merge() {
             then_unmount(&b, async {
                 let (d, expected) = while_serving(a.serve(), scenario).await;
                 // `a` dies: it is no longer polled.
-                env.fence.leave(a.slot());
+                env.fence.release_liveness_lock(a.slot());
                 wait_for_takeovers(&env, &b, 1).await;
                 assert_eq!(bytes(&b, d).await, expected, "after {copied} copies");
                 sleep(&env, 90_000).await;
@@ -287,7 +287,7 @@ async fn dies_merging(env: &Env, delete_at: Option<Instant>) -> Instant {
         if let Some(moment) = delete_at {
             env.clock.sleep_until(moment).await;
         }
-        a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+        a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
         while a.counters().merges_copied == 0 {
             env.clock.sleep(Duration::from_micros(100)).await;
         }
@@ -296,12 +296,13 @@ async fn dies_merging(env: &Env, delete_at: Option<Instant>) -> Instant {
     then_unmount(&b, async {
         let (d, expected, copied_at) = while_serving(a.serve(), scenario).await;
         // `a` dies: it is no longer polled.
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         wait_for_takeovers(env, &b, 1).await;
         assert_eq!(bytes(&b, d).await, expected);
-        if !b.snapshots(d).await.expect("snapshots").is_empty() {
+        if !b.disks.snapshots(d).await.expect("snapshots").is_empty() {
             let before = pattern(expected.len(), 1);
-            let found = b.read_snapshot(d, b"s", 0, expected.len()).await.expect("read_snapshot");
+            let found =
+                b.disks.read_snapshot(d, b"s", 0, expected.len()).await.expect("read_snapshot");
             assert!(found == before, "the snapshot came back, and is not what it was");
         }
         copied_at
@@ -338,17 +339,17 @@ fn a_clone_made_right_after_a_merge_sees_the_merged_layers() {
                 // keep the layers' locks out of that batch.
                 for n in 0..900 {
                     let name = format!("f{n}");
-                    a.create(a.root(), name.as_bytes(), file()).await.expect("create");
+                    a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create");
                 }
                 let d = disk(a, "d", 20 * EXTENT).await;
                 put(a, d, 0, &pattern(BLOCK_SIZE as usize, 1)).await;
-                a.snapshot(d, b"s").await.expect("snapshot");
+                a.disks.snapshot(d, b"s").await.expect("snapshot");
                 let mut expected = pattern(20 * EXTENT as usize, 2);
                 put(a, d, BLOCK_SIZE, &expected[BLOCK_SIZE as usize..]).await;
                 expected[..BLOCK_SIZE as usize].copy_from_slice(&pattern(BLOCK_SIZE as usize, 1));
-                a.snapshot(d, b"upper").await.expect("snapshot");
+                a.disks.snapshot(d, b"upper").await.expect("snapshot");
                 a.sync().await.expect("sync");
-                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 while a.counters().layers_merged == 0 {
                     sleep(&env, 1).await;
                 }
@@ -369,9 +370,9 @@ fn only_the_user_of_a_disk_merges_below_it() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let (d, mut expected) = mixed(a, 20).await;
-            a.open(d, Access::Write).await.expect("open");
+            a.files.open(d, Access::Write).await.expect("open");
             assert_eq!(bytes(a, d).await, expected);
-            b.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+            b.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
             for n in 0..90u64 {
                 let at = n * 50_001 % (20 * EXTENT - 100);
                 put(a, d, at, &[n as u8; 100]).await;
@@ -380,7 +381,7 @@ fn only_the_user_of_a_disk_merges_below_it() {
                 assert_eq!(bytes(a, d).await, expected, "after {n} s");
             }
             assert_eq!((a.counters().layers_merged, b.counters().layers_merged), (1, 0));
-            a.close(d, Access::Write);
+            a.files.close(d, Access::Write);
         })
         .await;
     });
@@ -393,8 +394,8 @@ fn a_guest_waits_for_one_extent_at_most() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, _| {
             let (d, mut expected) = mixed(a, 150).await;
-            a.open(d, Access::Write).await.expect("open");
-            a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+            a.files.open(d, Access::Write).await.expect("open");
+            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
             let mut longest = 0;
             let mut n = 0u64;
             while a.counters().layers_merged == 0 {
@@ -410,7 +411,7 @@ fn a_guest_waits_for_one_extent_at_most() {
             // A flush takes 5 ms on this LUN, a write 1 ms.
             assert!(longest < 30, "a write took {longest} ms");
             assert!(a.counters().merges_copied > 100);
-            a.close(d, Access::Write);
+            a.files.close(d, Access::Write);
         })
         .await;
     });
@@ -436,7 +437,7 @@ fn a_merge_is_retried_after_any_failed_read() {
             .await;
             let b = mount(&env, "b").await;
             then_unmount(&b, async {
-                b.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                b.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let reads = Cell::new(0);
                 lun.set_rule(move |request| {
                     let is_metadata = request.op == Op::Read && request.at >= 8 * MIB;
@@ -489,7 +490,7 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
                 for extent in 0..600 {
                     put(&a, d, extent * EXTENT, &pattern(BLOCK_SIZE as usize, extent as u8)).await;
                 }
-                a.snapshot(d, b"s").await.expect("snapshot");
+                a.disks.snapshot(d, b"s").await.expect("snapshot");
                 put(&a, d, 0, &pattern(BLOCK_SIZE as usize, 9)).await;
                 resize(&a, d, 170 * EXTENT + 5000).await;
                 (d, bytes(&a, d).await)
@@ -497,7 +498,7 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
             .await;
             let b = mount(&env, "b").await;
             then_unmount(&b, async {
-                b.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                b.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let (reads, until) = (Cell::new(0), Rc::new(Cell::new(Instant::FAR)));
                 let (clock, contents, fails_until) = (env.clock.clone(), lun.path(), until.clone());
                 lun.set_rule(move |request| {

@@ -41,16 +41,16 @@ async fn fill_slots(env: &Env) -> Vec<Rc<Volume>> {
     }
     let first = &hosts[0];
     let scenario = async {
-        let id = first.create(first.root(), b"kept", file()).await.expect("create").id;
-        first.write(id, 0, pattern(5000, 1)).await.expect("write");
-        first.fsync(id).await.expect("fsync");
+        let id = first.dirs.create(first.root(), b"kept", file()).await.expect("create").id;
+        first.data.write(id, 0, pattern(5000, 1)).await.expect("write");
+        first.data.fsync(id).await.expect("fsync");
     };
     while_serving(first_stop(&mut serving), scenario).await;
     hosts
 }
 
 fn kill(env: &Env, hosts: &[Rc<Volume>]) {
-    hosts.iter().for_each(|host| env.fence.leave(host.slot()));
+    hosts.iter().for_each(|host| env.fence.release_liveness_lock(host.slot()));
 }
 
 async fn fill_slots_and_kill(env: &Env) -> Vec<Rc<Volume>> {
@@ -89,8 +89,9 @@ fn mount_succeeds_when_every_slot_has_a_dead_host() {
         let host = mount(&env, "next").await;
         assert_eq!(host.counters().takeovers_alone, 1);
         let scenario = async {
-            let kept = host.lookup(host.root(), b"kept").await.expect("synced data survives").id;
-            assert_eq!(host.read(kept, 0, 1 << 20).await.expect("read"), pattern(5000, 1));
+            let kept =
+                host.dirs.lookup(host.root(), b"kept").await.expect("synced data survives").id;
+            assert_eq!(host.data.read(kept, 0, 1 << 20).await.expect("read"), pattern(5000, 1));
             // The other slots are recovered in the normal way.
             sleep(&env, 100_000).await;
             assert_eq!(host.counters().takeovers, u64::from(SLOTS));
@@ -156,11 +157,11 @@ fn a_failed_replay_write_without_a_slot_blocks_other_mounts() {
         assert_eq!(why.kind, Kind::Busy, "{why}");
 
         // The process exits, which releases its liveness locks.
-        (0..SLOTS).for_each(|slot| env.fence.leave(SlotNo(slot)));
+        (0..SLOTS).for_each(|slot| env.fence.release_liveness_lock(SlotNo(slot)));
         drop(hosts);
         let host = mount(&env, "last").await;
         let scenario = async {
-            host.lookup(host.root(), b"kept").await.expect("synced data survives");
+            host.dirs.lookup(host.root(), b"kept").await.expect("synced data survives");
         };
         while_serving(host.serve(), scenario).await;
     });

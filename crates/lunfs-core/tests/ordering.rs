@@ -19,17 +19,17 @@ fn a_replay_is_durable_before_its_slot_is_free() {
         let a = mount(&env, "a").await;
         let (b, id) = while_serving(a.serve(), async {
             let b = mount(&env, "b").await;
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10_000, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
             (b, id)
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         while_serving(b.serve(), wait_for_takeovers(&env, &b, 1)).await;
         lun.lose_power();
         recover_and_check(&env, &[&b], async |c| {
-            let data = c.read(id, 0, 1 << 20).await.expect("synced data survives");
+            let data = c.data.read(id, 0, 1 << 20).await.expect("synced data survives");
             assert_eq!(data, pattern(10_000, 1));
         })
         .await;
@@ -49,12 +49,12 @@ fn a_cached_record_is_flushed_before_replay() {
             lun.set_rule(|request| {
                 request.writes(kind::JOURNAL_RECORD).then_some(Fault::LandAndHang)
             });
-            a.create(a.root(), b"f", file()).await.expect("is only in memory");
+            a.dirs.create(a.root(), b"f", file()).await.expect("is only in memory");
             sleep(&env, 2_000).await;
             b
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let writes = Rc::new(Cell::new(0));
         let seen = writes.clone();
         lun.set_rule(move |request| {
@@ -84,8 +84,8 @@ fn the_tail_advances_only_past_durable_checkpoints() {
         while_serving(a.serve(), async {
             for i in 0..20 {
                 let name = format!("f{i}");
-                let id = a.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
-                a.fsync(id).await.expect("fsync");
+                let id = a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
+                a.data.fsync(id).await.expect("fsync");
             }
             let before = a.counters().checkpoints;
             while a.counters().checkpoints == before {
@@ -96,7 +96,10 @@ fn the_tail_advances_only_past_durable_checkpoints() {
         lun.lose_power();
         recover_and_check(&env, &[&a], async |b| {
             for i in 0..20 {
-                b.lookup(b.root(), format!("f{i}").as_bytes()).await.expect("synced data survives");
+                b.dirs
+                    .lookup(b.root(), format!("f{i}").as_bytes())
+                    .await
+                    .expect("synced data survives");
             }
         })
         .await;
@@ -112,10 +115,10 @@ fn file_data_is_durable_before_its_map() {
         let a = mount(&env, "a").await;
         let new = pattern(256 << 10, 2);
         let id = while_serving(a.serve(), async {
-            let id = a.create(a.root(), b"new", file()).await.expect("create").id;
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"new", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
             let before = a.counters().commits;
-            a.write(id, 0, new.clone()).await.expect("write");
+            a.data.write(id, 0, new.clone()).await.expect("write");
             while a.counters().commits == before {
                 sleep(&env, 1).await;
             }
@@ -124,7 +127,7 @@ fn file_data_is_durable_before_its_map() {
         .await;
         lun.lose_power();
         recover_and_check(&env, &[&a], async |b| {
-            let data = b.read(id, 0, 1 << 20).await.expect("read");
+            let data = b.data.read(id, 0, 1 << 20).await.expect("read");
             assert!(data == new, "the record is there, {} bytes are not", data.len());
         })
         .await;
@@ -147,15 +150,19 @@ fn a_lock_acquired_in_doubt_is_flushed() {
                 matches.then_some(Fault::InDoubt { lands: true, after })
             });
             let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            b.setattr(id, mode).await.expect("setattr");
-            b.fsync(id).await.expect("fsync");
+            b.files.setattr(id, mode).await.expect("setattr");
+            b.data.fsync(id).await.expect("fsync");
         })
         .await;
         assert_eq!(lun.stats().in_doubt, 1);
         lun.lose_power();
         lun.clear_rules();
         recover_and_check(&env, &[&b], async |c| {
-            assert_eq!(c.getattr(id).await.expect("getattr").mode, 0o600, "synced data survives");
+            assert_eq!(
+                c.files.getattr(id).await.expect("getattr").mode,
+                0o600,
+                "synced data survives"
+            );
         })
         .await;
     });
@@ -170,22 +177,22 @@ fn a_freed_block_waits_for_its_record() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let old = while_serving(a.serve(), async {
-            let old = a.create(a.root(), b"old", file()).await.expect("create").id;
-            a.write(old, 0, pattern(256 << 10, 1)).await.expect("write");
-            a.fsync(old).await.expect("fsync");
+            let old = a.dirs.create(a.root(), b"old", file()).await.expect("create").id;
+            a.data.write(old, 0, pattern(256 << 10, 1)).await.expect("write");
+            a.data.fsync(old).await.expect("fsync");
             hang_records(&lun);
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
-            a.setattr(old, nothing).await.expect("is only in memory");
+            a.files.setattr(old, nothing).await.expect("is only in memory");
             sleep(&env, 1_000).await;
-            let new = a.create(a.root(), b"new", file()).await.expect("is only in memory").id;
-            a.write(new, 0, pattern(256 << 10, 2)).await.expect("has other blocks");
-            let synced = select(Box::pin(a.fsync(new)), Box::pin(sleep(&env, 1_000))).await;
+            let new = a.dirs.create(a.root(), b"new", file()).await.expect("is only in memory").id;
+            a.data.write(new, 0, pattern(256 << 10, 2)).await.expect("has other blocks");
+            let synced = select(Box::pin(a.data.fsync(new)), Box::pin(sleep(&env, 1_000))).await;
             assert!(matches!(synced, Either::Right(_)), "its record hangs, its data is there");
             old
         })
         .await;
         recover_and_check(&env, &[&a], async |b| {
-            let data = b.read(old, 0, 1 << 20).await.expect("read");
+            let data = b.data.read(old, 0, 1 << 20).await.expect("read");
             assert!(data == pattern(256 << 10, 1), "the bytes of another file");
         })
         .await;
@@ -200,14 +207,14 @@ fn the_lock_of_a_new_file_is_durable_before_its_record() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let id = while_serving(a.serve(), async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
             id
         })
         .await;
         lun.lose_power();
         recover_and_check(&env, &[&a], async |b| {
-            b.getattr(id).await.expect("synced data survives");
+            b.files.getattr(id).await.expect("synced data survives");
         })
         .await;
     });
@@ -227,8 +234,8 @@ fn the_ring_is_not_overwritten_before_the_tail_is_durable() {
             loop {
                 let name = name(synced);
                 let next = async {
-                    let id = a.create(a.root(), &name, file()).await.expect("create").id;
-                    a.fsync(id).await.expect("fsync");
+                    let id = a.dirs.create(a.root(), &name, file()).await.expect("create").id;
+                    a.data.fsync(id).await.expect("fsync");
                 };
                 match select(Box::pin(next), Box::pin(sleep(&env, 2_000))).await {
                     Either::Left(_) => synced += 1,
@@ -240,7 +247,7 @@ fn the_ring_is_not_overwritten_before_the_tail_is_durable() {
         lun.clear_rules();
         recover_and_check(&env, &[&a], async |b| {
             for i in 0..synced {
-                b.lookup(b.root(), &name(i)).await.expect("synced data survives");
+                b.dirs.lookup(b.root(), &name(i)).await.expect("synced data survives");
             }
         })
         .await;
@@ -255,16 +262,16 @@ fn protected_blocks_are_durable_before_a_lock_is_released() {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let id = served(&[&a, &b], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(5000, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
-            assert_eq!(b.read(id, 0, 1 << 20).await.expect("is given"), pattern(5000, 1));
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(5000, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
+            assert_eq!(b.data.read(id, 0, 1 << 20).await.expect("is given"), pattern(5000, 1));
             id
         })
         .await;
         lun.lose_power();
         recover_and_check(&env, &[&a, &b], async |c| {
-            let data = c.read(id, 0, 1 << 20).await.expect("synced data survives");
+            let data = c.data.read(id, 0, 1 << 20).await.expect("synced data survives");
             assert_eq!(data, pattern(5000, 1));
         })
         .await;
@@ -283,13 +290,13 @@ fn merged_data_is_durable_before_its_map() {
                 let d = disks::disk(&a, "d", 4 * EXTENT).await;
                 let mut expected = pattern(4 * EXTENT as usize, 1);
                 put(&a, d, 0, &expected).await;
-                a.snapshot(d, b"s").await.expect("snapshot");
+                a.disks.snapshot(d, b"s").await.expect("snapshot");
                 for at in (0..4).map(|n| n * EXTENT + 3000) {
                     let data = pattern(9000, 2);
                     put(&a, d, at, &data).await;
                     expected[at as usize..][..data.len()].copy_from_slice(&data);
                 }
-                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 a.sync().await.expect("sync");
                 let before = a.counters().commits;
                 while a.counters().commits < before + records && a.counters().layers_merged == 0 {

@@ -21,16 +21,16 @@ fn lands_after(ms: u64) -> Option<Fault> {
 
 /// A file of one block, durable with its map.
 async fn synced_file(host: &Volume, name: &str, salt: u8) -> FileId {
-    let id = host.create(host.root(), name.as_bytes(), file()).await.expect("create").id;
-    host.write(id, 0, pattern(BLOCK_SIZE, salt)).await.expect("write");
-    host.fsync(id).await.expect("fsync");
+    let id = host.dirs.create(host.root(), name.as_bytes(), file()).await.expect("create").id;
+    host.data.write(id, 0, pattern(BLOCK_SIZE, salt)).await.expect("write");
+    host.data.fsync(id).await.expect("fsync");
     id
 }
 
 /// Recovers `dead` and checks the contents of a file.
 async fn assert_survives(env: &Env, dead: &Volume, id: FileId, salt: u8) {
     recover_and_check(env, &[dead], async |b| {
-        let data = b.read(id, 0, 1 << 20).await.expect("read");
+        let data = b.data.read(id, 0, 1 << 20).await.expect("read");
         assert!(data == pattern(BLOCK_SIZE, salt), "synced data is lost");
     })
     .await;
@@ -52,12 +52,12 @@ fn a_flush_does_not_cover_a_concurrent_write() {
             );
             let flushed_meanwhile = async {
                 sleep(&env, 10).await;
-                a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
-                a.fsync(other).await.expect("fsync");
+                a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+                a.data.fsync(other).await.expect("fsync");
             };
-            let write = a.write(slow, 0, pattern(BLOCK_SIZE, 3));
+            let write = a.data.write(slow, 0, pattern(BLOCK_SIZE, 3));
             join(write, flushed_meanwhile).await.0.expect("writes");
-            a.fsync(slow).await.expect("fsync");
+            a.data.fsync(slow).await.expect("fsync");
             slow
         })
         .await;
@@ -79,21 +79,21 @@ fn a_flush_does_not_cover_a_concurrent_lock_write() {
                 let is_lock = request.writes(kind::LOCK);
                 if is_lock { lands_after(300) } else { None }
             });
-            let made = a.create(a.root(), b"f", file());
+            let made = a.dirs.create(a.root(), b"f", file());
             let flushed_meanwhile = async {
                 sleep(&env, 10).await;
-                a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
-                a.fsync(other).await.expect("fsync");
+                a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+                a.data.fsync(other).await.expect("fsync");
             };
             let id = join(made, flushed_meanwhile).await.0.expect("works").id;
-            a.fsync(id).await.expect("fsync");
+            a.data.fsync(id).await.expect("fsync");
             id
         })
         .await;
         lun.lose_power();
         lun.clear_rules();
         recover_and_check(&env, &[&a], async |b| {
-            b.getattr(id).await.expect("synced data survives");
+            b.files.getattr(id).await.expect("synced data survives");
         })
         .await;
     });
@@ -124,15 +124,15 @@ fn a_completed_flush_does_not_stand_in_for_a_later_one() {
             while !is_checkpointing.get() {
                 sleep(&env, 1).await;
             }
-            a.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+            a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
             let first = async {
-                a.fsync(other).await.expect("fsync");
+                a.data.fsync(other).await.expect("fsync");
                 pending::<()>().await;
             };
             let second = async {
                 sleep(&env, 10).await;
-                a.write(id, 0, pattern(BLOCK_SIZE, 3)).await.expect("write");
-                a.fsync(id).await.expect("fsync");
+                a.data.write(id, 0, pattern(BLOCK_SIZE, 3)).await.expect("write");
+                a.data.fsync(id).await.expect("fsync");
             };
             let synced = select(Box::pin(first), Box::pin(second)).await;
             assert!(matches!(synced, Either::Right(_)));
@@ -153,12 +153,12 @@ struct Names {
 impl Names {
     async fn create(host: &Volume) -> Names {
         let root = host.root();
-        let dir = host.create(root, b"names", directory()).await.expect("create").id;
-        let linked = host.create(root, b"linked", file()).await.expect("create").id;
+        let dir = host.dirs.create(root, b"names", directory()).await.expect("create").id;
+        let linked = host.dirs.create(root, b"linked", file()).await.expect("create").id;
         let name = |i: u8| [vec![b'n'; NAME_LENGTH], vec![b'0' + i / 10, b'0' + i % 10]].concat();
         let names: Vec<Vec<u8>> = (0..80).map(name).collect();
         for name in &names {
-            host.link(linked, dir, name).await.expect("link");
+            host.dirs.link(linked, dir, name).await.expect("link");
         }
         host.sync().await.expect("sync");
         Names { dir, names }
@@ -166,7 +166,7 @@ impl Names {
 
     async fn unlink_all(&self, host: &Volume) {
         for name in &self.names {
-            host.unlink(self.dir, name).await.expect("unlink");
+            host.dirs.unlink(self.dir, name).await.expect("unlink");
         }
         host.sync().await.expect("sync");
     }
@@ -183,7 +183,7 @@ async fn small_files(host: &Volume) -> Vec<FileId> {
 
 async fn assert_intact(host: &Volume, files: &[FileId]) {
     for (salt, id) in (0..).zip(files) {
-        let data = host.read(*id, 0, 1 << 20).await.expect("read");
+        let data = host.data.read(*id, 0, 1 << 20).await.expect("read");
         assert!(data == pattern(BLOCK_SIZE, salt), "something was written over file {salt}");
     }
 }
@@ -242,8 +242,8 @@ fn synced_during_a_checkpoint(checkpoints: u64) {
                 sleep(&env, 1).await;
             }
             let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            a.setattr(id, mode).await.expect("setattr");
-            a.fsync(id).await.expect("fsync");
+            a.files.setattr(id, mode).await.expect("setattr");
+            a.data.fsync(id).await.expect("fsync");
             assert_eq!(a.counters().checkpoints, before, "the checkpoint is still in flight");
             while a.counters().checkpoints < before + checkpoints {
                 sleep(&env, 10).await;
@@ -254,7 +254,7 @@ fn synced_during_a_checkpoint(checkpoints: u64) {
         lun.lose_power();
         recover_and_check(&env, &[&a], async |b| {
             assert_eq!(
-                b.getattr(id).await.expect("getattr").mode & 0o777,
+                b.files.getattr(id).await.expect("getattr").mode & 0o777,
                 0o600,
                 "synced data survives"
             );

@@ -8,7 +8,7 @@ use futures_util::future::{Either, join, join_all, select};
 use lunfs_core::env::Env;
 use lunfs_core::{SetAttr, Volume};
 use lunfs_format::{
-    BlockNo, HEARTBEAT_START, Heartbeat, HeartbeatState, Lock, RECORD, kind, kind_of,
+    BlockNo, HEARTBEAT_START, Heartbeat, HeartbeatState, Lock, SECTOR, kind, kind_of,
 };
 
 async fn stored_lock(env: &Env, v: &Volume, at: BlockNo) -> Option<Lock> {
@@ -30,7 +30,8 @@ fn two_tasks_do_not_both_initialise_the_same_groups() {
             let mut ids = Vec::new();
             for i in 0..8 {
                 ids.push(
-                    a.create(a.root(), format!("f{i}").as_bytes(), file())
+                    a.dirs
+                        .create(a.root(), format!("f{i}").as_bytes(), file())
                         .await
                         .expect("create")
                         .id,
@@ -41,15 +42,15 @@ fn two_tasks_do_not_both_initialise_the_same_groups() {
                 let a = &a;
                 async move {
                     for n in 0..40u64 {
-                        a.write(*id, n << 20, pattern(1 << 20, n as u8)).await.expect("write");
+                        a.data.write(*id, n << 20, pattern(1 << 20, n as u8)).await.expect("write");
                     }
                 }
             });
-            let late = a.create(a.root(), b"late", file()).await.expect("create").id;
+            let late = a.dirs.create(a.root(), b"late", file()).await.expect("create").id;
             let (ar, er) = (&a, &env);
             let ninth = async {
                 er.clock.sleep_until(lunfs_core::env::Instant(1_275_000_000)).await;
-                ar.write(late, 0, pattern(1 << 20, 9)).await.expect("write");
+                ar.data.write(late, 0, pattern(1 << 20, 9)).await.expect("write");
             };
             join(join_all(writers), ninth).await;
             a.sync().await.expect("sync");
@@ -76,22 +77,23 @@ fn truncating_and_extending_frees_the_old_tail() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let work = async {
-            let id = a.create(a.root(), b"first", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10000, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"first", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10000, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            let before = a.space().await.expect("space").free;
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.write(id, 0, pattern(256 << 10, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
-            a.setattr(id, SetAttr { size: Some(100 << 10), ..SetAttr::default() })
+            let before = a.store.space().await.expect("space").free;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(256 << 10, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
+            a.files
+                .setattr(id, SetAttr { size: Some(100 << 10), ..SetAttr::default() })
                 .await
                 .expect("setattr");
-            a.write(id, 100 << 10, pattern(10_000, 1)).await.expect("write");
+            a.data.write(id, 100 << 10, pattern(10_000, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            a.unlink(a.root(), b"f").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"f").await.expect("unlink");
             sleep(&env, 20_000).await;
             a.sync().await.expect("sync");
-            let after = a.space().await.expect("space").free;
+            let after = a.store.space().await.expect("space").free;
             assert_eq!(before, after);
         };
         while_serving(a.serve(), work).await;
@@ -107,17 +109,17 @@ fn fsync_after_reopening_flushes_overwrites() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let work = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.open(id, Access::Write).await.expect("open");
-            a.write(id, 0, pattern(256 << 10, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.files.open(id, Access::Write).await.expect("open");
+            a.data.write(id, 0, pattern(256 << 10, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
             sleep(&env, 7000).await;
-            a.write(id, 0, pattern(256 << 10, 2)).await.expect("write");
+            a.data.write(id, 0, pattern(256 << 10, 2)).await.expect("write");
             let written = lun.stats().flushes;
-            a.close(id, Access::Write);
+            a.files.close(id, Access::Write);
             sleep(&env, 900).await;
-            a.open(id, Access::Write).await.expect("open");
-            a.fsync(id).await.expect("fsync");
+            a.files.open(id, Access::Write).await.expect("open");
+            a.data.fsync(id).await.expect("fsync");
             let now = lun.stats().flushes;
             assert!(now > written);
         };
@@ -132,14 +134,14 @@ fn cached_state_is_not_served_after_the_lease_expires() {
     block_on(&time, async {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let work = async { a.create(a.root(), b"f", file()).await.expect("create").id };
+        let work = async { a.dirs.create(a.root(), b"f", file()).await.expect("create").id };
         let id = while_serving(a.serve(), work).await;
         sleep(&env, 30_000).await;
         assert!(a.is_lease_expired());
         let five_seconds = || env.clock.sleep(std::time::Duration::from_secs(5));
-        let result = select(Box::pin(a.getattr(id)), five_seconds()).await;
+        let result = select(Box::pin(a.files.getattr(id)), five_seconds()).await;
         assert!(matches!(result, Either::Right(_)), "served from the cache after lease expiry");
-        let again = Box::pin(a.create(a.root(), b"f", file()));
+        let again = Box::pin(a.dirs.create(a.root(), b"f", file()));
         let result = select(again, five_seconds()).await;
         assert!(matches!(result, Either::Right(_)), "said \"exists\" after the lease");
     });
@@ -154,18 +156,18 @@ fn space_in_another_hosts_groups_is_freed_while_mounted() {
         let a = mount(&env, "a").await;
         let b = mount(&env, "b").await;
         let work = async {
-            let id = a.create(a.root(), b"first", file()).await.expect("create").id;
-            a.write(id, 0, pattern(10000, 1)).await.expect("write");
+            let id = a.dirs.create(a.root(), b"first", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(10000, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            let before = a.space().await.expect("space").free;
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let before = a.store.space().await.expect("space").free;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             for n in 0..20u64 {
-                a.write(id, n << 20, pattern(1 << 20, 1)).await.expect("write");
+                a.data.write(id, n << 20, pattern(1 << 20, 1)).await.expect("write");
             }
             a.sync().await.expect("sync");
-            b.unlink(b.root(), b"f").await.expect("unlink");
+            b.dirs.unlink(b.root(), b"f").await.expect("unlink");
             sleep(&env, 300_000).await;
-            let after = a.space().await.expect("space").free;
+            let after = a.store.space().await.expect("space").free;
             assert!(after + 100 > before);
         };
         while_serving(join(a.serve(), b.serve()), work).await;
@@ -187,28 +189,29 @@ fn orphans_of_two_dead_hosts_are_freed_once() {
                 let work = async {
                     for f in 0..4 {
                         let id = a
+                            .dirs
                             .create(a.root(), format!("f{f}").as_bytes(), file())
                             .await
                             .expect("create")
                             .id;
                         for n in 0..30u64 {
-                            a.write(id, n << 20, pattern(1 << 20, 1)).await.expect("write");
+                            a.data.write(id, n << 20, pattern(1 << 20, 1)).await.expect("write");
                         }
                     }
                     a.sync().await.expect("sync");
                     for f in 0..2 {
-                        b.unlink(b.root(), format!("f{f}").as_bytes()).await.expect("unlink");
+                        b.dirs.unlink(b.root(), format!("f{f}").as_bytes()).await.expect("unlink");
                     }
                     for f in 2..4 {
-                        c.unlink(c.root(), format!("f{f}").as_bytes()).await.expect("unlink");
+                        c.dirs.unlink(c.root(), format!("f{f}").as_bytes()).await.expect("unlink");
                     }
                     sleep(&env, 5_000).await;
                     b.sync().await.expect("sync");
                     c.sync().await.expect("sync");
                 };
                 while_serving(join(b.serve(), c.serve()), work).await;
-                env.fence.leave(b.slot());
-                env.fence.leave(c.slot());
+                env.fence.release_liveness_lock(b.slot());
+                env.fence.release_liveness_lock(c.slot());
                 while d.counters().takeovers + a.counters().takeovers < 2 {
                     sleep(&env, 1).await;
                 }
@@ -230,24 +233,24 @@ fn recovering_a_joiner_does_not_adopt_a_live_hosts_orphans() {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
         let heartbeat_of = |v: &Volume| {
-            let bytes = lun.get(HEARTBEAT_START.plus(v.slot().0.into()).offset(), RECORD);
+            let bytes = lun.get(HEARTBEAT_START.plus(v.slot().0.into()).offset(), SECTOR);
             Heartbeat::decode(&bytes, v.superblock().volume, v.slot()).expect("decode")
         };
         let work = async {
-            let deleted = a.create(a.root(), b"deleted", file()).await.expect("create").id;
-            a.write(deleted, 0, pattern(70_000, 1)).await.expect("write");
-            a.open(deleted, Access::Write).await.expect("open");
-            a.unlink(a.root(), b"deleted").await.expect("unlink");
+            let deleted = a.dirs.create(a.root(), b"deleted", file()).await.expect("create").id;
+            a.data.write(deleted, 0, pattern(70_000, 1)).await.expect("write");
+            a.files.open(deleted, Access::Write).await.expect("open");
+            a.dirs.unlink(a.root(), b"deleted").await.expect("unlink");
             a.sync().await.expect("sync");
             // Forge the slot of the dead joiner.
-            env.fence.leave(b.slot());
+            env.fence.release_liveness_lock(b.slot());
             let mut joining = heartbeat_of(&b);
             (joining.state, joining.journal) = (HeartbeatState::Joining, heartbeat_of(&a).journal);
             let at = HEARTBEAT_START.plus(b.slot().0.into()).offset();
             lun.put(at, &joining.encode(b.superblock().volume)[..]);
             wait_for_takeovers(&env, &a, 1).await;
             sleep(&env, 30_000).await;
-            let kept = a.read(deleted, 0, 70_000).await.expect("it is open");
+            let kept = a.data.read(deleted, 0, 70_000).await.expect("it is open");
             assert_eq!(kept, pattern(70_000, 1));
         };
         within(&env, 60_000, then_unmount(&a, work)).await;
@@ -268,11 +271,13 @@ fn files_synced_during_unmount_survive() {
             let user = async {
                 for i in 0.. {
                     let name = format!("f{i}");
-                    let Ok(f) = a.create(a.root(), name.as_bytes(), file()).await else { break };
-                    if a.write(f.id, 0, pattern(3000, i as u8)).await.is_err() {
+                    let Ok(f) = a.dirs.create(a.root(), name.as_bytes(), file()).await else {
+                        break;
+                    };
+                    if a.data.write(f.id, 0, pattern(3000, i as u8)).await.is_err() {
                         break;
                     }
-                    if a.fsync(f.id).await.is_err() {
+                    if a.data.fsync(f.id).await.is_err() {
                         break;
                     }
                     acked.borrow_mut().push(name);
@@ -285,13 +290,13 @@ fn files_synced_during_unmount_survive() {
             join(user, leave).await;
         };
         join(a.serve(), work).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let b = mount(&env, "b").await;
         let work = async {
             let mut lost = vec![];
             let acked = acked.borrow().clone();
             for name in &acked {
-                if b.lookup(b.root(), name.as_bytes()).await.is_err() {
+                if b.dirs.lookup(b.root(), name.as_bytes()).await.is_err() {
                     lost.push(name.clone());
                 }
             }
@@ -316,22 +321,25 @@ fn replay_does_not_mistake_a_leftover_lock_for_an_inode() {
             for len in [3000, 100] {
                 let a = mount(&env, "a").await;
                 let work = async {
-                    let x = a.create(a.root(), b"x", file()).await.expect("create").id;
-                    a.write(x, 0, pattern(len, 1)).await.expect("write");
-                    let y = a.create(a.root(), b"y", file()).await.expect("create").id;
-                    a.write(y, 0, pattern(100, 2)).await.expect("write");
+                    let x = a.dirs.create(a.root(), b"x", file()).await.expect("create").id;
+                    a.data.write(x, 0, pattern(len, 1)).await.expect("write");
+                    let y = a.dirs.create(a.root(), b"y", file()).await.expect("create").id;
+                    a.data.write(y, 0, pattern(100, 2)).await.expect("write");
                     if len == 100 {
-                        a.fsync(y).await.expect("fsync");
+                        a.data.fsync(y).await.expect("fsync");
                     }
                 };
                 while_serving(a.serve(), work).await;
                 let takeovers = b.counters().takeovers;
-                env.fence.leave(a.slot());
+                env.fence.release_liveness_lock(a.slot());
                 drop(a);
                 wait_for_takeovers(&env, &b, takeovers + 1).await;
             }
-            let y = b.lookup(b.root(), b"y").await.expect("synced data survives").id;
-            assert_eq!(b.read(y, 0, 200).await.expect("the inode was replayed"), pattern(100, 2));
+            let y = b.dirs.lookup(b.root(), b"y").await.expect("synced data survives").id;
+            assert_eq!(
+                b.data.read(y, 0, 200).await.expect("the inode was replayed"),
+                pattern(100, 2)
+            );
         };
         while_serving(b.serve(), scenario).await;
     });
@@ -348,18 +356,18 @@ fn a_reader_resumes_as_soon_as_the_holder_is_recovered() {
         let scenario = async {
             let a = mount(&env, "a").await;
             let work = async {
-                a.create(a.root(), b"x", file()).await.expect("create");
+                a.dirs.create(a.root(), b"x", file()).await.expect("create");
                 a.sync().await.expect("sync");
             };
             while_serving(a.serve(), work).await;
-            env.fence.leave(a.slot());
+            env.fence.release_liveness_lock(a.slot());
             drop(a);
             let recovered = async {
                 wait_for_takeovers(&env, &b, 1).await;
                 env.clock.now()
             };
             let found = async {
-                b.lookup(b.root(), b"x").await.expect("synced data survives");
+                b.dirs.lookup(b.root(), b"x").await.expect("synced data survives");
                 env.clock.now()
             };
             let (recovered, found) = join(recovered, found).await;
@@ -385,7 +393,7 @@ fn a_request_to_a_busy_host_does_not_need_a_second_ring() {
                 let a = &a;
                 async move {
                     let name = format!("d{d}");
-                    a.create(a.root(), name.as_bytes(), directory()).await.expect("create").id
+                    a.dirs.create(a.root(), name.as_bytes(), directory()).await.expect("create").id
                 }
             }))
             .await;
@@ -397,9 +405,10 @@ fn a_request_to_a_busy_host_does_not_need_a_second_ring() {
                             return;
                         }
                         let name = format!("f{i}");
-                        let f = a.create(*dir, name.as_bytes(), file()).await.expect("create").id;
-                        a.write(f, 0, pattern(100, 1)).await.expect("write");
-                        a.fsync(f).await.expect("fsync");
+                        let f =
+                            a.dirs.create(*dir, name.as_bytes(), file()).await.expect("create").id;
+                        a.data.write(f, 0, pattern(100, 1)).await.expect("write");
+                        a.data.fsync(f).await.expect("fsync");
                     }
                 }
             }));
@@ -408,9 +417,9 @@ fn a_request_to_a_busy_host_does_not_need_a_second_ring() {
                 for i in 0..10 {
                     for dir in &dirs {
                         let began = env.clock.now();
-                        b.readdir(*dir, 0, 1000).await.expect("readdir");
+                        b.dirs.readdir(*dir, 0, 1000).await.expect("readdir");
                         let name = format!("b{i}");
-                        b.create(*dir, name.as_bytes(), file()).await.expect("create");
+                        b.dirs.create(*dir, name.as_bytes(), file()).await.expect("create");
                         waits.push(env.clock.now().since(began));
                     }
                 }
@@ -439,8 +448,8 @@ fn a_late_ring_does_not_free_the_lock_of_a_file_being_created() {
         let b = mount(&env, "b").await;
         let (mut serve_a, mut serve_b) = (Box::pin(a.serve()), Box::pin(b.serve()));
         let old = while_serving(join(&mut serve_a, &mut serve_b), async {
-            let old = a.create(a.root(), b"old", file()).await.expect("create").id;
-            a.fsync(old).await.expect("fsync");
+            let old = a.dirs.create(a.root(), b"old", file()).await.expect("create").id;
+            a.data.fsync(old).await.expect("fsync");
             old
         })
         .await;
@@ -458,28 +467,29 @@ fn a_late_ring_does_not_free_the_lock_of_a_file_being_created() {
         });
         let asks = async {
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            b.setattr(old, set).await.expect_err("it is gone");
+            b.files.setattr(old, set).await.expect_err("it is gone");
         };
         let makes = async {
-            a.unlink(a.root(), b"old").await.expect("unlink");
-            a.fsync(a.root()).await.expect("fsync");
+            a.dirs.unlink(a.root(), b"old").await.expect("unlink");
+            a.data.fsync(a.root()).await.expect("fsync");
             // Create files until the address is reused.
             let mut names = (0..).map(|i| format!("f{i}"));
             let new = loop {
                 let name = names.next().expect("there are more");
-                let new = a.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
+                let new =
+                    a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id;
                 if new.addr == old.addr {
                     break new;
                 }
             };
-            a.fsync(new).await.expect("fsync");
+            a.data.fsync(new).await.expect("fsync");
             new
         };
         let ((), new) = while_serving(join(&mut serve_a, &mut serve_b), join(asks, makes)).await;
         lun.clear_rules();
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         while_serving(serve_b, async {
-            b.getattr(new).await.expect("synced data survives");
+            b.files.getattr(new).await.expect("synced data survives");
         })
         .await;
     });

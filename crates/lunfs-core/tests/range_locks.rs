@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use crate::support::*;
 use futures_util::future::{join, join_all};
-use lunfs_core::range_lock::{Gone, ImageUse};
-use lunfs_core::{FileId, Kind, RangeRequest, Result, Turn, Volume, XattrMode};
+use lunfs_core::range_lock::{ClosedOwner, ImageUse};
+use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest, Result, Volume, XattrMode};
 use lunfs_format::{LOCK_LAST, LockCall, RangeLock, RangeMode};
 
 const READ: RangeMode = RangeMode::Read;
@@ -21,11 +21,11 @@ fn flock(id: u64, mode: RangeMode) -> RangeRequest {
 }
 
 async fn try_lock(v: &Volume, file: FileId, range: RangeRequest) -> Result<()> {
-    v.lock_range(file, &range, &Turn::new(false)).await
+    v.file_locks.lock_range(file, &range, &LockWaiter::new(false)).await
 }
 
 async fn lock(v: &Volume, file: FileId, range: RangeRequest) -> Result<()> {
-    v.lock_range(file, &range, &Turn::new(true)).await
+    v.file_locks.lock_range(file, &range, &LockWaiter::new(true)).await
 }
 
 fn refused(done: Result<()>) {
@@ -33,7 +33,7 @@ fn refused(done: Result<()>) {
 }
 
 async fn new_file(v: &Volume) -> FileId {
-    v.create(v.root(), b"f", file()).await.expect("create").id
+    v.dirs.create(v.root(), b"f", file()).await.expect("create").id
 }
 
 /// Runs `scenario` on two hosts and one file.
@@ -56,16 +56,22 @@ fn a_locked_range_is_refused_on_every_host() {
         for host in [a, b] {
             refused(try_lock(host, f, range(2, (0, 104), WRITE)).await);
             try_lock(host, f, range(2, (0, 99), WRITE)).await.expect("disjoint range");
-            host.unlock_range(f, &range(2, (0, 99), WRITE)).await.expect("unlock_range");
+            host.file_locks.unlock_range(f, &range(2, (0, 99), WRITE)).await.expect("unlock_range");
         }
         try_lock(b, f, range(1, (105, 200), READ)).await.expect("both may read");
-        let found =
-            a.find_range_lock(f, &range(3, (0, LOCK_LAST), WRITE)).await.expect("find_range_lock");
+        let found = a
+            .file_locks
+            .find_range_lock(f, &range(3, (0, LOCK_LAST), WRITE))
+            .await
+            .expect("find_range_lock");
         let found = found.expect("there are two");
         assert_eq!((found.first, found.last, found.pid), (100, 109, 101));
-        a.unlock_range(f, &range(1, (0, LOCK_LAST), READ)).await.expect("unlock_range");
-        let found =
-            a.find_range_lock(f, &range(3, (0, LOCK_LAST), WRITE)).await.expect("find_range_lock");
+        a.file_locks.unlock_range(f, &range(1, (0, LOCK_LAST), READ)).await.expect("unlock_range");
+        let found = a
+            .file_locks
+            .find_range_lock(f, &range(3, (0, LOCK_LAST), WRITE))
+            .await
+            .expect("find_range_lock");
         assert_eq!(found.expect("that of b").lock_owner.host, b.me());
         // The same id on another host is a different lock owner.
         refused(try_lock(a, f, range(1, (105, 105), WRITE)).await);
@@ -78,7 +84,7 @@ fn using(export: u64) -> ImageUse {
 
 /// Tries to lock an image for an export. An empty result means success.
 async fn conflicting_pids(v: &Volume, file: FileId, using: ImageUse) -> Vec<u32> {
-    let locks = v.lock_image(file, &using).await.expect("lock_image");
+    let locks = v.file_locks.lock_image(file, &using).await.expect("lock_image");
     locks.into_iter().map(|lock| lock.pid).collect()
 }
 
@@ -94,11 +100,11 @@ fn exports_share_an_image_with_each_other_but_not_with_other_processes() {
             );
         }
         assert_eq!(
-            a.range_locks(f).await.expect("range_locks").len(),
+            a.file_locks.range_locks(f).await.expect("range_locks").len(),
             1,
             "shared use takes no lock"
         );
-        b.unlock_range(f, &range(1, (0, LOCK_LAST), READ)).await.expect("unlock_range");
+        b.file_locks.unlock_range(f, &range(1, (0, LOCK_LAST), READ)).await.expect("unlock_range");
 
         for (host, export) in [(a, 1), (a, 2), (b, 1)] {
             assert!(conflicting_pids(host, f, using(export)).await.is_empty());
@@ -109,12 +115,15 @@ fn exports_share_an_image_with_each_other_but_not_with_other_processes() {
             try_lock(host, f, range(2, (100, 101), READ))
                 .await
                 .expect("QEMU locks before it tests");
-            host.unlock_range(f, &range(2, (0, LOCK_LAST), READ)).await.expect("unlock_range");
+            host.file_locks
+                .unlock_range(f, &range(2, (0, LOCK_LAST), READ))
+                .await
+                .expect("unlock_range");
         }
-        a.unlock_image(f, 1).await;
-        a.unlock_image(f, 2).await;
+        a.file_locks.unlock_image(f, 1).await;
+        a.file_locks.unlock_image(f, 2).await;
         refused(try_lock(a, f, range(2, (201, 201), WRITE)).await);
-        b.unlock_image(f, 1).await;
+        b.file_locks.unlock_image(f, 1).await;
         try_lock(a, f, range(2, (0, LOCK_LAST), WRITE)).await.expect("all have ended");
     });
 }
@@ -146,13 +155,13 @@ fn a_remote_waiter_is_not_starved() {
                 loop {
                     lock(a, f, all).await.expect("lock");
                     sleep(&env, 1).await;
-                    a.unlock_range(f, &all).await.expect("unlock_range");
+                    a.file_locks.unlock_range(f, &all).await.expect("unlock_range");
                 }
             };
             let patient = async {
                 for _ in 0..20 {
                     within(&env, 1000, lock(b, f, all)).await.expect("not starved");
-                    b.unlock_range(f, &all).await.expect("unlock_range");
+                    b.file_locks.unlock_range(f, &all).await.expect("unlock_range");
                 }
             };
             while_serving::<(), _>(greedy, patient).await;
@@ -176,17 +185,18 @@ fn a_write_lock_excludes_all_processes_of_both_hosts() {
                     sleep(&env, (id + round) % 4).await;
                     inside.set(0);
                     if round % 2 == 0 {
-                        host.unlock_range(f, &range(id, (0, 10), WRITE))
+                        host.file_locks
+                            .unlock_range(f, &range(id, (0, 10), WRITE))
                             .await
                             .expect("unlock_range");
                     } else {
-                        host.leave_ranges(f, Gone::Process(id)).await;
+                        host.file_locks.unlock_on_close(f, ClosedOwner::Process(id)).await;
                     }
                 }
             };
             let all = (0..4).flat_map(|id| [work(a, id), work(b, id)]);
             within(&env, 120_000, join_all(all)).await;
-            assert_eq!(a.range_locks(f).await.expect("range_locks"), []);
+            assert_eq!(a.file_locks.range_locks(f).await.expect("range_locks"), []);
         })
         .await;
     });
@@ -203,7 +213,7 @@ fn recovery_releases_the_locks_of_a_dead_host() {
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
-            a.fsync(f).await.expect("fsync");
+            a.data.fsync(f).await.expect("fsync");
             try_lock(&a, f, range(1, all, WRITE)).await.expect("is free");
             refused(try_lock(&b, f, range(1, all, WRITE)).await);
             // `a` reacquires the inode lock and adds a lock.
@@ -212,7 +222,7 @@ fn recovery_releases_the_locks_of_a_dead_host() {
         })
         .await;
         // `a` dies: it is no longer polled.
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let scenario = async {
             assert_eq!(b.counters().takeovers, 0);
             within(&env, 5000, lock(&b, f, range(1, all, WRITE))).await.expect("gets it");
@@ -235,7 +245,7 @@ fn a_waiter_gets_the_lock_when_its_holder_dies() {
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
-            a.fsync(f).await.expect("fsync");
+            a.data.fsync(f).await.expect("fsync");
             try_lock(&a, f, range(1, all, WRITE)).await.expect("is free");
             f
         })
@@ -244,7 +254,7 @@ fn a_waiter_gets_the_lock_when_its_holder_dies() {
         let scenario = async {
             let die = async {
                 sleep(&env, 3000).await;
-                env.fence.leave(a.slot());
+                env.fence.release_liveness_lock(a.slot());
             };
             let (acquired, ()) = join(within(&env, 6000, waiting), die).await;
             acquired.expect("gets it");
@@ -268,17 +278,20 @@ fn a_cancelled_request_blocks_no_other() {
             let all = (0, LOCK_LAST);
             for pause in 0..60 {
                 try_lock(a, f, range(1, all, WRITE)).await.expect("is free");
-                let waiter = Turn::new(true);
+                let waiter = LockWaiter::new(true);
                 let waits = range(2, all, WRITE);
-                let waits = b.lock_range(f, &waits, &waiter);
+                let waits = b.file_locks.lock_range(f, &waits, &waiter);
                 let gives_up = async {
                     sleep(&env, 300).await;
                     let unlocked = async {
-                        a.unlock_range(f, &range(1, all, WRITE)).await.expect("unlock_range");
+                        a.file_locks
+                            .unlock_range(f, &range(1, all, WRITE))
+                            .await
+                            .expect("unlock_range");
                     };
                     let given_up = async {
                         sleep(&env, pause).await;
-                        waiter.give_up()
+                        waiter.cancel()
                     };
                     join(unlocked, given_up).await.1
                 };
@@ -287,11 +300,11 @@ fn a_cancelled_request_blocks_no_other() {
                     Ok(()) => assert!(!is_given_up, "a cancelled request succeeded"),
                     Err(e) => assert_eq!((e.kind, is_given_up), (Kind::Interrupted, true)),
                 }
-                b.leave_ranges(f, Gone::Process(2)).await;
+                b.file_locks.unlock_on_close(f, ClosedOwner::Process(2)).await;
                 within(&env, 2000, lock(a, f, range(3, all, WRITE))).await.expect("gets it");
-                a.leave_ranges(f, Gone::Process(3)).await;
+                a.file_locks.unlock_on_close(f, ClosedOwner::Process(3)).await;
             }
-            assert_eq!(b.range_locks(f).await.expect("range_locks"), []);
+            assert_eq!(b.file_locks.range_locks(f).await.expect("range_locks"), []);
         })
         .await;
     });
@@ -309,7 +322,7 @@ fn a_failed_request_blocks_no_other() {
             try_lock(a, f, range(1, all, WRITE)).await.expect("is free");
             let unlocks = async {
                 sleep(&env, 300).await;
-                a.unlock_range(f, &range(1, all, WRITE)).await.expect("unlock_range");
+                a.file_locks.unlock_range(f, &range(1, all, WRITE)).await.expect("unlock_range");
                 lun.set_rule(move |request| {
                     let is_file = request.at == f.addr.offset() && request.op == Op::Read;
                     is_file.then_some(Fault::Fail)
@@ -332,36 +345,36 @@ fn deadlocks_are_detected_only_within_one_host() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = new_file(a).await;
-            let g = a.create(a.root(), b"g", file()).await.expect("create").id;
+            let g = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
             for other in [a, b] {
                 try_lock(a, f, range(1, (0, 0), WRITE)).await.expect("is free");
                 try_lock(other, g, range(2, (0, 0), WRITE)).await.expect("is free");
-                let waiter = Turn::new(true);
+                let waiter = LockWaiter::new(true);
                 let first = range(1, (0, 0), WRITE);
-                let first = a.lock_range(g, &first, &waiter);
+                let first = a.file_locks.lock_range(g, &first, &waiter);
                 let second = async {
                     sleep(&env, 200).await;
-                    let waiter = Turn::new(true);
+                    let waiter = LockWaiter::new(true);
                     let range = range(2, (0, 0), WRITE);
-                    let second = other.lock_range(f, &range, &waiter);
+                    let second = other.file_locks.lock_range(f, &range, &waiter);
                     let later = async {
                         sleep(&env, 5000).await;
-                        waiter.give_up()
+                        waiter.cancel()
                     };
                     let (second, _) = join(second, later).await;
                     second.expect_err("the first one waits for it").kind
                 };
                 let both = async {
                     let kind = second.await;
-                    other.leave_ranges(g, Gone::Process(2)).await;
+                    other.file_locks.unlock_on_close(g, ClosedOwner::Process(2)).await;
                     kind
                 };
                 let (first, kind) = join(first, both).await;
                 first.expect("granted after the unlock");
                 let is_here = Rc::ptr_eq(a, other);
                 assert_eq!(kind, if is_here { Kind::Deadlock } else { Kind::Interrupted });
-                a.leave_ranges(f, Gone::Process(1)).await;
-                a.leave_ranges(g, Gone::Process(1)).await;
+                a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
+                a.file_locks.unlock_on_close(g, ClosedOwner::Process(1)).await;
             }
         })
         .await;
@@ -376,24 +389,27 @@ fn a_file_has_room_for_a_thousand_locks_and_refuses_more() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = new_file(a).await;
-            a.set_xattr(f, b"user.a", &pattern(3000, 1), XattrMode::Any).await.expect("set_xattr");
-            let blocks = a.getattr(f).await.expect("getattr").blocks;
+            a.files
+                .set_xattr(f, b"user.a", &pattern(3000, 1), XattrMode::Any)
+                .await
+                .expect("set_xattr");
+            let blocks = a.files.getattr(f).await.expect("getattr").blocks;
             for n in 0..1024 {
                 try_lock(a, f, range(1, (2 * n, 2 * n), WRITE)).await.expect("has room");
             }
             let one_more = try_lock(a, f, range(1, (3000, 3000), WRITE)).await;
             assert_eq!(one_more.expect_err("there are too many").kind, Kind::NoLocks);
             refused(try_lock(b, f, range(1, (2046, 2046), READ)).await);
-            assert_eq!(b.list_xattrs(f).await.expect("list_xattrs"), [b"user.a".to_vec()]);
-            let value = b.get_xattr(f, b"user.a").await.expect("get_xattr");
+            assert_eq!(b.files.list_xattrs(f).await.expect("list_xattrs"), [b"user.a".to_vec()]);
+            let value = b.files.get_xattr(f, b"user.a").await.expect("get_xattr");
             assert_eq!(value, pattern(3000, 1));
             check_mounted(&env).await;
             // Coalesces all locks into one.
             try_lock(a, f, range(1, (0, 2047), WRITE)).await.expect("joins them");
-            let all: Vec<RangeLock> = b.range_locks(f).await.expect("range_locks");
+            let all: Vec<RangeLock> = b.file_locks.range_locks(f).await.expect("range_locks");
             assert_eq!(all.len(), 1);
-            a.leave_ranges(f, Gone::Process(1)).await;
-            let left = a.getattr(f).await.expect("getattr").blocks;
+            a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
+            let left = a.files.getattr(f).await.expect("getattr").blocks;
             assert!(left <= blocks + 2, "{left} blocks, {blocks} before");
         })
         .await;
@@ -413,7 +429,7 @@ fn a_briefly_held_lock_is_never_written() {
             let before = a.counters().commits;
             for _ in 0..100 {
                 try_lock(a, f, range(1, (5, 9), WRITE)).await.expect("is free");
-                a.unlock_range(f, &range(1, (5, 9), WRITE)).await.expect("unlock_range");
+                a.file_locks.unlock_range(f, &range(1, (5, 9), WRITE)).await.expect("unlock_range");
                 sleep(&env, 20).await;
             }
             assert_eq!(a.counters().commits, before);
@@ -426,7 +442,7 @@ fn a_briefly_held_lock_is_never_written() {
 fn locks_are_freed_with_their_file() {
     on_a_file(async |a, b, f| {
         try_lock(b, f, range(1, (0, 9), WRITE)).await.expect("is free");
-        a.unlink(a.root(), b"f").await.expect("unlink");
+        a.dirs.unlink(a.root(), b"f").await.expect("unlink");
         a.sync().await.expect("sync");
         b.sync().await.expect("sync");
         let again = async {
@@ -438,8 +454,11 @@ fn locks_are_freed_with_their_file() {
             }
         };
         assert_eq!(again.await, Kind::Stale);
-        b.unlock_range(f, &range(1, (0, 9), WRITE)).await.expect("there is nothing to unlock");
-        assert_eq!(b.own_range_locks(), []);
+        b.file_locks
+            .unlock_range(f, &range(1, (0, 9), WRITE))
+            .await
+            .expect("there is nothing to unlock");
+        assert_eq!(b.file_locks.local_range_locks(), []);
     });
 }
 
@@ -456,14 +475,16 @@ fn a_full_volume_refuses_locks_that_need_space() {
             let mut named = Vec::new();
             for i in 0..400 {
                 let name = format!("f{i}");
-                named.push(a.create(a.root(), name.as_bytes(), file()).await.expect("create").id);
+                named.push(
+                    a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id,
+                );
             }
             // The last ones take one block each.
             let files = named.iter().cycle().enumerate();
             let mut len = 60_000;
             for (i, file) in files {
                 let (name, value) = (format!("user.{i}"), pattern(len, 1));
-                match a.set_xattr(*file, name.as_bytes(), &value, XattrMode::Any).await {
+                match a.files.set_xattr(*file, name.as_bytes(), &value, XattrMode::Any).await {
                     Err(e) if e.kind == Kind::NoSpace && len < 2000 => break,
                     Err(e) if e.kind == Kind::NoSpace => len = 1500,
                     other => other.expect("sets"),
@@ -478,8 +499,8 @@ fn a_full_volume_refuses_locks_that_need_space() {
             };
             assert_eq!(refused, Kind::NoLocks);
             assert!((10..30).contains(&acquired), "{acquired}");
-            a.leave_ranges(f, Gone::Process(1)).await;
-            assert_eq!(a.range_locks(f).await.expect("range_locks"), []);
+            a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
+            assert_eq!(a.file_locks.range_locks(f).await.expect("range_locks"), []);
         })
         .await;
         check_clean(&env).await;

@@ -6,7 +6,7 @@ use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, Volume};
 use lunfs_format::{
     BlockNo, DOORBELLS, Group, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, LockObject,
-    Lvb, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock, kind, peek_header,
+    Lvb, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, kind, peek_header,
 };
 
 async fn repaired(env: &Env) -> Vec<Repair> {
@@ -20,15 +20,15 @@ async fn superblock(env: &Env) -> Superblock {
 
 /// Writes and syncs a file; returns its contents.
 async fn write_some(v: &Volume) -> Vec<u8> {
-    let id = v.create(v.root(), b"f", file()).await.expect("create").id;
-    v.write(id, 0, pattern(300_000, 3)).await.expect("write");
-    v.fsync(id).await.expect("fsync");
+    let id = v.dirs.create(v.root(), b"f", file()).await.expect("create").id;
+    v.data.write(id, 0, pattern(300_000, 3)).await.expect("write");
+    v.data.fsync(id).await.expect("fsync");
     pattern(300_000, 3)
 }
 
 async fn read_back(v: &Volume) -> Vec<u8> {
-    let id = v.lookup(v.root(), b"f").await.expect("lookup").id;
-    v.read(id, 0, 300_000).await.expect("read")
+    let id = v.dirs.lookup(v.root(), b"f").await.expect("lookup").id;
+    v.data.read(id, 0, 300_000).await.expect("read")
 }
 
 /// The journal supplies the incarnation.
@@ -39,7 +39,7 @@ fn a_dead_hosts_damaged_heartbeat_is_rebuilt_and_its_journal_replayed() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let wanted = while_serving(a.serve(), write_some(&a)).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let at = a.superblock().geometry().slot_offset(a.slot());
         lun.put(at, &[7; 512]);
         let done = repaired(&env).await;
@@ -57,7 +57,7 @@ fn damaged_slots_doorbells_and_superblocks_are_rebuilt() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let wanted = then_unmount(&a, async { write_some(&a).await }).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let geometry = superblock(&env).await.geometry();
         lun.put(geometry.slot_offset(a.slot()), &[7; 512]);
         lun.put(geometry.slot_offset(SlotNo(9)), &[7; 512]);
@@ -99,7 +99,7 @@ fn a_wrong_bitmap_is_rebuilt() {
             write_some(&a).await;
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         // Mark the root inode free, and the end of an empty group used.
         edit_bitmap(&env, &lun, 0, |header| header.bitmap.set_run(2, 2, false)).await;
         edit_bitmap(&env, &lun, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
@@ -130,8 +130,8 @@ async fn assert_replayed(env: &Env, wanted: &[u8]) {
 }
 
 async fn write_some_more(v: &Volume) {
-    let id = v.create(v.root(), b"g", file()).await.expect("create").id;
-    v.write(id, 0, pattern(30 << 20, 4)).await.expect("write");
+    let id = v.dirs.create(v.root(), b"g", file()).await.expect("create").id;
+    v.data.write(id, 0, pattern(30 << 20, 4)).await.expect("write");
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn a_mounted_volume_is_not_repaired() {
         assert_eq!(refused.kind, Kind::Busy);
         assert_eq!(lun.get(at, 512), [7; 512]);
         let elsewhere = Identity { boot: [9; 16], ..Identity::default() };
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let refused = while_serving(a.serve(), check::repair(&env, &elsewhere, false)).await;
         let refused = refused.expect_err("alive on another machine");
         assert!(refused.what.contains("unmount it"), "{refused}");
@@ -169,7 +169,7 @@ fn a_slot_of_unknown_incarnation_is_not_repaired() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         while_serving(a.serve(), write_some(&a)).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let headers = crate::support::journal_headers(&lun, &a);
         for (at, _) in &headers {
             lun.put(at.offset(), &[7; 4096]);
@@ -194,7 +194,7 @@ fn a_dead_hosts_journal_is_found_without_its_lock() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let wanted = while_serving(a.serve(), write_some(&a)).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let header = crate::support::journal_headers(&lun, &a)[0].0;
         lun.put(group_of(&a, header).offset(), &[7; 512]);
         lun.put(a.superblock().geometry().slot_offset(a.slot()), &[7; 512]);
@@ -228,15 +228,18 @@ fn lose_a_name(lost: impl Fn(BlockNo, BlockNo) -> Vec<BlockNo>) {
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
             for number in 0..300 {
-                a.create(a.root(), format!("{number}").as_bytes(), file()).await.expect("create");
+                a.dirs
+                    .create(a.root(), format!("{number}").as_bytes(), file())
+                    .await
+                    .expect("create");
             }
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let before = lun.copy();
         let b = mount(&env, "b").await;
         let wanted = then_unmount(&b, write_some(&b)).await;
-        env.fence.leave(b.slot());
+        env.fence.release_liveness_lock(b.slot());
         let lost = lost(node_that_differs(&before, &lun), b.superblock().root);
         let last = lost.iter().map(|at| (at.offset(), lun.get(at.offset(), 4096)));
         let last: Vec<(u64, Vec<u8>)> = last.collect();
@@ -282,10 +285,10 @@ fn a_rebuilt_group_header_gets_a_higher_version() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let first = then_unmount(&a, async {
-            a.create(a.root(), b"first", file()).await.expect("create").id
+            a.dirs.create(a.root(), b"first", file()).await.expect("create").id
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let group = group_of(&a, first.addr);
         let header = group.plus(1).offset();
         let past = lun.get(header, 4096);
@@ -294,19 +297,19 @@ fn a_rebuilt_group_header_gets_a_higher_version() {
             write_some(&b).await;
             let mut last = first;
             for _ in 0..20 {
-                last = b.create(b.root(), b"short-lived", file()).await.expect("create").id;
-                b.unlink(b.root(), b"short-lived").await.expect("unlink");
+                last = b.dirs.create(b.root(), b"short-lived", file()).await.expect("create").id;
+                b.dirs.unlink(b.root(), b"short-lived").await.expect("unlink");
                 b.sync().await.expect("sync");
             }
             last
         })
         .await;
-        env.fence.leave(b.slot());
+        env.fence.release_liveness_lock(b.slot());
         lun.put(header, &past);
         assert_eq!(repaired(&env).await.len(), 1);
         let c = mount(&env, "c").await;
         then_unmount(&c, async {
-            let new = c.create(c.root(), b"new", file()).await.expect("create").id;
+            let new = c.dirs.create(c.root(), b"new", file()).await.expect("create").id;
             assert_eq!(group_of(&c, new.addr), group);
             assert!(new.birth > deleted.birth, "{new:?} is no younger than {deleted:?}");
         })
@@ -324,7 +327,7 @@ fn a_group_with_a_torn_header_or_damaged_lock_is_rebuilt() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let wanted = then_unmount(&a, write_some(&a)).await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let start = |index| a.superblock().geometry().group_start(index);
         lun.put(start(0).plus(1).offset() + 512, &[7; 512]);
         lun.put(start(1).offset(), &[7; 512]);
@@ -350,7 +353,7 @@ fn a_joining_host_in_a_claim_cycle_is_recovered() {
         mkfs(&env).await;
         let sb = superblock(&env).await;
         let journal = sb.geometry().group_start(40);
-        let lock = Lock::decode(&lun.get(journal.offset(), RECORD), sb.volume, journal);
+        let lock = Lock::decode(&lun.get(journal.offset(), SECTOR), sb.volume, journal);
         let taken = Lock {
             object: LockObject::Journal,
             payload: 9,

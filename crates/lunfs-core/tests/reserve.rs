@@ -11,7 +11,7 @@ const ALLOCATE: Fallocate = Fallocate::Allocate { keep_size: false };
 /// Allocates until the volume is full and returns the number of blocks.
 async fn take_all(host: &Volume, id: FileId) -> u64 {
     for i in 0.. {
-        if let Err(e) = host.fallocate(id, i * EXTENT, EXTENT, ALLOCATE).await {
+        if let Err(e) = host.data.fallocate(id, i * EXTENT, EXTENT, ALLOCATE).await {
             assert_eq!(e.kind, Kind::NoSpace, "{e}");
             return i * EXTENT / BLOCK as u64;
         }
@@ -20,7 +20,7 @@ async fn take_all(host: &Volume, id: FileId) -> u64 {
 }
 
 async fn make(host: &Volume, name: &str) -> FileId {
-    host.create(host.root(), name.as_bytes(), file()).await.expect("create").id
+    host.dirs.create(host.root(), name.as_bytes(), file()).await.expect("create").id
 }
 
 /// `df` overstated the available space, and users could consume root's reserve.
@@ -34,9 +34,9 @@ fn reported_available_space_is_accurate_for_users_and_root() {
             served(&[&a], async {
                 let (theirs, ours) = (make(&a, "theirs").await, make(&a, "ours").await);
                 a.sync().await.expect("sync");
-                let before = a.space().await.expect("space");
+                let before = a.store.space().await.expect("space");
                 assert!(before.available < before.available_to_root, "{size}: {before:?}");
-                let taken = a.for_user(take_all(&a, theirs)).await;
+                let taken = a.store.for_user(take_all(&a, theirs)).await;
                 let (promised, rest) = (before.available, before.total / 100 + 64);
                 assert!(
                     (promised..=promised + rest).contains(&taken),
@@ -44,13 +44,13 @@ fn reported_available_space_is_accurate_for_users_and_root() {
                 );
 
                 a.sync().await.expect("sync");
-                let left = a.space().await.expect("space");
+                let left = a.store.space().await.expect("space");
                 assert_eq!(left.available, 0, "{size}: {left:?}");
                 let promised = left.available_to_root;
                 assert!(promised > 0, "{size}: {left:?}");
                 let taken = take_all(&a, ours).await;
                 assert!((promised..=promised + rest).contains(&taken), "{size}: {taken}, {left:?}");
-                a.unlink(a.root(), b"theirs").await.expect("a full volume can be emptied");
+                a.dirs.unlink(a.root(), b"theirs").await.expect("a full volume can be emptied");
             })
             .await;
         });
@@ -70,7 +70,7 @@ fn hosts_can_join_a_volume_that_root_has_filled() {
             take_all(&a, id).await;
             // Fill the remainder with empty files.
             let mut made = 0;
-            while a.create(a.root(), format!("f{made}").as_bytes(), file()).await.is_ok() {
+            while a.dirs.create(a.root(), format!("f{made}").as_bytes(), file()).await.is_ok() {
                 made += 1;
             }
             a.sync().await.expect("sync");
@@ -79,10 +79,11 @@ fn hosts_can_join_a_volume_that_root_has_filled() {
         let b = while_serving(&mut serve_a, mount(&env, "b")).await;
         let c = while_serving(&mut serve_a, mount(&env, "c")).await;
         let emptied = async {
-            let gone = c.unlink(c.root(), b"full");
+            let gone = c.dirs.unlink(c.root(), b"full");
             within(&env, 60_000, gone).await.expect("a full volume can be emptied");
-            let id = b.create(b.root(), b"new", file()).await.expect("there is space again").id;
-            b.write(id, 0, pattern(4096, 1)).await.expect("there is space again");
+            let id =
+                b.dirs.create(b.root(), b"new", file()).await.expect("there is space again").id;
+            b.data.write(id, 0, pattern(4096, 1)).await.expect("there is space again");
         };
         while_serving(&mut serve_a, served(&[&b, &c], emptied)).await;
     });

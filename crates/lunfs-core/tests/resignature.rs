@@ -6,7 +6,7 @@ use std::rc::Rc;
 use crate::support::*;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, read_superblock, resignature};
-use lunfs_format::{RECORD, SUPERBLOCK_COPIES, Superblock};
+use lunfs_format::{SECTOR, SUPERBLOCK_COPIES, Superblock};
 
 /// Tears the `nth` write after its first sector and fails all later writes.
 fn interrupt_at(lun: &MemoryLun, nth: u32) {
@@ -30,11 +30,11 @@ fn an_interrupted_resignature_leaves_the_old_or_the_new_identity() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            a.create(a.root(), b"f", file()).await.expect("create");
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
             a.sync().await.expect("sync");
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let before = read_superblock(&env).await.expect("a volume");
         let slot = before.geometry().slot_offset(a.slot());
         // Two writes for the superblock, and one more for a damaged copy of it; then one for the
@@ -60,7 +60,7 @@ fn an_interrupted_resignature_leaves_the_old_or_the_new_identity() {
             );
             // Clearing the slots first left a copy with the original's identity and no way to
             // distinguish the two.
-            let names_hosts = copy.get(slot, RECORD) == original.get(slot, RECORD);
+            let names_hosts = copy.get(slot, SECTOR) == original.get(slot, SECTOR);
             assert!(now.identity != before.identity || names_hosts, "after {writes} writes");
 
             copy.clear_rules();
@@ -70,10 +70,10 @@ fn an_interrupted_resignature_leaves_the_old_or_the_new_identity() {
             // Synced changes survive in the copy.
             let b = mount(&env, "b").await;
             then_unmount(&b, async {
-                b.lookup(b.root(), b"f").await.expect("lookup");
+                b.dirs.lookup(b.root(), b"f").await.expect("lookup");
             })
             .await;
-            env.fence.leave(b.slot());
+            env.fence.release_liveness_lock(b.slot());
             check_clean(&env).await;
         }
     });

@@ -13,26 +13,26 @@ fn a_disk_rolls_back_to_earlier_and_later_snapshots() {
             let d = disk(a, "d", 2 * MIB).await;
             put(a, d, 1000, &pattern(700_000, 1)).await;
             let one = bytes(a, d).await;
-            a.snapshot(d, b"one").await.expect("snapshot");
+            a.disks.snapshot(d, b"one").await.expect("snapshot");
             resize(a, d, 3 * MIB).await;
             put(a, d, 500_000, &pattern(2_000_000, 2)).await;
             let two = bytes(a, d).await;
-            a.snapshot(d, b"two").await.expect("snapshot");
+            a.disks.snapshot(d, b"two").await.expect("snapshot");
             // These pending extents must be dropped with the top layer, never written back.
             put(a, d, 0, &pattern(300_000, 3)).await;
-            a.rollback(d, b"one").await.expect("rollback");
+            a.disks.rollback(d, b"one").await.expect("rollback");
             assert_eq!(bytes(a, d).await, one);
             assert_eq!(bytes(b, d).await, one, "on the other host");
             put(b, d, 5000, &pattern(100_000, 4)).await;
-            b.rollback(d, b"two").await.expect("rollback");
+            b.disks.rollback(d, b"two").await.expect("rollback");
             assert_eq!(bytes(b, d).await, two);
-            assert_eq!(a.snapshots(d).await.expect("snapshots").len(), 2);
+            assert_eq!(a.disks.snapshots(d).await.expect("snapshots").len(), 2);
             for (name, expected) in [(&b"one"[..], &one), (b"two", &two)] {
                 let found =
-                    a.read_snapshot(d, name, 0, expected.len()).await.expect("read_snapshot");
+                    a.disks.read_snapshot(d, name, 0, expected.len()).await.expect("read_snapshot");
                 assert!(found == *expected);
             }
-            let none = a.rollback(d, b"three").await.expect_err("there is none");
+            let none = a.disks.rollback(d, b"three").await.expect_err("there is none");
             assert_eq!(none.kind, Kind::NotFound);
             sleep(&env, 2000).await;
             check_mounted(&env).await;
@@ -49,22 +49,22 @@ fn a_rollback_frees_later_writes() {
         on_two_hosts(&env, async |a, _| {
             let d = disk(a, "d", 8 * MIB).await;
             put(a, d, 0, &pattern(MIB as usize, 1)).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
-            a.rollback(d, b"s").await.expect("rollback");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            a.disks.rollback(d, b"s").await.expect("rollback");
             sleep(&env, 2000).await;
             a.sync().await.expect("sync");
-            let before = a.space().await.expect("space").free;
+            let before = a.store.space().await.expect("space").free;
             for n in 0..3 {
                 put(a, d, n * MIB, &pattern(2 * MIB as usize, 2)).await;
                 // An unnamed intermediate layer is freed with the top.
-                a.snapshot(d, b"between").await.expect("snapshot");
+                a.disks.snapshot(d, b"between").await.expect("snapshot");
                 put(a, d, n * MIB, &pattern(MIB as usize, 3)).await;
-                a.delete_snapshot(d, b"between").await.expect("delete_snapshot");
+                a.disks.delete_snapshot(d, b"between").await.expect("delete_snapshot");
                 sleep(&env, n * 10).await;
-                a.rollback(d, b"s").await.expect("rollback");
+                a.disks.rollback(d, b"s").await.expect("rollback");
                 sleep(&env, 15_000).await;
                 a.sync().await.expect("sync");
-                assert_eq!(a.space().await.expect("space").free, before);
+                assert_eq!(a.store.space().await.expect("space").free, before);
             }
             check_mounted(&env).await;
         })
@@ -80,18 +80,18 @@ fn a_disk_in_use_is_not_rolled_back() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let d = disk(a, "d", MIB).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
-            a.open(d, Access::Write).await.expect("open");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, b"mine").await;
             for host in [a, b] {
-                let busy = host.rollback(d, b"s").await.expect_err("it is in use");
+                let busy = host.disks.rollback(d, b"s").await.expect_err("it is in use");
                 assert_eq!(busy.kind, Kind::Busy);
             }
-            assert_eq!(a.read(d, 0, 4).await.expect("read"), b"mine");
-            a.close(d, Access::Write);
+            assert_eq!(a.data.read(d, 0, 4).await.expect("read"), b"mine");
+            a.files.close(d, Access::Write);
             // Allowed at once on this host, even if the inode still names it as the user.
-            a.rollback(d, b"s").await.expect("rollback");
-            assert_eq!(b.read(d, 0, 4).await.expect("read"), [0; 4]);
+            a.disks.rollback(d, b"s").await.expect("rollback");
+            assert_eq!(b.data.read(d, 0, 4).await.expect("read"), [0; 4]);
         })
         .await;
     });

@@ -8,11 +8,11 @@ use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{Attr, Fallocate, FileId, Kind, SetAttr, Volume};
-use lunfs_format::{BLOCK, INIT_LIMIT_LOCK, Lock, RECORD, kind, kind_of};
+use lunfs_format::{BLOCK, INIT_LIMIT_LOCK, Lock, SECTOR, kind, kind_of};
 
 async fn allocate(host: &Volume, id: FileId, at: u64, len: u64) {
     let mode = Fallocate::Allocate { keep_size: false };
-    host.fallocate(id, at, len, mode).await.expect("there is space");
+    host.data.fallocate(id, at, len, mode).await.expect("there is space");
 }
 
 /// Each deletion waited for its own flush and delayed all commits. A host that deleted tens of
@@ -27,15 +27,15 @@ fn many_files_are_deleted_with_few_flushes() {
         then_unmount(&a, async {
             let name = |i| format!("f{i}").into_bytes();
             for i in 0..COUNT {
-                a.create(a.root(), &name(i), file()).await.expect("create");
+                a.dirs.create(a.root(), &name(i), file()).await.expect("create");
             }
-            a.fsync(a.root()).await.expect("fsync");
-            let (before, free) = (lun.stats().flushes, a.space().await.expect("space").free);
+            a.data.fsync(a.root()).await.expect("fsync");
+            let (before, free) = (lun.stats().flushes, a.store.space().await.expect("space").free);
             for i in 0..COUNT {
-                a.unlink(a.root(), &name(i)).await.expect("unlink");
+                a.dirs.unlink(a.root(), &name(i)).await.expect("unlink");
             }
             sleep(&env, 10_000).await;
-            assert!(a.space().await.expect("space").free > free, "nothing was deleted");
+            assert!(a.store.space().await.expect("space").free > free, "nothing was deleted");
             let flushes = lun.stats().flushes - before;
             assert!(flushes < COUNT / 5, "{flushes} flushes for {COUNT} files");
         })
@@ -53,12 +53,12 @@ fn a_large_discard_costs_few_flushes() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
-            let id = a.create(a.root(), b"disk", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             let all = 512 << 20;
             allocate(&a, id, 0, all).await;
-            a.fsync(id).await.expect("fsync");
+            a.data.fsync(id).await.expect("fsync");
             let before = lun.stats().flushes;
-            a.fallocate(id, 0, all, Fallocate::PunchHole).await.expect("fallocate");
+            a.data.fallocate(id, 0, all, Fallocate::PunchHole).await.expect("fallocate");
             let flushes = lun.stats().flushes - before;
             assert!(flushes < 5, "{flushes} flushes for {} MiB", all >> 20);
         })
@@ -76,17 +76,26 @@ fn write_inside_never_extends_a_file() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
-            let id = a.create(a.root(), b"disk", file()).await.expect("create").id;
-            a.write(id, 0, pattern(100_000, 1)).await.expect("write");
-            a.write_inside(id, 90_000, pattern(10_000, 2)).await.expect("ends where the disk ends");
-            let refused = a.write_inside(id, 90_001, pattern(10_000, 3)).await;
+            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(100_000, 1)).await.expect("write");
+            a.data
+                .write_within_size(id, 90_000, pattern(10_000, 2))
+                .await
+                .expect("ends where the disk ends");
+            let refused = a.data.write_within_size(id, 90_001, pattern(10_000, 3)).await;
             assert_eq!(refused.expect_err("one byte too far").kind, Kind::TooLarge);
-            assert_eq!(a.getattr(id).await.expect("getattr").size, 100_000);
+            assert_eq!(a.files.getattr(id).await.expect("getattr").size, 100_000);
             // An inline file.
-            let small = a.create(a.root(), b"small", file()).await.expect("create").id;
-            a.write(small, 0, pattern(100, 1)).await.expect("write");
-            a.write_inside(small, 50, pattern(50, 2)).await.expect("ends where the disk ends");
-            a.write_inside(small, 51, pattern(50, 3)).await.expect_err("one byte too far");
+            let small = a.dirs.create(a.root(), b"small", file()).await.expect("create").id;
+            a.data.write(small, 0, pattern(100, 1)).await.expect("write");
+            a.data
+                .write_within_size(small, 50, pattern(50, 2))
+                .await
+                .expect("ends where the disk ends");
+            a.data
+                .write_within_size(small, 51, pattern(50, 3))
+                .await
+                .expect_err("one byte too far");
         })
         .await;
         check_clean(&env).await;
@@ -102,11 +111,11 @@ fn a_large_volume_grows_as_it_is_used() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let init_limit = || {
-            let lock = lun.get(INIT_LIMIT_LOCK.offset(), RECORD);
+            let lock = lun.get(INIT_LIMIT_LOCK.offset(), SECTOR);
             Lock::decode(&lock, a.superblock().volume, INIT_LIMIT_LOCK).expect("a lock").payload
         };
         then_unmount(&a, async {
-            let id = a.create(a.root(), b"disk", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             let all = 16_500_u64 << 20;
             allocate(&a, id, 0, all).await;
             allocate(&a, id, all, 64 << 20).await;
@@ -127,11 +136,11 @@ fn a_large_allocation_takes_all_the_space_of_another_host() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let most = 700 << 20;
-            let id = a.create(a.root(), b"a", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"a", file()).await.expect("create").id;
             allocate(a, id, 0, most).await;
-            a.fsync(id).await.expect("fsync");
-            a.unlink(a.root(), b"a").await.expect("unlink");
-            let id = b.create(b.root(), b"b", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
+            a.dirs.unlink(a.root(), b"a").await.expect("unlink");
+            let id = b.dirs.create(b.root(), b"b", file()).await.expect("create").id;
             allocate(b, id, 0, most).await;
         })
         .await;
@@ -148,14 +157,14 @@ fn deleting_a_large_file_yields_to_other_tasks() {
         let a = mount(&env, "a").await;
         let polls = Cell::new(0);
         let mut scenario = Box::pin(then_unmount(&a, async {
-            let id = a.create(a.root(), b"disk", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             let all = 10_u64 << 30;
             allocate(&a, id, 0, all).await;
-            a.fsync(id).await.expect("fsync");
-            let free = a.space().await.expect("space").free;
+            a.data.fsync(id).await.expect("fsync");
+            let free = a.store.space().await.expect("space").free;
             let before = polls.get();
-            a.unlink(a.root(), b"disk").await.expect("unlink");
-            while a.space().await.expect("space").free < free + (all >> 12) {
+            a.dirs.unlink(a.root(), b"disk").await.expect("unlink");
+            while a.store.space().await.expect("space").free < free + (all >> 12) {
                 sleep(&env, 1).await;
             }
             polls.get() - before
@@ -188,20 +197,20 @@ fn the_map_of_a_large_disk_does_not_stay_in_memory() {
     block_on(&time, async {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
-        a.limit_nodes(5);
+        a.store.limit_nodes(5);
         then_unmount(&a, async {
-            let id = a.create(a.root(), b"disk", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             for round in 0..3_u8 {
                 // Later rounds overwrite half of the extents, out of order.
                 for i in (0..COUNT).map(|i| i * 7 % COUNT).filter(|i| round == 0 || i % 2 == 0) {
                     let data = pattern(4096, round ^ i as u8);
-                    a.write(id, i * EXTENT, data).await.expect("write");
+                    a.data.write(id, i * EXTENT, data).await.expect("write");
                 }
                 // Only some of the changes get checkpointed.
                 sleep(&env, 3_000).await;
                 nodes.set(0);
                 for i in 0..COUNT {
-                    let found = a.read(id, i * EXTENT, 4096).await.expect("read");
+                    let found = a.data.read(id, i * EXTENT, 4096).await.expect("read");
                     let last = if i % 2 == 0 { round } else { 0 };
                     assert!(found == pattern(4096, last ^ i as u8), "extent {i}, round {round}");
                 }
@@ -226,7 +235,7 @@ async fn seen_during<T>(
         let mut seen = Vec::new();
         while !is_done.get() {
             sleep(env, 1).await;
-            seen.push(host.getattr(id).await.expect("getattr"));
+            seen.push(host.files.getattr(id).await.expect("getattr"));
         }
         seen
     };
@@ -246,20 +255,20 @@ fn a_large_file_stays_accessible_during_truncation() {
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
             let all = 8_u64 << 30;
-            let id = a.create(a.root(), b"disk", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             allocate(&a, id, 0, all).await;
-            a.fsync(id).await.expect("fsync");
-            let hole = a.fallocate(id, 4096, all, Fallocate::PunchHole);
+            a.data.fsync(id).await.expect("fsync");
+            let hole = a.data.fallocate(id, 4096, all, Fallocate::PunchHole);
             let seen = seen_during(&env, &a, id, hole).await;
             let some = all / BLOCK as u64 / 4..all / BLOCK as u64 * 3 / 4;
             assert!(seen.iter().any(|attr| some.contains(&attr.blocks)));
             assert!(seen.iter().all(|attr| attr.size == all));
             allocate(&a, id, 0, all).await;
-            let cut = a.setattr(id, SetAttr { size: Some(5), ..SetAttr::default() });
+            let cut = a.files.setattr(id, SetAttr { size: Some(5), ..SetAttr::default() });
             let seen = seen_during(&env, &a, id, cut).await;
             assert!(seen.iter().any(|attr| (all / 4..all * 3 / 4).contains(&attr.size)));
             assert!(seen.is_sorted_by(|one, next| one.size >= next.size));
-            assert_eq!(a.getattr(id).await.expect("getattr").size, 5);
+            assert_eq!(a.files.getattr(id).await.expect("getattr").size, 5);
         })
         .await;
         check_clean(&env).await;

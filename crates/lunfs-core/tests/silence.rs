@@ -5,7 +5,7 @@ use std::rc::Rc;
 use crate::support::disks::{MIB, disk, put};
 use crate::support::*;
 use futures_util::future::{LocalBoxFuture, join};
-use lunfs_core::{FileId, Kind, RangeRequest, RenameMode, StopReason, Turn, Volume};
+use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest, RenameMode, StopReason, Volume};
 use lunfs_format::{LOCK_LAST, LockCall, RangeMode, SlotNo};
 
 /// The surviving host and the objects that it needs.
@@ -27,14 +27,14 @@ async fn hangs(world: &World) -> Survivor {
     then_unmount(&b, async {}).await;
     let (disk, file) = while_serving(join(a.serve(), &mut serve), async {
         let d = disk(&a, "d", MIB).await;
-        a.open(d, Access::Write).await.expect("open");
+        a.files.open(d, Access::Write).await.expect("open");
         put(&a, d, 0, b"its own").await;
-        let f = a.create(a.root(), b"f", file()).await.expect("create").id;
+        let f = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
         flock(&a, f).await.expect("is free");
         for locked in [a.root(), d, f] {
-            c.getattr(locked).await.expect("asks for its lock");
+            c.files.getattr(locked).await.expect("asks for its lock");
         }
-        assert_eq!(c.read(d, 0, 7).await.expect_err("it is in use").kind, Kind::Busy);
+        assert_eq!(c.data.read(d, 0, 7).await.expect_err("it is in use").kind, Kind::Busy);
         assert_eq!(flock(&c, f).await.expect_err("it is locked").kind, Kind::Locked);
         (d, f)
     })
@@ -45,7 +45,7 @@ async fn hangs(world: &World) -> Survivor {
 async fn flock(v: &Volume, file: FileId) -> lunfs_core::Result<()> {
     let (id, call, mode) = (7, LockCall::Flock, RangeMode::Write);
     let range = RangeRequest { first: 0, last: LOCK_LAST, id, handle: id, pid: 1, call, mode };
-    v.lock_range(file, &range, &Turn::new(false)).await
+    v.file_locks.lock_range(file, &range, &LockWaiter::new(false)).await
 }
 
 /// Each conflicting operation read the slot once and failed. Reads seconds apart do not add up to
@@ -58,7 +58,7 @@ fn disks_and_locks_of_a_silent_host_are_freed_in_time() {
         while_serving(serve, async {
             sleep(&world.env, 40_000).await;
             assert_eq!(c.counters().takeovers, 1, "recovered in the background");
-            c.read(d, 0, 7).await.expect("is free");
+            c.data.read(d, 0, 7).await.expect("is free");
             flock(&c, f).await.expect("is free");
         })
         .await;
@@ -74,7 +74,7 @@ fn a_conflict_with_a_silent_host_waits_for_the_verdict() {
         while_serving(serve, async {
             sleep(&world.env, 9_000).await;
             assert_eq!(c.counters().takeovers, 0);
-            let both = join(c.read(d, 0, 7), flock(&c, f));
+            let both = join(c.data.read(d, 0, 7), flock(&c, f));
             let (read, locked) = within(&world.env, 25_000, both).await;
             read.expect("the holder is recovered");
             locked.expect("the holder is recovered");
@@ -94,7 +94,7 @@ fn a_host_that_resumes_heartbeats_is_no_longer_unrecoverable() {
         let Host { volume: a, serve: mut serve_a } = mount_host(&env, "a").await;
         let Host { volume: b, serve: mut serve_b } = mount_host(&env, "b").await;
         let f = while_serving(join(&mut serve_a, &mut serve_b), async {
-            let f = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let f = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             flock(&a, f).await.expect("is free");
             assert_eq!(flock(&b, f).await.expect_err("it is locked").kind, Kind::Locked);
             f
@@ -126,19 +126,19 @@ fn a_directory_move_waits_for_the_dead_holder_of_the_rename_lock() {
         let mut dirs = [a.root(); 2];
         while_serving(join(a.serve(), &mut serve_b), async {
             for (dir, name) in dirs.iter_mut().zip([b"x", b"y"]) {
-                *dir = a.create(a.root(), name, directory()).await.expect("create").id;
+                *dir = a.dirs.create(a.root(), name, directory()).await.expect("create").id;
             }
-            let d = a.create(dirs[0], b"d", directory()).await.expect("create").id;
-            a.rename(dirs[0], b"d", dirs[1], b"d", RenameMode::Replace).await.expect("rename");
+            let d = a.dirs.create(dirs[0], b"d", directory()).await.expect("create").id;
+            a.dirs.rename(dirs[0], b"d", dirs[1], b"d", RenameMode::Replace).await.expect("rename");
             // After this, `b` lacks only the rename lock.
             for dir in [dirs[0], dirs[1], d] {
-                b.create(dir, b"f", file()).await.expect("create");
+                b.dirs.create(dir, b"f", file()).await.expect("create");
             }
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         while_serving(serve_b, async {
-            let moves = b.rename(dirs[1], b"d", dirs[0], b"d", RenameMode::Replace);
+            let moves = b.dirs.rename(dirs[1], b"d", dirs[0], b"d", RenameMode::Replace);
             let is_stopped = async {
                 sleep(&env, 3_000).await;
                 assert!(fence.refusals.get() > 0, "no attempt was made");

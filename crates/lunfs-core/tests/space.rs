@@ -9,7 +9,7 @@ use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, SetAttr, Volume, XattrMode};
 use lunfs_format::{
-    BLOCK, BlockNo, Group, INIT_LIMIT_LOCK, Lock, LockMode, LockObject, Lvb, RECORD, Sizes, Version,
+    BLOCK, BlockNo, Group, INIT_LIMIT_LOCK, Lock, LockMode, LockObject, Lvb, SECTOR, Sizes, Version,
 };
 
 const EXTENT: u64 = 256 << 10;
@@ -18,9 +18,9 @@ const EXTENT: u64 = 256 << 10;
 async fn fill_map(host: &Volume, id: FileId) -> u64 {
     let mut before = 0;
     for i in 0.. {
-        host.write(id, i * EXTENT, pattern(4096, 1)).await.expect("write");
-        host.fsync(id).await.expect("fsync");
-        let blocks = host.getattr(id).await.expect("getattr").blocks;
+        host.data.write(id, i * EXTENT, pattern(4096, 1)).await.expect("write");
+        host.data.fsync(id).await.expect("fsync");
+        let blocks = host.files.getattr(id).await.expect("getattr").blocks;
         if blocks - before > 64 {
             return i;
         }
@@ -31,12 +31,12 @@ async fn fill_map(host: &Volume, id: FileId) -> u64 {
 
 /// A file whose map needs another block with the next entry, and how many entries it has.
 async fn file_with_full_map(host: &Volume, dir: FileId) -> (FileId, u64) {
-    let probe = host.create(dir, b"probe", file()).await.expect("create").id;
+    let probe = host.dirs.create(dir, b"probe", file()).await.expect("create").id;
     let entries = fill_map(host, probe).await;
-    host.unlink(dir, b"probe").await.expect("unlink");
-    let large = host.create(dir, b"large", file()).await.expect("create").id;
+    host.dirs.unlink(dir, b"probe").await.expect("unlink");
+    let large = host.dirs.create(dir, b"large", file()).await.expect("create").id;
     for i in 0..entries {
-        host.write(large, i * EXTENT, pattern(4096, 2)).await.expect("write");
+        host.data.write(large, i * EXTENT, pattern(4096, 2)).await.expect("write");
     }
     (large, entries)
 }
@@ -44,7 +44,7 @@ async fn file_with_full_map(host: &Volume, dir: FileId) -> (FileId, u64) {
 /// Writes to the file in pieces of this size until nothing more fits.
 async fn fill_file(host: &Volume, id: FileId, from: u64, size: usize) -> u64 {
     for i in from.. {
-        if let Err(e) = host.write(id, i * size as u64, pattern(size, i as u8)).await {
+        if let Err(e) = host.data.write(id, i * size as u64, pattern(size, i as u8)).await {
             assert_eq!(e.kind, Kind::NoSpace, "{e}");
             return i;
         }
@@ -57,7 +57,7 @@ async fn fill_with_attributes(host: &Volume, files: &[FileId], len: usize) {
     let name = format!("user.{len}");
     for id in files {
         let value = pattern(len, 5);
-        if let Err(e) = host.set_xattr(*id, name.as_bytes(), &value, XattrMode::Any).await {
+        if let Err(e) = host.files.set_xattr(*id, name.as_bytes(), &value, XattrMode::Any).await {
             assert_eq!(e.kind, Kind::NoSpace, "{e}");
             return;
         }
@@ -74,28 +74,28 @@ fn attributes_cannot_consume_the_write_back_reserve() {
     block_on(&time, async {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
-            let dir = a.create(a.root(), b"a", directory()).await.expect("create").id;
+            let dir = a.dirs.create(a.root(), b"a", directory()).await.expect("create").id;
             let (large, entries) = file_with_full_map(a, dir).await;
             let mut named = Vec::new();
             for i in 0..400 {
                 let name = format!("f{i}");
-                named.push(a.create(dir, name.as_bytes(), file()).await.expect("create").id);
+                named.push(a.dirs.create(dir, name.as_bytes(), file()).await.expect("create").id);
             }
-            let spare = a.create(dir, b"spare", file()).await.expect("create").id;
-            a.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
-            let full = a.create(dir, b"full", file()).await.expect("create").id;
+            let spare = a.dirs.create(dir, b"spare", file()).await.expect("create").id;
+            a.data.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
+            let full = a.dirs.create(dir, b"full", file()).await.expect("create").id;
             fill_file(a, full, 0, 1 << 20).await;
             a.sync().await.expect("sync");
             fill_with_attributes(a, &named, 60_000).await;
             fill_with_attributes(a, &named, 1_500).await;
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
-            a.setattr(spare, nothing).await.expect("frees only data blocks");
+            a.files.setattr(spare, nothing).await.expect("frees only data blocks");
             a.sync().await.expect("sync");
-            a.write(large, entries * EXTENT, pattern(4096, 4)).await.expect("has space");
+            a.data.write(large, entries * EXTENT, pattern(4096, 4)).await.expect("has space");
             fill_with_attributes(a, &named, 1_600).await;
-            let read = b.read(large, entries * EXTENT, 4096);
+            let read = b.data.read(large, entries * EXTENT, 4096);
             assert!(within(&env, 60_000, read).await.expect("reads") == pattern(4096, 4));
-            a.unlink(dir, b"full").await.expect("a full volume can be emptied");
+            a.dirs.unlink(dir, b"full").await.expect("a full volume can be emptied");
         })
         .await;
     });
@@ -116,24 +116,24 @@ fn a_group_awaiting_release_still_serves_write_back() {
             let c = mount(&env, "c").await;
             then_unmount(&c, async {}).await;
             let root = a.root();
-            let made = a.create(root, b"a", directory()).await.expect("create").id;
-            let others = b.create(root, b"b", directory()).await.expect("create").id;
+            let made = a.dirs.create(root, b"a", directory()).await.expect("create").id;
+            let others = b.dirs.create(root, b"b", directory()).await.expect("create").id;
             let (large, entries) = file_with_full_map(a, made).await;
-            let spare = a.create(made, b"spare", file()).await.expect("create").id;
-            a.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
+            let spare = a.dirs.create(made, b"spare", file()).await.expect("create").id;
+            a.data.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
             a.sync().await.expect("sync");
-            let full = a.create(made, b"full", file()).await.expect("create").id;
+            let full = a.dirs.create(made, b"full", file()).await.expect("create").id;
             let end = fill_file(a, full, 0, 1 << 20).await;
             fill_file(a, full, end << 2, 256 << 10).await;
             let name = || format!("{:016x}", env.rng.next()).into_bytes();
-            while a.create(made, &name(), file()).await.is_ok() {}
+            while a.dirs.create(made, &name(), file()).await.is_ok() {}
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
-            a.setattr(spare, nothing).await.expect("frees only data blocks");
+            a.files.setattr(spare, nothing).await.expect("frees only data blocks");
             a.sync().await.expect("sync");
-            a.write(large, entries * EXTENT, pattern(4096, 2)).await.expect("has space");
-            let made = b.create(others, b"x", file());
+            a.data.write(large, entries * EXTENT, pattern(4096, 2)).await.expect("has space");
+            let made = b.dirs.create(others, b"x", file());
             within(&env, 60_000, made).await.expect("gets space in the end");
-            let data = a.read(large, entries * EXTENT, 4096).await.expect("read");
+            let data = a.data.read(large, entries * EXTENT, 4096).await.expect("read");
             assert_eq!(data, pattern(4096, 2));
         })
         .await;
@@ -157,25 +157,25 @@ fn a_search_blocked_on_its_own_frees_asks_other_hosts() {
         let root = a.root();
         let scenario = async {
             // Fill one of `a`'s groups except for one extent.
-            let shared = a.create(root, b"shared", file()).await.expect("create").id;
-            let other = a.create(root, b"other", file()).await.expect("create").id;
-            a.write(shared, 0, pattern(13 << 18, 1)).await.expect("write");
+            let shared = a.dirs.create(root, b"shared", file()).await.expect("create").id;
+            let other = a.dirs.create(root, b"other", file()).await.expect("create").id;
+            a.data.write(shared, 0, pattern(13 << 18, 1)).await.expect("write");
             a.sync().await.expect("sync");
-            let large = c.create(root, b"large", file()).await.expect("create").id;
-            c.write(large, 0, pattern(24 << 20, 2)).await.expect("write");
+            let large = c.dirs.create(root, b"large", file()).await.expect("create").id;
+            c.data.write(large, 0, pattern(24 << 20, 2)).await.expect("write");
             c.sync().await.expect("sync");
-            let mine = b.create(root, b"mine", file()).await.expect("create").id;
+            let mine = b.dirs.create(root, b"mine", file()).await.expect("create").id;
             b.sync().await.expect("sync");
             lun.set_rule(|request| {
                 (request.op == Op::Write && request.len == 64 << 12).then_some(Fault::Hang)
             });
-            let hangs = a.write(other, 0, pattern(1 << 18, 3));
+            let hangs = a.data.write(other, 0, pattern(1 << 18, 3));
             let rest = async {
                 let end = fill_file(&b, mine, 0, 1 << 18).await;
-                c.unlink(root, b"large").await.expect("unlink");
+                c.dirs.unlink(root, b"large").await.expect("unlink");
                 sleep(&env, 3_000).await;
-                b.unlink(root, b"shared").await.expect("unlink");
-                let more = b.write(mine, end << 18, pattern(1 << 18, 4));
+                b.dirs.unlink(root, b"shared").await.expect("unlink");
+                let more = b.data.write(mine, end << 18, pattern(1 << 18, 4));
                 within(&env, 120_000, more).await.expect("c has space");
             };
             while_serving(hangs, rest).await;
@@ -216,10 +216,10 @@ fn a_group_turned_journal_is_not_mistaken_for_a_deleted_file() {
                 }
                 None
             });
-            let id = a.create(a.root(), b"f", file()).await.expect("there are others").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("there are others").id;
             assert!(made.get(), "the first candidate became a journal");
-            a.write(id, 0, pattern(1 << 20, 1)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            a.data.write(id, 0, pattern(1 << 20, 1)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
         })
         .await;
     });
@@ -233,10 +233,10 @@ fn a_group_that_cannot_be_read_has_no_space() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            a.create(a.root(), b"f", file()).await.expect("create");
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
             a.sync().await.expect("sync");
             let geometry = a.superblock().geometry();
-            let before = a.space().await.expect("space");
+            let before = a.store.space().await.expect("space");
             let free = |i: &u64| {
                 let at = geometry.group_start(*i).plus(1);
                 let bytes = lun.get(at.offset(), BLOCK);
@@ -248,9 +248,9 @@ fn a_group_that_cannot_be_read_has_no_space() {
             lun.set_rule(move |request| {
                 (request.op == Op::Read && request.at == lost).then_some(Fault::Fail)
             });
-            let mut after = a.space().await.expect("all but one can be read");
+            let mut after = a.store.space().await.expect("all but one can be read");
             for _ in 0..8 {
-                after = a.space().await.expect("all but one can be read");
+                after = a.store.space().await.expect("all but one can be read");
             }
             assert_eq!(before.free - after.free, u64::from(geometry.group_blocks) - 2);
         })
@@ -268,7 +268,7 @@ fn make_used(lun: &MemoryLun, v: &Volume, is_used: impl Fn(u32) -> bool) {
     }
     for index in 0..sb.group_count {
         let at = sb.geometry().group_start(index);
-        let lock = Lock::decode(&lun.get(at.offset(), RECORD), sb.volume, at);
+        let lock = Lock::decode(&lun.get(at.offset(), SECTOR), sb.volume, at);
         let header = Group::decode(&lun.get(at.plus(1).offset(), BLOCK), sb.volume, at.plus(1));
         if lock.is_ok_and(|lock| lock.holder.is_some() || lock.object != LockObject::Group)
             || header.is_ok_and(|header| !header.is_empty())
@@ -290,7 +290,7 @@ fn make_used(lun: &MemoryLun, v: &Volume, is_used: impl Fn(u32) -> bool) {
         lun.put(at.plus(1).offset(), &header.encode(sb.volume, at.plus(1))[..]);
     }
     let at = INIT_LIMIT_LOCK;
-    let lock = Lock::decode(&lun.get(at.offset(), RECORD), sb.volume, at).expect("a lock");
+    let lock = Lock::decode(&lun.get(at.offset(), SECTOR), sb.volume, at).expect("a lock");
     let lock = Lock { payload: sb.group_count, ..lock };
     lun.put(at.offset(), &lock.encode(sb.volume, at)[..]);
 }
@@ -304,7 +304,7 @@ fn fragmented_groups_are_not_acquired_for_an_extent() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             make_used(&lun, &a, |block| block % 32 == 0);
             fill_file(&a, id, 0, 256 << 10).await;
             let groups = a.superblock().geometry();
@@ -326,7 +326,7 @@ fn a_failed_search_reads_each_group_about_once() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             make_used(&lun, &a, |_| true);
             let end = fill_file(&a, id, 0, 256 << 10).await;
             let (geometry, reads) = (a.superblock().geometry(), Rc::new(Cell::new(0)));
@@ -337,7 +337,7 @@ fn a_failed_search_reads_each_group_about_once() {
                 count.set(count.get() + u64::from(is_group));
                 None
             });
-            a.write(id, end << 18, pattern(1 << 18, 1)).await.expect_err("there is no space");
+            a.data.write(id, end << 18, pattern(1 << 18, 1)).await.expect_err("there is no space");
             let all = a.superblock().group_count;
             assert!(reads.get() < all * 2, "{} reads of {all} groups", reads.get());
         })

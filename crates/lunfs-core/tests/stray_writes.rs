@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::support::*;
 use futures_util::future::{Either, join, select};
 use lunfs_core::{Kind, SetAttr};
-use lunfs_format::{Heartbeat, HeartbeatState, RECORD, kind, kind_of};
+use lunfs_format::{Heartbeat, HeartbeatState, SECTOR, kind, kind_of};
 
 fn changes_a_lock(request: &Request) -> bool {
     request.op == Op::CompareAndWrite && kind_of(&request.data) == Some(kind::LOCK)
@@ -25,11 +25,11 @@ fn a_failed_write_of_a_held_lock_self_fences() {
         let asks = async {
             let b = mount(&env, "b").await;
             let scenario = async {
-                b.create(b.root(), b"f", file()).await.expect("create");
-                a.create(a.root(), b"g", file()).await.expect("has the lock of the root now");
+                b.dirs.create(b.root(), b"f", file()).await.expect("create");
+                a.dirs.create(a.root(), b"g", file()).await.expect("has the lock of the root now");
                 lun.set_rule(|request| changes_a_lock(request).then_some(Fault::Stray));
                 // Makes `a` release the lock.
-                b.create(b.root(), b"h", file()).await
+                b.dirs.create(b.root(), b"h", file()).await
             };
             select(Box::pin(b.serve()), Box::pin(scenario)).await;
         };
@@ -47,18 +47,18 @@ fn a_failed_write_of_an_unheld_lock_is_only_an_error() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let home = then_unmount(&a, async {
-            a.create(a.root(), b"home", directory()).await.expect("create").id
+            a.dirs.create(a.root(), b"home", directory()).await.expect("create").id
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let a = mount(&env, "a").await;
         while_serving(a.serve(), async {
-            a.create(a.root(), b"x", file()).await.expect("create");
+            a.dirs.create(a.root(), b"x", file()).await.expect("create");
             lun.set_rule(|request| changes_a_lock(request).then_some(Fault::Stray));
-            let refused = a.create(home, b"f", file()).await.expect_err("it has no lock");
+            let refused = a.dirs.create(home, b"f", file()).await.expect_err("it has no lock");
             assert_eq!(refused.kind, Kind::Io, "{refused}");
             lun.clear_rules();
-            a.create(home, b"f", file()).await.expect("the host still works");
+            a.dirs.create(home, b"f", file()).await.expect("the host still works");
         })
         .await;
     });
@@ -87,13 +87,13 @@ fn a_failed_ring_self_fences_only_if_its_unit_holds_a_heartbeat() {
             mkfs(&env).await;
             let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
             while_serving(a.serve(), async {
-                a.create(a.root(), b"f", file()).await.expect("has the lock of the root");
+                a.dirs.create(a.root(), b"f", file()).await.expect("has the lock of the root");
                 lun.set_rule(move |request| {
                     let rings = request.op == Op::CompareAndWrite
                         && kind_of(&request.data) == Some(kind::DOORBELL);
                     rings.then_some(fault)
                 });
-                let rings = b.create(b.root(), b"g", file());
+                let rings = b.dirs.create(b.root(), b"g", file());
                 let waits = join(b.serve(), rings);
                 select(Box::pin(waits), Box::pin(sleep(&env, 3_000))).await;
             })
@@ -141,7 +141,7 @@ fn a_cancelled_unmount_self_fences() {
         let scenario = async {
             lun.set_rule(move |request| {
                 let is_free = request.op == Op::CompareAndWrite
-                    && Heartbeat::decode(&request.data[..RECORD.min(request.len)], of, slot)
+                    && Heartbeat::decode(&request.data[..SECTOR.min(request.len)], of, slot)
                         .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Free);
                 is_free.then_some(Fault::Hang)
             });
@@ -161,16 +161,16 @@ fn a_hung_checkpoint_self_fences() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let changed = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
             sleep(&env, 10_000).await;
             let inode = id.addr.plus(1).offset();
             lun.set_rule(move |request| {
                 (request.op == Op::Write && request.at == inode).then_some(Fault::Hang)
             });
             let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            a.setattr(id, mode).await.expect("setattr");
-            a.fsync(id).await.expect("its record is there");
+            a.files.setattr(id, mode).await.expect("setattr");
+            a.data.fsync(id).await.expect("its record is there");
             env.clock.now()
         };
         let (stopped, began) = join(a.serve(), changed).await;
@@ -189,11 +189,11 @@ fn a_failed_record_flush_is_reported_as_lost_writes() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         let scenario = async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             lun.set_rule(|request| {
                 request.writes(kind::JOURNAL_RECORD).then_some(Fault::Unflushed)
             });
-            a.fsync(id).await.expect_err("its record is not durable");
+            a.data.fsync(id).await.expect_err("its record is not durable");
         };
         let (stopped, ()) = join(a.serve(), scenario).await;
         assert!(fence_reason(stopped).contains("a flush failed"));

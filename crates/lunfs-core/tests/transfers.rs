@@ -3,15 +3,15 @@
 use crate::support::disks::*;
 use crate::support::*;
 use lunfs_core::env::Env;
-use lunfs_core::{Fallocate, FileId, Transfer, Volume};
+use lunfs_core::{DirectIo, Fallocate, FileId, Volume};
 
 /// Writes directly to the LUN, as a guest's I/O thread does.
-async fn write_direct(env: &Env, v: &Volume, at: u64, bytes: &[u8]) -> Transfer {
-    let d = v.lookup(v.root(), b"d").await.expect("lookup").id;
-    let grant = v.transfer_to(d, at, bytes.len() as u64).await.expect("transfer_to");
+async fn write_direct(env: &Env, v: &Volume, at: u64, bytes: &[u8]) -> DirectIo {
+    let d = v.dirs.lookup(v.root(), b"d").await.expect("lookup").id;
+    let grant = v.data.map_direct_write(d, at, bytes.len() as u64).await.expect("transfer_to");
     let transfer = grant.expect("whole blocks of a disk");
     let mut rest = bytes;
-    for piece in &transfer.pieces {
+    for piece in &transfer.segments {
         let (some, tail) = rest.split_at(piece.len as usize);
         let offset = piece.at.expect("a direct write is mapped");
         env.lun.write(offset, some.to_vec(), false, transfer.until).await.expect("write");
@@ -23,9 +23,9 @@ async fn write_direct(env: &Env, v: &Volume, at: u64, bytes: &[u8]) -> Transfer 
 /// Kills `a`, whose records hang, and reads a block on the host that recovers it.
 async fn read_after(env: &Env, lun: &MemoryLun, a: &Volume, d: FileId, at: u64) -> Vec<u8> {
     lun.clear_rules();
-    env.fence.leave(a.slot());
+    env.fence.release_liveness_lock(a.slot());
     let b = mount(env, "b").await;
-    then_unmount(&b, async { b.read(d, at, 4096).await.expect("read") }).await
+    then_unmount(&b, async { b.data.read(d, at, 4096).await.expect("read") }).await
 }
 
 /// R11: the guest saw its write complete and sent a flush before the core learned of the write. The
@@ -39,12 +39,12 @@ fn a_flush_covers_direct_writes_not_yet_reported_to_the_core() {
         let d = while_serving(a.serve(), async {
             let d = disk(&a, "d", MIB).await;
             put(&a, d, 0, &pattern(8192, 1)).await;
-            a.fsync(d).await.expect("fsync");
+            a.data.fsync(d).await.expect("fsync");
             let transfer = write_direct(&env, &a, 4096, &pattern(4096, 2)).await;
-            within(&env, 1_000, a.fsync(d)).await.expect("syncs");
+            within(&env, 1_000, a.data.fsync(d)).await.expect("syncs");
             hang_records(&lun);
             lun.lose_power();
-            transfer.wrote();
+            transfer.complete_write();
             d
         })
         .await;
@@ -62,31 +62,31 @@ fn a_direct_read_follows_the_backing_chain() {
         on_two_hosts(&env, async |a, _| {
             let d = disk(a, "d", MIB).await;
             put(a, d, 0, &pattern(16 << 10, 1)).await;
-            a.snapshot(d, b"s").await.expect("snapshot");
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
             // The first write gives the new layer its map.
             put(a, d, 0, &pattern(16 << 10, 1)[..4096]).await;
             for (at, len) in [(4096, 4096), (0, 8192), (EXTENT, 4096)] {
-                let direct = a.transfer_to(d, at, len).await.expect("transfer_to");
+                let direct = a.data.map_direct_write(d, at, len).await.expect("transfer_to");
                 assert!(direct.is_none(), "a write that changes the map is not direct");
             }
             put(a, d, 4096, &pattern(4096, 3)).await;
-            write_direct(&env, a, 4096, &pattern(4096, 2)).await.wrote();
+            write_direct(&env, a, 4096, &pattern(4096, 2)).await.complete_write();
             let len = 32 << 10;
             let transfer =
-                a.transfer_from(d, 0, len).await.expect("transfer_from").expect("is mapped");
+                a.data.map_direct_read(d, 0, len).await.expect("transfer_from").expect("is mapped");
             let mut found = Vec::new();
-            for piece in &transfer.pieces {
+            for piece in &transfer.segments {
                 let len = piece.len as usize;
                 match piece.at {
                     Some(at) => found.extend(env.lun.read(at, len).await.expect("read")),
                     None => found.resize(found.len() + len, 0),
                 }
             }
-            transfer.may_believe().await.expect("the lease is open");
+            transfer.confirm_read().await.expect("the lease is open");
             let shown = [pattern(16 << 10, 1), vec![0; 16 << 10]].concat();
             let shown = [&shown[..4096], &pattern(4096, 2), &shown[8192..]].concat();
             assert_eq!(found, shown);
-            assert_eq!(a.read(d, 0, len as usize).await.expect("read"), shown);
+            assert_eq!(a.data.read(d, 0, len as usize).await.expect("read"), shown);
         })
         .await;
     });
@@ -101,12 +101,12 @@ fn direct_io_reaches_the_last_block_and_is_flushed_once() {
         then_unmount(&a, async {
             let d = disk(&a, "d", MIB).await;
             put(&a, d, MIB - 4096, &pattern(4096, 1)).await;
-            write_direct(&env, &a, MIB - 4096, &pattern(4096, 2)).await.wrote();
-            let last = a.transfer_from(d, MIB - 4096, 4096).await.expect("transfer_from");
-            assert!(last.is_some_and(|last| last.pieces[0].at.is_some()));
-            a.fsync(d).await.expect("fsync");
+            write_direct(&env, &a, MIB - 4096, &pattern(4096, 2)).await.complete_write();
+            let last = a.data.map_direct_read(d, MIB - 4096, 4096).await.expect("transfer_from");
+            assert!(last.is_some_and(|last| last.segments[0].at.is_some()));
+            a.data.fsync(d).await.expect("fsync");
             let flushes = lun.stats().flushes;
-            a.fsync(d).await.expect("fsync");
+            a.data.fsync(d).await.expect("fsync");
             assert_eq!(lun.stats().flushes, flushes, "nothing was written since");
         })
         .await;
@@ -131,13 +131,14 @@ fn a_merged_block_is_committed_before_a_direct_write_to_it() {
                         put(&a, d, n * EXTENT, &pattern(blocks << 12, 1)).await;
                     }
                     if blocks == 8 {
-                        a.snapshot(d, b"s").await.expect("snapshot");
+                        a.disks.snapshot(d, b"s").await.expect("snapshot");
                     }
                 }
-                a.open(d, Access::Write).await.expect("open");
-                a.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+                a.files.open(d, Access::Write).await.expect("open");
+                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 while a.counters().layers_merged == 0 {
-                    let grant = a.transfer_to(d, 7 << 12, 4096).await.expect("transfer_to");
+                    let grant =
+                        a.data.map_direct_write(d, 7 << 12, 4096).await.expect("transfer_to");
                     if grant.map(drop).is_some() {
                         break;
                     }
@@ -150,7 +151,7 @@ fn a_merged_block_is_committed_before_a_direct_write_to_it() {
                     sleep(&env, 1).await;
                 }
                 put(&a, d, 40 * EXTENT, &[3; 4096]).await;
-                write_direct(&env, &a, 7 << 12, &pattern(4096, 2)).await.wrote();
+                write_direct(&env, &a, 7 << 12, &pattern(4096, 2)).await.complete_write();
                 hang_records(&lun);
                 d
             })
@@ -173,12 +174,12 @@ fn a_relocated_run_is_committed_before_a_direct_write_to_it() {
             let d = disk(&a, "d", 8192).await;
             put(&a, d, 0, &pattern(8192, 1)).await;
             resize(&a, d, MIB).await;
-            a.open(d, Access::Write).await.expect("open");
-            a.fsync(d).await.expect("fsync");
+            a.files.open(d, Access::Write).await.expect("open");
+            a.data.fsync(d).await.expect("fsync");
             let all = Fallocate::Allocate { keep_size: true };
-            a.fallocate(d, 0, MIB, all).await.expect("gives it space");
+            a.data.fallocate(d, 0, MIB, all).await.expect("gives it space");
             let transfer = write_direct(&env, &a, 0, &pattern(4096, 2)).await;
-            transfer.wrote();
+            transfer.complete_write();
             hang_records(&lun);
             d
         })

@@ -21,15 +21,19 @@ fn die_at_each_record(
             let a = mount(&env, "a").await;
             let (id, is_done) = while_serving(a.serve(), async {
                 let id = prepare(&a).await;
-                a.fsync(id).await.expect("fsync");
-                a.limit_write_back(WriteBackLimits { pending: 64, together: 1, apart: true });
+                a.data.fsync(id).await.expect("fsync");
+                a.inodes.limit_write_back(WriteBackLimits {
+                    pending: 64,
+                    per_transaction: 1,
+                    commit_each: true,
+                });
                 die_after(&lun, count);
                 let ended = select(Box::pin(work(&a, id)), Box::pin(sleep(&env, 3_000))).await;
                 (id, matches!(ended, Either::Left(_)))
             })
             .await;
             lun.clear_rules();
-            env.fence.leave(a.slot());
+            env.fence.release_liveness_lock(a.slot());
             let b = mount(&env, "b").await;
             then_unmount(&b, async {
                 wait_for_takeovers(&env, &b, 1).await;
@@ -68,7 +72,7 @@ fn truncating_a_disk_is_atomic() {
             for offset in offsets {
                 put(v, d, offset, &pattern(4096, 1)).await;
             }
-            v.snapshot(d, b"s").await.expect("snapshot");
+            v.disks.snapshot(d, b"s").await.expect("snapshot");
             d
         },
         async |v, d| {
@@ -77,14 +81,14 @@ fn truncating_a_disk_is_atomic() {
                 put(v, d, n * EXTENT, &pattern(4096, 2)).await;
             }
             put(v, d, 50 * EXTENT, &pattern(4096, 2)).await;
-            v.fsync(d).await.expect("fsync");
+            v.data.fsync(d).await.expect("fsync");
         },
         async |v, d| {
-            let size = v.getattr(d).await.expect("getattr").size;
+            let size = v.files.getattr(d).await.expect("getattr").size;
             let is_truncated = size < old;
             for offset in offsets.iter().filter(|offset| **offset < size) {
                 let expected = if is_truncated { vec![0; 4096] } else { pattern(4096, 1) };
-                assert_eq!(v.read(d, *offset, 4096).await.expect("read"), expected, "{size}");
+                assert_eq!(v.data.read(d, *offset, 4096).await.expect("read"), expected, "{size}");
             }
         },
     );
@@ -96,7 +100,7 @@ fn an_interrupted_truncation_leaves_no_hole() {
     let whole = |n: u64| pattern(4096, n as u8);
     die_at_each_record(
         async |v| {
-            let f = v.create(v.root(), b"f", file()).await.expect("create").id;
+            let f = v.dirs.create(v.root(), b"f", file()).await.expect("create").id;
             for n in 0..12 {
                 put(v, f, n * EXTENT, &whole(n)).await;
             }
@@ -104,12 +108,12 @@ fn an_interrupted_truncation_leaves_no_hole() {
         },
         async |v, f| {
             resize(v, f, 1).await;
-            v.fsync(f).await.expect("fsync");
+            v.data.fsync(f).await.expect("fsync");
         },
         async |v, f| {
-            let size = v.getattr(f).await.expect("getattr").size;
+            let size = v.files.getattr(f).await.expect("getattr").size;
             for n in (0..12).filter(|n| n * EXTENT + 4096 <= size) {
-                let found = v.read(f, n * EXTENT, 4096).await.expect("read");
+                let found = v.data.read(f, n * EXTENT, 4096).await.expect("read");
                 assert_eq!(found, whole(n), "extent {n} of {size} bytes");
             }
         },

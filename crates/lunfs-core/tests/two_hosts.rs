@@ -20,21 +20,21 @@ fn with_two(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>)) {
 #[test]
 fn two_hosts_see_each_others_writes() {
     with_two(async |a, b| {
-        let dir = a.create(a.root(), b"dir", directory()).await.expect("create").id;
+        let dir = a.dirs.create(a.root(), b"dir", directory()).await.expect("create").id;
         for i in 0..50 {
             let name = format!("f{i}");
-            let id = a.create(dir, name.as_bytes(), file()).await.expect("create").id;
-            a.write(id, 0, pattern(i * 700, i as u8)).await.expect("write");
+            let id = a.dirs.create(dir, name.as_bytes(), file()).await.expect("create").id;
+            a.data.write(id, 0, pattern(i * 700, i as u8)).await.expect("write");
         }
         for i in 0..50 {
             let name = format!("f{i}");
-            let id = b.lookup(dir, name.as_bytes()).await.expect("lookup").id;
-            assert_eq!(b.read(id, 0, 1 << 20).await.expect("read"), pattern(i * 700, i as u8));
-            b.write(id, 0, b"changed by b".to_vec()).await.expect("write");
+            let id = b.dirs.lookup(dir, name.as_bytes()).await.expect("lookup").id;
+            assert_eq!(b.data.read(id, 0, 1 << 20).await.expect("read"), pattern(i * 700, i as u8));
+            b.data.write(id, 0, b"changed by b".to_vec()).await.expect("write");
         }
-        let id = a.lookup(dir, b"f7").await.expect("lookup").id;
-        assert_eq!(a.read(id, 0, 12).await.expect("read"), b"changed by b");
-        assert_eq!(b.readdir(dir, 0, 1000).await.expect("readdir").len(), 50);
+        let id = a.dirs.lookup(dir, b"f7").await.expect("lookup").id;
+        assert_eq!(a.data.read(id, 0, 12).await.expect("read"), b"changed by b");
+        assert_eq!(b.dirs.readdir(dir, 0, 1000).await.expect("readdir").len(), 50);
         assert!(a.counters().handovers + a.counters().locks_released > 0);
     });
 }
@@ -45,16 +45,16 @@ fn two_hosts_in_one_directory_both_make_progress() {
         let work = async |v: &Rc<Volume>, prefix: &str| {
             for i in 0..40 {
                 let name = format!("{prefix}{i}");
-                let id = v.create(v.root(), name.as_bytes(), file()).await.expect("create").id;
-                v.write(id, 0, pattern(5000, i)).await.expect("write");
+                let id = v.dirs.create(v.root(), name.as_bytes(), file()).await.expect("create").id;
+                v.data.write(id, 0, pattern(5000, i)).await.expect("write");
                 if i % 3 == 0 {
-                    v.unlink(v.root(), name.as_bytes()).await.expect("unlink");
+                    v.dirs.unlink(v.root(), name.as_bytes()).await.expect("unlink");
                 }
             }
         };
         join(work(a, "a"), work(b, "b")).await;
-        assert_eq!(a.readdir(a.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
-        assert_eq!(b.readdir(b.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
+        assert_eq!(a.dirs.readdir(a.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
+        assert_eq!(b.dirs.readdir(b.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
     });
 }
 
@@ -69,7 +69,9 @@ fn only_repeated_reads_acquire_a_lock() {
             let mut ids = Vec::new();
             for i in 0..50 {
                 let name = format!("f{i}");
-                ids.push(a.create(a.root(), name.as_bytes(), file()).await.expect("create").id);
+                ids.push(
+                    a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id,
+                );
             }
             ids
         })
@@ -80,10 +82,10 @@ fn only_repeated_reads_acquire_a_lock() {
             sleep(&env, 100).await;
             let before = b.counters().locks_acquired;
             for id in ids.iter().flat_map(|id| [id; 3]) {
-                b.getattr(*id).await.expect("getattr");
+                b.files.getattr(*id).await.expect("getattr");
             }
             assert_eq!(b.counters().locks_acquired, before);
-            b.getattr(ids[0]).await.expect("getattr");
+            b.files.getattr(ids[0]).await.expect("getattr");
             assert_eq!(b.counters().locks_acquired, before + 1);
         };
         while_serving(b.serve(), scenario).await;
@@ -102,20 +104,20 @@ fn synced_files_survive_the_death_of_their_host() {
             let b = mount(&env, "b").await;
             for i in 0..30 {
                 let name = format!("f{i}");
-                let id = a.create(root, name.as_bytes(), file()).await.expect("create").id;
-                a.write(id, 0, pattern(30_000, i)).await.expect("write");
-                a.fsync(id).await.expect("fsync");
+                let id = a.dirs.create(root, name.as_bytes(), file()).await.expect("create").id;
+                a.data.write(id, 0, pattern(30_000, i)).await.expect("write");
+                a.data.fsync(id).await.expect("fsync");
             }
             b
         })
         .await;
         // `a` dies: it is no longer polled.
-        env.fence.leave(dead);
+        env.fence.release_liveness_lock(dead);
         while_serving(b.serve(), async {
             for i in 0..30 {
                 let name = format!("f{i}");
-                let id = b.lookup(root, name.as_bytes()).await.expect("lookup").id;
-                assert_eq!(b.read(id, 0, 1 << 20).await.expect("read"), pattern(30_000, i));
+                let id = b.dirs.lookup(root, name.as_bytes()).await.expect("lookup").id;
+                assert_eq!(b.data.read(id, 0, 1 << 20).await.expect("read"), pattern(30_000, i));
             }
             assert_eq!(b.counters().takeovers, 1);
             assert!(b.counters().images_applied > 0);
@@ -130,13 +132,13 @@ fn two_hosts_on_a_full_volume_both_make_progress() {
     with_two(async |a, b| {
         let mut made = Vec::new();
         for (host, name) in [(a, b"a"), (b, b"b")] {
-            let dir = host.create(host.root(), name, directory()).await.expect("create").id;
+            let dir = host.dirs.create(host.root(), name, directory()).await.expect("create").id;
             made.push((host, dir));
         }
         let full = join_all(made.iter().map(async |(host, dir)| {
             for i in 0.. {
-                let id = host.create(*dir, format!("f{i}").as_bytes(), file()).await?.id;
-                host.write(id, 0, pattern(3 << 20, i as u8)).await?;
+                let id = host.dirs.create(*dir, format!("f{i}").as_bytes(), file()).await?.id;
+                host.data.write(id, 0, pattern(3 << 20, i as u8)).await?;
             }
             Ok::<(), lunfs_core::Error>(())
         }))
@@ -146,14 +148,14 @@ fn two_hosts_on_a_full_volume_both_make_progress() {
         }
         for (host, dir) in &made {
             for i in 0..3 {
-                host.unlink(*dir, format!("f{i}").as_bytes()).await.expect("frees 3 MiB");
+                host.dirs.unlink(*dir, format!("f{i}").as_bytes()).await.expect("frees 3 MiB");
             }
             host.sync().await.expect("sync");
             for (host, dir) in &made {
-                let id = host.create(*dir, b"again", file()).await.expect("create").id;
-                host.write(id, 0, pattern(2 << 20, 7)).await.expect("has space again");
-                host.fsync(id).await.expect("fsync");
-                host.unlink(*dir, b"again").await.expect("unlink");
+                let id = host.dirs.create(*dir, b"again", file()).await.expect("create").id;
+                host.data.write(id, 0, pattern(2 << 20, 7)).await.expect("has space again");
+                host.data.fsync(id).await.expect("fsync");
+                host.dirs.unlink(*dir, b"again").await.expect("unlink");
             }
         }
     });
@@ -169,18 +171,18 @@ fn a_host_releases_empty_groups_for_a_new_journal() {
         let a = mount(&env, "a").await;
         let mut serve_a = Box::pin(a.serve());
         let b = while_serving(&mut serve_a, async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             for i in 0.. {
-                if a.write(id, i << 20, pattern(1 << 20, 1)).await.is_err() {
+                if a.data.write(id, i << 20, pattern(1 << 20, 1)).await.is_err() {
                     break;
                 }
             }
-            a.unlink(a.root(), b"f").await.expect("unlink");
+            a.dirs.unlink(a.root(), b"f").await.expect("unlink");
             mount(&env, "b").await
         })
         .await;
         let scenario = async {
-            b.create(b.root(), b"g", file()).await.expect("create");
+            b.dirs.create(b.root(), b"g", file()).await.expect("create");
             a.unmount().await.expect("unmount");
             b.unmount().await.expect("unmount");
         };
@@ -210,8 +212,8 @@ fn a_journal_with_a_damaged_middle_record_is_not_replayed() {
             let b = mount(&env, "b").await;
             for i in 0..12 {
                 let name = format!("f{i}");
-                let id = a.create(root, name.as_bytes(), file()).await.expect("create").id;
-                a.fsync(id).await.expect("fsync");
+                let id = a.dirs.create(root, name.as_bytes(), file()).await.expect("create").id;
+                a.data.fsync(id).await.expect("fsync");
             }
             b
         })
@@ -222,7 +224,7 @@ fn a_journal_with_a_damaged_middle_record_is_not_replayed() {
         let mut bytes = lun.get(middle, 4096);
         bytes[200] ^= 1;
         lun.put(middle, &bytes);
-        env.fence.leave(dead);
+        env.fence.release_liveness_lock(dead);
         while_serving(b.serve(), async {
             env.clock.sleep(std::time::Duration::from_secs(20)).await;
             assert!(b.counters().claims_handed_back > 0);
@@ -244,8 +246,8 @@ fn a_torn_last_record_ends_the_journal() {
             let b = mount(&env, "b").await;
             for i in 0..12 {
                 let name = format!("f{i}");
-                let id = a.create(root, name.as_bytes(), file()).await.expect("create").id;
-                a.fsync(id).await.expect("fsync");
+                let id = a.dirs.create(root, name.as_bytes(), file()).await.expect("create").id;
+                a.data.fsync(id).await.expect("fsync");
             }
             b
         })
@@ -253,12 +255,15 @@ fn a_torn_last_record_ends_the_journal() {
         let heads = blocks_of_kind(&lun, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
         let first_image = heads[heads.len() - 1] + 4096;
         lun.put(first_image + 2048, &[0x55; 512]);
-        env.fence.leave(dead);
+        env.fence.release_liveness_lock(dead);
         then_unmount(&b, async {
             for i in 0..11 {
-                b.lookup(root, format!("f{i}").as_bytes()).await.expect("synced data survives");
+                b.dirs
+                    .lookup(root, format!("f{i}").as_bytes())
+                    .await
+                    .expect("synced data survives");
             }
-            let last = b.lookup(root, b"f11").await.expect_err("its record was torn");
+            let last = b.dirs.lookup(root, b"f11").await.expect_err("its record was torn");
             assert_eq!(last.kind, Kind::NotFound);
             assert_eq!(b.counters().takeovers, 1);
         })

@@ -19,14 +19,14 @@ async fn sync_files_and_die(env: &Env, lun: &MemoryLun, times: u32) -> ([BlockNo
     let a = mount(env, "a").await;
     served(&[&a], async {
         for number in 0..times {
-            let id = a.create(a.root(), format!("{number}").as_bytes(), file()).await;
+            let id = a.dirs.create(a.root(), format!("{number}").as_bytes(), file()).await;
             let id = id.expect("works").id;
-            a.write(id, 0, pattern(5000, 3)).await.expect("write");
-            a.fsync(id).await.expect("fsync");
+            a.data.write(id, 0, pattern(5000, 3)).await.expect("write");
+            a.data.fsync(id).await.expect("fsync");
         }
     })
     .await;
-    env.fence.leave(a.slot());
+    env.fence.release_liveness_lock(a.slot());
     let headers = journal_headers(lun, &a);
     let group = BlockNo(headers[0].0.0 - headers[0].0.0 % 1024);
     ([headers[0].0, headers[1].0], group.plus(JOURNAL_RING))
@@ -40,8 +40,8 @@ async fn die_without_headers(env: &Env, lun: &MemoryLun, times: u32) -> (Rc<Volu
 }
 
 async fn read(v: &Volume, name: &str) -> Vec<u8> {
-    let id = v.lookup(v.root(), name.as_bytes()).await.expect("lookup").id;
-    v.read(id, 0, 5000).await.expect("read")
+    let id = v.dirs.lookup(v.root(), name.as_bytes()).await.expect("lookup").id;
+    v.data.read(id, 0, 5000).await.expect("read")
 }
 
 #[test]
@@ -52,14 +52,14 @@ fn locks_of_an_unrecoverable_host_fail_instead_of_hanging() {
         lun.put(ring.offset(), &DAMAGED);
         served(&[&b], async {
             let began = env.clock.now();
-            let refused = within(&env, 60_000, b.lookup(b.root(), b"0")).await;
+            let refused = within(&env, 60_000, b.dirs.lookup(b.root(), b"0")).await;
             let refused = refused.expect_err("the contents are unknown");
             assert_eq!(refused.kind, Kind::Corrupt, "{refused}");
             assert!(refused.what.contains("run `lunfs check`"), "{refused}");
             let waited = env.clock.now().since(began).as_secs();
             assert!(waited >= 11, "given up after {waited} s");
             // Later operations fail without the full wait.
-            assert!(within(&env, 3000, b.lookup(b.root(), b"0")).await.is_err());
+            assert!(within(&env, 3000, b.dirs.lookup(b.root(), b"0")).await.is_err());
         })
         .await;
     });
@@ -77,7 +77,7 @@ fn the_checker_reports_a_journal_that_recovery_refuses() {
         assert_refused(&env).await;
         let b = mount(&env, "b").await;
         then_unmount(&b, async {
-            let refused = within(&env, 60_000, b.lookup(b.root(), b"0")).await;
+            let refused = within(&env, 60_000, b.dirs.lookup(b.root(), b"0")).await;
             assert_eq!(refused.expect_err("the contents are unknown").kind, Kind::Corrupt);
         })
         .await;
@@ -99,14 +99,14 @@ fn a_signal_ends_the_wait_for_another_host() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            a.create(a.root(), b"f", file()).await.expect("create");
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
         })
         .await;
         // `a` now hangs while holding the root directory.
         let b = mount(&env, "b").await;
         served(&[&b], async {
             let interrupt = Rc::new(Interrupt::default());
-            let made = b.interruptible(&interrupt, b.create(b.root(), b"g", file()));
+            let made = b.interruptible(&interrupt, b.dirs.create(b.root(), b"g", file()));
             let signal = async {
                 sleep(&env, 1000).await;
                 interrupt.raise();
@@ -132,7 +132,7 @@ fn a_journal_is_replayed_by_its_records_when_both_headers_are_damaged() {
                 }
             })
             .await;
-            env.fence.leave(b.slot());
+            env.fence.release_liveness_lock(b.slot());
             // The slot's next host rewrites the headers.
             let c = mount(&env, "c").await;
             then_unmount(&c, async { assert!(read(&c, "0").await == pattern(5000, 3)) }).await;
@@ -155,13 +155,13 @@ async fn read_only_host(world: &World, lost: HeaderFault) -> Rc<Volume> {
     let World { env, lun, .. } = world;
     mkfs(env).await;
     let a = mount(env, "a").await;
-    then_unmount(&a, async { a.create(a.root(), b"f", file()).await.expect("create") }).await;
-    env.fence.leave(a.slot());
+    then_unmount(&a, async { a.dirs.create(a.root(), b"f", file()).await.expect("create") }).await;
+    env.fence.release_liveness_lock(a.slot());
     let before = journal_headers(&lun, &a);
     let before: Vec<_> = before.iter().map(|(at, _)| (*at, lun.get(at.offset(), BLOCK))).collect();
     let b = mount(env, "b").await;
-    served(&[&b], async { b.lookup(b.root(), b"f").await.expect("lookup") }).await;
-    env.fence.leave(b.slot());
+    served(&[&b], async { b.dirs.lookup(b.root(), b"f").await.expect("lookup") }).await;
+    env.fence.release_liveness_lock(b.slot());
     assert_eq!(b.slot(), a.slot());
     let offsets = [before[0].0.offset(), before[1].0.offset()];
     match lost {
@@ -190,7 +190,7 @@ fn a_journal_that_never_held_a_record_is_empty() {
             let c = mount(&world.env, "c").await;
             then_unmount(&c, async {
                 within(&world.env, 60_000, wait_for_takeovers(&world.env, &c, 1)).await;
-                c.lookup(c.root(), b"f").await.expect("nothing was lost");
+                c.dirs.lookup(c.root(), b"f").await.expect("nothing was lost");
             })
             .await;
             world.lun.clear_rules();
@@ -224,7 +224,7 @@ fn a_header_of_an_earlier_incarnation_is_damage() {
             let c = mount(env, "c").await;
             then_unmount(&c, async {
                 within(env, 60_000, wait_for_takeovers(env, &c, 1)).await;
-                c.lookup(c.root(), b"f").await.expect("lookup");
+                c.dirs.lookup(c.root(), b"f").await.expect("lookup");
             })
             .await;
             check_clean(env).await;
@@ -241,11 +241,11 @@ fn bad_blocks_that_replay_does_not_need_are_tolerated() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            let id = a.create(a.root(), b"f", file()).await.expect("create").id;
-            a.fsync(id).await.expect("fsync");
+            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+            a.data.fsync(id).await.expect("fsync");
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let unused = journal_headers(&lun, &a)[0].0.plus(900).offset();
         let (root, is_good) = (a.root().addr.plus(1).offset(), Cell::new(false));
         lun.set_rule(move |request| {
@@ -258,7 +258,7 @@ fn bad_blocks_that_replay_does_not_need_are_tolerated() {
         let b = mount(&env, "b").await;
         then_unmount(&b, async {
             within(&env, 60_000, wait_for_takeovers(&env, &b, 1)).await;
-            b.lookup(b.root(), b"f").await.expect("synced data survives");
+            b.dirs.lookup(b.root(), b"f").await.expect("synced data survives");
         })
         .await;
     });
@@ -275,8 +275,8 @@ fn an_outdated_header_hides_no_records() {
         let mut old = None;
         served(&[&a], async {
             for number in 0..400 {
-                let id = a.create(a.root(), format!("{number}").as_bytes(), file()).await;
-                a.fsync(id.expect("works").id).await.expect("fsync");
+                let id = a.dirs.create(a.root(), format!("{number}").as_bytes(), file()).await;
+                a.data.fsync(id.expect("works").id).await.expect("fsync");
                 if number == 100 {
                     let headers = journal_headers(&lun, &a);
                     let (at, _) =
@@ -286,14 +286,16 @@ fn an_outdated_header_hides_no_records() {
             }
         })
         .await;
-        env.fence.leave(a.slot());
+        env.fence.release_liveness_lock(a.slot());
         let (old_at, bytes) = old.expect("it was read");
         for (at, _) in journal_headers(&lun, &a) {
             lun.put(at.offset(), if at == old_at { &bytes } else { &DAMAGED });
         }
         let b = mount(&env, "b").await;
         then_unmount(&b, async {
-            within(&env, 60_000, b.lookup(b.root(), b"399")).await.expect("synced data survives");
+            within(&env, 60_000, b.dirs.lookup(b.root(), b"399"))
+                .await
+                .expect("synced data survives");
         })
         .await;
         check_clean(&env).await;

@@ -9,7 +9,7 @@ use crate::error::{DecodeError, assert_valid, require};
 use crate::geometry::{DOORBELLS, is_slot, sector_address};
 use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
 use crate::schema::{Layout, numbered, raw};
-use crate::units::{BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Version, VolumeId};
+use crate::units::{BlockNo, Holder, Incarnation, SECTOR, Sector, SlotNo, Version, VolumeId};
 
 /// Maximum number of locks in one request.
 pub const DOORBELL_LOCKS: usize = 32;
@@ -30,7 +30,7 @@ raw! {
     }
 }
 
-const _: () = assert!(size_of::<RawDoorbell>() == RECORD);
+const _: () = assert!(size_of::<RawDoorbell>() == SECTOR);
 
 impl Structure for RawDoorbell {
     const KIND: u16 = kind::DOORBELL;
@@ -131,7 +131,7 @@ impl Doorbell {
     ///
     /// # Panics
     /// If `decode` would reject the result.
-    pub fn encode(&self, volume: VolumeId, slot: SlotNo, entry: u32) -> Box<Record> {
+    pub fn encode(&self, volume: VolumeId, slot: SlotNo, entry: u32) -> Box<Sector> {
         assert_valid("doorbell", self.check());
         let address = address(slot, entry).expect("a slot has 7 doorbell entries");
         let fields =

@@ -167,13 +167,13 @@ impl Bitmap {
     }
 
     /// The first aligned run of 64 free blocks that starts at or after `from`.
-    pub fn find_group(&self, from: u32) -> Option<u32> {
+    pub fn find_aligned_run(&self, from: u32) -> Option<u32> {
         let first = from.div_ceil(WORD);
         (first..self.blocks / WORD).find(|index| self.word(*index) == 0).map(|index| index * WORD)
     }
 
     /// The first run of `len` free blocks within a partly used aligned run of 64.
-    pub fn find_beside(&self, len: u32) -> Option<u32> {
+    pub fn find_in_partial_run(&self, len: u32) -> Option<u32> {
         (0..self.blocks / WORD).find_map(|index| {
             let word = self.word(index);
             let start = if word == 0 { None } else { first_run(!word, len) }?;
@@ -296,7 +296,7 @@ mod tests {
             assert_eq!(found.map(|at| at as usize), expected, "{len} blocks from {from}");
             let aligned = (0..1024).step_by(64).find(|at| *at >= from && is_free(&model, *at, 64));
             assert_eq!(
-                bitmap.find_group(from as u32).map(|at| at as usize),
+                bitmap.find_aligned_run(from as u32).map(|at| at as usize),
                 aligned,
                 "from {from}"
             );
@@ -304,7 +304,11 @@ mod tests {
             let partial = (0..1024)
                 .filter(|at| at % 64 + len <= 64 && is_free(&model, *at, len))
                 .find(|at| !is_free(&model, at / 64 * 64, 64));
-            assert_eq!(bitmap.find_beside(len as u32).map(|at| at as usize), partial, "{len}");
+            assert_eq!(
+                bitmap.find_in_partial_run(len as u32).map(|at| at as usize),
+                partial,
+                "{len}"
+            );
             let free = model.iter().filter(|used| !**used).count();
             assert_eq!(bitmap.count_free() as usize, free);
             assert!((0..1024).all(|at| bitmap.get(at) == model[at as usize]));

@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::checksum::{checksum, seal};
 use crate::error::{DecodeError, require};
 use crate::schema::{Layout, raw};
-use crate::units::{BLOCK, BlockNo, RECORD, Version, VolumeId};
+use crate::units::{BLOCK, BlockNo, SECTOR, Version, VolumeId};
 
 const MAGIC: [u8; 4] = *b"LNFS";
 const FORMAT: u16 = 0;
@@ -99,7 +99,7 @@ pub fn kind_of(bytes: &[u8]) -> Option<u16> {
 /// Decodes the header of any structure without verifying its kind, volume or address.
 pub fn peek_header(bytes: &[u8]) -> Result<Header, DecodeError> {
     let size = match kind_of(bytes) {
-        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD,
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => SECTOR,
         _ => BLOCK,
     };
     let header = checked_header(bytes.get(..size).ok_or(DecodeError::BadLength)?)?;
@@ -210,7 +210,7 @@ pub(crate) fn require_reserved_zero(
 }
 
 fn split(bytes: &[u8], size: usize) -> Result<(&[u8], &[u8]), DecodeError> {
-    let whole_logical_block = size == RECORD && bytes.len() == BLOCK;
+    let whole_logical_block = size == SECTOR && bytes.len() == BLOCK;
     if bytes.len() != size && !whole_logical_block {
         return Err(DecodeError::BadLength);
     }

@@ -12,7 +12,7 @@ use crate::geometry::{is_slot, sector_address};
 use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
 use crate::schema::{Layout, numbered, raw};
 use crate::superblock::{Timing, check_text, put_text, text};
-use crate::units::{BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Version, VolumeId};
+use crate::units::{BlockNo, Holder, Incarnation, SECTOR, Sector, SlotNo, Version, VolumeId};
 
 const HAS_PARENT: u16 = 1;
 const PROGRAM_ONLY: u16 = 2;
@@ -53,7 +53,7 @@ raw! {
     }
 }
 
-const _: () = assert!(size_of::<RawHeartbeat>() == RECORD);
+const _: () = assert!(size_of::<RawHeartbeat>() == SECTOR);
 
 impl Structure for RawHeartbeat {
     const KIND: u16 = kind::HEARTBEAT;
@@ -231,7 +231,7 @@ impl Heartbeat {
     ///
     /// # Panics
     /// If `decode` would reject the result.
-    pub fn encode(&self, volume: VolumeId) -> Box<Record> {
+    pub fn encode(&self, volume: VolumeId) -> Box<Sector> {
         assert_valid("heartbeat", self.check());
         let fields = HeaderFields {
             volume,

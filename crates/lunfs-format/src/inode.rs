@@ -17,7 +17,7 @@ use crate::units::{
 };
 
 /// Size of an inode's inline area, shared by content and extended attributes.
-pub const AREA: usize = 3840;
+pub const INLINE_AREA: usize = 3840;
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 const MODE_MAX: u32 = 0o7777;
@@ -67,7 +67,7 @@ raw! {
         children_births: U64,
         depth: U32,
         reserved3: U32 = zero,
-        area: [u8; AREA],
+        area: [u8; INLINE_AREA],
     }
 }
 
@@ -158,7 +158,7 @@ impl Inode {
 
     /// Whether content and extended attributes fit.
     pub fn fits(&self) -> bool {
-        self.area_used() <= AREA
+        self.area_used() <= INLINE_AREA
     }
 
     /// Decodes the inode at `at`.
@@ -227,7 +227,7 @@ impl Inode {
         assert_valid("inode", self.check());
         let fields =
             HeaderFields { volume, address: at.0, version: self.version, owner: self.owner };
-        let mut area = Vec::with_capacity(AREA);
+        let mut area = Vec::with_capacity(INLINE_AREA);
         self.content.encode(&mut area);
         self.xattrs.encode(&mut area);
         encode_with(fields, |raw: &mut RawInode| {
@@ -488,17 +488,17 @@ mod tests {
             xattrs: Tree::Root(BlockNo(7000)),
             ..samples::directory()
         };
-        let full = file(AREA - 8);
-        assert!(full.fits() && full.area_used() == AREA);
+        let full = file(INLINE_AREA - 8);
+        assert!(full.fits() && full.area_used() == INLINE_AREA);
         let decoded = Inode::decode(full.encode(VOLUME, AT_BLOCK).as_slice(), VOLUME, AT_BLOCK);
         assert_eq!(decoded, Ok(full));
-        assert!(!file(AREA - 7).fits());
+        assert!(!file(INLINE_AREA - 7).fits());
     }
 
     #[test]
     #[should_panic(expected = "fit into an inode")]
     fn content_that_does_not_fit_is_not_written() {
-        let content = Content::Bytes(vec![0; AREA + 1]);
+        let content = Content::Bytes(vec![0; INLINE_AREA + 1]);
         Inode { content, ..samples::symlink() }.encode(VOLUME, AT_BLOCK);
     }
 

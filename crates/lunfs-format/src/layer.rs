@@ -69,7 +69,7 @@ pub struct Layer {
 
 impl Layer {
     /// Adds `child` to the XOR sums or removes it. The caller adjusts `children`.
-    pub fn combine(&mut self, child: LayerRef) {
+    pub fn toggle_child(&mut self, child: LayerRef) {
         self.children_addresses ^= child.addr.0;
         self.children_births ^= child.birth;
     }
@@ -179,10 +179,10 @@ mod tests {
     fn the_xor_sums_identify_an_only_child() {
         let [a, b] = [7, 9].map(|n| LayerRef { addr: BlockNo(n * 100), birth: n });
         let mut layer = Layer { children: 2, ..Layer::default() };
-        layer.combine(a);
-        layer.combine(b);
+        layer.toggle_child(a);
+        layer.toggle_child(b);
         assert_eq!(layer.only_child(), None);
-        layer.combine(a);
+        layer.toggle_child(a);
         layer.children = 1;
         assert_eq!(layer.only_child(), Some(b));
     }

@@ -47,7 +47,7 @@ pub use geometry::{
 pub use group::{Bitmap, Group};
 pub use header::{Header, kind, kind_of, peek_header};
 pub use heartbeat::{ClaimFailure, Heartbeat, HeartbeatState};
-pub use inode::{AREA, EntryValue, FileKind, Inode};
+pub use inode::{EntryValue, FileKind, INLINE_AREA, Inode};
 pub use journal::{ENTRIES_PER_HEAD, JournalHeader, RecordEntry, RecordHead, chain};
 pub use layer::{Layer, LayerRef, Snapshot};
 pub use lock::{Lock, LockMode, LockObject, Lvb};
@@ -58,7 +58,7 @@ pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, Range
 pub use signature::SIGNATURE;
 pub use superblock::{COMPAT_SERIALS, SUPERBLOCK_COPIES, Superblock, Timing};
 pub use units::{
-    BLOCK, Block, BlockNo, Holder, Incarnation, RECORD, Record, SIZE_MAX, SlotNo, Timestamp,
+    BLOCK, Block, BlockNo, Holder, Incarnation, SECTOR, SIZE_MAX, Sector, SlotNo, Timestamp,
     Version, VolumeId,
 };
 

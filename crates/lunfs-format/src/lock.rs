@@ -10,7 +10,7 @@ use crate::error::{DecodeError, assert_valid, require};
 use crate::geometry::is_slot;
 use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
 use crate::schema::{Layout, numbered, raw};
-use crate::units::{BlockNo, Holder, Incarnation, RECORD, Record, SlotNo, Version, VolumeId};
+use crate::units::{BlockNo, Holder, Incarnation, SECTOR, Sector, SlotNo, Version, VolumeId};
 
 raw! {
     RawLock, LAYOUT, "Lock" {
@@ -30,7 +30,7 @@ raw! {
     }
 }
 
-const _: () = assert!(size_of::<RawLock>() == RECORD);
+const _: () = assert!(size_of::<RawLock>() == SECTOR);
 
 impl Structure for RawLock {
     const KIND: u16 = kind::LOCK;
@@ -139,7 +139,7 @@ impl Lock {
     ///
     /// # Panics
     /// If `decode` would reject the result.
-    pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Record> {
+    pub fn encode(&self, volume: VolumeId, at: BlockNo) -> Box<Sector> {
         assert_valid("lock", self.check());
         let fields =
             HeaderFields { volume, address: at.0, version: self.generation, owner: BlockNo(0) };

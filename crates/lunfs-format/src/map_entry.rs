@@ -30,7 +30,7 @@ pub struct MapEntry {
     /// Blocks that are not valid read as zeroes instead of falling through to the backing layer.
     pub zero: bool,
     /// Length of the run in blocks: 1 to 64.
-    pub grains: u8,
+    pub blocks: u8,
     /// Bit i is set if block i of the extent is valid in the run.
     pub mask: u64,
 }
@@ -44,7 +44,7 @@ impl MapEntry {
         assert_valid("map entry", self.check());
         let low = self.block.unwrap_or_default().0
             | u64::from(self.zero) << ZERO_BIT
-            | u64::from(self.grains - 1) << LENGTH_BIT;
+            | u64::from(self.blocks - 1) << LENGTH_BIT;
         (u128::from(low) | u128::from(self.mask) << 64).to_le_bytes()
     }
 
@@ -62,7 +62,7 @@ impl MapEntry {
         let entry = MapEntry {
             block: (block != 0).then_some(BlockNo(block)),
             zero: low >> ZERO_BIT & 1 != 0,
-            grains: (low >> LENGTH_BIT) as u8 + 1,
+            blocks: (low >> LENGTH_BIT) as u8 + 1,
             mask: (bits >> 64) as u64,
         };
         entry.check()?;
@@ -70,11 +70,11 @@ impl MapEntry {
     }
 
     fn check(&self) -> Result<(), DecodeError> {
-        require((1..=64).contains(&self.grains), "blocks", self.grains)?;
+        require((1..=64).contains(&self.blocks), "blocks", self.blocks)?;
         let valid_max = match self.block {
             Some(block) => {
                 require(block.0 != 0 && block.0 < 1 << ZERO_BIT, "block", block.0)?;
-                u64::MAX >> (64 - u32::from(self.grains))
+                u64::MAX >> (64 - u32::from(self.blocks))
             }
             None => 0,
         };
@@ -88,7 +88,7 @@ mod tests {
     use crate::samples;
     use crate::testing::Random;
 
-    const HOLE: MapEntry = MapEntry { block: None, zero: false, grains: 1, mask: 0 };
+    const HOLE: MapEntry = MapEntry { block: None, zero: false, blocks: 1, mask: 0 };
 
     fn bits(entry: &MapEntry) -> u128 {
         u128::from_le_bytes(entry.encode())
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn round_trips() {
-        for entry in [samples::map_entry(), HOLE, MapEntry { zero: true, grains: 64, ..HOLE }] {
+        for entry in [samples::map_entry(), HOLE, MapEntry { zero: true, blocks: 64, ..HOLE }] {
             assert_eq!(MapEntry::decode(&entry.encode()), Ok(entry));
         }
     }
@@ -126,13 +126,13 @@ mod tests {
     #[test]
     fn a_block_outside_the_run_is_never_valid() {
         let bad_mask = |mask| Err(DecodeError::BadField { field: "mask", value: mask });
-        let run = MapEntry { block: Some(BlockNo(1)), zero: false, grains: 3, mask: 0 };
+        let run = MapEntry { block: Some(BlockNo(1)), zero: false, blocks: 3, mask: 0 };
         for mask in 0..8 {
             assert!(MapEntry::decode(&MapEntry { mask, ..run }.encode()).is_ok());
         }
         assert_eq!(decode(bits(&run) | 1 << (64 + 3)), bad_mask(8));
         assert_eq!(decode(1 << 64), bad_mask(1));
-        let whole = MapEntry { grains: 64, mask: u64::MAX, ..run };
+        let whole = MapEntry { blocks: 64, mask: u64::MAX, ..run };
         assert_eq!(MapEntry::decode(&whole.encode()), Ok(whole));
     }
 
@@ -150,6 +150,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "refusing to write an invalid map entry: blocks must not be 0")]
     fn an_empty_run_is_not_written() {
-        MapEntry { grains: 0, ..HOLE }.encode();
+        MapEntry { blocks: 0, ..HOLE }.encode();
     }
 }

@@ -5,14 +5,14 @@ use std::fmt;
 /// Size of a block in bytes.
 pub const BLOCK: usize = 4096;
 /// Size of a sector structure (heartbeat, doorbell, lock) in bytes.
-pub const RECORD: usize = 512;
+pub const SECTOR: usize = 512;
 /// Maximum file size in bytes, and maximum number of directory entries.
 pub const SIZE_MAX: u64 = 1 << 56;
 
 /// The bytes of a metadata block.
 pub type Block = [u8; BLOCK];
 /// The bytes of a sector structure.
-pub type Record = [u8; RECORD];
+pub type Sector = [u8; SECTOR];
 
 /// The number of a block, counted from the start of the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -7,7 +7,7 @@
 //!         action   flags     region     one     other
 //! ```
 
-use lunfs_format::{BLOCK, Lock, Lvb, RECORD, VolumeId, layout, peek_header, stored_checksum};
+use lunfs_format::{BLOCK, Lock, Lvb, SECTOR, VolumeId, layout, peek_header, stored_checksum};
 
 use crate::history::{History, Region};
 use crate::input::Choices;
@@ -129,7 +129,7 @@ fn change(
         5 => bytes_of(image, region).fill(0),
         6 => {
             // A torn write: the tail is from an earlier snapshot.
-            let keep = RECORD * (1 + usize::from(other) % 7).min(region.len / RECORD);
+            let keep = SECTOR * (1 + usize::from(other) % 7).min(region.len / SECTOR);
             let old = slice_of(past, region)[keep.min(region.len)..].to_vec();
             bytes_of(image, region)[keep.min(region.len)..].copy_from_slice(&old);
         }
@@ -252,8 +252,8 @@ fn forge(image: &mut Image, volume: VolumeId, region: Region, flags: u8) {
     }
     let at = lunfs_format::BlockNo(region.block.0 - 1);
     let Ok(header) = peek_header(slice_of(image, region)) else { return };
-    let Ok(mut lock) = Lock::decode(&image.block(at)[..RECORD], volume, at) else { return };
+    let Ok(mut lock) = Lock::decode(&image.block(at)[..SECTOR], volume, at) else { return };
     let checksum = stored_checksum(slice_of(image, region));
     lock.lvb = Lvb { version: header.version, checksum };
-    image.block_mut(at)[..RECORD].copy_from_slice(&lock.encode(volume, at)[..]);
+    image.block_mut(at)[..SECTOR].copy_from_slice(&lock.encode(volume, at)[..]);
 }

@@ -7,7 +7,7 @@
 
 use lunfs_format::{
     Acl, BLOCK, BlockNo, Doorbell, EntryValue, Group, Heartbeat, Inode, JournalHeader, LayerRef,
-    Lock, MapEntry, NodeBlock, Opener, RECORD, RangeLock, RecordHead, SlotNo, Snapshot, Superblock,
+    Lock, MapEntry, NodeBlock, Opener, RangeLock, RecordHead, SECTOR, SlotNo, Snapshot, Superblock,
     VolumeId, kind, kind_of, peek_header,
 };
 
@@ -52,7 +52,7 @@ fn assert_round_trip(found: &[u8], written: &[u8]) {
 }
 
 pub fn header(input: &[u8]) {
-    for (kind, len) in [(kind::NODE, BLOCK), (kind::LOCK, RECORD)] {
+    for (kind, len) in [(kind::NODE, BLOCK), (kind::LOCK, SECTOR)] {
         let bytes = prepared(input, len, kind, AT.0);
         if let Ok(header) = peek_header(&bytes) {
             assert_eq!(kind_of(&bytes), Some(header.kind));
@@ -80,7 +80,7 @@ pub fn superblock_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn heartbeat(input: &[u8]) {
-    let bytes = prepared(input, RECORD, kind::HEARTBEAT, HEARTBEAT_ADDRESS);
+    let bytes = prepared(input, SECTOR, kind::HEARTBEAT, HEARTBEAT_ADDRESS);
     if let Ok(value) = Heartbeat::decode(&bytes, VOLUME, SLOT) {
         assert_round_trip(&bytes, &value.encode(VOLUME)[..]);
     }
@@ -91,7 +91,7 @@ pub fn heartbeat_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn doorbell(input: &[u8]) {
-    let bytes = prepared(input, RECORD, kind::DOORBELL, BELL_ADDRESS);
+    let bytes = prepared(input, SECTOR, kind::DOORBELL, BELL_ADDRESS);
     if let Ok(value) = Doorbell::decode(&bytes, VOLUME, SLOT, ENTRY) {
         assert_round_trip(&bytes, &value.encode(VOLUME, SLOT, ENTRY)[..]);
     }
@@ -102,7 +102,7 @@ pub fn doorbell_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn lock(input: &[u8]) {
-    let bytes = prepared(input, RECORD, kind::LOCK, AT.0);
+    let bytes = prepared(input, SECTOR, kind::LOCK, AT.0);
     if let Ok(value) = Lock::decode(&bytes, VOLUME, AT) {
         assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
     }

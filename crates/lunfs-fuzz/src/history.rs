@@ -14,11 +14,11 @@ use std::rc::Rc;
 
 use futures_util::future::{Either, LocalBoxFuture, join, join_all, select};
 use lunfs_core::{
-    Access, Fallocate, FileId, FileKind, FormatOptions, New, RenameMode, StopReason, Volume,
+    Access, Fallocate, FileId, FileKind, FormatOptions, NewFile, RenameMode, StopReason, Volume,
     XattrMode, format_volume,
 };
 use lunfs_format::{
-    BlockNo, HEARTBEAT_START, INIT_LIMIT_LOCK, RECORD, RENAME_LOCK, SUPERBLOCK_COPIES, Sizes,
+    BlockNo, HEARTBEAT_START, INIT_LIMIT_LOCK, RENAME_LOCK, SECTOR, SUPERBLOCK_COPIES, Sizes,
     Superblock, Timing,
 };
 
@@ -29,7 +29,6 @@ const GROUPS: usize = 7;
 const GROUP_BLOCKS: usize = 1024;
 /// Slots whose sectors may be damaged.
 const SLOTS: u64 = 6;
-const SECTOR: usize = 512;
 /// The common owner tag of all disk data, which clones share.
 pub const DISKS: FileId = FileId { addr: BlockNo(0), birth: 0 };
 /// Bytes of a disk: six extents.
@@ -90,9 +89,9 @@ pub async fn while_serving<T>(hosts: &mut [&mut Host], scenario: impl Future<Out
 }
 
 /// Attributes of a new file.
-pub fn new(kind: FileKind) -> New {
+pub fn new(kind: FileKind) -> NewFile {
     let target = if kind == FileKind::Symlink { b"d/f1".to_vec() } else { Vec::new() };
-    New { kind, mode: 0o644, umask: 0, uid: 1, gid: 2, rdev: 0, target }
+    NewFile { kind, mode: 0o644, umask: 0, uid: 1, gid: 2, rdev: 0, target }
 }
 
 /// Data whose sectors are tagged with their file and offset.
@@ -139,7 +138,7 @@ fn journal(world: &World, slot: u64) -> Option<u64> {
     let bytes = image.block(HEARTBEAT_START.plus(slot));
     let slot = lunfs_format::SlotNo(u32::try_from(slot).ok()?);
     let heartbeat =
-        lunfs_format::Heartbeat::decode(&bytes[..RECORD], superblock.volume, slot).ok()?;
+        lunfs_format::Heartbeat::decode(&bytes[..SECTOR], superblock.volume, slot).ok()?;
     superblock.geometry().group_of(heartbeat.journal?)
 }
 
@@ -149,7 +148,7 @@ fn fixed_regions() -> Vec<Region> {
     let whole = blocks.map(|block| Region { block, offset: 0, len: lunfs_format::BLOCK });
     let slots = (0..SLOTS).flat_map(|slot| {
         let block = HEARTBEAT_START.plus(slot);
-        (0..8).map(move |record| Region { block, offset: record * RECORD, len: RECORD })
+        (0..8).map(move |record| Region { block, offset: record * SECTOR, len: SECTOR })
     });
     whole.chain(slots).collect()
 }
@@ -208,9 +207,9 @@ async fn scenario(world: &World) -> (Superblock, Vec<Image>) {
 }
 
 async fn make(v: &Volume, dir: FileId, name: &str, len: usize) -> FileId {
-    let made = v.create(dir, name.as_bytes(), new(FileKind::File)).await.expect("create");
+    let made = v.dirs.create(dir, name.as_bytes(), new(FileKind::File)).await.expect("create");
     if len > 0 {
-        v.write(made.id, 0, tagged(made.id, 0, len)).await.expect("write");
+        v.data.write(made.id, 0, tagged(made.id, 0, len)).await.expect("write");
     }
     made.id
 }
@@ -225,42 +224,43 @@ async fn files_of_a(v: &Volume) {
     let sparse = make(v, root, "sparse", 0).await;
     for block in [0u64, 3, 9] {
         let at = block * 262_144 + 4096;
-        v.write(sparse, at, tagged(sparse, at, 4096)).await.expect("write");
-        v.fsync(sparse).await.expect("fsync");
+        v.data.write(sparse, at, tagged(sparse, at, 4096)).await.expect("write");
+        v.data.fsync(sparse).await.expect("fsync");
     }
-    v.create(root, b"link", new(FileKind::Symlink)).await.expect("makes a link");
-    v.create(root, b"pipe", new(FileKind::Fifo)).await.expect("makes a pipe");
-    let d = v.create(root, b"d", new(FileKind::Directory)).await.expect("makes a directory").id;
+    v.dirs.create(root, b"link", new(FileKind::Symlink)).await.expect("makes a link");
+    v.dirs.create(root, b"pipe", new(FileKind::Fifo)).await.expect("makes a pipe");
+    let d =
+        v.dirs.create(root, b"d", new(FileKind::Directory)).await.expect("makes a directory").id;
     let f1 = make(v, d, "f1", 5000 - 5000 % SECTOR).await;
     for n in 0..70 {
         let name = format!("a-rather-long-name-so-that-few-fit-into-one-node-{n:04}");
-        v.link(f1, d, name.as_bytes()).await.expect("link");
+        v.dirs.link(f1, d, name.as_bytes()).await.expect("link");
     }
-    v.set_xattr(small, b"user.a", &[1; 300], XattrMode::Any).await.expect("set_xattr");
-    v.set_xattr(small, b"user.b", &[2; 6000], XattrMode::Any).await.expect("set_xattr");
+    v.files.set_xattr(small, b"user.a", &[1; 300], XattrMode::Any).await.expect("set_xattr");
+    v.files.set_xattr(small, b"user.b", &[2; 6000], XattrMode::Any).await.expect("set_xattr");
     disks_of_a(v).await;
     v.sync().await.expect("sync");
 }
 
 async fn write_disk(v: &Volume, id: FileId, at: u64, len: usize) {
-    v.write(id, at, tagged(DISKS, at, len)).await.expect("write");
+    v.data.write(id, at, tagged(DISKS, at, len)).await.expect("write");
 }
 
 async fn clone(v: &Volume, source: FileId, snapshot: Option<&[u8]>, name: &[u8]) -> FileId {
-    let made = v.clone_disk((source, snapshot), v.root(), name, new(FileKind::File));
+    let made = v.disks.clone_disk((source, snapshot), v.root(), name, new(FileKind::File));
     made.await.expect("clones").id
 }
 
 /// A disk with two snapshots, and a clone of one of them.
 async fn disks_of_a(v: &Volume) {
     let root = v.root();
-    let made = v.create_disk(root, b"disk", new(FileKind::File), DISK).await;
+    let made = v.disks.create_disk(root, b"disk", new(FileKind::File), DISK).await;
     let disk = made.expect("makes a disk").id;
     write_disk(v, disk, 4096, 30_208).await;
-    v.snapshot(disk, b"one").await.expect("snapshot");
+    v.disks.snapshot(disk, b"one").await.expect("snapshot");
     write_disk(v, disk, 1 << 18, 20_480).await;
-    v.fallocate(disk, 0, 8192, Fallocate::PunchHole).await.expect("fallocate");
-    v.snapshot(disk, b"two").await.expect("snapshot");
+    v.data.fallocate(disk, 0, 8192, Fallocate::PunchHole).await.expect("fallocate");
+    v.disks.snapshot(disk, b"two").await.expect("snapshot");
     write_disk(v, disk, 8192, 4608).await;
     let copy = clone(v, disk, Some(b"one"), b"copy").await;
     write_disk(v, copy, 3 << 18, 4096).await;
@@ -268,32 +268,33 @@ async fn disks_of_a(v: &Volume) {
 
 /// A second host truncates and snapshots the disk.
 async fn disks_of_b(v: &Volume) {
-    let disk = v.lookup(v.root(), b"disk").await.expect("lookup").id;
+    let disk = v.dirs.lookup(v.root(), b"disk").await.expect("lookup").id;
     let size = |size| lunfs_core::SetAttr { size: Some(size), ..Default::default() };
-    v.setattr(disk, size(DISK - 100_352)).await.expect("setattr");
-    v.snapshot(disk, b"cut").await.expect("snapshot");
-    v.setattr(disk, size(DISK)).await.expect("setattr");
+    v.files.setattr(disk, size(DISK - 100_352)).await.expect("setattr");
+    v.disks.snapshot(disk, b"cut").await.expect("snapshot");
+    v.files.setattr(disk, size(DISK)).await.expect("setattr");
     write_disk(v, disk, 2 << 18, 12_288).await;
 }
 
 /// Transfers locks, and frees and reuses runs.
 async fn work_of_b(a: &Volume, b: &Volume) {
     let root = b.root();
-    let small = b.lookup(root, b"small").await.expect("lookup").id;
-    b.write(small, 4096, tagged(small, 4096, 8192)).await.expect("write");
-    let large = b.lookup(root, b"large").await.expect("lookup").id;
-    b.setattr(large, lunfs_core::SetAttr { size: Some(80 * 1024), ..Default::default() })
+    let small = b.dirs.lookup(root, b"small").await.expect("lookup").id;
+    b.data.write(small, 4096, tagged(small, 4096, 8192)).await.expect("write");
+    let large = b.dirs.lookup(root, b"large").await.expect("lookup").id;
+    b.files
+        .setattr(large, lunfs_core::SetAttr { size: Some(80 * 1024), ..Default::default() })
         .await
         .expect("setattr");
-    b.fallocate(large, 8192, 16384, Fallocate::PunchHole).await.expect("fallocate");
-    let mine = b.create(root, b"of-b", new(FileKind::Directory)).await.expect("create").id;
+    b.data.fallocate(large, 8192, 16384, Fallocate::PunchHole).await.expect("fallocate");
+    let mine = b.dirs.create(root, b"of-b", new(FileKind::Directory)).await.expect("create").id;
     make(b, mine, "first", 70 * 1024).await;
     make(b, mine, "second", 2048).await;
-    b.rename(root, b"inline", mine, b"moved", RenameMode::Replace).await.expect("rename");
+    b.dirs.rename(root, b"inline", mine, b"moved", RenameMode::Replace).await.expect("rename");
     disks_of_b(b).await;
     b.sync().await.expect("sync");
-    let attr = a.lookup(root, b"small").await.expect("lookup");
-    assert_eq!(a.read(attr.id, 4096, 512).await.expect("read"), tagged(attr.id, 4096, 512));
+    let attr = a.dirs.lookup(root, b"small").await.expect("lookup");
+    assert_eq!(a.data.read(attr.id, 4096, 512).await.expect("read"), tagged(attr.id, 4096, 512));
     a.sync().await.expect("sync");
 }
 
@@ -301,40 +302,40 @@ async fn work_of_b(a: &Volume, b: &Volume) {
 async fn last_work_of_a(v: &Volume) {
     let root = v.root();
     let gone = make(v, root, "gone", 70 * 1024).await;
-    v.open(gone, Access::Write).await.expect("open");
+    v.files.open(gone, Access::Write).await.expect("open");
     v.sync().await.expect("sync");
-    v.unlink(root, b"gone").await.expect("unlink");
-    let d = v.lookup(root, b"d").await.expect("lookup").id;
+    v.dirs.unlink(root, b"gone").await.expect("unlink");
+    let d = v.dirs.lookup(root, b"d").await.expect("lookup").id;
     for n in 0..20 {
         let name = format!("a-rather-long-name-so-that-few-fit-into-one-node-{n:04}");
-        v.unlink(d, name.as_bytes()).await.expect("unlink");
+        v.dirs.unlink(d, name.as_bytes()).await.expect("unlink");
     }
     make(v, d, "last-of-a", 4096).await;
     v.sync().await.expect("sync");
 }
 
 async fn last_work_of_b(w: &Volume) {
-    let mine = w.lookup(w.root(), b"of-b").await.expect("lookup").id;
+    let mine = w.dirs.lookup(w.root(), b"of-b").await.expect("lookup").id;
     for n in 0..5 {
         let made = make(w, mine, &format!("late-{n}"), 4096 * (n + 1)).await;
-        w.fsync(made).await.expect("fsync");
+        w.data.fsync(made).await.expect("fsync");
     }
-    w.unlink(mine, b"second").await.expect("unlink");
+    w.dirs.unlink(mine, b"second").await.expect("unlink");
     // Leaves a merge to the recovering host.
-    let disk = w.lookup(w.root(), b"disk").await.expect("lookup").id;
-    w.delete_snapshot(disk, b"two").await.expect("delete_snapshot");
-    w.unlink(w.root(), b"copy").await.expect("unlink");
+    let disk = w.dirs.lookup(w.root(), b"disk").await.expect("lookup").id;
+    w.disks.delete_snapshot(disk, b"two").await.expect("delete_snapshot");
+    w.dirs.unlink(w.root(), b"copy").await.expect("unlink");
     w.sync().await.expect("sync");
 }
 
 /// Recovers both dead hosts and verifies their synced files.
 async fn work_of_c(world: &World, u: &Volume) {
     world.sleep(7000).await;
-    let d = u.lookup(u.root(), b"d").await.expect("lookup").id;
-    u.lookup(d, b"last-of-a").await.expect("synced data survives");
-    let mine = u.lookup(u.root(), b"of-b").await.expect("lookup").id;
-    let late = u.lookup(mine, b"late-4").await.expect("synced data survives").id;
-    u.set_xattr(late, b"user.c", b"c", XattrMode::Any).await.expect("set_xattr");
+    let d = u.dirs.lookup(u.root(), b"d").await.expect("lookup").id;
+    u.dirs.lookup(d, b"last-of-a").await.expect("synced data survives");
+    let mine = u.dirs.lookup(u.root(), b"of-b").await.expect("lookup").id;
+    let late = u.dirs.lookup(mine, b"late-4").await.expect("synced data survives").id;
+    u.files.set_xattr(late, b"user.c", b"c", XattrMode::Any).await.expect("set_xattr");
     u.sync().await.expect("sync");
     world.sleep(6000).await;
 }
@@ -342,16 +343,16 @@ async fn work_of_c(world: &World, u: &Volume) {
 /// Leaves records that are not checkpointed.
 async fn work_of_d(x: &Volume) {
     let root = x.root();
-    let mine = x.create(root, b"of-d", new(FileKind::Directory)).await.expect("create").id;
+    let mine = x.dirs.create(root, b"of-d", new(FileKind::Directory)).await.expect("create").id;
     for n in 0..12 {
         let made = make(x, mine, &format!("f{n}"), 512 * (n % 5) * 9).await;
-        x.fsync(made).await.expect("fsync");
+        x.data.fsync(made).await.expect("fsync");
     }
-    let large = x.lookup(root, b"large").await.expect("lookup").id;
-    x.append(large, tagged(large, 80 * 1024, 40 * 1024)).await.expect("appends");
-    x.rename(mine, b"f3", root, b"f3", RenameMode::Replace).await.expect("rename");
-    x.unlink(mine, b"f4").await.expect("unlink");
-    let disk = x.lookup(root, b"disk").await.expect("lookup").id;
+    let large = x.dirs.lookup(root, b"large").await.expect("lookup").id;
+    x.data.append(large, tagged(large, 80 * 1024, 40 * 1024)).await.expect("appends");
+    x.dirs.rename(mine, b"f3", root, b"f3", RenameMode::Replace).await.expect("rename");
+    x.dirs.unlink(mine, b"f4").await.expect("unlink");
+    let disk = x.dirs.lookup(root, b"disk").await.expect("lookup").id;
     let late = clone(x, disk, None, b"late").await;
     write_disk(x, late, 4096, 4096).await;
     write_disk(x, disk, 5 << 18, 4096).await;

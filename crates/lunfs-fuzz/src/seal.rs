@@ -1,13 +1,13 @@
 //! Valid checksums for damaged bytes, so that damage gets past the decoders.
 
-use lunfs_format::{BLOCK, RECORD, kind, kind_of};
+use lunfs_format::{BLOCK, SECTOR, kind, kind_of};
 
 const MAGIC: &[u8; 4] = b"LNFS";
 
 /// The length of the structure that starts here: a sector or a block.
 pub fn length(bytes: &[u8]) -> usize {
     match kind_of(bytes) {
-        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD.min(bytes.len()),
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => SECTOR.min(bytes.len()),
         _ => BLOCK.min(bytes.len()),
     }
 }

@@ -7,8 +7,8 @@ use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use lunfs_core::{
-    Access, Attr, DirEntry, Fallocate, FileId, FileKind, Moment, RenameMode, Seek, SetAttr, Volume,
-    XattrMode,
+    Access, Attr, DirEntry, DiskVersion, Fallocate, FileId, FileKind, RenameMode, Seek, SetAttr,
+    Volume, XattrMode,
 };
 use lunfs_format::{BLOCK, BlockNo};
 use lunfs_testkit::{Event, Op, Stage};
@@ -120,7 +120,7 @@ impl Session<'_> {
     /// Reads the tree breadth-first and returns the entries with their directories.
     async fn walk(&mut self) -> Result<Vec<(FileId, DirEntry)>, TimedOut> {
         let v = self.volume;
-        self.within("space", v.space()).await?;
+        self.within("space", v.store.space()).await?;
         let mut found = Vec::new();
         let mut dirs = vec![v.root()];
         let mut seen = BTreeSet::new();
@@ -131,7 +131,7 @@ impl Session<'_> {
                 if found.len() >= OBJECTS_MAX {
                     return Ok(found);
                 }
-                let attr = self.within("lookup", v.lookup(dir, &entry.name)).await?;
+                let attr = self.within("lookup", v.dirs.lookup(dir, &entry.name)).await?;
                 if let Some(attr) = attr.filter(|attr| seen.insert(attr.id)) {
                     self.inspect(&attr).await?;
                     if attr.kind == FileKind::Directory {
@@ -148,7 +148,7 @@ impl Session<'_> {
         let mut names: Vec<DirEntry> = Vec::new();
         let mut after = 0;
         while names.len() < ENTRIES_MAX {
-            let page = self.within("readdir", self.volume.readdir(dir, after, 32)).await?;
+            let page = self.within("readdir", self.volume.dirs.readdir(dir, after, 32)).await?;
             let Some(page) = page else { break };
             let Some(last) = page.last() else { break };
             assert!(last.cookie > after, "the readdir cookie must advance");
@@ -164,13 +164,13 @@ impl Session<'_> {
             self.disks.insert(id);
             self.inspect_snapshots(id).await?;
         }
-        if let Some(names) = self.within("listxattr", v.list_xattrs(id)).await? {
+        if let Some(names) = self.within("listxattr", v.files.list_xattrs(id)).await? {
             for name in names.iter().take(8) {
-                self.within("getxattr", v.get_xattr(id, name)).await?;
+                self.within("getxattr", v.files.get_xattr(id, name)).await?;
             }
         }
         match attr.kind {
-            FileKind::Symlink => drop(self.within("readlink", v.readlink(id)).await?),
+            FileKind::Symlink => drop(self.within("readlink", v.dirs.readlink(id)).await?),
             FileKind::File => {
                 self.read(id, 0, READ).await?;
                 if attr.size > READ as u64 {
@@ -178,7 +178,7 @@ impl Session<'_> {
                     self.read(id, end, 140_000).await?;
                 }
                 for whence in [Seek::Data, Seek::Hole] {
-                    self.within("seek", v.seek(id, 5000, whence)).await?;
+                    self.within("seek", v.data.seek(id, 5000, whence)).await?;
                 }
             }
             _ => {}
@@ -187,26 +187,26 @@ impl Session<'_> {
     }
 
     async fn inspect_snapshots(&mut self, disk: FileId) -> Result<(), TimedOut> {
-        let found = self.within("list snapshots", self.volume.snapshots(disk)).await?;
+        let found = self.within("list snapshots", self.volume.disks.snapshots(disk)).await?;
         for snapshot in found.iter().flatten().take(8) {
-            let contents = self.volume.read_snapshot(disk, &snapshot.name, 0, READ);
+            let contents = self.volume.disks.read_snapshot(disk, &snapshot.name, 0, READ);
             if let Some(bytes) = self.within("read a snapshot", contents).await? {
                 self.found.contents(DISKS, 0, &bytes);
             }
         }
-        let now = Moment { disk, snapshot: None };
+        let now = DiskVersion { disk, snapshot: None };
         if let Some(first) = found.iter().flatten().next() {
-            let changes = self.volume.changes((disk, &first.name), now, 0);
+            let changes = self.volume.disks.changes((disk, &first.name), now, 0);
             self.within("compare with a snapshot", changes).await?;
         }
-        self.within("map", self.volume.map(now, 0)).await?;
-        self.within("count the space of a disk", self.volume.disk_space(disk)).await?;
+        self.within("map", self.volume.disks.map(now, 0)).await?;
+        self.within("count the space of a disk", self.volume.disks.disk_space(disk)).await?;
         Ok(())
     }
 
     async fn read(&mut self, id: FileId, at: u64, len: usize) -> Result<(), TimedOut> {
         self.world.lun.start_log();
-        let bytes = self.within("read", self.volume.read(id, at, len)).await?;
+        let bytes = self.within("read", self.volume.data.read(id, at, len)).await?;
         let blocks = blocks_read(&self.world.lun.take_log());
         if let Some(bytes) = bytes {
             let owner = self.owner(id);
@@ -227,60 +227,62 @@ impl Session<'_> {
         let bytes = tagged(self.owner(id), 0, 9 * 1024);
         let moved = format!("moved-{n}").into_bytes();
         let size = |size| SetAttr { size: Some(size), ..SetAttr::default() };
-        self.within("open", v.open(id, Access::Write)).await?;
+        self.within("open", v.files.open(id, Access::Write)).await?;
         match entry.kind {
             FileKind::File => {
                 if self.disks.contains(&id) {
                     self.change_snapshots(id, n).await?;
                 }
-                self.within("write", v.write(id, 0, bytes)).await?;
+                self.within("write", v.data.write(id, 0, bytes)).await?;
                 match n % 4 {
-                    0 => drop(self.within("append", v.append(id, vec![0; 9000])).await?),
+                    0 => drop(self.within("append", v.data.append(id, vec![0; 9000])).await?),
                     1 => {
-                        self.within("cut", v.setattr(id, size(3000))).await?;
+                        self.within("cut", v.files.setattr(id, size(3000))).await?;
                     }
                     2 => {
-                        let punch = v.fallocate(id, 1024, 300_032, Fallocate::PunchHole);
+                        let punch = v.data.fallocate(id, 1024, 300_032, Fallocate::PunchHole);
                         self.within("punch", punch).await?;
                     }
                     _ => {
                         let mode = Fallocate::Allocate { keep_size: false };
-                        self.within("allocate", v.fallocate(id, 0, 600_000, mode)).await?;
+                        self.within("allocate", v.data.fallocate(id, 0, 600_000, mode)).await?;
                     }
                 }
-                self.within("fsync", v.fsync(id)).await?;
-                self.within("link", v.link(id, root, format!("link-{n}").as_bytes())).await?;
+                self.within("fsync", v.data.fsync(id)).await?;
+                self.within("link", v.dirs.link(id, root, format!("link-{n}").as_bytes())).await?;
             }
             FileKind::Directory => {
-                let made = v.create(id, b"fresh", new(FileKind::Directory));
+                let made = v.dirs.create(id, b"fresh", new(FileKind::Directory));
                 self.within("mkdir", made).await?;
             }
             _ => {}
         }
-        self.within("setxattr", v.set_xattr(id, b"user.z", &[7; 900], XattrMode::Any)).await?;
+        self.within("setxattr", v.files.set_xattr(id, b"user.z", &[7; 900], XattrMode::Any))
+            .await?;
         let mode = if n.is_multiple_of(3) { RenameMode::Exchange } else { RenameMode::Replace };
-        self.within("rename", v.rename(dir, &entry.name, root, &moved, mode)).await?;
+        self.within("rename", v.dirs.rename(dir, &entry.name, root, &moved, mode)).await?;
         if n % 3 == 1 {
-            self.within("unlink", v.unlink(root, &moved)).await?;
-            self.within("rmdir", v.rmdir(root, &moved)).await?;
+            self.within("unlink", v.dirs.unlink(root, &moved)).await?;
+            self.within("rmdir", v.dirs.rmdir(root, &moved)).await?;
         }
-        v.close(id, Access::Write);
+        v.files.close(id, Access::Write);
         Ok(())
     }
 
     /// Deletes and creates a snapshot, rolls back, and clones.
     async fn change_snapshots(&mut self, disk: FileId, n: usize) -> Result<(), TimedOut> {
         let v = self.volume;
-        let found = self.within("list snapshots", v.snapshots(disk)).await?.unwrap_or_default();
+        let found =
+            self.within("list snapshots", v.disks.snapshots(disk)).await?.unwrap_or_default();
         if let Some(first) = found.first() {
-            self.within("delete a snapshot", v.delete_snapshot(disk, &first.name)).await?;
+            self.within("delete a snapshot", v.disks.delete_snapshot(disk, &first.name)).await?;
         }
-        self.within("snapshot", v.snapshot(disk, b"fresh")).await?;
+        self.within("snapshot", v.disks.snapshot(disk, b"fresh")).await?;
         if let Some(last) = found.last() {
-            self.within("roll back", v.rollback(disk, &last.name)).await?;
+            self.within("roll back", v.disks.rollback(disk, &last.name)).await?;
         }
         let (name, kind) = (format!("clone-{n}").into_bytes(), new(FileKind::File));
-        let made = v.clone_disk((disk, Some(b"fresh")), v.root(), &name, kind);
+        let made = v.disks.clone_disk((disk, Some(b"fresh")), v.root(), &name, kind);
         if let Some(made) = self.within("clone", made).await? {
             self.disks.insert(made.id);
         }
@@ -292,12 +294,13 @@ impl Session<'_> {
         let (v, root) = (self.volume, self.volume.root());
         for n in 0..6 {
             let name = format!("made-{n}").into_bytes();
-            let made = self.within("create", v.create(root, &name, new(FileKind::File))).await?;
+            let made =
+                self.within("create", v.dirs.create(root, &name, new(FileKind::File))).await?;
             let Some(made) = made else { continue };
             let bytes = tagged(made.id, 0, 50 * 1024 * n);
-            self.within("write", v.write(made.id, 0, bytes)).await?;
+            self.within("write", v.data.write(made.id, 0, bytes)).await?;
             if n > 3 {
-                self.within("unlink", v.unlink(root, &name)).await?;
+                self.within("unlink", v.dirs.unlink(root, &name)).await?;
             }
         }
         Ok(())

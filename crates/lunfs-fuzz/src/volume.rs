@@ -9,7 +9,7 @@
 //! - A completed repair is not proposed again.
 
 use lunfs_core::check::{Options, Report, check, repair};
-use lunfs_core::{Fallocate, Identity, Kind, Moment, Seek, SetAttr, XattrMode};
+use lunfs_core::{DiskVersion, Fallocate, Identity, Kind, Seek, SetAttr, XattrMode};
 use lunfs_format::{JOURNAL_HEADERS, JOURNAL_RING, kind, peek_header};
 
 use crate::damage::{Damaged, damage};
@@ -205,39 +205,47 @@ async fn request(world: &World, v: &lunfs_core::Volume, choices: &mut Choices<'_
     let root = v.root();
     let names: [&[u8]; 5] = [b"large", b"sparse", b"small", b"empty", b"disk"];
     let name = names[usize::from(choices.byte()) % names.len()];
-    let Ok(attr) = v.lookup(root, name).await else { return };
+    let Ok(attr) = v.dirs.lookup(root, name).await else { return };
     let (action, at, len) = (choices.byte(), number(choices), number(choices));
     let small = usize::try_from(len % 70_000).unwrap_or(0);
     let id = attr.id;
     let keep_size = action & 0x80 != 0;
     let scenario = async {
         match action % 17 {
-            0 => v.read(id, at, usize::try_from(len.min(1 << 20)).unwrap_or(0)).await.map(drop),
-            1 => v.write(id, at, vec![7; small]).await,
-            2 => v.append(id, vec![8; small]).await.map(drop),
-            3 => v.setattr(id, SetAttr { size: Some(at), ..SetAttr::default() }).await.map(drop),
-            4 => v.fallocate(id, at, len, Fallocate::PunchHole).await,
-            5 => v.fallocate(id, at, len, Fallocate::ZeroRange { keep_size }).await,
+            0 => {
+                v.data.read(id, at, usize::try_from(len.min(1 << 20)).unwrap_or(0)).await.map(drop)
+            }
+            1 => v.data.write(id, at, vec![7; small]).await,
+            2 => v.data.append(id, vec![8; small]).await.map(drop),
+            3 => v
+                .files
+                .setattr(id, SetAttr { size: Some(at), ..SetAttr::default() })
+                .await
+                .map(drop),
+            4 => v.data.fallocate(id, at, len, Fallocate::PunchHole).await,
+            5 => v.data.fallocate(id, at, len, Fallocate::ZeroRange { keep_size }).await,
             6 => {
                 // Cap the length, so that one request does not fill the volume.
-                v.fallocate(id, at, len.min(8 << 20), Fallocate::Allocate { keep_size }).await
+                v.data.fallocate(id, at, len.min(8 << 20), Fallocate::Allocate { keep_size }).await
             }
-            7 => v.seek(id, at, if keep_size { Seek::Data } else { Seek::Hole }).await.map(drop),
-            8 => v.readdir(root, at, 40).await.map(drop),
-            9 => v.lookup(root, &vec![b'n'; small % 5000]).await.map(drop),
+            7 => {
+                v.data.seek(id, at, if keep_size { Seek::Data } else { Seek::Hole }).await.map(drop)
+            }
+            8 => v.dirs.readdir(root, at, 40).await.map(drop),
+            9 => v.dirs.lookup(root, &vec![b'n'; small % 5000]).await.map(drop),
             10 => {
                 let (name, value) = (vec![b'x'; usize::from(action)], vec![1; small]);
-                v.set_xattr(id, &name, &value, XattrMode::Any).await
+                v.files.set_xattr(id, &name, &value, XattrMode::Any).await
             }
-            11 => v.read_snapshot(id, b"one", at, small).await.map(drop),
-            12 => v.snapshot(id, &vec![b's'; small % 5000]).await,
+            11 => v.disks.read_snapshot(id, b"one", at, small).await.map(drop),
+            12 => v.disks.snapshot(id, &vec![b's'; small % 5000]).await,
             13 => {
-                let moment = Moment { disk: id, snapshot: keep_size.then_some(&b"one"[..]) };
-                v.changes((id, b"one"), moment, at).await.map(drop)
+                let moment = DiskVersion { disk: id, snapshot: keep_size.then_some(&b"one"[..]) };
+                v.disks.changes((id, b"one"), moment, at).await.map(drop)
             }
-            14 => v.map(Moment { disk: id, snapshot: None }, at).await.map(drop),
-            15 => v.disk_space(id).await.map(drop),
-            _ => v.fsync(id).await,
+            14 => v.disks.map(DiskVersion { disk: id, snapshot: None }, at).await.map(drop),
+            15 => v.disks.disk_space(id).await.map(drop),
+            _ => v.data.fsync(id).await,
         }
     };
     let ended = world.within(60_000, scenario).await.expect("on a sound volume every request ends");

@@ -6,14 +6,14 @@ use std::process::Command;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// Makes the kernel kill the child when the spawning thread exits for any reason.
-pub fn ends_with_us(command: &mut Command) -> &mut Command {
+pub fn kill_on_parent_exit(command: &mut Command) -> &mut Command {
     let pre_exec = || Ok(set_parent_process_death_signal(Some(Signal::KILL))?);
     // SAFETY: between fork and exec this makes one system call, and neither allocates nor locks.
     unsafe { command.pre_exec(pre_exec) }
 }
 
 /// Makes the child ignore SIGHUP until it installs a handler: `logrotate` may send one at any time.
-pub fn survives_hang_up(command: &mut Command) -> &mut Command {
+pub fn ignore_sighup(command: &mut Command) -> &mut Command {
     let pre_exec = || {
         // SAFETY: ignoring a signal changes no memory of this process.
         match unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) } {

@@ -28,11 +28,11 @@ use lunfs_core::{Identity, Overlay};
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo};
 
 use crate::clock::{HostClock, boottime};
-use crate::disk::{Carrier, Source, SourceKind, UringLun};
-use crate::elsewhere::{Elsewhere, hosts_elsewhere};
+use crate::duplicates::{Duplicate, find_duplicate};
 use crate::error::{HostError, Result};
 use crate::fence::may_be_running;
 use crate::heartbeats::Heartbeats;
+use crate::lun::{IoEngine, Source, SourceKind, UringLun};
 use crate::ofd;
 use crate::rng::HostRng;
 
@@ -43,7 +43,7 @@ pub struct OpenCopy {
     /// The copy itself.
     pub source: Arc<Source>,
     /// The I/O engine.
-    pub carrier: Carrier,
+    pub engine: IoEngine,
     /// Its heartbeats, which must not change.
     pub heartbeats: CopiedHeartbeats,
 }
@@ -65,7 +65,7 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
     let heartbeats = CopiedHeartbeats::of(&source)?;
     heartbeats.ensure_no_heartbeats(identity)?;
     let copy = UringLun::start(Arc::clone(&source))?;
-    let carrier = copy.carrier();
+    let carrier = copy.engine();
     let env = Env {
         lun: Rc::new(Overlay::new(Rc::new(copy))),
         fence: Rc::new(OverlayFence::default()),
@@ -73,7 +73,7 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
         rng: Rc::new(HostRng::default()),
     };
     lunfs_core::mark_slots_dead(&env, identity).await.map_err(|e| HostError::new(e.to_string()))?;
-    Ok(OpenCopy { env, source, carrier, heartbeats })
+    Ok(OpenCopy { env, source, engine: carrier, heartbeats })
 }
 
 /// Interval for polling the heartbeats before the mount.
@@ -97,8 +97,8 @@ impl CopiedHeartbeats {
     /// Refuses a volume in use. A host that may be alive is observed for one lease: if it stays
     /// silent that long, it cannot write before its next heartbeat, which ends this mount.
     fn ensure_no_heartbeats(&self, identity: &Identity) -> Result<()> {
-        let original = match hosts_elsewhere(self.heartbeats.source())? {
-            Some(Elsewhere::Copied(hosts)) => hosts,
+        let original = match find_duplicate(self.heartbeats.source())? {
+            Some(Duplicate::Copied(hosts)) => hosts,
             _ => Vec::new(),
         };
         let is_image = self.heartbeats.source().kind() == SourceKind::Image;
@@ -159,12 +159,12 @@ struct OverlayFence {
 }
 
 impl Fence for OverlayFence {
-    fn enter(&self, slot: SlotNo) -> std::result::Result<bool, FenceError> {
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> std::result::Result<bool, FenceError> {
         self.own.set(Some(slot));
         Ok(true)
     }
 
-    fn leave(&self, slot: SlotNo) {
+    fn release_liveness_lock(&self, slot: SlotNo) {
         if self.own.get() == Some(slot) {
             self.own.set(None);
         }
@@ -178,7 +178,7 @@ impl Fence for OverlayFence {
         Box::pin(async { Ok(()) })
     }
 
-    fn ended(&self, _victim: &Heartbeat) -> IoFuture<std::result::Result<(), FenceError>> {
+    fn wait_for_exit(&self, _victim: &Heartbeat) -> IoFuture<std::result::Result<(), FenceError>> {
         Box::pin(async { Ok(()) })
     }
 

@@ -8,7 +8,7 @@ use std::io;
 pub struct HostError {
     message: String,
     source: Option<io::Error>,
-    is_silence: bool,
+    is_timeout: bool,
 }
 
 /// Result of this crate.
@@ -17,22 +17,22 @@ pub type Result<T, E = HostError> = std::result::Result<T, E>;
 impl HostError {
     /// An error that no system call caused.
     pub fn new(message: impl Into<String>) -> HostError {
-        HostError { message: message.into(), source: None, is_silence: false }
+        HostError { message: message.into(), source: None, is_timeout: false }
     }
 
     /// An error that a system call caused.
     pub fn io(message: impl Into<String>, cause: impl Into<io::Error>) -> HostError {
-        HostError { message: message.into(), source: Some(cause.into()), is_silence: false }
+        HostError { message: message.into(), source: Some(cause.into()), is_timeout: false }
     }
 
     /// A peer did not respond in time.
-    pub fn silence(message: impl Into<String>) -> HostError {
-        HostError { message: message.into(), source: None, is_silence: true }
+    pub fn timeout(message: impl Into<String>) -> HostError {
+        HostError { message: message.into(), source: None, is_timeout: true }
     }
 
     /// Whether the operation timed out, which leaves its outcome unknown.
-    pub fn is_silence(&self) -> bool {
-        self.is_silence
+    pub fn is_timeout(&self) -> bool {
+        self.is_timeout
     }
 
     /// The kind of the underlying I/O error, if any.
@@ -41,7 +41,7 @@ impl HostError {
     }
 
     /// The message and its cause on one line.
-    pub fn sentence(&self) -> String {
+    pub fn full_message(&self) -> String {
         match &self.source {
             Some(cause) => format!("{}: {cause}", self.message),
             None => self.message.clone(),

@@ -32,10 +32,10 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::clock::boottime;
-use crate::disk::{Source, SourceKind};
-use crate::elsewhere::duplicate_in_use;
+use crate::duplicates::duplicate_in_use;
 use crate::heartbeats::superblock;
 use crate::identity::process_start;
+use crate::lun::{Source, SourceKind};
 use crate::ofd;
 use crate::rng::random_bytes;
 
@@ -83,20 +83,20 @@ impl ImageFence {
 
     /// Like `new`, but refuses to enter a slot while another LUN with the same volume identity is
     /// mounted on this machine.
-    pub fn of_mount(source: Arc<Source>, identity: Identity, gone: Vec<Holder>) -> ImageFence {
+    pub fn for_mount(source: Arc<Source>, identity: Identity, gone: Vec<Holder>) -> ImageFence {
         let inner = FenceState { gone, is_for_mount: true, ..FenceState::new(source, identity) };
         ImageFence { inner: Rc::new(inner) }
     }
 
     /// Creates a fence for a copy. The hosts in `copied` use the original and never write here.
-    pub fn of_copy(source: Arc<Source>, identity: Identity, copied: &[Heartbeat]) -> ImageFence {
+    pub fn for_copy(source: Arc<Source>, identity: Identity, copied: &[Heartbeat]) -> ImageFence {
         let copied = copied.iter().map(|heartbeat| heartbeat.run).collect();
         ImageFence { inner: Rc::new(FenceState { copied, ..FenceState::new(source, identity) }) }
     }
 }
 
 impl Fence for ImageFence {
-    fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
         let take = || {
             ofd::try_lock(&*self.inner.source, liveness_byte(slot)).map_err(|e| {
                 FenceError(format!("cannot take the liveness lock of slot {slot}: {e}"))
@@ -111,7 +111,7 @@ impl Fence for ImageFence {
             && self.inner.is_for_mount
             && let Some(other) = duplicate_in_use(&self.inner.source)
         {
-            self.leave(slot);
+            self.release_liveness_lock(slot);
             tries += 1;
             if tries == DUPLICATE_ATTEMPTS {
                 return Err(FenceError(other));
@@ -126,7 +126,7 @@ impl Fence for ImageFence {
         Ok(taken)
     }
 
-    fn leave(&self, slot: SlotNo) {
+    fn release_liveness_lock(&self, slot: SlotNo) {
         if let Err(e) = ofd::unlock(&*self.inner.source, liveness_byte(slot)) {
             tracing::warn!(event = "life_mark", %slot, "cannot release the liveness lock: {e}");
         }
@@ -168,7 +168,7 @@ impl Fence for ImageFence {
         })
     }
 
-    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+    fn wait_for_exit(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         let (inner, victim) = (Rc::clone(&self.inner), victim.clone());
         Box::pin(async move {
             inner.ensure_free_lock_is_proof(&victim)?;

@@ -6,8 +6,8 @@ use std::process::Child;
 use lunfs_format::Incarnation;
 
 use super::*;
-use crate::disk::Access;
 use crate::identity::identity;
+use crate::lun::Access;
 use crate::scratch::{
     self, LoopDevice, Scratch, block_on, child_argument, signal_parent, spawn_child, wait_for_child,
 };
@@ -43,7 +43,7 @@ fn silent_host(scratch: &Scratch) -> Child {
 fn a_silent_host_holds_its_liveness_lock_until_killed() {
     if let Some(path) = child_argument() {
         let fence = fence_on(Path::new(&path));
-        assert!(fence.enter(SLOT).unwrap());
+        assert!(fence.acquire_liveness_lock(SLOT).unwrap());
         assert!(ofd::try_lock_range(&*fence.inner.source, ofd::CAW_BASE + 4096, 512).unwrap());
         signal_parent("locked");
         loop {
@@ -54,7 +54,7 @@ fn a_silent_host_holds_its_liveness_lock_until_killed() {
     let mut host = silent_host(&scratch);
     let fence = fence_on(scratch.path());
     assert_eq!(fence.process_state(SLOT), ProcessState::Present);
-    assert!(!fence.enter(SLOT).unwrap(), "the slot is in use");
+    assert!(!fence.acquire_liveness_lock(SLOT).unwrap(), "the slot is in use");
 
     // A process stopped by SIGSTOP or a debugger must be killed too.
     let pid = Pid::from_child(&host);
@@ -63,7 +63,7 @@ fn a_silent_host_holds_its_liveness_lock_until_killed() {
     assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
     let status = host.wait().unwrap();
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(libc::SIGKILL));
-    assert!(fence.enter(SLOT).unwrap());
+    assert!(fence.acquire_liveness_lock(SLOT).unwrap());
 }
 
 /// A host was stopped while ringing another host's doorbell, and held the write lock of that slot.
@@ -116,10 +116,10 @@ fn a_free_liveness_lock_fences_without_a_pid() {
     let rebooted = Heartbeat { boot: [9; 16], pid: 0, ..heartbeat_of(1) };
     block_on(fence.fence(&rebooted)).unwrap();
 
-    assert!(fence.enter(SLOT).unwrap());
+    assert!(fence.acquire_liveness_lock(SLOT).unwrap());
     assert_eq!(fence.process_state(SLOT), ProcessState::Present, "our own lock counts");
     assert!(block_on(fence.fence(&rebooted)).is_err(), "a host cannot fence its own slot");
-    fence.leave(SLOT);
+    fence.release_liveness_lock(SLOT);
     assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
 }
 

@@ -44,7 +44,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of a forced unmount.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Forced {
+pub enum ForcedUnmount {
     /// The daemon synced everything and left. Lists the users that lost the mount.
     Clean(Vec<String>),
     /// Its daemon was dead already.
@@ -52,12 +52,12 @@ pub enum Forced {
     /// The daemon left with this error.
     Unclean(String),
     /// Its daemon did not leave in time; the mount is gone.
-    TakenAway(Daemon),
+    Detached(DaemonFate),
 }
 
 /// The fate of a daemon that did not leave in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Daemon {
+pub enum DaemonFate {
     /// It exited once its mount was gone.
     Ended(u32),
     /// It was killed.
@@ -86,7 +86,7 @@ pub fn is_dead(mount: &Mount) -> bool {
 pub fn has_listener(mount: &Mount) -> bool {
     match Connection::open(mount) {
         Ok(_) => true,
-        Err(e) => e.is_silence(),
+        Err(e) => e.is_timeout(),
     }
 }
 
@@ -96,16 +96,20 @@ fn is_refused(error: &HostError) -> bool {
 }
 
 /// Unmounts by force. Users have until `deadline`, and the daemon a bounded time longer.
-pub fn unmount(mount: &Mount, deadline: Duration) -> Result<Forced> {
+pub fn unmount(mount: &Mount, deadline: Duration) -> Result<ForcedUnmount> {
     let target = TargetMount::of(mount);
     let mut daemon = match ConnectedDaemon::of(mount) {
         Ok(daemon) => daemon,
         Err(e) if e.kind() == Some(ErrorKind::PermissionDenied) => return Err(e),
         Err(e) => {
-            tracing::warn!(event = "force", "{}", e.sentence());
+            tracing::warn!(event = "force", "{}", e.full_message());
             target.abort_and_detach()?;
             let was_dead = is_refused(&e);
-            return Ok(if was_dead { Forced::WasDead } else { Forced::TakenAway(Daemon::Unknown) });
+            return Ok(if was_dead {
+                ForcedUnmount::WasDead
+            } else {
+                ForcedUnmount::Detached(DaemonFate::Unknown)
+            });
         }
     };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
@@ -120,7 +124,7 @@ pub fn unmount(mount: &Mount, deadline: Duration) -> Result<Forced> {
             }
             return Ok(clean(&value));
         }
-        Ok(Response::Error(why)) if is_gone => return Ok(Forced::Unclean(why)),
+        Ok(Response::Error(why)) if is_gone => return Ok(ForcedUnmount::Unclean(why)),
         Ok(Response::Refused(why)) => return Err(HostError::new(why)),
         // The daemon failed to detach the mount or did not respond.
         Ok(_) | Err(_) => {}
@@ -129,14 +133,14 @@ pub fn unmount(mount: &Mount, deadline: Duration) -> Result<Forced> {
     // Without its users, the daemon may still finish.
     Ok(match daemon.connection.receive(LEAVE_TIMEOUT) {
         Ok(Response::Ok(value)) => clean(&value),
-        Ok(Response::Error(why) | Response::Refused(why)) => Forced::Unclean(why),
-        Err(_) => Forced::TakenAway(daemon.kill()?),
+        Ok(Response::Error(why) | Response::Refused(why)) => ForcedUnmount::Unclean(why),
+        Err(_) => ForcedUnmount::Detached(daemon.kill()?),
     })
 }
 
-fn clean(value: &Value) -> Forced {
+fn clean(value: &Value) -> ForcedUnmount {
     let names = value["taken_from"].as_array().into_iter().flatten();
-    Forced::Clean(names.filter_map(|name| name.as_str().map(str::to_owned)).collect())
+    ForcedUnmount::Clean(names.filter_map(|name| name.as_str().map(str::to_owned)).collect())
 }
 
 /// A connection to a daemon, and its process.
@@ -158,17 +162,17 @@ impl ConnectedDaemon {
     }
 
     /// Kills the daemon unless it has exited.
-    fn kill(&self) -> Result<Daemon> {
+    fn kill(&self) -> Result<DaemonFate> {
         let pid = u32::try_from(self.pid.as_raw_nonzero().get()).unwrap_or_default();
         if has_ended_within(&self.process, Duration::ZERO)? {
-            return Ok(Daemon::Ended(pid));
+            return Ok(DaemonFate::Ended(pid));
         }
         match pidfd_send_signal(&self.process, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => {}
             Err(e) => return Err(HostError::io(format!("cannot kill process {pid}"), e)),
         }
         let has_ended = has_ended_within(&self.process, KILL_TIMEOUT)?;
-        Ok(if has_ended { Daemon::Killed(pid) } else { Daemon::Hangs(pid) })
+        Ok(if has_ended { DaemonFate::Killed(pid) } else { DaemonFate::Hangs(pid) })
     }
 }
 

@@ -18,9 +18,9 @@ use lunfs_format::{BLOCK, BlockNo, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use crate::disk::{Access, Source, SourceKind};
 use crate::error::{HostError, Result};
 use crate::loop_devices::loop_devices;
+use crate::lun::{Access, Source, SourceKind};
 use crate::{mount_table, ofd};
 
 /// Bytes read at each end of a source. They are searched for signatures, and must be zero.
@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const CHUNK: usize = 1 << 20;
 
 /// Describes the user of `path`, or the data that formatting would destroy; `None` if it is free.
-pub fn what_is_there(path: &Path) -> Result<Option<String>> {
+pub fn data_or_user(path: &Path) -> Result<Option<String>> {
     let source = Source::open(path, Access::ReadOnly)?;
     if let Some(user) = user_of(&source)? {
         return Ok(Some(user));
@@ -234,7 +234,8 @@ fn not_zero(image: &File, start: u64, end: u64) -> io::Result<Option<String>> {
 fn data_on_device(source: &Source) -> io::Result<Option<String>> {
     let size = source.capabilities().size;
     let part = usize::try_from(size.min(END)).unwrap_or_default();
-    let (head, tail) = (source.read_now(0, part)?, source.read_now(size - part as u64, part)?);
+    let (head, tail) =
+        (source.read_blocking(0, part)?, source.read_blocking(size - part as u64, part)?);
     if let Some(known) = identify(&head, &tail) {
         return Ok(Some(known));
     }
@@ -243,7 +244,7 @@ fn data_on_device(source: &Source) -> io::Result<Option<String>> {
         return Ok(ends);
     }
     for at in sample_offsets(size) {
-        if let Some(found) = unknown_in(&source.read_now(at, SAMPLE_LEN)?, at) {
+        if let Some(found) = unknown_in(&source.read_blocking(at, SAMPLE_LEN)?, at) {
             return Ok(Some(found));
         }
     }

@@ -14,7 +14,7 @@ const SIZE: u64 = 64 << 20;
 fn with_bytes(at: usize, bytes: &[u8]) -> Option<String> {
     let scratch = Scratch::image("guard", SIZE);
     scratch.open().write_all_at(bytes, at as u64).unwrap();
-    what_is_there(scratch.path()).unwrap()
+    data_or_user(scratch.path()).unwrap()
 }
 
 fn superblock() -> Superblock {
@@ -28,7 +28,7 @@ fn superblock() -> Superblock {
 fn only_zeroes_are_free() {
     assert_eq!(with_bytes(0, &[0]), None);
     let tiny = Scratch::image("tiny", 10);
-    assert_eq!(what_is_there(tiny.path()).unwrap(), None);
+    assert_eq!(data_or_user(tiny.path()).unwrap(), None);
 }
 
 /// Only the first and last few MiB were checked, and data in between was overwritten.
@@ -41,7 +41,7 @@ fn data_anywhere_in_an_image_is_found() {
     // A partial last block counts too.
     let tiny = Scratch::image("letter", 6);
     tiny.open().write_all_at(b"hello\n", 0).unwrap();
-    assert!(what_is_there(tiny.path()).unwrap().unwrap().contains("byte 0"));
+    assert!(data_or_user(tiny.path()).unwrap().unwrap().contains("byte 0"));
 }
 
 /// Allocated ranges cannot be assumed empty without reading them.
@@ -51,9 +51,9 @@ fn zeroes_that_were_written_are_data_if_there_are_too_many_to_read() {
     let image = scratch.open();
     let zeroes = vec![0; WRITTEN_MAX as usize];
     image.write_all_at(&zeroes, 4096).unwrap();
-    assert_eq!(what_is_there(scratch.path()).unwrap(), None);
+    assert_eq!(data_or_user(scratch.path()).unwrap(), None);
     image.write_all_at(&zeroes[..4096], 4096 + WRITTEN_MAX).unwrap();
-    let found = what_is_there(scratch.path()).unwrap().unwrap();
+    let found = data_or_user(scratch.path()).unwrap().unwrap();
     assert!(found.starts_with("more than 64 MiB that were written"), "{found}");
 }
 
@@ -61,7 +61,7 @@ fn zeroes_that_were_written_are_data_if_there_are_too_many_to_read() {
 fn a_device_is_sampled_between_its_ends() {
     let scratch = Scratch::image("device", 4 * SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-    assert_eq!(what_is_there(&device.node).unwrap(), None);
+    assert_eq!(data_or_user(&device.node).unwrap(), None);
     let size = 4 * SIZE;
     let offsets: Vec<u64> = sample_offsets(size).collect();
     assert_eq!(offsets.len(), 256);
@@ -72,7 +72,7 @@ fn a_device_is_sampled_between_its_ends() {
         let node = OpenOptions::new().write(true).open(&device.node).unwrap();
         node.write_all_at(&[1], at).unwrap();
         node.sync_all().unwrap();
-        let found = what_is_there(&device.node).unwrap().expect("it holds data");
+        let found = data_or_user(&device.node).unwrap().expect("it holds data");
         assert_eq!(found, format!("unknown data: byte {at} is not zero"));
         node.write_all_at(&[0], at).unwrap();
         node.sync_all().unwrap();
@@ -120,18 +120,18 @@ fn a_mounted_volume_is_in_use() {
     let scratch = Scratch::image("mounted", SIZE);
     let host = scratch.open();
     assert!(ofd::try_lock(&host, ofd::LIVENESS_BASE + 17).unwrap());
-    let found = what_is_there(scratch.path()).unwrap().unwrap();
+    let found = data_or_user(scratch.path()).unwrap().unwrap();
     assert!(found.contains("slot 17"), "{found}");
     drop(host);
-    assert_eq!(what_is_there(scratch.path()).unwrap(), None);
+    assert_eq!(data_or_user(scratch.path()).unwrap(), None);
 }
 
 #[test]
 fn an_image_behind_a_loop_device_is_in_use() {
     let scratch = Scratch::image("looped", SIZE);
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-    assert!(what_is_there(scratch.path()).unwrap().unwrap().contains("loop device"));
-    assert_eq!(what_is_there(&device.node).unwrap(), None, "the device itself is free");
+    assert!(data_or_user(scratch.path()).unwrap().unwrap().contains("loop device"));
+    assert_eq!(data_or_user(&device.node).unwrap(), None, "the device itself is free");
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_mounted_device_is_in_use() {
         eprintln!("skipped: there is no mkfs.ext4");
         return;
     }
-    assert!(what_is_there(scratch.path()).unwrap().unwrap().contains("ext4"));
+    assert!(data_or_user(scratch.path()).unwrap().unwrap().contains("ext4"));
     let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
     let point = scratch.path().with_extension("mnt");
     fs::create_dir(&point).unwrap();

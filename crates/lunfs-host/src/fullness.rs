@@ -72,7 +72,7 @@ pub async fn watch(volume: Rc<Volume>) {
     while volume.stopped().is_none() {
         // This blocks while the lease is expired. Errors are reported by the operations they
         // affect.
-        let Ok(space) = volume.space().await else {
+        let Ok(space) = volume.store.space().await else {
             sleep(RETRY_DELAY).await;
             continue;
         };

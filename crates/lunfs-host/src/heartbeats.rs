@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use lunfs_format::{
-    BLOCK, Heartbeat, HeartbeatState, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock,
+    BLOCK, Heartbeat, HeartbeatState, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock,
 };
 
-use crate::disk::Source;
+use crate::lun::Source;
 
 /// Slots read at once.
 const BATCH_SLOTS: usize = 64;
@@ -39,7 +39,7 @@ impl Heartbeats {
         if slot.0 >= geometry.slot_count {
             return None;
         }
-        let bytes = self.source.read_now(geometry.slot_offset(slot), RECORD).ok()?;
+        let bytes = self.source.read_blocking(geometry.slot_offset(slot), SECTOR).ok()?;
         Heartbeat::decode(&bytes, self.superblock.volume, slot).ok()
     }
 
@@ -57,14 +57,15 @@ impl Heartbeats {
     fn read_batch(&self, slots: &[SlotNo]) -> Vec<Heartbeat> {
         let geometry = self.superblock.geometry();
         let len = geometry.slot_len();
-        let Ok(bytes) = self.source.read_now(geometry.slot_offset(slots[0]), len * slots.len())
+        let Ok(bytes) =
+            self.source.read_blocking(geometry.slot_offset(slots[0]), len * slots.len())
         else {
             // Retry one by one, so that a bad block hides only one slot.
             return slots.iter().filter_map(|slot| self.read(*slot)).collect();
         };
         let sectors = slots.iter().zip(bytes.chunks_exact(len));
         let decode = |(slot, bytes): (&SlotNo, &[u8])| {
-            Heartbeat::decode(&bytes[..RECORD], self.superblock.volume, *slot).ok()
+            Heartbeat::decode(&bytes[..SECTOR], self.superblock.volume, *slot).ok()
         };
         sectors.filter_map(decode).collect()
     }
@@ -97,7 +98,7 @@ impl Heartbeats {
 /// The first copy of the superblock that is valid.
 pub(crate) fn superblock(source: &Source) -> Option<Superblock> {
     SUPERBLOCK_COPIES.into_iter().find_map(|at| {
-        let bytes = source.read_now(at.offset(), BLOCK).ok()?;
+        let bytes = source.read_blocking(at.offset(), BLOCK).ok()?;
         Superblock::decode(&bytes, at).ok()
     })
 }

@@ -8,7 +8,7 @@ const VHD: &[u8] = b"conectix";
 
 /// A compression format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Packing {
+pub enum CompressionFormat {
     /// RFC 1952.
     Gzip,
     /// The container of LZMA2.
@@ -23,7 +23,7 @@ pub enum Packing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// A compressed stream.
-    Packed(Packing),
+    Compressed(CompressionFormat),
     /// A tar archive, also an OVA.
     Tar,
     /// A zip archive.
@@ -71,12 +71,24 @@ const SIGNATURES: &[Signature] = &[
         &[(0, b"#!/bin/sh\n#V2.0 Format\nmodprobe cloop")],
     ),
     sign(Content::Image("luks"), "an encrypted disk (LUKS)", &[(0, b"LUKS\xba\xbe")]),
-    sign(Content::Packed(Packing::Gzip), "a gzip-compressed image", &[(0, b"\x1f\x8b\x08")]),
-    sign(Content::Packed(Packing::Xz), "a xz-compressed image", &[(0, b"\xfd7zXZ\0")]),
-    sign(Content::Packed(Packing::Zstd), "a zstd-compressed image", &[(0, b"\x28\xb5\x2f\xfd")]),
-    sign(Content::Packed(Packing::Bzip2), "a bzip2-compressed image", BZIP2),
+    sign(
+        Content::Compressed(CompressionFormat::Gzip),
+        "a gzip-compressed image",
+        &[(0, b"\x1f\x8b\x08")],
+    ),
+    sign(
+        Content::Compressed(CompressionFormat::Xz),
+        "a xz-compressed image",
+        &[(0, b"\xfd7zXZ\0")],
+    ),
+    sign(
+        Content::Compressed(CompressionFormat::Zstd),
+        "a zstd-compressed image",
+        &[(0, b"\x28\xb5\x2f\xfd")],
+    ),
+    sign(Content::Compressed(CompressionFormat::Bzip2), "a bzip2-compressed image", BZIP2),
     // An empty stream has the end-of-stream marker instead of a block.
-    sign(Content::Packed(Packing::Bzip2), "a bzip2-compressed image", BZIP2_EMPTY),
+    sign(Content::Compressed(CompressionFormat::Bzip2), "a bzip2-compressed image", BZIP2_EMPTY),
     sign(Content::Zip, "a zip archive", &[(0, b"PK\x03\x04")]),
     sign(Content::Zip, "a zip archive", &[(0, b"PK\x05\x06")]),
 ];
@@ -101,7 +113,7 @@ pub fn content(head: &[u8]) -> Option<Content> {
     if is_tar(head) {
         return Some(Content::Tar);
     }
-    let is_zstd = is_skippable(head).then_some(Content::Packed(Packing::Zstd));
+    let is_zstd = is_skippable(head).then_some(Content::Compressed(CompressionFormat::Zstd));
     signature(head).map(|signature| signature.content).or(is_zstd)
 }
 
@@ -137,7 +149,7 @@ pub fn format_by_end(tail: &[u8]) -> Option<&'static str> {
 
 /// Whether `disk create --from` or QEMU could probe a raw disk with this start as another format. A
 /// VMDK descriptor needs no title: comments and the version suffice.
-pub fn may_pass_for_image(head: &[u8]) -> bool {
+pub fn may_probe_as_image(head: &[u8]) -> bool {
     let text = head.trim_ascii_start();
     let has_version = text.get(..8).is_some_and(|it| it.eq_ignore_ascii_case(b"version="));
     content(head).is_some() || text.starts_with(b"#") || has_version
@@ -174,7 +186,7 @@ mod tests {
         assert_eq!(image_format(b"QFI\xfb\0\0\0\x03"), Some("a qcow2 image"));
         let vdi = [&[0; 64][..], b"\x7f\x10\xda\xbe"].concat();
         assert_eq!(image_format(&vdi), Some("a VDI image"));
-        assert_eq!(content(b"BZh51AY&SY"), Some(Content::Packed(Packing::Bzip2)));
+        assert_eq!(content(b"BZh51AY&SY"), Some(Content::Compressed(CompressionFormat::Bzip2)));
         for raw in [&b""[..], &[0; HEAD], b"QFI", b"\xeb\x63\x90", b"LUKS\xba\xbe"] {
             assert_eq!(image_format(raw), None);
             assert_eq!(foreign_format(raw, &[0; 512]), None);
@@ -185,9 +197,9 @@ mod tests {
     fn image_headers_forged_by_a_guest_are_detected() {
         let mut vmdk = b" \n version=1\ncreateType=\"vmfs\"\nRW 8 FLAT \"bob.raw\" 0\n".to_vec();
         vmdk.resize(HEAD, 0);
-        assert!(may_pass_for_image(&vmdk));
-        assert!(may_pass_for_image(b"# a comment\nversion=1\n"));
-        assert!(may_pass_for_image(b"PK\x03\x04"));
-        assert!(!may_pass_for_image(&[0; HEAD]));
+        assert!(may_probe_as_image(&vmdk));
+        assert!(may_probe_as_image(b"# a comment\nversion=1\n"));
+        assert!(may_probe_as_image(b"PK\x03\x04"));
+        assert!(!may_probe_as_image(&[0; HEAD]));
     }
 }

@@ -34,14 +34,12 @@
 //!
 //! It ends with `std::process::exit`: after a self-fence nothing may wait for a hung device.
 
-mod bell;
 mod busy;
 mod child;
 mod clock;
 pub mod control;
 mod copy;
-pub mod disk;
-mod elsewhere;
+mod duplicates;
 mod error;
 pub mod export;
 mod fence;
@@ -54,6 +52,7 @@ mod heartbeats;
 mod identity;
 pub mod image_format;
 mod loop_devices;
+pub mod lun;
 mod mount_table;
 mod ofd;
 pub mod parent;
@@ -69,17 +68,18 @@ mod socket;
 pub mod text;
 pub mod trusted_path;
 mod users;
+mod wakeup;
 
 pub use busy::mounted_below;
-pub use child::{ends_with_us, survives_hang_up};
+pub use child::{ignore_sighup, kill_on_parent_exit};
 pub use clock::{HostClock, boottime};
 pub use copy::{OpenCopy, open_copy};
-pub use elsewhere::{Elsewhere, hosts_elsewhere};
+pub use duplicates::{Duplicate, find_duplicate};
 pub use error::{HostError, Result};
 pub use fence::ImageFence;
 pub use identity::identity;
 pub use mount_table::Mount;
 pub use presence::{Presence, presences};
 pub use rng::{HostRng, random_bytes};
-pub use session::{Ending, serve_mount};
-pub use signals::{Reload, Signals, hang_up_ends_mount};
+pub use session::{MountExit, serve_mount};
+pub use signals::{Reload, Signals, sighup_unmounts};

@@ -21,18 +21,18 @@ use std::thread;
 use std::time::Duration;
 
 use lunfs_core::env::{Compared, Instant};
-use lunfs_core::exit_record::{ExitRecord, Say, Why};
+use lunfs_core::exit_record::{ExitRecord, ExitStep, SkipReason};
 use lunfs_format::{
-    Heartbeat, Incarnation, RECORD, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
+    Heartbeat, Incarnation, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
 };
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::boottime;
-use crate::disk::{Access, Exchange, FileKey, Source, compare_and_write_blocking};
 use crate::error::{HostError, Result};
 use crate::fence::liveness_byte;
 use crate::fusectl::FuseConnection;
+use crate::lun::{Access, Exchange, FileKey, Source, compare_and_write_blocking};
 use crate::mount_table::mounted_at;
 use crate::ofd;
 use crate::rng::random_bytes;
@@ -61,7 +61,7 @@ pub struct Announcement {
 
 /// How a watched daemon ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum DaemonExit {
     /// It unmounted.
     Clean,
     /// It ended before it had a slot.
@@ -69,7 +69,7 @@ pub enum Ended {
     /// It died, and its exit record was written, so other hosts need not wait.
     ExitRecord,
     /// It died, but no longer owns its slot.
-    NothingToSay(Why),
+    SlotLost(SkipReason),
 }
 
 /// Sends the announcement. Called once, by the daemon.
@@ -81,26 +81,26 @@ pub fn announce(mut parent: impl Write, announcement: &Announcement) -> Result<(
 
 /// Waits for the daemon to exit, and writes an exit record if needed. The parent keeps no file open
 /// meanwhile, so the file system of the source can be unmounted as soon as the daemon exits.
-pub fn watch(
+pub fn supervise(
     daemon: &mut Child,
     (source, file): (&Path, FileKey),
     announced: impl Read,
-) -> Result<Ended> {
+) -> Result<DaemonExit> {
     let mut line = String::new();
     // A missing or invalid announcement means that the daemon never joined.
     let received =
         BufReader::new(announced).read_line(&mut line).map(|_| serde_json::from_str(&line));
     let status = daemon.wait().map_err(|e| HostError::io("cannot wait for the daemon", e))?;
-    let Ok(Ok(announcement)) = received else { return Ok(Ended::NeverJoined(status)) };
+    let Ok(Ok(announcement)) = received else { return Ok(DaemonExit::NeverJoined(status)) };
     if status.success() {
-        return Ok(Ended::Clean);
+        return Ok(DaemonExit::Clean);
     }
     tracing::error!(event = "daemon_died", %status, ?announcement, "the daemon died");
     // The path may now refer to a restored copy, whose slot names the same run.
     let source = Source::open_same(source, file, Access::ReadWrite)?;
     let ended = write_exit_record(&source, &announcement)?;
     match &ended {
-        Ended::NothingToSay(why) => tracing::warn!(event = "no_last_word", %why, "no exit record"),
+        DaemonExit::SlotLost(why) => tracing::warn!(event = "no_last_word", %why, "no exit record"),
         _ => tracing::info!(event = "last_word", slot = announcement.slot, "exit record written"),
     }
     Ok(ended)
@@ -109,7 +109,7 @@ pub fn watch(
 /// Aborts the FUSE connection when the daemon dies. The kernel does that itself unless a thread of
 /// the daemon is blocked on one of its own requests. `daemon` is the write end of a pipe that only
 /// the daemon reads.
-pub fn abort_after(daemon: OwnedFd, point: &Path) -> Result<()> {
+pub fn abort_fuse_on_exit(daemon: OwnedFd, point: &Path) -> Result<()> {
     let gone = || HostError::new(format!("{} is not mounted any more", point.display()));
     let mount = mounted_at(point)?.ok_or_else(gone)?;
     let kernel = FuseConnection::of(&mount)
@@ -128,7 +128,7 @@ pub fn abort_after(daemon: OwnedFd, point: &Path) -> Result<()> {
 }
 
 /// Writes the exit record of a dead daemon once its I/O has drained.
-pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<Ended> {
+pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<DaemonExit> {
     let slot = SlotNo(of.slot);
     wait_until_drained(source, slot)?;
     let superblock = read_superblock(source, VolumeId(of.volume))?;
@@ -142,13 +142,13 @@ pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<Ended> {
     let mut parent = ExitRecord::new(of.run, Incarnation(of.incarnation));
     for _ in 0..ATTEMPTS_MAX {
         let (image, found) = sector.read(source, superblock.logical_block)?;
-        let exit_record = match parent.look(&found, u64::from_le_bytes(random_bytes())) {
-            Say::Word(exit_record) => exit_record,
-            Say::Said => return Ok(Ended::ExitRecord),
-            Say::Nothing(why) => return Ok(Ended::NothingToSay(why)),
+        let exit_record = match parent.next_step(&found, u64::from_le_bytes(random_bytes())) {
+            ExitStep::Write(exit_record) => exit_record,
+            ExitStep::Written => return Ok(DaemonExit::ExitRecord),
+            ExitStep::Skip(why) => return Ok(DaemonExit::SlotLost(why)),
         };
         match compare_and_write_blocking(source, &sector.exchange(image, &exit_record)) {
-            Ok(Compared::Written) => return Ok(Ended::ExitRecord),
+            Ok(Compared::Written) => return Ok(DaemonExit::ExitRecord),
             Ok(Compared::Miscompare) => {}
             Err(e) => {
                 tracing::warn!(event = "last_word_retry", %slot, "{e}");
@@ -186,7 +186,7 @@ fn read_superblock(source: &Source, volume: VolumeId) -> Result<Superblock> {
     let shown = source.path().display();
     let mut read_error = None;
     for at in SUPERBLOCK_COPIES {
-        let bytes = match source.read_now(at.offset(), lunfs_format::BLOCK) {
+        let bytes = match source.read_blocking(at.offset(), lunfs_format::BLOCK) {
             Ok(bytes) => bytes,
             Err(e) => {
                 read_error = Some(e);
@@ -219,16 +219,16 @@ impl SlotSector {
     fn read(&self, source: &Source, logical_block: u32) -> Result<(Vec<u8>, Heartbeat)> {
         let slot = self.slot;
         let image = source
-            .read_now(self.at, logical_block as usize)
+            .read_blocking(self.at, logical_block as usize)
             .map_err(|e| HostError::io(format!("cannot read the heartbeat of slot {slot}"), e))?;
-        let heartbeat = Heartbeat::decode(&image[..RECORD], self.volume, slot)
+        let heartbeat = Heartbeat::decode(&image[..SECTOR], self.volume, slot)
             .map_err(|e| HostError::new(format!("the heartbeat of slot {slot} is corrupt: {e}")))?;
         Ok((image, heartbeat))
     }
 
     fn exchange(&self, expect: Vec<u8>, exit_record: &Heartbeat) -> Exchange {
         let mut new = vec![0; expect.len()];
-        new[..RECORD].copy_from_slice(&exit_record.encode(self.volume)[..]);
+        new[..SECTOR].copy_from_slice(&exit_record.encode(self.volume)[..]);
         Exchange { at: self.at, expect, new, until: Instant::FAR }
     }
 }

@@ -39,7 +39,7 @@ fn volume_with(heartbeat: &Heartbeat) -> Scratch {
 }
 
 fn heartbeat_in(scratch: &Scratch) -> Heartbeat {
-    let mut bytes = [0; RECORD];
+    let mut bytes = [0; SECTOR];
     scratch.open().read_exact_at(&mut bytes, geometry().slot_offset(SLOT)).unwrap();
     Heartbeat::decode(&bytes, VOLUME, SLOT).unwrap()
 }
@@ -48,9 +48,9 @@ fn open(scratch: &Scratch) -> Source {
     Source::open(scratch.path(), Access::ReadWrite).unwrap()
 }
 
-fn watched(daemon: &mut Child, scratch: &Scratch, announced: &[u8]) -> Ended {
+fn watched(daemon: &mut Child, scratch: &Scratch, announced: &[u8]) -> DaemonExit {
     let file = open(scratch).file_key().unwrap();
-    watch(daemon, (scratch.path(), file), announced).unwrap()
+    supervise(daemon, (scratch.path(), file), announced).unwrap()
 }
 
 fn encoded_announcement() -> Vec<u8> {
@@ -64,16 +64,22 @@ fn a_slot_that_the_daemon_lost_gets_no_exit_record() {
     let by = Some(Holder { slot: SlotNo(1), incarnation: Incarnation(1) });
     let claimed = Heartbeat { state: HeartbeatState::Claimed, claimer: by, ..live() };
     let cases = [
-        (Heartbeat { run: [1; 16], ..live() }, Why::OtherProgram),
-        (Heartbeat { incarnation: Incarnation(5), ..live() }, Why::NewLife),
-        (Heartbeat { state: HeartbeatState::Free, ..live() }, Why::Over(HeartbeatState::Free)),
-        (Heartbeat { state: HeartbeatState::Dead, ..live() }, Why::Over(HeartbeatState::Dead)),
-        (claimed, Why::Over(HeartbeatState::Claimed)),
+        (Heartbeat { run: [1; 16], ..live() }, SkipReason::OtherProcess),
+        (Heartbeat { incarnation: Incarnation(5), ..live() }, SkipReason::NewIncarnation),
+        (
+            Heartbeat { state: HeartbeatState::Free, ..live() },
+            SkipReason::Over(HeartbeatState::Free),
+        ),
+        (
+            Heartbeat { state: HeartbeatState::Dead, ..live() },
+            SkipReason::Over(HeartbeatState::Dead),
+        ),
+        (claimed, SkipReason::Over(HeartbeatState::Claimed)),
     ];
     for (found, why) in cases {
         let scratch = volume_with(&found);
         let ended = write_exit_record(&open(&scratch), &announcement()).unwrap();
-        assert_eq!(ended, Ended::NothingToSay(why));
+        assert_eq!(ended, DaemonExit::SlotLost(why));
         assert_eq!(heartbeat_in(&scratch), found, "nothing was written");
     }
 }
@@ -94,7 +100,7 @@ fn a_killed_daemon_gets_its_exit_record_after_its_io_has_drained() {
     wait_for_child(&mut daemon, "locked");
     daemon.kill().unwrap();
     let ended = watched(&mut daemon, &scratch, &encoded_announcement());
-    assert_eq!(ended, Ended::ExitRecord);
+    assert_eq!(ended, DaemonExit::ExitRecord);
     let found = heartbeat_in(&scratch);
     assert!(found.state == HeartbeatState::Dead && found.program_only && found.io_clean);
     assert_eq!((found.counter, found.name.as_str()), (101, "host1"));
@@ -105,11 +111,11 @@ fn a_clean_exit_or_a_failed_join_leaves_no_exit_record() {
     let scratch = volume_with(&live());
     let mut clean = Command::new("true").spawn().unwrap();
     let ended = watched(&mut clean, &scratch, &encoded_announcement());
-    assert_eq!(ended, Ended::Clean);
+    assert_eq!(ended, DaemonExit::Clean);
     for received in ["", "{\"volume\":", "nonsense\n"] {
         let mut failed = Command::new("false").spawn().unwrap();
         let ended = watched(&mut failed, &scratch, received.as_bytes());
-        assert!(matches!(ended, Ended::NeverJoined(_)), "{received:?}: {ended:?}");
+        assert!(matches!(ended, DaemonExit::NeverJoined(_)), "{received:?}: {ended:?}");
     }
     assert_eq!(heartbeat_in(&scratch), live());
 }
@@ -134,7 +140,7 @@ fn a_copy_under_the_name_of_the_source_gets_no_exit_record() {
     let file = open(&original).file_key().unwrap();
     assert_eq!(file, file.to_string().parse().unwrap());
     let mut failed = Command::new("false").spawn().unwrap();
-    let refused = watch(&mut failed, (copy.path(), file), encoded_announcement().as_slice());
+    let refused = supervise(&mut failed, (copy.path(), file), encoded_announcement().as_slice());
     assert!(refused.unwrap_err().to_string().contains("was replaced"));
     assert_eq!(heartbeat_in(&copy), live());
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use lunfs_format::{Heartbeat, HeartbeatState};
 
 use crate::clock::boottime;
-use crate::disk::{Access, Source, SourceKind};
 use crate::error::Result;
 use crate::fence::{FenceState, may_be_running};
 use crate::heartbeats::Heartbeats;
 use crate::identity::identity;
+use crate::lun::{Access, Source, SourceKind};
 
 /// Interval for polling a slot.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -25,12 +25,12 @@ use serde_json::json;
 use tokio::task::{self, JoinHandle};
 
 use crate::busy::{Busy, UnmountMode, Verdict};
-use crate::control::{About, Control, Response, Unmount};
-use crate::disk::ExclusiveOpen;
+use crate::control::{Control, MountConfig, Response, Unmount};
 use crate::error::Result;
 use crate::export::Exports;
 use crate::fullness;
 use crate::fuse::{FuseMount, FuseOptions};
+use crate::lun::ExclusiveOpen;
 use crate::mount_table::{Mount, mounted_at};
 use crate::signals::Signals;
 
@@ -54,7 +54,7 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// How a mount ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum MountExit {
     /// Everything is durable and the slot is free.
     Unmounted,
     /// The slot is free, but some acknowledged writes were lost, as described.
@@ -68,14 +68,14 @@ pub enum Ending {
 pub async fn serve_mount(
     volume: Rc<Volume>,
     fuse: &FuseOptions,
-    config: About,
+    config: MountConfig,
     ready: impl FnOnce(&Mount),
-) -> Result<Ending> {
+) -> Result<MountExit> {
     // Start heartbeats first: the lease from joining is short.
     let mut serving = start_serving(&volume);
     match start(&volume, fuse, config) {
         Ok(mut session) => {
-            session.exports.keep_for_machines().await;
+            session.exports.hold_for_waiting_vms().await;
             ready(session.kernel.mount());
             drop(task::spawn_local(fullness::watch(Rc::clone(&volume))));
             session.run(&mut serving).await
@@ -105,11 +105,11 @@ struct Session {
     _control: Control,
 }
 
-fn start(volume: &Rc<Volume>, fuse: &FuseOptions, config: About) -> Result<Session> {
+fn start(volume: &Rc<Volume>, fuse: &FuseOptions, config: MountConfig) -> Result<Session> {
     let signals = Signals::listen_for_mount()?;
     let kernel = FuseMount::start(volume, fuse)?;
-    let exports = Exports::new(volume, Arc::clone(&config.disk), config.read_only);
-    let device = Some(ExclusiveOpen::start(Arc::clone(&config.disk)));
+    let exports = Exports::new(volume, Arc::clone(&config.lun), config.read_only);
+    let device = Some(ExclusiveOpen::start(Arc::clone(&config.lun)));
     match Control::start(volume, config, kernel.mount(), &exports) {
         Ok((control, unmounts)) => {
             let volume = Rc::clone(volume);
@@ -131,10 +131,10 @@ enum Event {
 }
 
 impl Session {
-    async fn run(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<Ending> {
+    async fn run(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<MountExit> {
         loop {
             let (force, timeout, caller) = match self.next_event(serving).await {
-                Event::Stopped(why) => return Ok(Ending::Stopped(why)),
+                Event::Stopped(why) => return Ok(MountExit::Stopped(why)),
                 Event::KernelUnmounted => return self.finish_after_clients(serving).await,
                 Event::Signal => (true, TERM_GRACE_PERIOD, None),
                 Event::UnmountRequest(Unmount { force, deadline, reply, delivered }) => {
@@ -144,7 +144,7 @@ impl Session {
             let mount = self.kernel.mount().clone();
             let detached = tokio::select! {
                 biased;
-                reason = &mut *serving => return Ok(Ending::Stopped(stop_message(reason))),
+                reason = &mut *serving => return Ok(MountExit::Stopped(stop_message(reason))),
                 detached = detach(mount, &self.exports, force, timeout) => detached,
             };
             let may_leave = detached.is_ok() && self.wait_for_session_end(force).await;
@@ -188,7 +188,7 @@ impl Session {
     async fn finish_after_clients(
         &mut self,
         serving: &mut JoinHandle<StopReason>,
-    ) -> Result<Ending> {
+    ) -> Result<MountExit> {
         let clients = self.exports.in_use();
         if !clients.is_empty() {
             let clients = clients.join("; ");
@@ -196,7 +196,7 @@ impl Session {
         }
         tokio::select! {
             biased;
-            reason = &mut *serving => return Ok(Ending::Stopped(stop_message(reason))),
+            reason = &mut *serving => return Ok(MountExit::Stopped(stop_message(reason))),
             () = self.exports.until_unused() => {}
             () = self.signals.recv() => {}
         }
@@ -246,7 +246,7 @@ impl Session {
     }
 
     /// Syncs everything and frees the slot, once no request can arrive. Another signal aborts this.
-    async fn finish(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<Ending> {
+    async fn finish(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<MountExit> {
         self.exports.end_all();
         let volume = Rc::clone(&self.volume);
         let started = tokio::time::Instant::now();
@@ -264,18 +264,18 @@ impl Session {
         };
         if let Err(e) = left {
             if self.volume.stopped() == Some(StopReason::Unmounted) {
-                return Ok(Ending::Lossy(e.to_string()));
+                return Ok(MountExit::Lossy(e.to_string()));
             }
-            return Ok(Ending::Stopped(format!("unmount did not finish: {e}")));
+            return Ok(MountExit::Stopped(format!("unmount did not finish: {e}")));
         }
         match serving.await {
             Ok(StopReason::Unmounted) => {
-                self.exports.forget();
+                self.exports.discard_redo_logs();
                 // Close the device before responding: the client may format it next.
                 self.device = None;
-                Ok(Ending::Unmounted)
+                Ok(MountExit::Unmounted)
             }
-            other => Ok(Ending::Stopped(stop_message(other))),
+            other => Ok(MountExit::Stopped(stop_message(other))),
         }
     }
 }
@@ -372,20 +372,20 @@ async fn scan(mount: &Mount, exports: &Exports) -> Option<Busy> {
     Some(busy.with_exports(exports.in_use()))
 }
 
-fn response(detached: &Result<Busy, DetachError>, outcome: Option<&Result<Ending>>) -> Response {
+fn response(detached: &Result<Busy, DetachError>, outcome: Option<&Result<MountExit>>) -> Response {
     match (detached, outcome) {
         (Err(DetachError::Busy(busy)), _) => {
             Response::Refused(format!("the mount is busy: {busy}"))
         }
         (Err(DetachError::Failed(e)), _) => Response::Error(format!("umount failed: {e}")),
-        (Ok(_), Some(Ok(Ending::Stopped(why)))) => Response::Error(format!(
+        (Ok(_), Some(Ok(MountExit::Stopped(why)))) => Response::Error(format!(
             "the kernel's mount is gone, but the slot was not freed ({why}); others take it over"
         )),
-        (Ok(_), Some(Ok(Ending::Lossy(why)))) => Response::Error(format!(
+        (Ok(_), Some(Ok(MountExit::Lossy(why)))) => Response::Error(format!(
             "unmounted, but not everything could be written ({why}); synced data is safe"
         )),
-        (Ok(_), Some(Err(e))) => Response::Error(e.sentence()),
-        (Ok(taken_from), Some(Ok(Ending::Unmounted)) | None) => {
+        (Ok(_), Some(Err(e))) => Response::Error(e.full_message()),
+        (Ok(taken_from), Some(Ok(MountExit::Unmounted)) | None) => {
             Response::Ok(json!({ "taken_from": taken_from.names() }))
         }
     }

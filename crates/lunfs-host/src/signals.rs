@@ -141,7 +141,7 @@ fn listen(kind: SignalKind) -> Result<Signal> {
 }
 
 /// Whether SIGHUP may terminate a mount started by this process.
-pub fn hang_up_ends_mount() -> bool {
+pub fn sighup_unmounts() -> bool {
     has_terminal() && !*IGNORES_HANG_UP
 }
 

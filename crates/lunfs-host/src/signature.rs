@@ -24,7 +24,7 @@ const TAIL: u64 = 1 << 20;
 
 /// Refreshes the signature after a mount and logs the result. All hosts write the same bytes to
 /// otherwise unused blocks, so a late write by a fenced host is harmless.
-pub async fn keep(lun: Rc<dyn Lun>, superblock: Superblock) {
+pub async fn refresh_after_mount(lun: Rc<dyn Lun>, superblock: Superblock) {
     let until = boottime() + Duration::from_millis(superblock.timing.lease_ms.into());
     match refresh(&*lun, &superblock, until).await {
         Ok(0) => {}

@@ -51,7 +51,7 @@ impl Owner {
 
 /// The name of a socket bound by this process.
 #[derive(Clone, Debug)]
-pub(crate) struct Name {
+pub(crate) struct SocketName {
     entry: Entry,
     inode: u64,
     lock: &'static str,
@@ -69,13 +69,13 @@ struct Entry {
 
 /// A newly bound socket, not yet tied to a thread.
 pub(crate) struct Bound {
-    name: Name,
+    name: SocketName,
     listener: net::UnixListener,
 }
 
 /// A listening socket on the core thread.
 pub(crate) struct Socket {
-    pub name: Name,
+    pub name: SocketName,
     pub listener: Rc<UnixListener>,
 }
 
@@ -130,7 +130,7 @@ fn is_socket(stat: &Stat) -> bool {
     FileType::from_raw_mode(stat.st_mode) == FileType::Socket
 }
 
-impl Name {
+impl SocketName {
     pub fn path(&self) -> &Path {
         &self.entry.path
     }
@@ -156,7 +156,7 @@ impl Bound {
     }
 
     /// Binds a user-chosen path, replacing only a stale socket. Blocks if its file system hangs.
-    pub fn chosen(path: &Path, owner: Owner) -> io::Result<Bound> {
+    pub fn at_user_path(path: &Path, owner: Owner) -> io::Result<Bound> {
         let _lock = lock_names(EXPORT_LOCK)?;
         let entry = Entry::of(path)?;
         match entry.stat()? {
@@ -175,7 +175,7 @@ impl Bound {
         listen(&socket, BACKLOG)?;
         // Up to this point only we have access.
         let inode = entry.set_owner(owner)?;
-        Ok(Bound { name: Name { entry, inode, lock }, listener: socket.into() })
+        Ok(Bound { name: SocketName { entry, inode, lock }, listener: socket.into() })
     }
 
     /// Must be called on the core thread.
@@ -230,15 +230,15 @@ mod tests {
         let owner = Owner { uid: 1234, gid: 5678 };
         let path = dir.join("a.sock");
         let refused = |path: &Path| {
-            let again = Bound::chosen(path, owner);
+            let again = Bound::at_user_path(path, owner);
             assert_eq!(again.err().map(|e| e.kind()), Some(ErrorKind::AlreadyExists));
         };
-        let first = Bound::chosen(&path, owner).unwrap();
+        let first = Bound::at_user_path(&path, owner).unwrap();
         let stat = fs::metadata(&path).unwrap();
         assert_eq!((stat.mode() & 0o7777, stat.uid(), stat.gid()), (0o600, 1234, 5678));
         refused(&path);
         drop(first);
-        drop(Bound::chosen(&path, owner).expect("the socket is stale"));
+        drop(Bound::at_user_path(&path, owner).expect("the socket is stale"));
 
         let letter = dir.join("letter");
         fs::write(&letter, "precious").unwrap();
@@ -258,7 +258,7 @@ mod tests {
         fs::create_dir(&others).unwrap();
         std::os::unix::fs::lchown(&theirs, Some(1234), Some(1234)).unwrap();
         let owner = Owner { uid: 1234, gid: 5678 };
-        let bound = Bound::chosen(&theirs.join("a.sock"), owner).unwrap();
+        let bound = Bound::at_user_path(&theirs.join("a.sock"), owner).unwrap();
         assert!(net::UnixStream::connect(theirs.join("a.sock")).is_ok());
 
         fs::rename(&theirs, dir.join("old")).unwrap();
@@ -267,7 +267,7 @@ mod tests {
         bound.name.remove().unwrap();
         assert!(!dir.join("old/a.sock").exists());
         assert_eq!(fs::read_to_string(others.join("a.sock")).unwrap(), "precious");
-        assert!(Bound::chosen(&theirs.join("b.sock"), owner).is_err());
+        assert!(Bound::at_user_path(&theirs.join("b.sock"), owner).is_err());
         assert!(!others.join("b.sock").exists());
         fs::remove_dir_all(dir).unwrap();
     }

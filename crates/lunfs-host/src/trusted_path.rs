@@ -73,37 +73,37 @@ impl Target {
 
 /// The canonical path of an existing file.
 pub fn resolve(path: &Path) -> Result<PathBuf> {
-    Held::find(path).map(|held| held.name)
+    PinnedPath::find(path).map(|held| held.name)
 }
 
 /// A file, device or directory pinned by a descriptor. It dereferences to the descriptor's
 /// `/proc/self/fd` path, which refers to the same file even after its name is reused.
 #[derive(Debug)]
-pub struct Held {
+pub struct PinnedPath {
     file: OwnedFd,
     handle: PathBuf,
     name: PathBuf,
-    has_links_of_users: bool,
+    has_user_links: bool,
 }
 
-impl Held {
+impl PinnedPath {
     /// Resolves and pins a path.
-    pub fn find(path: &Path) -> Result<Held> {
+    pub fn find(path: &Path) -> Result<PinnedPath> {
         let failed = |e| HostError::io(format!("cannot find {}", encode(path)), e);
         match Target::walk(path)? {
-            (Target::Found { file, .. }, has_links_of_users) => {
-                let held = Held::new(file).map_err(failed)?;
-                Ok(Held { has_links_of_users, ..held })
+            (Target::Found { file, .. }, has_user_links) => {
+                let held = PinnedPath::new(file).map_err(failed)?;
+                Ok(PinnedPath { has_user_links, ..held })
             }
             (Target::Free { .. }, _) => Err(failed(io::ErrorKind::NotFound.into())),
         }
     }
 
     /// Pins an open file.
-    pub fn new(file: OwnedFd) -> io::Result<Held> {
+    pub fn new(file: OwnedFd) -> io::Result<PinnedPath> {
         let handle = format!("/proc/self/fd/{}", file.as_raw_fd()).into();
         let name = path_of(&file)?;
-        Ok(Held { file, handle, name, has_links_of_users: false })
+        Ok(PinnedPath { file, handle, name, has_user_links: false })
     }
 
     /// Its canonical path at the time it was resolved, for messages only.
@@ -117,12 +117,12 @@ impl Held {
     }
 
     /// Whether the path contained an untrusted user's link.
-    pub fn has_links_of_users(&self) -> bool {
-        self.has_links_of_users
+    pub fn has_user_links(&self) -> bool {
+        self.has_user_links
     }
 }
 
-impl Deref for Held {
+impl Deref for PinnedPath {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -130,13 +130,13 @@ impl Deref for Held {
     }
 }
 
-impl AsRef<Path> for Held {
+impl AsRef<Path> for PinnedPath {
     fn as_ref(&self) -> &Path {
         &self.handle
     }
 }
 
-impl AsFd for Held {
+impl AsFd for PinnedPath {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
@@ -372,7 +372,7 @@ mod tests {
     fn a_pinned_path_survives_replacement_of_its_name() {
         let Some(root) = users("held") else { return };
         let (letter, bob) = (root.join("alice/letter"), root.join("bob/letter"));
-        let held = Held::find(&letter).expect("a file");
+        let held = PinnedPath::find(&letter).expect("a file");
         fs::rename(&letter, root.join("alice/old")).unwrap();
         link(&bob, &letter, ALICE);
         fs::write(&held, "new").unwrap();

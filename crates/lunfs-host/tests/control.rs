@@ -14,7 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use hosts::{Host, TestVolume, send_request};
-use lunfs_host::Ending;
+use lunfs_host::MountExit;
 use lunfs_host::control::Request;
 use serde_json::Value;
 
@@ -83,7 +83,7 @@ fn a_mount_survives_malformed_requests() {
         send_raw(&host, &[line, b"\n".to_vec()].concat());
     }
     assert_alive(&host);
-    assert_eq!(host.unmount(), Ending::Unmounted);
+    assert_eq!(host.unmount(), MountExit::Unmounted);
 }
 
 /// Each client used a descriptor and a buffer, forever if it never read its response.
@@ -104,5 +104,5 @@ fn idle_clients_are_limited_and_release_their_connections() {
         response = send_raw(&host, b"{\"op\":\"info\"}\n");
     }
     assert_alive(&host);
-    assert_eq!(host.unmount(), Ending::Unmounted);
+    assert_eq!(host.unmount(), MountExit::Unmounted);
 }

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use hosts::{Host, HostProcess, TestVolume, on_core_thread, open_env, pattern, send_request};
 use lunfs_core::{MountOptions, Volume};
-use lunfs_host::control::{About, Request, call, find_mount};
+use lunfs_host::control::{MountConfig, Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
-use lunfs_host::{Ending, serve_mount};
+use lunfs_host::{MountExit, serve_mount};
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// Such a request was delivered to the enclosing mount.
@@ -43,7 +43,7 @@ fn files_survive_an_unmount() {
     fs::write(host.path("small"), b"hello").unwrap();
     symlink("dir/big", host.path("link")).unwrap();
     fs::hard_link(host.path("small"), host.path("dir/second")).unwrap();
-    assert_eq!(host.unmount(), Ending::Unmounted);
+    assert_eq!(host.unmount(), MountExit::Unmounted);
 
     let host = fixture.mount("a");
     assert!(fs::read(host.path("link")).unwrap() == data);
@@ -56,7 +56,7 @@ fn files_survive_an_unmount() {
     fs::remove_file(host.path("link")).unwrap();
     fs::remove_dir_all(host.path("dir")).unwrap();
     assert!(!host.path("dir").exists());
-    assert_eq!(host.unmount(), Ending::Unmounted);
+    assert_eq!(host.unmount(), MountExit::Unmounted);
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn two_mounts_of_one_image_see_each_other_at_once() {
         append(&b);
     }
     assert_eq!(fs::read(a.path("log")).unwrap().len(), 8 * 5);
-    assert_eq!(a.unmount(), Ending::Unmounted);
-    assert_eq!(b.unmount(), Ending::Unmounted);
+    assert_eq!(a.unmount(), MountExit::Unmounted);
+    assert_eq!(b.unmount(), MountExit::Unmounted);
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn a_busy_mount_names_its_user_and_can_be_forced() {
     let mut host = host;
     let force = Request::Unmount { force: true, deadline_ms: 200 };
     send_request(&host.point, &force).unwrap();
-    assert_eq!(host.thread.take().unwrap().join().unwrap(), Ending::Unmounted);
+    assert_eq!(host.thread.take().unwrap().join().unwrap(), MountExit::Unmounted);
     user.kill().unwrap();
     user.wait().unwrap();
 }
@@ -342,7 +342,7 @@ fn umount_by_the_administrator_frees_the_slot() {
     fs::write(host.path("kept"), b"x").unwrap();
     let status = std::process::Command::new("umount").arg(&host.point).status().unwrap();
     assert!(status.success());
-    assert_eq!(host.thread.take().unwrap().join().unwrap(), Ending::Unmounted);
+    assert_eq!(host.thread.take().unwrap().join().unwrap(), MountExit::Unmounted);
     let host = fixture.mount("a");
     assert_eq!(fs::read(host.path("kept")).unwrap(), b"x");
     host.unmount();
@@ -408,8 +408,9 @@ fn a_second_mount_on_a_mount_point_is_refused() {
             labels: Vec::new(),
         };
         let (name, source) = ("z".into(), "z".into());
-        let carrier = lunfs_host::disk::Carrier::IoUring;
-        let about = About { name, source, disk, carrier, fence: "", read_only: false };
+        let carrier = lunfs_host::lun::IoEngine::IoUring;
+        let about =
+            MountConfig { name, source, lun: disk, engine: carrier, fence: "", read_only: false };
         serve_mount(volume, &fuse, about, |_| ()).await.unwrap_err().to_string()
     });
     assert!(refused.contains("mounted at"), "{refused}");
@@ -464,7 +465,7 @@ fn a_killed_host_is_taken_over() {
     assert!(refused.contains("lunfs unmount"), "{refused}");
     drop(durable);
     drop(victim);
-    assert_eq!(survivor.unmount(), Ending::Unmounted);
+    assert_eq!(survivor.unmount(), MountExit::Unmounted);
 }
 
 /// The daemon must implement O_SYNC and O_DSYNC: the kernel only passes the flags on.
@@ -482,7 +483,7 @@ fn a_synchronous_write_survives_a_kill() {
     assert!(fs::read(survivor.path("log")).unwrap() == pattern(8, 20_000));
     drop(file);
     drop(victim);
-    assert_eq!(survivor.unmount(), Ending::Unmounted);
+    assert_eq!(survivor.unmount(), MountExit::Unmounted);
 }
 
 /// After a failed asynchronous extending write, the kernel truncates the file to the size it knows.
@@ -513,8 +514,8 @@ fn an_asynchronous_write_that_fails(flags: i32) {
     file.set_len(100).unwrap();
     assert_eq!(fs::metadata(b.path("log")).unwrap().len(), 100, "an explicit truncate works");
     drop((file, fill));
-    assert_eq!(a.unmount(), Ending::Unmounted);
-    assert_eq!(b.unmount(), Ending::Unmounted);
+    assert_eq!(a.unmount(), MountExit::Unmounted);
+    assert_eq!(b.unmount(), MountExit::Unmounted);
 }
 
 /// Creates a file that takes all free space.
@@ -547,7 +548,7 @@ fn an_explicit_truncate_after_a_failed_write_takes_effect() {
     file.set_len(4096).unwrap();
     assert_eq!(fs::metadata(a.path("log")).unwrap().len(), 4096);
     drop((file, fill));
-    assert_eq!(a.unmount(), Ending::Unmounted);
+    assert_eq!(a.unmount(), MountExit::Unmounted);
 }
 
 /// Writes a block as QEMU does with `aio=io_uring`, and returns the completion result.

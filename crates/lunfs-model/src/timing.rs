@@ -231,9 +231,9 @@ impl Timing {
         let mut observation = Observation::first(seen.clone(), at(0));
         let gap = watch.good - watch.tail;
         for good in 1..=watch.good {
-            observation.look(&seen, at(good), at(good), true);
+            observation.observe(&seen, at(good), at(good), true);
             if good == gap {
-                observation.look(&seen, at(good), at(good), false);
+                observation.observe(&seen, at(good), at(good), false);
             }
         }
         observation
@@ -335,7 +335,7 @@ impl Timing {
             return Some(());
         };
         let mut observation = self.observation(watch);
-        observation.look(&self.heartbeat(nonce), ago(age), ago(0), timely);
+        observation.observe(&self.heartbeat(nonce), ago(age), ago(0), timely);
         let is_new = nonce != watch.seen;
         state.watch = Some(Watch {
             seen: nonce,

@@ -20,7 +20,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{
-    BLOCK, BlockNo, Geometry, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, RECORD, SlotNo,
+    BLOCK, BlockNo, Geometry, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, SECTOR, SlotNo,
     Superblock, VolumeId,
 };
 
@@ -245,7 +245,7 @@ impl View {
         cached(&self.slots, slot, || {
             let at = self.layout.geometry.slot_offset(slot);
             let decode =
-                |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], self.layout.volume, slot);
+                |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], self.layout.volume, slot);
             let heartbeat = self.lun.inspect(at, decode).ok()?;
             Some(SlotState { incarnation: heartbeat.incarnation, claimer: heartbeat.claimer })
         })
@@ -256,7 +256,7 @@ impl View {
             return None;
         }
         cached(&self.locks, at, || {
-            let decode = |bytes: &[u8]| Lock::decode(&bytes[..RECORD], self.layout.volume, at);
+            let decode = |bytes: &[u8]| Lock::decode(&bytes[..SECTOR], self.layout.volume, at);
             self.lun.inspect(at.offset(), decode).ok()
         })
     }
@@ -334,7 +334,7 @@ impl Checkers {
             && let Region::Heartbeat(slot) = layout.region(landing.at)
         {
             self.leases.heartbeat_landed(landing, slot, layout);
-            let heartbeat = Heartbeat::decode(&landing.after[..RECORD], layout.volume, slot);
+            let heartbeat = Heartbeat::decode(&landing.after[..SECTOR], layout.volume, slot);
             if heartbeat.is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Claimed)
                 && let Some(act) = self.on_claim.borrow().as_ref()
             {

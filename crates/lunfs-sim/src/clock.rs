@@ -7,8 +7,8 @@ use futures_util::future::LocalBoxFuture;
 use lunfs_core::env::{Clock, Instant};
 use lunfs_format::Timestamp;
 
-use crate::chance::Chance;
 use crate::executor::Executor;
+use crate::rng::SeededRng;
 
 const BILLION: u64 = 1_000_000_000;
 /// Largest deviation of a clock in parts per million.
@@ -28,7 +28,7 @@ pub struct HostClock {
 
 impl HostClock {
     /// Draws a clock.
-    pub fn draw(executor: &Rc<Executor>, rng: &Chance) -> HostClock {
+    pub fn draw(executor: &Rc<Executor>, rng: &SeededRng) -> HostClock {
         let drift = rng.between(0, 2 * DRIFT_MAX);
         HostClock {
             executor: Rc::clone(executor),
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn a_sleep_never_ends_early() {
-        let executor = Executor::new(Chance::new(1));
-        let rng = Chance::new(2);
+        let executor = Executor::new(SeededRng::new(1));
+        let rng = SeededRng::new(2);
         for _ in 0..1_000 {
             let clock = HostClock::draw(&executor, &rng);
             let at = Instant(clock.offset + rng.below(1_000_000 * BILLION));
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn clocks_drift_within_bounds() {
-        let executor = Executor::new(Chance::new(1));
-        let rng = Chance::new(3);
+        let executor = Executor::new(SeededRng::new(1));
+        let rng = SeededRng::new(3);
         for _ in 0..1_000 {
             let clock = HostClock::draw(&executor, &rng);
             let passed = clock.at(1_000 * BILLION).since(clock.at(0));

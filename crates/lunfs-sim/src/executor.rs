@@ -23,7 +23,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
 /// Polls without time advancing that count as a livelock.
 const POLLS_AT_ONCE_MAX: u64 = 2_000_000;
@@ -150,14 +150,14 @@ impl State {
 pub struct Executor {
     now: Cell<u64>,
     polls: Cell<u64>,
-    rng: Chance,
+    rng: SeededRng,
     ready: Arc<Ready>,
     state: RefCell<State>,
 }
 
 impl Executor {
     /// An executor at time zero; `rng` decides the order of ready tasks.
-    pub fn new(rng: Chance) -> Rc<Executor> {
+    pub fn new(rng: SeededRng) -> Rc<Executor> {
         Rc::new(Executor {
             now: Cell::new(0),
             polls: Cell::new(0),

@@ -35,12 +35,12 @@ impl HostFence {
 }
 
 impl Fence for HostFence {
-    fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
         self.maybe_fail()?;
         Ok(self.world.enter(slot, self.owner))
     }
 
-    fn leave(&self, slot: SlotNo) {
+    fn release_liveness_lock(&self, slot: SlotNo) {
         self.world.leave(slot, self.owner);
     }
 
@@ -78,7 +78,7 @@ impl Fence for HostFence {
         })
     }
 
-    fn ended(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
+    fn wait_for_exit(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
         let holder = self.world.process_of(victim.slot);
         let proven =
             self.maybe_fail().and_then(|()| match holder.is_none_or(|by| by == self.owner) {

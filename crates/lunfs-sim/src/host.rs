@@ -4,9 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use lunfs_core::env::{Clock, Compared, Instant, IoError, Lun};
-use lunfs_core::exit_record::{ExitRecord, Say};
+use lunfs_core::exit_record::{ExitRecord, ExitStep};
 use lunfs_core::{Identity, MountOptions, StopReason, Volume, WriteBackLimits};
-use lunfs_format::{Heartbeat, RECORD};
+use lunfs_format::{Heartbeat, SECTOR};
 
 use crate::executor::Owner;
 use crate::lun::HostLun;
@@ -127,8 +127,12 @@ pub async fn mount(
                 // disks.
                 let (pending, together) = (world.rng.index(12), 1 + world.rng.index(6));
                 let apart = world.rng.percent(50);
-                volume.limit_write_back(WriteBackLimits { pending, together, apart });
-                volume.limit_nodes(pending / 4);
+                volume.inodes.limit_write_back(WriteBackLimits {
+                    pending,
+                    per_transaction: together,
+                    commit_each: apart,
+                });
+                volume.store.limit_nodes(pending / 4);
             }
             world.mounted(process.host);
             world.log(owner, || format!("mounted as slot {}", volume.slot()));
@@ -228,10 +232,12 @@ async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process
     let mut parent_of = ExitRecord::new(process.run, me.incarnation);
     for _ in 0..EXIT_RECORD_ATTEMPTS {
         let Ok(found) = lun.read(at, geometry.logical_block as usize).await else { continue };
-        let Ok(heartbeat) = Heartbeat::decode(&found[..RECORD], volume, me.slot) else { return };
-        let Say::Word(exit) = parent_of.look(&heartbeat, world.rng.next()) else { return };
+        let Ok(heartbeat) = Heartbeat::decode(&found[..SECTOR], volume, me.slot) else { return };
+        let ExitStep::Write(exit) = parent_of.next_step(&heartbeat, world.rng.next()) else {
+            return;
+        };
         let mut new = found.clone();
-        new[..RECORD].copy_from_slice(&exit.encode(volume)[..]);
+        new[..SECTOR].copy_from_slice(&exit.encode(volume)[..]);
         match lun.compare_and_write(at, found, new, Instant::FAR).await {
             Ok(Compared::Written) => {
                 world.count(|stats| stats.exit_records += 1);
@@ -249,7 +255,7 @@ async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process
             ) => {
                 clock.sleep(std::time::Duration::from_millis(50)).await;
             }
-            Err(IoError::TooLate) => return,
+            Err(IoError::LeaseExpired) => return,
         }
     }
 }

@@ -18,7 +18,6 @@
 //! | `enumerate` | exhaustive crash testing of single operations |
 #![forbid(unsafe_code)]
 
-pub mod chance;
 pub mod checkers;
 pub mod clock;
 pub mod enumerate;
@@ -28,6 +27,7 @@ pub mod finding;
 pub mod host;
 pub mod lun;
 pub mod model;
+pub mod rng;
 pub mod schedule;
 pub mod script;
 pub mod signal;

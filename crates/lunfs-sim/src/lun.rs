@@ -31,10 +31,10 @@ use std::rc::Rc;
 use std::slice::from_ref;
 
 use lunfs_core::env::{Compared, Instant, IoError};
-use lunfs_format::{RECORD, kind, kind_of};
+use lunfs_format::{SECTOR, kind, kind_of};
 
-use crate::chance::Chance;
 use crate::executor::{Due, Executor, Owner};
+use crate::rng::SeededRng;
 use crate::trace::{Event, Trace};
 use bad_blocks::BadBlocks;
 use faults::{Execution, Fate, Latency, MILLISECOND, Rates, Request};
@@ -84,7 +84,7 @@ impl Inner {
 pub struct SharedLun {
     executor: Rc<Executor>,
     trace: Rc<Trace>,
-    rng: Chance,
+    rng: SeededRng,
     unit: u64,
     size: u64,
     observer: RefCell<Option<Rc<dyn Observer>>>,
@@ -123,7 +123,7 @@ impl SharedLun {
     pub fn new(
         executor: &Rc<Executor>,
         trace: &Rc<Trace>,
-        rng: Chance,
+        rng: SeededRng,
         model: LunModel,
     ) -> Rc<SharedLun> {
         Rc::new(SharedLun {
@@ -434,7 +434,7 @@ impl SharedLun {
                 }
                 before = Some(current.to_vec());
             } else if op.command.data[from..].starts_with(b"LNFS") {
-                before = Some(current[..RECORD].to_vec());
+                before = Some(current[..SECTOR].to_vec());
             }
             medium.land(address, &op.command.data, from, &op.completed_at);
             landed.push((address * self.unit, from, before));

@@ -14,7 +14,6 @@ use std::rc::Rc;
 use lunfs_core::{Counters, FormatOptions, format_volume};
 use lunfs_format::{Sizes, Timing};
 
-use crate::chance::Chance;
 use crate::checkers::CrashPoint;
 use crate::checkers::offline::check_offline;
 use crate::executor::Owner;
@@ -22,6 +21,7 @@ use crate::finding::Finding;
 use crate::host::{Supervision, session, supervise};
 use crate::lun::DegradedPath;
 use crate::lun::faults::{MILLISECOND, Rates, Request, SECOND};
+use crate::rng::SeededRng;
 use crate::stats::Stats;
 use crate::story::numbers_after;
 use crate::workload::kinds::Kind;
@@ -155,7 +155,7 @@ impl Run<'_> {
             world.executor.spawn(Owner::WORLD, supervisor);
         }
         self.target_claimers();
-        let rng = Chance::stream(parameters.world.seed, "schedule");
+        let rng = SeededRng::stream(parameters.world.seed, "schedule");
         let end = world.executor.now() + parameters.duration;
         world.lun.set_rates(parameters.rates);
         let mut events = 0;
@@ -180,7 +180,7 @@ impl Run<'_> {
 
     fn target_claimers(&self) {
         let (percent, disturb) = (self.parameters.kill_claimers, self.parameters.disturb_claims);
-        let rng = Chance::stream(self.parameters.world.seed, "spoiled claims");
+        let rng = SeededRng::stream(self.parameters.world.seed, "spoiled claims");
         let weak = Rc::downgrade(&self.world);
         let (chain, is_spared) = (Rc::clone(&self.chain), Rc::clone(&self.is_spared));
         self.world.checkers.on_claim(move |claimer| {
@@ -208,7 +208,7 @@ impl Run<'_> {
     }
 
     /// Draws an event and its victim, and applies it.
-    fn inject_event(&self, rng: &Chance, supervision: &Rc<Supervision>) {
+    fn inject_event(&self, rng: &SeededRng, supervision: &Rc<Supervision>) {
         let world = &self.world;
         let mut draw = rng.below(self.parameters.weights.iter().sum());
         let mut chosen = None;
@@ -250,7 +250,7 @@ impl Run<'_> {
     }
 
     /// Draws the length of a pause or stall, often close to the lease.
-    fn length(&self, rng: &Chance) -> u64 {
+    fn length(&self, rng: &SeededRng) -> u64 {
         match rng.below(5) {
             0 => rng.between(1, 4) * SECOND,
             1 => rng.between(3_000, 6_000) * MILLISECOND,
@@ -260,7 +260,7 @@ impl Run<'_> {
     }
 
     /// Runs until a process reaches a random crash point and returns it, or `victim` on timeout.
-    fn run_to_crash_point(&self, rng: &Chance, victim: Owner) -> Owner {
+    fn run_to_crash_point(&self, rng: &SeededRng, victim: Owner) -> Owner {
         let world = &self.world;
         if self.parameters.kinds.contains(&Kind::Merger) && rng.percent(60) {
             self.run_to_merge(victim);
@@ -309,7 +309,7 @@ impl Run<'_> {
         });
     }
 
-    fn arm(&self, rng: &Chance, event: Event, victim: Owner) {
+    fn arm(&self, rng: &SeededRng, event: Event, victim: Owner) {
         let length = self.length(rng);
         let countdown = u32::try_from(rng.between(1, 12)).unwrap_or(1);
         let kind = *rng.pick(&[None, Some(Request::Compare), Some(Request::Write)]);
@@ -327,7 +327,7 @@ impl Run<'_> {
         });
     }
 
-    fn delay(&self, rng: &Chance, event: Event, victim: Owner) {
+    fn delay(&self, rng: &SeededRng, event: Event, victim: Owner) {
         let (world, length) = (&self.world, self.length(rng));
         match event {
             Event::Pause => world.pause(victim, length),
@@ -391,7 +391,7 @@ impl Run<'_> {
     }
 
     /// Cuts the power. Sometimes one host then recovers all others and the volume is checked.
-    fn lose_power(&self, rng: &Chance, supervision: &Rc<Supervision>) {
+    fn lose_power(&self, rng: &SeededRng, supervision: &Rc<Supervision>) {
         let world = &self.world;
         supervision.is_on.set(false);
         world.lose_power();
@@ -561,7 +561,7 @@ pub fn recover_alone(world: &Rc<World>, host: usize) {
 }
 
 /// Makes blocks fail during the replay that `claimer` is about to start.
-fn disturb_replay(world: &World, claimer: Owner, rng: &Chance) {
+fn disturb_replay(world: &World, claimer: Owner, rng: &SeededRng) {
     if rng.percent(30) {
         return world.lun.inject_bad_blocks(claimer, u32::try_from(rng.between(1, 6)).unwrap_or(1));
     }

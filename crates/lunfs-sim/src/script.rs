@@ -11,13 +11,13 @@ use lunfs_core::env::Env;
 use lunfs_core::{FileId, FileKind, Result, Volume};
 use lunfs_format::Timing;
 
-use crate::chance::mix;
 use crate::checkers::offline::check_offline;
 use crate::executor::Owner;
 use crate::host::{mount, session};
 use crate::lun::LunModel;
 use crate::lun::faults::{Latency, Rates, Request, SECOND};
 use crate::lun::medium::InitialContents;
+use crate::rng::mix;
 use crate::schedule::{format, recover_alone};
 use crate::trace::seconds;
 use crate::workload::new_file;
@@ -215,7 +215,7 @@ impl Sim {
     pub fn create(&self, host: Host, name: &str) -> FileId {
         let bytes = name.as_bytes().to_vec();
         let made = self.with(host, |volume| async move {
-            volume.create(volume.root(), &bytes, new_file(FileKind::File)).await
+            volume.dirs.create(volume.root(), &bytes, new_file(FileKind::File)).await
         });
         self.expect_ok("create", made).id
     }
@@ -223,15 +223,16 @@ impl Sim {
     /// Looks a file up in the root directory.
     pub fn find(&self, host: Host, name: &str) -> Option<FileId> {
         let bytes = name.as_bytes().to_vec();
-        let found =
-            self.with(host, |volume| async move { volume.lookup(volume.root(), &bytes).await });
+        let found = self
+            .with(host, |volume| async move { volume.dirs.lookup(volume.root(), &bytes).await });
         found.ok().map(|attr| attr.id)
     }
 
     /// Writes.
     pub fn write(&self, host: Host, file: FileId, at: u64, data: &[u8]) {
         let data = data.to_vec();
-        let written = self.with(host, |volume| async move { volume.write(file, at, data).await });
+        let written =
+            self.with(host, |volume| async move { volume.data.write(file, at, data).await });
         self.expect_ok("write", written);
     }
 
@@ -239,13 +240,13 @@ impl Sim {
     pub fn read(&self, host: Host, file: FileId, range: std::ops::Range<u64>) -> Vec<u8> {
         let len = usize::try_from(range.end - range.start).unwrap_or(0);
         let read =
-            self.with(host, |volume| async move { volume.read(file, range.start, len).await });
+            self.with(host, |volume| async move { volume.data.read(file, range.start, len).await });
         self.expect_ok("read", read)
     }
 
     /// Makes a file durable.
     pub fn sync(&self, host: Host, file: FileId) {
-        let synced = self.with(host, |volume| async move { volume.fsync(file).await });
+        let synced = self.with(host, |volume| async move { volume.data.fsync(file).await });
         self.expect_ok("fsync", synced);
     }
 
@@ -264,7 +265,7 @@ impl Sim {
     /// Starts a write in the background.
     pub fn start_write(&self, host: Host, file: FileId, at: u64, data: &[u8]) {
         let data = data.to_vec();
-        self.start(host, |volume| async move { volume.write(file, at, data).await });
+        self.start(host, |volume| async move { volume.data.write(file, at, data).await });
     }
 
     /// Stalls all new requests for this time.

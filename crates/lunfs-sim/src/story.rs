@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
-use lunfs_format::{BlockNo, Group, Heartbeat, Lock, RECORD, SlotNo, VolumeId, kind, kind_of};
+use lunfs_format::{BlockNo, Group, Heartbeat, Lock, SECTOR, SlotNo, VolumeId, kind, kind_of};
 
 use crate::executor::Owner;
 use crate::model::content::{describe, tagged_file};
@@ -169,7 +169,7 @@ fn words_of(finding: &str) -> Vec<String> {
 /// Describes a metadata block.
 fn structure(block: u64, bytes: &[u8], volume: VolumeId) -> String {
     let at = BlockNo(block);
-    if let Some(record) = bytes.get(..RECORD)
+    if let Some(record) = bytes.get(..SECTOR)
         && let Ok(lock) = Lock::decode(record, volume, at)
     {
         let by = lock.holder.map_or(String::new(), |holder| format!(" of {holder}"));
@@ -200,7 +200,7 @@ fn structure(block: u64, bytes: &[u8], volume: VolumeId) -> String {
 
 /// A slot as a checker decoded it.
 pub fn heartbeat(bytes: &[u8], volume: VolumeId, slot: SlotNo) -> Option<Heartbeat> {
-    Heartbeat::decode(bytes.get(..RECORD)?, volume, slot).ok()
+    Heartbeat::decode(bytes.get(..SECTOR)?, volume, slot).ok()
 }
 
 #[cfg(test)]

@@ -21,14 +21,14 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::select;
-use lunfs_core::{Error, FileId, FileKind, Kind, New, Volume};
+use lunfs_core::{Error, FileId, FileKind, Kind, NewFile, Volume};
 
-use crate::chance::Chance;
 use crate::executor::Owner;
 use crate::lun::faults::MILLISECOND;
 use crate::model::file::Change;
 use crate::model::names::{Node, NodeKind, Tree};
 use crate::model::{PendingNames, shared_prefix};
+use crate::rng::SeededRng;
 use crate::world::{Process, World};
 
 /// The usual limit on a worker's names.
@@ -65,7 +65,7 @@ pub struct Pace {
 }
 
 /// A new file of this kind, with the usual permission bits.
-pub fn new_file(kind: FileKind) -> New {
+pub fn new_file(kind: FileKind) -> NewFile {
     naming::new(kind, &[])
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct Worker {
     volume: Rc<Volume>,
     /// Number among all workers of the world.
     index: usize,
-    rng: Chance,
+    rng: SeededRng,
     fixture: Fixture,
     pace: Pace,
 }

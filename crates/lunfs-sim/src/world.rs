@@ -9,7 +9,6 @@ use lunfs_core::env::{Clock, Env};
 use lunfs_core::{Counters, Volume};
 use lunfs_format::{Holder, SlotNo};
 
-use crate::chance::Chance;
 use crate::checkers::Checkers;
 use crate::checkers::progress::Progress;
 use crate::clock::HostClock;
@@ -18,6 +17,7 @@ use crate::fence::HostFence;
 use crate::finding::Findings;
 use crate::lun::{HostLun, LunModel, SharedLun};
 use crate::model::Model;
+use crate::rng::SeededRng;
 use crate::signal::Signal;
 use crate::stats::Stats;
 use crate::trace::{Event, Trace};
@@ -112,7 +112,7 @@ pub struct World {
     /// The observers of the LUN.
     pub checkers: Rc<Checkers>,
     /// The RNG for components without their own stream.
-    pub rng: Chance,
+    pub rng: SeededRng,
     clocks: Vec<HostClock>,
     processes: RefCell<BTreeMap<Owner, Rc<Process>>>,
     liveness_locks: RefCell<BTreeMap<SlotNo, Owner>>,
@@ -142,13 +142,13 @@ impl World {
     /// A new world.
     pub fn new(options: WorldOptions) -> Rc<World> {
         let seed = options.seed;
-        let executor = Executor::new(Chance::stream(seed, "executor"));
+        let executor = Executor::new(SeededRng::stream(seed, "executor"));
         let trace = Rc::new(Trace::new(options.verbose));
-        let lun = SharedLun::new(&executor, &trace, Chance::stream(seed, "disk"), options.lun);
+        let lun = SharedLun::new(&executor, &trace, SeededRng::stream(seed, "disk"), options.lun);
         let findings = Findings::new(&executor);
         let model = Model::new(&findings, options.hosts * options.workers);
-        let rng = Chance::stream(seed, "world");
-        let clock_rng = Chance::stream(seed, "clocks");
+        let rng = SeededRng::stream(seed, "world");
+        let clock_rng = SeededRng::stream(seed, "clocks");
         let clocks = (0..options.hosts).map(|_| HostClock::draw(&executor, &clock_rng));
         let checkers = Checkers::new(&findings, &trace);
         let progress = Progress::new(&executor);

@@ -1,6 +1,6 @@
 //! Journal images of a freed block are not replayed over its next owner's data.
 
-use lunfs_core::{FileId, FileKind, New};
+use lunfs_core::{FileId, FileKind, NewFile};
 use lunfs_sim::script::Sim;
 
 /// Names that fill several nodes of a directory.
@@ -8,8 +8,8 @@ const NAMES: usize = 60;
 /// One-block files that reuse those nodes.
 const FILES: usize = 40;
 
-fn new(kind: FileKind) -> New {
-    New { kind, mode: 0o755, umask: 0, uid: 0, gid: 0, rdev: 0, target: Vec::new() }
+fn new(kind: FileKind) -> NewFile {
+    NewFile { kind, mode: 0o755, umask: 0, uid: 0, gid: 0, rdev: 0, target: Vec::new() }
 }
 
 fn long_name(number: usize) -> Vec<u8> {
@@ -25,17 +25,17 @@ fn a_node_that_became_a_file_stays_a_file() {
     let [owner, survivor] = sim.hosts();
 
     let dir = sim.with(owner, |volume| async move {
-        let made = volume.create(volume.root(), b"dir", new(FileKind::Directory)).await;
+        let made = volume.dirs.create(volume.root(), b"dir", new(FileKind::Directory)).await;
         let dir = made.expect("a directory").id;
         for number in 0..NAMES {
             let name = long_name(number);
-            volume.create(dir, &name, new(FileKind::File)).await.expect("a file");
+            volume.dirs.create(dir, &name, new(FileKind::File)).await.expect("a file");
         }
-        volume.fsync(dir).await.expect("durable");
+        volume.data.fsync(dir).await.expect("durable");
         for number in 0..NAMES {
-            volume.unlink(dir, &long_name(number)).await.expect("unlinked");
+            volume.dirs.unlink(dir, &long_name(number)).await.expect("unlinked");
         }
-        volume.fsync(dir).await.expect("durable");
+        volume.data.fsync(dir).await.expect("durable");
         dir
     });
     let files: Vec<FileId> = (0..FILES)

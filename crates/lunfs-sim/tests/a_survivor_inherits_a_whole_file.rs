@@ -43,7 +43,7 @@ fn a_death_during_fsync_leaves_the_old_or_the_new() {
         sim.write(owner, file, 0, &[1; 5000]);
         sim.sync(owner, file);
         sim.write(owner, file, 5000, &[2; 5000]);
-        sim.start(owner, |volume| async move { volume.fsync(file).await });
+        sim.start(owner, |volume| async move { volume.data.fsync(file).await });
         sim.run_for(stage * 50_000);
         sim.crash(owner);
 

@@ -47,13 +47,14 @@ fn each_operation_costs_few_requests() {
         lookup(&sim, host, "g");
     });
     let stat = cost(&sim, || {
-        sim.with(host, move |volume| async move { volume.getattr(file).await }).expect("works");
+        sim.with(host, move |volume| async move { volume.files.getattr(file).await })
+            .expect("works");
     });
     let opened = |access| {
         cost(&sim, || {
             let opened = sim.with(host, move |v| async move {
-                v.open(file, access).await?;
-                v.close(file, access);
+                v.files.open(file, access).await?;
+                v.files.close(file, access);
                 Ok::<_, lunfs_core::Error>(())
             });
             opened.expect("opens");
@@ -62,21 +63,21 @@ fn each_operation_costs_few_requests() {
     let (open, open_to_write) = (opened(Access::Read), opened(Access::Write));
     let rename = cost(&sim, || {
         sim.with(host, |v| async move {
-            v.rename(v.root(), b"g", v.root(), b"h", RenameMode::Replace).await
+            v.dirs.rename(v.root(), b"g", v.root(), b"h", RenameMode::Replace).await
         })
         .expect("works");
     });
     let cut = cost(&sim, || {
         let set = SetAttr { size: Some(0), ..SetAttr::default() };
-        sim.with(host, move |volume| async move { volume.setattr(file, set).await })
+        sim.with(host, move |volume| async move { volume.files.setattr(file, set).await })
             .expect("works");
     });
     let unlink = cost(&sim, || {
-        sim.with(host, |v| async move { v.unlink(v.root(), b"h").await }).expect("works");
+        sim.with(host, |v| async move { v.dirs.unlink(v.root(), b"h").await }).expect("works");
     });
     let make = cost(&sim, || {
         sim.with(host, |v| async move {
-            v.create(v.root(), b"d", new_file(FileKind::Directory)).await.map(drop)
+            v.dirs.create(v.root(), b"d", new_file(FileKind::Directory)).await.map(drop)
         })
         .expect("works");
     });
@@ -109,13 +110,13 @@ fn each_operation_on_a_disk_costs_few_requests() {
     let [host] = sim.hosts();
     let new = || new_file(FileKind::File);
     let disk = sim.with(host, move |v| async move {
-        v.create_disk(v.root(), b"disk", new(), 1 << 40).await.map(|attr| attr.id)
+        v.disks.create_disk(v.root(), b"disk", new(), 1 << 40).await.map(|attr| attr.id)
     });
     let disk = disk.expect("works");
-    let opened = sim.with(host, move |v| async move { v.open(disk, Access::Write).await });
+    let opened = sim.with(host, move |v| async move { v.files.open(disk, Access::Write).await });
     opened.expect("opens");
     let freeze = |host, name: String| {
-        sim.with(host, move |v| async move { v.snapshot(disk, name.as_bytes()).await })
+        sim.with(host, move |v| async move { v.disks.snapshot(disk, name.as_bytes()).await })
             .expect("works");
     };
     let offset = |number: u64| number * (5 << 30);
@@ -132,12 +133,12 @@ fn each_operation_on_a_disk_costs_few_requests() {
         let clone = cost(&sim, || {
             let name = format!("clone {when}");
             let cloned = sim.with(host, move |v| async move {
-                v.clone_disk((disk, None), v.root(), name.as_bytes(), new()).await.map(drop)
+                v.disks.clone_disk((disk, None), v.root(), name.as_bytes(), new()).await.map(drop)
             });
             cloned.expect("works");
         });
         let delete = cost(&sim, || {
-            sim.with(host, move |v| async move { v.delete_snapshot(disk, old).await })
+            sim.with(host, move |v| async move { v.disks.delete_snapshot(disk, old).await })
                 .expect("works");
         });
         let whats = ["a read", "a snapshot", "a write after it", "a clone", "a deletion"];
@@ -169,7 +170,7 @@ fn a_cold_cache_costs_few_extra_requests() {
     let find = cost(&sim, || file = sim.find(host, "file77"));
     let file = file.expect("it is there");
     let open = cost(&sim, || {
-        let opened = sim.with(host, move |v| async move { v.open(file, Access::Read).await });
+        let opened = sim.with(host, move |v| async move { v.files.open(file, Access::Read).await });
         opened.expect("opens");
     });
     let read = cost(&sim, || drop(sim.read(host, file, 0..4096)));
@@ -179,7 +180,7 @@ fn a_cold_cache_costs_few_extra_requests() {
         sim.create(host, "new");
     });
     let unlink = cost(&sim, || {
-        sim.with(host, |v| async move { v.unlink(v.root(), b"file79").await }).expect("works");
+        sim.with(host, |v| async move { v.dirs.unlink(v.root(), b"file79").await }).expect("works");
     });
     let costs = [
         ("lookup", find, 8),

@@ -7,10 +7,10 @@ const EXTENT: u64 = 256 * 1024;
 
 /// Extends a file of sevens, and checks for sevens up to its old size and zeroes beyond.
 fn grows_over_zeroes(sim: &Sim, host: Host, file: FileId, end: u64) {
-    let found = sim.with(host, move |v| async move { v.getattr(file).await });
+    let found = sim.with(host, move |v| async move { v.files.getattr(file).await });
     let size = found.expect("it has a name").size;
     let longer = SetAttr { size: Some(end), ..SetAttr::default() };
-    let set = sim.with(host, move |v| async move { v.setattr(file, longer).await });
+    let set = sim.with(host, move |v| async move { v.files.setattr(file, longer).await });
     set.expect("it can grow");
     let before = sim.read(host, file, 0..size);
     assert!(before.iter().all(|&byte| byte == 7), "a hole within the file's size");
@@ -51,8 +51,8 @@ fn a_crash_within_one_large_write_leaves_a_part_of_it_from_its_beginning() {
         let file = sim.create(owner, "file");
         sim.sync(owner, file);
         sim.start(owner, move |volume| async move {
-            let wrote = volume.write(file, 0, vec![7; 100 * 256 * 1024]).await;
-            wrote.and(volume.fsync(file).await)
+            let wrote = volume.data.write(file, 0, vec![7; 100 * 256 * 1024]).await;
+            wrote.and(volume.data.fsync(file).await)
         });
         sim.run_for(10_000_000 + stage * 3_000_000);
         sim.crash(owner);

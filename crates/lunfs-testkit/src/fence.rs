@@ -26,10 +26,10 @@ impl MemoryFence {
 }
 
 impl Fence for MemoryFence {
-    fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
         Ok(self.locked.borrow_mut().insert(slot))
     }
-    fn leave(&self, slot: SlotNo) {
+    fn release_liveness_lock(&self, slot: SlotNo) {
         self.kill(slot);
     }
     fn process_state(&self, slot: SlotNo) -> ProcessState {
@@ -46,7 +46,7 @@ impl Fence for MemoryFence {
         self.kill(victim.slot);
         Box::pin(async { Ok(()) })
     }
-    fn ended(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+    fn wait_for_exit(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
         Box::pin(async { Ok(()) })
     }
     fn method(&self) -> &'static str {

@@ -7,8 +7,8 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_core::check::{self, GivenUp, Repair, Report};
 use lunfs_format::BLOCK;
-use lunfs_host::disk::{Access, UringLun};
-use lunfs_host::trusted_path::Held;
+use lunfs_host::lun::{Access, UringLun};
+use lunfs_host::trusted_path::PinnedPath;
 use lunfs_host::{Presence, format_guard, identity};
 use serde_json::json;
 
@@ -119,14 +119,14 @@ fn repair_and_check(options: &Options) -> Result<(Changes, Report)> {
     for (slot, known) in &hosts {
         let is_live = matches!(known, Presence::Live(_));
         if !is_live {
-            report.tell_presence(*slot, &format!("is {}: {}", known.name(), known.reason()));
+            report.set_host_state(*slot, &format!("is {}: {}", known.name(), known.reason()));
             report.live_slots.retain(|live| live != slot);
         }
     }
     Ok((changes, report))
 }
 
-fn repair(source: &Held, options: &Options) -> Result<Changes> {
+fn repair(source: &PinnedPath, options: &Options) -> Result<Changes> {
     if let Some(user) = format_guard::in_use(source)? {
         bail!("{} is in use: {user}; nothing was changed", source.display());
     }

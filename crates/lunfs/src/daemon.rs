@@ -12,12 +12,12 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_core::{MountOptions, Volume};
 use lunfs_format::Holder;
-use lunfs_host::control::About;
-use lunfs_host::disk::{Access, FileKey, Source, UringLun};
+use lunfs_host::control::MountConfig;
 use lunfs_host::fuse::FuseOptions;
+use lunfs_host::lun::{Access, FileKey, Source, UringLun};
 use lunfs_host::parent::{Announcement, announce};
 use lunfs_host::text::encode;
-use lunfs_host::{Ending, ImageFence, identity, open_copy, serve_mount, signature};
+use lunfs_host::{ImageFence, MountExit, identity, open_copy, serve_mount, signature};
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
@@ -62,12 +62,12 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     watch_parent();
     let ending = runtime::block_on(serve(options));
     match ending {
-        Ok(Ending::Unmounted) => Ok(ExitCode::SUCCESS),
-        Ok(Ending::Lossy(why)) => {
+        Ok(MountExit::Unmounted) => Ok(ExitCode::SUCCESS),
+        Ok(MountExit::Lossy(why)) => {
             tracing::error!(event = "unwritten", why, "unmounted, but some data was not written");
             Ok(ExitCode::FAILURE)
         }
-        Ok(Ending::Stopped(why)) => {
+        Ok(MountExit::Stopped(why)) => {
             let advice = if is_storage_full(&why) { STORAGE_FULL } else { "other hosts take over" };
             exit_now(&why, advice)
         }
@@ -118,15 +118,15 @@ fn watch_parent() {
     });
 }
 
-async fn serve(options: &Options) -> Result<Ending> {
+async fn serve(options: &Options) -> Result<MountExit> {
     let identity = identity(true)?;
     let (env, opened, carrier, copied) = if options.copy {
         let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
-        (copy.env, copy.source, copy.carrier, Some(copy.heartbeats))
+        (copy.env, copy.source, copy.engine, Some(copy.heartbeats))
     } else {
         let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
-        let (opened, carrier) = (lun.source(), lun.carrier());
-        let fence = ImageFence::of_mount(lun.source(), identity.clone(), options.gone.clone());
+        let (opened, carrier) = (lun.source(), lun.engine());
+        let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
         (runtime::env_with(lun, fence), opened, carrier, None)
     };
     let read_only = options.read_only || options.copy;
@@ -137,7 +137,7 @@ async fn serve(options: &Options) -> Result<Ending> {
     let volume = Volume::mount(env, mount_options).await.map_err(with_advice)?;
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
     if !read_only {
-        drop(spawn_local(signature::keep(lun, volume.superblock().clone())));
+        drop(spawn_local(signature::refresh_after_mount(lun, volume.superblock().clone())));
     }
     let source = encode(&options.source);
     let kernel = mount::MountOptions::parse(&options.options)?;
@@ -148,7 +148,7 @@ async fn serve(options: &Options) -> Result<Ending> {
         labels: kernel.labels,
     };
     let name = options.host.clone();
-    let about = About { name, source, disk: opened, carrier, fence, read_only };
+    let about = MountConfig { name, source, lun: opened, engine: carrier, fence, read_only };
     let ready = |mount: &lunfs_host::Mount| report_ready(options, &mount.point);
     if let Some(heartbeats) = copied {
         drop(spawn_local(async move {

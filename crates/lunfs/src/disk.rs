@@ -307,7 +307,7 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
 }
 
 fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
-    let mounts = control::mounts_here()?;
+    let mounts = control::lunfs_mounts()?;
     let roots = mounts.into_iter().map(|mount| {
         let root = location::path_on(&mount, &mount.point)?;
         Ok((mount.point.clone(), (mount, root)))

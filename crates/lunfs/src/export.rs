@@ -125,7 +125,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 /// Other files that this server exports with the same serial. Unresponsive mounts are skipped.
 fn same_serial(reply: &Value) -> Vec<String> {
     let Some(serial) = reply["serial"].as_str() else { return Vec::new() };
-    let mounts = control::mounts_here().unwrap_or_default();
+    let mounts = control::lunfs_mounts().unwrap_or_default();
     let all = mounts.iter().flat_map(|mount| exports::of_mount(mount).unwrap_or_default());
     let others = all.filter(|it| it["serial"] == serial && it["socket"] != reply["socket"]);
     // Ignore further exports of the same file. A copy of the volume differs in `storage`.

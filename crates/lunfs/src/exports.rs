@@ -27,7 +27,7 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mounts = match &options.dir {
         Some(dir) => vec![location::mount_around(dir)?],
-        None => control::mounts_here()?,
+        None => control::lunfs_mounts()?,
     };
     let (mut exports, mut status) = (Vec::new(), ExitCode::SUCCESS);
     for mount in &mounts {

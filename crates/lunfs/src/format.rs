@@ -11,10 +11,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use lunfs_core::env::Instant;
-use lunfs_core::{FormatOptions, format_volume, keep_hosts_out};
+use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
 use lunfs_format::{Geometry, PlanError, Sizes, Superblock, Timing};
-use lunfs_host::disk::{Access, Source, UringLun};
-use lunfs_host::trusted_path::{Held, Target};
+use lunfs_host::lun::{Access, Source, UringLun};
+use lunfs_host::trusted_path::{PinnedPath, Target};
 use lunfs_host::{format_guard, identity, signature};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 
@@ -71,7 +71,7 @@ enum TimingPreset {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let (source, superblock) = match (Target::find(&options.source)?, options.size) {
         (Target::Found { file, .. }, _) => {
-            let source = Held::new(file)?;
+            let source = PinnedPath::new(file)?;
             let superblock = overwrite(&source, options)?;
             (source, superblock)
         }
@@ -87,7 +87,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 /// All checks precede the first change, so a refused source is unmodified.
-fn overwrite(source: &Held, options: &Options) -> Result<Superblock> {
+fn overwrite(source: &PinnedPath, options: &Options) -> Result<Superblock> {
     let shown = shown(&options.source);
     let stats = fs::metadata(source)?;
     if options.size.is_some() && !stats.is_file() {
@@ -109,13 +109,13 @@ fn create(
     (dir, name): (&OwnedFd, &OsStr),
     options: &Options,
     Size(size): Size,
-) -> Result<(Held, Superblock)> {
+) -> Result<(PinnedPath, Superblock)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     // Mode 0600: the image will hold the disks of all VMs.
     let image = openat(dir, name, flags, Mode::RUSR | Mode::WUSR);
     let image = image.with_context(|| format!("cannot create {}", shown(&options.source)))?;
     let made = resize(&image, size).and_then(|()| {
-        let source = Held::new(image)?;
+        let source = PinnedPath::new(image)?;
         ensure_valid_geometry(&source, options)?;
         let superblock = write(&source, options)?;
         Ok((source, superblock))
@@ -187,12 +187,12 @@ fn sizes(source: &Source, options: &Options) -> Sizes {
     }
 }
 
-fn ensure_unused(source: &Held, force: bool) -> Result<()> {
+fn ensure_unused(source: &PinnedPath, force: bool) -> Result<()> {
     let shown = source.display();
     if let Some(user) = format_guard::in_use(source)? {
         bail!("{shown} is in use: {user}; nothing was written, and --force does not help");
     }
-    match format_guard::what_is_there(source)? {
+    match format_guard::data_or_user(source)? {
         Some(data) if !force => {
             bail!("{shown} holds data: {data}; nothing was written. To overwrite it, add --force")
         }
@@ -200,7 +200,7 @@ fn ensure_unused(source: &Held, force: bool) -> Result<()> {
     }
 }
 
-fn write(source: &Held, options: &Options) -> Result<Superblock> {
+fn write(source: &PinnedPath, options: &Options) -> Result<Superblock> {
     let lun = UringLun::open(source, Access::ReadWrite)?;
     let opened = lun.source();
     let identity = identity(false)?;
@@ -216,12 +216,12 @@ fn write(source: &Held, options: &Options) -> Result<Superblock> {
     runtime::block_on(async move {
         // Held from the first write to the last: a concurrent mount finds no slot.
         let guard_env = env.clone();
-        let _exclusive = keep_hosts_out(&guard_env, &identity, options.others_are_gone).await?;
+        let _exclusive = exclude_hosts(&guard_env, &identity, options.others_are_gone).await?;
         let len = fs::metadata(source)?.len();
         if let Some(Size(size)) = options.size.filter(|Size(size)| *size < len) {
             let shown = source.display();
             resize(&*opened, size).with_context(|| format!("{shown} is unchanged"))?;
-            env.lun = Rc::new(UringLun::start(Arc::new(opened.with_its_size()?))?);
+            env.lun = Rc::new(UringLun::start(Arc::new(opened.with_current_size()?))?);
         }
         if !punch_image(source)? {
             signature::clear(&*env.lun).await?;
@@ -235,7 +235,7 @@ fn write(source: &Held, options: &Options) -> Result<Superblock> {
 
 /// Punches out the old contents of an image. Returns `false` if they remain: on a block device, or
 /// a file system that cannot punch holes.
-fn punch_image(source: &Held) -> Result<bool> {
+fn punch_image(source: &PinnedPath) -> Result<bool> {
     let stats = fs::metadata(source)?;
     if !stats.is_file() {
         return Ok(false);
@@ -250,7 +250,7 @@ fn punch_image(source: &Held) -> Result<bool> {
 }
 
 /// Warns if the sparse image can outgrow its file system.
-fn warn_if_overcommitted(source: &Held) {
+fn warn_if_overcommitted(source: &PinnedPath) {
     let Ok(stats) = fs::metadata(source) else { return };
     let Some(available) = available_space(source).filter(|_| stats.is_file()) else { return };
     let size = stats.len();
@@ -265,12 +265,12 @@ fn warn_if_overcommitted(source: &Held) {
     }
 }
 
-fn available_space(source: &Held) -> Option<u64> {
+fn available_space(source: &PinnedPath) -> Option<u64> {
     let stats = rustix::fs::fstatvfs(source).ok()?;
     stats.f_bavail.checked_mul(stats.f_frsize)
 }
 
-fn print_summary(source: &Held, superblock: &Superblock) {
+fn print_summary(source: &PinnedPath, superblock: &Superblock) {
     let geometry = superblock.geometry();
     let size = Size(geometry.volume_blocks * lunfs_format::BLOCK as u64);
     let label = match superblock.label.as_str() {

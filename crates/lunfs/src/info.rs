@@ -8,7 +8,7 @@ use clap::Args;
 use lunfs_format::BLOCK;
 use lunfs_host::Mount;
 use lunfs_host::control::Request;
-use lunfs_host::disk::Carrier;
+use lunfs_host::lun::IoEngine;
 use lunfs_host::text::encode;
 use serde_json::{Value, json};
 
@@ -90,7 +90,7 @@ fn print(info: &Value) {
             outln!("{title:14}{}", Size(blocks.saturating_mul(BLOCK as u64)));
         }
     }
-    if info["io"] == Carrier::Threads.name() {
+    if info["io"] == IoEngine::Threads.name() {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }
     if let Some(fullness @ ("low" | "critical")) = info["fullness"].as_str() {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use lunfs_format::{
     BlockNo, Doorbell, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock, NodeBlock,
-    RECORD, RecordHead, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
+    RecordHead, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
 
 use crate::out::{fields, outln};
@@ -97,7 +97,7 @@ fn slot(reader: &Reader, slot: SlotNo) -> Result<()> {
     show(&format!("slot {slot}, pulse"), reader.heartbeat(slot)?);
     let volume = reader.superblock().volume;
     for entry in 0..lunfs_format::DOORBELLS {
-        let bytes = reader.bytes(geometry.doorbell_offset(slot, entry), RECORD)?;
+        let bytes = reader.bytes(geometry.doorbell_offset(slot, entry), SECTOR)?;
         let title = format!("slot {slot}, doorbell {entry}");
         show(&title, Doorbell::decode(&bytes, volume, slot, entry));
     }
@@ -107,7 +107,7 @@ fn slot(reader: &Reader, slot: SlotNo) -> Result<()> {
 fn block(reader: &Reader, at: BlockNo) -> Result<()> {
     let bytes = reader.block(at)?;
     let volume = reader.superblock().volume;
-    let sector = bytes.get(..RECORD).context("a block is longer than a sector")?;
+    let sector = bytes.get(..SECTOR).context("a block is longer than a sector")?;
     let title = format!("block {at}");
     if is_blank(&bytes) {
         outln!("{title}: zeroes");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_host::control::{self, Request};
 use lunfs_host::text::encode;
-use lunfs_host::trusted_path::{self, Held};
+use lunfs_host::trusted_path::{self, PinnedPath};
 use lunfs_host::{HostError, Mount};
 use serde_json::Value;
 
@@ -26,7 +26,9 @@ impl Location {
     pub fn of(path: &Path) -> Result<Location> {
         // Consult the mount table first: `stat` blocks on a hung mount.
         let mount = control::mount_at(path).map_err(map_timeout)?;
-        if let Some(mount) = mount.map_or_else(|| control::lies_in(path), |it| Ok(Some(it)))? {
+        if let Some(mount) =
+            mount.map_or_else(|| control::containing_mount(path), |it| Ok(Some(it)))?
+        {
             return Ok(Location::Mount(mount));
         }
         let is_source = fs::metadata(path)
@@ -44,8 +46,8 @@ pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
 }
 
 fn map_timeout(error: HostError) -> anyhow::Error {
-    match error.is_silence() {
-        true => CouldNotRun(error.sentence()).into(),
+    match error.is_timeout() {
+        true => CouldNotRun(error.full_message()).into(),
         false => error.into(),
     }
 }
@@ -69,7 +71,7 @@ pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
 
 /// Whether a file is a disk of a mounted volume.
 pub fn is_disk(path: &Path) -> Result<bool> {
-    let Some(mount) = control::lies_in(path)? else { return Ok(false) };
+    let Some(mount) = control::containing_mount(path)? else { return Ok(false) };
     match call(&mount, &Request::Disk { path: path_on(&mount, path)? }) {
         Err(why) if why.to_string().contains("not a disk") => Ok(false),
         reply => reply.map(|_| true),
@@ -115,8 +117,8 @@ pub fn mount_around(path: &Path) -> Result<Mount> {
 
 /// Opens a source that will be written, so that the checked file is the written one. A user's
 /// symlink is followed only to that user's own files.
-pub fn source_to_change(path: &Path) -> Result<Held> {
-    Ok(Held::find(path)?)
+pub fn source_to_change(path: &Path) -> Result<PinnedPath> {
+    Ok(PinnedPath::find(path)?)
 }
 
 /// The canonical path of a source, on which hosts and tools must agree.

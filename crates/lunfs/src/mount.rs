@@ -24,12 +24,11 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_format::{Heartbeat, Holder};
-use lunfs_host::disk::{Access, FileKey, Source};
-use lunfs_host::parent::{self, Ended};
+use lunfs_host::lun::{Access, FileKey, Source};
+use lunfs_host::parent::{self, DaemonExit};
 use lunfs_host::text::printable;
 use lunfs_host::{
-    Elsewhere, Signals, control, format_guard, hang_up_ends_mount, hosts_elsewhere,
-    survives_hang_up,
+    Duplicate, Signals, control, find_duplicate, format_guard, ignore_sighup, sighup_unmounts,
 };
 pub use options::MountOptions;
 use rustix::process::{
@@ -151,7 +150,7 @@ fn start_detached(options: &Options) -> Result<ExitCode> {
         Command::new(std::env::current_exe().context("cannot find the lunfs executable")?);
     parent.arg("mount").arg("--detached").args(options.arguments());
     parent.stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut parent = survives_hang_up(&mut parent).spawn().context("cannot start the parent")?;
+    let mut parent = ignore_sighup(&mut parent).spawn().context("cannot start the parent")?;
     let mut line = String::new();
     BufReader::new(parent.stdout.take().context("stdout is piped")?).read_line(&mut line)?;
     if line.is_empty() {
@@ -206,7 +205,8 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
     let was_mounted = ready.trim() == READY;
     if was_mounted {
         let pipe = alive.as_fd().try_clone_to_owned()?;
-        if let Err(error) = parent::abort_after(pipe, &std::fs::canonicalize(options.dir())?) {
+        if let Err(error) = parent::abort_fuse_on_exit(pipe, &std::fs::canonicalize(options.dir())?)
+        {
             tracing::warn!(event = "fuse", %error, "a dead daemon may leave processes blocked");
         }
         let (source, dir) = (source.display(), options.dir().display());
@@ -228,7 +228,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         let status = daemon.wait()?;
         return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
-    let ended = parent::watch(&mut daemon, (&source, file), slot.as_bytes())?;
+    let ended = parent::supervise(&mut daemon, (&source, file), slot.as_bytes())?;
     drop(alive);
     report_exit(&ended, was_mounted, &host)
 }
@@ -240,13 +240,13 @@ fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
     if let Some(user) = format_guard::foreign_user_of(source)? {
         bail!("{shown} is {user}; nothing was mounted");
     }
-    match hosts_elsewhere(source)? {
-        Some(Elsewhere::Copied(hosts)) => Ok(hosts),
-        Some(Elsewhere::SameDisk(user)) if !copy => bail!(
+    match find_duplicate(source)? {
+        Some(Duplicate::Copied(hosts)) => Ok(hosts),
+        Some(Duplicate::SameLun(user)) if !copy => bail!(
             "{shown} is {user}; nothing was mounted: use that name, or --copy if this is a copy of \
              it"
         ),
-        Some(Elsewhere::Twin(twin)) if !copy => bail!(
+        Some(Duplicate::SameIdentity(twin)) if !copy => bail!(
             "{shown} has the same volume identity as {twin}: one is a copy of the other. Nothing \
              was mounted. To read files of {shown}, add --copy. To write to both, run `lunfs \
              resignature` on the one that is the copy, while it is not mounted"
@@ -304,24 +304,24 @@ fn start_daemon(
     if options.detached {
         daemon.arg("--detached");
     }
-    if !hang_up_ends_mount() {
-        survives_hang_up(&mut daemon);
+    if !sighup_unmounts() {
+        ignore_sighup(&mut daemon);
     }
     daemon.stdin(Stdio::piped()).stdout(Stdio::piped());
     daemon.spawn().context("cannot start the daemon")
 }
 
-fn report_exit(ended: &Ended, was_mounted: bool, host: &str) -> Result<ExitCode> {
+fn report_exit(ended: &DaemonExit, was_mounted: bool, host: &str) -> Result<ExitCode> {
     match ended {
-        Ended::Clean if was_mounted => Ok(ExitCode::SUCCESS),
+        DaemonExit::Clean if was_mounted => Ok(ExitCode::SUCCESS),
         // The daemon has already printed the error.
-        Ended::Clean | Ended::NeverJoined(_) => Ok(ExitCode::FAILURE),
-        Ended::NothingToSay(_) if !was_mounted => Ok(ExitCode::FAILURE),
-        Ended::ExitRecord => bail!(
+        DaemonExit::Clean | DaemonExit::NeverJoined(_) => Ok(ExitCode::FAILURE),
+        DaemonExit::SlotLost(_) if !was_mounted => Ok(ExitCode::FAILURE),
+        DaemonExit::ExitRecord => bail!(
             "the daemon of {host} died; its exit record lets other hosts take over. Synced data is \
              safe; unmount the dead mount and mount again"
         ),
-        Ended::NothingToSay(why) => bail!(
+        DaemonExit::SlotLost(why) => bail!(
             "the daemon of {host} exited, and no exit record was written: {why}. Synced data is \
              safe; unmount the dead mount and mount again"
         ),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use lunfs_format::{
     BLOCK, BlockNo, DecodeError, Geometry, Heartbeat, SUPERBLOCK_COPIES, SlotNo, Superblock,
 };
-use lunfs_host::disk::{Access, Source};
+use lunfs_host::lun::{Access, Source};
 
 /// A volume opened for reading.
 pub struct Reader {
@@ -68,7 +68,7 @@ impl Reader {
     }
 
     fn decode_heartbeat(&self, bytes: &[u8], slot: SlotNo) -> Result<Heartbeat, DecodeError> {
-        let sector = bytes.get(..lunfs_format::RECORD).ok_or(DecodeError::BadLength)?;
+        let sector = bytes.get(..lunfs_format::SECTOR).ok_or(DecodeError::BadLength)?;
         Heartbeat::decode(sector, self.superblock.volume, slot)
     }
 }
@@ -100,7 +100,7 @@ fn read(source: &Source, at: u64, len: usize) -> Result<Vec<u8>> {
     let skipped = usize::try_from(at % BLOCK as u64)?;
     let whole = (skipped + len).next_multiple_of(BLOCK);
     let bytes = source
-        .read_now(at - skipped as u64, whole)
+        .read_blocking(at - skipped as u64, whole)
         .with_context(|| format!("cannot read block {}", at / BLOCK as u64))?;
     Ok(bytes[skipped..skipped + len].to_vec())
 }

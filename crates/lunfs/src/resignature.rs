@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
-use lunfs_host::disk::{Access, Source, UringLun};
-use lunfs_host::{Elsewhere, ImageFence, format_guard, hosts_elsewhere, identity, signature};
+use lunfs_host::lun::{Access, Source, UringLun};
+use lunfs_host::{Duplicate, ImageFence, find_duplicate, format_guard, identity, signature};
 
 use crate::location;
 use crate::mount::COPY_WARNING;
@@ -46,17 +46,17 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// Also returns whether local hosts use the original.
 fn assign_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superblock, bool)> {
-    let copied = match hosts_elsewhere(&source)? {
-        Some(Elsewhere::SameDisk(user)) => {
+    let copied = match find_duplicate(&source)? {
+        Some(Duplicate::SameLun(user)) => {
             bail!("it is {user}: this is the volume itself, not a copy; nothing was changed")
         }
-        Some(Elsewhere::Copied(hosts)) => hosts,
+        Some(Duplicate::Copied(hosts)) => hosts,
         // The one that is not mounted gets another identity, whichever is the copy.
-        Some(Elsewhere::Twin(_)) | None => Vec::new(),
+        Some(Duplicate::SameIdentity(_)) | None => Vec::new(),
     };
     let identity = identity(false)?;
     let lun = UringLun::start(source)?;
-    let fence = ImageFence::of_copy(lun.source(), identity.clone(), &copied);
+    let fence = ImageFence::for_copy(lun.source(), identity.clone(), &copied);
     let env = runtime::env_with(lun, fence);
     let volume = runtime::block_on(async {
         let superblock = lunfs_core::resignature(&env, &identity, others_are_gone).await?;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use lunfs_core::Identity;
 use lunfs_core::env::Env;
 use lunfs_format::Holder;
-use lunfs_host::disk::UringLun;
+use lunfs_host::lun::UringLun;
 use lunfs_host::{HostClock, HostRng, ImageFence, Reload, Signals};
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;

@@ -25,7 +25,7 @@ pub struct Options {
 /// Stops the export and returns when no client request is in flight.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let force = options.force;
-    let of_file = match control::lies_in(&options.target)? {
+    let of_file = match control::containing_mount(&options.target)? {
         // Resolve lexically: the file may have been deleted.
         Some(mount) => location::path_on(&mount, &options.target).map(|path| (mount, path)),
         None => location::file(&options.target),
@@ -47,7 +47,7 @@ fn at_socket(path: &Path) -> Result<(Mount, String)> {
     let socket = location::free_name(path)?;
     let socket = encode(socket);
     let mut errors = Vec::new();
-    for mount in control::mounts_here()? {
+    for mount in control::lunfs_mounts()? {
         match exports::of_mount(&mount) {
             Ok(found) if found.iter().any(|export| export["socket"] == socket) => {
                 return Ok((mount, socket));

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_host::Mount;
 use lunfs_host::control::{self, Request};
-use lunfs_host::force::{self, Daemon, Forced};
+use lunfs_host::force::{self, DaemonFate, ForcedUnmount};
 use rustix::mount::UnmountFlags;
 
 use crate::out::{errln, outln};
@@ -46,7 +46,7 @@ fn select_mount(path: &Path) -> Result<Mount> {
         return Ok(mount);
     }
     let shown = path.display();
-    let mut mounts = match control::lies_in(path)? {
+    let mut mounts = match control::containing_mount(path)? {
         // Accessing the path would block if the daemon hangs.
         Some(_) => Vec::new(),
         None => control::mounts_from(path)?,
@@ -96,25 +96,29 @@ fn force_unmount(mount: &Mount, deadline: Duration) -> Result<ExitCode> {
     let point = mount.point.display();
     let below = lunfs_host::mounted_below(mount);
     let daemon = match force::unmount(mount, deadline)? {
-        Forced::Clean(taken_from) => {
+        ForcedUnmount::Clean(taken_from) => {
             outln!("unmounted {point}");
             for name in taken_from {
                 errln!("taken from {name}");
             }
             return Ok(ExitCode::SUCCESS);
         }
-        Forced::WasDead => return report_removed(mount, &below),
-        Forced::Unclean(why) => bail!(why),
-        Forced::TakenAway(daemon) => daemon,
+        ForcedUnmount::WasDead => return report_removed(mount, &below),
+        ForcedUnmount::Unclean(why) => bail!(why),
+        ForcedUnmount::Detached(daemon) => daemon,
     };
     report_detached(&below);
     let daemon = match daemon {
-        Daemon::Ended(pid) => format!("its daemon (process {pid}) did not respond and has exited"),
-        Daemon::Killed(pid) => format!("its daemon (process {pid}) did not exit and was killed"),
-        Daemon::Hangs(pid) => {
+        DaemonFate::Ended(pid) => {
+            format!("its daemon (process {pid}) did not respond and has exited")
+        }
+        DaemonFate::Killed(pid) => {
+            format!("its daemon (process {pid}) did not exit and was killed")
+        }
+        DaemonFate::Hangs(pid) => {
             format!("its daemon (process {pid}) was killed, and exits when its I/O completes")
         }
-        Daemon::Unknown => "its daemon could not be reached; if it runs, it will notice".into(),
+        DaemonFate::Unknown => "its daemon could not be reached; if it runs, it will notice".into(),
     };
     bail!(
         "the mount at {point} is gone, but not cleanly: {daemon}. Synced data is safe; another \

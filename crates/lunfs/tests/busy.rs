@@ -154,7 +154,7 @@ fn submount_is_reported_and_never_detached() {
     for arguments in [&["unmount", "a"][..], &["unmount", "--force", "--deadline", "1s", "a"]] {
         let message = fixture.refused(arguments);
         assert!(message.contains("tmpfs (tmpfs) is mounted at "), "{message}");
-        assert!(message.contains("unmount first"), "{message}");
+        assert!(message.contains("unmount those first"), "{message}");
         assert_eq!(fs::read_to_string(tmp.0.join("precious")).expect("exists"), "kept");
     }
     drop(tmp);

@@ -193,7 +193,7 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
     busy(fs::remove_file(fixture.0.join("b/d")));
     busy(fs::rename(fixture.0.join("b/other"), fixture.0.join("b/d")));
     let message = fixture.refused(&["disk", "delete", "a/d"]);
-    assert!(message.contains("a program of this host uses the disk"), "{message}");
+    assert!(message.contains("a process on this host uses the disk"), "{message}");
     let message = fixture.refused(&["disk", "delete", "b/d"]);
     let slot = common::slot_of(&fixture, "a");
     let why = format!("b/d: the disk is in use on host \"a\", in slot {slot}");
@@ -238,7 +238,7 @@ fn rollback_requires_an_unused_disk() {
     for host in ["a/d", "b/d"] {
         let message = fixture.refused(&["snapshot", "rollback", &format!("{host}@one")]);
         assert!(message.contains(&format!("{host}: the disk is in use on ")), "{message}");
-        assert!(message.contains("nothing was done. Stop the machine on it"), "{message}");
+        assert!(message.contains("nothing was done. Stop the VM on it"), "{message}");
     }
     drop(disk);
     wait_until_released(&fixture, "b/d");

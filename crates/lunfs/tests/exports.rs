@@ -198,7 +198,7 @@ fn only_a_stale_socket_is_replaced() {
     assert!(message.contains("lies on a lunfs mount"), "{message}");
     fs::create_dir(a.point.join("dir")).expect("a directory");
     let message = fixture.refused(&["export", "nbd", "a/dir", "--socket", "dir.sock"]);
-    assert!(message.contains("no plain file"), "{message}");
+    assert!(message.contains("not a regular file"), "{message}");
     let message = fixture.refused(&["export", "nbd", "letter", "--socket", "letter.sock"]);
     assert!(message.contains("not on a mounted lunfs volume"), "{message}");
 

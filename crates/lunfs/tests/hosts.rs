@@ -13,7 +13,7 @@ use common::{
     Fixture, Host, daemon_of, is_blocked_in_fuse, number_after, open, run_ok, slot_of, stderr_of,
     wait_until,
 };
-use lunfs_format::{BlockNo, Heartbeat, JOURNAL_RING, RECORD, SlotNo, Superblock};
+use lunfs_format::{BlockNo, Heartbeat, JOURNAL_RING, SECTOR, SlotNo, Superblock};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -160,7 +160,7 @@ fn second_path_to_a_mounted_lun_is_not_a_copy() {
         fixture.refused(&[&mount[..], option].concat())
     };
     let message = refused(&[]);
-    assert!(message.contains(&format!("the same disk as {}", path.0)), "{message}");
+    assert!(message.contains(&format!("the same LUN as {}", path.0)), "{message}");
     let message = refused(&["--copy"]);
     assert!(message.contains("is not a copy but a volume in use"), "{message}");
     let message = fixture.refused(&["resignature", &device.0]);
@@ -188,7 +188,7 @@ fn copy_mount_ends_when_a_host_writes_to_it() {
     let slot = SlotNo(0);
     let at = volume.geometry().slot_offset(slot);
     image.read_exact_at(&mut block, at).expect("a read");
-    let mut heartbeat = Heartbeat::decode(&block[..RECORD], volume.volume, slot).expect("a slot");
+    let mut heartbeat = Heartbeat::decode(&block[..SECTOR], volume.volume, slot).expect("a slot");
     heartbeat.counter += 1;
     image.write_all_at(&heartbeat.encode(volume.volume)[..], at).expect("a write");
 

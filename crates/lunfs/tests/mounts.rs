@@ -85,7 +85,7 @@ fn unprivileged_user_gets_a_clear_error() {
     fs::remove_file(&program).expect("succeeds");
     let output = output.expect("it starts");
     assert_eq!(output.status.code(), Some(1));
-    assert!(stderr_of(&output).contains("only root may ask"), "{}", stderr_of(&output));
+    assert!(stderr_of(&output).contains("only root may contact"), "{}", stderr_of(&output));
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
 }
 
@@ -177,7 +177,7 @@ fn requests_to_a_hung_daemon_time_out() {
                 let output = fixture.lunfs(&asked);
                 let message = stderr_of(&output);
                 assert_eq!(output.status.code(), Some(2), "{asked:?}: {message}");
-                assert!(message.contains("has not answered for 10 s"), "{message}");
+                assert!(message.contains("has not responded for 10 s"), "{message}");
                 assert!(message.contains("unmount --force"), "{message}");
             });
         }

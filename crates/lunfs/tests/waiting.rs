@@ -384,7 +384,7 @@ fn reconnect_to_a_restored_volume_is_refused() {
         a = fixture.mount("a");
         let log = fs::read_to_string(fixture.0.join("a.log")).expect("a log");
         let is_warning =
-            |line: &str| line.contains("was restored") && line.contains("end this machine");
+            |line: &str| line.contains("was restored") && line.contains("stop this VM");
         assert!(log.lines().any(is_warning), "{log}");
         // Still refused after another writer has made the disk newer again.
         let file = File::options().write(true).open(fixture.0.join(path)).expect("not in use");
@@ -450,7 +450,7 @@ fn waiting_guest_locks_its_file_only_on_its_own_volume() {
 
     let me = format!("process {}", std::process::id());
     let message = fixture.refused(&["unexport", "c/vm.raw"]);
-    assert!(message.contains(&me) && message.contains("end that machine, or export"), "{message}");
+    assert!(message.contains(&me) && message.contains("stop that VM, or export"), "{message}");
     let message = fixture.refused(&["unexport", "a/vm.raw"]);
     assert!(message.contains("this is not exported") && !message.contains(&me), "{message}");
     let log = fs::read_to_string(&log).expect("a log");

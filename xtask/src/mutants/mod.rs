@@ -40,7 +40,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::{Ending, root};
+use crate::{TaskResult, root};
 use equivalent::Annotation;
 use find::Point;
 use judge::Verdict;
@@ -100,7 +100,7 @@ pub struct Options {
 }
 
 /// Lists or judges mutations, or reports coverage.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     fs::create_dir_all(work_dir())?;
     let sources = Sources::read()?;
     let points = build::points(&sources)?;
@@ -110,7 +110,7 @@ pub fn run(options: &Options) -> Result<Ending> {
     if options.list {
         let selected = options.select(candidates, &build::rejected(&sources, &points));
         selected.iter().for_each(|point| println!("{}", point.name()));
-        return Ok(Ending::Passed);
+        return Ok(TaskResult::Passed);
     }
     let lock = fs::File::create(work_dir().join("lock"))?;
     lock.try_lock().context("another run is using target/mutants")?;
@@ -119,7 +119,7 @@ pub fn run(options: &Options) -> Result<Ending> {
     let checks = check::baseline(&sources, &build, options)?;
     if options.coverage {
         coverage::report(&sources, &selected, &checks);
-        return Ok(Ending::Passed);
+        return Ok(TaskResult::Passed);
     }
     let verdicts = judge::judge(options, &points, &selected, &checks, &annotations)?;
     Ok(report(options, &selected, &verdicts, &annotations))
@@ -163,7 +163,7 @@ fn report(
     points: &[&Point],
     verdicts: &[Verdict],
     annotations: &[Annotation],
-) -> Ending {
+) -> TaskResult {
     let mut counts = BTreeMap::<&str, usize>::new();
     let mut rows = Vec::new();
     println!();
@@ -204,7 +204,7 @@ fn report(
         println!("{}", Value::from(rows));
     }
     let has_passed = stale == 0 && options.is_enough(caught + equivalent, total);
-    if has_passed { Ending::Passed } else { Ending::Failed }
+    if has_passed { TaskResult::Passed } else { TaskResult::Failed }
 }
 
 /// Holds the mutated copy and all cached results.

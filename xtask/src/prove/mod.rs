@@ -40,7 +40,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use clap::Args;
 
-use crate::Ending;
+use crate::TaskResult;
 
 /// Which scenario to run, and how often.
 #[derive(Args)]
@@ -311,12 +311,12 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Runs the selected scenario, or lists all.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     if options.list {
         for scenario in SCENARIOS {
             println!("{:16} {}", scenario.name, scenario.about);
         }
-        return Ok(Ending::Passed);
+        return Ok(TaskResult::Passed);
     }
     let params = Params {
         rounds: options.rounds,
@@ -328,14 +328,14 @@ pub fn run(options: &Options) -> Result<Ending> {
 }
 
 /// Runs one scenario by name and prints its last line.
-fn scenario(name: &str, params: &Params) -> Result<Ending> {
+fn scenario(name: &str, params: &Params) -> Result<TaskResult> {
     let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == name) else {
         bail!("no scenario {name}; `cargo xtask prove --list` names them");
     };
     println!("prove {name}: {} (seed {})", scenario.about, params.seed);
     if let Some(why) = missing(scenario.needs) {
         println!("prove {name}: SKIPPED: {why}");
-        return Ok(Ending::CouldNotRun);
+        return Ok(TaskResult::CouldNotRun);
     }
     let started = Instant::now();
     let measurement = (scenario.run)(params);
@@ -343,17 +343,17 @@ fn scenario(name: &str, params: &Params) -> Result<Ending> {
 }
 
 /// Prints the last line of a scenario.
-fn print_verdict(what: &str, started: Instant, measurement: Result<Measurement>) -> Ending {
+fn print_verdict(what: &str, started: Instant, measurement: Result<Measurement>) -> TaskResult {
     let took = started.elapsed().as_secs();
     match measurement {
         Ok(Measurement { measured, bound, passed }) => {
             let verdict = if passed { "PASS" } else { "FAIL" };
             println!("{what}: figure {measured}; bound {bound}; {took} s; {verdict}");
-            if passed { Ending::Passed } else { Ending::Failed }
+            if passed { TaskResult::Passed } else { TaskResult::Failed }
         }
         Err(error) => {
             println!("{what}: figure none; {took} s; FAIL: {error:#}");
-            Ending::Failed
+            TaskResult::Failed
         }
     }
 }

@@ -253,8 +253,8 @@ fn ensure_equal(one: &Path, other: &Path) -> Result<()> {
 }
 
 fn is_sparse(source: &Path, copy: &Path) -> Result<bool> {
-    let (of_source, of_copy) = (fs::metadata(source)?.blocks(), fs::metadata(copy)?.blocks());
-    let passed = of_copy <= of_source + ISLANDS * MORE_BLOCKS;
-    println!("  blocks: {of_source} of the source, {of_copy} of {}", copy.display());
+    let (of_source, for_copy) = (fs::metadata(source)?.blocks(), fs::metadata(copy)?.blocks());
+    let passed = for_copy <= of_source + ISLANDS * MORE_BLOCKS;
+    println!("  blocks: {of_source} of the source, {for_copy} of {}", copy.display());
     Ok(passed)
 }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use super::ledger::{Content, Ledger};
-use crate::Ending;
+use crate::TaskResult;
 
 /// At this many files the oldest is unlinked.
 const FILES_MAX: usize = 80;
@@ -37,7 +37,7 @@ pub struct Options {
 pub const DIFFERS: &str = "differs from what was written";
 
 /// Writes until an operation fails or the process is killed.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     let mut writer = Writer {
         dir: options.dir.clone(),
         prefix: options.prefix.clone(),

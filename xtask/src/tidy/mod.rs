@@ -14,7 +14,7 @@ use std::fmt;
 
 use anyhow::{Context, Result};
 
-use crate::{Ending, root, shell};
+use crate::{TaskResult, root, shell};
 
 /// A text file of the workspace.
 struct File {
@@ -56,7 +56,7 @@ impl fmt::Display for Finding {
 }
 
 /// Checks the whole workspace and prints the findings.
-pub fn run() -> Result<Ending> {
+pub fn run() -> Result<TaskResult> {
     let files = files()?;
     let mut findings = sources::check(&files);
     findings.extend(sources::stale_exceptions(&files));
@@ -69,7 +69,7 @@ pub fn run() -> Result<Ending> {
         println!("{finding}");
     }
     println!("tidy: {} files, {} findings", files.len(), findings.len());
-    Ok(if findings.is_empty() { Ending::Passed } else { Ending::Failed })
+    Ok(if findings.is_empty() { TaskResult::Passed } else { TaskResult::Failed })
 }
 
 /// Every text file that git tracks or would track.

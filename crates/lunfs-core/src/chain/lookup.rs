@@ -490,7 +490,7 @@ impl Chains {
                 if let Some(holder) = lock.holder.filter(|holder| *holder != self.members.me()) {
                     self.members.recover_holder_if_dead(holder).await?;
                 }
-                self.device.sleep_about(TORN_PAUSE).await;
+                self.device.sleep_with_jitter(TORN_PAUSE).await;
             }
         }
     }

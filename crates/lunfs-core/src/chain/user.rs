@@ -33,7 +33,7 @@ impl Chains {
         if self.inodes.is_open(disk) {
             let (state, user) = (self.inodes.state(disk), Some(self.members.me()));
             state.previous_user.set(inode.user);
-            state.change(|| self.store.cached_inode(disk.addr), |p| p.body.user = user);
+            state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
             self.inodes.wake_write_back();
         }
         Ok(())
@@ -44,7 +44,7 @@ impl Chains {
         let Some(user) = inode.user.filter(|user| *user != self.members.me()) else {
             return Ok(());
         };
-        if !self.members.confirm_alive(user).await? {
+        if !self.members.confirm_alive_or_recover(user).await? {
             return Ok(());
         }
         let host = match self.members.region.heartbeat(&self.device, user.slot).await {
@@ -57,7 +57,7 @@ impl Chains {
     /// Ends this host's use of a disk after the last close.
     pub(crate) fn clear_user(&self, disk: FileId) {
         let state = self.inodes.state(disk);
-        if state.handles.is_any() || state.top.get().is_none() {
+        if state.handles.is_open() || state.top.get().is_none() {
             return;
         }
         self.lifecycle.spawn(&self.weak, move |chains| async move {
@@ -71,7 +71,7 @@ impl Chains {
                     }
                     Ok(()) | Err(_) => return,
                 }
-                chains.device.sleep_about(CLEAR_PAUSE * (round + 1)).await;
+                chains.device.sleep_with_jitter(CLEAR_PAUSE * (round + 1)).await;
             }
         });
     }
@@ -81,7 +81,7 @@ impl Chains {
         if !self.inodes.is_open(disk) && self.inodes.current(disk).user == Some(self.members.me()) {
             let state = self.inodes.state(disk);
             let user = state.previous_user.take();
-            state.change(|| self.store.cached_inode(disk.addr), |p| p.body.user = user);
+            state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
             self.inodes.wake_write_back();
         }
         Ok(())

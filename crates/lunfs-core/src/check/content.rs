@@ -136,9 +136,9 @@ pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
             continue;
         };
         match MapEntry::decode(&value) {
-            Ok(MapEntry { block: Some(start), grains, mask, .. }) => {
+            Ok(MapEntry { block: Some(start), blocks, mask, .. }) => {
                 let valid = u64::from(u64::BITS - mask.leading_zeros());
-                runs.push(Run { index, start, len: u64::from(grains), valid });
+                runs.push(Run { index, start, len: u64::from(blocks), valid });
             }
             Ok(_) => {}
             Err(why) => faults.push(format!(

@@ -19,7 +19,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use lunfs_format::{
-    BLOCK, BlockNo, FileKind, Heartbeat, Holder, JOURNAL_RING, JournalHeader, LockObject, RECORD,
+    BLOCK, BlockNo, FileKind, Heartbeat, Holder, JOURNAL_RING, JournalHeader, LockObject, SECTOR,
     SlotNo, Version, kind, kind_of,
 };
 
@@ -41,7 +41,7 @@ use crate::error::{Error, Kind, Result};
 use crate::journal::headers::{Headers, UNREADABLE};
 use crate::journal::replay::{ReplayError, ReplaySet, apply};
 use crate::journal::salvage::Ring;
-use crate::membership::keep_hosts_out;
+use crate::membership::exclude_hosts;
 use crate::overlay::Overlay;
 use crate::types::{Boxed, Identity};
 
@@ -104,7 +104,7 @@ pub fn give_up_journals<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Vec<GivenUp>>> {
     Box::pin(async move {
-        let _exclusive = keep_hosts_out(env, identity, others_are_gone).await?;
+        let _exclusive = exclude_hosts(env, identity, others_are_gone).await?;
         // As before every replay: the last record may only be in the write cache, and a power loss
         // could leave it half applied.
         env.lun.flush().await?;
@@ -239,7 +239,7 @@ async fn dry_run(env: &Env, media: &Media<'_>, dead: &[DeadHost]) -> Result<Tria
     replay_all(&trial, media, dead).await?;
     for DeadHost { heartbeat, .. } in dead {
         let mut record = vec![0; media.superblock.logical_block as usize];
-        record[..RECORD].copy_from_slice(&freed(heartbeat, 0).encode(media.volume())[..]);
+        record[..SECTOR].copy_from_slice(&freed(heartbeat, 0).encode(media.volume())[..]);
         let at = media.geometry.slot_offset(heartbeat.slot);
         trial.lun.write(at, record, true, Instant::FAR).await?;
     }

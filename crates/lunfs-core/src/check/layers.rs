@@ -50,7 +50,7 @@ impl Layers {
             }
             Referrer::Child { id, layer } => {
                 seen.found.children += 1;
-                seen.found.combine(*id);
+                seen.found.toggle_child(*id);
                 seen.needs_frozen = true;
                 seen.visible = seen.visible.max(layer.visible);
             }

@@ -7,7 +7,7 @@
 
 use lunfs_format::{
     Bitmap, BlockNo, Doorbell, Group, Heartbeat, HeartbeatState, JOURNAL_HEADERS, JournalHeader,
-    Lock, LockMode, LockObject, Lvb, RECORD, Version, stored_checksum,
+    Lock, LockMode, LockObject, Lvb, SECTOR, Version, stored_checksum,
 };
 
 use super::media::Media;
@@ -17,13 +17,13 @@ use super::run::check;
 use super::suspects::Suspects;
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
-use crate::membership::keep_hosts_out;
+use crate::membership::exclude_hosts;
 use crate::types::{Boxed, Identity};
 
 /// Repairs an unmounted volume and returns the repairs made.
 ///
 /// A rebuilt slot is recorded as dead on the machine of `identity`, so that its fence applies.
-/// `others_are_gone`: see [`keep_hosts_out`].
+/// `others_are_gone`: see [`exclude_hosts`].
 ///
 /// # Errors
 /// `Busy`: the volume is mounted; nothing was changed. After any other error, completed repairs
@@ -35,7 +35,7 @@ pub fn repair<'a>(
 ) -> Boxed<'a, Result<Vec<Repair>>> {
     Box::pin(async move {
         let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
-        let _exclusive = keep_hosts_out(env, identity, others_are_gone).await?;
+        let _exclusive = exclude_hosts(env, identity, others_are_gone).await?;
         let repairs = check(&*env.lun, &Options::default()).await?.repairs;
         let repairer = Repairer { env, media: &media, identity };
         for repair in &repairs {
@@ -153,7 +153,7 @@ impl Repairer<'_> {
     /// Pads a sector to a logical block.
     fn padded(&self, sector: &[u8]) -> Vec<u8> {
         let mut block = vec![0; self.media.superblock.logical_block as usize];
-        block[..RECORD].copy_from_slice(sector);
+        block[..SECTOR].copy_from_slice(sector);
         block
     }
 

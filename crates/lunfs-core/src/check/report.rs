@@ -83,7 +83,7 @@ impl Report {
 
     /// Replaces a host's state in the findings by one determined externally. A heartbeat stays
     /// `Live` long after its host has died.
-    pub fn tell_presence(&mut self, slot: SlotNo, presence: &str) {
+    pub fn set_host_state(&mut self, slot: SlotNo, presence: &str) {
         let host = format!("slot {slot} (host ");
         for finding in self.findings.iter_mut().filter(|found| found.what.starts_with(&host)) {
             for state in [" is live", " is joining"] {

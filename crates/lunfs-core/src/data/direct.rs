@@ -33,7 +33,7 @@ use crate::types::{Boxed, FileId};
 
 /// A contiguous part of a direct I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct Segment {
     /// Byte offset on the LUN; `None` for a hole, which reads as zeroes.
     pub at: Option<u64>,
     /// Length in bytes.
@@ -41,9 +41,9 @@ pub struct Piece {
 }
 
 /// Permission to read or overwrite a range of a file directly on the LUN.
-pub struct Transfer {
+pub struct DirectIo {
     /// The whole range, in order. Offsets and lengths are multiples of the logical block size.
-    pub pieces: Vec<Piece>,
+    pub segments: Vec<Segment>,
     /// Nothing is submitted at this moment or later.
     pub until: Instant,
     writes: Option<DirectWrite>,
@@ -65,36 +65,36 @@ impl Drop for DirectWrite {
     }
 }
 
-impl Transfer {
+impl DirectIo {
     /// Reports that the LUN has completed the whole write. The guest may be acknowledged before
     /// this call. Durability still takes an `fsync`, even after a FUA write: the map entry of the
     /// blocks may exist in memory only.
-    pub fn wrote(mut self) {
+    pub fn complete_write(mut self) {
         let Some(writes) = self.writes.take() else { return };
         writes.state.written.set(Some(self.data.device.flushes_begun()));
         self.data.note_written(&writes.state, self.contents.id, 0);
     }
 
     /// Self-fences after a write that failed but may have landed, or may still land.
-    pub fn failed(self, why: &str) {
+    pub fn self_fence(self, why: &str) {
         self.data.device.self_fence(why);
     }
 
     /// Waits for a valid lease after a read (R1): a host that was fenced meanwhile must not deliver
     /// the data.
-    pub async fn may_believe(self) -> Result<()> {
+    pub async fn confirm_read(self) -> Result<()> {
         self.data.device.wait_for_lease().await.map(drop)
     }
 }
 
 impl DataPath {
     /// Maps a range for a direct read. `None`: the caller must use `read`.
-    pub fn transfer_from(
+    pub fn map_direct_read(
         &self,
         file: FileId,
         at: u64,
         len: u64,
-    ) -> Boxed<'_, Result<Option<Transfer>>> {
+    ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
             let (data, _operation) = self.pin()?;
             let Some(contents) = self.chains.try_lock_contents_shared(file).await else {
@@ -117,25 +117,25 @@ impl DataPath {
                 add_visible(&mut pieces, self.visible_runs(&chain, &entry, &part).await?, &part);
             }
             let unit = u64::from(self.device.env.lun.capabilities().logical_block);
-            let is_whole = |piece: &Piece| {
+            let is_whole = |piece: &Segment| {
                 [piece.len, piece.at.unwrap_or(0)].iter().all(|n| n.is_multiple_of(unit))
             };
             if !pieces.iter().all(is_whole) {
                 return Ok(None);
             }
             let until = self.device.wait_for_lease().await?;
-            Ok(Some(Transfer { pieces, until, writes: None, contents, data, _operation }))
+            Ok(Some(DirectIo { segments: pieces, until, writes: None, contents, data, _operation }))
         })
     }
 
     /// Maps a range of whole, valid blocks for a direct overwrite. `None`: the caller must use
     /// `write`.
-    pub fn transfer_to(
+    pub fn map_direct_write(
         &self,
         file: FileId,
         at: u64,
         len: u64,
-    ) -> Boxed<'_, Result<Option<Transfer>>> {
+    ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let is_whole = len > 0 && [at, len].iter().all(|n| n.is_multiple_of(BLOCK_SIZE));
@@ -159,7 +159,14 @@ impl DataPath {
                     let writes = Some(DirectWrite { state, _extent_guards: extent_guards });
                     let until = self.device.wait_for_lease().await?;
                     let (data, _operation) = self.pin()?;
-                    Ok(Some(Transfer { pieces, until, writes, contents, data, _operation }))
+                    Ok(Some(DirectIo {
+                        segments: pieces,
+                        until,
+                        writes,
+                        contents,
+                        data,
+                        _operation,
+                    }))
                 })
                 .await
         })
@@ -191,13 +198,13 @@ impl DataPath {
 /// The LUN offset of a block-aligned part, if all its blocks are allocated and valid.
 fn overwrite_offset(entry: &MapEntry, part: &ExtentRange) -> Option<u64> {
     let blocks = block_range(part.from, part.to);
-    let is_allocated = blocks.end <= u64::from(entry.grains);
+    let is_allocated = blocks.end <= u64::from(entry.blocks);
     let is_valid = mask_of(blocks.clone()) & !entry.mask == 0;
     entry.block.filter(|_| is_allocated && is_valid).map(|run| run.plus(blocks.start).offset())
 }
 
 /// Appends the visible blocks of a part, and holes between them.
-fn add_visible(pieces: &mut Vec<Piece>, mut runs: Vec<BlockRun>, part: &ExtentRange) {
+fn add_visible(pieces: &mut Vec<Segment>, mut runs: Vec<BlockRun>, part: &ExtentRange) {
     runs.sort_by_key(|run| run.from);
     let mut next = part.from;
     for run in runs {
@@ -212,10 +219,10 @@ fn add_visible(pieces: &mut Vec<Piece>, mut runs: Vec<BlockRun>, part: &ExtentRa
 }
 
 /// Appends a range, merging it with the last one if they are contiguous.
-fn add(pieces: &mut Vec<Piece>, at: Option<u64>, len: u64) {
+fn add(pieces: &mut Vec<Segment>, at: Option<u64>, len: u64) {
     match pieces.last_mut() {
         _ if len == 0 => {}
         Some(last) if at == last.at.map(|at| at + last.len) => last.len += len,
-        _ => pieces.push(Piece { at, len }),
+        _ => pieces.push(Segment { at, len }),
     }
 }

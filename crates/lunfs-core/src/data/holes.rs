@@ -136,9 +136,9 @@ impl DataPath {
                     || self.store.cached_inode(file.addr),
                     |p| {
                         if grow {
-                            p.body.size = p.body.size.max(end);
+                            p.inode.size = p.inode.size.max(end);
                         }
-                        (p.body.mtime, p.body.ctime) = (now, now);
+                        (p.inode.mtime, p.inode.ctime) = (now, now);
                     },
                 );
                 self.inodes.wake_write_back();
@@ -162,7 +162,7 @@ impl DataPath {
             let old = self.current_entry(id, part.index).await?;
             if old.block.is_some() {
                 // A short run does not guarantee space for the rest of the extent.
-                if old.grains < 64 {
+                if old.blocks < 64 {
                     self.grow_run(state, id, part.index, &old).await?;
                 }
                 if old.mask != 0 && state.has_moved(part.index) {
@@ -176,7 +176,7 @@ impl DataPath {
             }
             let reserved = self.store.reserve(64, Purpose::New).await?;
             allocated.borrow_mut().push(part.index);
-            let entry = MapEntry { block: Some(reserved.start), grains: 64, mask: 0, ..old };
+            let entry = MapEntry { block: Some(reserved.start), blocks: 64, mask: 0, ..old };
             let complete = self.device.flushes_begun();
             let count = state.change(
                 || self.store.cached_inode(id.addr),
@@ -366,8 +366,8 @@ impl DataPath {
             let found = self
                 .inodes
                 .with_view(file, async |view| {
-                    ensure_file(&view.body)?;
-                    match view.body.top {
+                    ensure_file(&view.inode)?;
+                    match view.inode.top {
                         Some(_) => Ok(None),
                         None => self.seek_view(view, file, (at, end), whence).await.map(Some),
                     }
@@ -404,14 +404,14 @@ impl DataPath {
         (at, end): (u64, u64),
         whence: Seek,
     ) -> Result<u64> {
-        let size = view.body.size;
+        let size = view.inode.size;
         if at >= size {
             return Err(Error::new(Kind::NotFound, "beyond the end of the file"));
         }
-        if let Content::Bytes(_) = &view.body.content {
+        if let Content::Bytes(_) = &view.inode.content {
             return Ok(if whence == Seek::Data { at } else { size });
         }
-        let chain = match view.body.layer.below {
+        let chain = match view.inode.layer.below {
             Some(_) => self.chains.chain(id).await?,
             None => Rc::default(),
         };
@@ -446,7 +446,7 @@ impl DataPath {
             let below = self.chains.backing_extents(chain, next, 64).await?;
             let touched = merge_scans(own?, below, 64);
             if touched.is_empty() {
-                return Ok(if whence == Seek::Hole { position } else { view.body.size });
+                return Ok(if whence == Seek::Hole { position } else { view.inode.size });
             }
             for (index, entry) in touched {
                 let start = index * EXTENT;

@@ -106,7 +106,7 @@ impl DataPath {
     /// Frees an entry's run. With `zero`, the entry keeps hiding the backing chain.
     fn drop_run(&self, state: &InodeState, id: FileId, index: u64, old: &MapEntry, zero: bool) {
         let entry = MapEntry { zero, ..EMPTY_ENTRY };
-        self.change_entry(state, id, index, entry, old.block.map(|b| (b, old.grains)));
+        self.change_entry(state, id, index, entry, old.block.map(|b| (b, old.blocks)));
     }
 
     /// Makes `entry` pending and frees `run` with it. An earlier reservation for the extent must

@@ -30,7 +30,7 @@ fn is_aligned(part: &ExtentRange) -> bool {
 
 /// Whether `part` is block-aligned and lies inside the allocated run.
 fn fits_in_place(entry: &MapEntry, part: &ExtentRange) -> bool {
-    is_aligned(part) && entry.block.is_some() && u64::from(entry.grains) * BLOCK_SIZE >= part.to
+    is_aligned(part) && entry.block.is_some() && u64::from(entry.blocks) * BLOCK_SIZE >= part.to
 }
 
 /// A write of whole blocks to one extent, and the resulting map entry.
@@ -109,8 +109,8 @@ impl DataPath {
         } else if old.block.is_none() && is_aligned(&part) {
             let len = run_len(size, part.index, touched.end);
             let reserved = self.reserve_run(len).await?;
-            let grains = u8::try_from(len).expect("at most 64");
-            (MapEntry { block: Some(reserved.start), grains, ..old }, Some(reserved))
+            let blocks = u8::try_from(len).expect("at most 64");
+            (MapEntry { block: Some(reserved.start), blocks, ..old }, Some(reserved))
         } else {
             return self.plan_read_modify_write(chain, old, size, part, bytes, guard).await;
         };
@@ -142,7 +142,7 @@ impl DataPath {
         guard: ExtentGuard,
     ) -> Result<ExtentWrite> {
         let touched = block_range(part.from, part.to);
-        let fits = old.block.is_some() && u64::from(old.grains) >= touched.end;
+        let fits = old.block.is_some() && u64::from(old.blocks) >= touched.end;
         // Growing relocates the run, so its valid blocks are copied.
         let grown = old.block.is_some() && !fits;
         let (first, last) = if grown {
@@ -167,7 +167,7 @@ impl DataPath {
         buffer[from..from + bytes.len()].copy_from_slice(bytes);
         let mask = old.mask | mask_of(touched.clone());
         let (start, len, reserved) = if fits {
-            (old.block.expect("the run is allocated"), u64::from(old.grains), None)
+            (old.block.expect("the run is allocated"), u64::from(old.blocks), None)
         } else {
             let len =
                 run_len(size, part.index, touched.end.max(if grown { used(&old) } else { 0 }));
@@ -177,10 +177,10 @@ impl DataPath {
         let entry = MapEntry {
             block: Some(start),
             zero: old.zero,
-            grains: u8::try_from(len).expect("at most 64"),
+            blocks: u8::try_from(len).expect("at most 64"),
             mask,
         };
-        let replaced = old.block.filter(|_| grown).map(|b| (b, u64::from(old.grains)));
+        let replaced = old.block.filter(|_| grown).map(|b| (b, u64::from(old.blocks)));
         let changed = entry != old;
         let at = start.plus(first);
         let index = part.index;
@@ -214,8 +214,8 @@ impl DataPath {
         }
         let complete = self.device.flushes_begun();
         state.written.set(Some(complete));
-        let entry = MapEntry { block: Some(at), grains: 64, ..*old };
-        let replaced = old.block.map(|b| (b, u64::from(old.grains)));
+        let entry = MapEntry { block: Some(at), blocks: 64, ..*old };
+        let replaced = old.block.map(|b| (b, u64::from(old.blocks)));
         let reserved = Some(reserved);
         let (bytes, _guard) = (Vec::new(), state.extent_guards.exclusive(index).await);
         let write =

@@ -40,8 +40,8 @@ impl DataPath {
             let bytes = self
                 .inodes
                 .with_view(file, async |view| {
-                    ensure_file(&view.body)?;
-                    match view.body.top {
+                    ensure_file(&view.inode)?;
+                    match view.inode.top {
                         Some(_) => Ok(None),
                         None => self.read_view(view, at, len).await.map(Some),
                     }
@@ -66,7 +66,7 @@ impl DataPath {
     }
 
     async fn read_view(&self, view: &View<'_>, at: u64, len: usize) -> Result<Vec<u8>> {
-        let inode = &view.body;
+        let inode = &view.inode;
         ensure_has_data(inode)?;
         let len = (len as u64).min(inode.size.saturating_sub(at));
         if len == 0 {
@@ -89,7 +89,7 @@ impl DataPath {
     }
 
     async fn read_map(&self, view: &View<'_>, map: &Tree, at: u64, out: &mut [u8]) -> Result<()> {
-        let chain = match view.body.layer.below {
+        let chain = match view.inode.layer.below {
             Some(_) => self.chains.chain(view.id).await?,
             None => Rc::default(),
         };
@@ -138,7 +138,7 @@ impl DataPath {
 
     /// Reads for the page cache under the file's lock, which stays until another host needs it.
     /// `read` takes no lock for the first few reads.
-    pub fn read_to_keep(&self, file: FileId, at: u64, len: usize) -> Boxed<'_, Result<Vec<u8>>> {
+    pub fn read_for_cache(&self, file: FileId, at: u64, len: usize) -> Boxed<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             let operation = self.lifecycle.operation()?;
             drop(self.locks.acquire(LockId::from(file)).await?);

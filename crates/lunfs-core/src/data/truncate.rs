@@ -41,7 +41,7 @@ impl DataPath {
         if result.is_err() {
             // Discard the unlogged part. Otherwise the next write-back would log it, and a retry
             // would see the new size and do nothing.
-            self.inodes.state(id).forget_changes();
+            self.inodes.state(id).discard_changes();
             self.chains.invalidate_chain(id.addr);
         }
         result
@@ -78,12 +78,12 @@ impl DataPath {
         state.change(
             || self.store.cached_inode(id.addr),
             |p| {
-                if let Content::Bytes(bytes) = &mut p.body.content {
+                if let Content::Bytes(bytes) = &mut p.inode.content {
                     bytes.truncate(to_usize(size.min(bytes.len() as u64)));
                 }
-                p.body.size = size;
-                p.body.layer.visible = p.body.layer.visible.min(size);
-                (p.body.mtime, p.body.ctime) = (now, now);
+                p.inode.size = size;
+                p.inode.layer.visible = p.inode.layer.visible.min(size);
+                (p.inode.mtime, p.inode.ctime) = (now, now);
             },
         );
         self.chains.invalidate_chain(id.addr);
@@ -131,8 +131,8 @@ impl DataPath {
         state.change(
             || self.store.cached_inode(id.addr),
             |p| {
-                p.body.size = p.body.size.min(lowest * EXTENT).max(size);
-                p.body.layer.visible = p.body.layer.visible.min(p.body.size);
+                p.inode.size = p.inode.size.min(lowest * EXTENT).max(size);
+                p.inode.layer.visible = p.inode.layer.visible.min(p.inode.size);
             },
         );
         self.chains.invalidate_chain(id.addr);
@@ -166,7 +166,7 @@ impl DataPath {
     /// Keeps the first `keep` blocks of an extent.
     fn shorten(&self, state: &InodeState, id: FileId, index: u64, old: &MapEntry, keep: u64) {
         let Some(start) = old.block else { return };
-        let len = u64::from(old.grains);
+        let len = u64::from(old.blocks);
         let mask = if keep < 64 { old.mask & ((1 << keep) - 1) } else { old.mask };
         if keep >= len || mask == 0 {
             if mask == 0 {
@@ -174,7 +174,7 @@ impl DataPath {
             }
             return;
         }
-        let entry = MapEntry { grains: u8::try_from(keep).expect("below 64"), mask, ..*old };
+        let entry = MapEntry { blocks: u8::try_from(keep).expect("below 64"), mask, ..*old };
         let rest = u8::try_from(len - keep).expect("below 64");
         self.change_entry(state, id, index, entry, Some((start.plus(keep), rest)));
     }

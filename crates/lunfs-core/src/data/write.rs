@@ -35,7 +35,7 @@ impl DataPath {
     }
 
     /// Like `write`, but never extends the file: a guest may not know yet that its disk has shrunk.
-    pub fn write_inside(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
+    pub fn write_within_size(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
         self.write_if(file, at, data, Conditions { may_grow: false, unless_changed: None })
     }
 
@@ -158,8 +158,8 @@ impl DataPath {
         state.change(
             || self.store.cached_inode(id.addr),
             |p| {
-                p.body.size = p.body.size.max(end);
-                (p.body.mtime, p.body.ctime) = (now, now);
+                p.inode.size = p.inode.size.max(end);
+                (p.inode.mtime, p.inode.ctime) = (now, now);
             },
         );
         self.inodes.wake_write_back();
@@ -205,7 +205,7 @@ impl DataPath {
         state.change(
             || self.store.cached_inode(id.addr),
             |p| {
-                let mut bytes = match std::mem::replace(&mut p.body.content, Content::Empty) {
+                let mut bytes = match std::mem::replace(&mut p.inode.content, Content::Empty) {
                     Content::Bytes(bytes) => bytes,
                     Content::Empty | Content::Tree(_) => Vec::new(),
                 };
@@ -214,7 +214,7 @@ impl DataPath {
                     bytes.resize(to, 0);
                 }
                 bytes[from..to].copy_from_slice(data);
-                p.body.content = Content::Bytes(bytes);
+                p.inode.content = Content::Bytes(bytes);
             },
         );
     }
@@ -232,7 +232,7 @@ impl DataPath {
         }
         state.change(
             || self.store.cached_inode(id.addr),
-            |p| p.body.content = Content::Tree(Tree::Empty),
+            |p| p.inode.content = Content::Tree(Tree::Empty),
         );
         Ok(())
     }

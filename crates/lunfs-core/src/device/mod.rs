@@ -21,7 +21,7 @@ mod watchdog;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use lunfs_format::{BLOCK, BlockNo, RECORD, Record, Timestamp};
+use lunfs_format::{BLOCK, BlockNo, SECTOR, Sector, Timestamp};
 use tokio::sync::Notify;
 
 use crate::counters::Counters;
@@ -154,7 +154,7 @@ impl Device {
     }
 
     /// Sleeps for `d` with 50 % jitter, so that hosts do not run in lockstep.
-    pub async fn sleep_about(&self, d: Duration) {
+    pub async fn sleep_with_jitter(&self, d: Duration) {
         let parts = u32::try_from(self.nonce() % 1024).expect("small");
         self.sleep(d / 2 + d * parts / 1024).await;
     }
@@ -215,7 +215,7 @@ impl Device {
     }
 
     /// The reason if the gate is closed permanently, by self-fence or unmount.
-    pub fn stopped(&self) -> Option<String> {
+    pub fn stop_reason(&self) -> Option<String> {
         self.stopped.borrow().clone()
     }
 
@@ -228,7 +228,7 @@ impl Device {
     pub async fn until_stopped(&self) -> String {
         loop {
             let changed = self.changed.notified();
-            if let Some(why) = self.stopped() {
+            if let Some(why) = self.stop_reason() {
                 return why;
             }
             changed.await;
@@ -239,7 +239,7 @@ impl Device {
     pub async fn wait_for_lease(&self) -> Result<Instant> {
         loop {
             let changed = self.changed.notified();
-            if let Some(why) = self.stopped() {
+            if let Some(why) = self.stop_reason() {
                 return Err(Error::new(Kind::Stopped, why));
             }
             if lease_is_open(self.now(), self.lease_until.get()) {
@@ -271,7 +271,7 @@ impl Device {
     }
 
     /// Reads one logical block, which starts with a heartbeat, doorbell or lock sector.
-    pub async fn read_record(&self, at: u64) -> Result<Vec<u8>> {
+    pub async fn read_sector(&self, at: u64) -> Result<Vec<u8>> {
         self.read_at(at, self.logical_block).await
     }
 
@@ -294,7 +294,7 @@ impl Device {
             let until = self.wait_for_lease().await?;
             match self.env.lun.write(at.offset(), data.clone(), fua, until).await {
                 Ok(()) => return Ok(()),
-                Err(IoError::TooLate) => {}
+                Err(IoError::LeaseExpired) => {}
                 Err(e @ IoError::Unflushed(_)) => return Err(self.flush_failed(&e)),
                 Err(e) => {
                     let why = format!("a write of block {at} failed: {e}");
@@ -341,9 +341,9 @@ impl Device {
         self.flushes_ended.get() > begun
     }
 
-    fn padded(&self, record: &Record) -> Vec<u8> {
+    fn padded(&self, record: &Sector) -> Vec<u8> {
         let mut bytes = vec![0; self.logical_block];
-        bytes[..RECORD].copy_from_slice(record);
+        bytes[..SECTOR].copy_from_slice(record);
         bytes
     }
 
@@ -355,7 +355,7 @@ impl Device {
     pub async fn compare_and_write(
         &self,
         at: u64,
-        images: (&Record, &Record),
+        images: (&Sector, &Sector),
         end: Instant,
     ) -> Result<Option<Settled>> {
         match self.exchange(at, images, end).await? {
@@ -368,7 +368,7 @@ impl Device {
     pub async fn exchange(
         &self,
         at: u64,
-        (expect, new): (&Record, &Record),
+        (expect, new): (&Sector, &Sector),
         end: Instant,
     ) -> Result<Exchanged> {
         let mut doubt = false;
@@ -400,7 +400,7 @@ impl Device {
                     return Err(self.flush_failed(&e));
                 }
             }
-            let found = match self.read_record(at).await {
+            let found = match self.read_sector(at).await {
                 Ok(found) => found,
                 Err(e) if is_unreadable_fatal(doubt, last) && e.kind != Kind::Stopped => {
                     self.self_fence(format!(
@@ -410,7 +410,7 @@ impl Device {
                 }
                 Err(e) => return Err(e),
             };
-            match classify_read_back(&found[..RECORD], &expect[..], &new[..]) {
+            match classify_read_back(&found[..SECTOR], &expect[..], &new[..]) {
                 ReadBack::Won => {
                     // Readable does not imply durable. A crash before this flush may undo the
                     // write, which is safe because nothing depends on it yet.

@@ -46,7 +46,7 @@ pub fn classify_completion(result: &Result<Compared, IoError>) -> Completion {
         Err(IoError::Failed(_) | IoError::Held(_)) => Completion::NotWritten,
         Err(IoError::InDoubt(_)) => Completion::InDoubt,
         Err(IoError::Stray(_) | IoError::StrayUnit(_)) => Completion::Stray,
-        Err(IoError::TooLate) => Completion::NotSubmitted,
+        Err(IoError::LeaseExpired) => Completion::NotSubmitted,
         Err(IoError::Unflushed(_)) => Completion::Unflushed,
     }
 }
@@ -102,7 +102,7 @@ mod tests {
             (Err(IoError::Stray(message())), Completion::Stray),
             (Err(IoError::StrayUnit(message())), Completion::Stray),
             (Err(IoError::Held(message())), Completion::NotWritten),
-            (Err(IoError::TooLate), Completion::NotSubmitted),
+            (Err(IoError::LeaseExpired), Completion::NotSubmitted),
             (Err(IoError::Unflushed(message())), Completion::Unflushed),
         ];
         for (result, meaning) in rows {

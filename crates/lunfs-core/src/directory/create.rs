@@ -8,17 +8,22 @@ use lunfs_format::{Content, Inode, Lock, Tree, Version};
 use super::symlink::{self, TARGET_MAX};
 use super::{Directories, LINKS_MAX};
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::edit;
+use crate::file::attributes::edit_xattrs;
 use crate::format::lock_block;
 use crate::lock::state::prepared;
 use crate::lock::table::{LockId, WriteGuard};
 use crate::store::allocate::{Purpose, Reservation};
 use crate::store::orphan::Orphan;
-use crate::types::{Attr, Boxed, FileId, FileKind, New};
+use crate::types::{Attr, Boxed, FileId, FileKind, NewFile};
 
 impl Directories {
     /// Creates a file of any kind.
-    pub fn create<'a>(&'a self, dir: FileId, name: &'a [u8], new: New) -> Boxed<'a, Result<Attr>> {
+    pub fn create<'a>(
+        &'a self,
+        dir: FileId,
+        name: &'a [u8],
+        new: NewFile,
+    ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             Self::validate_name(name)?;
             self.lock_and_create(dir, Some(name), &new).await
@@ -27,11 +32,16 @@ impl Directories {
 
     /// Creates an unnamed regular file, open for writing (`O_TMPFILE`). Unless `link` names it, it
     /// is freed on its last close or when this incarnation ends.
-    pub fn create_unnamed(&self, dir: FileId, new: New) -> Boxed<'_, Result<Attr>> {
+    pub fn create_unnamed(&self, dir: FileId, new: NewFile) -> Boxed<'_, Result<Attr>> {
         Box::pin(async move { self.lock_and_create(dir, None, &new).await })
     }
 
-    async fn lock_and_create(&self, dir: FileId, name: Option<&[u8]>, new: &New) -> Result<Attr> {
+    async fn lock_and_create(
+        &self,
+        dir: FileId,
+        name: Option<&[u8]>,
+        new: &NewFile,
+    ) -> Result<Attr> {
         self.options.ensure_writable()?;
         if new.target.len() > TARGET_MAX {
             return Err(Error::new(Kind::TooLong, "a link's target is longer than 4095 bytes"));
@@ -49,7 +59,7 @@ impl Directories {
         guard: &WriteGuard,
         dir: FileId,
         name: Option<&[u8]>,
-        new: &New,
+        new: &NewFile,
     ) -> Result<Attr> {
         let mut parent = self.open_dir(dir)?;
         if let Some(name) = name
@@ -71,7 +81,7 @@ impl Directories {
             symlink::write_target(&mut tx, id, &mut inode, &new.target).await?;
         }
         let mut store = tx.tree(id.addr);
-        edit(&mut store, &mut inode.xattrs, &inherited.attributes).await?;
+        edit_xattrs(&mut store, &mut inode.xattrs, &inherited.attributes).await?;
         inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
         if let Some(name) = name {
             if new.kind == FileKind::Directory {
@@ -113,7 +123,7 @@ impl Directories {
         Ok(lock)
     }
 
-    pub(crate) fn new_inode(&self, dir: FileId, new: &New) -> Inode {
+    pub(crate) fn new_inode(&self, dir: FileId, new: &NewFile) -> Inode {
         let now = self.device.wall();
         let is_dir = new.kind == FileKind::Directory;
         Inode {

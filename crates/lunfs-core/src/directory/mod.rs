@@ -142,7 +142,7 @@ impl Directories {
     }
 
     async fn find(&self, view: &View<'_>, name: &[u8]) -> Result<Option<FileId>> {
-        if view.body.kind != lunfs_format::FileKind::Directory {
+        if view.inode.kind != lunfs_format::FileKind::Directory {
             return Err(Kind::NotDirectory.into());
         }
         let value = tree::get(view, &view.content_tree(), &self.key(name)).await?;
@@ -183,7 +183,7 @@ impl Directories {
         Box::pin(async move {
             self.inodes
                 .with_view(dir, async |view| {
-                    if view.body.kind != lunfs_format::FileKind::Directory {
+                    if view.inode.kind != lunfs_format::FileKind::Directory {
                         return Err(Kind::NotDirectory.into());
                     }
                     // No entry follows the largest cookie.

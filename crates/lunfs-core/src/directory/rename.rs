@@ -12,7 +12,7 @@ use crate::error::{Error, Kind, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
-use crate::types::{Boxed, FileId, FileKind, New, RenameMode};
+use crate::types::{Boxed, FileId, FileKind, NewFile, RenameMode};
 
 /// Maximum number of ancestors that the cycle check follows.
 const DEPTH_MAX: usize = 4096;
@@ -129,7 +129,7 @@ impl Directories {
     }
 
     async fn is_directory(&self, id: FileId) -> Result<bool> {
-        let kind = self.inodes.with_view(id, async |view| Ok(view.body.kind)).await;
+        let kind = self.inodes.with_view(id, async |view| Ok(view.inode.kind)).await;
         match kind {
             Ok(kind) => Ok(kind == lunfs_format::FileKind::Directory),
             Err(e) if e.kind == Kind::Stale => Ok(false),
@@ -249,7 +249,7 @@ impl Directories {
         (uid, gid): (u32, u32),
     ) -> Result<(FileId, Lock)> {
         let kind = FileKind::CharDevice;
-        let new = New { kind, mode: 0, umask: 0, uid, gid, rdev: 0, target: Vec::new() };
+        let new = NewFile { kind, mode: 0, umask: 0, uid, gid, rdev: 0, target: Vec::new() };
         let reserved = self.store.reserve(2, Purpose::New).await?;
         let id = FileId { addr: reserved.start, birth: reserved.birth };
         let lock = self.init_lock(&reserved).await?;

@@ -26,7 +26,7 @@ impl Directories {
     pub fn readlink(&self, file: FileId) -> Boxed<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             self.inodes
-                .with_view(file, async |view| match (&view.body.kind, &view.body.content) {
+                .with_view(file, async |view| match (&view.inode.kind, &view.inode.content) {
                     (FileKind::Symlink, Content::Bytes(target)) => Ok(target.clone()),
                     (FileKind::Symlink, Content::Tree(chunks)) => {
                         read_long_target(view, chunks).await
@@ -41,7 +41,7 @@ impl Directories {
 async fn read_long_target(view: &View<'_>, chunks: &Tree) -> Result<Vec<u8>> {
     let found = tree::scan(view, chunks, Bound::Unbounded, TARGET_MAX / CHUNK + 2).await?;
     let target: Vec<u8> = found.into_iter().flat_map(|(_, chunk)| chunk).collect();
-    if target.len() as u64 != view.body.size {
+    if target.len() as u64 != view.inode.size {
         return Err(Error::damaged(view.id.addr.plus(1), "the link's target is incomplete"));
     }
     Ok(target)

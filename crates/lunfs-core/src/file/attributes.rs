@@ -76,15 +76,15 @@ impl Files {
                 let (attr, top) = self
                     .inodes
                     .with_view(file, async |view| {
-                        ensure_file(&view.body)?;
-                        let mode = acls::read_visible_mode(view, file, &view.body).await?;
-                        Ok((Attr { mode, ..self.attr_of(file, &view.body) }, view.body.top))
+                        ensure_file(&view.inode)?;
+                        let mode = acls::read_visible_mode(view, file, &view.inode).await?;
+                        Ok((Attr { mode, ..self.attr_of(file, &view.inode) }, view.inode.top))
                     })
                     .await?;
                 let Some(top) = top.map(FileId::from) else { return Ok(attr) };
                 let top_attr = self
                     .inodes
-                    .with_view(top, async |view| Ok(self.attr_of(top, &view.body)))
+                    .with_view(top, async |view| Ok(self.attr_of(top, &view.inode)))
                     .await;
                 match top_attr {
                     // The top layer was replaced and freed in the meantime: retry.
@@ -99,7 +99,7 @@ impl Files {
     }
 
     async fn has_top(&self, disk: FileId, top: FileId) -> Result<bool> {
-        self.inodes.with_view(disk, async |view| Ok(view.body.top == Some(top.into()))).await
+        self.inodes.with_view(disk, async |view| Ok(view.inode.top == Some(top.into()))).await
     }
 
     /// Changes attributes. Setting the size truncates or extends the file.
@@ -137,14 +137,14 @@ impl Files {
                         let state = self.inodes.state(held.id);
                         state.change(
                             || self.store.cached_inode(held.id.addr),
-                            |p| p.body.mtime = mtime,
+                            |p| p.inode.mtime = mtime,
                         );
                     }
                     self.inodes.state(file).change(
                         || self.store.cached_inode(file.addr),
                         |p| {
-                            apply(&mut p.body, &set);
-                            p.body.ctime = set.ctime.unwrap_or(now);
+                            apply(&mut p.inode, &set);
+                            p.inode.ctime = set.ctime.unwrap_or(now);
                         },
                     );
                     self.inodes.wake_write_back();
@@ -163,7 +163,9 @@ impl Files {
                     if Opener::is_reserved(name) {
                         return Err(Kind::NoAttribute.into());
                     }
-                    read_value(view, &view.body.xattrs, name).await?.ok_or(Kind::NoAttribute.into())
+                    read_value(view, &view.inode.xattrs, name)
+                        .await?
+                        .ok_or(Kind::NoAttribute.into())
                 })
                 .await
         })
@@ -179,7 +181,7 @@ impl Files {
                     loop {
                         let from =
                             after.as_deref().map_or(Bound::Included(NAMES_FROM), Bound::Excluded);
-                        let found = tree::scan(view, &view.body.xattrs, from, 256).await?;
+                        let found = tree::scan(view, &view.inode.xattrs, from, 256).await?;
                         let Some((last, _)) = found.last() else { return Ok(names) };
                         after = Some(last.clone());
                         for (key, _) in found {
@@ -270,7 +272,7 @@ impl Files {
     ) -> Result<()> {
         let mut tx = self.store.begin(4 * edits.len() as u64 + 4, purpose).await?;
         let mut store = tx.tree(file.addr);
-        edit(&mut store, &mut inode.xattrs, edits).await?;
+        edit_xattrs(&mut store, &mut inode.xattrs, edits).await?;
         inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
         tx.put_inode(file.addr, inode);
         tx.finish().await
@@ -283,13 +285,13 @@ impl Files {
         if matches!(xattrs, Tree::Root(_)) {
             return Ok(false);
         }
-        match edit(&mut InlineOnly, &mut xattrs, edits).await {
+        match edit_xattrs(&mut InlineOnly, &mut xattrs, edits).await {
             Err(e) if e.kind == Kind::NoSpace => return Ok(false),
             other => other?,
         }
         let state = self.inodes.state(file);
-        state.change(|| self.store.cached_inode(file.addr), |p| p.body.xattrs = xattrs);
-        if state.is_changed_from(&self.store.cached_inode(file.addr)) {
+        state.change(|| self.store.cached_inode(file.addr), |p| p.inode.xattrs = xattrs);
+        if state.retain_if_changed(&self.store.cached_inode(file.addr)) {
             self.inodes.wake_write_back();
         }
         Ok(true)
@@ -334,7 +336,7 @@ impl NodeStoreMut for InlineOnly {
 }
 
 /// Applies `edits` to an xattr tree.
-pub(crate) async fn edit(
+pub(crate) async fn edit_xattrs(
     store: &mut impl NodeStoreMut,
     xattrs: &mut Tree,
     edits: &[Edit],

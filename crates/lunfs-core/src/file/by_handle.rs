@@ -12,7 +12,7 @@ use crate::types::{Attr, Boxed, FileId, FileKind};
 impl Files {
     /// The generation number of a file handle, which distinguishes files that reuse an address. It
     /// is keyed with the volume's secret, so that clients cannot guess it.
-    pub fn handle_seal(&self, file: FileId) -> u32 {
+    pub fn handle_generation(&self, file: FileId) -> u32 {
         let mut hasher = siphasher::sip::SipHasher24::new_with_key(&self.sb.hash_key);
         hasher.write(b"handle");
         hasher.write(&file.addr.0.to_le_bytes());

@@ -28,7 +28,7 @@ use super::Files;
 use super::attributes::Edit;
 use crate::error::{Kind, Result};
 use crate::inode::ensure_file;
-use crate::inode::handles::{decoded, inline_openers};
+use crate::inode::handles::{decode_openers, inline_openers};
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
@@ -47,7 +47,7 @@ pub enum Sharing {
     /// No other live host has it open for writing.
     Alone,
     /// These hosts have it open for writing.
-    Beside(Vec<Holder>),
+    SharedWith(Vec<Holder>),
 }
 
 /// An open in progress. Dropping it before `complete` closes the handle.
@@ -119,7 +119,7 @@ impl Files {
             };
             let sharing = match openers {
                 Some(openers) => self.probe_writers(file, openers).await,
-                None => self.sharing_now(file).await?,
+                None => self.probe_sharing(file).await?,
             };
             opening.complete();
             Ok(sharing)
@@ -135,9 +135,9 @@ impl Files {
         let is_linked = self
             .inodes
             .with_view(file, async |view| {
-                ensure_file(&view.body)?;
-                self.inodes.state(file).handles.ensure_linked(&view.body)?;
-                Ok(view.body.nlink > 0)
+                ensure_file(&view.inode)?;
+                self.inodes.state(file).handles.ensure_linked(&view.inode)?;
+                Ok(view.inode.nlink > 0)
             })
             .await?;
         if is_linked {
@@ -153,7 +153,7 @@ impl Files {
         let inode = self.inodes.current(file);
         ensure_file(&inode)?;
         let store = HeldTree { store: &self.store, id: file };
-        let openers = decoded(&read_opener_entries(&store, &inode.xattrs).await?);
+        let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
         let state = self.inodes.state(file);
         let handles = &state.handles;
         handles.ensure_linked(&inode)?;
@@ -176,7 +176,7 @@ impl Files {
     pub fn close(&self, file: FileId, access: Access) {
         let state = self.inodes.state(file);
         state.handles.remove(access);
-        if state.handles.is_record_outdated() {
+        if state.handles.is_opener_outdated() {
             self.spawn_remove_opener(file);
         }
         self.reap_if_closed(file);
@@ -184,16 +184,16 @@ impl Files {
     }
 
     /// Reports the current writers on other hosts. May read the inode.
-    pub fn sharing_now(&self, file: FileId) -> Boxed<'_, Result<Sharing>> {
+    pub fn probe_sharing(&self, file: FileId) -> Boxed<'_, Result<Sharing>> {
         Box::pin(async move {
             let found = self
                 .inodes
                 .with_view(file, async |view| {
-                    ensure_file(&view.body)?;
-                    read_opener_entries(view, &view.body.xattrs).await
+                    ensure_file(&view.inode)?;
+                    read_opener_entries(view, &view.inode.xattrs).await
                 })
                 .await?;
-            Ok(self.probe_writers(file, decoded(&found)).await)
+            Ok(self.probe_writers(file, decode_openers(&found)).await)
         })
     }
 
@@ -216,30 +216,30 @@ impl Files {
             // A host whose slot is unreadable is presumed alive.
             let _ = self.members.recover_holder_if_dead(opener.host).await;
         }
-        openers.retain(|opener| !self.members.is_over(opener.host));
+        openers.retain(|opener| !self.members.has_ended(opener.host));
         if openers.is_empty() {
             return Sharing::Alone;
         }
-        Sharing::Beside(openers.into_iter().map(|opener| opener.host).collect())
+        Sharing::SharedWith(openers.into_iter().map(|opener| opener.host).collect())
     }
 
     /// Whether the entry is for `file` and belongs to another host that is not known to be dead.
     fn is_remote_opener(&self, file: FileId, opener: &Opener) -> bool {
         opener.host != self.members.me()
             && FileId::from(opener.file) == file
-            && !self.members.is_over(opener.host)
+            && !self.members.has_ended(opener.host)
     }
 
     /// Updates this host's opener entry to match its handles. Called before the lock is released,
     /// after the last close, and on a query about a deleted file.
-    pub(crate) async fn record_handles(&self, guard: &WriteGuard) -> Result<()> {
+    pub(crate) async fn publish_opener(&self, guard: &WriteGuard) -> Result<()> {
         let file = FileId { addr: guard.entry.addr, birth: guard.entry.birth };
         let Some(state) = self.inodes.states.borrow().get(&file).cloned() else { return Ok(()) };
-        if !state.handles.is_any() && state.handles.recorded.get().is_none() {
+        if !state.handles.is_open() && state.handles.recorded.get().is_none() {
             return Ok(());
         }
         let inode = self.inodes.current(file);
-        let access = state.handles.to_record(inode.nlink == 0);
+        let access = state.handles.opener_access(inode.nlink == 0);
         if access.is_none() && state.handles.recorded.get().is_none() {
             return Ok(());
         }
@@ -301,7 +301,7 @@ impl Files {
                     }
                     Ok(()) | Err(_) => return,
                 }
-                files.device.sleep_about(RETRY_DELAY * round).await;
+                files.device.sleep_with_jitter(RETRY_DELAY * round).await;
             }
         });
     }
@@ -309,7 +309,7 @@ impl Files {
     async fn remove_opener(&self, file: FileId) -> Result<()> {
         let is_unused = {
             let guard = self.locks.acquire(file).await?;
-            self.record_handles(&guard).await?;
+            self.publish_opener(&guard).await?;
             self.inodes.current(file).nlink == 0 && !self.inodes.is_open(file)
         };
         if is_unused {

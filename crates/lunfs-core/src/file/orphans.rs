@@ -45,7 +45,7 @@ impl Files {
         found
             .iter()
             .map(|(key, _)| {
-                Orphan::of_key(key).ok_or_else(|| {
+                Orphan::from_key(key).ok_or_else(|| {
                     Error::damaged(directory.addr, "invalid entry in an orphan list")
                 })
             })
@@ -157,7 +157,7 @@ impl Files {
     /// Starts freeing a deleted file unless this host has it open.
     pub(crate) fn reap_if_closed(&self, id: FileId) {
         let state = self.inodes.state(id);
-        if state.handles.is_any() || !state.unlinked.get() {
+        if state.handles.is_open() || !state.unlinked.get() {
             return;
         }
         state.unlinked.set(false);
@@ -210,7 +210,7 @@ impl Files {
         }
         if let Some(state) = self.inodes.states.borrow().get(&id) {
             // Discard pending changes only now that the file is known to be unreferenced.
-            state.forget_changes();
+            state.discard_changes();
         }
         while self.free_batch(id).await? {
             if self.lifecycle.is_closing() {
@@ -256,7 +256,7 @@ impl Files {
                     let damaged = |e| Error::damaged(id.addr, format!("invalid map entry: {e}"));
                     let entry = MapEntry::decode(&value).map_err(damaged)?;
                     if let Some(start) = entry.block {
-                        tx.free_run(start, u64::from(entry.grains));
+                        tx.free_run(start, u64::from(entry.blocks));
                     }
                 }
                 let mut store = tx.tree(id.addr);

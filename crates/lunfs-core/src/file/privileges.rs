@@ -29,7 +29,7 @@ pub struct Writer {
 
 impl Writer {
     /// The mode of a file of group `gid` after this writer modifies it.
-    pub fn leaves(self, mode: u32, gid: u32) -> u32 {
+    pub fn mode_after_write(self, mode: u32, gid: u32) -> u32 {
         if self.keeps_set_ids {
             return mode;
         }
@@ -60,11 +60,11 @@ impl Files {
                     break 'held None;
                 }
                 let (inode, now) = (self.inodes.current(file), self.device.wall());
-                let mode = writer.leaves(inode.mode, inode.gid);
+                let mode = writer.mode_after_write(inode.mode, inode.gid);
                 if mode != inode.mode {
                     self.inodes.state(file).change(
                         || self.store.cached_inode(file.addr),
-                        |p| (p.body.mode, p.body.ctime) = (mode, now),
+                        |p| (p.inode.mode, p.inode.ctime) = (mode, now),
                     );
                     self.inodes.wake_write_back();
                 }
@@ -91,7 +91,7 @@ impl Files {
         if inode.kind != FileKind::File {
             return Ok(false);
         }
-        let loses = |inode: &Inode| writer.leaves(inode.mode, inode.gid) != inode.mode;
+        let loses = |inode: &Inode| writer.mode_after_write(inode.mode, inode.gid) != inode.mode;
         Ok(loses(&inode) || loses(&written) || self.has_capability(file, &inode).await?)
     }
 
@@ -119,8 +119,8 @@ mod tests {
             (0o4644, 7, 0o644),
             (0o1755, 8, 0o1755),
         ] {
-            assert_eq!(other.leaves(mode, gid), expected, "{mode:o}, group {gid}");
-            assert_eq!(Writer { keeps_set_ids: true, gid: 7 }.leaves(mode, gid), mode);
+            assert_eq!(other.mode_after_write(mode, gid), expected, "{mode:o}, group {gid}");
+            assert_eq!(Writer { keeps_set_ids: true, gid: 7 }.mode_after_write(mode, gid), mode);
         }
     }
 }

@@ -23,10 +23,10 @@ pub struct Handles {
 impl Handles {
     /// Whether a handle or an opener entry keeps this state in memory.
     pub fn is_needed(&self) -> bool {
-        self.is_any() || self.recorded.get().is_some()
+        self.is_open() || self.recorded.get().is_some()
     }
 
-    pub fn is_any(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.all.get() > 0
     }
 
@@ -38,8 +38,8 @@ impl Handles {
 
     /// The opener entry that the inode needs before another host sees it. Readers matter only for a
     /// deleted file, which other hosts would free.
-    pub fn to_record(&self, is_deleted: bool) -> Option<Access> {
-        match (self.writing.get(), is_deleted && self.is_any()) {
+    pub fn opener_access(&self, is_deleted: bool) -> Option<Access> {
+        match (self.writing.get(), is_deleted && self.is_open()) {
             (0, false) => None,
             (0, true) => Some(Access::Read),
             _ => Some(Access::Write),
@@ -47,10 +47,10 @@ impl Handles {
     }
 
     /// Whether the opener entry overstates this host's access.
-    pub fn is_record_outdated(&self) -> bool {
+    pub fn is_opener_outdated(&self) -> bool {
         match self.recorded.get() {
             None => false,
-            Some(Access::Read) => !self.is_any(),
+            Some(Access::Read) => !self.is_open(),
             Some(Access::Write) => self.writing.get() == 0,
         }
     }
@@ -98,6 +98,6 @@ pub(crate) fn inline_openers(xattrs: &Tree) -> Option<Vec<Opener>> {
     }
 }
 
-pub(crate) fn decoded(entries: &[tree::Entry]) -> Vec<Opener> {
+pub(crate) fn decode_openers(entries: &[tree::Entry]) -> Vec<Opener> {
     entries.iter().filter_map(|(key, value)| Opener::decode(key, value).ok()).collect()
 }

@@ -25,7 +25,7 @@ pub(crate) struct ExtentRange {
 }
 
 /// An unmapped extent. Writing it back removes the entry from the map.
-pub const EMPTY_ENTRY: MapEntry = MapEntry { block: None, zero: false, grains: 1, mask: 0 };
+pub const EMPTY_ENTRY: MapEntry = MapEntry { block: None, zero: false, blocks: 1, mask: 0 };
 /// Maximum size of an inline map in bytes.
 pub const MAP_INLINE: usize = 2000;
 

@@ -135,14 +135,14 @@ impl Inodes {
         if let Some(state) = self.states.borrow().get(&id)
             && let Some(pending) = state.pending.borrow().as_ref()
         {
-            return pending.body.clone();
+            return pending.inode.clone();
         }
         self.store.cached_inode(id.addr)
     }
 
     /// Whether the file is open on this host.
     pub fn is_open(&self, file: FileId) -> bool {
-        self.states.borrow().get(&file).is_some_and(|state| state.handles.is_any())
+        self.states.borrow().get(&file).is_some_and(|state| state.handles.is_open())
     }
 }
 

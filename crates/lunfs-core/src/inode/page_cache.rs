@@ -29,7 +29,7 @@ pub trait PageCache {
     /// Writes back and drops a file's pages, and blocks new ones until the result is dropped. An
     /// implementation that times out returns anyway and must then detect stale pages by
     /// `remote_changes`.
-    fn take_back(&self, file: FileId) -> Boxed<'_, Box<dyn Any>>;
+    fn evict(&self, file: FileId) -> Boxed<'_, Box<dyn Any>>;
 
     /// Writes back the dirty pages of a range.
     fn flush(&self, file: FileId, at: u64, len: u64) -> Boxed<'_, ()>;
@@ -66,12 +66,12 @@ impl Inodes {
             return None;
         }
         let pages = self.cached_pages()?;
-        Some(pages.take_back(file_of(entry)).await)
+        Some(pages.evict(file_of(entry)).await)
     }
 
     /// Counts the possible changes by other hosts observed since the file was opened here. It does
     /// not rise while this host holds the lock.
-    pub fn changes_elsewhere(&self, file: FileId) -> u64 {
+    pub fn remote_changes(&self, file: FileId) -> u64 {
         let remote = self.states.borrow().get(&file).map(|state| state.remote.get());
         remote.map_or(0, |remote| if remote.uncached > 0 { CHANGING } else { remote.changes })
     }
@@ -90,7 +90,7 @@ impl Inodes {
     pub fn begin_uncached_writes(&self, file: FileId) -> Boxed<'_, ()> {
         Box::pin(async move {
             let evicted = match self.cached_pages().filter(|pages| pages.has_pages(file)) {
-                Some(pages) => Some(pages.take_back(file).await),
+                Some(pages) => Some(pages.evict(file).await),
                 None => None,
             };
             self.count_uncached(file, |count| count + 1);
@@ -103,7 +103,7 @@ impl Inodes {
         self.count_uncached(file, |count| count.saturating_sub(1));
         self.lifecycle.spawn(&self.weak, move |inodes| async move {
             if let Some(pages) = inodes.cached_pages().filter(|pages| pages.has_pages(file)) {
-                drop(pages.take_back(file).await);
+                drop(pages.evict(file).await);
             }
         });
     }
@@ -140,7 +140,7 @@ impl Inodes {
     /// guard.
     pub(crate) fn ensure_unchanged(&self, file: FileId, changes: Option<u64>) -> Result<()> {
         match changes {
-            Some(changes) if changes == CHANGING || changes != self.changes_elsewhere(file) => {
+            Some(changes) if changes == CHANGING || changes != self.remote_changes(file) => {
                 Err(Error::new(Kind::Stale, "another host has changed the file since it was read"))
             }
             Some(_) | None => Ok(()),

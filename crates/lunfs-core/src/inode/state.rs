@@ -19,15 +19,15 @@ pub struct WriteBackLimits {
     /// a group, and each group reserves more metadata blocks than a leaf can split into.
     pub pending: usize,
     /// Extents per transaction.
-    pub together: usize,
+    pub per_transaction: usize,
     /// Commit each transaction before the next. Otherwise they share a record until it is full or a
     /// caller waits for it.
-    pub apart: bool,
+    pub commit_each: bool,
 }
 
 impl Default for WriteBackLimits {
     fn default() -> WriteBackLimits {
-        WriteBackLimits { pending: 1024, together: 48, apart: false }
+        WriteBackLimits { pending: 1024, per_transaction: 48, commit_each: false }
     }
 }
 
@@ -57,7 +57,7 @@ impl PendingExtent {
 /// Changes that are not in a transaction yet.
 pub struct Pending {
     /// The new inode. Its map does not include `extents`.
-    pub body: Inode,
+    pub inode: Inode,
     /// Changed map entries by extent.
     pub extents: BTreeMap<u64, PendingExtent>,
 }
@@ -117,16 +117,16 @@ impl InodeState {
     }
 
     /// Whether the pending state differs from `written`. Clears it if not.
-    pub fn is_changed_from(&self, written: &Inode) -> bool {
+    pub fn retain_if_changed(&self, written: &Inode) -> bool {
         let mut pending = self.pending.borrow_mut();
-        if pending.as_ref().is_some_and(|p| p.extents.is_empty() && p.body == *written) {
+        if pending.as_ref().is_some_and(|p| p.extents.is_empty() && p.inode == *written) {
             *pending = None;
         }
         pending.is_some()
     }
 
     /// Discards pending changes and their reservations. The caller holds the write guard.
-    pub fn forget_changes(&self) {
+    pub fn discard_changes(&self) {
         drop(self.pending.take());
     }
 
@@ -138,7 +138,7 @@ impl InodeState {
     ) -> T {
         let mut pending = self.pending.borrow_mut();
         let pending =
-            pending.get_or_insert_with(|| Pending { body: current(), extents: BTreeMap::new() });
+            pending.get_or_insert_with(|| Pending { inode: current(), extents: BTreeMap::new() });
         f(pending)
     }
 }

@@ -16,7 +16,7 @@ use lunfs_format::{
 use super::Inodes;
 use crate::error::{Error, Kind, Result};
 use crate::lock::lvb_matches;
-use crate::lock::state::{Judged, judge};
+use crate::lock::state::{LockState, classify};
 use crate::lock::table::{LockId, ReadGuard};
 use crate::store::tree::NodeStore;
 use crate::types::FileId;
@@ -65,7 +65,7 @@ pub struct View<'v> {
     inodes: &'v Inodes,
     pub id: FileId,
     /// The inode, including pending changes.
-    pub body: Rc<Inode>,
+    pub inode: Rc<Inode>,
     protection: Protection,
 }
 
@@ -75,7 +75,7 @@ impl<'v> View<'v> {
         View {
             inodes,
             id,
-            body: Rc::new(inodes.current(id)),
+            inode: Rc::new(inodes.current(id)),
             protection: Protection::Held { _guard: guard },
         }
     }
@@ -94,7 +94,7 @@ impl<'v> View<'v> {
 
     /// The content as a tree.
     pub fn content_tree(&self) -> Tree {
-        match &self.body.content {
+        match &self.inode.content {
             Content::Tree(tree) => tree.clone(),
             Content::Empty | Content::Bytes(_) => Tree::Empty,
         }
@@ -104,7 +104,7 @@ impl<'v> View<'v> {
 impl NodeStore for View<'_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
         match &self.protection {
-            Protection::Held { .. } => self.inodes.store.node_of(self.id.addr, at).await,
+            Protection::Held { .. } => self.inodes.store.load_node(self.id.addr, at).await,
             Protection::Optimistic { .. } => {
                 Ok(Rc::new(self.inodes.store.read_node(self.id.addr, at).await?.node))
             }
@@ -133,7 +133,7 @@ impl Inodes {
                     return Ok(View {
                         inodes: self,
                         id,
-                        body: Rc::from(inode),
+                        inode: Rc::from(inode),
                         protection: Protection::Optimistic { lock },
                     });
                 }
@@ -154,11 +154,12 @@ impl Inodes {
 
     async fn read_unlocked(&self, id: FileId) -> Result<UnlockedRead> {
         let (lock, bytes) = loop {
-            let began = self.members.lives_learned.get();
+            let began = self.members.incarnation_epoch.get();
             let (lock, bytes) = self.locks.read_inode_lock(id.addr).await?;
             let holder = lock.and_then(|lock| lock.holder);
             // A read that began before the holder was recovered may predate the journal replay.
-            if holder.is_none_or(|holder| !self.members.learned_since(holder.slot, began)) {
+            if holder.is_none_or(|holder| !self.members.incarnation_rose_since(holder.slot, began))
+            {
                 break (lock, bytes);
             }
         };
@@ -167,13 +168,14 @@ impl Inodes {
         if lock.generation.birth != id.birth || lock.object != LockObject::Inode {
             return Err(gone());
         }
-        let judged = judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
+        let judged =
+            classify(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
         let lvb_valid = match judged {
-            Judged::Free => true,
-            Judged::Stale(_) => false,
-            Judged::Held(holder) => return Ok(UnlockedRead::HeldBy(holder, lock.generation)),
-            Judged::Ours | Judged::Unsupported => return Ok(UnlockedRead::NeedsLock),
-            Judged::Gone => return Err(gone()),
+            LockState::Free => true,
+            LockState::Stale(_) => false,
+            LockState::Held(holder) => return Ok(UnlockedRead::HeldBy(holder, lock.generation)),
+            LockState::Ours | LockState::Unsupported => return Ok(UnlockedRead::NeedsLock),
+            LockState::Gone => return Err(gone()),
         };
         if !self.locks.is_contended(id.addr) && self.unlocked_reads.borrow_mut().count_read(id) {
             return Ok(UnlockedRead::NeedsLock);

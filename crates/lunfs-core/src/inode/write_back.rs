@@ -52,7 +52,7 @@ impl Inodes {
             let Some(pending) = pending.as_ref() else { return Ok(()) };
             // Growth within a block creates no pending extent, but the zeroes or data must be
             // durable before the new size, or a crash exposes stale bytes.
-            let grows = pending.body.size > self.store.cached_inode(id.addr).size;
+            let grows = pending.inode.size > self.store.cached_inode(id.addr).size;
             let below = state.written.get().filter(|_| grows);
             pending.extents.values().map(|d| d.complete).max().max(below)
         };
@@ -62,7 +62,7 @@ impl Inodes {
             self.flush_data(complete).await?;
         }
         while self.write_back_batch(&state).await? {
-            if self.write_back_limits.get().apart {
+            if self.write_back_limits.get().commit_each {
                 self.store.journal().commit(&self.device).await?;
             }
         }
@@ -81,11 +81,11 @@ impl Inodes {
         let extents = {
             let mut pending = state.pending.borrow_mut();
             let Some(p) = pending.as_mut() else { return Ok(false) };
-            let shrinks = p.body.size < self.store.cached_inode(state.id.addr).size;
+            let shrinks = p.inode.size < self.store.cached_inode(state.id.addr).size;
             let keys = p.extents.keys().copied();
             // A file shrinks from its end.
             let mut keys: Vec<u64> = if shrinks { keys.rev().collect() } else { keys.collect() };
-            keys.truncate(self.write_back_limits.get().together);
+            keys.truncate(self.write_back_limits.get().per_transaction);
             keys.iter().filter_map(|k| Some((*k, p.extents.remove(k)?))).collect()
         };
         match self.log_extents(state, extents).await {
@@ -110,7 +110,7 @@ impl Inodes {
             Ok(tx) => tx,
             Err(e) => return Err((extents, e)),
         };
-        let mut map = match state.pending.borrow().as_ref().map(|p| p.body.content.clone()) {
+        let mut map = match state.pending.borrow().as_ref().map(|p| p.inode.content.clone()) {
             Some(Content::Tree(map)) => map,
             Some(Content::Empty | Content::Bytes(_)) | None => Tree::Empty,
         };
@@ -145,7 +145,7 @@ impl Inodes {
         let (inode, more) = {
             let pending = state.pending.borrow();
             let p = pending.as_ref().expect("pending until written back");
-            let mut inode = p.body.clone();
+            let mut inode = p.inode.clone();
             if !(extents.is_empty() && matches!(inode.content, Content::Empty | Content::Bytes(_)))
             {
                 inode.content = Content::Tree(map);
@@ -163,8 +163,8 @@ impl Inodes {
         {
             let mut pending = state.pending.borrow_mut();
             let p = pending.as_mut().expect("pending until written back");
-            p.body.content = inode.content.clone();
-            p.body.blocks = inode.blocks;
+            p.inode.content = inode.content.clone();
+            p.inode.blocks = inode.blocks;
         }
         for (_, mut extent) in extents {
             if let Some(reserved) = extent.reserved.take() {

@@ -10,7 +10,7 @@ use lunfs_format::{
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
 use crate::lock::lvb_matches;
-use crate::lock::state::{Judged, judge};
+use crate::lock::state::{LockState, classify};
 use crate::membership::Intent;
 use crate::membership::liveness::{claim_wait, interval};
 use crate::store::allocate::PEEK_BATCH;
@@ -35,7 +35,7 @@ impl Volume {
     pub(super) async fn new_journal(&self) -> Result<BlockNo> {
         let mut from = 1;
         loop {
-            let initialised = self.store.initialised().await?;
+            let initialised = self.store.read_init_limit().await?;
             if let Search::Acquired(start) = self.acquire_empty_group(from..initialised).await? {
                 return Ok(start);
             }
@@ -57,7 +57,7 @@ impl Volume {
             return Ok(false);
         }
         let has_grown = async || {
-            Ok(self.store.initialised().await? > seen
+            Ok(self.store.read_init_limit().await? > seen
                 || self.store.extend_init_limit(false).await?)
         };
         self.members.recover_until(has_grown).await
@@ -84,12 +84,12 @@ impl Volume {
                 let start = start(index);
                 let Some(lock) = lock else { continue };
                 let state =
-                    judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
+                    classify(&lock, self.members.me(), |slot| self.members.known_incarnation(slot));
                 if !self.is_empty_group(&lock, &state, &header, start) {
                     continue;
                 }
                 match state {
-                    Judged::Held(holder) => found = Search::Held(index, holder),
+                    LockState::Held(holder) => found = Search::Held(index, holder),
                     _ if self.make_journal(start, &lock).await? => {
                         return Ok(Search::Acquired(start));
                     }
@@ -128,13 +128,14 @@ impl Volume {
         let end = self.device.now() + claim_wait(self.sb.timing);
         for _ in 0..REQUEST_ROUNDS {
             to_ask = self.store.request_space(to_ask).await?;
-            self.device.sleep_about(pause).await;
-            let mut found = self.acquire_empty_group(1..self.store.initialised().await?).await?;
+            self.device.sleep_with_jitter(pause).await;
+            let mut found =
+                self.acquire_empty_group(1..self.store.read_init_limit().await?).await?;
             if let Search::Held(index, holder) = found {
                 let start = self.members.geometry().group_start(index);
                 self.members.ring(holder, &[start], Request::LetGo).await?;
                 for _ in 0..RELEASE_POLLS {
-                    self.device.sleep_about(pause / RELEASE_POLLS).await;
+                    self.device.sleep_with_jitter(pause / RELEASE_POLLS).await;
                     found = self.acquire_empty_group(index..index + 1).await?;
                     if let Search::Acquired(_) = found {
                         break;
@@ -160,10 +161,16 @@ impl Volume {
     }
 
     /// Whether a group is empty. The on-disk header of a held group is only a hint.
-    fn is_empty_group(&self, lock: &Lock, state: &Judged, header: &[u8], start: BlockNo) -> bool {
+    fn is_empty_group(
+        &self,
+        lock: &Lock,
+        state: &LockState,
+        header: &[u8],
+        start: BlockNo,
+    ) -> bool {
         let settled = match state {
-            Judged::Free => lvb_matches(&lock.lvb, header),
-            Judged::Stale(_) | Judged::Held(_) => true,
+            LockState::Free => lvb_matches(&lock.lvb, header),
+            LockState::Stale(_) | LockState::Held(_) => true,
             _ => false,
         };
         settled

@@ -469,7 +469,7 @@ async fn apply_one(
         // The journal has the contents, and rewriting usually fixes a bad block. If the lock is
         // unreadable too, the path has failed.
         Err(e) if e.kind == Kind::Io => {
-            device.read_record(image.lock.offset()).await.map_err(ReplayError::Read)?;
+            device.read_sector(image.lock.offset()).await.map_err(ReplayError::Read)?;
             None
         }
         read => Some(read.map_err(ReplayError::Read)?),
@@ -492,7 +492,7 @@ async fn apply_one(
 /// that it does not block the recovery of the host's other locks.
 async fn lock_of(device: &Device, volume: VolumeId, image: &Image) -> Result<Option<Lock>> {
     for _ in 0..READ_ATTEMPTS {
-        let bytes = device.read_record(image.lock.offset()).await?;
+        let bytes = device.read_sector(image.lock.offset()).await?;
         match Lock::decode(&bytes, volume, image.lock) {
             Ok(lock) => return Ok(Some(lock)),
             // The lock may be gone, or the read may have been misdirected.

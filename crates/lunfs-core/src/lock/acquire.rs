@@ -9,9 +9,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_format::{BlockNo, Holder, INIT_LIMIT_LOCK, Lock, LockObject, RECORD, Request, Version};
+use lunfs_format::{BlockNo, Holder, INIT_LIMIT_LOCK, Lock, LockObject, Request, SECTOR, Version};
 
-use super::state::{Judged, acquired, deleted, is_given_on, judge, restored};
+use super::state::{LockState, acquired, classify, deleted, follows_release, restored};
 use super::table::{Entry, LockId, LockKind, ReadGuard, WriteGuard};
 use super::{Locks, lvb_matches};
 use crate::device::Settled;
@@ -124,7 +124,7 @@ impl Locks {
         while entry.held.get().is_none() {
             match self.attempt(&entry).await? {
                 Attempt::Done => {}
-                Attempt::Again => self.device.sleep_about(POLL.0).await,
+                Attempt::Again => self.device.sleep_with_jitter(POLL.0).await,
                 Attempt::HeldBy(..) => return Ok(None),
             }
         }
@@ -152,7 +152,7 @@ impl Locks {
             let (holder, generation) = match self.attempt(entry).await? {
                 Attempt::Done => return Ok(()),
                 Attempt::Again => {
-                    self.device.sleep_about(POLL.0).await;
+                    self.device.sleep_with_jitter(POLL.0).await;
                     continue;
                 }
                 Attempt::HeldBy(holder, generation) => (holder, generation),
@@ -168,7 +168,7 @@ impl Locks {
             }
             self.members.recover_holder_if_dead(holder).await?;
             self.ensure_may_wait(entry, holder, began)?;
-            self.device.sleep_about(pause).await;
+            self.device.sleep_with_jitter(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
         }
     }
@@ -177,7 +177,7 @@ impl Locks {
     /// interrupted, an unrecoverable one until recovery has failed for the silence timeout.
     /// Allocation and unmount give up sooner.
     fn ensure_may_wait(&self, entry: &Entry, holder: Holder, began: Instant) -> Result<()> {
-        if let Some(damaged) = self.members.damaged_before(holder.slot) {
+        if let Some(damaged) = self.members.blocking_damaged_slot(holder.slot) {
             let why = format!(
                 "lock {} is held by slot {}, and the heartbeat of slot {damaged} is damaged; \
                  nothing was changed, unmount everywhere and run `lunfs check --repair`",
@@ -219,13 +219,14 @@ impl Locks {
         let mut pause = POLL.0;
         let end = self.device.now() + RING_AGAIN;
         while self.device.now() < end {
-            self.device.sleep_about(pause).await;
+            self.device.sleep_with_jitter(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
             let (lock, _) = self.read_lock(lock_id.addr).await?;
-            let state = lock
-                .map(|l| judge(&l, self.members.me(), |slot| self.members.known_incarnation(slot)));
+            let state = lock.map(|l| {
+                classify(&l, self.members.me(), |slot| self.members.known_incarnation(slot))
+            });
             // The lock still names a holder that was recovered meanwhile, but is stale.
-            let still_held = state == Some(Judged::Held(holder));
+            let still_held = state == Some(LockState::Held(holder));
             if !still_held || lock.is_none_or(|l| l.generation != generation) {
                 return Ok(());
             }
@@ -250,14 +251,14 @@ impl Locks {
         if lock.generation.birth != entry.birth || lock.object != entry.object {
             return Err(gone());
         }
-        match judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot)) {
+        match classify(&lock, self.members.me(), |slot| self.members.known_incarnation(slot)) {
             // The compare-and-write compares the image that was read together with this block, so
             // the block is current if it matches the lock value block.
-            Judged::Free => {
+            LockState::Free => {
                 let block = lvb_matches(&lock.lvb, &block).then_some(&block[..]);
                 self.swap_and_load(entry, &lock, block).await
             }
-            Judged::Stale(_) => {
+            LockState::Stale(_) => {
                 let taken = self.swap_and_load(entry, &lock, None).await?;
                 self.device.count(|c| c.locks_stale += u64::from(matches!(taken, Attempt::Done)));
                 Ok(taken)
@@ -265,10 +266,10 @@ impl Locks {
             // Transferred to us, or our own compare-and-write landed late. Readable does not imply
             // durable: a power loss could revert the lock to its previous holder, and replay would
             // skip our commits under it. So acquire it like any other.
-            Judged::Ours => self.swap_and_load(entry, &lock, None).await,
-            Judged::Held(holder) => Ok(Attempt::HeldBy(holder, lock.generation)),
-            Judged::Gone => Err(gone()),
-            Judged::Unsupported => Err(Error::new(
+            LockState::Ours => self.swap_and_load(entry, &lock, None).await,
+            LockState::Held(holder) => Ok(Attempt::HeldBy(holder, lock.generation)),
+            LockState::Gone => Err(gone()),
+            LockState::Unsupported => Err(Error::new(
                 Kind::Unsupported,
                 format!("lock {} is in mode {:?}; a newer lunfs is needed", entry.addr, lock.mode),
             )),
@@ -304,8 +305,8 @@ impl Locks {
     }
 
     fn release_landed(&self, found: &[u8], addr: BlockNo, new: &Lock) -> bool {
-        let found = Lock::decode(&found[..RECORD], self.sb.volume, addr);
-        found.is_ok_and(|now| is_given_on(new, self.members.me(), &now))
+        let found = Lock::decode(&found[..SECTOR], self.sb.volume, addr);
+        found.is_ok_and(|now| follows_release(new, self.members.me(), &now))
     }
 
     /// Loads the protected block of a newly acquired lock, or undoes the acquisition: other hosts

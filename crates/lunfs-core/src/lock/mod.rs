@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{
-    BLOCK, BlockNo, Lock, Lvb, RECORD, Superblock, VolumeId, kind, kind_of, peek_header,
+    BLOCK, BlockNo, Lock, Lvb, SECTOR, Superblock, VolumeId, kind, kind_of, peek_header,
     stored_checksum,
 };
 
@@ -131,7 +131,7 @@ impl Locks {
     /// Reads a lock and its protected block in one request.
     pub(crate) async fn read_lock(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
         let bytes = self.device.read(addr, 2).await?;
-        let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, addr).ok();
+        let lock = Lock::decode(&bytes[..SECTOR], self.sb.volume, addr).ok();
         Ok((lock, bytes[BLOCK..].to_vec()))
     }
 
@@ -140,7 +140,7 @@ impl Locks {
     /// or leak an orphan.
     pub(crate) async fn read_inode_lock(&self, addr: BlockNo) -> Result<(Option<Lock>, Vec<u8>)> {
         let bytes = self.device.read(addr, 2).await?;
-        let lock = match Lock::decode(&bytes[..RECORD], self.sb.volume, addr) {
+        let lock = match Lock::decode(&bytes[..SECTOR], self.sb.volume, addr) {
             Ok(lock) => Some(lock),
             Err(why) if is_damaged(&bytes, self.sb.volume, addr) => {
                 return Err(Error::corrupt(addr, &why));

@@ -155,11 +155,11 @@ impl Locks {
             match step {
                 ReleaseStep::WriteBack => (batch, failed) = self.write_back_batch(batch).await,
                 ReleaseStep::Commit => self.protected().commit().await?,
-                ReleaseStep::Place => {
+                ReleaseStep::Checkpoint => {
                     let locks = batch.iter().map(|(guard, _)| guard.entry.addr).collect();
                     self.protected().checkpoint(locks).await?;
                 }
-                ReleaseStep::Give => {
+                ReleaseStep::Unlock => {
                     let jobs =
                         batch.iter().map(|(guard, to)| self.release_on_lun(&guard.entry, *to));
                     for result in join_all(jobs).await {

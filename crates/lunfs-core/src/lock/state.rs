@@ -18,7 +18,7 @@ use lunfs_format::{Holder, Lock, LockMode, LockObject, Lvb, SlotNo, Version};
 
 /// The state of a lock from this host's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum LockState {
     /// No holder; the lock value block is valid.
     Free,
     /// Names this host.
@@ -35,17 +35,23 @@ pub enum Judged {
 
 /// Classifies a lock by the last known incarnation of its holder's slot. Incarnations only rise, so
 /// an outdated value may make a stale holder appear live, but never the reverse.
-pub fn judge(lock: &Lock, me: Holder, incarnation_of: impl Fn(SlotNo) -> Option<u64>) -> Judged {
+pub fn classify(
+    lock: &Lock,
+    me: Holder,
+    incarnation_of: impl Fn(SlotNo) -> Option<u64>,
+) -> LockState {
     match (lock.mode, lock.holder) {
-        (LockMode::Free, _) => Judged::Free,
-        (LockMode::Exclusive, Some(holder)) if holder == me => Judged::Ours,
+        (LockMode::Free, _) => LockState::Free,
+        (LockMode::Exclusive, Some(holder)) if holder == me => LockState::Ours,
         (LockMode::Exclusive, Some(holder)) => match incarnation_of(holder.slot) {
-            Some(now) if holder.incarnation.0 < now => Judged::Stale(holder),
-            Some(_) | None => Judged::Held(holder),
+            Some(now) if holder.incarnation.0 < now => LockState::Stale(holder),
+            Some(_) | None => LockState::Held(holder),
         },
-        (LockMode::Deleted, _) => Judged::Gone,
+        (LockMode::Deleted, _) => LockState::Gone,
         (LockMode::Exclusive, None)
-        | (LockMode::Shared | LockMode::MultiWriter | LockMode::Frozen, _) => Judged::Unsupported,
+        | (LockMode::Shared | LockMode::MultiWriter | LockMode::Frozen, _) => {
+            LockState::Unsupported
+        }
     }
 }
 
@@ -105,7 +111,7 @@ pub fn restored(before: &Lock, mine: &Lock, me: Holder, nonce: u64) -> Lock {
 /// Whether `now` shows that the release image `new` landed and a later holder changed the lock
 /// again. No host takes a lock from `me` while its lease is valid, so a later generation has no
 /// other cause.
-pub fn is_given_on(new: &Lock, me: Holder, now: &Lock) -> bool {
+pub fn follows_release(new: &Lock, me: Holder, now: &Lock) -> bool {
     new.holder != Some(me)
         && now.generation.birth == new.generation.birth
         && now.generation > new.generation
@@ -119,15 +125,15 @@ pub enum ReleaseStep {
     /// All transactions become durable in the journal.
     Commit,
     /// The blocks under the lock are checkpointed and flushed.
-    Place,
+    Checkpoint,
     /// The on-disk lock changes.
-    Give,
+    Unlock,
 }
 
 /// The order of a release (R6). A crash before the last step leaves the lock ours, and replay
 /// completes the checkpoint. After it, the next holder finds all blocks current.
 pub const RELEASE: [ReleaseStep; 4] =
-    [ReleaseStep::WriteBack, ReleaseStep::Commit, ReleaseStep::Place, ReleaseStep::Give];
+    [ReleaseStep::WriteBack, ReleaseStep::Commit, ReleaseStep::Checkpoint, ReleaseStep::Unlock];
 
 /// The image that marks the object as deleted.
 pub fn deleted(lock: &Lock, nonce: u64) -> Lock {
@@ -183,30 +189,30 @@ mod tests {
         let mine = acquired(&prepared(7, other, 1), me, 2);
         let given = released(&mine, me.slot, Some(other), Lvb::default(), 3);
         let later = released(&given, other.slot, None, Lvb::default(), 4);
-        assert!(is_given_on(&given, me, &later));
-        assert!(!is_given_on(&given, me, &mine), "older generation");
-        assert!(!is_given_on(&given, me, &Lock { nonce: 9, ..given }), "same generation");
-        assert!(!is_given_on(&mine, me, &given), "it was still ours");
+        assert!(follows_release(&given, me, &later));
+        assert!(!follows_release(&given, me, &mine), "older generation");
+        assert!(!follows_release(&given, me, &Lock { nonce: 9, ..given }), "same generation");
+        assert!(!follows_release(&mine, me, &given), "it was still ours");
         let next = Lock { generation: Version { birth: 8, ..later.generation }, ..later };
-        assert!(!is_given_on(&given, me, &next), "another object's");
+        assert!(!follows_release(&given, me, &next), "another object's");
     }
 
     #[test]
     fn a_holder_is_stale_only_below_its_slots_incarnation() {
         let lock = held_by(holder(5, 8));
         let me = holder(1, 1);
-        let state = |now| judge(&lock, me, |_| now);
-        assert_eq!(state(None), Judged::Held(holder(5, 8)));
-        assert_eq!(state(Some(7)), Judged::Held(holder(5, 8)));
-        assert_eq!(state(Some(8)), Judged::Held(holder(5, 8)));
-        assert_eq!(state(Some(9)), Judged::Stale(holder(5, 8)));
+        let state = |now| classify(&lock, me, |_| now);
+        assert_eq!(state(None), LockState::Held(holder(5, 8)));
+        assert_eq!(state(Some(7)), LockState::Held(holder(5, 8)));
+        assert_eq!(state(Some(8)), LockState::Held(holder(5, 8)));
+        assert_eq!(state(Some(9)), LockState::Stale(holder(5, 8)));
     }
 
     #[test]
     fn a_lock_of_our_previous_incarnation_is_stale() {
-        assert_eq!(judge(&held_by(holder(1, 3)), holder(1, 3), |_| Some(3)), Judged::Ours);
-        let former = judge(&held_by(holder(1, 2)), holder(1, 3), |_| Some(3));
-        assert_eq!(former, Judged::Stale(holder(1, 2)));
+        assert_eq!(classify(&held_by(holder(1, 3)), holder(1, 3), |_| Some(3)), LockState::Ours);
+        let former = classify(&held_by(holder(1, 2)), holder(1, 3), |_| Some(3));
+        assert_eq!(former, LockState::Stale(holder(1, 2)));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //!
 //! Why no healthy host is fenced: docs/protocol.md#units-with-several-records
 
-use lunfs_format::{Heartbeat, RECORD, SlotNo};
+use lunfs_format::{Heartbeat, SECTOR, SlotNo};
 
 use super::Membership;
 use super::claim::{Verdict, decide_takeover};
@@ -68,7 +68,7 @@ impl Membership {
             let bytes = self.device.env.lun.read(at, len * count as usize).await.ok()?;
             let slots = (first..).map(SlotNo).zip(bytes.chunks_exact(len));
             heartbeats.extend(slots.filter_map(|(slot, bytes)| {
-                Heartbeat::decode(&bytes[..RECORD], self.sb.volume, slot).ok()
+                Heartbeat::decode(&bytes[..SECTOR], self.sb.volume, slot).ok()
             }));
         }
         Some(heartbeats)

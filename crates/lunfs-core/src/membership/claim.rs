@@ -204,12 +204,12 @@ pub enum Leaving {
     Free,
     /// It self-fences and must be taken over, because it keeps the claim of this slot. Freeing its
     /// own slot would assert that none of its writes can still land.
-    Stop(SlotNo),
+    SelfFence(SlotNo),
 }
 
 /// Decides how a host leaves, given the slot whose claim it keeps.
 pub fn leaving(kept: Option<SlotNo>) -> Leaving {
-    kept.map_or(Leaving::Free, Leaving::Stop)
+    kept.map_or(Leaving::Free, Leaving::SelfFence)
 }
 
 #[cfg(test)]

@@ -14,13 +14,13 @@ use lunfs_format::{Heartbeat, HeartbeatState, Incarnation};
 
 /// Why no exit record is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum SkipReason {
     /// The slot has a new incarnation.
     #[error("the slot has a new incarnation")]
-    NewLife,
+    NewIncarnation,
     /// Another process occupies the slot.
     #[error("another process has the slot")]
-    OtherProgram,
+    OtherProcess,
     /// The slot was freed or claimed, or already has an exit record.
     #[error("the slot is {0:?}")]
     Over(HeartbeatState),
@@ -28,13 +28,13 @@ pub enum Why {
 
 /// The next step after reading the slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Say {
+pub enum ExitStep {
     /// Compare-and-write this image over the one read. Unless that succeeds, read again.
-    Word(Box<Heartbeat>),
+    Write(Box<Heartbeat>),
     /// Done: an attempt that failed or timed out has landed.
-    Said,
+    Written,
     /// Done: no exit record is to be written.
-    Nothing(Why),
+    Skip(SkipReason),
 }
 
 /// Tracks the exit record of a dead process whose I/O has drained.
@@ -52,16 +52,16 @@ impl ExitRecord {
     }
 
     /// Decides the next step from the slot's current image. `nonce` must be fresh.
-    pub fn look(&mut self, found: &Heartbeat, nonce: u64) -> Say {
+    pub fn next_step(&mut self, found: &Heartbeat, nonce: u64) -> ExitStep {
         if self.tried.contains(found) {
-            return Say::Said;
+            return ExitStep::Written;
         }
         match exit_record(found, self.run, self.incarnation, nonce) {
             Ok(image) => {
                 self.tried.push(image.clone());
-                Say::Word(Box::new(image))
+                ExitStep::Write(Box::new(image))
             }
-            Err(why) => Say::Nothing(why),
+            Err(why) => ExitStep::Skip(why),
         }
     }
 }
@@ -73,15 +73,15 @@ pub fn exit_record(
     run: [u8; 16],
     incarnation: Incarnation,
     nonce: u64,
-) -> Result<Heartbeat, Why> {
+) -> Result<Heartbeat, SkipReason> {
     if found.incarnation != incarnation {
-        return Err(Why::NewLife);
+        return Err(SkipReason::NewIncarnation);
     }
     if !matches!(found.state, HeartbeatState::Joining | HeartbeatState::Live) {
-        return Err(Why::Over(found.state));
+        return Err(SkipReason::Over(found.state));
     }
     if found.run != run {
-        return Err(Why::OtherProgram);
+        return Err(SkipReason::OtherProcess);
     }
     let mut image = found.clone();
     image.state = HeartbeatState::Dead;
@@ -133,11 +133,17 @@ mod tests {
         let me = Holder { slot: SlotNo(1), incarnation: Incarnation(1) };
         let claimed = Heartbeat { state: HeartbeatState::Claimed, claimer: Some(me), ..live() };
         let rows = [
-            (Heartbeat { run: [8; 16], ..live() }, Why::OtherProgram),
-            (Heartbeat { incarnation: Incarnation(5), ..live() }, Why::NewLife),
-            (Heartbeat { state: HeartbeatState::Free, ..live() }, Why::Over(HeartbeatState::Free)),
-            (Heartbeat { state: HeartbeatState::Dead, ..live() }, Why::Over(HeartbeatState::Dead)),
-            (claimed, Why::Over(HeartbeatState::Claimed)),
+            (Heartbeat { run: [8; 16], ..live() }, SkipReason::OtherProcess),
+            (Heartbeat { incarnation: Incarnation(5), ..live() }, SkipReason::NewIncarnation),
+            (
+                Heartbeat { state: HeartbeatState::Free, ..live() },
+                SkipReason::Over(HeartbeatState::Free),
+            ),
+            (
+                Heartbeat { state: HeartbeatState::Dead, ..live() },
+                SkipReason::Over(HeartbeatState::Dead),
+            ),
+            (claimed, SkipReason::Over(HeartbeatState::Claimed)),
         ];
         for (found, why) in rows {
             assert_eq!(exit_record(&found, RUN, INCARNATION, 1), Err(why));
@@ -147,14 +153,21 @@ mod tests {
     #[test]
     fn an_unacknowledged_exit_record_is_recognised() {
         let mut parent = ExitRecord::new(RUN, INCARNATION);
-        let Say::Word(first) = parent.look(&live(), 1) else { panic!("the slot is ours") };
+        let ExitStep::Write(first) = parent.next_step(&live(), 1) else {
+            panic!("the slot is ours")
+        };
         // A heartbeat in flight landed first: the exit record replaces it.
         let later = Heartbeat { counter: 101, nonce: 5, ..live() };
-        let Say::Word(second) = parent.look(&later, 2) else { panic!("the slot is ours") };
-        assert_eq!(parent.look(&second, 3), Say::Said);
-        assert_eq!(parent.look(&first, 3), Say::Said);
+        let ExitStep::Write(second) = parent.next_step(&later, 2) else {
+            panic!("the slot is ours")
+        };
+        assert_eq!(parent.next_step(&second, 3), ExitStep::Written);
+        assert_eq!(parent.next_step(&first, 3), ExitStep::Written);
         // An exit record with another nonce is not ours.
         let other = Heartbeat { nonce: 9, ..*first };
-        assert_eq!(parent.look(&other, 3), Say::Nothing(Why::Over(HeartbeatState::Dead)));
+        assert_eq!(
+            parent.next_step(&other, 3),
+            ExitStep::Skip(SkipReason::Over(HeartbeatState::Dead))
+        );
     }
 }

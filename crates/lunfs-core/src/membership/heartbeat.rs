@@ -5,7 +5,7 @@
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{Heartbeat, RECORD};
+use lunfs_format::{Heartbeat, SECTOR};
 
 use crate::device::settle::{Completion, classify_completion};
 use crate::device::{Service, lease_is_open};
@@ -48,7 +48,7 @@ impl Membership {
         loop {
             let is_leaving = self.lifecycle.phase.get() >= Phase::Leaving;
             let may_end = in_flight.is_empty() && (is_leaving || is_over());
-            if may_end || self.device.stopped().is_some() {
+            if may_end || self.device.stop_reason().is_some() {
                 return;
             }
             if self.device.now() >= due {
@@ -95,7 +95,7 @@ impl Membership {
         let offset = self.geometry().slot_offset(self.slot());
         let pad = |p: &Heartbeat| {
             let mut bytes = vec![0; self.sb.logical_block as usize];
-            bytes[..RECORD].copy_from_slice(&p.encode(self.sb.volume)[..]);
+            bytes[..SECTOR].copy_from_slice(&p.encode(self.sb.volume)[..]);
             bytes
         };
         let lun = &self.device.env.lun;
@@ -116,7 +116,7 @@ impl Membership {
             let confirmed = self.confirmed_counter();
             let bytes = lun.read(offset, self.sb.logical_block as usize).await;
             let decode = |bytes: Vec<u8>| {
-                let heartbeat = Heartbeat::decode(&bytes[..RECORD], self.sb.volume, self.slot());
+                let heartbeat = Heartbeat::decode(&bytes[..SECTOR], self.sb.volume, self.slot());
                 heartbeat.map_or(SlotContents::Damaged, |heartbeat| {
                     SlotContents::Valid(Box::new(heartbeat))
                 })
@@ -212,7 +212,7 @@ impl Membership {
 
     fn log_lease_expiry(&self) {
         if !self.device.has_lease()
-            && self.device.stopped().is_none()
+            && self.device.stop_reason().is_none()
             && self.was_open.replace(false)
         {
             tracing::warn!(event = "suspended", slot = self.slot().0, "the lease has expired");

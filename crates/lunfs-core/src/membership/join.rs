@@ -4,7 +4,7 @@ use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
 use super::claim::holder_of;
 use super::liveness::{Liveness, claim_wait, interval, lease};
-use super::slots::{Seen, is_running, join_conflict};
+use super::slots::{SlotReading, is_running, join_conflict};
 use super::{Intent, Membership};
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
@@ -18,11 +18,11 @@ const UNUSABLE_MAX: usize = 4;
 const SILENCES_MAX: u32 = 5;
 
 /// Free slots whose journals cannot be used, and why.
-pub type Unfit = Vec<(SlotNo, Error)>;
+pub type UnusableSlots = Vec<(SlotNo, Error)>;
 
 impl Membership {
     /// Acquires a free slot. If there is none and the volume is not mounted, recovers one first.
-    pub(crate) async fn take_slot(&self, unusable: &Unfit) -> Result<Heartbeat> {
+    pub(crate) async fn acquire_slot(&self, unusable: &UnusableSlots) -> Result<Heartbeat> {
         for _ in 0..SLOT_TRIES {
             if unusable.len() < UNUSABLE_MAX
                 && let Some(joined) = self.take_free_slot(unusable).await?
@@ -44,7 +44,7 @@ impl Membership {
         Err(Error::new(Kind::Busy, why))
     }
 
-    async fn take_free_slot(&self, unusable: &Unfit) -> Result<Option<Heartbeat>> {
+    async fn take_free_slot(&self, unusable: &UnusableSlots) -> Result<Option<Heartbeat>> {
         let seen = self.await_foreign_hosts().await?;
         self.ensure_no_conflict(heartbeats(&seen))?;
         // Prefer slots with a journal: a full volume has no room for a new one.
@@ -62,7 +62,7 @@ impl Membership {
             let began = self.device.now();
             let taken = self.region.try_swap(&self.device, free, &joined).await?;
             let Some(Settled::Won) = taken else {
-                self.device.env.fence.leave(free.slot);
+                self.device.env.fence.release_liveness_lock(free.slot);
                 unwritten.extend(taken.is_none().then_some(free.slot));
                 if unwritten.len() < UNUSABLE_MAX {
                     continue;
@@ -87,7 +87,7 @@ impl Membership {
     /// Scans all slots until every host with another boot id is known to be alive or dead. It may
     /// be from an earlier boot of this machine, or on another machine, even one with the same
     /// machine id. Only its heartbeats distinguish the two.
-    async fn await_foreign_hosts(&self) -> Result<Vec<Seen>> {
+    async fn await_foreign_hosts(&self) -> Result<Vec<SlotReading>> {
         let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
         let mut known: Vec<Heartbeat> = Vec::new();
         loop {
@@ -128,13 +128,13 @@ impl Membership {
     }
 
     async fn ensure_exited(&self, foreign: &Heartbeat) -> Result<()> {
-        let ended = self.device.env.fence.ended(foreign).await;
+        let ended = self.device.env.fence.wait_for_exit(foreign).await;
         ended.map_err(|e| Error::new(Kind::Busy, format!("{e}; nothing was changed")))
     }
 
     /// Fails if a dead host of another boot cannot be recovered from here. Everything it had
     /// locked, often the root directory, would be inaccessible.
-    async fn ensure_recoverable(&self, seen: &[Seen]) -> Result<()> {
+    async fn ensure_recoverable(&self, seen: &[SlotReading]) -> Result<()> {
         let boot = self.options.identity.boot;
         // A live claimer on this machine has the proof and will finish the recovery.
         let is_active = |claimer: Holder| {
@@ -190,7 +190,11 @@ impl Membership {
     }
 
     fn enter(&self, slot: SlotNo) -> Result<bool> {
-        self.device.env.fence.enter(slot).map_err(|e| Error::new(Kind::Io, e.to_string()))
+        self.device
+            .env
+            .fence
+            .acquire_liveness_lock(slot)
+            .map_err(|e| Error::new(Kind::Io, e.to_string()))
     }
 
     /// The first image names no process. If it is abandoned and lands late, other hosts find the
@@ -219,7 +223,7 @@ impl Membership {
     /// Recovers the hosts of other boots whose silence has already been awaited, so that a guest
     /// started now finds its disk free and the next mount need not wait. Bounded, since recovery
     /// may fail.
-    pub(crate) async fn recover_strangers(&self, seen: &[Seen]) -> Result<()> {
+    pub(crate) async fn recover_foreign_hosts(&self, seen: &[SlotReading]) -> Result<()> {
         let boot = self.options.identity.boot;
         let is_left = |heartbeat: &&Heartbeat| {
             is_running(heartbeat) || heartbeat.state == HeartbeatState::Dead
@@ -228,12 +232,12 @@ impl Membership {
         let hosts: Vec<Holder> = foreign
             .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
             .collect();
-        let is_done = |host: &Holder| self.is_over(*host) || self.is_unrecovered(*host);
+        let is_done = |host: &Holder| self.has_ended(*host) || self.is_unrecovered(*host);
         self.recover_until(async || Ok(hosts.iter().all(is_done))).await.map(drop)
     }
 
     /// Resolves concurrent joins with the same name or from two machines: the higher slot yields.
-    pub(crate) fn refuse_twin(&self, seen: &[Seen]) -> Result<()> {
+    pub(crate) fn resolve_concurrent_join(&self, seen: &[SlotReading]) -> Result<()> {
         let has_precedence = |heartbeat: &&Heartbeat| {
             heartbeat.slot < self.slot()
                 || (heartbeat.slot > self.slot() && heartbeat.state == HeartbeatState::Live)
@@ -242,6 +246,6 @@ impl Membership {
     }
 }
 
-fn heartbeats(seen: &[Seen]) -> impl Iterator<Item = &Heartbeat> {
+fn heartbeats(seen: &[SlotReading]) -> impl Iterator<Item = &Heartbeat> {
     seen.iter().filter_map(|seen| seen.heartbeat.as_ref())
 }

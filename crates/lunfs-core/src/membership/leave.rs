@@ -38,7 +38,7 @@ impl Membership {
     /// Drains the heartbeats in flight. A failed one could land on the slot's next host, so it must
     /// self-fence this host before the slot is freed.
     async fn drain_heartbeats(&self) -> Result<()> {
-        self.lifecycle.reach(Phase::Leaving);
+        self.lifecycle.advance_to(Phase::Leaving);
         self.heartbeat_now.notify_one();
         let expiry = self.device.sleep_until(self.device.lease_until());
         match select(std::pin::pin!(self.heartbeat_running.lock()), expiry).await {
@@ -76,7 +76,7 @@ impl Membership {
                 Settled::Lost(found) if self.is_later(&found, &confirmed) => return Ok(()),
                 Settled::Lost(found) => {
                     let seen = Heartbeat::decode(
-                        &found[..lunfs_format::RECORD],
+                        &found[..lunfs_format::SECTOR],
                         self.sb.volume,
                         self.slot(),
                     )
@@ -98,14 +98,14 @@ impl Membership {
     }
 
     /// Frees the slot after a failed join.
-    pub(crate) async fn give_slot_back(&self) -> Result<()> {
-        if let Leaving::Stop(dead) = leaving(self.kept_claim()) {
+    pub(crate) async fn abort_join(&self) -> Result<()> {
+        if let Leaving::SelfFence(dead) = leaving(self.kept_claim()) {
             return Err(self.self_fence_with_claim(dead, "it cannot join"));
         }
         // All writes have completed, so the slot can be reused at once.
         self.leave_slot().await?;
         self.device.close();
-        self.device.env.fence.leave(self.slot());
+        self.device.env.fence.release_liveness_lock(self.slot());
         Ok(())
     }
 }

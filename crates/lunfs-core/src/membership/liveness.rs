@@ -185,7 +185,13 @@ impl Observation {
     /// Adds a read of the slot. `timely`: our own heartbeats were timely since the previous read.
     /// An unchanged image adds the time between the two submissions to the silence, unless this
     /// host was slow itself.
-    pub fn look(&mut self, seen: &Heartbeat, submitted: Instant, completed: Instant, timely: bool) {
+    pub fn observe(
+        &mut self,
+        seen: &Heartbeat,
+        submitted: Instant,
+        completed: Instant,
+        timely: bool,
+    ) {
         if *seen != self.seen {
             *self = Observation::first(seen.clone(), completed);
             return;
@@ -318,7 +324,7 @@ mod tests {
     fn silent_for(seconds: u64) -> Observation {
         let mut seen = Observation::first(live(), at(0));
         for second in 1..=seconds {
-            seen.look(&live(), at(second * 1000), at(second * 1000 + 1), true);
+            seen.observe(&live(), at(second * 1000), at(second * 1000 + 1), true);
         }
         seen
     }
@@ -334,7 +340,7 @@ mod tests {
         let mut seen = silent_for(11);
         let mut next = live();
         next.counter += 1;
-        seen.look(&next, at(12_000), at(12_001), true);
+        seen.observe(&next, at(12_000), at(12_001), true);
         assert_eq!(seen.silence(), Duration::ZERO);
     }
 
@@ -343,12 +349,12 @@ mod tests {
     #[test]
     fn a_common_stall_is_not_silence_and_restarts_the_tail() {
         let mut seen = silent_for(11);
-        seen.look(&live(), at(31_000), at(31_001), true);
+        seen.observe(&live(), at(31_000), at(31_001), true);
         assert!(!seen.is_claimable());
-        seen.look(&live(), at(32_000), at(32_001), true);
-        seen.look(&live(), at(33_000), at(33_001), true);
+        seen.observe(&live(), at(32_000), at(32_001), true);
+        seen.observe(&live(), at(33_000), at(33_001), true);
         assert!(!seen.is_claimable());
-        seen.look(&live(), at(34_000), at(34_001), true);
+        seen.observe(&live(), at(34_000), at(34_001), true);
         assert!(seen.is_claimable());
     }
 
@@ -359,7 +365,7 @@ mod tests {
         for round in 0..4 {
             let base = round * 8000;
             for second in 1..=5 {
-                seen.look(&live(), at(base + second * 1000), at(base + second * 1000), true);
+                seen.observe(&live(), at(base + second * 1000), at(base + second * 1000), true);
             }
         }
         assert!(seen.is_claimable());
@@ -369,7 +375,7 @@ mod tests {
     fn silence_does_not_count_while_our_heartbeats_are_late() {
         let mut seen = Observation::first(live(), at(0));
         for second in 1..=30 {
-            seen.look(&live(), at(second * 1000), at(second * 1000), false);
+            seen.observe(&live(), at(second * 1000), at(second * 1000), false);
         }
         assert_eq!(seen.silence(), Duration::ZERO);
     }

@@ -45,8 +45,8 @@ use crate::types::MountOptions;
 use liveness::Liveness;
 use monitor::{MonitoredSlot, Unrecovered};
 
-pub use join::Unfit;
-pub use offline::keep_hosts_out;
+pub use join::UnusableSlots;
+pub use offline::exclude_hosts;
 pub use slots::Region;
 
 /// The slot number of a host that has none yet.
@@ -96,7 +96,7 @@ pub struct Membership {
     /// The highest incarnation seen in each slot, and the value of `incarnation_epoch` at the time.
     known: RefCell<BTreeMap<SlotNo, (u64, u64)>>,
     /// Incremented whenever a known incarnation rises.
-    pub lives_learned: Cell<u64>,
+    pub incarnation_epoch: Cell<u64>,
     monitored: RefCell<BTreeMap<SlotNo, MonitoredSlot>>,
     /// Dead hosts that this one could not recover.
     unrecovered: RefCell<BTreeMap<Holder, Unrecovered>>,
@@ -140,7 +140,7 @@ impl Membership {
             progress: Cell::new(0),
             has_journal: Cell::new(false),
             known: RefCell::default(),
-            lives_learned: Cell::new(0),
+            incarnation_epoch: Cell::new(0),
             monitored: RefCell::default(),
             unrecovered: RefCell::default(),
             replay_progress: Cell::new(0),
@@ -169,8 +169,8 @@ impl Membership {
         let mut known = self.known.borrow_mut();
         let (reached, learned) = known.entry(slot).or_default();
         if incarnation > *reached {
-            self.lives_learned.set(self.lives_learned.get() + 1);
-            (*reached, *learned) = (incarnation, self.lives_learned.get());
+            self.incarnation_epoch.set(self.incarnation_epoch.get() + 1);
+            (*reached, *learned) = (incarnation, self.incarnation_epoch.get());
         }
         let now = *reached;
         // Forget failures for incarnations that have since been recovered.
@@ -183,7 +183,7 @@ impl Membership {
     }
 
     /// Whether the known incarnation of `slot` has risen since the given epoch.
-    pub(crate) fn learned_since(&self, slot: SlotNo, lives_learned: u64) -> bool {
-        self.known.borrow().get(&slot).is_some_and(|(_, learned)| *learned > lives_learned)
+    pub(crate) fn incarnation_rose_since(&self, slot: SlotNo, incarnation_epoch: u64) -> bool {
+        self.known.borrow().get(&slot).is_some_and(|(_, learned)| *learned > incarnation_epoch)
     }
 }

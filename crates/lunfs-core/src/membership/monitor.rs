@@ -82,7 +82,7 @@ impl Membership {
 
     /// The damaged slot that prevents the recovery of `slot`: itself, or one in its chain of
     /// claimers.
-    pub(crate) fn damaged_before(&self, slot: SlotNo) -> Option<SlotNo> {
+    pub(crate) fn blocking_damaged_slot(&self, slot: SlotNo) -> Option<SlotNo> {
         let monitored = self.monitored.borrow();
         let claimer = |slot| monitored.get(&slot)?.observation.seen().claimer;
         let (mut seen, mut next) = (Vec::new(), Some(slot));
@@ -104,7 +104,7 @@ impl Membership {
     }
 
     /// Whether this incarnation has ended, which makes its locks stale.
-    pub(crate) fn is_over(&self, host: Holder) -> bool {
+    pub(crate) fn has_ended(&self, host: Holder) -> bool {
         self.known_incarnation(host.slot).is_some_and(|reached| reached > host.incarnation.0)
     }
 
@@ -183,7 +183,7 @@ impl Membership {
                 if is_running(heartbeat) && seen != heartbeat {
                     self.note_alive(heartbeat);
                 }
-                peer.observation.look(heartbeat, submitted, now, timely);
+                peer.observation.observe(heartbeat, submitted, now, timely);
                 if peer.is_overdue() && self.is_blocked(heartbeat) {
                     // The host may be healthy, and needs time for a heartbeat once it is unblocked.
                     peer.observation.restart_tail();
@@ -294,7 +294,7 @@ impl Unrecovered {
 
     /// The error for an operation that has waited since `began`, if it should give up. The fault
     /// may have been fixed since the last attempt, so a retry is scheduled first.
-    fn obstacle(&mut self, began: Instant, now: Instant, timeout: Duration) -> Option<Error> {
+    fn recovery_error(&mut self, began: Instant, now: Instant, timeout: Duration) -> Option<Error> {
         if now.since(self.since) < timeout {
             return None;
         }
@@ -347,7 +347,7 @@ impl Membership {
     /// keep waiting, the holder is alive or may still be recovered.
     pub(crate) fn obstacle(&self, holder: Holder, began: Instant) -> Option<Error> {
         if let Some(failed) = self.unrecovered.borrow_mut().get_mut(&holder) {
-            return failed.obstacle(began, self.device.now(), claim_wait(self.sb.timing));
+            return failed.recovery_error(began, self.device.now(), claim_wait(self.sb.timing));
         }
         // Allow two deadlines: the other host's takeover may have restarted.
         self.is_claimed_for(holder, 2 * CLAIM_DEADLINE).then(|| {

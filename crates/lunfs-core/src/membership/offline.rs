@@ -15,7 +15,7 @@ use lunfs_format::{
 };
 
 use super::liveness::claim_wait;
-use super::slots::{Region, Seen, is_running};
+use super::slots::{Region, SlotReading, is_running};
 use crate::device::Device;
 use crate::env::{Env, Fence, FenceError, Instant};
 use crate::error::{Error, Kind, Result};
@@ -33,7 +33,7 @@ impl LivenessLocks<'_> {
     pub fn take_all(env: &Env, slots: u32) -> Result<LivenessLocks<'_>> {
         let mut liveness_locks = LivenessLocks { fence: &*env.fence, taken: 0, is_kept: false };
         for slot in (0..slots).map(SlotNo) {
-            let taken = liveness_locks.fence.enter(slot);
+            let taken = liveness_locks.fence.acquire_liveness_lock(slot);
             if !taken.map_err(|e| Error::new(Kind::Io, e.to_string()))? {
                 let why = format!(
                     "a local process uses slot {slot}; nothing was changed, unmount everywhere \
@@ -48,7 +48,7 @@ impl LivenessLocks<'_> {
 
     /// Verifies that a slot's process has exited. It may run where its liveness lock is invisible.
     pub async fn ended(&self, of: &Heartbeat) -> std::result::Result<(), FenceError> {
-        self.fence.ended(of).await
+        self.fence.wait_for_exit(of).await
     }
 
     /// Keeps the locks until this process exits, because a failed write may still land.
@@ -65,7 +65,7 @@ impl LivenessLocks<'_> {
 impl Drop for LivenessLocks<'_> {
     fn drop(&mut self) {
         let taken = if self.is_kept { 0 } else { self.taken };
-        (0..taken).map(SlotNo).for_each(|slot| self.fence.leave(slot));
+        (0..taken).map(SlotNo).for_each(|slot| self.fence.release_liveness_lock(slot));
     }
 }
 
@@ -76,7 +76,7 @@ impl Drop for LivenessLocks<'_> {
 ///
 /// # Errors
 /// `Busy`: the volume may be mounted. Other errors: its state is unknown. Nothing was written.
-pub fn keep_hosts_out<'a>(
+pub fn exclude_hosts<'a>(
     env: &'a Env,
     identity: &'a Identity,
     others_are_gone: bool,
@@ -104,7 +104,9 @@ pub fn keep_hosts_out<'a>(
             env.clock.sleep(claim_wait(superblock.timing)).await;
             let now = region.scan(&device).await?;
             let mut pairs = seen.iter().zip(&now);
-            if let Some((_, Seen { slot, .. })) = pairs.find(|(a, b)| a.heartbeat != b.heartbeat) {
+            if let Some((_, SlotReading { slot, .. })) =
+                pairs.find(|(a, b)| a.heartbeat != b.heartbeat)
+            {
                 let why = format!("slot {slot} has a host, which `lunfs hosts` names: unmount it");
                 return Err(busy(why));
             }
@@ -150,7 +152,7 @@ fn is_in_use(heartbeat: &Heartbeat) -> bool {
 
 /// Whether the host may be alive although its liveness lock and process are invisible from here. A
 /// host with a damaged heartbeat self-fences when its lease expires.
-fn may_heartbeat(slot: &Seen, identity: &Identity) -> bool {
+fn may_heartbeat(slot: &SlotReading, identity: &Identity) -> bool {
     slot.heartbeat
         .as_ref()
         .is_none_or(|heartbeat| is_in_use(heartbeat) && heartbeat.boot != identity.boot)

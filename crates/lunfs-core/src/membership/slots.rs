@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_format::{
-    BLOCK, BellState, BlockNo, DOORBELLS, Doorbell, Geometry, Heartbeat, HeartbeatState, RECORD,
+    BLOCK, BellState, BlockNo, DOORBELLS, Doorbell, Geometry, Heartbeat, HeartbeatState, SECTOR,
     SlotNo, VolumeId,
 };
 
@@ -23,7 +23,7 @@ const SWAP_MAX: Duration = Duration::from_secs(2);
 
 /// A slot as it was read.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct SlotReading {
     /// Which slot.
     pub slot: SlotNo,
     /// Its heartbeat. `None`: damaged or unreadable, so neither free nor live.
@@ -44,13 +44,13 @@ impl Region {
         self.geometry.logical_block as usize
     }
 
-    fn decode(&self, slot: SlotNo, bytes: &[u8]) -> Seen {
-        Seen { slot, heartbeat: Heartbeat::decode(&bytes[..RECORD], self.volume, slot).ok() }
+    fn decode(&self, slot: SlotNo, bytes: &[u8]) -> SlotReading {
+        SlotReading { slot, heartbeat: Heartbeat::decode(&bytes[..SECTOR], self.volume, slot).ok() }
     }
 
     /// Reads one slot's heartbeat.
-    pub async fn read(&self, device: &Device, slot: SlotNo) -> Result<Seen> {
-        let bytes = device.read_record(self.geometry.slot_offset(slot)).await?;
+    pub async fn read(&self, device: &Device, slot: SlotNo) -> Result<SlotReading> {
+        let bytes = device.read_sector(self.geometry.slot_offset(slot)).await?;
         Ok(self.decode(slot, &bytes))
     }
 
@@ -76,7 +76,7 @@ impl Region {
     pub fn bells(&self, slot: SlotNo, doorbell: &[u8]) -> Vec<(u32, Doorbell)> {
         let entries = (0..DOORBELLS).zip(doorbell.chunks_exact(self.logical_block()));
         let decoded = entries.filter_map(|(entry, bytes)| {
-            Some((entry, Doorbell::decode(&bytes[..RECORD], self.volume, slot, entry).ok()?))
+            Some((entry, Doorbell::decode(&bytes[..SECTOR], self.volume, slot, entry).ok()?))
         });
         decoded.collect()
     }
@@ -87,7 +87,7 @@ impl Region {
         device: &Device,
         first: SlotNo,
         count: u32,
-    ) -> Result<Vec<Seen>> {
+    ) -> Result<Vec<SlotReading>> {
         let count = count.min(self.geometry.slot_count - first.0);
         let len = self.geometry.slot_len();
         let bytes = match device
@@ -110,21 +110,21 @@ impl Region {
         first: SlotNo,
         count: u32,
         error: Error,
-    ) -> Result<Vec<Seen>> {
+    ) -> Result<Vec<SlotReading>> {
         let slots: Vec<SlotNo> = (first.0..first.0 + count).map(SlotNo).collect();
         let read = join_all(slots.iter().map(|slot| self.read(device, *slot))).await;
         if read.iter().all(Result::is_err) {
             return Err(error);
         }
         let seen = slots.into_iter().zip(read).map(|(slot, read)| match read {
-            Err(e) if e.kind == Kind::Io => Ok(Seen { slot, heartbeat: None }),
+            Err(e) if e.kind == Kind::Io => Ok(SlotReading { slot, heartbeat: None }),
             read => read,
         });
         seen.collect()
     }
 
     /// Reads all slots.
-    pub async fn scan(&self, device: &Device) -> Result<Vec<Seen>> {
+    pub async fn scan(&self, device: &Device) -> Result<Vec<SlotReading>> {
         let reads = (0..self.geometry.slot_count)
             .step_by(SCAN as usize)
             .map(|first| self.read_range(device, SlotNo(first), SCAN));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt as _, join, join_all, select};
 use lunfs_format::{
-    BlockNo, ClaimFailure, Heartbeat, HeartbeatState, Holder, Lock, LockObject, RECORD, SlotNo,
+    BlockNo, ClaimFailure, Heartbeat, HeartbeatState, Holder, Lock, LockObject, SECTOR, SlotNo,
 };
 
 use super::Membership;
@@ -22,7 +22,7 @@ use super::claim::{
     end, freed, handed_back, holder_of, is_handed_on, is_inherited,
 };
 use super::monitor::POLL_INTERVAL;
-use super::slots::Seen;
+use super::slots::SlotReading;
 use crate::device::{CancelGuard, Settled};
 use crate::env::{FenceError, IoFuture, ProcessState};
 use crate::error::{Error, Kind, Result};
@@ -54,7 +54,7 @@ impl Membership {
             around?.into_iter().chain(overdue.into_iter().flatten()).collect()
         };
         let mut suspects = Vec::new();
-        for Seen { slot, heartbeat } in &seen {
+        for SlotReading { slot, heartbeat } in &seen {
             let Some(heartbeat) = heartbeat else {
                 self.note_damaged(*slot);
                 continue;
@@ -95,18 +95,18 @@ impl Membership {
                 return Ok(false);
             }
             self.scan_and_recover(SlotNo(0), self.sb.slot_count).await?;
-            self.device.sleep_about(interval(self.sb.timing) / 4).await;
+            self.device.sleep_with_jitter(interval(self.sb.timing) / 4).await;
         }
     }
 
     /// Returns whether a host is still alive, and takes it over if it is dead. A host that just
     /// lost power appears alive, so while its slot is silent this waits a bounded time for a
     /// heartbeat or its recovery.
-    pub(crate) async fn confirm_alive(&self, host: Holder) -> Result<bool> {
+    pub(crate) async fn confirm_alive_or_recover(&self, host: Holder) -> Result<bool> {
         let end = self.device.now() + 2 * claim_wait(self.sb.timing);
-        while !self.is_over(host) {
+        while !self.has_ended(host) {
             self.recover_if_dead(host.slot).await?;
-            if self.is_over(host) {
+            if self.has_ended(host) {
                 break;
             }
             let is_known = self.is_unrecovered(host) || !self.may_be_dead(host.slot);
@@ -336,7 +336,7 @@ impl Membership {
         if !self.is_journal_of(group, claim.slot).await.map_err(Failure::of)? {
             return nothing;
         }
-        let location = self.journal_place(group);
+        let location = self.journal_location(group);
         let dead = holder_of(claim);
         // A joiner has made no progress yet, and may have died before its journal's first header.
         let began = claim.progress > 0;
@@ -480,7 +480,7 @@ impl Membership {
         else {
             unreachable!("a failed fence hands the claim back")
         };
-        if self.device.stopped().is_some() {
+        if self.device.stop_reason().is_some() {
             return e;
         }
         self.device.self_fence(format!("a write of the replay of slot {} failed: {e}", claim.slot));
@@ -506,17 +506,17 @@ impl Membership {
 
     /// Whether `found` has a later incarnation: our write landed and another host has joined since.
     pub(crate) fn is_later(&self, found: &[u8], than: &Heartbeat) -> bool {
-        Heartbeat::decode(&found[..RECORD], self.sb.volume, than.slot)
+        Heartbeat::decode(&found[..SECTOR], self.sb.volume, than.slot)
             .is_ok_and(|now| now.incarnation > than.incarnation)
     }
 
     /// Whether our hand-back landed and another host has claimed or joined since.
     fn is_handed_on(&self, found: &[u8], claim: &Heartbeat) -> bool {
-        Heartbeat::decode(&found[..RECORD], self.sb.volume, claim.slot)
+        Heartbeat::decode(&found[..SECTOR], self.sb.volume, claim.slot)
             .is_ok_and(|now| is_handed_on(claim, &now))
     }
 
-    pub(crate) fn journal_place(&self, group: BlockNo) -> JournalLocation {
+    pub(crate) fn journal_location(&self, group: BlockNo) -> JournalLocation {
         let geometry = self.geometry();
         JournalLocation {
             volume: self.sb.volume,
@@ -531,8 +531,8 @@ impl Membership {
         if self.geometry().group_of(group).is_none() {
             return Ok(false);
         }
-        let bytes = self.device.read_record(group.offset()).await?;
-        let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, group)
+        let bytes = self.device.read_sector(group.offset()).await?;
+        let lock = Lock::decode(&bytes[..SECTOR], self.sb.volume, group)
             .map_err(|e| Error::corrupt(group, &e))?;
         Ok(lock.object == LockObject::Journal && lock.payload == u64::from(slot.0))
     }

@@ -6,7 +6,7 @@ use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState
 
 use super::FileLocks;
 use super::image_rules::{EXPORT, ImageUse};
-use super::table::{Gone, RangeLocks};
+use super::table::{ClosedOwner, RangeLocks};
 use crate::error::Result;
 use crate::types::{Boxed, FileId};
 
@@ -77,12 +77,12 @@ impl FileLocks {
 
     /// Releases the locks of an export.
     pub fn unlock_image(&self, file: FileId, export: u64) -> Boxed<'_, ()> {
-        self.leave_ranges(file, Gone::Handle(export | EXPORT))
+        self.unlock_on_close(file, ClosedOwner::Handle(export | EXPORT))
     }
 
     /// Releases the locks of an export in the background.
-    pub fn unlock_image_soon(&self, file: FileId, export: u64) {
-        if self.lock_owners.borrow_mut().close(file, Gone::Handle(export | EXPORT)) {
+    pub fn spawn_unlock_image(&self, file: FileId, export: u64) {
+        if self.lock_owners.borrow_mut().close(file, ClosedOwner::Handle(export | EXPORT)) {
             self.spawn_clean_up(file);
         }
     }

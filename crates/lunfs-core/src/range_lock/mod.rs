@@ -34,8 +34,8 @@ use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState
 use tokio::sync::oneshot;
 
 pub use self::image_rules::ImageUse;
-use self::owners::{LockOwners, Turn};
-pub use self::table::Gone;
+use self::owners::{LockOwners, LockWaiter};
+pub use self::table::ClosedOwner;
 use self::table::RangeLocks;
 use crate::base::Base;
 use crate::device::Device;
@@ -149,7 +149,7 @@ impl FileLocks {
         &'a self,
         file: FileId,
         request: &'a RangeRequest,
-        waiter: &'a Rc<Turn>,
+        waiter: &'a Rc<LockWaiter>,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let lock = self.range_lock(request);
@@ -163,7 +163,12 @@ impl FileLocks {
         })
     }
 
-    async fn lock_or_wait(&self, file: FileId, lock: &RangeLock, waiter: &Rc<Turn>) -> Result<()> {
+    async fn lock_or_wait(
+        &self,
+        file: FileId,
+        lock: &RangeLock,
+        waiter: &Rc<LockWaiter>,
+    ) -> Result<()> {
         let mut probed = BTreeSet::new();
         loop {
             let attempt = |table: &mut RangeLocks| self.try_lock(table, lock, waiter, &probed);
@@ -181,7 +186,7 @@ impl FileLocks {
         &self,
         table: &mut RangeLocks,
         lock: &RangeLock,
-        waiter: &Turn,
+        waiter: &LockWaiter,
         probed: &BTreeSet<Holder>,
     ) -> Attempt {
         let matches = |other: &RangeLock| RangeLock { state: other.state, ..*lock } == *other;
@@ -208,7 +213,7 @@ impl FileLocks {
             table.lock(lock);
             return Attempt::Locked;
         }
-        if !waiter.waits {
+        if !waiter.blocking {
             let unprobed: BTreeSet<Holder> = hosts.difference(probed).copied().collect();
             let refused = Attempt::Refused(Kind::Locked);
             return if unprobed.is_empty() { refused } else { Attempt::Probe(unprobed) };
@@ -230,7 +235,7 @@ impl FileLocks {
         for host in hosts {
             if host == self.members.me() {
                 self.device.sleep(CLOSE_LAG).await;
-            } else if let Err(e) = self.members.confirm_alive(host).await
+            } else if let Err(e) = self.members.confirm_alive_or_recover(host).await
                 && e.kind == Kind::Stopped
             {
                 return Err(e);
@@ -242,7 +247,7 @@ impl FileLocks {
     }
 
     /// Waits until the request is cancelled or may have been granted. Recovers dead `hosts`.
-    async fn wait_for_grant(&self, waiter: &Turn, hosts: &BTreeSet<Holder>) -> Result<()> {
+    async fn wait_for_grant(&self, waiter: &LockWaiter, hosts: &BTreeSet<Holder>) -> Result<()> {
         let deadline = self.device.now() + POLL_INTERVAL;
         while self.device.now() < deadline {
             let timeout = self.device.sleep(PROBE_INTERVAL);
@@ -258,7 +263,7 @@ impl FileLocks {
                     // An unreadable slot is retried in the next round.
                     Ok(()) | Err(_) => {}
                 }
-                if self.members.is_over(*host) {
+                if self.members.has_ended(*host) {
                     return Ok(());
                 }
             }
@@ -287,7 +292,7 @@ impl FileLocks {
 
     /// Releases the locks of a process or open file on close. If that takes too long, returns and
     /// continues in the background.
-    pub fn leave_ranges(&self, file: FileId, closed: Gone) -> Boxed<'_, ()> {
+    pub fn unlock_on_close(&self, file: FileId, closed: ClosedOwner) -> Boxed<'_, ()> {
         Box::pin(async move {
             if !self.lock_owners.borrow_mut().close(file, closed) {
                 return;
@@ -334,7 +339,7 @@ impl FileLocks {
     }
 
     /// Returns the locks and waiting requests of this host on all files.
-    pub fn own_range_locks(&self) -> Vec<(FileId, RangeLock)> {
+    pub fn local_range_locks(&self) -> Vec<(FileId, RangeLock)> {
         self.lock_owners.borrow().all()
     }
 
@@ -361,7 +366,7 @@ impl FileLocks {
                 let corrupt = |e| Error::corrupt(file.addr.plus(1), &e);
                 let old = RangeLocks::decode(&entries).map_err(corrupt)?;
                 let mut new = old.clone();
-                new.remove_dead_hosts(|host| self.members.is_over(host));
+                new.remove_dead_hosts(|host| self.members.has_ended(host));
                 let closed = self.lock_owners.borrow_mut().purge(file, self.members.me(), &mut new);
                 let done = change(&mut new);
                 let granted = new.grant();
@@ -419,7 +424,9 @@ impl FileLocks {
             self.lifecycle.spawn_service(&self.weak, move |file_locks| async move {
                 for round in 1..=ATTEMPTS {
                     match file_locks.members.ring(host, &[file.addr], Request::LookAtRanges).await {
-                        Ok(false) => file_locks.device.sleep_about(RETRY_DELAY * round / 10).await,
+                        Ok(false) => {
+                            file_locks.device.sleep_with_jitter(RETRY_DELAY * round / 10).await
+                        }
                         // Best effort: the waiter also polls the table.
                         Ok(true) | Err(_) => return,
                     }
@@ -458,7 +465,7 @@ impl FileLocks {
                 }
                 Ok(()) | Err(_) => return,
             }
-            self.device.sleep_about(RETRY_DELAY * round).await;
+            self.device.sleep_with_jitter(RETRY_DELAY * round).await;
         }
     }
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use lunfs_format::{BlockNo, Holder, LockCall, LockOwner, RangeLock, RangeState};
 use tokio::sync::Notify;
 
-use super::table::{self, Gone, RangeLocks, conflict};
+use super::table::{self, ClosedOwner, RangeLocks, conflict};
 use crate::types::FileId;
 
 /// State of a request.
@@ -28,23 +28,23 @@ enum State {
 }
 
 /// The caller's handle to a lock request, through which it can cancel.
-pub struct Turn {
+pub struct LockWaiter {
     /// Whether the request blocks on a conflict.
-    pub waits: bool,
+    pub blocking: bool,
     state: Cell<State>,
     number: Cell<Option<u64>>,
     changed: Notify,
 }
 
-impl Turn {
+impl LockWaiter {
     /// Creates a pending request.
-    pub fn new(waits: bool) -> Rc<Turn> {
+    pub fn new(waits: bool) -> Rc<LockWaiter> {
         let (state, number) = (Cell::new(State::Pending), Cell::new(None));
-        Rc::new(Turn { waits, state, number, changed: Notify::new() })
+        Rc::new(LockWaiter { blocking: waits, state, number, changed: Notify::new() })
     }
 
     /// Cancels the request. Returns `false` if it has already acquired the lock.
-    pub fn give_up(&self) -> bool {
+    pub fn cancel(&self) -> bool {
         if self.state.get() == State::Pending {
             self.state.set(State::Cancelled);
             self.changed.notify_one();
@@ -80,9 +80,9 @@ impl Turn {
 #[derive(Default)]
 struct LocalLocks {
     own: Vec<(u64, RangeLock)>,
-    waiters: Vec<(Rc<Turn>, RangeLock)>,
+    waiters: Vec<(Rc<LockWaiter>, RangeLock)>,
     /// Closed owners whose locks may still be in the table.
-    closed: Vec<Gone>,
+    closed: Vec<ClosedOwner>,
 }
 
 impl LocalLocks {
@@ -108,12 +108,12 @@ pub(crate) struct LockOwners {
 
 impl LockOwners {
     /// Registers a request.
-    pub fn begin(&mut self, file: FileId, lock: &RangeLock, waiter: &Rc<Turn>) {
+    pub fn begin(&mut self, file: FileId, lock: &RangeLock, waiter: &Rc<LockWaiter>) {
         self.files.entry(file).or_default().waiters.push((waiter.clone(), *lock));
     }
 
     /// Unregisters a finished request. Returns whether the table has an abandoned entry.
-    pub fn end(&mut self, file: FileId, waiter: &Rc<Turn>) -> bool {
+    pub fn end(&mut self, file: FileId, waiter: &Rc<LockWaiter>) -> bool {
         let Some(local) = self.files.get_mut(&file) else { return false };
         local.waiters.retain(|(other, _)| !Rc::ptr_eq(other, waiter));
         let has_abandoned =
@@ -123,7 +123,7 @@ impl LockOwners {
     }
 
     /// Queues the release of a closed owner's locks. Returns whether it held any.
-    pub fn close(&mut self, file: FileId, closed: Gone) -> bool {
+    pub fn close(&mut self, file: FileId, closed: ClosedOwner) -> bool {
         let Some(local) = self.files.get_mut(&file) else { return false };
         let has_any = local.own.iter().any(|(_, lock)| closed.releases(lock));
         local.closed.extend(has_any.then_some(closed));
@@ -140,7 +140,7 @@ impl LockOwners {
 
     /// Removes abandoned requests and the locks of closed owners from the table. Returns those
     /// owners for `requeue`.
-    pub fn purge(&mut self, file: FileId, me: Holder, table: &mut RangeLocks) -> Vec<Gone> {
+    pub fn purge(&mut self, file: FileId, me: Holder, table: &mut RangeLocks) -> Vec<ClosedOwner> {
         let local = self.files.entry(file).or_default();
         let own = table.iter().filter(|(_, lock)| lock.lock_owner.host == me);
         let abandoned: Vec<u64> = own
@@ -154,7 +154,7 @@ impl LockOwners {
     }
 
     /// Queues releases again after the table could not be stored.
-    pub fn requeue(&mut self, file: FileId, closed: Vec<Gone>) {
+    pub fn requeue(&mut self, file: FileId, closed: Vec<ClosedOwner>) {
         self.files.entry(file).or_default().closed.extend(closed);
         self.remove_if_empty(file);
     }
@@ -206,7 +206,7 @@ impl LockOwners {
     fn waits_for(&self, lock_owner: LockOwner) -> Vec<LockOwner> {
         let mut others = Vec::new();
         for local in self.files.values() {
-            let waits = |(waiter, request): &&(Rc<Turn>, RangeLock)| {
+            let waits = |(waiter, request): &&(Rc<LockWaiter>, RangeLock)| {
                 request.lock_owner == lock_owner
                     && waiter.number().is_some()
                     && waiter.state.get() == State::Pending

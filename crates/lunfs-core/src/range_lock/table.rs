@@ -23,7 +23,7 @@ use lunfs_format::{
 
 /// A close that releases locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gone {
+pub enum ClosedOwner {
     /// A process closed any descriptor of the file, which releases its `fcntl` locks.
     Process(u64),
     /// An open file was released, with all remaining locks taken through it. It is identified by
@@ -31,12 +31,12 @@ pub enum Gone {
     Handle(u64),
 }
 
-impl Gone {
+impl ClosedOwner {
     /// Whether this close releases `lock`.
     pub fn releases(self, lock: &RangeLock) -> bool {
         let matches = match self {
-            Gone::Process(id) => (lock.lock_owner.id, lock.call) == (id, LockCall::Fcntl),
-            Gone::Handle(handle) => lock.handle == handle,
+            ClosedOwner::Process(id) => (lock.lock_owner.id, lock.call) == (id, LockCall::Fcntl),
+            ClosedOwner::Handle(handle) => lock.handle == handle,
         };
         matches && lock.state == RangeState::Held
     }
@@ -154,7 +154,7 @@ impl RangeLocks {
     }
 
     /// Removes the locks that a close on `host` releases. Requests are not affected.
-    pub fn close(&mut self, host: Holder, closed: Gone) {
+    pub fn close(&mut self, host: Holder, closed: ClosedOwner) {
         self.entries.retain(|_, lock| lock.lock_owner.host != host || !closed.releases(lock));
     }
 

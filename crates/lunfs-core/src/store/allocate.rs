@@ -22,7 +22,7 @@ use std::rc::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::{Bitmap, BlockNo, Geometry, Group, Lock, LockObject, RECORD};
+use lunfs_format::{Bitmap, BlockNo, Geometry, Group, Lock, LockObject, SECTOR};
 
 use self::headroom::Headroom;
 use self::summary::{GroupSpace, RunRequest, Summary, Totals};
@@ -59,10 +59,13 @@ impl HeldGroup {
     /// Finds a run of `len` blocks. Small runs are packed together so that they do not fragment the
     /// space for whole extents.
     fn find_run(&mut self, len: u32) -> Option<u32> {
-        let group = |from| self.busy.find_group(from);
+        let group = |from| self.busy.find_aligned_run(from);
         let whole = || group(self.next).or_else(|| group(0));
-        let start =
-            if len < EXTENT_BLOCKS { self.busy.find_beside(len).or_else(whole) } else { whole() };
+        let start = if len < EXTENT_BLOCKS {
+            self.busy.find_in_partial_run(len).or_else(whole)
+        } else {
+            whole()
+        };
         if len >= EXTENT_BLOCKS {
             self.next = start.map_or(0, |start| start + len);
         }
@@ -368,7 +371,7 @@ impl Store {
 
     /// Acquires a free group that satisfies the request, or initialises more groups.
     async fn acquire_group(&self, request: RunRequest) -> Result<bool> {
-        let initialised = self.initialised().await?;
+        let initialised = self.read_init_limit().await?;
         if !self.alloc.borrow().failed_recently(request, initialised, self.device.now()) {
             if self.acquire_candidate(request, initialised).await? {
                 return Ok(true);
@@ -449,10 +452,10 @@ impl Store {
     }
 
     /// Reads the initialised limit: the number of initialised groups.
-    pub(crate) async fn initialised(&self) -> Result<u64> {
+    pub(crate) async fn read_init_limit(&self) -> Result<u64> {
         let at = lunfs_format::INIT_LIMIT_LOCK;
-        let bytes = self.device.read_record(at.offset()).await?;
-        let lock = Lock::decode(&bytes[..RECORD], self.sb.volume, at)
+        let bytes = self.device.read_sector(at.offset()).await?;
+        let lock = Lock::decode(&bytes[..SECTOR], self.sb.volume, at)
             .map_err(|e| Error::corrupt(at, &e))?;
         if lock.payload > self.sb.group_count {
             let why = format!("the initialised limit {} is beyond the last group", lock.payload);
@@ -467,7 +470,7 @@ impl Store {
     pub(crate) async fn extend_init_limit(&self, wait: bool) -> Result<bool> {
         let at = lunfs_format::INIT_LIMIT_LOCK;
         let lock_id = LockId { addr: at, birth: 0, kind: LockKind::System };
-        let seen = self.initialised().await?;
+        let seen = self.read_init_limit().await?;
         if seen >= self.sb.group_count {
             return Ok(false);
         }

@@ -24,7 +24,7 @@ pub(crate) struct HeldTree<'v> {
 
 impl NodeStore for HeldTree<'_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<lunfs_format::Node>> {
-        self.store.node_of(self.id.addr, at).await
+        self.store.load_node(self.id.addr, at).await
     }
 }
 
@@ -121,7 +121,7 @@ impl Store {
     }
 
     /// The node at this address, covered by `lock`, which this host holds.
-    pub(crate) async fn node_of(&self, lock: BlockNo, at: BlockNo) -> Result<Rc<Node>> {
+    pub(crate) async fn load_node(&self, lock: BlockNo, at: BlockNo) -> Result<Rc<Node>> {
         if let Some(Cached { meta: Meta::Node(node), lock: covers, .. }) =
             self.cache.borrow().get(at)
             && *covers == lock
@@ -174,7 +174,7 @@ impl Store {
     /// Validates a map entry from the LUN before its blocks are read, written or freed.
     pub(crate) fn validate_entry(&self, entry: MapEntry) -> Result<MapEntry> {
         if let Some(start) = entry.block {
-            self.check_run(start, u64::from(entry.grains))?;
+            self.check_run(start, u64::from(entry.blocks))?;
         }
         Ok(entry)
     }

@@ -36,7 +36,7 @@ impl Orphan {
     }
 
     /// Decodes a key.
-    pub fn of_key(key: &[u8]) -> Option<Orphan> {
+    pub fn from_key(key: &[u8]) -> Option<Orphan> {
         let (tag, rest) = key.split_first()?;
         let (a, b) = rest.split_at_checked(8)?;
         let a = BlockNo(u64::from_be_bytes(a.try_into().ok()?));

@@ -421,7 +421,7 @@ impl NodeStore for StagedTree<'_, '_> {
         if let Some(Change { meta: Meta::Node(node), .. }) = self.tx.changes.get(&at) {
             return Ok(node.clone());
         }
-        self.tx.store.node_of(self.lock, at).await
+        self.tx.store.load_node(self.lock, at).await
     }
 }
 

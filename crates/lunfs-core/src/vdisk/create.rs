@@ -11,11 +11,11 @@ use super::snapshot::no_snapshot;
 use crate::chain::take_guard;
 use crate::directory::Directories;
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::edit;
+use crate::file::attributes::edit_xattrs;
 use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
-use crate::types::{Attr, Boxed, FileId, FileKind, New};
+use crate::types::{Attr, Boxed, FileId, FileKind, NewFile};
 
 /// Journal images: the disk and its attributes, top, backing layer, directory and its tree path.
 const IMAGES: u64 = 18;
@@ -26,7 +26,7 @@ impl Disks {
         &'a self,
         dir: FileId,
         name: &'a [u8],
-        new: New,
+        new: NewFile,
         size: u64,
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
@@ -51,7 +51,7 @@ impl Disks {
         (source, snapshot): (FileId, Option<&'a [u8]>),
         dir: FileId,
         name: &'a [u8],
-        new: New,
+        new: NewFile,
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
@@ -73,7 +73,7 @@ impl Disks {
         (source, snapshot): (FileId, &[u8]),
         dir: FileId,
         name: &[u8],
-        new: &New,
+        new: &NewFile,
     ) -> Result<FileId> {
         // A merge may replace the layer between lookup and locking.
         loop {
@@ -107,7 +107,7 @@ impl Disks {
         source: FileId,
         dir: FileId,
         name: &[u8],
-        new: &New,
+        new: &NewFile,
     ) -> Result<FileId> {
         let (mut guards, top) = self.chains.lock_disk_and(source, Some(dir)).await?;
         if self.inodes.current(source).nlink == 0 {
@@ -131,7 +131,7 @@ impl Disks {
         Ok(clone[0].0)
     }
 
-    fn validate_disk(new: &New, size: u64) -> Result<()> {
+    fn validate_disk(new: &NewFile, size: u64) -> Result<()> {
         if new.kind != FileKind::File {
             return Err(Error::new(Kind::Invalid, "only a file can be a disk"));
         }
@@ -156,7 +156,7 @@ impl Disks {
         &self,
         dir: FileId,
         name: &[u8],
-        new: &New,
+        new: &NewFile,
         (size, below): (u64, Option<FileId>),
     ) -> Result<FileId> {
         let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
@@ -176,7 +176,7 @@ impl Disks {
         &self,
         tx: &mut Transaction<'_>,
         (dir, name): (FileId, &[u8]),
-        new: &New,
+        new: &NewFile,
         (size, mut below): (u64, Option<(FileId, Inode)>),
     ) -> Result<[(FileId, Lock); 2]> {
         let mut parent = self.dirs.open_dir(dir)?;
@@ -199,7 +199,7 @@ impl Disks {
             ..self.dirs.new_inode(dir, new)
         };
         let mut store = tx.tree(id.addr);
-        edit(&mut store, &mut inode.xattrs, &inherited.attributes).await?;
+        edit_xattrs(&mut store, &mut inode.xattrs, &inherited.attributes).await?;
         inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
         self.dirs.insert(tx, &mut parent, name, id, FileKind::File).await?;
         tx.put_inode(dir.addr, parent.into_inode());

@@ -17,7 +17,7 @@ use std::ops::Range;
 use lunfs_format::MapEntry;
 
 use super::Disks;
-use super::moment::{Cursor, LockedVersion, Moment, Page, Run, Runs};
+use super::version::{Cursor, DiskVersion, LockedVersion, Page, Run, Runs};
 use crate::chain::lookup::{Chain, Collector, blocks_below_limit};
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
@@ -157,7 +157,7 @@ impl Disks {
     pub fn changes<'a>(
         &'a self,
         since: (FileId, &'a [u8]),
-        version: Moment<'a>,
+        version: DiskVersion<'a>,
         from: u64,
     ) -> Boxed<'a, Result<Page<Change>>> {
         Box::pin(async move {

@@ -72,7 +72,7 @@ impl Disks {
     pub(super) fn add_child(layer: &mut Inode, child: FileId) -> Result<()> {
         let more = layer.layer.children.checked_add(1);
         layer.layer.children = more.ok_or(Kind::TooManyLinks)?;
-        layer.layer.combine(child.into());
+        layer.layer.toggle_child(child.into());
         Ok(())
     }
 
@@ -99,7 +99,7 @@ impl Disks {
     ) -> Result<()> {
         let fewer = inode.layer.children.checked_sub(1);
         inode.layer.children = fewer.ok_or_else(|| miscounted(id, "children"))?;
-        inode.layer.combine(child.into());
+        inode.layer.toggle_child(child.into());
         let rest = (inode.layer.children_addresses, inode.layer.children_births);
         if inode.layer.children == 0 && rest != (0, 0) {
             return Err(miscounted(id, "children"));

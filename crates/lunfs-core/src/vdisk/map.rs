@@ -5,7 +5,7 @@ use std::ops::Range;
 use lunfs_format::MapEntry;
 
 use super::Disks;
-use super::moment::{Cursor, LockedVersion, Moment, Page, Run, Runs};
+use super::version::{Cursor, DiskVersion, LockedVersion, Page, Run, Runs};
 use crate::chain::lookup::Collector;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
@@ -15,34 +15,34 @@ const EXTENT_BLOCKS: usize = 64;
 
 /// A byte range of a disk and its location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mapped {
+pub struct Mapping {
     /// Offset in the disk.
     pub at: u64,
     /// Length in bytes.
     pub len: u64,
     /// The defining layer; `None` if the range is unmapped and reads as zeroes.
-    pub said: Option<Said>,
+    pub source: Option<MappingSource>,
 }
 
 /// The layer that defines a range, and the location of the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct MappingSource {
     /// Number of layers above it.
     pub depth: usize,
     /// Byte offset on the LUN; `None` if the layer zeroes the range.
-    pub place: Option<u64>,
+    pub offset: Option<u64>,
 }
 
-impl Run for Mapped {
+impl Run for Mapping {
     fn end(&self) -> u64 {
         self.at + self.len
     }
 
-    fn try_extend(&mut self, next: &Mapped) -> bool {
-        let is_same = match (self.said, next.said) {
+    fn try_extend(&mut self, next: &Mapping) -> bool {
+        let is_same = match (self.source, next.source) {
             (Some(one), Some(other)) => {
-                let follows = one.place.map(|place| place + self.len);
-                one.depth == other.depth && follows == other.place
+                let follows = one.offset.map(|place| place + self.len);
+                one.depth == other.depth && follows == other.offset
             }
             (one, other) => one == other,
         };
@@ -54,7 +54,7 @@ impl Run for Mapped {
 }
 
 /// The source of each block of an extent.
-struct BlockSources([Option<Said>; EXTENT_BLOCKS]);
+struct BlockSources([Option<MappingSource>; EXTENT_BLOCKS]);
 
 impl Default for BlockSources {
     fn default() -> BlockSources {
@@ -67,14 +67,18 @@ impl Collector for BlockSources {
         for (block, said) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
             let start = entry.block.filter(|_| entry.mask >> block & 1 == 1);
             let place = start.map(|start| start.plus(block).offset());
-            *said = Some(Said { depth, place });
+            *said = Some(MappingSource { depth, offset: place });
         }
     }
 }
 
 impl Disks {
     /// Maps `version` from offset `from` on, without gaps.
-    pub fn map<'a>(&'a self, version: Moment<'a>, from: u64) -> Boxed<'a, Result<Page<Mapped>>> {
+    pub fn map<'a>(
+        &'a self,
+        version: DiskVersion<'a>,
+        from: u64,
+    ) -> Boxed<'a, Result<Page<Mapping>>> {
         Box::pin(async move {
             self.store
                 .with_space(async || {
@@ -86,10 +90,10 @@ impl Disks {
                             let gap = cursor.next;
                             let next = self.next_mapped(&[&locked.chain], gap).await?;
                             cursor.skip_to(next);
-                            found.add(gap * EXTENT, cursor.next * EXTENT, |at, len| Mapped {
+                            found.add(gap * EXTENT, cursor.next * EXTENT, |at, len| Mapping {
                                 at,
                                 len,
-                                said: None,
+                                source: None,
                             });
                         }
                     }
@@ -105,7 +109,7 @@ impl Disks {
         &self,
         locked: &LockedVersion,
         extents: Range<u64>,
-        found: &mut Runs<Mapped>,
+        found: &mut Runs<Mapping>,
     ) -> Result<bool> {
         let mut is_blank = true;
         for extent in self.chains.resolve_extents::<BlockSources>(&locked.chain, extents).await? {
@@ -115,8 +119,8 @@ impl Disks {
                 let from = start + block * BLOCK_SIZE;
                 found.add(from, from + BLOCK_SIZE, |at, len| {
                     let place = |place| place + (at - from);
-                    let said = said.map(|it| Said { place: it.place.map(place), ..it });
-                    Mapped { at, len, said }
+                    let said = said.map(|it| MappingSource { offset: it.offset.map(place), ..it });
+                    Mapping { at, len, source: said }
                 });
             }
         }

@@ -12,7 +12,7 @@
 //! | `delete` | dropping layer references |
 //! | `merge` | merging the layers of deleted snapshots |
 //! | `read` | reading a snapshot |
-//! | `moment` | locking and paging for `diff` and `map` |
+//! | `version` | locking and paging for `diff` and `map` |
 //! | `diff` | changed ranges between two versions |
 //! | `map` | the location of a disk's data |
 //! | `space` | space accounting |
@@ -35,12 +35,12 @@ pub(crate) mod diff;
 mod layer;
 pub(crate) mod map;
 mod merge;
-pub(crate) mod moment;
 mod read;
 mod resize;
 mod rollback;
 pub(crate) mod snapshot;
 pub(crate) mod space;
+pub(crate) mod version;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +122,7 @@ impl Disks {
     /// Makes this host the user of an open disk, durably. With `last`, returns `false` and does
     /// nothing if an incarnation outside `last` may have changed the disk since. Plain files track
     /// no user and always succeed.
-    pub fn take_disk<'a>(
+    pub fn acquire_disk<'a>(
         &'a self,
         disk: FileId,
         last: Option<&'a [Holder]>,
@@ -156,7 +156,7 @@ impl Disks {
     }
 
     /// Fails with `Busy` if another host uses the disk.
-    pub fn is_used_elsewhere(&self, disk: FileId) -> Boxed<'_, Result<()>> {
+    pub fn ensure_no_other_user(&self, disk: FileId) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             let _guard = self.locks.acquire(disk).await?;
             self.chains.ensure_no_other_user(&self.inodes.current(disk)).await

@@ -184,7 +184,7 @@ impl Disks {
         Box::pin(async move {
             self.inodes
                 .with_view(disk, async |view| {
-                    if view.body.top.is_none() {
+                    if view.inode.top.is_none() {
                         return Err(Error::new(Kind::Invalid, "it is a plain file, not a disk"));
                     }
                     let mut snapshots: Vec<SnapshotStatus> = Vec::new();

@@ -261,10 +261,10 @@ fn an_invalid_tree_shape_is_found() {
 
 #[test]
 fn an_invalid_map_is_found() {
-    fn put(s: &Sample, block: u64, grains: u8) {
-        let entry = MapEntry { block: Some(BlockNo(block)), zero: false, grains, mask: 0 };
+    fn put(s: &Sample, block: u64, blocks: u8) {
+        let entry = MapEntry { block: Some(BlockNo(block)), zero: false, blocks, mask: 0 };
         s.edit_entries(s.big, |map| map.push((key_of(1000), entry.encode()[..].into())));
-        s.edit(s.big, |d| (d.size, d.blocks) = (1 << 40, d.blocks + u64::from(grains)));
+        s.edit(s.big, |d| (d.size, d.blocks) = (1 << 40, d.blocks + u64::from(blocks)));
     }
     each_is_found(
         1,
@@ -435,7 +435,7 @@ fn data_beyond_the_end_is_found() {
 #[test]
 fn a_block_that_is_used_twice_is_found() {
     fn share(s: &Sample, block: BlockNo) {
-        let entry = MapEntry { block: Some(block), zero: false, grains: 2, mask: 0 };
+        let entry = MapEntry { block: Some(block), zero: false, blocks: 2, mask: 0 };
         s.edit_entries(s.big, |map| map.push((key_of(1000), entry.encode()[..].into())));
         s.edit(s.big, |d| (d.size, d.blocks) = (1 << 40, d.blocks + 2));
     }

@@ -8,7 +8,7 @@ use lunfs_format::{
     BLOCK, Bitmap, BlockNo, Content, EntryBytes, EntryValue, FileKind, Group, Heartbeat,
     HeartbeatState, Holder, INIT_LIMIT_LOCK, Incarnation, Inode, JOURNAL_HEADERS, JOURNAL_ORPHANS,
     JOURNAL_RING, JournalHeader, Lock, LockMode, LockObject, Lvb, MapEntry, Node, NodeBlock,
-    RECORD, RENAME_LOCK, RecordEntry, RecordHead, SlotNo, Superblock, Timestamp, Tree, Version,
+    RENAME_LOCK, RecordEntry, RecordHead, SECTOR, SlotNo, Superblock, Timestamp, Tree, Version,
     stored_checksum,
 };
 use lunfs_testkit::MemoryLun;
@@ -94,7 +94,7 @@ impl Sample {
             d.content = Content::Bytes(b"hello".to_vec());
         });
         self.big = self.make(FileKind::File, |s, d| {
-            let hole = MapEntry { block: None, zero: true, grains: 1, mask: 0 };
+            let hole = MapEntry { block: None, zero: true, blocks: 1, mask: 0 };
             let map =
                 [s.run(0, 4), (key_of(1), hole.encode()[..].into()), s.run(2, 64), s.ahead(9, 8)];
             (d.size, d.blocks) = (3 << 18, 4 + 64 + 8);
@@ -242,18 +242,18 @@ impl Sample {
     }
 
     /// A map entry with a new run and one written block.
-    pub fn run(&self, index: u64, grains: u8) -> Entry {
-        self.run_with(index, grains, 1)
+    pub fn run(&self, index: u64, blocks: u8) -> Entry {
+        self.run_with(index, blocks, 1)
     }
 
     /// A map entry with a preallocated run.
-    fn ahead(&self, index: u64, grains: u8) -> Entry {
-        self.run_with(index, grains, 0)
+    fn ahead(&self, index: u64, blocks: u8) -> Entry {
+        self.run_with(index, blocks, 0)
     }
 
-    fn run_with(&self, index: u64, grains: u8, mask: u64) -> Entry {
-        let block = Some(self.allocate(grains.into()));
-        (key_of(index), MapEntry { block, zero: false, grains, mask }.encode()[..].into())
+    fn run_with(&self, index: u64, blocks: u8, mask: u64) -> Entry {
+        let block = Some(self.allocate(blocks.into()));
+        (key_of(index), MapEntry { block, zero: false, blocks, mask }.encode()[..].into())
     }
 
     /// An entry of a directory.
@@ -350,7 +350,7 @@ impl Sample {
     }
 
     pub fn lock(&self, at: BlockNo) -> Lock {
-        Lock::decode(&self.block(at)[..RECORD], self.superblock.volume, at).unwrap()
+        Lock::decode(&self.block(at)[..SECTOR], self.superblock.volume, at).unwrap()
     }
 
     pub fn put_lock(&self, at: BlockNo, lock: &Lock) {
@@ -451,7 +451,7 @@ impl Sample {
         let at = self.slot_block(slot);
         let bytes = self.block(at);
         let mut heartbeat =
-            Heartbeat::decode(&bytes[..RECORD], self.superblock.volume, slot).unwrap();
+            Heartbeat::decode(&bytes[..SECTOR], self.superblock.volume, slot).unwrap();
         change(&mut heartbeat);
         self.put(at, &heartbeat.encode(self.superblock.volume)[..]);
     }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use lunfs_core::{FormatOptions, format_volume};
-use lunfs_format::{BLOCK, BlockNo, RECORD, Sizes, Superblock, Timing, kind, kind_of};
+use lunfs_format::{BLOCK, BlockNo, SECTOR, Sizes, Superblock, Timing, kind, kind_of};
 use lunfs_testkit::{Image, Latency, MemoryLun, Op, Time};
 
 pub fn blank(blocks: u64) -> MemoryLun {
@@ -44,7 +44,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// Recomputes the checksum of a sector or block, so that damage gets past the decoder.
 pub fn seal(bytes: &mut [u8]) {
     let len = match kind_of(bytes) {
-        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => RECORD,
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => SECTOR,
         _ => BLOCK,
     };
     bytes[4..8].fill(0);

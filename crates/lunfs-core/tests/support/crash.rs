@@ -34,18 +34,18 @@ pub async fn crash_after(
     let mut c = while_serving(join(&mut a.serve, &mut b.serve), mount_host(env, "c")).await;
     let scenario = async {
         let (root, c) = (c.volume.root(), &c.volume);
-        let home = c.create(root, b"c", directory()).await.expect("create").id;
-        let own = c.create(home, b"own", file()).await.expect("create").id;
-        c.fsync(own).await.expect("fsync");
+        let home = c.dirs.create(root, b"c", directory()).await.expect("create").id;
+        let own = c.dirs.create(home, b"own", file()).await.expect("create").id;
+        c.data.fsync(own).await.expect("fsync");
         // Leaves the root locked by `a`.
-        let victim = a.volume.create(root, b"f", file()).await.expect("create").id;
-        a.volume.fsync(victim).await.expect("fsync");
+        let victim = a.volume.dirs.create(root, b"f", file()).await.expect("create").id;
+        a.volume.data.fsync(victim).await.expect("fsync");
         last(&a.volume, c, (victim, own)).await;
         (own, victim)
     };
     let hosts = join(&mut a.serve, join(&mut b.serve, &mut c.serve));
     let (own, victim) = while_serving(hosts, scenario).await;
-    env.fence.leave(a.volume.slot());
+    env.fence.release_liveness_lock(a.volume.slot());
     Crash { a: a.volume, b, c, own, victim }
 }
 

@@ -12,28 +12,28 @@ pub const EXTENT: u64 = 64 * BLOCK_SIZE;
 
 /// Creates an empty disk in the root directory.
 pub async fn disk(v: &Volume, name: &str, size: u64) -> FileId {
-    v.create_disk(v.root(), name.as_bytes(), file(), size).await.expect("create_disk").id
+    v.disks.create_disk(v.root(), name.as_bytes(), file(), size).await.expect("create_disk").id
 }
 
 /// Clones a disk or one of its snapshots.
 pub async fn clone(v: &Volume, source: FileId, snapshot: Option<&str>, name: &str) -> FileId {
     let from = (source, snapshot.map(str::as_bytes));
-    v.clone_disk(from, v.root(), name.as_bytes(), file()).await.expect("clone_disk").id
+    v.disks.clone_disk(from, v.root(), name.as_bytes(), file()).await.expect("clone_disk").id
 }
 
 /// Reads a whole file.
 pub async fn bytes(v: &Volume, id: FileId) -> Vec<u8> {
-    let size = v.getattr(id).await.expect("getattr").size;
-    v.read(id, 0, usize::try_from(size).expect("fits")).await.expect("read")
+    let size = v.files.getattr(id).await.expect("getattr").size;
+    v.data.read(id, 0, usize::try_from(size).expect("fits")).await.expect("read")
 }
 
 pub async fn put(v: &Volume, id: FileId, at: u64, data: &[u8]) {
-    v.write(id, at, data.to_vec()).await.expect("write");
+    v.data.write(id, at, data.to_vec()).await.expect("write");
 }
 
 pub async fn resize(v: &Volume, id: FileId, size: u64) {
     let set = SetAttr { size: Some(size), ..SetAttr::default() };
-    v.setattr(id, set).await.expect("setattr");
+    v.files.setattr(id, set).await.expect("setattr");
 }
 
 /// The expected state of a disk.
@@ -69,7 +69,7 @@ impl Lcg {
 pub async fn roll_back(v: &Volume, rng: &mut Lcg, model: &mut Model) {
     let some = rng.below(model.snapshots.len().max(1) as u64) as usize;
     if let Some((snapshot, bytes)) = model.snapshots.iter().nth(some) {
-        v.rollback(model.id, snapshot.as_bytes()).await.expect("rollback");
+        v.disks.rollback(model.id, snapshot.as_bytes()).await.expect("rollback");
         model.bytes.clone_from(bytes);
     }
 }

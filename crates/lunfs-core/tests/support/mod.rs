@@ -12,9 +12,9 @@ use std::rc::Rc;
 use futures_util::future::{Either, LocalBoxFuture, join, select, select_all};
 pub use lunfs_core::Access;
 use lunfs_core::env::{Env, Fence, FenceError, IoFuture, ProcessState};
-use lunfs_core::{FileId, FileKind, FormatOptions, New, StopReason, Volume, format_volume};
+use lunfs_core::{FileId, FileKind, FormatOptions, NewFile, StopReason, Volume, format_volume};
 use lunfs_format::{
-    BLOCK, BlockNo, Heartbeat, Inode, JournalHeader, Lock, Lvb, RECORD, Sizes, SlotNo, Timing,
+    BLOCK, BlockNo, Heartbeat, Inode, JournalHeader, Lock, Lvb, SECTOR, Sizes, SlotNo, Timing,
     kind, kind_of, stored_checksum,
 };
 pub use lunfs_testkit::{Fault, MemoryLun, Op, Request, Time, sleep};
@@ -73,11 +73,11 @@ impl FailingFence {
 }
 
 impl Fence for FailingFence {
-    fn enter(&self, slot: SlotNo) -> Result<bool, FenceError> {
-        self.inner.enter(slot)
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
+        self.inner.acquire_liveness_lock(slot)
     }
-    fn leave(&self, slot: SlotNo) {
-        self.inner.leave(slot);
+    fn release_liveness_lock(&self, slot: SlotNo) {
+        self.inner.release_liveness_lock(slot);
     }
     fn process_state(&self, slot: SlotNo) -> ProcessState {
         self.inner.process_state(slot)
@@ -89,8 +89,8 @@ impl Fence for FailingFence {
         }
         self.inner.fence(victim)
     }
-    fn ended(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
-        self.inner.ended(victim)
+    fn wait_for_exit(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+        self.inner.wait_for_exit(victim)
     }
     fn method(&self) -> &'static str {
         self.inner.method()
@@ -114,13 +114,21 @@ pub async fn mount_host(env: &Env, name: &str) -> Host {
 }
 
 /// Attributes of a new file.
-pub fn file() -> New {
-    New { kind: FileKind::File, mode: 0o644, umask: 0, uid: 1, gid: 2, rdev: 0, target: Vec::new() }
+pub fn file() -> NewFile {
+    NewFile {
+        kind: FileKind::File,
+        mode: 0o644,
+        umask: 0,
+        uid: 1,
+        gid: 2,
+        rdev: 0,
+        target: Vec::new(),
+    }
 }
 
 /// Attributes of a new directory.
-pub fn directory() -> New {
-    New { kind: FileKind::Directory, mode: 0o755, ..file() }
+pub fn directory() -> NewFile {
+    NewFile { kind: FileKind::Directory, mode: 0o755, ..file() }
 }
 
 /// Test data that depends on the offset and `salt`.
@@ -211,9 +219,10 @@ pub async fn then_unmount<T>(host: &Rc<Volume>, work: impl Future<Output = T>) -
 /// A host creates the file `f`, unmounts and exits.
 pub async fn create_and_unmount(env: &Env) -> (Rc<Volume>, FileId) {
     let a = mount(env, "a").await;
-    let id = then_unmount(&a, async { a.create(a.root(), b"f", file()).await.expect("create").id });
+    let id =
+        then_unmount(&a, async { a.dirs.create(a.root(), b"f", file()).await.expect("create").id });
     let id = id.await;
-    env.fence.leave(a.slot());
+    env.fence.release_liveness_lock(a.slot());
     (a, id)
 }
 
@@ -240,7 +249,7 @@ pub fn damage(lun: &MemoryLun, v: &Volume, id: FileId, change: impl FnOnce(&mut 
     inode.version = inode.version.next();
     let bytes = inode.encode(volume, at);
     lun.put(at.offset(), &bytes[..]);
-    let lock = Lock::decode(&lun.get(id.addr.offset(), RECORD), volume, id.addr);
+    let lock = Lock::decode(&lun.get(id.addr.offset(), SECTOR), volume, id.addr);
     let lvb = Lvb { version: inode.version, checksum: stored_checksum(&bytes[..]) };
     let lock = Lock { lvb, ..lock.expect("its lock") };
     lun.put(id.addr.offset(), &lock.encode(volume, id.addr)[..]);
@@ -249,14 +258,14 @@ pub fn damage(lun: &MemoryLun, v: &Volume, id: FileId, change: impl FnOnce(&mut 
 /// Kills the `dead` hosts and mounts another one, which runs `verify`, finishes recovering them and
 /// unmounts. The volume must then check clean. The dead hosts must not be polled any more.
 pub async fn recover_and_check(env: &Env, dead: &[&Volume], verify: impl AsyncFnOnce(&Volume)) {
-    dead.iter().for_each(|host| env.fence.leave(host.slot()));
+    dead.iter().for_each(|host| env.fence.release_liveness_lock(host.slot()));
     let survivor = mount(env, "survivor").await;
     then_unmount(&survivor, async {
         verify(&survivor).await;
         within(env, 600_000, wait_for_takeovers(env, &survivor, dead.len() as u64)).await;
     })
     .await;
-    env.fence.leave(survivor.slot());
+    env.fence.release_liveness_lock(survivor.slot());
     check_clean(env).await;
 }
 

@@ -233,7 +233,7 @@ pub fn layer() -> Inode {
 }
 
 pub fn leaf() -> NodeBlock {
-    let entry = MapEntry { block: Some(BlockNo(70_000)), zero: true, grains: 64, mask: u64::MAX };
+    let entry = MapEntry { block: Some(BlockNo(70_000)), zero: true, blocks: 64, mask: u64::MAX };
     let entry = |key: u64| (key.to_be_bytes()[..].into(), entry.encode()[..].into());
     NodeBlock {
         version: Version { birth: 6, count: 1 },
@@ -284,7 +284,7 @@ pub fn record_head() -> RecordHead {
 }
 
 pub fn map_entry() -> MapEntry {
-    MapEntry { block: Some(BlockNo((1 << 40) - 1)), zero: true, grains: 48, mask: 0xffff_0000 }
+    MapEntry { block: Some(BlockNo((1 << 40) - 1)), zero: true, blocks: 48, mask: 0xffff_0000 }
 }
 
 pub fn entry_value() -> EntryValue {

@@ -40,8 +40,8 @@ pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
 /// The lunfs mount at `path`, or the one that contains it.
 pub fn find_mount(path: &Path) -> Result<Mount> {
     with_timeout(path, |path| {
-        let mount =
-            mount_at_blocking(path)?.map_or_else(|| lies_in(path), |mount| Ok(Some(mount)))?;
+        let mount = mount_at_blocking(path)?
+            .map_or_else(|| containing_mount(path), |mount| Ok(Some(mount)))?;
         if let Some(mount) = mount {
             return Ok(mount);
         }
@@ -60,7 +60,7 @@ pub fn find_mount(path: &Path) -> Result<Mount> {
 
 /// The lunfs mount that contains `path`, determined lexically. The mount is not accessed: a process
 /// that waits for a hung daemon may be unkillable.
-pub fn lies_in(path: &Path) -> Result<Option<Mount>> {
+pub fn containing_mount(path: &Path) -> Result<Option<Mount>> {
     let name = std::path::absolute(path)
         .map_err(|e| HostError::io(format!("cannot resolve {}", path.display()), e))?;
     if name.components().any(|part| part == Component::ParentDir) {
@@ -94,12 +94,12 @@ fn resolved_on_mount(
             }
             // The volume may simply not be mounted; do not report the file as missing then.
             let parent = path.parent().and_then(|dir| fs::canonicalize(dir).ok());
-            match lies_in(&parent.unwrap_or_else(|| path.to_owned()))? {
+            match containing_mount(&parent.unwrap_or_else(|| path.to_owned()))? {
                 Some(_) => Err(missing),
                 None => Err(not_mounted()),
             }
         })?;
-        let mount = lies_in(&name)?.ok_or_else(not_mounted)?;
+        let mount = containing_mount(&name)?.ok_or_else(not_mounted)?;
         // Another host may have renamed the working directory: the kernel keeps its old name.
         let file = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         if file(path) != file(&name) {
@@ -117,7 +117,7 @@ fn resolved_on_mount(
 }
 
 /// All lunfs mounts in this namespace, one per file system.
-pub fn mounts_here() -> Result<Vec<Mount>> {
+pub fn lunfs_mounts() -> Result<Vec<Mount>> {
     let mut found: Vec<Mount> = Vec::new();
     for mount in mounts()?.into_iter().filter(|mount| mount.kind == FILE_SYSTEM) {
         if !found.iter().any(|other| other.device == mount.device) {
@@ -157,7 +157,7 @@ fn with_timeout<T: Send + 'static>(
     let owned = path.to_owned();
     std::thread::spawn(move || sender.send(lookup(&owned)));
     receiver.recv_timeout(QUERY_TIMEOUT).unwrap_or_else(|_| {
-        Err(HostError::silence(format!(
+        Err(HostError::timeout(format!(
             "the mount of {} has not responded for {} s; if it is lunfs, its log shows what \
              it waits for, and `lunfs unmount --force` of its mount point ends it",
             path.display(),
@@ -176,7 +176,7 @@ fn mount_at_blocking(path: &Path) -> Result<Option<Mount>> {
     let mut name = std::path::absolute(path)
         .map_err(|e| HostError::io(format!("cannot resolve {}", path.display()), e))?;
     for _ in 0..LINKS_MAX {
-        if let Some(parent) = lies_in(&name)? {
+        if let Some(parent) = containing_mount(&name)? {
             return Ok((parent.point == name).then_some(parent));
         }
         let names = [Some(name.clone()), with_resolved_parent(&name)];
@@ -193,7 +193,7 @@ fn mount_at_blocking(path: &Path) -> Result<Option<Mount>> {
 }
 
 /// The lunfs mounts at or above `point`, which must be absolute and free of links.
-pub fn lunfs_mounts_around(point: &Path) -> Result<Vec<Mount>> {
+pub fn enclosing_mounts(point: &Path) -> Result<Vec<Mount>> {
     let mut mounts = mounts()?;
     mounts.retain(|mount| mount.kind == FILE_SYSTEM && point.starts_with(&mount.point));
     Ok(mounts)
@@ -260,7 +260,7 @@ impl Connection {
                 .map_err(|e| HostError::new(format!("{}: {e}", self.error_context()))),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 let (point, seconds) = (self.point.display(), timeout.as_secs_f32());
-                Err(HostError::silence(format!(
+                Err(HostError::timeout(format!(
                     "the daemon of {point} has not responded for {seconds} s; its log \
                      shows what it waits for, and `lunfs unmount --force {point}` ends it"
                 )))
@@ -289,7 +289,7 @@ fn unreachable_server(mount: &Mount, error: io::Error) -> HostError {
             format!("only root may contact the daemon of {point}; run this as root (sudo)")
         }
         io::ErrorKind::WouldBlock => {
-            return HostError::silence(format!(
+            return HostError::timeout(format!(
                 "the daemon of {point} accepts no connections; `lunfs unmount --force \
                  {point}` ends it"
             ));

@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::time::{Duration, Instant};
 
 use lunfs_core::{
-    Attr, DirEntry, DiskSpace, Error, FileId, FileKind, Kind, New, RangeRequest, Result,
+    Attr, DirEntry, DiskSpace, Error, FileId, FileKind, Kind, NewFile, RangeRequest, Result,
     SnapshotStatus,
 };
 use lunfs_format::{BLOCK, LOCK_LAST, LockCall, RangeLock, RangeMode, Timestamp};
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::SnapshotName;
 use super::server::Server;
-use crate::export::{holders, must_be_disk};
+use crate::export::{ensure_convertible, holders};
 use crate::socket::Owner;
 use crate::text::{decode, encode};
 
@@ -35,10 +35,10 @@ impl Server {
     pub(super) async fn create_disk(&self, path: &str, size: u64, owner: Owner) -> Result<Value> {
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
-        let created = self.volume.create_disk(dir.id, &name, new, size).await;
+        let created = self.volume.disks.create_disk(dir.id, &name, new, size).await;
         let created = created.map_err(|e| self.with_context(path, e))?;
-        self.exports.serials.give_new(created.id).await;
-        self.volume.fsync(created.id).await?;
+        self.exports.serials.assign_new(created.id).await;
+        self.volume.data.fsync(created.id).await?;
         self.disk(path).await
     }
 
@@ -53,41 +53,41 @@ impl Server {
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
         let from = (disk, snapshot.map(str::as_bytes));
-        let created = self.volume.clone_disk(from, dir.id, &name, new).await;
+        let created = self.volume.disks.clone_disk(from, dir.id, &name, new).await;
         let created = created.map_err(|e| self.with_context(source, e))?;
-        self.exports.serials.give_new(created.id).await;
-        self.volume.fsync(created.id).await?;
+        self.exports.serials.assign_new(created.id).await;
+        self.volume.data.fsync(created.id).await?;
         self.disk(path).await
     }
 
     /// Converts a regular file to a disk.
     pub(super) async fn convert_to_disk(&self, path: &str, raw: bool) -> Result<Value> {
         let (dir, name) = self.parent(path).await?;
-        let file = self.volume.lookup(dir.id, &name).await;
+        let file = self.volume.dirs.lookup(dir.id, &name).await;
         let file = file.map_err(|e| self.with_context(path, e))?;
         if file.kind == FileKind::File && !raw {
             let shown =
                 |e: Error| Error::new(e.kind, format!("{}: {}", self.display_path(path), e.what));
-            must_be_disk(&self.volume, file.id).await.map_err(shown)?;
+            ensure_convertible(&self.volume, file.id).await.map_err(shown)?;
         }
         // A guest that waits to reconnect loses the file, as the request implies.
-        self.exports.kept.release(file.id).await;
+        self.exports.held.release(file.id).await;
         // Store the serial first: a crash then leaves a file or a disk with this serial.
         if file.kind == FileKind::File {
-            self.exports.serials.keep(file.id).await.map_err(|e| self.with_context(path, e))?;
+            self.exports.serials.persist(file.id).await.map_err(|e| self.with_context(path, e))?;
         }
-        let created = match self.volume.convert_to_disk(dir.id, &name).await {
+        let created = match self.volume.disks.convert_to_disk(dir.id, &name).await {
             Err(e) if e.kind == Kind::Busy => {
                 return Err(self.in_use_error(path, file.id, e).await);
             }
             created => created.map_err(|e| self.with_context(path, e))?,
         };
-        self.volume.fsync(created.id).await?;
+        self.volume.data.fsync(created.id).await?;
         self.disk(path).await
     }
 
     async fn in_use_error(&self, path: &str, file: FileId, error: Error) -> Error {
-        let locks = self.volume.range_locks(file).await.unwrap_or_default();
+        let locks = self.volume.file_locks.range_locks(file).await.unwrap_or_default();
         let by = match locks.is_empty() {
             true => String::new(),
             false => format!(" ({})", holders(&self.volume, &locks).await),
@@ -102,8 +102,8 @@ impl Server {
         let (file, serials) = (self.find_regular(path).await?, &self.exports.serials);
         let serial = match change {
             None => serials.of(file).await,
-            Some("") => serials.give(file, None).await,
-            Some(serial) => serials.give(file, Some(serial)).await,
+            Some("") => serials.assign(file, None).await,
+            Some(serial) => serials.assign(file, Some(serial)).await,
         };
         Ok(json!({ "path": path, "serial": serial.map_err(|e| self.with_context(path, e))? }))
     }
@@ -111,8 +111,8 @@ impl Server {
     /// Describes a disk and its snapshots.
     pub(super) async fn disk(&self, path: &str) -> Result<Value> {
         let disk = self.find_disk(path).await?;
-        let snapshots = self.volume.snapshots(disk.id).await?;
-        let space = self.volume.disk_space(disk.id).await?;
+        let snapshots = self.volume.disks.snapshots(disk.id).await?;
+        let space = self.volume.disks.disk_space(disk.id).await?;
         let each = snapshots.iter().map(|status| {
             let mut value = snapshot(status);
             // A concurrently deleted snapshot has no space figures.
@@ -150,7 +150,7 @@ impl Server {
 
     async fn entries(&self, path: &str, after: u64) -> Result<Vec<DirEntry>> {
         let dir = self.find(path).await?;
-        self.volume.readdir(dir, after, ENTRIES_MAX).await
+        self.volume.dirs.readdir(dir, after, ENTRIES_MAX).await
     }
 
     /// Reports a damaged disk in its row, so that the others are still listed.
@@ -164,29 +164,29 @@ impl Server {
     }
 
     async fn disk_row(&self, name: &str, file: FileId) -> Result<Option<Value>> {
-        let attr = self.volume.getattr(file).await?;
+        let attr = self.volume.files.getattr(file).await?;
         if !attr.is_disk {
             return Ok(None);
         }
-        let space = self.volume.disk_space(file).await?;
+        let space = self.volume.disks.disk_space(file).await?;
         Ok(Some(with_space(row(name, &attr, json!(space.snapshots.len())), &space)))
     }
 
     /// Grows or shrinks a disk, whichever host uses it.
     pub(super) async fn resize_disk(&self, path: &str, size: u64) -> Result<Value> {
         let disk = self.find_disk(path).await?.id;
-        self.volume.resize_disk(disk, size).await.map_err(|e| self.with_context(path, e))?;
-        Ok(row(path, &self.volume.getattr(disk).await?, Value::Null))
+        self.volume.disks.resize_disk(disk, size).await.map_err(|e| self.with_context(path, e))?;
+        Ok(row(path, &self.volume.files.getattr(disk).await?, Value::Null))
     }
 
     /// Unlinks a disk. Removing the last link deletes the disk and its snapshots.
     pub(super) async fn delete_disk(&self, path: &str, if_no_snapshots: bool) -> Result<Value> {
         let disk = self.find_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
-        let elsewhere = self.volume.is_used_elsewhere(disk.id).await;
+        let elsewhere = self.volume.disks.ensure_no_other_user(disk.id).await;
         elsewhere.map_err(|e| self.with_context(path, e))?;
         let started = Instant::now();
-        while disk.nlink <= 1 && self.volume.is_open(disk.id) {
+        while disk.nlink <= 1 && self.volume.inodes.is_open(disk.id) {
             // FUSE RELEASE is asynchronous and may arrive after the process has exited.
             if started.elapsed() > CLOSE_TIMEOUT {
                 let why = "a process on this host uses the disk; nothing was done. Stop the \
@@ -198,12 +198,12 @@ impl Server {
         if disk.nlink <= 1 {
             self.ensure_unlocked(disk.id).await.map_err(|e| self.with_context(path, e))?;
         }
-        let deleted = self.volume.delete_disk(dir.id, &name, if_no_snapshots).await;
+        let deleted = self.volume.dirs.delete_disk(dir.id, &name, if_no_snapshots).await;
         let deleted = deleted.map_err(|e| match e.kind {
             Kind::NotEmpty => self.has_snapshots_error(path),
             _ => self.with_context(path, e),
         })?;
-        self.volume.fsync(dir.id).await?;
+        self.volume.data.fsync(dir.id).await?;
         let names: Vec<_> = deleted.iter().map(|name| String::from_utf8_lossy(name)).collect();
         Ok(json!({
             "path": path,
@@ -216,11 +216,11 @@ impl Server {
     /// Refuses a disk that a process or export on any host has locked. QEMU locks its disks on
     /// open, but a host owns a disk only from the first I/O on.
     async fn ensure_unlocked(&self, disk: FileId) -> Result<()> {
-        if let Some(guest) = self.exports.kept.waiting_for(disk) {
+        if let Some(guest) = self.exports.held.waiting_for(disk) {
             let why = format!("{guest} waits for the disk since its daemon died");
             return Err(Error::new(Kind::Busy, why));
         }
-        self.exports.kept.release(disk).await;
+        self.exports.held.release(disk).await;
         let started = Instant::now();
         while let Some(lock) = self.any_lock(disk).await? {
             // The locks of an exited process are released with a short delay.
@@ -238,7 +238,7 @@ impl Server {
         for call in [LockCall::Fcntl, LockCall::Flock] {
             let (first, last, mode) = (0, LOCK_LAST, RangeMode::Write);
             let request = RangeRequest { first, last, id: 0, handle: 0, pid: 0, call, mode };
-            let found = self.volume.find_range_lock(file, &request).await?;
+            let found = self.volume.file_locks.find_range_lock(file, &request).await?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -271,7 +271,7 @@ impl Server {
             disks.push((disk, name.as_bytes()));
         }
         let first = all.first().map_or("", |first| &first.path);
-        self.volume.snapshot_all(&disks).await.map_err(|e| self.with_context(first, e))?;
+        self.volume.disks.snapshot_all(&disks).await.map_err(|e| self.with_context(first, e))?;
         let mut created = Vec::new();
         for (SnapshotName { path, name }, (disk, _)) in all.iter().zip(disks) {
             let found = self.find_snapshot(disk, name).await?;
@@ -283,7 +283,7 @@ impl Server {
     }
 
     async fn find_snapshot(&self, disk: FileId, name: &str) -> Result<Option<SnapshotStatus>> {
-        let all = self.volume.snapshots(disk).await?;
+        let all = self.volume.disks.snapshots(disk).await?;
         Ok(all.into_iter().find(|found| found.name == name.as_bytes()))
     }
 
@@ -291,7 +291,7 @@ impl Server {
     pub(super) async fn roll_back(&self, path: &str, name: &str) -> Result<Value> {
         let disk = self.find_disk(path).await?.id;
         let done = match self.ensure_unlocked(disk).await {
-            Ok(()) => self.volume.rollback(disk, name.as_bytes()).await,
+            Ok(()) => self.volume.disks.rollback(disk, name.as_bytes()).await,
             locked => locked,
         };
         done.map_err(|e| match e.kind {
@@ -312,14 +312,14 @@ impl Server {
     /// Deletes a snapshot.
     pub(super) async fn delete_snapshot(&self, path: &str, name: &str) -> Result<Value> {
         let disk = self.find_disk(path).await?.id;
-        let deleted = self.volume.delete_snapshot(disk, name.as_bytes()).await;
+        let deleted = self.volume.disks.delete_snapshot(disk, name.as_bytes()).await;
         deleted.map_err(|e| self.with_context(path, e))?;
-        self.volume.fsync(disk).await?;
+        self.volume.data.fsync(disk).await?;
         Ok(Value::Null)
     }
 
     pub(super) async fn find_disk(&self, path: &str) -> Result<Attr> {
-        let attr = self.volume.getattr(self.find(path).await?).await?;
+        let attr = self.volume.files.getattr(self.find(path).await?).await?;
         if attr.is_disk {
             return Ok(attr);
         }
@@ -339,14 +339,14 @@ impl Server {
     /// The parent directory and last component of a path.
     async fn parent(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-        Ok((self.volume.getattr(self.find(dir).await?).await?, decode(name).into_vec()))
+        Ok((self.volume.files.getattr(self.find(dir).await?).await?, decode(name).into_vec()))
     }
 
     /// Like `parent`, but the name must not exist. The core checks again, but by then a clone has
     /// frozen its source needlessly.
     async fn new_name(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (dir, name) = self.parent(path).await?;
-        match self.volume.lookup(dir.id, &name).await {
+        match self.volume.dirs.lookup(dir.id, &name).await {
             Err(e) if e.kind == Kind::NotFound => Ok((dir, name)),
             Err(e) => Err(self.with_context(path, e)),
             Ok(_) => Err(Error::new(
@@ -356,9 +356,17 @@ impl Server {
         }
     }
 
-    fn new_disk(dir: &Attr, Owner { uid, gid }: Owner) -> New {
+    fn new_disk(dir: &Attr, Owner { uid, gid }: Owner) -> NewFile {
         let gid = if dir.mode & SET_GROUP_ID != 0 { dir.gid } else { gid };
-        New { kind: FileKind::File, mode: MODE, umask: 0, uid, gid, rdev: 0, target: Vec::new() }
+        NewFile {
+            kind: FileKind::File,
+            mode: MODE,
+            umask: 0,
+            uid,
+            gid,
+            rdev: 0,
+            target: Vec::new(),
+        }
     }
 
     fn display_path(&self, path: &str) -> String {

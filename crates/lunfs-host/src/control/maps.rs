@@ -1,6 +1,6 @@
 //! Control requests for the allocation map and changed ranges of a disk, a page of runs at a time.
 
-use lunfs_core::{Change, Mapped, Moment, Page, Result, Said};
+use lunfs_core::{Change, DiskVersion, Mapping, MappingSource, Page, Result};
 use serde_json::{Value, json};
 
 use super::disks::id;
@@ -15,8 +15,8 @@ impl Server {
         from: u64,
     ) -> Result<Value> {
         let (old, disk) = (self.find_disk(since_path).await?.id, self.find_disk(path).await?.id);
-        let moment = Moment { disk, snapshot: snapshot.map(str::as_bytes) };
-        let page = self.volume.changes((old, since.as_bytes()), moment, from).await;
+        let moment = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
+        let page = self.volume.disks.changes((old, since.as_bytes()), moment, from).await;
         Ok(page_json(page.map_err(|e| self.with_context(path, e))?, change))
     }
 
@@ -29,7 +29,7 @@ impl Server {
     ) -> Result<Value> {
         let disk = self.find_disk(path).await?.id;
         let snapshot = snapshot.as_deref().map(str::as_bytes);
-        let page = self.volume.map(Moment { disk, snapshot }, from);
+        let page = self.volume.disks.map(DiskVersion { disk, snapshot }, from);
         Ok(page_json(page.await.map_err(|e| self.with_context(path, e))?, mapped))
     }
 }
@@ -48,12 +48,12 @@ fn change(Change { at, len, has_data }: &Change) -> Value {
 }
 
 /// The format of `qemu-img map --output=json`.
-fn mapped(Mapped { at, len, said }: &Mapped) -> Value {
-    let place = said.and_then(|Said { place, .. }| place);
+fn mapped(Mapping { at, len, source: said }: &Mapping) -> Value {
+    let place = said.and_then(|MappingSource { offset: place, .. }| place);
     let mut run = json!({
         "start": at,
         "length": len,
-        "depth": said.map_or(0, |Said { depth, .. }| depth),
+        "depth": said.map_or(0, |MappingSource { depth, .. }| depth),
         "present": said.is_some(),
         "zero": place.is_none(),
         "data": place.is_some(),

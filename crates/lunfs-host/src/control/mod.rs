@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use client::Connection;
 pub use client::{
-    call, file_on_mount, file_to_change, find_mount, lies_in, lunfs_mounts_around, mount_at,
-    mounts_from, mounts_here,
+    call, containing_mount, enclosing_mounts, file_on_mount, file_to_change, find_mount,
+    lunfs_mounts, mount_at, mounts_from,
 };
-pub use server::About;
+pub use server::MountConfig;
 pub(crate) use server::{Control, Unmount};
 
 use crate::export::Protocol;

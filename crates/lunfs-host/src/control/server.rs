@@ -16,10 +16,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
 use super::{Request, Response, socket_path};
-use crate::disk::{Carrier, Source};
 use crate::error::{HostError, Result};
-use crate::export::{Exports, Order, Wanted};
+use crate::export::{ExportOptions, ExportSelector, Exports};
 use crate::fullness::Fullness;
+use crate::lun::{IoEngine, Source};
 use crate::mount_table::{self, Mount};
 use crate::socket::{Bound, Owner, Socket};
 use crate::text::{decode, encode};
@@ -33,15 +33,15 @@ const CALLERS_MAX: usize = 64;
 
 /// Properties of a mount that the volume does not know.
 #[derive(Clone, Debug)]
-pub struct About {
+pub struct MountConfig {
     /// Name of this host.
     pub name: String,
     /// The source, as given.
     pub source: String,
     /// The open source, which carries the volume's I/O.
-    pub disk: Arc<Source>,
+    pub lun: Arc<Source>,
     /// The I/O engine: io_uring, or threads where that is unavailable.
-    pub carrier: Carrier,
+    pub engine: IoEngine,
     /// The fencing method.
     pub fence: &'static str,
     /// Whether the volume was mounted read-only.
@@ -69,7 +69,7 @@ pub struct Control {
 
 pub(super) struct Server {
     pub(super) volume: Rc<Volume>,
-    config: About,
+    config: MountConfig,
     pub(super) mount: Mount,
     pub(super) exports: Rc<Exports>,
     unmounts: mpsc::UnboundedSender<Unmount>,
@@ -80,7 +80,7 @@ impl Control {
     /// delivered to the returned receiver.
     pub fn start(
         volume: &Rc<Volume>,
-        config: About,
+        config: MountConfig,
         mount: &Mount,
         exports: &Rc<Exports>,
     ) -> Result<(Control, mpsc::UnboundedReceiver<Unmount>)> {
@@ -215,7 +215,7 @@ impl Server {
                 shared,
                 raw,
             } => {
-                let order = Order {
+                let order = ExportOptions {
                     protocol,
                     path,
                     snapshot,
@@ -263,13 +263,13 @@ impl Server {
         (replied.await.unwrap_or_else(|_| ending()), Some(sent))
     }
 
-    async fn export(&self, order: Order) -> Response {
+    async fn export(&self, order: ExportOptions) -> Response {
         let file = match self.find_regular(&order.path).await {
             Ok(file) => file,
             Err(e) => return Response::Error(e.to_string()),
         };
         let started = self.exports.start(file, order).await;
-        started.map_or_else(|e| Response::Error(e.sentence()), Response::Ok)
+        started.map_or_else(|e| Response::Error(e.full_message()), Response::Ok)
     }
 
     async fn unexport(
@@ -279,27 +279,27 @@ impl Server {
         force: bool,
     ) -> Response {
         let wanted = match (socket, path) {
-            (Some(socket), None) => Wanted::Socket(decode(&socket).into()),
+            (Some(socket), None) => ExportSelector::Socket(decode(&socket).into()),
             // An export outlives the name of its file.
             (None, Some(path)) => {
                 let now = self.find(&path).await.ok();
-                Wanted::File(path, now)
+                ExportSelector::File(path, now)
             }
             _ => return Response::Error("specify the export by either socket or path".into()),
         };
         match self.exports.end(&wanted, force).await {
             Ok(0) => Response::Error(self.not_exported(&wanted)),
             Ok(count) => Response::Ok(json!({ "ended": count })),
-            Err(e) => Response::Refused(e.sentence()),
+            Err(e) => Response::Refused(e.full_message()),
         }
     }
 
-    fn not_exported(&self, wanted: &Wanted) -> String {
+    fn not_exported(&self, wanted: &ExportSelector) -> String {
         let file = match wanted {
-            Wanted::File(_, file) => *file,
-            Wanted::Socket(_) => None,
+            ExportSelector::File(_, file) => *file,
+            ExportSelector::Socket(_) => None,
         };
-        match file.and_then(|file| self.exports.kept.waiting_for(file)) {
+        match file.and_then(|file| self.exports.held.waiting_for(file)) {
             Some(guest) => format!(
                 "this is not exported, but locked for {guest}, which waits for it since its \
                  daemon died: stop that VM, or export the file to it again"
@@ -316,7 +316,7 @@ impl Server {
             StopReason::Stopped(why) => why,
         });
         // This blocks while the lease is expired; report the other fields anyway.
-        let space = tokio::time::timeout(Duration::from_secs(1), volume.space()).await;
+        let space = tokio::time::timeout(Duration::from_secs(1), volume.store.space()).await;
         let space = space.ok().and_then(Result::ok);
         Ok(json!({
             "label": superblock.label,
@@ -329,7 +329,7 @@ impl Server {
             "pid": std::process::id(),
             "read_only": self.is_read_only(),
             "fence": config.fence,
-            "io": config.carrier.name(),
+            "io": config.engine.name(),
             "stopped": stopped,
             "logical_block": superblock.logical_block,
             "volume_blocks": superblock.volume_blocks,
@@ -363,10 +363,10 @@ impl Server {
 
     async fn range_locks(&self, path: Option<&str>) -> lunfs_core::Result<Value> {
         let locks = match path {
-            None => self.volume.own_range_locks(),
+            None => self.volume.file_locks.local_range_locks(),
             Some(path) => {
                 let file = self.find(path).await?;
-                let all = self.volume.range_locks(file).await?;
+                let all = self.volume.file_locks.range_locks(file).await?;
                 all.into_iter().map(|lock| (file, lock)).collect()
             }
         };
@@ -385,7 +385,7 @@ impl Server {
 
     pub(super) async fn find_regular(&self, path: &str) -> lunfs_core::Result<FileId> {
         let file = self.find(path).await?;
-        match self.volume.getattr(file).await?.kind {
+        match self.volume.files.getattr(file).await?.kind {
             FileKind::File => Ok(file),
             _ => Err(Error::new(Kind::Invalid, format!("{path} is not a regular file"))),
         }
@@ -396,7 +396,7 @@ impl Server {
         let point = self.mount.point.display();
         let mut file = self.volume.root();
         for name in path.split('/').filter(|name| !name.is_empty() && *name != ".") {
-            let found = self.volume.lookup(file, decode(name).as_bytes()).await;
+            let found = self.volume.dirs.lookup(file, decode(name).as_bytes()).await;
             let found = found.map_err(|Error { kind, what }| {
                 Error::new(kind, format!("{path} below {point}, at {name:?}: {what}"))
             });

@@ -68,7 +68,7 @@ fn responses_are_tagged_ok_or_error() {
 
 #[test]
 fn paths_outside_a_lunfs_mount_are_refused() {
-    let refused = |path| find_mount(std::path::Path::new(path)).unwrap_err().sentence();
+    let refused = |path| find_mount(std::path::Path::new(path)).unwrap_err().full_message();
     for path in ["/", "/proc/self", "."] {
         assert!(refused(path).contains("not on a mounted lunfs volume"), "{}", refused(path));
     }

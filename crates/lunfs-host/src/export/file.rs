@@ -15,12 +15,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_core::{
-    Access, Error, Fallocate, FileId, Kind, Moment, Result, Seek, SnapshotStatus, Transfer, Volume,
+    Access, DirectIo, DiskVersion, Error, Fallocate, FileId, Kind, Result, Seek, SnapshotStatus,
+    Volume,
 };
 
 use super::connections::Connections;
 use super::redo_log::{Change, RedoLog};
-use crate::disk::Source;
+use crate::lun::Source;
 
 mod admission;
 
@@ -94,9 +95,9 @@ impl ExportedFile {
         name: String,
         read_only: bool,
     ) -> Result<ExportedFile> {
-        volume.open(id, access(read_only)).await?;
+        volume.files.open(id, access(read_only)).await?;
         if !read_only {
-            volume.begin_uncached_writes(id).await;
+            volume.inodes.begin_uncached_writes(id).await;
         }
         Ok(ExportedFile::new(volume, id, name, read_only))
     }
@@ -147,14 +148,14 @@ impl ExportedFile {
     pub async fn size(&self) -> Result<u64> {
         let size = match &self.snapshot {
             Some(snapshot) => snapshot.size,
-            None => self.volume.getattr(self.id).await?.size,
+            None => self.volume.files.getattr(self.id).await?.size,
         };
         self.end.set(size);
         Ok(size)
     }
 
     /// Maps a range for direct I/O. `None`: the caller must use `read` or `write`.
-    pub async fn map_direct(&self, at: u64, len: u32, is_write: bool) -> Result<Option<Transfer>> {
+    pub async fn map_direct(&self, at: u64, len: u32, is_write: bool) -> Result<Option<DirectIo>> {
         let log = self.redo_log.as_ref().filter(|_| is_write);
         let needs_log = || log.is_some_and(|log| log.divert_direct_write(at, len.into()));
         if needs_log() || (is_write && self.may_become_image(at, len.into())) {
@@ -165,8 +166,8 @@ impl ExportedFile {
         };
         self.write_back_mappings(at, len.into()).await;
         let direct = match is_write {
-            true => self.volume.transfer_to(self.id, at, len.into()).await?,
-            false => self.volume.transfer_from(self.id, at, len.into()).await?,
+            true => self.volume.data.map_direct_write(self.id, at, len.into()).await?,
+            false => self.volume.data.map_direct_read(self.id, at, len.into()).await?,
         };
         // The range may have been logged during the lookup. Replaying that entry would overwrite an
         // unlogged direct write.
@@ -175,7 +176,7 @@ impl ExportedFile {
         let size = lun.capabilities().size;
         let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
         Ok(direct.filter(|direct| {
-            direct.pieces.iter().all(|piece| piece.at.is_none_or(|at| is_inside(at, piece.len)))
+            direct.segments.iter().all(|piece| piece.at.is_none_or(|at| is_inside(at, piece.len)))
         }))
     }
 
@@ -186,8 +187,12 @@ impl ExportedFile {
             self.keep_raw(at, &piece).await?;
             let (from, len) = (at, piece.len() as u64);
             let entry = self.log_change(Change::Write { at, bytes: &piece }).await;
-            self.apply_logged(entry, (at, len), self.volume.write_inside(self.id, from, piece))
-                .await?;
+            self.apply_logged(
+                entry,
+                (at, len),
+                self.volume.data.write_within_size(self.id, from, piece),
+            )
+            .await?;
             at += len;
         }
         Ok(())
@@ -266,14 +271,14 @@ impl ExportedFile {
     }
 
     async fn flush(&self) -> Result<()> {
-        let Some(log) = &self.redo_log else { return self.volume.fsync(self.id).await };
+        let Some(log) = &self.redo_log else { return self.volume.data.fsync(self.id).await };
         let flush = log.start_flush();
         // Read before the flush, so that no crash can leave the file with an older change time.
         let change = match flush.is_changed {
-            true => self.volume.getattr(self.id).await.ok().as_ref().map(change_time),
+            true => self.volume.files.getattr(self.id).await.ok().as_ref().map(change_time),
             false => None,
         };
-        self.volume.fsync(self.id).await?;
+        self.volume.data.fsync(self.id).await?;
         log.flushed(flush, change);
         Ok(())
     }
@@ -285,8 +290,10 @@ impl ExportedFile {
         let mut read = Vec::new();
         for (at, len) in pieces(at, len) {
             let piece = match &self.snapshot {
-                Some(found) => self.volume.read_snapshot(self.id, &found.name, at, len).await?,
-                None => self.volume.read(self.id, at, len).await?,
+                Some(found) => {
+                    self.volume.disks.read_snapshot(self.id, &found.name, at, len).await?
+                }
+                None => self.volume.data.read(self.id, at, len).await?,
             };
             if piece.len() < len {
                 return Err(self.truncated());
@@ -301,7 +308,7 @@ impl ExportedFile {
     /// such mappings (`begin_uncached_writes`).
     async fn write_back_mappings(&self, at: u64, len: u64) {
         if self.read_only && self.snapshot.is_none() {
-            self.volume.flush_pages(self.id, at, len).await;
+            self.volume.inodes.flush_pages(self.id, at, len).await;
         }
     }
 
@@ -329,10 +336,13 @@ impl ExportedFile {
 
     async fn zero(&self, at: u64, len: u64, allocate: bool) -> Result<()> {
         if !allocate {
-            return self.volume.fallocate(self.id, at, len, Fallocate::PunchHole).await;
+            return self.volume.data.fallocate(self.id, at, len, Fallocate::PunchHole).await;
         }
-        self.volume.fallocate(self.id, at, len, Fallocate::ZeroRange { keep_size: true }).await?;
-        self.volume.fallocate(self.id, at, len, Fallocate::Allocate { keep_size: true }).await
+        self.volume
+            .data
+            .fallocate(self.id, at, len, Fallocate::ZeroRange { keep_size: true })
+            .await?;
+        self.volume.data.fallocate(self.id, at, len, Fallocate::Allocate { keep_size: true }).await
     }
 
     /// The allocation status of at most `len` bytes from `at`, in one to about `count_max` runs.
@@ -340,13 +350,13 @@ impl ExportedFile {
         let end = at + len;
         let mut extents = StatusRuns { at, list: Vec::new() };
         if let Some(found) = &self.snapshot {
-            let moment = Moment { disk: self.id, snapshot: Some(&found.name) };
+            let moment = DiskVersion { disk: self.id, snapshot: Some(&found.name) };
             let (mut next, wanted) = (at, [found.origin]);
             while extents.at < end && extents.list.len() < count_max {
-                let page = self.volume.map(moment, next).await?;
+                let page = self.volume.disks.map(moment, next).await?;
                 ensure_origins(&page.origins, &wanted, &self.name)?;
                 for run in page.runs {
-                    let has_data = run.said.is_some_and(|said| said.place.is_some());
+                    let has_data = run.source.is_some_and(|said| said.offset.is_some());
                     extents.extend_to((run.at + run.len).min(end), has_data);
                 }
                 next = page.next.unwrap_or(end);
@@ -378,13 +388,13 @@ impl ExportedFile {
     pub async fn changes(&self, at: u64, len: u64, count_max: usize) -> Result<Vec<StatusRun>> {
         let since = self.since.as_ref().ok_or(Kind::Invalid)?;
         let name = self.snapshot.as_ref().map(|found| found.name.as_slice());
-        let moment = Moment { disk: self.id, snapshot: name };
+        let moment = DiskVersion { disk: self.id, snapshot: name };
         let wanted: Vec<_> =
             self.snapshot.iter().chain(&self.since).map(|found| found.origin).collect();
         let (end, mut next) = (at + len, at);
         let mut extents = StatusRuns { at, list: Vec::new() };
         while extents.at < end && extents.list.len() < count_max {
-            let page = self.volume.changes((self.id, &since.name), moment, next).await?;
+            let page = self.volume.disks.changes((self.id, &since.name), moment, next).await?;
             ensure_origins(&page.origins, &wanted, &String::from_utf8_lossy(&since.name))?;
             for run in page.runs {
                 extents.extend_to(run.at.min(end), false);
@@ -398,7 +408,7 @@ impl ExportedFile {
 
     /// `None` if the rest of the file has no match.
     async fn seek(&self, range: (u64, u64), what: Seek) -> Result<Option<u64>> {
-        match self.volume.seek_before(self.id, range, what).await {
+        match self.volume.data.seek_before(self.id, range, what).await {
             Err(e) if e.kind == Kind::NotFound => Ok(None),
             found => found.map(Some),
         }
@@ -414,13 +424,13 @@ impl Drop for ExportedFile {
         self.close_redo_log();
         if let Some(export) = self.locked.get() {
             // The export failed to start, or ended with requests in flight.
-            self.volume.unlock_image_soon(self.id, export);
+            self.volume.file_locks.spawn_unlock_image(self.id, export);
         }
         if self.snapshot.is_none() {
             if !self.read_only {
-                self.volume.end_uncached_writes(self.id);
+                self.volume.inodes.end_uncached_writes(self.id);
             }
-            self.volume.close(self.id, access(self.read_only));
+            self.volume.files.close(self.id, access(self.read_only));
         }
     }
 }
@@ -448,7 +458,7 @@ async fn find_snapshot(
     disk: FileId,
     name: &[u8],
 ) -> Result<Option<SnapshotStatus>> {
-    let all = volume.snapshots(disk).await?;
+    let all = volume.disks.snapshots(disk).await?;
     Ok(all.into_iter().find(|found| found.name == name))
 }
 

@@ -56,7 +56,7 @@ impl HeldFiles {
 
     /// Refuses a VM whose file was restored. The refusal persists when the file changes again.
     async fn refuse_if_restored(&self, vm: &WaitingVm) -> bool {
-        let is_older = match self.volume.getattr(vm.file).await {
+        let is_older = match self.volume.files.getattr(vm.file).await {
             Ok(attr) => is_restored(&attr, vm.durable_ctime),
             // The file was created after the restored state, or deleted by another host. A new file
             // may get the same ID.
@@ -81,7 +81,7 @@ impl HeldFiles {
         let using = ImageUse { export, pid: std::process::id(), writes: true, shared: false };
         let locked = Locked { export, vm: Rc::clone(&vm) };
         self.files.borrow_mut().insert(file, locked);
-        match self.volume.lock_image(file, &using).await {
+        match self.volume.file_locks.lock_image(file, &using).await {
             Ok(others) if others.is_empty() => {
                 tracing::info!(
                     event = "export",
@@ -120,7 +120,7 @@ impl HeldFiles {
     pub async fn release(&self, file: FileId) {
         let locked = self.files.borrow_mut().remove(&file);
         if let Some(Locked { export, .. }) = locked {
-            self.volume.unlock_image(file, export).await;
+            self.volume.file_locks.unlock_image(file, export).await;
         }
     }
 }

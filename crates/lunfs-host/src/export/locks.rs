@@ -17,7 +17,7 @@ const NAMED_MAX: usize = 4;
 pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()> {
     let began = Instant::now();
     loop {
-        let others = volume.lock_image(file, using).await?;
+        let others = volume.file_locks.lock_image(file, using).await?;
         if others.is_empty() {
             return Ok(());
         }

@@ -32,6 +32,6 @@ mod sockets;
 mod vhost_user_blk;
 
 pub(crate) use locks::holders;
-pub(crate) use raw::{IS_RAW, ensure_raw, must_be_disk};
+pub(crate) use raw::{IS_RAW, ensure_convertible, ensure_raw};
 pub use registry::Protocol;
-pub(crate) use registry::{Exports, Order, Wanted};
+pub(crate) use registry::{ExportOptions, ExportSelector, Exports};

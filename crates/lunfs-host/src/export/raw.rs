@@ -11,14 +11,14 @@
 use lunfs_core::{Error, FileId, Kind, Result, Volume, XattrMode};
 
 use super::file::ExportedFile;
-use crate::image_format::{HEAD, foreign_format, format_by_end, image_format, may_pass_for_image};
+use crate::image_format::{HEAD, foreign_format, format_by_end, image_format, may_probe_as_image};
 
 /// Set on a raw file whose client wrote data that resembles an image header or footer.
 pub(crate) const IS_RAW: &[u8] = b"trusted.lunfs-raw";
 
 /// Refuses a file in an image format other than raw.
 pub async fn ensure_raw(volume: &Volume, file: FileId) -> Result<()> {
-    if volume.getattr(file).await?.is_disk {
+    if volume.files.getattr(file).await?.is_disk {
         return Ok(());
     }
     let (head, tail) = first_and_last_sector(volume, file).await?;
@@ -30,7 +30,7 @@ pub async fn ensure_raw(volume: &Volume, file: FileId) -> Result<()> {
 
 /// The check before a file is converted to a disk. No existing export depends on it, so it is
 /// stricter and refuses archives too.
-pub async fn must_be_disk(volume: &Volume, file: FileId) -> Result<()> {
+pub async fn ensure_convertible(volume: &Volume, file: FileId) -> Result<()> {
     let (head, tail) = first_and_last_sector(volume, file).await?;
     match foreign_format(&head, &tail) {
         Some(format) => ensure_flagged_raw(volume, file, format).await,
@@ -40,14 +40,14 @@ pub async fn must_be_disk(volume: &Volume, file: FileId) -> Result<()> {
 
 /// The first and the last sector.
 async fn first_and_last_sector(volume: &Volume, file: FileId) -> Result<(Vec<u8>, Vec<u8>)> {
-    let end = volume.getattr(file).await?.size;
-    let head = volume.read(file, 0, HEAD).await?;
-    Ok((head, volume.read(file, end.saturating_sub(HEAD as u64), HEAD).await?))
+    let end = volume.files.getattr(file).await?.size;
+    let head = volume.data.read(file, 0, HEAD).await?;
+    Ok((head, volume.data.read(file, end.saturating_sub(HEAD as u64), HEAD).await?))
 }
 
 /// A file that resembles another format is raw only if a client wrote those bytes.
 async fn ensure_flagged_raw(volume: &Volume, file: FileId, format: &str) -> Result<()> {
-    match volume.get_xattr(file, IS_RAW).await {
+    match volume.files.get_xattr(file, IS_RAW).await {
         Err(e) if e.kind == Kind::NoAttribute => {
             let why = format!(
                 "it is {format}, and a guest would see the bytes of the file, not the disk in \
@@ -76,11 +76,11 @@ impl ExportedFile {
         let head = self.sector_after(0, at, bytes).await?;
         let tail = self.end.get().saturating_sub(HEAD as u64);
         let tail = self.sector_after(tail, at, bytes).await?;
-        if may_pass_for_image(&head) || format_by_end(&tail).is_some() {
+        if may_probe_as_image(&head) || format_by_end(&tail).is_some() {
             // Durable before the write. In the opposite order, a crash between the two would leave
             // a raw file that is indistinguishable from an image.
-            self.volume.set_xattr(self.id, IS_RAW, b"1", XattrMode::Any).await?;
-            self.volume.fsync(self.id).await?;
+            self.volume.files.set_xattr(self.id, IS_RAW, b"1", XattrMode::Any).await?;
+            self.volume.data.fsync(self.id).await?;
             self.is_probed.set(false);
         }
         Ok(())
@@ -88,7 +88,7 @@ impl ExportedFile {
 
     /// The sector at `start` as it will be once `bytes` are written at `at`.
     async fn sector_after(&self, start: u64, at: u64, bytes: &[u8]) -> Result<Vec<u8>> {
-        let mut sector = self.volume.read(self.id, start, HEAD).await?;
+        let mut sector = self.volume.data.read(self.id, start, HEAD).await?;
         sector.resize(HEAD, 0);
         for (offset, byte) in (start..).zip(&mut sector) {
             let written = offset.checked_sub(at).and_then(|i| bytes.get(usize::try_from(i).ok()?));

@@ -40,8 +40,8 @@ use super::redo_log::{Client, LogPaths, RedoLog, had_another_file, sweep};
 use super::serials::{Serials, legacy_serial};
 use super::sockets::{REMOVE_MAX, bind, remove, remove_now, wait_for_first_byte};
 use super::{ensure_raw, locks, nbd, vhost_user_blk};
-use crate::disk::Source;
 use crate::error::{HostError, Result};
+use crate::lun::Source;
 use crate::socket::{Owner, Socket};
 use crate::text::encode;
 
@@ -88,7 +88,7 @@ impl Protocol {
 }
 
 /// The parameters of a new export.
-pub(crate) struct Order {
+pub(crate) struct ExportOptions {
     pub protocol: Protocol,
     /// The file's path relative to the mount point.
     pub path: String,
@@ -108,7 +108,7 @@ pub(crate) struct Order {
 }
 
 /// Selects exports.
-pub(crate) enum Wanted {
+pub(crate) enum ExportSelector {
     /// The export at this socket.
     Socket(PathBuf),
     /// All exports of a file, by its path at export time or by its current ID.
@@ -124,7 +124,7 @@ pub(crate) struct Exports {
     log_paths: LogPaths,
     redo_log: RefCell<BTreeMap<FileId, Rc<RedoLog>>>,
     pub serials: Serials,
-    pub kept: Rc<HeldFiles>,
+    pub held: Rc<HeldFiles>,
     /// The most recently allocated export number.
     last_number: Cell<u64>,
     /// Ended exports that may still have requests in flight.
@@ -162,7 +162,7 @@ impl Exports {
             list: RefCell::default(),
             redo_log: RefCell::default(),
             serials: Serials::new(volume),
-            kept: HeldFiles::new(volume),
+            held: HeldFiles::new(volume),
             last_number: Cell::new(0),
             ended: RefCell::default(),
             is_closed: Cell::new(false),
@@ -170,7 +170,7 @@ impl Exports {
     }
 
     /// Exports a file and returns its entry in `list`.
-    pub async fn start(&self, id: FileId, options: Order) -> Result<Value> {
+    pub async fn start(&self, id: FileId, options: ExportOptions) -> Result<Value> {
         let queues = vhost_user_blk::queues(&options)?;
         self.ensure_drained(id)?;
         let cannot = |e| HostError::new(format!("cannot export it: {e}"));
@@ -186,7 +186,7 @@ impl Exports {
         let socket = match bind(options.socket, options.owner).await {
             Ok(socket) => socket,
             Err(e) => {
-                self.volume.unlock_image(id, number).await;
+                self.volume.file_locks.unlock_image(id, number).await;
                 return Err(e);
             }
         };
@@ -215,7 +215,7 @@ impl Exports {
         tracing::info!(event = "export", "{} is exported", export.label());
         self.list.borrow_mut().push(Rc::clone(&export));
         let mut entry = self.describe(&export);
-        if let Err(e) = self.volume.is_used_elsewhere(id).await {
+        if let Err(e) = self.volume.disks.ensure_no_other_user(id).await {
             entry["not_yet"] = e.what.into();
         }
         task::spawn_local(accept(export, file));
@@ -235,13 +235,13 @@ impl Exports {
     }
 
     /// Locks the files of VMs whose daemon died. Runs before the mount serves requests.
-    pub async fn keep_for_machines(&self) {
+    pub async fn hold_for_waiting_vms(&self) {
         // A LUN that is opened read-only is a copy, for which no VM waits.
         if fcntl_getfl(&self.lun).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
             return;
         }
         self.log_paths.rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
-        self.kept.lock_all(&self.log_paths, || self.next_number()).await;
+        self.held.lock_all(&self.log_paths, || self.next_number()).await;
     }
 
     /// Allocates an export number.
@@ -275,7 +275,7 @@ impl Exports {
         )))
     }
 
-    async fn open(&self, id: FileId, options: &Order) -> lunfs_core::Result<ExportedFile> {
+    async fn open(&self, id: FileId, options: &ExportOptions) -> lunfs_core::Result<ExportedFile> {
         let mut file = match &options.snapshot {
             Some(snapshot) => ExportedFile::open_snapshot(&self.volume, id, snapshot).await?,
             None => {
@@ -288,11 +288,11 @@ impl Exports {
         if !file.read_only {
             // The clients' credentials are unknown, so assume no privileges.
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
-            self.volume.clear_privileges(id, client).await?;
+            self.volume.files.clear_privileges(id, client).await?;
         }
         if options.snapshot.is_none() && !options.raw {
             ensure_raw(&self.volume, id).await?;
-            let is_disk = self.volume.getattr(id).await?.is_disk;
+            let is_disk = self.volume.files.getattr(id).await?.is_disk;
             file.is_probed.set(!file.read_only && !is_disk);
         }
         file.serial = self.serials.of_export(&file).await?;
@@ -319,7 +319,7 @@ impl Exports {
     }
 
     /// Discards the redo logs after a clean unmount, when everything is durable.
-    pub fn forget(&self) {
+    pub fn discard_redo_logs(&self) {
         self.redo_log.take().into_values().for_each(|log| log.forget());
     }
 
@@ -345,7 +345,7 @@ impl Exports {
     }
 
     /// Ends exports, and with `force` also those that have clients; returns how many.
-    pub async fn end(&self, selector: &Wanted, force: bool) -> Result<usize> {
+    pub async fn end(&self, selector: &ExportSelector, force: bool) -> Result<usize> {
         if !force {
             let leaving = async {
                 for export in self.matching(selector) {
@@ -377,12 +377,12 @@ impl Exports {
                 )));
             }
             // Unlock before returning, so that the next open succeeds.
-            self.volume.unlock_image(export.id, export.number).await;
+            self.volume.file_locks.unlock_image(export.id, export.number).await;
         }
         Ok(matching.len())
     }
 
-    fn matching(&self, selector: &Wanted) -> Vec<Rc<Export>> {
+    fn matching(&self, selector: &ExportSelector) -> Vec<Rc<Export>> {
         self.list.borrow().iter().filter(|export| export.matches(selector)).cloned().collect()
     }
 
@@ -425,10 +425,10 @@ impl Drop for Exports {
 }
 
 impl Export {
-    fn matches(&self, selector: &Wanted) -> bool {
+    fn matches(&self, selector: &ExportSelector) -> bool {
         match selector {
-            Wanted::Socket(path) => self.socket.name.path() == path,
-            Wanted::File(path, id) => self.path == *path || *id == Some(self.id),
+            ExportSelector::Socket(path) => self.socket.name.path() == path,
+            ExportSelector::File(path, id) => self.path == *path || *id == Some(self.id),
         }
     }
 

@@ -56,7 +56,7 @@ impl Serials {
             return self.of_snapshot(file.id, snapshot).await;
         }
         if !file.read_only
-            && let Err(e) = self.keep(file.id).await
+            && let Err(e) = self.persist(file.id).await
         {
             // A full volume must not prevent the export.
             tracing::warn!(event = "export", "`resignature` may change the serial of a file: {e}");
@@ -73,20 +73,20 @@ impl Serials {
     }
 
     /// Assigns this serial, or a random one. Durable on return.
-    pub async fn give(&self, file: FileId, serial: Option<&str>) -> Result<String> {
+    pub async fn assign(&self, file: FileId, serial: Option<&str>) -> Result<String> {
         let serial = match serial {
             Some(serial) => checked(serial)?.to_owned(),
             None => format_serial(u64::from_le_bytes(random_bytes())),
         };
-        self.volume.set_xattr(file, SERIAL_XATTR, serial.as_bytes(), XattrMode::Any).await?;
-        self.volume.fsync(file).await?;
+        self.volume.files.set_xattr(file, SERIAL_XATTR, serial.as_bytes(), XattrMode::Any).await?;
+        self.volume.data.fsync(file).await?;
         Ok(serial)
     }
 
     /// Assigns a random serial to a new disk. After a crash before this, or a failure, which is
     /// logged, the disk has the serial of version 3d66919.
-    pub async fn give_new(&self, disk: FileId) {
-        if let Err(e) = self.give(disk, None).await {
+    pub async fn assign_new(&self, disk: FileId) {
+        if let Err(e) = self.assign(disk, None).await {
             tracing::warn!(
                 event = "disk",
                 "disks of other volumes may have the serial of a new disk: {e}"
@@ -96,16 +96,16 @@ impl Serials {
 
     /// Stores a plain file's current serial, because conversion to a disk changes its address and
     /// `resignature` changes the volume's identity.
-    pub async fn keep(&self, file: FileId) -> Result<()> {
-        if self.stored(file).await?.is_none() && !self.volume.getattr(file).await?.is_disk {
+    pub async fn persist(&self, file: FileId) -> Result<()> {
+        if self.stored(file).await?.is_none() && !self.volume.files.getattr(file).await?.is_disk {
             let serial = self.of(file).await?;
-            self.give(file, Some(&serial)).await?;
+            self.assign(file, Some(&serial)).await?;
         }
         Ok(())
     }
 
     async fn stored(&self, file: FileId) -> Result<Option<String>> {
-        match self.volume.get_xattr(file, SERIAL_XATTR).await {
+        match self.volume.files.get_xattr(file, SERIAL_XATTR).await {
             Err(e) if e.kind == Kind::NoAttribute => Ok(None),
             // The attribute may have been set to anything with `setxattr`.
             stored => Ok(std::str::from_utf8(&stored?)
@@ -119,7 +119,7 @@ impl Serials {
     /// have made any disk without it, and exported any file of a volume that it formatted.
     async fn has_legacy_serial(&self, file: FileId) -> Result<bool> {
         let is_legacy_volume = self.volume.superblock().compat & COMPAT_SERIALS == 0;
-        Ok(is_legacy_volume || self.volume.getattr(file).await?.is_disk)
+        Ok(is_legacy_volume || self.volume.files.getattr(file).await?.is_disk)
     }
 
     fn hash(&self, file: FileId) -> u64 {

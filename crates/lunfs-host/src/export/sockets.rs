@@ -14,7 +14,7 @@ use super::registry::Protocol;
 use crate::error::{HostError, Result};
 use crate::fuse::FILE_SYSTEM;
 use crate::mount_table::mount_of;
-use crate::socket::{Bound, Name, Owner, Socket};
+use crate::socket::{Bound, Owner, Socket, SocketName};
 
 /// Timeouts for creating and unlinking a socket.
 const BIND_MAX: Duration = Duration::from_secs(5);
@@ -24,7 +24,7 @@ pub const REMOVE_MAX: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Unlinks sockets on a separate thread, for the same reason as `bind`.
-pub async fn remove(names: Vec<Name>) {
+pub async fn remove(names: Vec<SocketName>) {
     let removing = task::spawn_blocking(move || remove_now(names));
     if tokio::time::timeout(REMOVE_MAX, removing).await.is_err() {
         tracing::warn!(event = "export", "cannot remove a socket: its file system hangs");
@@ -32,7 +32,7 @@ pub async fn remove(names: Vec<Name>) {
 }
 
 /// Unlinks sockets on the calling thread.
-pub fn remove_now(names: Vec<Name>) {
+pub fn remove_now(names: Vec<SocketName>) {
     for name in names {
         if let Err(e) = name.remove() {
             tracing::warn!(event = "export", "cannot remove {}: {e}", name.path().display());
@@ -45,7 +45,7 @@ pub async fn bind(path: PathBuf, owner: Owner) -> Result<Socket> {
     let label = path.display().to_string();
     let failed = |e| bind_error(&label, e);
     ensure_not_on_lunfs(&path)?;
-    let binding = task::spawn_blocking(move || Bound::chosen(&path, owner));
+    let binding = task::spawn_blocking(move || Bound::at_user_path(&path, owner));
     let bound = tokio::time::timeout(BIND_MAX, binding).await.map_err(io::Error::from);
     let bound = bound.and_then(|bound| bound.map_err(io::Error::other)?);
     bound.and_then(Bound::listen).map_err(failed)

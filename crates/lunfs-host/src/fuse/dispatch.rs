@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use lunfs_core::{FileKind, New, RenameMode, Writer};
+use lunfs_core::{FileKind, NewFile, RenameMode, Writer};
 use lunfs_format::Timestamp;
 use rustix::io::Errno;
 
@@ -109,11 +109,11 @@ impl Context<'_> {
                 return created.map(|(entry, opened)| encode::created(&entry, opened));
             }
             Operation::Symlink { name, target } => {
-                let new = New { target, ..self.new_file(FileKind::Symlink, 0o777, 0) };
+                let new = NewFile { target, ..self.new_file(FileKind::Symlink, 0o777, 0) };
                 server.create_node(node, name, new).await
             }
             Operation::Mknod { name, kind, mode, umask, rdev } => {
-                let new = New { rdev: rdev.into(), ..self.new_file(kind, mode, umask) };
+                let new = NewFile { rdev: rdev.into(), ..self.new_file(kind, mode, umask) };
                 server.create_node(node, name, new).await
             }
             Operation::Mkdir { name, mode, umask } => {
@@ -174,9 +174,9 @@ impl Context<'_> {
         Writer { keeps_set_ids: uid == 0, gid }
     }
 
-    fn new_file(&self, kind: FileKind, mode: u32, umask: u32) -> New {
+    fn new_file(&self, kind: FileKind, mode: u32, umask: u32) -> NewFile {
         let (uid, gid) = self.owner;
-        New { kind, mode, umask, uid, gid, rdev: 0, target: Vec::new() }
+        NewFile { kind, mode, umask, uid, gid, rdev: 0, target: Vec::new() }
     }
 }
 

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{Either, select};
-use lunfs_core::{RangeRequest, Turn};
+use lunfs_core::{LockWaiter, RangeRequest};
 use lunfs_format::RangeMode;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ use super::translate::OrErrno;
 
 /// A lock request that a signal may cancel.
 pub struct PendingLock {
-    waiter: Rc<Turn>,
+    waiter: Rc<LockWaiter>,
     cancel: oneshot::Sender<()>,
 }
 
@@ -43,15 +43,15 @@ impl Server {
         let request = range_request(&lock);
         let empty = |()| Vec::new();
         if lock.mode.is_none() {
-            let done = self.volume.unlock_range(file, &request).await.or_errno();
+            let done = self.volume.file_locks.unlock_range(file, &request).await.or_errno();
             return reply.send(done.map(empty));
         }
-        let waiter = Turn::new(waits);
+        let waiter = LockWaiter::new(waits);
         let (cancel, cancelled) = oneshot::channel();
         self.pending_locks
             .borrow_mut()
             .insert(unique, PendingLock { waiter: Rc::clone(&waiter), cancel });
-        let mut locking = pin!(self.volume.lock_range(file, &request, &waiter));
+        let mut locking = pin!(self.volume.file_locks.lock_range(file, &request, &waiter));
         match select(&mut locking, cancelled).await {
             Either::Left((done, _)) => {
                 self.pending_locks.borrow_mut().remove(&unique);
@@ -69,7 +69,7 @@ impl Server {
     pub fn interrupt(&self, unique: u64) {
         self.interrupts.notify(unique);
         let mut pending_locks = self.pending_locks.borrow_mut();
-        if pending_locks.get(&unique).is_some_and(|pending_locks| pending_locks.waiter.give_up())
+        if pending_locks.get(&unique).is_some_and(|pending_locks| pending_locks.waiter.cancel())
             && let Some(pending_locks) = pending_locks.remove(&unique)
         {
             // The request may be completing concurrently.
@@ -80,7 +80,8 @@ impl Server {
     /// Finds a lock that conflicts with `lock`.
     pub async fn find_lock(&self, lock: Lock) -> FuseResult<Option<LockConflict>> {
         let file = self.file_of(0, Some(lock.handle))?;
-        let found = self.volume.find_range_lock(file, &range_request(&lock)).await.or_errno()?;
+        let found =
+            self.volume.file_locks.find_range_lock(file, &range_request(&lock)).await.or_errno()?;
         let is_local = |host| host == self.volume.me();
         Ok(found.map(|found| LockConflict {
             first: found.first,

@@ -172,7 +172,7 @@ impl OpenFiles {
     pub fn new(volume: Rc<Volume>, notifier: Notifier) -> Rc<OpenFiles> {
         let files = Rc::new(OpenFiles { volume, notifier, files: RefCell::default() });
         let cache: Rc<dyn PageCache> = Rc::clone(&files) as Rc<dyn PageCache>;
-        files.volume.set_page_cache(Rc::downgrade(&cache));
+        files.volume.inodes.set_page_cache(Rc::downgrade(&cache));
         files
     }
 
@@ -183,7 +183,7 @@ impl OpenFiles {
     /// Registers a handle of a file that is already open in the volume.
     pub fn open(&self, file: FileId, node: u64, context: OpenContext) -> HandleMode {
         let new =
-            || Rc::new(OpenFile::new(node, context.size, self.volume.changes_elsewhere(file)));
+            || Rc::new(OpenFile::new(node, context.size, self.volume.inodes.remote_changes(file)));
         let mut files = self.files.borrow_mut();
         let open = files.entry(file).or_insert_with(new);
         let mode = IoMode::of(&context, open.parallel.get() > 0);
@@ -220,7 +220,7 @@ impl OpenFiles {
     pub async fn revalidate(&self, file: FileId, size: u64) {
         let Some(open) = self.get(file) else { return };
         open.wait_for_extending_writes(size).await;
-        let changes = self.volume.changes_elsewhere(file);
+        let changes = self.volume.inodes.remote_changes(file);
         let has_stale = || open.has_failed.get() || open.pages.borrow().has_stale(changes);
         if has_stale() && open.mappable.get() == 0 && size < open.size.get() {
             // The kernel drops all pages itself when a file shrinks. An invalidation now would make
@@ -245,7 +245,7 @@ impl OpenFiles {
         if !open.may_be_shorter_to_kernel(size) {
             return;
         }
-        let size = || async { self.volume.getattr(file).await.map_or(0, |attr| attr.size) };
+        let size = || async { self.volume.files.getattr(file).await.map_or(0, |attr| attr.size) };
         let raised = {
             // A concurrent truncate would leave the kernel with the old size.
             let _resizing = open.resizing.lock().await;
@@ -291,19 +291,19 @@ impl OpenFiles {
     /// Reads bytes for the page cache.
     pub async fn fill(&self, file: FileId, at: u64, len: u32) -> Result<Vec<u8>> {
         let Some(open) = self.get(file) else {
-            return self.volume.read(file, at, len as usize).await;
+            return self.volume.data.read(file, at, len as usize).await;
         };
         let bytes = pages_of(at, len.into());
         let _fill = open.in_flight.fill(bytes.clone()).await;
         for tries in 1.. {
-            let before = self.volume.changes_elsewhere(file);
+            let before = self.volume.inodes.remote_changes(file);
             let started = open.pages.borrow().last_event();
             // A page that may be dirtied must not go stale, so it is read under the lock.
             let read = match open.mappable.get() {
-                0 => self.volume.read(file, at, len as usize).await?,
-                _ => self.volume.read_to_keep(file, at, len as usize).await?,
+                0 => self.volume.data.read(file, at, len as usize).await?,
+                _ => self.volume.data.read_for_cache(file, at, len as usize).await?,
             };
-            let is_same = self.volume.changes_elsewhere(file) == before;
+            let is_same = self.volume.inodes.remote_changes(file) == before;
             if is_same || before == STALE || tries == READS_MAX {
                 let changes = if is_same { before } else { STALE };
                 open.pages.borrow_mut().add(bytes, changes, started);
@@ -371,7 +371,7 @@ impl OpenFiles {
         let guard = open.in_flight.write(WritePath::Cached, at..at.saturating_add(len)).await;
         let written = write.await;
         if written == Ok(at) {
-            let changes = self.volume.changes_elsewhere(file);
+            let changes = self.volume.inodes.remote_changes(file);
             open.pages.borrow_mut().add(pages_in(at, len), changes, started);
             open.written_until(at.saturating_add(len));
             drop(guard);
@@ -412,7 +412,7 @@ impl OpenFiles {
         open.note_end(&self.notifier, bytes.end);
         let parts = open.pages.borrow().to_write(&bytes);
         // The kernel may not know yet that another host has truncated the file.
-        let size = self.volume.getattr(file).await.map_or(u64::MAX, |attr| attr.size);
+        let size = self.volume.files.getattr(file).await.map_or(u64::MAX, |attr| attr.size);
         let mut outcome = Ok(());
         for (mut part, changes) in parts.into_iter().rev() {
             part.end = part.end.min(size);
@@ -422,7 +422,8 @@ impl OpenFiles {
             let [from, to] = [part.start, part.end].map(|end| (end - at) as usize);
             data.truncate(to);
             let part_data = data.split_off(from);
-            let written = self.volume.write_back_cached(file, part.start, part_data, changes).await;
+            let written =
+                self.volume.data.write_back_cached(file, part.start, part_data, changes).await;
             if written.as_ref().is_err_and(|error| error.kind == Kind::Stale) {
                 tracing::error!(
                     event = "late_write_back",
@@ -460,7 +461,7 @@ impl PageCache for OpenFiles {
         })
     }
 
-    fn take_back(&self, file: FileId) -> Boxed<'_, Box<dyn Any>> {
+    fn evict(&self, file: FileId) -> Boxed<'_, Box<dyn Any>> {
         Box::pin(async move {
             let no_gate = || Box::new(()) as Box<dyn Any>;
             let Some(open) = self.get(file) else { return no_gate() };

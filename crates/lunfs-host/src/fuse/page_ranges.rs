@@ -22,7 +22,7 @@ pub const STALE: u64 = lunfs_core::CHANGING;
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Filled {
     bytes: Range<u64>,
-    /// `Volume::changes_elsewhere` when the bytes were read or written.
+    /// `Inodes::remote_changes` when the bytes were read or written.
     changes: u64,
     /// The kernel may still have the pages.
     is_cached: bool,

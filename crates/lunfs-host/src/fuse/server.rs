@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::env::{Clock, Instant};
-use lunfs_core::range_lock::Gone;
+use lunfs_core::range_lock::ClosedOwner;
 use lunfs_core::{
-    Access, Attr, CHANGING, DirEntry, Fallocate, FileId, FileKind, Kind, New, RenameMode, Seek,
+    Access, Attr, CHANGING, DirEntry, Fallocate, FileId, FileKind, Kind, NewFile, RenameMode, Seek,
     SetAttr, Sharing, Space, Volume, Writer,
 };
 use lunfs_format::BlockNo;
@@ -91,7 +91,7 @@ impl Server {
         let node = nodes.number(attr.id);
         nodes.note_size(node, |_| attr.size);
         nodes.note_disk(node, attr.is_disk);
-        Entry { node, generation: self.volume.handle_seal(attr.id), attr }
+        Entry { node, generation: self.volume.files.handle_generation(attr.id), attr }
     }
 
     // ---- names -------------------------------------------------------------------------------
@@ -102,9 +102,9 @@ impl Server {
             b"." => self.attr_by_node(dir).await?,
             b".." => {
                 let parent = self.attr_by_node(dir).await?.parent;
-                self.volume.getattr(parent).await.or_errno()?
+                self.volume.files.getattr(parent).await.or_errno()?
             }
-            name => self.volume.lookup(self.file(dir)?, name).await.or_errno()?,
+            name => self.volume.dirs.lookup(self.file(dir)?, name).await.or_errno()?,
         };
         self.open_files.prepare_size_report(attr.id, attr.size).await;
         Ok(self.entry(attr))
@@ -114,12 +114,12 @@ impl Server {
     /// The kernel compares the generation in the reply with that of the file handle.
     async fn attr_by_node(&self, node: u64) -> FuseResult<Attr> {
         if let Ok(file) = self.file(node) {
-            match self.volume.getattr(file).await {
+            match self.volume.files.getattr(file).await {
                 Err(error) if error.kind == Kind::Stale => {}
                 attr => return attr.or_errno(),
             }
         }
-        self.volume.file_at(BlockNo(node)).await.or_errno()
+        self.volume.files.file_at(BlockNo(node)).await.or_errno()
     }
 
     pub fn forget(&self, node: u64, lookups: u64) {
@@ -127,9 +127,9 @@ impl Server {
     }
 
     /// Creates a file of any type.
-    pub async fn create_node(&self, dir: u64, name: Vec<u8>, new: New) -> FuseResult<Entry> {
+    pub async fn create_node(&self, dir: u64, name: Vec<u8>, new: NewFile) -> FuseResult<Entry> {
         let (dir, new) = self.inherit_group(dir, new).await?;
-        let attr = self.volume.create(dir, &name, new).await.or_errno()?;
+        let attr = self.volume.dirs.create(dir, &name, new).await.or_errno()?;
         Ok(self.entry(attr))
     }
 
@@ -137,20 +137,20 @@ impl Server {
     pub async fn create_tmpfile(
         &self,
         dir: u64,
-        new: New,
+        new: NewFile,
         flags: i32,
     ) -> FuseResult<(Entry, (u64, IoMode))> {
         let (dir, new) = self.inherit_group(dir, new).await?;
-        let attr = self.volume.create_unnamed(dir, new).await.or_errno()?;
+        let attr = self.volume.dirs.create_unnamed(dir, new).await.or_errno()?;
         let (file, entry) = (attr.id, self.entry(attr));
         let opened = self.opened((file, entry.node), Access::Write, flags, Sharing::Alone);
         Ok((entry, opened))
     }
 
     /// Inherits the group from a set-group-id directory.
-    async fn inherit_group(&self, dir: u64, mut new: New) -> FuseResult<(FileId, New)> {
+    async fn inherit_group(&self, dir: u64, mut new: NewFile) -> FuseResult<(FileId, NewFile)> {
         let dir = self.file(dir)?;
-        let parent = self.volume.getattr(dir).await.or_errno()?;
+        let parent = self.volume.files.getattr(dir).await.or_errno()?;
         new.mode &= MODE_BITS;
         if parent.mode & libc::S_ISGID != 0 {
             new.gid = parent.gid;
@@ -169,7 +169,7 @@ impl Server {
         &self,
         dir: u64,
         name: Vec<u8>,
-        new: New,
+        new: NewFile,
         (exclusive, flags): (bool, i32),
     ) -> FuseResult<(Entry, (u64, IoMode))> {
         let entry = self.create_node(dir, name, new).await.map_err(|error| match error {
@@ -182,17 +182,17 @@ impl Server {
 
     pub async fn link(&self, node: u64, dir: u64, name: Vec<u8>) -> FuseResult<Entry> {
         let (file, dir) = (self.file(node)?, self.file(dir)?);
-        let attr = self.volume.link(file, dir, &name).await.or_errno()?;
+        let attr = self.volume.dirs.link(file, dir, &name).await.or_errno()?;
         self.open_files.prepare_size_report(attr.id, attr.size).await;
         Ok(self.entry(attr))
     }
 
     pub async fn unlink(&self, dir: u64, name: Vec<u8>) -> FuseResult<()> {
-        self.volume.unlink(self.file(dir)?, &name).await.or_errno()
+        self.volume.dirs.unlink(self.file(dir)?, &name).await.or_errno()
     }
 
     pub async fn rmdir(&self, dir: u64, name: Vec<u8>) -> FuseResult<()> {
-        self.volume.rmdir(self.file(dir)?, &name).await.or_errno()
+        self.volume.dirs.rmdir(self.file(dir)?, &name).await.or_errno()
     }
 
     pub async fn rename(
@@ -202,18 +202,18 @@ impl Server {
         mode: RenameMode,
     ) -> FuseResult<()> {
         let (dir, to_dir) = (self.file(from.0)?, self.file(to.0)?);
-        self.volume.rename(dir, &from.1, to_dir, &to.1, mode).await.or_errno()
+        self.volume.dirs.rename(dir, &from.1, to_dir, &to.1, mode).await.or_errno()
     }
 
     pub async fn readlink(&self, node: u64) -> FuseResult<Vec<u8>> {
-        self.volume.readlink(self.file(node)?).await.or_errno()
+        self.volume.dirs.readlink(self.file(node)?).await.or_errno()
     }
 
     // ---- attributes --------------------------------------------------------------------------
 
     pub async fn getattr(&self, node: u64, handle: Option<u64>) -> FuseResult<Entry> {
         let file = self.file_of(node, handle)?;
-        let attr = self.volume.getattr(file).await.or_errno()?;
+        let attr = self.volume.files.getattr(file).await.or_errno()?;
         // The kernel passes a handle only before it reads from the page cache.
         if handle.is_some() {
             self.open_files.revalidate(file, attr.size).await;
@@ -239,16 +239,16 @@ impl Server {
             |truncate: ImplicitTruncate| Some(truncate.handle) == handle && was_reported;
         if truncate.filter(|truncate| boottime() < truncate.until).is_some_and(is_implicit) {
             // Pages cannot be dropped while the kernel waits for this (page_cache.rs).
-            return self.volume.getattr(file).await.or_errno().map(|attr| self.attr(attr));
+            return self.volume.files.getattr(file).await.or_errno().map(|attr| self.attr(attr));
         }
         let has_size = set.size.is_some();
         if has_size {
-            self.volume.clear_privileges(file, writer).await.or_errno()?;
+            self.volume.files.clear_privileges(file, writer).await.or_errno()?;
             // The kernel also sends a mode, but has not cleared every bit that must go.
-            let gid = self.volume.getattr(file).await.or_errno()?.gid;
-            set.mode = set.mode.map(|mode| writer.leaves(mode, gid));
+            let gid = self.volume.files.getattr(file).await.or_errno()?.gid;
+            set.mode = set.mode.map(|mode| writer.mode_after_write(mode, gid));
         }
-        let change = self.volume.setattr(file, set);
+        let change = self.volume.files.setattr(file, set);
         if has_size {
             let attr = self.open_files.resize(file, change).await.or_errno()?;
             return Ok(self.attr(attr));
@@ -265,7 +265,7 @@ impl Server {
         let file = self.file(node)?;
         let is_read = flags & libc::O_ACCMODE == libc::O_RDONLY;
         let access = if is_read { Access::Read } else { Access::Write };
-        let sharing = self.volume.open(file, access).await.or_errno()?;
+        let sharing = self.volume.files.open(file, access).await.or_errno()?;
         Ok(self.opened((file, node), access, flags, sharing))
     }
 
@@ -281,7 +281,7 @@ impl Server {
             flags,
             is_disk: self.nodes.borrow().is_disk(node),
             is_shared: sharing != Sharing::Alone,
-            is_exported: self.volume.changes_elsewhere(file) == CHANGING,
+            is_exported: self.volume.inodes.remote_changes(file) == CHANGING,
             size: self.nodes.borrow().size(node).unwrap_or(0),
         };
         let handle_mode = self.open_files.open(file, node, context);
@@ -291,7 +291,7 @@ impl Server {
 
     pub async fn open_directory(&self, node: u64) -> FuseResult<u64> {
         let (file, access) = (self.file(node)?, Access::Read);
-        self.volume.open(file, access).await.or_errno()?;
+        self.volume.files.open(file, access).await.or_errno()?;
         Ok(self.handles.borrow_mut().add(OpenHandle { file, access, handle_mode: None }))
     }
 
@@ -303,8 +303,8 @@ impl Server {
             if let Some(handle_mode) = handle_mode {
                 self.open_files.close(file, handle_mode);
             }
-            self.volume.close(file, access);
-            self.volume.leave_ranges(file, Gone::Handle(handle)).await;
+            self.volume.files.close(file, access);
+            self.volume.file_locks.unlock_on_close(file, ClosedOwner::Handle(handle)).await;
         }
     }
 
@@ -312,7 +312,7 @@ impl Server {
     pub async fn flush(&self, handle: u64, lock_owner: u64) -> FuseResult<()> {
         // This includes locks acquired through other handles.
         if let Ok(file) = self.file_of(0, Some(handle)) {
-            self.volume.leave_ranges(file, Gone::Process(lock_owner)).await;
+            self.volume.file_locks.unlock_on_close(file, ClosedOwner::Process(lock_owner)).await;
         }
         if self.volume.stopped().is_some() { Err(Errno::IO) } else { Ok(()) }
     }
@@ -329,7 +329,7 @@ impl Server {
             return self.open_files.fill(file, at, len).await.or_errno();
         }
         self.open_files.flush_for_direct_read(file, at, len.into()).await;
-        self.volume.read(file, at, len as usize).await.or_errno()
+        self.volume.data.read(file, at, len as usize).await.or_errno()
     }
 
     pub async fn write(
@@ -358,7 +358,7 @@ impl Server {
             (true, true) => self.open_files.append_direct(file, len.into(), write).await,
         };
         let written = match written {
-            Ok(_) if kind.durable => self.volume.fsync(file).await.or_errno(),
+            Ok(_) if kind.durable => self.volume.data.fsync(file).await.or_errno(),
             written => written.map(drop),
         };
         let end = at.saturating_add(len.into());
@@ -394,19 +394,19 @@ impl Server {
         kind: WriteKind,
     ) -> FuseResult<u64> {
         if let Some(writer) = kind.writer {
-            self.volume.clear_privileges(file, writer).await.or_errno()?;
+            self.volume.files.clear_privileges(file, writer).await.or_errno()?;
         }
         if kind.append {
-            at = self.volume.append(file, data).await.or_errno()?;
+            at = self.volume.data.append(file, data).await.or_errno()?;
         } else {
-            self.volume.write(file, at, data).await.or_errno()?;
+            self.volume.data.write(file, at, data).await.or_errno()?;
         }
         Ok(at)
     }
 
     pub async fn fsync(&self, handle: u64) -> FuseResult<()> {
         let file = self.file_of(0, Some(handle))?;
-        self.volume.fsync(file).await.or_errno()
+        self.volume.data.fsync(file).await.or_errno()
     }
 
     pub async fn fallocate(
@@ -417,8 +417,8 @@ impl Server {
         writer: Writer,
     ) -> FuseResult<()> {
         let file = self.file_of(0, Some(handle))?;
-        self.volume.clear_privileges(file, writer).await.or_errno()?;
-        let change = async { self.volume.fallocate(file, at, len, mode).await.or_errno() };
+        self.volume.files.clear_privileges(file, writer).await.or_errno()?;
+        let change = async { self.volume.data.fallocate(file, at, len, mode).await.or_errno() };
         match mode {
             Fallocate::Allocate { .. } => change.await?,
             Fallocate::PunchHole | Fallocate::ZeroRange { .. } => {
@@ -441,7 +441,7 @@ impl Server {
         let file = self.file_of(0, Some(handle))?;
         // The kernel passes negative offsets through.
         let at = at.cast_signed().try_into().map_err(|_| Errno::NXIO)?;
-        match self.volume.seek(file, at, whence).await {
+        match self.volume.data.seek(file, at, whence).await {
             // The offset is beyond EOF, or no data follows it.
             Err(error) if error.kind == Kind::NotFound => Err(Errno::NXIO),
             found => found.or_errno(),
@@ -460,14 +460,14 @@ impl Server {
     ) -> FuseResult<u32> {
         let source = self.file_of(0, Some(from.0))?;
         let target = self.file_of(0, Some(to.0))?;
-        let size = self.volume.getattr(source).await.or_errno()?.size;
+        let size = self.volume.files.getattr(source).await.or_errno()?.size;
         self.open_files.revalidate(source, size).await;
         self.open_files.flush_for_direct_read(source, from.1, len).await;
         if self.open_files.may_lose_stores(target, to.1, len) {
             // The kernel then copies through the page cache.
             return Err(Errno::XDEV);
         }
-        self.volume.clear_privileges(target, writer).await.or_errno()?;
+        self.volume.files.clear_privileges(target, writer).await.or_errno()?;
         let range = (to.1, len.min(size.saturating_sub(from.1)));
         let copying = self.copy_direct((source, from.1), (target, to.1), len);
         let copied = self.open_files.write_direct(target, range, copying).await?;
@@ -480,41 +480,41 @@ impl Server {
         (target, to): (FileId, u64),
         len: u64,
     ) -> FuseResult<u64> {
-        let size = self.volume.getattr(source).await.or_errno()?.size;
+        let size = self.volume.files.getattr(source).await.or_errno()?.size;
         let len = len.min(size.saturating_sub(from)).min(u64::from(u32::MAX / BLOCK * BLOCK));
         let (mut done, mut moved) = (0, 0);
         while done < len && moved < COPIED_MAX {
             let (at, to, rest) = (from + done, to + done, len - done);
-            let data = match self.volume.seek(source, at, Seek::Data).await {
+            let data = match self.volume.data.seek(source, at, Seek::Data).await {
                 Err(error) if error.kind == Kind::NotFound => at + rest,
                 found => found.or_errno()?,
             };
             let hole = rest.min(data - at);
             if hole > 0 {
-                let punch = self.volume.fallocate(target, to, hole, Fallocate::PunchHole);
+                let punch = self.volume.data.fallocate(target, to, hole, Fallocate::PunchHole);
                 punch.await.or_errno()?;
                 done += hole;
                 continue;
             }
             let chunk = (at, at + rest.min(COPY_CHUNK));
-            let end = match self.volume.seek_before(source, chunk, Seek::Hole).await {
+            let end = match self.volume.data.seek_before(source, chunk, Seek::Hole).await {
                 // The file was truncated concurrently.
                 Err(error) if error.kind == Kind::NotFound => break,
                 found => found.or_errno()?,
             };
             let chunk = rest.min(end - at).min(COPY_CHUNK);
-            let bytes = self.volume.read(source, at, chunk as usize).await.or_errno()?;
+            let bytes = self.volume.data.read(source, at, chunk as usize).await.or_errno()?;
             if bytes.is_empty() {
                 break;
             }
             let read = bytes.len() as u64;
-            self.volume.write(target, to, bytes).await.or_errno()?;
+            self.volume.data.write(target, to, bytes).await.or_errno()?;
             (done, moved) = (done + read, moved + read);
         }
         let end = to + done;
-        if done > 0 && self.volume.getattr(target).await.or_errno()?.size < end {
+        if done > 0 && self.volume.files.getattr(target).await.or_errno()?.size < end {
             // The copy ends in a hole. Setting the size could truncate another host's append.
-            self.volume.write(target, end - 1, vec![0]).await.or_errno()?;
+            self.volume.data.write(target, end - 1, vec![0]).await.or_errno()?;
         }
         self.note_change(target, end);
         Ok(done)
@@ -525,7 +525,7 @@ impl Server {
     /// The node ids of "." and "..".
     pub async fn dots(&self, handle: u64) -> FuseResult<(u64, u64)> {
         let dir = self.file_of(0, Some(handle))?;
-        let attr = self.volume.getattr(dir).await.or_errno()?;
+        let attr = self.volume.files.getattr(dir).await.or_errno()?;
         let nodes = self.nodes.borrow();
         Ok((nodes.number(dir), nodes.number(attr.parent)))
     }
@@ -535,18 +535,18 @@ impl Server {
         /// About as many as fit the kernel's usual buffer of one page.
         const BATCH: usize = 100;
         let dir = self.file_of(0, Some(handle))?;
-        let entries = self.volume.readdir(dir, after, BATCH).await.or_errno()?;
+        let entries = self.volume.dirs.readdir(dir, after, BATCH).await.or_errno()?;
         let nodes = self.nodes.borrow();
         Ok(entries.into_iter().map(|entry| (nodes.number(entry.id), entry)).collect())
     }
 
     pub async fn space(&self) -> FuseResult<Space> {
-        self.volume.space().await.or_errno()
+        self.volume.store.space().await.or_errno()
     }
 
     /// Runs an operation for an unprivileged user.
     pub async fn for_user<T>(&self, operation: impl Future<Output = T>) -> T {
-        self.volume.for_user(operation).await
+        self.volume.store.for_user(operation).await
     }
 
     /// The time of day, for `utimensat(UTIME_NOW)`.

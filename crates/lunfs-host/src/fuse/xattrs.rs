@@ -12,18 +12,18 @@ impl Server {
     pub async fn get_xattr(&self, node: u64, name: Vec<u8>, size: u32) -> FuseResult<Vec<u8>> {
         let file = self.file(node)?;
         let value = match acl_kind(&name) {
-            Some(kind) => self.volume.get_acl(file, kind).await,
+            Some(kind) => self.volume.files.get_acl(file, kind).await,
             // Lets a process identify a disk by descriptor, since its path may have been replaced.
-            None if name == IS_RAW && self.volume.getattr(file).await.or_errno()?.is_disk => {
+            None if name == IS_RAW && self.volume.files.getattr(file).await.or_errno()?.is_disk => {
                 Ok(b"1".to_vec())
             }
-            None => self.volume.get_xattr(file, &name).await,
+            None => self.volume.files.get_xattr(file, &name).await,
         };
         sized(value.or_errno()?, size)
     }
 
     pub async fn list_xattrs(&self, node: u64, size: u32) -> FuseResult<Vec<u8>> {
-        let names = self.volume.list_xattrs(self.file(node)?).await.or_errno()?;
+        let names = self.volume.files.list_xattrs(self.file(node)?).await.or_errno()?;
         // Hide internal attributes from `cp -a`: a copy is a new disk with its own history.
         let listed = names.into_iter().filter(|name| !name.starts_with(b"trusted.lunfs-"));
         let list = listed.flat_map(|name| name.into_iter().chain([0])).collect();
@@ -39,18 +39,19 @@ impl Server {
         keeps_set_gid: bool,
     ) -> FuseResult<()> {
         if let Some(kind) = acl_kind(&name) {
-            let set = self.volume.set_acl(self.file(node)?, kind, Some(&value), keeps_set_gid);
+            let set =
+                self.volume.files.set_acl(self.file(node)?, kind, Some(&value), keeps_set_gid);
             return set.await.or_errno();
         }
         ensure_valid_name(&name)?;
-        self.volume.set_xattr(self.file(node)?, &name, &value, mode).await.or_errno()
+        self.volume.files.set_xattr(self.file(node)?, &name, &value, mode).await.or_errno()
     }
 
     pub async fn remove_xattr(&self, node: u64, name: Vec<u8>) -> FuseResult<()> {
         if let Some(kind) = acl_kind(&name) {
-            return self.volume.set_acl(self.file(node)?, kind, None, true).await.or_errno();
+            return self.volume.files.set_acl(self.file(node)?, kind, None, true).await.or_errno();
         }
-        self.volume.remove_xattr(self.file(node)?, &name).await.or_errno()
+        self.volume.files.remove_xattr(self.file(node)?, &name).await.or_errno()
     }
 }
 

@@ -12,10 +12,10 @@ use std::time::Duration;
 use lunfs_core::env::Env;
 use lunfs_core::{FormatOptions, MountOptions, Volume, format_volume};
 use lunfs_format::{Sizes, Timing};
-use lunfs_host::control::{About, Request, call, find_mount};
-use lunfs_host::disk::{Access, Carrier, Source, UringLun};
+use lunfs_host::control::{MountConfig, Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
-use lunfs_host::{Ending, HostClock, HostRng, ImageFence, identity, random_bytes, serve_mount};
+use lunfs_host::lun::{Access, IoEngine, Source, UringLun};
+use lunfs_host::{HostClock, HostRng, ImageFence, MountExit, identity, random_bytes, serve_mount};
 use rustix::mount::MountFlags;
 use serde_json::Value;
 
@@ -90,7 +90,7 @@ pub fn open_env(image: &Path) -> (Env, lunfs_core::Identity, Arc<Source>) {
 /// One mount, served by a thread.
 pub struct Host {
     pub point: PathBuf,
-    pub thread: Option<JoinHandle<Ending>>,
+    pub thread: Option<JoinHandle<MountExit>>,
 }
 
 impl Host {
@@ -106,8 +106,15 @@ impl Host {
                 let source = image.display().to_string();
                 let (flags, labels) = (MountFlags::empty(), vec![]);
                 let fuse = FuseOptions { mountpoint, source: source.clone(), flags, labels };
-                let carrier = Carrier::IoUring;
-                let about = About { name, source, disk, carrier, fence, read_only: false };
+                let carrier = IoEngine::IoUring;
+                let about = MountConfig {
+                    name,
+                    source,
+                    lun: disk,
+                    engine: carrier,
+                    fence,
+                    read_only: false,
+                };
                 serve_mount(volume, &fuse, about, |_| ready.send(()).unwrap()).await.unwrap()
             })
         };
@@ -120,7 +127,7 @@ impl Host {
         self.point.join(name)
     }
 
-    pub fn unmount(mut self) -> Ending {
+    pub fn unmount(mut self) -> MountExit {
         let request = Request::Unmount { force: false, deadline_ms: 0 };
         send_request(&self.point, &request).unwrap();
         self.thread.take().expect("unmounted once").join().unwrap()
@@ -166,7 +173,7 @@ impl HostProcess {
             let path = |key| PathBuf::from(std::env::var_os(key).unwrap());
             let mut host = Host::start(&path("LUNFS_IMAGE"), &name, path("LUNFS_POINT"));
             let ending = host.thread.take().unwrap().join().unwrap();
-            std::process::exit(i32::from(ending != Ending::Unmounted));
+            std::process::exit(i32::from(ending != MountExit::Unmounted));
         }
     }
 }

@@ -1,6 +1,8 @@
 //! The lock task: acquire, change, commit, checkpoint, release.
 
-use lunfs_core::lock::{Judged, RELEASE, ReleaseStep, acquired, is_given_on, judge, released};
+use lunfs_core::lock::{
+    LockState, RELEASE, ReleaseStep, acquired, classify, follows_release, released,
+};
 use lunfs_format::{Lvb, SlotNo};
 
 use super::completion::Outcome;
@@ -14,15 +16,15 @@ impl State {
         let on_disk = self.locks[lock];
         let slots = self.slots;
         let known = |slot: SlotNo| Some(u64::from(slots[slot.0 as usize].incarnation));
-        match judge(&on_disk.lock(), me.holder(), known) {
+        match classify(&on_disk.lock(), me.holder(), known) {
             // Even if it already names us: a readable image may not be durable.
-            Judged::Free | Judged::Stale(_) | Judged::Ours => {
+            LockState::Free | LockState::Stale(_) | LockState::Ours => {
                 let new = LockImage::of(&acquired(&on_disk.lock(), me.holder(), 0));
                 let swap = Swap::Lock { lock: lock as u8, expect: on_disk, new };
                 let op = self.swap(me, swap, false);
                 self.processes[at].lock_task = LockTask::Acquiring { lock: lock as u8, op };
             }
-            Judged::Held(_) | Judged::Gone | Judged::Unsupported => return None,
+            LockState::Held(_) | LockState::Gone | LockState::Unsupported => return None,
         }
         Some(())
     }
@@ -113,7 +115,7 @@ impl State {
                     }
                     true
                 }
-                Some(ReleaseStep::Place) => match self.stage(at, index) {
+                Some(ReleaseStep::Checkpoint) => match self.stage(at, index) {
                     Stage::Committed => {
                         self.checkpoint(at, index);
                         return Some(());
@@ -122,7 +124,7 @@ impl State {
                     Stage::Checkpointed => self.flush_checkpoint(at, index).is_some(),
                     Stage::Clean | Stage::Pending | Stage::Running => true,
                 },
-                Some(ReleaseStep::Give) => {
+                Some(ReleaseStep::Unlock) => {
                     self.submit_release(at, index, to);
                     return Some(());
                 }
@@ -191,7 +193,7 @@ impl State {
             (LockTask::Releasing { lock, op: Some(op), .. }, Outcome::Lost) => {
                 let Swap::Lock { new, .. } = op.swap else { unreachable!("not a lock") };
                 let (me, now) = (self.processes[at].me.holder(), self.locks[lock as usize]);
-                if is_given_on(&new.lock(), me, &now.lock()) {
+                if follows_release(&new.lock(), me, &now.lock()) {
                     self.processes[at].lock_task = LockTask::Idle;
                     self.processes[at].holds[lock as usize] = None;
                 } else {

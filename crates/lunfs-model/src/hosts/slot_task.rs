@@ -131,7 +131,7 @@ impl State {
         }
         self.flush();
         match leaving(process.kept_claim.map(|kept_claim| SlotNo(u32::from(kept_claim.slot)))) {
-            Leaving::Stop(_) => self.stop(at),
+            Leaving::SelfFence(_) => self.stop(at),
             Leaving::Free => self.free_own(at),
         }
         Some(())

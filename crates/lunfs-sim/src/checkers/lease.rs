@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, RECORD, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, SECTOR, SlotNo};
 
 use super::{Layout, Region, View};
 use crate::executor::Owner;
@@ -68,7 +68,7 @@ impl Leases {
         let Some(state) = leases.get_mut(&submission.owner) else { return Ok(()) };
         let region = layout.region(submission.at);
         if let (Region::Heartbeat(slot), Request::Compare) = (region, submission.request) {
-            let image = &submission.data[..RECORD];
+            let image = &submission.data[..SECTOR];
             let heartbeat = Heartbeat::decode(image, layout.volume, slot);
             if heartbeat.is_ok_and(|heartbeat| heartbeat.run == state.run) {
                 // A host's own heartbeat is the only write that needs no lease.
@@ -103,7 +103,7 @@ impl Leases {
     }
 
     pub fn heartbeat_landed(&self, landing: &Landing<'_>, slot: SlotNo, layout: &Layout) {
-        let image = &landing.after[..RECORD];
+        let image = &landing.after[..SECTOR];
         let Ok(heartbeat) = Heartbeat::decode(image, layout.volume, slot) else { return };
         let mut leases = self.leases.borrow_mut();
         let Some(state) = leases.get_mut(&landing.owner) else { return };

@@ -24,7 +24,7 @@ mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lunfs_format::{BlockNo, Heartbeat, HeartbeatState, Holder, Lock, RECORD, SlotNo};
+use lunfs_format::{BlockNo, Heartbeat, HeartbeatState, Holder, Lock, SECTOR, SlotNo};
 
 use super::{Region, View};
 use crate::executor::Owner;
@@ -91,14 +91,14 @@ impl Order {
             }
             (_, Region::Heartbeat(slot), Some(old)) => {
                 let decode =
-                    |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], view.layout.volume, slot);
+                    |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], view.layout.volume, slot);
                 if let (Ok(old), Ok(new)) = (decode(old), decode(submission.data)) {
                     writer.check_slot(&old, &new, me)?;
                 }
             }
             (_, Region::Block(at), Some(old)) => {
                 let is_held = |bytes: &[u8]| {
-                    let lock = Lock::decode(&bytes[..RECORD], view.layout.volume, at);
+                    let lock = Lock::decode(&bytes[..SECTOR], view.layout.volume, at);
                     lock.is_ok_and(|lock| lock.holder == Some(me))
                 };
                 if is_held(old) && !is_held(submission.data) {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use lunfs_core::env::{Env, Lun};
 use lunfs_testkit::{Image, Latency, MemoryFence, MemoryLun, Time};
 
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
 /// The environment that all hosts of a run share. Fencing a live host fails.
 pub fn environment(lun: Rc<dyn Lun>, time: &Time, seed: u64) -> Env {
@@ -13,7 +13,7 @@ pub fn environment(lun: Rc<dyn Lun>, time: &Time, seed: u64) -> Env {
         lun,
         fence: Rc::new(MemoryFence::without_kill()),
         clock: Rc::new(time.clone()),
-        rng: Rc::new(Chance::new(seed)),
+        rng: Rc::new(SeededRng::new(seed)),
     }
 }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_core::env::Env;
-use lunfs_core::range_lock::{Gone, ImageUse};
+use lunfs_core::range_lock::{ClosedOwner, ImageUse};
 use lunfs_core::{
-    Access, AclKind, Attr, Error, FileId, FileKind, Kind, New, RangeRequest, Result, SetAttr, Turn,
-    Volume, Writer, XattrMode,
+    Access, AclKind, Attr, Error, FileId, FileKind, Kind, LockWaiter, NewFile, RangeRequest,
+    Result, SetAttr, Volume, Writer, XattrMode,
 };
 use lunfs_format::{LockCall, RangeMode};
 
@@ -53,7 +53,7 @@ impl Host {
         }
         let mut at = self.volume.root();
         for name in path.split('/').filter(|name| !name.is_empty()) {
-            at = self.volume.lookup(at, name.as_bytes()).await?.id;
+            at = self.volume.dirs.lookup(at, name.as_bytes()).await?.id;
         }
         Ok(at)
     }
@@ -62,7 +62,7 @@ impl Host {
     #[cfg(test)]
     pub async fn blocks(&self, path: &str) -> u64 {
         let file = self.find(path).await.expect("find");
-        self.volume.getattr(file).await.expect("it can be read").blocks
+        self.volume.files.getattr(file).await.expect("it can be read").blocks
     }
 
     /// Executes one step.
@@ -72,75 +72,81 @@ impl Host {
             Step::Create { path, kind } => {
                 let (dir, name) = split(path);
                 let dir = self.find(dir).await?;
-                v.create(dir, name.as_bytes(), new(path, *kind)).await.map(drop)
+                v.dirs.create(dir, name.as_bytes(), new(path, *kind)).await.map(drop)
             }
             Step::CreateUnnamed(path) => {
                 let dir = self.find(split(path).0).await?;
-                let made = v.create_unnamed(dir, new(path, FileKind::File)).await?;
+                let made = v.dirs.create_unnamed(dir, new(path, FileKind::File)).await?;
                 self.unnamed.borrow_mut().insert(path.clone(), made.id);
                 Ok(())
             }
             Step::Link { from, to } => {
                 let (file, (dir, name)) = (self.find(from).await?, split(to));
-                v.link(file, self.find(dir).await?, name.as_bytes()).await.map(drop)
+                v.dirs.link(file, self.find(dir).await?, name.as_bytes()).await.map(drop)
             }
             Step::Unlink(path) => {
                 let (dir, name) = split(path);
-                v.unlink(self.find(dir).await?, name.as_bytes()).await
+                v.dirs.unlink(self.find(dir).await?, name.as_bytes()).await
             }
             Step::Rmdir(path) => {
                 let (dir, name) = split(path);
-                v.rmdir(self.find(dir).await?, name.as_bytes()).await
+                v.dirs.rmdir(self.find(dir).await?, name.as_bytes()).await
             }
             Step::Rename { from, to, mode } => {
                 let ((dir, name), (to_dir, to_name)) = (split(from), split(to));
                 let (dir, to_dir) = (self.find(dir).await?, self.find(to_dir).await?);
-                v.rename(dir, name.as_bytes(), to_dir, to_name.as_bytes(), *mode).await
+                v.dirs.rename(dir, name.as_bytes(), to_dir, to_name.as_bytes(), *mode).await
             }
             Step::CreateDisk(path, size) => {
                 let (dir, name) = split(path);
                 let (dir, new) = (self.find(dir).await?, new(path, FileKind::File));
-                v.create_disk(dir, name.as_bytes(), new, *size).await.map(drop)
+                v.disks.create_disk(dir, name.as_bytes(), new, *size).await.map(drop)
             }
             Step::ConvertToDisk(path) => {
                 let (dir, name) = split(path);
-                v.convert_to_disk(self.find(dir).await?, name.as_bytes()).await.map(drop)
+                v.disks.convert_to_disk(self.find(dir).await?, name.as_bytes()).await.map(drop)
             }
             Step::DeleteDisk { path, if_no_snapshots } => {
                 let (dir, name) = split(path);
                 let dir = self.find(dir).await?;
-                v.delete_disk(dir, name.as_bytes(), *if_no_snapshots).await.map(drop)
+                v.dirs.delete_disk(dir, name.as_bytes(), *if_no_snapshots).await.map(drop)
             }
-            Step::Snapshot(path, name) => v.snapshot(self.find(path).await?, name.as_bytes()).await,
+            Step::Snapshot(path, name) => {
+                v.disks.snapshot(self.find(path).await?, name.as_bytes()).await
+            }
             Step::DeleteSnapshot(path, name) => {
-                v.delete_snapshot(self.find(path).await?, name.as_bytes()).await
+                v.disks.delete_snapshot(self.find(path).await?, name.as_bytes()).await
             }
             Step::SnapshotAll(paths, name) => {
                 let mut all = Vec::new();
                 for path in paths {
                     all.push((self.find(path).await?, name.as_bytes()));
                 }
-                v.snapshot_all(&all).await
+                v.disks.snapshot_all(&all).await
             }
-            Step::ResizeDisk(path, size) => v.resize_disk(self.find(path).await?, *size).await,
-            Step::Rollback(path, name) => v.rollback(self.find(path).await?, name.as_bytes()).await,
+            Step::ResizeDisk(path, size) => {
+                v.disks.resize_disk(self.find(path).await?, *size).await
+            }
+            Step::Rollback(path, name) => {
+                v.disks.rollback(self.find(path).await?, name.as_bytes()).await
+            }
             Step::Clone { from, snapshot, to } => {
                 let source = (self.find(from).await?, snapshot.map(str::as_bytes));
                 let (dir, name) = split(to);
                 let (dir, new) = (self.find(dir).await?, new(to, FileKind::File));
-                v.clone_disk(source, dir, name.as_bytes(), new).await.map(drop)
+                v.disks.clone_disk(source, dir, name.as_bytes(), new).await.map(drop)
             }
             Step::Open(path) => {
                 let file = self.find(path).await?;
-                v.open(file, Access::Write).await?;
+                v.files.open(file, Access::Write).await?;
                 self.opened.borrow_mut().insert(path.clone(), file);
-                v.take_disk(file, None).await.map(drop)
+                v.disks.acquire_disk(file, None).await.map(drop)
             }
             Step::Close(path) => {
                 // The open may have failed because the name was gone.
                 for files in [&self.opened, &self.unnamed] {
                     let file = files.borrow_mut().remove(path);
-                    file.into_iter().for_each(|file| v.close(file, Access::Write));
+                    file.into_iter().for_each(|file| v.files.close(file, Access::Write));
                 }
                 Ok(())
             }
@@ -161,61 +167,62 @@ impl Host {
         match step {
             Step::SetMode(path, mode) => {
                 let set = SetAttr { mode: Some(*mode), ..SetAttr::default() };
-                v.setattr(self.find(path).await?, set).await.map(drop)
+                v.files.setattr(self.find(path).await?, set).await.map(drop)
             }
             Step::SetSize(path, size) => {
                 let set = SetAttr { size: Some(*size), ..SetAttr::default() };
-                v.setattr(self.find(path).await?, set).await.map(drop)
+                v.files.setattr(self.find(path).await?, set).await.map(drop)
             }
             Step::Write { path, at, len, salt } => {
                 let file = self.find(path).await?;
-                v.write(file, *at, pattern(*at, *len, *salt)).await
+                v.data.write(file, *at, pattern(*at, *len, *salt)).await
             }
             Step::DirectWrite { path, at, len, salt } => {
                 let (file, bytes) = (self.find(path).await?, pattern(*at, *len, *salt));
-                let Some(transfer) = v.transfer_to(file, *at, bytes.len() as u64).await? else {
-                    return v.write(file, *at, bytes).await;
+                let Some(transfer) = v.data.map_direct_write(file, *at, bytes.len() as u64).await?
+                else {
+                    return v.data.write(file, *at, bytes).await;
                 };
                 let mut rest = bytes.as_slice();
-                for piece in &transfer.pieces {
+                for piece in &transfer.segments {
                     let (some, tail) =
                         rest.split_at(usize::try_from(piece.len).expect("a part of them"));
                     rest = tail;
                     let offset = piece.at.expect("a direct write is mapped");
                     let written = env.lun.write(offset, some.to_vec(), false, transfer.until).await;
                     if let Err(e) = written {
-                        transfer.failed("a guest's write failed");
+                        transfer.self_fence("a guest's write failed");
                         return Err(Error::new(Kind::Stopped, e.to_string()));
                     }
                 }
-                transfer.wrote();
+                transfer.complete_write();
                 Ok(())
             }
             Step::Append { path, len, salt } => {
                 let file = self.find(path).await?;
-                let at = v.getattr(file).await?.size;
-                v.append(file, pattern(at, *len, *salt)).await.map(drop)
+                let at = v.files.getattr(file).await?.size;
+                v.data.append(file, pattern(at, *len, *salt)).await.map(drop)
             }
             Step::Fallocate { path, at, len, mode } => {
-                v.fallocate(self.find(path).await?, *at, *len, *mode).await
+                v.data.fallocate(self.find(path).await?, *at, *len, *mode).await
             }
             Step::SetXattr { path, name, len, salt } => {
                 let (file, value) = (self.find(path).await?, pattern(0, *len, *salt));
-                v.set_xattr(file, name.as_bytes(), &value, XattrMode::Any).await
+                v.files.set_xattr(file, name.as_bytes(), &value, XattrMode::Any).await
             }
             Step::RemoveXattr(path, name) => {
-                v.remove_xattr(self.find(path).await?, name.as_bytes()).await
+                v.files.remove_xattr(self.find(path).await?, name.as_bytes()).await
             }
             Step::SetAcl(path, kind, mode) => {
                 let list = mode.map(acl);
-                v.set_acl(self.find(path).await?, *kind, list.as_deref(), true).await
+                v.files.set_acl(self.find(path).await?, *kind, list.as_deref(), true).await
             }
             Step::ClearPrivileges(path) => {
-                v.clear_privileges(self.find(path).await?, UNPRIVILEGED).await
+                v.files.clear_privileges(self.find(path).await?, UNPRIVILEGED).await
             }
             Step::LockImage(path) => {
                 let using = ImageUse { export: EXPORT, pid: 1, writes: true, shared: false };
-                match v.lock_image(self.find(path).await?, &using).await?.first() {
+                match v.file_locks.lock_image(self.find(path).await?, &using).await?.first() {
                     None => Ok(()),
                     Some(lock) => Err(Error::new(Kind::Busy, format!("{lock:?} is in the way"))),
                 }
@@ -223,25 +230,27 @@ impl Host {
             Step::UnlockImage(path) => {
                 // The lock step may have failed because the name was gone.
                 if let Ok(file) = self.find(path).await {
-                    v.unlock_image(file, EXPORT).await;
+                    v.file_locks.unlock_image(file, EXPORT).await;
                 }
                 Ok(())
             }
             Step::LockRanges(path, count) => {
                 let file = self.find(path).await?;
                 for byte in 0..*count {
-                    v.lock_range(file, &byte_lock(2 * byte), &Turn::new(false)).await?;
+                    v.file_locks
+                        .lock_range(file, &byte_lock(2 * byte), &LockWaiter::new(false))
+                        .await?;
                 }
                 Ok(())
             }
             Step::LeaveRanges(path) => {
                 // The lock step may have failed because the name was gone.
                 if let Ok(file) = self.find(path).await {
-                    v.leave_ranges(file, Gone::Process(byte_lock(0).id)).await;
+                    v.file_locks.unlock_on_close(file, ClosedOwner::Process(byte_lock(0).id)).await;
                 }
                 Ok(())
             }
-            Step::Fsync(path) => v.fsync(self.find(path).await?).await,
+            Step::Fsync(path) => v.data.fsync(self.find(path).await?).await,
             other => unreachable!("{other:?} is about no single file"),
         }
     }
@@ -253,18 +262,18 @@ fn byte_lock(byte: u64) -> RangeRequest {
     RangeRequest { first: byte, last: byte, id: 1, handle: 1, pid: 1, call, mode }
 }
 
-fn new(path: &str, kind: FileKind) -> New {
+fn new(path: &str, kind: FileKind) -> NewFile {
     let target = if kind == FileKind::Symlink { target(path) } else { Vec::new() };
     let mode = if kind == FileKind::Directory { 0o755 } else { 0o644 };
     let rdev = if kind == FileKind::CharDevice { RDEV } else { 0 };
-    New { kind, mode, umask: 0, uid: OWNER.0, gid: OWNER.1, rdev, target }
+    NewFile { kind, mode, umask: 0, uid: OWNER.0, gid: OWNER.1, rdev, target }
 }
 
 /// Reads all names, attributes and contents.
 pub async fn scan(v: &Volume) -> Result<Listing> {
     let mut found = Vec::new();
     let mut idents: BTreeMap<FileId, String> = BTreeMap::new();
-    let root = v.getattr(v.root()).await?;
+    let root = v.files.getattr(v.root()).await?;
     let mut to_visit = vec![(String::new(), root)];
     while let Some((path, attr)) = to_visit.pop() {
         if attr.kind == FileKind::Directory {
@@ -292,11 +301,11 @@ async fn list(v: &Volume, dir: &Attr) -> Result<Vec<(String, Attr)>> {
     let mut entries = Vec::new();
     let mut after = 0;
     loop {
-        let some = v.readdir(dir.id, after, 500).await?;
+        let some = v.dirs.readdir(dir.id, after, 500).await?;
         let Some(last) = some.last() else { break };
         after = last.cookie;
         for entry in some {
-            let attr = v.getattr(entry.id).await?;
+            let attr = v.files.getattr(entry.id).await?;
             if attr.kind != entry.kind {
                 return Err(Error::new(Kind::Corrupt, "entry and inode differ in kind"));
             }
@@ -312,25 +321,25 @@ async fn list(v: &Volume, dir: &Attr) -> Result<Vec<(String, Attr)>> {
 
 async fn file_state(v: &Volume, attr: &Attr) -> Result<FileState> {
     let mut xattrs = BTreeMap::new();
-    for name in v.list_xattrs(attr.id).await? {
+    for name in v.files.list_xattrs(attr.id).await? {
         let name = String::from_utf8_lossy(&name).into_owned();
         let value = match name.as_str() {
-            ACCESS_ACL => v.get_acl(attr.id, AclKind::Access).await?,
-            DEFAULT_ACL => v.get_acl(attr.id, AclKind::Default).await?,
-            _ => v.get_xattr(attr.id, name.as_bytes()).await?,
+            ACCESS_ACL => v.files.get_acl(attr.id, AclKind::Access).await?,
+            DEFAULT_ACL => v.files.get_acl(attr.id, AclKind::Default).await?,
+            _ => v.files.get_xattr(attr.id, name.as_bytes()).await?,
         };
         xattrs.insert(name, hash(&value));
     }
     let is_file = attr.kind == FileKind::File;
     let mut snapshots = BTreeMap::new();
-    for snapshot in if attr.is_disk { v.snapshots(attr.id).await? } else { Vec::new() } {
+    for snapshot in if attr.is_disk { v.disks.snapshots(attr.id).await? } else { Vec::new() } {
         let size = usize::try_from(snapshot.size).unwrap_or(0);
-        let content = v.read_snapshot(attr.id, &snapshot.name, 0, size).await?;
+        let content = v.disks.read_snapshot(attr.id, &snapshot.name, 0, size).await?;
         snapshots.insert(String::from_utf8_lossy(&snapshot.name).into_owned(), hash(&content));
     }
     let content = match attr.kind {
-        FileKind::File => v.read(attr.id, 0, usize::try_from(attr.size).unwrap_or(0)).await?,
-        FileKind::Symlink => v.readlink(attr.id).await?,
+        FileKind::File => v.data.read(attr.id, 0, usize::try_from(attr.size).unwrap_or(0)).await?,
+        FileKind::Symlink => v.dirs.readlink(attr.id).await?,
         _ => Vec::new(),
     };
     if is_file && content.len() as u64 != attr.size {

@@ -209,7 +209,7 @@ async fn fill(env: &Env, hosts: &[Rc<Volume>], steps: &[Step]) -> Result<Tree, S
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::{INIT_LIMIT_LOCK, Lock, RECORD};
+    use lunfs_format::{INIT_LIMIT_LOCK, Lock, SECTOR};
     use lunfs_testkit::Limits;
 
     use super::super::execute::scan;
@@ -246,7 +246,7 @@ mod tests {
     }
 
     fn init_limit(fixture: &Fixture, image: &Image) -> u64 {
-        let bytes = image.read(INIT_LIMIT_LOCK.offset(), RECORD);
+        let bytes = image.read(INIT_LIMIT_LOCK.offset(), SECTOR);
         Lock::decode(&bytes, fixture.layout.volume, INIT_LIMIT_LOCK).expect("a lock").payload
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::recorder::UNIT;
-use crate::chance::mix;
+use crate::rng::mix;
 
 /// The attributes and content hashes of one file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

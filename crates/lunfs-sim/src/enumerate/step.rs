@@ -14,27 +14,27 @@ pub const CAPABILITY: &str = "security.capability";
 /// One operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// `Volume::create`: a file, directory, link or node.
+    /// `Directories::create`: a file, directory, link or node.
     Create {
         /// The new path.
         path: Path,
         /// The file type.
         kind: FileKind,
     },
-    /// `Volume::create_unnamed`. Until `Close`, steps refer to the file by this path.
+    /// `Directories::create_unnamed`. Until `Close`, steps refer to the file by this path.
     CreateUnnamed(Path),
-    /// `Volume::link`.
+    /// `Directories::link`.
     Link {
         /// The file.
         from: Path,
         /// Its new name.
         to: Path,
     },
-    /// `Volume::unlink`.
+    /// `Directories::unlink`.
     Unlink(Path),
-    /// `Volume::rmdir`.
+    /// `Directories::rmdir`.
     Rmdir(Path),
-    /// `Volume::rename`.
+    /// `Directories::rename`.
     Rename {
         /// From.
         from: Path,
@@ -43,11 +43,11 @@ pub enum Step {
         /// How to treat an existing target.
         mode: RenameMode,
     },
-    /// `Volume::setattr` of the permissions.
+    /// `Files::setattr` of the permissions.
     SetMode(Path, u32),
-    /// `Volume::setattr` of the size.
+    /// `Files::setattr` of the size.
     SetSize(Path, u64),
-    /// `Volume::write`, and `Volume::write_inside` where the file need not grow.
+    /// `DataPath::write`, and `DataPath::write_within_size` where the file need not grow.
     Write {
         /// The file.
         path: Path,
@@ -58,7 +58,7 @@ pub enum Step {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `Volume::transfer_to`: direct I/O to the LUN.
+    /// `DataPath::transfer_to`: direct I/O to the LUN.
     DirectWrite {
         /// The file.
         path: Path,
@@ -69,7 +69,7 @@ pub enum Step {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `Volume::append`.
+    /// `DataPath::append`.
     Append {
         /// The file.
         path: Path,
@@ -78,7 +78,7 @@ pub enum Step {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `Volume::fallocate`.
+    /// `DataPath::fallocate`.
     Fallocate {
         /// The file.
         path: Path,
@@ -89,7 +89,7 @@ pub enum Step {
         /// The mode.
         mode: Fallocate,
     },
-    /// `Volume::set_xattr`.
+    /// `Files::set_xattr`.
     SetXattr {
         /// The file.
         path: Path,
@@ -100,42 +100,42 @@ pub enum Step {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `Volume::remove_xattr`.
+    /// `Files::remove_xattr`.
     RemoveXattr(Path, &'static str),
-    /// `Volume::set_acl` with an ACL equivalent to these permission bits, or none.
+    /// `Files::set_acl` with an ACL equivalent to these permission bits, or none.
     SetAcl(Path, AclKind, Option<u32>),
-    /// `Volume::clear_privileges` for an unprivileged writer.
+    /// `Files::clear_privileges` for an unprivileged writer.
     ClearPrivileges(Path),
-    /// `Volume::lock_range` of this many separate bytes.
+    /// `FileLocks::lock_range` of this many separate bytes.
     LockRanges(Path, u64),
-    /// `Volume::leave_ranges` with all of them.
+    /// `FileLocks::unlock_on_close` with all of them.
     LeaveRanges(Path),
-    /// `Volume::lock_image` for an export that writes and shares nothing.
+    /// `FileLocks::lock_image` for an export that writes and shares nothing.
     LockImage(Path),
-    /// `Volume::unlock_image`.
+    /// `FileLocks::unlock_image`.
     UnlockImage(Path),
-    /// `Volume::create_disk`.
+    /// `Disks::create_disk`.
     CreateDisk(Path, u64),
-    /// `Volume::convert_to_disk`.
+    /// `Disks::convert_to_disk`.
     ConvertToDisk(Path),
-    /// `Volume::delete_disk`.
+    /// `Directories::delete_disk`.
     DeleteDisk {
         /// The disk.
         path: Path,
         /// Must fail where the disk has snapshots.
         if_no_snapshots: bool,
     },
-    /// `Volume::snapshot`.
+    /// `Disks::snapshot`.
     Snapshot(Path, &'static str),
-    /// `Volume::snapshot_all` of these disks, under one name.
+    /// `Disks::snapshot_all` of these disks, under one name.
     SnapshotAll(Vec<Path>, &'static str),
-    /// `Volume::resize_disk`.
+    /// `Disks::resize_disk`.
     ResizeDisk(Path, u64),
-    /// `Volume::delete_snapshot`.
+    /// `Disks::delete_snapshot`.
     DeleteSnapshot(Path, &'static str),
-    /// `Volume::rollback`.
+    /// `Disks::rollback`.
     Rollback(Path, &'static str),
-    /// `Volume::clone_disk`.
+    /// `Disks::clone_disk`.
     Clone {
         /// The disk.
         from: Path,
@@ -144,11 +144,11 @@ pub enum Step {
         /// The new disk.
         to: Path,
     },
-    /// `Volume::open`, and of a disk `Volume::take_disk`.
+    /// `Files::open`, and of a disk `Disks::acquire_disk`.
     Open(Path),
-    /// `Volume::close` of the file opened at this path.
+    /// `Files::close` of the file opened at this path.
     Close(Path),
-    /// `Volume::fsync`.
+    /// `DataPath::fsync`.
     Fsync(Path),
     /// `Volume::sync`.
     Sync,

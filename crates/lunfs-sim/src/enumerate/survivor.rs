@@ -11,7 +11,7 @@ use futures_util::future::join;
 use lunfs_core::check::{Options, check};
 use lunfs_core::env::{Env, Lun};
 use lunfs_core::{Counters, Volume};
-use lunfs_format::{Geometry, Heartbeat, HeartbeatState, RECORD, SlotNo, VolumeId};
+use lunfs_format::{Geometry, Heartbeat, HeartbeatState, SECTOR, SlotNo, VolumeId};
 use lunfs_testkit::{Image, Limits, Time, mount, sleep};
 
 use super::env::{environment, instant_lun};
@@ -39,7 +39,7 @@ impl Layout {
     fn dead(&self, image: &Image) -> u64 {
         let in_use = |slot: &u32| {
             let slot = SlotNo(*slot);
-            let bytes = image.read(self.geometry.slot_offset(slot), RECORD);
+            let bytes = image.read(self.geometry.slot_offset(slot), SECTOR);
             !Heartbeat::decode(&bytes, self.volume, slot)
                 .is_ok_and(|p| p.state == HeartbeatState::Free)
         };

@@ -3,7 +3,7 @@ use super::*;
 const SECOND: u64 = 1_000_000_000;
 
 fn log() -> (Rc<RefCell<Vec<(u64, u32)>>>, Rc<Executor>) {
-    (Rc::new(RefCell::new(Vec::new())), Executor::new(Chance::new(1)))
+    (Rc::new(RefCell::new(Vec::new())), Executor::new(SeededRng::new(1)))
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn time_moves_only_when_nothing_is_ready() {
 #[test]
 fn the_order_of_ready_tasks_comes_from_the_seed() {
     let order = |seed| {
-        let executor = Executor::new(Chance::new(seed));
+        let executor = Executor::new(SeededRng::new(seed));
         let log = Rc::new(RefCell::new(Vec::new()));
         for number in 0..20 {
             let log = Rc::clone(&log);
@@ -94,7 +94,7 @@ fn a_paused_process_catches_up_afterwards() {
 
 #[test]
 fn a_panic_ends_the_run_with_its_message() {
-    let executor = Executor::new(Chance::new(1));
+    let executor = Executor::new(SeededRng::new(1));
     executor.spawn(Owner(4), async { panic!("broken invariant {}", 7) });
     let ended = executor.run(SECOND, || false);
     assert_eq!(ended, Ended::Panicked(Owner(4), "broken invariant 7".to_owned()));

@@ -3,10 +3,10 @@
 //! Guest data has no checksum, so only blocks that start like metadata are corrupted, and they keep
 //! that start. The core must detect every such corruption.
 
-use lunfs_format::{BLOCK, RECORD};
+use lunfs_format::{BLOCK, SECTOR};
 
 use super::medium::Medium;
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
 const BITS: usize = 8;
 /// Length of the prefix that identifies a structure. Without it, the structure could not be
@@ -14,9 +14,9 @@ const BITS: usize = 8;
 const PREFIX: usize = 12;
 
 /// Corrupts one structure in `bytes`, read at `at`. Returns whether it did.
-pub fn corrupt(bytes: &mut [u8], at: u64, medium: &Medium, size: u64, rng: &Chance) -> bool {
+pub fn corrupt(bytes: &mut [u8], at: u64, medium: &Medium, size: u64, rng: &SeededRng) -> bool {
     let offsets: Vec<usize> = (0..bytes.len())
-        .step_by(RECORD)
+        .step_by(SECTOR)
         .filter(|&offset| bytes[offset..].starts_with(b"LNFS"))
         .collect();
     if offsets.is_empty() {
@@ -24,7 +24,7 @@ pub fn corrupt(bytes: &mut [u8], at: u64, medium: &Medium, size: u64, rng: &Chan
     }
     let offset = *rng.pick(&offsets);
     let is_block = (at as usize + offset).is_multiple_of(BLOCK) && bytes.len() >= offset + BLOCK;
-    let len = if is_block && rng.percent(50) { BLOCK } else { RECORD };
+    let len = if is_block && rng.percent(50) { BLOCK } else { SECTOR };
     if rng.percent(50) {
         let bit = PREFIX * BITS + rng.index((len - PREFIX) * BITS);
         bytes[offset + bit / BITS] ^= 1 << (bit % BITS);

@@ -6,8 +6,8 @@ use super::SharedLun;
 use super::faults::{Execution, Fate, Rates, Request};
 use super::medium::Medium;
 use super::op::Op;
-use crate::chance::{Chance, mix};
 use crate::executor::Owner;
+use crate::rng::{SeededRng, mix};
 
 /// A path on which some metadata blocks are unreadable, some unwritable, and some both. Retries
 /// fail too.
@@ -35,7 +35,7 @@ impl SharedLun {
 
 impl DegradedPath {
     /// The fate of a request, if the path fails it.
-    pub(super) fn fate(&self, op: &Op, medium: &Medium, now: u64, rng: &Chance) -> Option<Fate> {
+    pub(super) fn fate(&self, op: &Op, medium: &Medium, now: u64, rng: &SeededRng) -> Option<Fate> {
         if op.owner != self.owner || now >= self.until || op.command.len > BLOCK as u64 {
             return None;
         }

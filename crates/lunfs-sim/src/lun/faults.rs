@@ -1,6 +1,6 @@
 //! Latencies and fault rates of the LUN.
 
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
 /// Nanoseconds of a millisecond.
 pub const MILLISECOND: u64 = 1_000_000;
@@ -21,7 +21,7 @@ impl Latency {
     pub const USUAL: Latency = Latency { low: 50_000, high: 500_000 };
 
     /// Draws the latency of an array.
-    pub fn draw(rng: &Chance) -> Latency {
+    pub fn draw(rng: &SeededRng) -> Latency {
         match rng.below(10) {
             0 => Latency { low: 500_000, high: 8 * MILLISECOND },
             1 => Latency { low: 100_000, high: 20 * MILLISECOND },
@@ -93,7 +93,7 @@ impl Rates {
     };
 
     /// Draws the rates of one run: each fault is absent, rare or common.
-    pub fn draw(rng: &Chance) -> Rates {
+    pub fn draw(rng: &SeededRng) -> Rates {
         let one = |common: u32| match rng.below(4) {
             0 | 1 => 0,
             2 => common / 10,
@@ -120,7 +120,7 @@ impl Rates {
     }
 
     /// Adds slow reads, writes and flushes, at rates that scale with `max`.
-    pub fn with_slow_requests(self, rng: &Chance, max: u32) -> Rates {
+    pub fn with_slow_requests(self, rng: &SeededRng, max: u32) -> Rates {
         let one = || *rng.pick(&[0, max / 8, max, max]);
         Rates {
             slow_read: one() / 4,
@@ -145,7 +145,7 @@ pub enum Execution {
 
 impl Execution {
     /// Draws one uniformly.
-    pub fn draw(rng: &Chance) -> Execution {
+    pub fn draw(rng: &SeededRng) -> Execution {
         match rng.below(3) {
             0 => Execution::Never,
             1 => Execution::Early,
@@ -204,7 +204,7 @@ impl Request {
     }
 
     /// Draws the fate of a request of this kind.
-    pub fn fate(self, rates: &Rates, rng: &Chance) -> Fate {
+    pub fn fate(self, rates: &Rates, rng: &SeededRng) -> Fate {
         let (in_doubt, failed, doubled) = match self {
             Request::Read => (0, rates.read_failed, 0),
             Request::Write | Request::Unmap => (rates.write_in_doubt, 0, rates.doubled),

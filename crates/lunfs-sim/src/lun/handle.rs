@@ -43,7 +43,7 @@ impl HostLun {
     ) -> Completion<T> {
         let now = self.clock.now();
         if command.request.changes() && now >= command.until {
-            return Box::pin(std::future::ready(Err(IoError::TooLate)));
+            return Box::pin(std::future::ready(Err(IoError::LeaseExpired)));
         }
         let wait = self.lun.submit(self.owner, command, now);
         Box::pin(async move {

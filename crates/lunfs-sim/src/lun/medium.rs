@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::index;
-use crate::chance::{Chance, mix};
+use crate::rng::{SeededRng, mix};
 
 /// Bytes of a page.
 const PAGE: usize = 4096;
@@ -243,7 +243,7 @@ impl Medium {
 
     /// Simulates a power loss. Each unit keeps an unflushed version with probability `percent`,
     /// otherwise the durable one. Returns the number of units that lost a write.
-    pub fn lose_power(&mut self, rng: &Chance, percent: u32) -> u64 {
+    pub fn lose_power(&mut self, rng: &SeededRng, percent: u32) -> u64 {
         let mut lost = 0;
         for (unit, Unflushed { durable, versions }) in std::mem::take(&mut self.unflushed) {
             let at = self.offset(unit);
@@ -302,7 +302,7 @@ mod tests {
         medium.flush(10);
         medium.land(3, &bytes(2), 0, &completed_at(20));
         assert_eq!(read(&medium, 3), 2);
-        assert_eq!(medium.lose_power(&Chance::new(1), 0), 1);
+        assert_eq!(medium.lose_power(&SeededRng::new(1), 0), 1);
         assert_eq!(read(&medium, 3), 1);
     }
 
@@ -313,7 +313,7 @@ mod tests {
         medium.land(1, &bytes(2), 0, &completed_at(30));
         medium.flush(20);
         assert_eq!(read(&medium, 1), 2);
-        medium.lose_power(&Chance::new(1), 0);
+        medium.lose_power(&SeededRng::new(1), 0);
         assert_eq!(read(&medium, 1), 1);
     }
 
@@ -325,7 +325,7 @@ mod tests {
         medium.land(1, &bytes(2), 0, &fua);
         medium.harden(1, &fua);
         assert_eq!(medium.unflushed(), 0);
-        medium.lose_power(&Chance::new(1), 50);
+        medium.lose_power(&SeededRng::new(1), 50);
         assert_eq!(read(&medium, 1), 2);
     }
 
@@ -336,7 +336,7 @@ mod tests {
         for unit in 0..64_u32 {
             medium.land(unit.into(), &data, 512 * unit as usize, &completed_at(1));
         }
-        medium.lose_power(&Chance::new(9), 50);
+        medium.lose_power(&SeededRng::new(9), 50);
         let survived = (0..64).filter(|&unit| read(&medium, unit) == 7).count();
         assert!((10..54).contains(&survived), "{survived} of 64 survived");
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::faults::{Execution, Fate, Latency, MILLISECOND, Rates, Request, SECOND};
-use crate::chance::Chance;
+use crate::rng::SeededRng;
 
 /// Maximum number of portions in which a request accesses its blocks.
 const PORTIONS_MAX: u64 = 5;
@@ -81,7 +81,7 @@ struct Window {
 }
 
 /// Schedules the access of `count` blocks, or of `only` those, in portions.
-fn touches(steps: &mut Steps, count: u32, only: Option<&[u32]>, window: Window, rng: &Chance) {
+fn touches(steps: &mut Steps, count: u32, only: Option<&[u32]>, window: Window, rng: &SeededRng) {
     let len = only.map_or(count, |only| u32::try_from(only.len()).unwrap_or(u32::MAX));
     if len == 0 {
         return;
@@ -143,7 +143,7 @@ pub fn plan(
     fua: bool,
     fate: Fate,
     timing: Timing,
-    rng: &Chance,
+    rng: &SeededRng,
 ) -> Steps {
     let Timing { now, start, latency, rates } = timing;
     let stall = if rng.hits(rates.stall) {
@@ -203,7 +203,7 @@ pub fn plan(
 }
 
 /// The extra latency of a slow request, spread evenly over the orders of magnitude.
-fn slowdown(request: Request, rates: &Rates, rng: &Chance) -> u64 {
+fn slowdown(request: Request, rates: &Rates, rng: &SeededRng) -> u64 {
     let rate = match request {
         Request::Read => rates.slow_read,
         Request::Write | Request::Unmap => rates.slow_write,
@@ -213,7 +213,7 @@ fn slowdown(request: Request, rates: &Rates, rng: &Chance) -> u64 {
     if rng.hits(rate) { rng.below(MILLISECOND << rng.below(9)) } else { 0 }
 }
 
-fn some_of(units: impl Iterator<Item = u32>, rng: &Chance) -> Vec<u32> {
+fn some_of(units: impl Iterator<Item = u32>, rng: &SeededRng) -> Vec<u32> {
     if rng.percent(50) {
         return units.collect();
     }
@@ -221,7 +221,7 @@ fn some_of(units: impl Iterator<Item = u32>, rng: &Chance) -> Vec<u32> {
 }
 
 /// Plans the rest of a dead process's request: all, some or none of the remaining blocks land.
-pub fn last_steps(units: &[u32], now: u64, drained: u64, rng: &Chance) -> Steps {
+pub fn last_steps(units: &[u32], now: u64, drained: u64, rng: &SeededRng) -> Steps {
     let left = match rng.below(3) {
         0 => Vec::new(),
         1 => units.to_vec(),
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn a_request_touches_each_of_its_blocks_once() {
         for seed in 0..500 {
-            let rng = Chance::new(seed);
+            let rng = SeededRng::new(seed);
             let count = u32::try_from(rng.between(1, 300)).unwrap_or(1);
             let rates = Rates { read_scattered: 500_000, ..Rates::NONE };
             let timing = Timing { now: 5, start: 5, latency: Latency::USUAL, rates };

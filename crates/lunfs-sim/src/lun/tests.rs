@@ -15,7 +15,7 @@ struct Bench {
 
 impl Bench {
     fn new(seed: u64) -> Bench {
-        let executor = Executor::new(Chance::new(seed));
+        let executor = Executor::new(SeededRng::new(seed));
         let trace = Rc::new(Trace::new(false));
         let model = LunModel {
             unit: 512,
@@ -24,7 +24,7 @@ impl Bench {
             before: InitialContents::Zeroes,
             latency: Latency::USUAL,
         };
-        let lun = SharedLun::new(&executor, &trace, Chance::new(seed ^ 1), model);
+        let lun = SharedLun::new(&executor, &trace, SeededRng::new(seed ^ 1), model);
         Bench { executor, lun }
     }
 
@@ -70,9 +70,9 @@ fn nothing_is_submitted_after_the_lease() {
     let bench = Bench::new(1);
     let lun = bench.handle(A);
     let late = bench.run(A, lun.write(0, filled(7, 1), true, Instant(0)));
-    assert_eq!(late, Err(IoError::TooLate));
+    assert_eq!(late, Err(IoError::LeaseExpired));
     let late = bench.run(A, lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant(0)));
-    assert_eq!(late, Err(IoError::TooLate));
+    assert_eq!(late, Err(IoError::LeaseExpired));
     assert_eq!(bench.lun.peek(0, 512), filled(0, 1));
 }
 

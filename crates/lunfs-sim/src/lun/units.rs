@@ -10,8 +10,8 @@ use lunfs_core::env::IoError;
 
 use super::SharedLun;
 use super::faults::{MILLISECOND, SECOND};
-use crate::chance::Chance;
 use crate::executor::Owner;
+use crate::rng::SeededRng;
 
 /// Bytes of such a unit.
 const UNIT: u64 = 4096;
@@ -47,7 +47,7 @@ impl SharedLun {
 
     /// Enables large units for some seeds.
     pub fn draw_units(&self, seed: u64) {
-        if Chance::stream(seed, "units").percent(30) {
+        if SeededRng::stream(seed, "units").percent(30) {
             self.share_units();
         }
     }

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use crate::chance::mix;
+use crate::rng::mix;
 
 /// The model's unit: the block of the file system.
 pub const BLOCK: usize = 4096;

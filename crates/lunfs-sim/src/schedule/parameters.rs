@@ -5,10 +5,10 @@
 
 use lunfs_format::Timing;
 
-use crate::chance::Chance;
 use crate::lun::LunModel;
 use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::lun::medium::InitialContents;
+use crate::rng::SeededRng;
 use crate::workload::kinds::Kind;
 use crate::workload::setup::SetupOptions;
 use crate::workload::{NAMES_MAX, Pace};
@@ -266,7 +266,7 @@ impl Parameters {
     }
 
     pub(super) fn draw_long(seed: u64) -> Parameters {
-        let rng = Chance::stream(seed, "parameters");
+        let rng = SeededRng::stream(seed, "parameters");
         let tempo = if rng.percent(75) { Tempo::Dense } else { Tempo::Sparse };
         let mode = draw_mode(&rng);
         // A mount reads all slots, so most volumes have few.
@@ -383,7 +383,7 @@ impl Parameters {
     }
 }
 
-fn draw_mode(rng: &Chance) -> Mode {
+fn draw_mode(rng: &SeededRng) -> Mode {
     match rng.below(100) {
         0..88 => Mode::Sound,
         88..94 => Mode::Corrupting,
@@ -393,7 +393,7 @@ fn draw_mode(rng: &Chance) -> Mode {
 }
 
 /// Usually draws a kind per worker; sometimes one for all, which causes contention.
-fn draw_kinds(rng: &Chance, workers: u64) -> Vec<Kind> {
+fn draw_kinds(rng: &SeededRng, workers: u64) -> Vec<Kind> {
     let same = rng.percent(25).then(|| *rng.pick(&Kind::ALL));
     let draw = |_| match same {
         Some(kind) => kind,
@@ -403,7 +403,7 @@ fn draw_kinds(rng: &Chance, workers: u64) -> Vec<Kind> {
     (0..workers).map(draw).collect()
 }
 
-fn draw_lun(rng: &Chance, seed: u64, hosts: u64, slots: u32) -> LunModel {
+fn draw_lun(rng: &SeededRng, seed: u64, hosts: u64, slots: u32) -> LunModel {
     let unit = *rng.pick(&[512, 512, 512, 4096]);
     let size = if rng.percent(15) {
         // A tiny volume is full all the time: every host has a journal, little is left.
@@ -425,7 +425,7 @@ fn draw_lun(rng: &Chance, seed: u64, hosts: u64, slots: u32) -> LunModel {
     }
 }
 
-fn draw_rates(rng: &Chance, tempo: Tempo, mode: Mode) -> Rates {
+fn draw_rates(rng: &SeededRng, tempo: Tempo, mode: Mode) -> Rates {
     let mut rates = if rng.percent(25) {
         Rates::NONE
     } else {
@@ -445,7 +445,7 @@ fn draw_rates(rng: &Chance, tempo: Tempo, mode: Mode) -> Rates {
 }
 
 /// Of each kind of event some runs see none, some see many.
-fn draw_weights(rng: &Chance) -> [u64; Event::ALL.len()] {
+fn draw_weights(rng: &SeededRng) -> [u64; Event::ALL.len()] {
     Event::ALL.map(|event| {
         let weight = *rng.pick(&[0, 1, 1, 4]);
         match event {

@@ -6,8 +6,8 @@
 use lunfs_format::Timing;
 
 use super::parameters::{Event, GROUP, Mode, Parameters, Tempo};
-use crate::chance::Chance;
 use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
+use crate::rng::SeededRng;
 use crate::workload::Pace;
 use crate::workload::kinds::Kind;
 
@@ -25,7 +25,7 @@ const KINDS: [Kind; 8] = [
 impl Parameters {
     /// Draws the short run of a seed.
     pub fn draw_short(seed: u64) -> Parameters {
-        let rng = Chance::stream(seed, "short");
+        let rng = SeededRng::stream(seed, "short");
         let mut long = Parameters::draw_long(seed);
         let (hosts, workers) = *rng.pick(&[(1, 1), (1, 2), (1, 3), (2, 1), (2, 2), (3, 1)]);
         (long.world.hosts, long.world.workers) = (hosts, workers);

@@ -59,7 +59,7 @@ impl Worker {
         let (at, len) = self.common_range(number);
         let change = Change::Write(at..at + len as u64);
         self.bytes("write", number, &change, async |write| {
-            self.volume.write(id, at, fill(number, at, len, write)).await
+            self.volume.data.write(id, at, fill(number, at, len, write)).await
         })
         .await
     }
@@ -75,7 +75,7 @@ impl Worker {
         let Some((number, id)) = self.pick_common() else { return Next::Continue };
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "fsync");
-        match self.volume.fsync(id).await {
+        match self.volume.data.fsync(id).await {
             Ok(()) => {
                 self.log(|| format!("worker {} did fsync of file {number}", self.index));
                 self.file_synced(number, tick);
@@ -96,7 +96,7 @@ impl Worker {
         let observation = self.world.model.begin_observation();
         self.log(|| format!("worker {} looks up {wanted}", self.index));
         let step = self.world.progress.begin(self.owner, "lookup");
-        let found: Option<Attr> = match self.volume.lookup(shared, wanted.as_bytes()).await {
+        let found: Option<Attr> = match self.volume.dirs.lookup(shared, wanted.as_bytes()).await {
             Ok(attr) => Some(attr),
             Err(error) if error.kind == Kind::NotFound => None,
             Err(error) if error.kind == Kind::Stale => return Next::Continue,
@@ -119,7 +119,7 @@ impl Worker {
         let access = *self.rng.pick(&[Access::Read, Access::Write]);
         self.log(|| format!("worker {} opens file {number} of another one", self.index));
         let step = self.world.progress.begin(self.owner, "open");
-        match self.volume.open(file, access).await {
+        match self.volume.files.open(file, access).await {
             Ok(_) => {}
             Err(error) if error.kind == Kind::Stale => {
                 if !self.world.model.with_file(number, |file| file.is_unlinking) {
@@ -136,7 +136,7 @@ impl Worker {
             self.rest().await;
             let observation = self.world.model.begin_observation();
             let step = self.world.progress.begin(self.owner, "read of an open file");
-            let result = self.volume.read(file, 0, 64 * 1024).await;
+            let result = self.volume.data.read(file, 0, 64 * 1024).await;
             drop(step);
             match result {
                 Ok(found) => {
@@ -159,7 +159,7 @@ impl Worker {
                 return next;
             }
         }
-        self.volume.close(file, access);
+        self.volume.files.close(file, access);
         self.done()
     }
 
@@ -171,7 +171,7 @@ impl Worker {
         let len = usize::try_from(self.rng.between(1, 64 * 1024)).unwrap_or(1);
         let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "read");
-        let result = self.volume.read(attr.id, at, len).await;
+        let result = self.volume.data.read(attr.id, at, len).await;
         drop(step);
         match result {
             Ok(found) => {
@@ -209,7 +209,7 @@ impl Worker {
         let mut all: Vec<DirEntry> = Vec::new();
         loop {
             let after = all.last().map_or(0, |entry| entry.cookie);
-            let page = self.volume.readdir(directory, after, PAGE).await?;
+            let page = self.volume.dirs.readdir(directory, after, PAGE).await?;
             if page.is_empty() {
                 return Ok(all);
             }
@@ -286,12 +286,14 @@ impl Worker {
         let step = self.world.progress.begin(self.owner, "compete");
         let answer = match request {
             NameOp::Create => {
-                let made = self.volume.create(dir, bytes, new(FileKind::File, &[])).await;
+                let made = self.volume.dirs.create(dir, bytes, new(FileKind::File, &[])).await;
                 made.map(|attr| NameReply::Created(attr.id))
             }
-            NameOp::Remove => self.volume.unlink(dir, bytes).await.map(|()| NameReply::Removed),
+            NameOp::Remove => {
+                self.volume.dirs.unlink(dir, bytes).await.map(|()| NameReply::Removed)
+            }
             NameOp::Lookup => {
-                self.volume.lookup(dir, bytes).await.map(|attr| NameReply::Found(attr.id))
+                self.volume.dirs.lookup(dir, bytes).await.map(|attr| NameReply::Found(attr.id))
             }
         };
         drop(step);
@@ -331,13 +333,13 @@ impl Worker {
         let result: Result<()> = match self.rng.below(8) {
             0 | 1 => {
                 let kind = *self.rng.pick(&[FileKind::File, FileKind::Directory]);
-                self.volume.create(dir, &one, new(kind, &[])).await.map(|_| ())
+                self.volume.dirs.create(dir, &one, new(kind, &[])).await.map(|_| ())
             }
-            2 => self.volume.unlink(dir, &one).await,
-            3 => self.volume.rmdir(dir, &one).await,
+            2 => self.volume.dirs.unlink(dir, &one).await,
+            3 => self.volume.dirs.rmdir(dir, &one).await,
             4 => {
                 let modes = [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange];
-                self.volume.rename(dir, &one, other, &two, *self.rng.pick(&modes)).await
+                self.volume.dirs.rename(dir, &one, other, &two, *self.rng.pick(&modes)).await
             }
             5 => self.use_arena_subdirectory(dir, &one, other, &two).await,
             _ => self.use_arena_file(dir, &one).await,
@@ -358,16 +360,16 @@ impl Worker {
         other: FileId,
         two: &[u8],
     ) -> Result<()> {
-        let deeper = self.volume.lookup(dir, one).await?.id;
+        let deeper = self.volume.dirs.lookup(dir, one).await?.id;
         if self.rng.percent(50) {
-            return self.volume.rename(other, two, deeper, two, RenameMode::Replace).await;
+            return self.volume.dirs.rename(other, two, deeper, two, RenameMode::Replace).await;
         }
-        let file = self.volume.lookup(other, two).await?.id;
-        self.volume.link(file, deeper, one).await.map(|_| ())
+        let file = self.volume.dirs.lookup(other, two).await?.id;
+        self.volume.dirs.link(file, deeper, one).await.map(|_| ())
     }
 
     async fn use_arena_file(&self, dir: FileId, name: &[u8]) -> Result<()> {
-        let attr = self.volume.lookup(dir, name).await?;
+        let attr = self.volume.dirs.lookup(dir, name).await?;
         if attr.kind != FileKind::File {
             return Ok(());
         }
@@ -375,13 +377,13 @@ impl Worker {
             0 => {
                 let size = self.rng.below(300 * 1024);
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
-                self.volume.setattr(attr.id, set).await.map(|_| ())
+                self.volume.files.setattr(attr.id, set).await.map(|_| ())
             }
-            1 => self.volume.fsync(attr.id).await,
+            1 => self.volume.data.fsync(attr.id).await,
             _ => {
                 let len = usize::try_from(self.rng.between(1, 90_000)).unwrap_or(1);
                 let at = self.rng.below(1 << 19);
-                self.volume.write(attr.id, at, vec![0x5A; len]).await
+                self.volume.data.write(attr.id, at, vec![0x5A; len]).await
             }
         }
     }
@@ -389,7 +391,7 @@ impl Worker {
     /// Calls the status interfaces.
     async fn query_status(&self) -> Next {
         let _step = self.world.progress.begin(self.owner, "status");
-        let space = match self.volume.space().await {
+        let space = match self.volume.store.space().await {
             Ok(space) => space,
             Err(error) => return self.check_error("space", &error),
         };

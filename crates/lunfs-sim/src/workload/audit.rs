@@ -8,10 +8,10 @@ use lunfs_core::{Error, FileId, FileKind, Volume};
 
 use super::naming::usual_mode;
 use super::{Next, Worker};
-use crate::chance::Chance;
 use crate::executor::Owner;
 use crate::model::names::{Attributes, Node, NodeKind, Tree};
 use crate::model::shared_prefix;
+use crate::rng::SeededRng;
 use crate::world::World;
 
 /// The object found under one name.
@@ -92,7 +92,7 @@ pub async fn audit_as(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index:
     let process = world.process(owner);
     let fixture = world.fixture.borrow().clone();
     let pace = world.pace.get();
-    let rng = Chance::new(0);
+    let rng = SeededRng::new(0);
     let worker = Worker { world, owner, process, volume, index, rng, fixture, pace };
     worker.audit(true).await;
     if index == 0 {
@@ -200,10 +200,10 @@ impl Worker {
         listing: &mut Listing,
     ) -> Result<Found, Error> {
         let _step = self.world.progress.begin(self.owner, "audit");
-        let attr = self.volume.lookup(directory, name).await?;
+        let attr = self.volume.dirs.lookup(directory, name).await?;
         let kind = match attr.kind {
             FileKind::Directory => NodeKind::Directory,
-            FileKind::Symlink => NodeKind::Symlink(self.volume.readlink(attr.id).await?),
+            FileKind::Symlink => NodeKind::Symlink(self.volume.dirs.readlink(attr.id).await?),
             FileKind::File => NodeKind::File,
             other => {
                 let text = format!("{path} is a {other:?}");
@@ -213,8 +213,8 @@ impl Worker {
         };
         if let std::collections::btree_map::Entry::Vacant(e) = listing.attributes.entry(attr.id) {
             let mut attributes = Attributes::new();
-            for key in self.volume.list_xattrs(attr.id).await? {
-                let value = self.volume.get_xattr(attr.id, &key).await?;
+            for key in self.volume.files.list_xattrs(attr.id).await? {
+                let value = self.volume.files.get_xattr(attr.id, &key).await?;
                 attributes.insert(key, value);
             }
             e.insert(attributes);

@@ -65,7 +65,7 @@ impl Worker {
             if self.rng.percent(30) && self.transfer_to(id, range.start, &bytes).await? {
                 return Ok(());
             }
-            self.volume.write(id, range.start, bytes).await
+            self.volume.data.write(id, range.start, bytes).await
         })
         .await
     }
@@ -116,7 +116,7 @@ impl Worker {
         // Not the model's newest size: an append in doubt may have moved the end or not.
         let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "getattr");
-        let end = match self.volume.getattr(id).await {
+        let end = match self.volume.files.getattr(id).await {
             Ok(attr) => attr.size,
             Err(error) => return self.check_error("getattr", &error),
         };
@@ -131,7 +131,7 @@ impl Worker {
         let len = usize::try_from(self.rng.between(1, 9_000)).unwrap_or(1);
         let change = Change::Write(end..end + len as u64);
         self.bytes("append", number, &change, async |write| {
-            let at = self.volume.append(id, fill(number, end, len, write)).await?;
+            let at = self.volume.data.append(id, fill(number, end, len, write)).await?;
             self.expect("an append", "offset", at, end);
             Ok(())
         })
@@ -144,7 +144,7 @@ impl Worker {
         let len = usize::try_from(self.rng.between(1, 16) * BLOCK_).unwrap_or(BLOCK);
         let change = Change::Write(at..at + len as u64);
         self.bytes("write", number, &change, async |write| {
-            self.volume.write(id, at, fill(number, at, len, write)).await
+            self.volume.data.write(id, at, fill(number, at, len, write)).await
         })
         .await
     }
@@ -162,7 +162,7 @@ impl Worker {
         let step = self.world.progress.begin(self.owner, "read");
         let result = match self.rng.percent(30) {
             true => self.transfer_from(id, at, len).await,
-            false => self.volume.read(id, at, len).await,
+            false => self.volume.data.read(id, at, len).await,
         };
         drop(step);
         match result {
@@ -184,7 +184,7 @@ impl Worker {
     pub(super) async fn read_whole(&self, number: u64, id: FileId) -> Next {
         let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "getattr");
-        let attr = match self.volume.getattr(id).await {
+        let attr = match self.volume.files.getattr(id).await {
             Ok(attr) => attr,
             Err(error) => return self.check_error("getattr", &error),
         };
@@ -197,7 +197,7 @@ impl Worker {
         while at < attr.size {
             let observation = self.world.model.begin_observation();
             let step = self.world.progress.begin(self.owner, "read");
-            let found = match self.volume.read(id, at, whole).await {
+            let found = match self.volume.data.read(id, at, whole).await {
                 Ok(found) => found,
                 Err(error) => return self.check_error("read", &error),
             };
@@ -221,7 +221,7 @@ impl Worker {
     pub(super) async fn fsync(&self, number: u64, id: FileId) -> Next {
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "fsync");
-        match self.volume.fsync(id).await {
+        match self.volume.data.fsync(id).await {
             Ok(()) => {
                 self.log(|| format!("worker {} did fsync of file {number}", self.index));
                 self.file_synced(number, tick);
@@ -246,7 +246,7 @@ impl Worker {
     pub(super) async fn resize(&self, number: u64, id: FileId, size: u64) -> Next {
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
         self.bytes("truncate", number, &Change::Resize(size), async |_| {
-            self.volume.setattr(id, set).await
+            self.volume.files.setattr(id, set).await
         })
         .await
     }
@@ -265,7 +265,7 @@ impl Worker {
             _ => (Fallocate::Allocate { keep_size: false }, Change::Resize(grows)),
         };
         self.bytes("fallocate", number, &change, async |_| {
-            self.volume.fallocate(id, at, len, mode).await
+            self.volume.data.fallocate(id, at, len, mode).await
         })
         .await
     }
@@ -275,7 +275,7 @@ impl Worker {
         // Not the model's newest size: changes by an earlier process may be lost.
         let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "seek");
-        let size = match self.volume.getattr(id).await {
+        let size = match self.volume.files.getattr(id).await {
             Ok(attr) => attr.size,
             Err(error) => return self.check_error("getattr", &error),
         };
@@ -283,7 +283,7 @@ impl Worker {
             return Next::Continue;
         }
         let at = self.rng.below(size);
-        let hole = match self.volume.seek(id, at, Seek::Hole).await {
+        let hole = match self.volume.data.seek(id, at, Seek::Hole).await {
             Ok(hole) => hole,
             Err(error) => return self.check_error("seek", &error),
         };

@@ -69,7 +69,7 @@ impl Worker {
 
     async fn list_snapshots(&self, number: u64, id: FileId) -> Result<(), Next> {
         let _step = self.world.progress.begin(self.owner, "snapshots");
-        match self.volume.snapshots(id).await {
+        match self.volume.disks.snapshots(id).await {
             Ok(found) => {
                 let name = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
                 let found: Vec<String> = found.iter().map(|s| name(&s.name)).collect();
@@ -85,7 +85,7 @@ impl Worker {
         let name = format!("s{}", self.rng.below(8));
         let existing = self.world.model.with_snapshots(|all| all.sure(number));
         if existing.iter().any(|(existing, _)| *existing == name) {
-            let again = self.volume.snapshot(id, name.as_bytes());
+            let again = self.volume.disks.snapshot(id, name.as_bytes());
             let kinds = [lunfs_core::Kind::Exists];
             return self.refused("snapshot of a name in use", &kinds, again).await;
         }
@@ -93,7 +93,7 @@ impl Worker {
         self.world.model.with_snapshots(|all| all.begin(number, &name, &frozen));
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "snapshot");
-        match self.volume.snapshot(id, name.as_bytes()).await {
+        match self.volume.disks.snapshot(id, name.as_bytes()).await {
             Ok(()) => {
                 self.log(|| format!("worker {} did snapshot {name}", self.index));
                 self.world.model.with_snapshots(|all| all.made(number, &name));
@@ -116,7 +116,7 @@ impl Worker {
         self.log(|| format!("worker {} deletes snapshot {name} of {number}", self.index));
         self.world.model.with_snapshots(|all| all.begin_deletion(number, name));
         let _step = self.world.progress.begin(self.owner, "delete_snapshot");
-        match self.volume.delete_snapshot(id, name.as_bytes()).await {
+        match self.volume.disks.delete_snapshot(id, name.as_bytes()).await {
             Ok(()) => {
                 self.world.model.with_snapshots(|all| all.deleted(number, name, self.owner));
                 self.done()
@@ -130,7 +130,7 @@ impl Worker {
         self.log(|| format!("worker {} rolls {number} back to {name}", self.index));
         let pending = self.world.model.begin_rollback(number, frozen, self.owner);
         let _step = self.world.progress.begin(self.owner, "rollback");
-        match self.volume.rollback(id, name.as_bytes()).await {
+        match self.volume.disks.rollback(id, name.as_bytes()).await {
             Ok(()) => {
                 self.log(|| format!("worker {} did roll back to {name}", self.index));
                 self.world.model.acknowledge_bytes(number, &pending);
@@ -157,7 +157,7 @@ impl Worker {
         let at = self.rng.below(frozen.size + 1);
         let len = usize::try_from(self.rng.between(1, 128 * 1024)).unwrap_or(1);
         let _step = self.world.progress.begin(self.owner, "read_snapshot");
-        match self.volume.read_snapshot(id, name.as_bytes(), at, len).await {
+        match self.volume.disks.read_snapshot(id, name.as_bytes(), at, len).await {
             Ok(found) => {
                 self.world.count(|stats| stats.snapshots_read += 1);
                 let wanted = frozen.bytes(at, len);
@@ -192,7 +192,7 @@ impl Worker {
         model.with_file(number, |file| file.begin_as(frozen));
         tree.nodes.insert(path, Node { number, kind: NodeKind::File });
         let new = naming::new(lunfs_core::FileKind::File, &[]);
-        let cloning = self.volume.clone_disk(source, dir, name.as_bytes(), new);
+        let cloning = self.volume.disks.clone_disk(source, dir, name.as_bytes(), new);
         match self.naming("clone", tree, vec![number], cloning).await {
             Ok(attr) => {
                 model.identify(number, attr.id);

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use lunfs_core::{FileId, Moment};
+use lunfs_core::{DiskVersion, FileId};
 
 use super::{Next, Worker};
 use crate::model::snapshots::Frozen;
@@ -29,11 +29,11 @@ impl Worker {
             let Some(new) = self.frozen(number, id).await else { return Next::Continue };
             (None, new)
         };
-        let moment = Moment { disk: id, snapshot: name };
+        let moment = DiskVersion { disk: id, snapshot: name };
         let _step = self.world.progress.begin(self.owner, "changes");
         let (mut reported, mut next) = (Vec::new(), Some(0));
         while let Some(from) = next {
-            match self.volume.changes((id, since.as_bytes()), moment, from).await {
+            match self.volume.disks.changes((id, since.as_bytes()), moment, from).await {
                 Ok(page) => {
                     let runs = page.runs.iter();
                     reported.extend(runs.map(|run| (run.at..run.at + run.len, run.has_data)));

@@ -1,6 +1,6 @@
 //! Operations on a worker's own names.
 
-use lunfs_core::{Access, FileId, FileKind, Kind, New, RenameMode, SetAttr, XattrMode};
+use lunfs_core::{Access, FileId, FileKind, Kind, NewFile, RenameMode, SetAttr, XattrMode};
 
 use super::{Next, Worker};
 use crate::model::content::fill;
@@ -22,9 +22,9 @@ pub fn usual_mode(kind: &NodeKind) -> u32 {
 }
 
 /// The attributes of a new file.
-pub fn new(kind: FileKind, target: &[u8]) -> New {
+pub fn new(kind: FileKind, target: &[u8]) -> NewFile {
     let mode = if kind == FileKind::Directory { MODE_DIRECTORY } else { MODE_FILE };
-    New { kind, mode, umask: 0, uid: 0, gid: 0, rdev: 0, target: target.to_vec() }
+    NewFile { kind, mode, umask: 0, uid: 0, gid: 0, rdev: 0, target: target.to_vec() }
 }
 
 impl Worker {
@@ -86,7 +86,7 @@ impl Worker {
         let base = name(&path).as_bytes().to_vec();
         let mut tree = (*self.tree()).clone();
         tree.remove(&path);
-        let removing = self.volume.unlink(dir, &base);
+        let removing = self.volume.dirs.unlink(dir, &base);
         if let Err(next) = self.naming("unlink", tree, vec![node.number], removing).await {
             return next;
         }
@@ -111,9 +111,12 @@ impl Worker {
         let creating = async {
             match disk {
                 Some(size) => {
-                    self.volume.create_disk(dir, name.as_bytes(), new(kind, &target), size).await
+                    self.volume
+                        .disks
+                        .create_disk(dir, name.as_bytes(), new(kind, &target), size)
+                        .await
                 }
-                None => self.volume.create(dir, name.as_bytes(), new(kind, &target)).await,
+                None => self.volume.dirs.create(dir, name.as_bytes(), new(kind, &target)).await,
             }
         };
         let mut tree = (*self.tree()).clone();
@@ -144,23 +147,23 @@ impl Worker {
         let is_directory = node.kind == NodeKind::Directory;
         if self.rng.percent(5) {
             return if is_directory {
-                let wrong = self.volume.unlink(dir, &base);
+                let wrong = self.volume.dirs.unlink(dir, &base);
                 self.refused("unlink of a directory", &[Kind::IsDirectory], wrong).await
             } else {
-                let wrong = self.volume.rmdir(dir, &base);
+                let wrong = self.volume.dirs.rmdir(dir, &base);
                 self.refused("rmdir of a file", &[Kind::NotDirectory], wrong).await
             };
         }
         if is_directory && tree.children(&path).next().is_some() {
-            let wrong = self.volume.rmdir(dir, &base);
+            let wrong = self.volume.dirs.rmdir(dir, &base);
             return self.refused("rmdir of a full directory", &[Kind::NotEmpty], wrong).await;
         }
         tree.remove(&path);
         let touches = vec![node.number];
         let result = if is_directory {
-            self.naming("rmdir", tree, touches, self.volume.rmdir(dir, &base)).await
+            self.naming("rmdir", tree, touches, self.volume.dirs.rmdir(dir, &base)).await
         } else {
-            self.naming("unlink", tree, touches, self.volume.unlink(dir, &base)).await
+            self.naming("unlink", tree, touches, self.volume.dirs.unlink(dir, &base)).await
         };
         result.map_or_else(|next| next, |()| self.done())
     }
@@ -185,7 +188,7 @@ impl Worker {
             _ => RenameMode::Replace,
         };
         let renaming =
-            self.volume.rename(dir, name(&from).as_bytes(), to_dir, to_name.as_bytes(), mode);
+            self.volume.dirs.rename(dir, name(&from).as_bytes(), to_dir, to_name.as_bytes(), mode);
         if let Some(kind) = refusal(&tree, &node, &to, target.as_ref(), mode) {
             return self.refused("rename onto a wrong target", &[kind], renaming).await;
         }
@@ -210,7 +213,7 @@ impl Worker {
         let Some(dir) = self.id_at(&directory) else { return Next::Continue };
         let base = self.pick_name(&directory);
         let path = format!("{directory}/{base}");
-        let linking = self.volume.link(id, dir, base.as_bytes());
+        let linking = self.volume.dirs.link(id, dir, base.as_bytes());
         let mut tree = (*self.tree()).clone();
         if tree.nodes.contains_key(&path) {
             return self.refused("link to an existing name", &[Kind::Exists], linking).await;
@@ -226,7 +229,7 @@ impl Worker {
         let Some(dir) = self.id_at(parent(&path)) else { return Next::Continue };
         let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "lookup");
-        let attr = match self.volume.lookup(dir, name(&path).as_bytes()).await {
+        let attr = match self.volume.dirs.lookup(dir, name(&path).as_bytes()).await {
             Ok(attr) => attr,
             Err(error) => return self.check_error("lookup", &error),
         };
@@ -247,7 +250,7 @@ impl Worker {
             }
             NodeKind::Symlink(target) => {
                 let _step = self.world.progress.begin(self.owner, "readlink");
-                match self.volume.readlink(attr.id).await {
+                match self.volume.dirs.readlink(attr.id).await {
                     Ok(found) => self.expect(&path, "target", &found, target),
                     Err(error) => return self.check_error("readlink", &error),
                 }
@@ -278,7 +281,7 @@ impl Worker {
         let Some(id) = self.world.model.id(node.number) else { return Next::Continue };
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "fsync");
-        match self.volume.fsync(id).await {
+        match self.volume.data.fsync(id).await {
             Ok(()) => {
                 self.world.model.harden_mode(node.number, self.owner, tick);
                 self.log(|| format!("worker {} did fsync of {}", self.index, node.number));
@@ -299,7 +302,7 @@ impl Worker {
         match self.rng.below(4) {
             0 => {
                 let _step = self.world.progress.begin(self.owner, "get_xattr");
-                match (self.volume.get_xattr(id, &key).await, known) {
+                match (self.volume.files.get_xattr(id, &key).await, known) {
                     (Ok(found), Some(value)) => self.expect(&path, "attribute", found, value),
                     (Err(error), None) if error.kind == Kind::NoAttribute => {}
                     (Err(error), _) => return self.check_error("get_xattr", &error),
@@ -308,7 +311,7 @@ impl Worker {
                 self.done()
             }
             1 if known.is_none() => {
-                let wrong = self.volume.remove_xattr(id, &key);
+                let wrong = self.volume.files.remove_xattr(id, &key);
                 self.refused("remove_xattr of nothing", &[Kind::NoAttribute], wrong).await
             }
             1 => {
@@ -318,7 +321,7 @@ impl Worker {
                         tree.attributes.remove(&node.number);
                     }
                 }
-                let removing = self.volume.remove_xattr(id, &key);
+                let removing = self.volume.files.remove_xattr(id, &key);
                 let result = self.naming("remove_xattr", tree, vec![node.number], removing).await;
                 result.map_or_else(|next| next, |()| self.done())
             }
@@ -328,7 +331,7 @@ impl Worker {
                 let value = fill(node.number, self.rng.below(1 << 20), len, 0);
                 let all = tree.attributes.entry(node.number).or_default();
                 all.insert(key.clone(), value.clone());
-                let setting = self.volume.set_xattr(id, &key, &value, XattrMode::Any);
+                let setting = self.volume.files.set_xattr(id, &key, &value, XattrMode::Any);
                 let result = self.naming("set_xattr", tree, vec![node.number], setting).await;
                 result.map_or_else(|next| next, |()| self.done())
             }
@@ -346,7 +349,7 @@ impl Worker {
         self.log(|| format!("worker {} calls chmod {mode} of {}", self.index, node.number));
         let _step = self.world.progress.begin(by, "chmod");
         let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
-        match self.volume.setattr(id, set).await {
+        match self.volume.files.setattr(id, set).await {
             Ok(_) => {
                 model.with_mode(node.number, usual, |modes, tick| modes.acknowledge(change, tick));
                 self.done()
@@ -371,16 +374,16 @@ impl Worker {
         else {
             return Next::Continue;
         };
-        if let Err(error) = self.volume.open(id, Access::Write).await {
+        if let Err(error) = self.volume.files.open(id, Access::Write).await {
             return self.check_error("open", &error);
         }
         tree.remove(&path);
-        let removing = self.volume.unlink(dir, name(&path).as_bytes());
+        let removing = self.volume.dirs.unlink(dir, name(&path).as_bytes());
         let next = match self.naming("unlink", tree, vec![node.number], removing).await {
             Ok(()) => self.use_unnamed(node.number, id).await,
             Err(next) => next,
         };
-        self.volume.close(id, Access::Write);
+        self.volume.files.close(id, Access::Write);
         next
     }
 
@@ -391,7 +394,7 @@ impl Worker {
             let change = Change::Write(at..at + 8192);
             let next = self
                 .bytes("write of an orphan", number, &change, async |write| {
-                    self.volume.write(id, at, fill(number, at, 8192, write)).await
+                    self.volume.data.write(id, at, fill(number, at, 8192, write)).await
                 })
                 .await;
             if let Next::Stop = next {

@@ -31,7 +31,7 @@ impl Worker {
             return Next::Continue;
         };
         for disk in pair {
-            if let Err(error) = self.volume.open(disk, Access::Write).await {
+            if let Err(error) = self.volume.files.open(disk, Access::Write).await {
                 return self.check_error("open", &error);
             }
         }
@@ -43,7 +43,7 @@ impl Worker {
             }
             self.rest().await;
         }
-        pair.iter().for_each(|disk| self.volume.close(*disk, Access::Write));
+        pair.iter().for_each(|disk| self.volume.files.close(*disk, Access::Write));
         next
     }
 
@@ -52,8 +52,8 @@ impl Worker {
         let _step = self.world.progress.begin(self.owner, "a number in two disks");
         for disk in pair {
             let written = async {
-                self.volume.write(disk, 0, number.to_le_bytes().to_vec()).await?;
-                self.volume.fsync(disk).await
+                self.volume.data.write(disk, 0, number.to_le_bytes().to_vec()).await?;
+                self.volume.data.fsync(disk).await
             };
             if let Err(error) = written.await {
                 return self.check_error("a number in two disks", &error);
@@ -69,14 +69,14 @@ impl Worker {
         let step = self.world.progress.begin(self.owner, "snapshot_all");
         self.log(|| format!("worker {} freezes pair {host} as {name}", self.index));
         let all = pair.map(|disk| (disk, name.as_bytes()));
-        if let Err(error) = self.volume.snapshot_all(&all).await {
+        if let Err(error) = self.volume.disks.snapshot_all(&all).await {
             return self.check_error("snapshot_all", &error);
         }
         drop(step);
         let mut found = [0; 2];
         for (disk, found) in pair.iter().zip(&mut found) {
             let _step = self.world.progress.begin(self.owner, "read_snapshot");
-            match self.volume.read_snapshot(*disk, name.as_bytes(), 0, 8).await {
+            match self.volume.disks.read_snapshot(*disk, name.as_bytes(), 0, 8).await {
                 Ok(bytes) => *found = bytes.try_into().map_or(0, u64::from_le_bytes),
                 Err(error) => return self.check_error("read_snapshot", &error),
             }
@@ -91,7 +91,7 @@ impl Worker {
         }
         for disk in pair {
             let _step = self.world.progress.begin(self.owner, "delete_snapshot");
-            if let Err(error) = self.volume.delete_snapshot(disk, name.as_bytes()).await {
+            if let Err(error) = self.volume.disks.delete_snapshot(disk, name.as_bytes()).await {
                 return self.check_error("delete_snapshot", &error);
             }
         }

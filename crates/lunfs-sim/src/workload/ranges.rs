@@ -3,9 +3,9 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use lunfs_core::range_lock::Gone;
-use lunfs_core::{FileId, Kind, RangeRequest, Turn};
-use lunfs_format::{Heartbeat, Incarnation, LOCK_LAST, LockCall, RECORD, RangeMode, SlotNo};
+use lunfs_core::range_lock::ClosedOwner;
+use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest};
+use lunfs_format::{Heartbeat, Incarnation, LOCK_LAST, LockCall, RangeMode, SECTOR, SlotNo};
 
 use super::{Next, Worker};
 use crate::lun::faults::{MILLISECOND, SECOND};
@@ -61,7 +61,7 @@ impl Worker {
     fn has_ended(&self, (slot, incarnation): (u32, u64)) -> bool {
         let Some((volume, geometry)) = self.world.checkers.volume() else { return false };
         let slot = SlotNo(slot);
-        let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..RECORD], volume, slot);
+        let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], volume, slot);
         let heartbeat = self.world.lun.inspect(geometry.slot_offset(slot), decode);
         heartbeat.is_ok_and(|heartbeat| heartbeat.incarnation > Incarnation(incarnation))
     }
@@ -76,9 +76,9 @@ impl Worker {
         let lock_owner = LockOwner::of(self.volume.me(), request);
         self.log(|| format!("worker {} locks of file {number}: {request:?}", self.index));
         self.world.model.with_ranges(|ranges| ranges.ask(number, lock_owner, request));
-        let wait = Turn::new(self.rng.percent(60));
+        let wait = LockWaiter::new(self.rng.percent(60));
         let _step = self.world.progress.begin(self.owner, "lock_range");
-        let mut locking = pin!(self.volume.lock_range(file, request, &wait));
+        let mut locking = pin!(self.volume.file_locks.lock_range(file, request, &wait));
         // Waiting while holding a lock may deadlock.
         let is_impatient = may_deadlock || self.rng.percent(25);
         let patience = self.rng.below(400 * MILLISECOND);
@@ -89,7 +89,7 @@ impl Worker {
         let result = match select(&mut locking, select(patience, leaves)).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => {
-                is_given_up = wait.give_up();
+                is_given_up = wait.cancel();
                 locking.await
             }
         };
@@ -109,7 +109,7 @@ impl Worker {
                 self.world.count(|stats| stats.ranges_locked += 1);
                 self.done()
             }
-            Err(e) if e.kind == Kind::Locked && !wait.waits => self.range_refused(),
+            Err(e) if e.kind == Kind::Locked && !wait.blocking => self.range_refused(),
             Err(e) if e.kind == Kind::Interrupted && is_given_up => self.range_refused(),
             Err(e) if e.kind == Kind::Deadlock && may_deadlock => self.range_refused(),
             // A full volume has no room for a large lock table.
@@ -130,7 +130,7 @@ impl Worker {
             || self.world.model.with_ranges(|all| all.conflicts(number, lock_owner, request));
         let before = conflicts();
         let _step = self.world.progress.begin(self.owner, "find_range_lock");
-        match self.volume.find_range_lock(file, request).await {
+        match self.volume.file_locks.find_range_lock(file, request).await {
             Ok(None) => {
                 let after = conflicts();
                 let is_lost = |other: &&(LockOwner, u64)| {
@@ -156,11 +156,11 @@ impl Worker {
             self.world.model.with_ranges(|ranges| ranges.unlock(number, lock_owner, request));
         }
         if self.rng.percent(50) {
-            self.volume.leave_ranges(file, Gone::Handle(all.handle)).await;
+            self.volume.file_locks.unlock_on_close(file, ClosedOwner::Handle(all.handle)).await;
             return self.done();
         }
         for request in &both {
-            if let Err(error) = self.volume.unlock_range(file, request).await
+            if let Err(error) = self.volume.file_locks.unlock_range(file, request).await
                 && let Next::Stop = self.check_error("unlock_range", &error)
             {
                 return Next::Stop;

@@ -29,26 +29,26 @@ pub async fn set_up(
     let root = volume.root();
     let directory = || new(FileKind::Directory, &[]);
     let mut fixture = Fixture {
-        shared: Some(volume.create(root, b"shared", directory()).await?.id),
+        shared: Some(volume.dirs.create(root, b"shared", directory()).await?.id),
         ..Fixture::default()
     };
     for worker in 0..world.options.hosts * world.options.workers {
         let name = format!("private{worker}");
-        fixture.private.push(volume.create(root, name.as_bytes(), directory()).await?.id);
+        fixture.private.push(volume.dirs.create(root, name.as_bytes(), directory()).await?.id);
     }
     for number in 0..options.arena {
         let name = format!("arena{number}");
-        fixture.arena.push(volume.create(root, name.as_bytes(), directory()).await?.id);
+        fixture.arena.push(volume.dirs.create(root, name.as_bytes(), directory()).await?.id);
     }
     for number in 0..options.common {
         let name = format!("common{number}");
-        let id = volume.create(root, name.as_bytes(), new(FileKind::File, &[])).await?.id;
+        let id = volume.dirs.create(root, name.as_bytes(), new(FileKind::File, &[])).await?.id;
         let size = SetAttr { size: Some(options.common_size), ..SetAttr::default() };
         let file = world.model.new_file();
         world.model.identify(file, id);
         let resize = Change::Resize(options.common_size);
         let (pending, _) = world.model.begin_bytes(file, &resize, owner);
-        volume.setattr(id, size).await?;
+        volume.files.setattr(id, size).await?;
         world.model.acknowledge_bytes(file, &pending);
         fixture.common.push((file, id));
     }
@@ -56,7 +56,7 @@ pub async fn set_up(
         let mut pair = Vec::new();
         for half in ["first", "second"] {
             let name = format!("{half} of {host}");
-            let disk = volume.create_disk(root, name.as_bytes(), new(FileKind::File, &[]), 8);
+            let disk = volume.disks.create_disk(root, name.as_bytes(), new(FileKind::File, &[]), 8);
             pair.push(disk.await?.id);
         }
         fixture.pairs.push([pair[0], pair[1]]);

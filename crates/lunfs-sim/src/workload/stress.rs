@@ -49,8 +49,8 @@ impl Worker {
         let name = format!("scratch{}", self.world.model.tick());
         let _step = self.world.progress.begin(self.owner, "scratch file");
         let result = async {
-            self.volume.create(directory, name.as_bytes(), new_file(FileKind::File)).await?;
-            self.volume.unlink(directory, name.as_bytes()).await
+            self.volume.dirs.create(directory, name.as_bytes(), new_file(FileKind::File)).await?;
+            self.volume.dirs.unlink(directory, name.as_bytes()).await
         };
         match result.await {
             Ok(()) => self.done(),
@@ -94,12 +94,12 @@ impl Worker {
         let _step = self.world.progress.begin(self.owner, "ballast");
         let mut result = if is_present {
             let value = vec![b'b'; 3_000 + self.rng.index(9_000)];
-            self.volume.set_xattr(directory, KEY, &value, XattrMode::Any).await
+            self.volume.files.set_xattr(directory, KEY, &value, XattrMode::Any).await
         } else {
-            self.volume.remove_xattr(directory, KEY).await
+            self.volume.files.remove_xattr(directory, KEY).await
         };
         if result.is_ok() && self.rng.percent(85) {
-            result = self.volume.fsync(directory).await;
+            result = self.volume.data.fsync(directory).await;
         }
         match result {
             Err(error) if error.kind != Kind::NoAttribute => self.check_error("ballast", &error),

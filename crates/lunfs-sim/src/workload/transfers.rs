@@ -1,7 +1,7 @@
 //! Direct I/O: the worker submits requests to the LUN itself, as a vhost-user-blk export does.
 
 use lunfs_core::env::IoError;
-use lunfs_core::{Error, FileId, Kind, Transfer};
+use lunfs_core::{DirectIo, Error, FileId, Kind};
 
 use super::Worker;
 use crate::lun::faults::MILLISECOND;
@@ -14,20 +14,21 @@ impl Worker {
         at: u64,
         bytes: &[u8],
     ) -> Result<bool, Error> {
-        let Some(transfer) = self.volume.transfer_to(id, at, bytes.len() as u64).await? else {
+        let Some(transfer) = self.volume.data.map_direct_write(id, at, bytes.len() as u64).await?
+        else {
             return Ok(false);
         };
         let lun = self.world.env(self.owner).lun;
         let mut rest = bytes;
-        for piece in &transfer.pieces {
+        for piece in &transfer.segments {
             let (some, remainder) = rest.split_at(usize::try_from(piece.len).unwrap_or(0));
             rest = remainder;
             let offset = piece.at.unwrap_or(u64::MAX);
             match lun.write(offset, some.to_vec(), false, transfer.until).await {
                 Ok(()) => {}
-                Err(IoError::TooLate) => return Ok(false),
+                Err(IoError::LeaseExpired) => return Ok(false),
                 Err(error) => {
-                    transfer.failed(&format!("a guest's write failed: {error}"));
+                    transfer.self_fence(&format!("a guest's write failed: {error}"));
                     return Err(Error::new(Kind::Stopped, error.to_string()));
                 }
             }
@@ -38,14 +39,14 @@ impl Worker {
     }
 
     /// Reports the completion to the core, sometimes only after the guest has been acknowledged.
-    fn report_completion(&self, transfer: Transfer) {
+    fn report_completion(&self, transfer: DirectIo) {
         if self.rng.percent(50) {
-            return transfer.wrote();
+            return transfer.complete_write();
         }
         let later = self.world.executor.sleep(self.rng.below(20 * MILLISECOND));
         self.world.executor.spawn(self.owner, async move {
             later.await;
-            transfer.wrote();
+            transfer.complete_write();
         });
     }
 
@@ -56,12 +57,12 @@ impl Worker {
         at: u64,
         len: usize,
     ) -> Result<Vec<u8>, Error> {
-        let Some(transfer) = self.volume.transfer_from(id, at, len as u64).await? else {
-            return self.volume.read(id, at, len).await;
+        let Some(transfer) = self.volume.data.map_direct_read(id, at, len as u64).await? else {
+            return self.volume.data.read(id, at, len).await;
         };
         let lun = self.world.env(self.owner).lun;
         let mut found = Vec::new();
-        for piece in &transfer.pieces {
+        for piece in &transfer.segments {
             let some = usize::try_from(piece.len).unwrap_or(0);
             let Some(offset) = piece.at else {
                 found.resize(found.len() + some, 0);
@@ -70,11 +71,11 @@ impl Worker {
             let Ok(bytes) = lun.read(offset, some).await else {
                 // A writer may be waiting for the guards.
                 drop(transfer);
-                return self.volume.read(id, at, len).await;
+                return self.volume.data.read(id, at, len).await;
             };
             found.extend(bytes);
         }
-        transfer.may_believe().await?;
+        transfer.confirm_read().await?;
         Ok(found)
     }
 }

@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use lunfs_host::text::decode;
-use lunfs_host::trusted_path::Held;
+use lunfs_host::trusted_path::PinnedPath;
 use serde_json::Value;
 
 use super::image::chain::{EXTERNAL_FILES, Graph, Scope, format_of};
@@ -126,14 +126,14 @@ impl Opened {
 }
 
 /// Follows a user's symlink only to that user's files; otherwise the disk could leak other data.
-fn resolve(from: &Path) -> Result<Held> {
+fn resolve(from: &Path) -> Result<PinnedPath> {
     let is_snapshot = |text: &str| {
         let named = text.parse::<DiskAt>();
         named.is_ok_and(|at| at.snapshot.is_some() && at.disk.exists())
     };
-    let missing = match Held::find(from) {
+    let missing = match PinnedPath::find(from) {
         Ok(found) => return Ok(found),
-        Err(missing) => anyhow!("{}", missing.sentence()),
+        Err(missing) => anyhow!("{}", missing.full_message()),
     };
     Err(match from.to_str().is_some_and(is_snapshot) {
         true => missing.context("use `lunfs clone` to create a disk from a snapshot"),
@@ -141,7 +141,7 @@ fn resolve(from: &Path) -> Result<Held> {
     })
 }
 
-fn local_image(from: &Path, found: &Held, declared: &ImportOptions) -> Result<Opened> {
+fn local_image(from: &Path, found: &PinnedPath, declared: &ImportOptions) -> Result<Opened> {
     if declared.format.is_none() {
         raw::ensure_finished(&found.display(), |notes| Path::new(&decode(notes)).exists())?;
     }
@@ -160,10 +160,10 @@ fn local_image(from: &Path, found: &Held, declared: &ImportOptions) -> Result<Op
 /// Directories for resolving names in an image: that of the given path, as in QEMU, then that of
 /// the symlink's target. The latter is omitted for a user's symlink, which could select any
 /// directory.
-fn directories(from: &Path, found: &Held) -> Result<Vec<PathBuf>> {
+fn directories(from: &Path, found: &PinnedPath) -> Result<Vec<PathBuf>> {
     let given = from.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let given = Held::find(given.unwrap_or(Path::new(".")))?.name().to_owned();
-    let real = found.name().parent().filter(|dir| !found.has_links_of_users() && *dir != given);
+    let given = PinnedPath::find(given.unwrap_or(Path::new(".")))?.name().to_owned();
+    let real = found.name().parent().filter(|dir| !found.has_user_links() && *dir != given);
     Ok([Some(given.clone()), real.map(Path::to_owned)].into_iter().flatten().collect())
 }
 

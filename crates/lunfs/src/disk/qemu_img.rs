@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use lunfs_host::ends_with_us;
+use lunfs_host::kill_on_parent_exit;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ const LINES_MAX: usize = 6;
 
 /// Runs a command and parses its JSON output.
 pub fn run_json(Call { mut command, nbdkit }: Call) -> Result<Value> {
-    let output = ends_with_us(&mut command).output().map_err(|e| missing(&command, &e))?;
+    let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
     if !output.status.success() {
         let messages = String::from_utf8_lossy(&output.stderr);
         let lines = messages.lines().map(|line| line.trim().to_owned()).collect();
@@ -34,7 +34,7 @@ pub fn run_json(Call { mut command, nbdkit }: Call) -> Result<Value> {
 
 /// Runs a command and returns its stderr if it succeeds.
 pub fn run_stderr(Call { mut command, nbdkit }: Call) -> Option<String> {
-    let output = ends_with_us(&mut command).output();
+    let output = kill_on_parent_exit(&mut command).output();
     drop(nbdkit);
     let output = output.ok().filter(|output| output.status.success())?;
     Some(String::from_utf8_lossy(&output.stderr).into_owned())
@@ -44,7 +44,7 @@ pub fn run_stderr(Call { mut command, nbdkit }: Call) -> Option<String> {
 pub fn check(Call { mut command, nbdkit }: Call) -> Result<()> {
     const CORRUPT: i32 = 2;
     const GOOD: &[i32] = &[0, 3, 63];
-    let output = ends_with_us(&mut command).output().map_err(|e| missing(&command, &e))?;
+    let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
     match output.status.code() {
         Some(code) if GOOD.contains(&code) => Ok(()),
         Some(CORRUPT) => bail!("`qemu-img check` finds it damaged"),
@@ -66,7 +66,7 @@ pub fn copy(
     command.stdout(pipe.try_clone()?).stderr(pipe);
     // Only this process receives Ctrl-C, and kills the child.
     command.process_group(0);
-    let child = ends_with_us(&mut command).spawn();
+    let child = kill_on_parent_exit(&mut command).spawn();
     let mut child = child.map_err(|e| missing(&command, &e))?;
     // `command` holds the write end of the pipe, which would prevent EOF.
     drop(command);

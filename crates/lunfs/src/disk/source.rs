@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Result;
-use lunfs_host::ends_with_us;
+use lunfs_host::kill_on_parent_exit;
 use serde_json::{Value, json};
 
 use super::image::chain::Graph;
@@ -159,7 +159,7 @@ impl Nbdkit {
         command.arg(format!("url={url}")).arg(format!("timeout={REQUEST_MAX}"));
         command.stdin(client.try_clone()?).stdout(client).stderr(Stdio::piped());
         // Only this process receives Ctrl-C, and kills the child.
-        let child = ends_with_us(command.process_group(0)).spawn();
+        let child = kill_on_parent_exit(command.process_group(0)).spawn();
         Ok(Nbdkit(child.map_err(|e| missing(&command, &e))?))
     }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_host::Mount;
 use lunfs_host::control::Request;
-use lunfs_host::trusted_path::Held;
+use lunfs_host::trusted_path::PinnedPath;
 use rustix::fs::{
     AtFlags, Mode, OFlags, RenameFlags, StatVfs, fstatvfs, openat, renameat_with, statat, unlinkat,
 };
@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_millis(20);
 
 /// A free name for a disk.
 pub struct Target {
-    dir: Held,
+    dir: PinnedPath,
     name: OsString,
     /// Relative to the volume root.
     path: String,
@@ -48,7 +48,7 @@ impl Target {
     pub fn new(name: &Path, path: String) -> Result<Target> {
         let shown = location::shown(name);
         let dir = name.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = Held::find(dir.unwrap_or(Path::new(".")))?;
+        let dir = PinnedPath::find(dir.unwrap_or(Path::new(".")))?;
         let name = name.file_name().with_context(|| format!("{shown} is not a file name"))?;
         Ok(Target { dir, name: name.to_owned(), path })
     }

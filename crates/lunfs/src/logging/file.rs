@@ -37,7 +37,7 @@ impl LogFile {
         if self.path.parent() == Some(Path::new(LOG_DIR)) {
             make_log_dir()?;
         }
-        trusted_path::append(&self.path).map_err(|e| io::Error::other(e.sentence()))
+        trusted_path::append(&self.path).map_err(|e| io::Error::other(e.full_message()))
     }
 }
 

@@ -15,7 +15,7 @@ const NEEDED: &[&str] = &["/run/lunfs", "/proc", "/dev/fuse"];
 pub fn ensure_free(dir: &Path, source: &Path, may_hide: bool) -> Result<()> {
     let point = directory(dir)?;
     let shown = dir.display();
-    let around = control::lunfs_mounts_around(&point)?;
+    let around = control::enclosing_mounts(&point)?;
     if let Some(mount) = around.iter().find(|mount| is_same_volume(source, mount)) {
         bail!(
             "cannot mount at {shown}: it lies in a mount of this same volume, at {}; nothing was \

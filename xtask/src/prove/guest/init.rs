@@ -15,7 +15,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::system::RebootCommand;
 
 use super::records::{Appended, Slots};
-use crate::Ending;
+use crate::TaskResult;
 use crate::prove::{fio, wait_until};
 
 const DISK: &str = "/dev/vda";
@@ -69,7 +69,7 @@ pub enum Layout {
 }
 
 /// Runs the actions, reports the result and powers off.
-pub fn run(options: &Options) -> Result<Ending> {
+pub fn run(options: &Options) -> Result<TaskResult> {
     if std::process::id() != 1 {
         bail!("this command runs only as init of a `prove guest` VM");
     }
@@ -82,7 +82,7 @@ pub fn run(options: &Options) -> Result<Ending> {
     // Let the serial console drain.
     std::thread::sleep(Duration::from_millis(200));
     rustix::system::reboot(RebootCommand::PowerOff)?;
-    Ok(Ending::Passed)
+    Ok(TaskResult::Passed)
 }
 
 fn report(what: &str) {

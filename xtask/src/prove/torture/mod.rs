@@ -22,7 +22,7 @@ use clap::Args;
 use super::world::World;
 use super::writer::{Rng, seed_from_clock};
 use super::{MOUNTS, Measurement, Params, Prerequisite, missing, print_verdict};
-use crate::Ending;
+use crate::TaskResult;
 use fixture::Fixture;
 use stats::Stats;
 
@@ -61,7 +61,7 @@ struct Plan {
 }
 
 /// `cargo xtask torture`.
-pub fn task(options: &Options) -> Result<Ending> {
+pub fn task(options: &Options) -> Result<TaskResult> {
     let name = if options.on_loop { "torture-loop" } else { "torture" };
     let needs: &[Prerequisite] = if options.on_loop {
         &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop]
@@ -70,7 +70,7 @@ pub fn task(options: &Options) -> Result<Ending> {
     };
     if let Some(why) = missing(needs) {
         println!("{name}: SKIPPED: {why}");
-        return Ok(Ending::CouldNotRun);
+        return Ok(TaskResult::CouldNotRun);
     }
     let plan = Plan {
         name,

@@ -11,7 +11,7 @@ use crate::lock::table::{LockId, WriteGuard};
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore};
-use crate::types::{AclKind, Boxed, FileId, New};
+use crate::types::{AclKind, Boxed, FileId, NewFile};
 
 /// The set-id and sticky bits, which ACLs do not cover.
 const SPECIAL: u32 = 0o7000;
@@ -43,8 +43,8 @@ impl Files {
             self.inodes
                 .with_view(file, async |view| {
                     let found = match kind {
-                        AclKind::Access => access_acl(view, file, &view.body).await?,
-                        AclKind::Default => read_acl(view, file, &view.body, kind).await?,
+                        AclKind::Access => access_acl(view, file, &view.inode).await?,
+                        AclKind::Default => read_acl(view, file, &view.inode, kind).await?,
                     };
                     found.as_ref().map(acl::to_linux).ok_or(Kind::NoAttribute.into())
                 })
@@ -137,7 +137,7 @@ impl Files {
     }
 
     /// Computes the permissions of a new file in `dir`. The caller holds the directory's guard.
-    pub(crate) async fn inherited(&self, dir: FileId, new: &New) -> Result<Inherited> {
+    pub(crate) async fn inherited(&self, dir: FileId, new: &NewFile) -> Result<Inherited> {
         let (store, inode) = (HeldTree { store: &self.store, id: dir }, self.inodes.current(dir));
         let default = match new.kind {
             crate::types::FileKind::Symlink => None,

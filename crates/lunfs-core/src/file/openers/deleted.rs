@@ -26,7 +26,7 @@ use super::read_opener_entries;
 use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::file::Files;
-use crate::inode::handles::decoded;
+use crate::inode::handles::decode_openers;
 use crate::store::load::HeldTree;
 use crate::types::FileId;
 
@@ -144,7 +144,7 @@ impl Files {
         let deleted = self.deleted.borrow();
         deleted.deferred.get(&file).is_some_and(|deferred| {
             self.device.now() < deferred.until
-                && !deferred.hosts.iter().any(|host| self.members.is_over(*host))
+                && !deferred.hosts.iter().any(|host| self.members.has_ended(*host))
         })
     }
 
@@ -160,7 +160,7 @@ impl Files {
         let _guard = self.locks.acquire(file).await?;
         let (store, xattrs) =
             (HeldTree { store: &self.store, id: file }, self.inodes.current(file).xattrs);
-        let openers = decoded(&read_opener_entries(&store, &xattrs).await?);
+        let openers = decode_openers(&read_opener_entries(&store, &xattrs).await?);
         let elsewhere = openers.iter().filter(|opener| self.is_remote_opener(file, opener));
         Ok(elsewhere.map(|opener| opener.host).collect())
     }
@@ -243,7 +243,7 @@ impl Files {
             if self.lifecycle.is_closing() || self.device.now() >= deadline {
                 break false;
             }
-            self.device.sleep_about(pause).await;
+            self.device.sleep_with_jitter(pause).await;
             pause = (pause * 3 / 2).min(POLL.1);
         };
         if let (Some((entry, bell)), false) = (sent, is_acked) {
@@ -272,13 +272,13 @@ impl Files {
             .members
             .last_seen(host.slot)
             .filter(|heartbeat| heartbeat.incarnation == host.incarnation);
-        self.members.is_over(host)
+        self.members.has_ended(host)
             || last.is_some_and(|heartbeat| self.members.is_proven_gone(&heartbeat))
     }
 
     /// Serves a doorbell about files that another host has deleted, or has closed after this host
     /// deferred them. On return, each deleted file that is open here has an opener entry.
-    pub(crate) async fn answer_deleted_query(&self, locks: &[BlockNo]) -> Result<()> {
+    pub(crate) async fn serve_deleted_query(&self, locks: &[BlockNo]) -> Result<()> {
         let closed: Vec<FileId> = {
             let mut deleted = self.deleted.borrow_mut();
             locks.iter().for_each(|file| deleted.suspects.add(*file));
@@ -314,7 +314,7 @@ impl Files {
         if self.inodes.current(file).nlink > 0 {
             return Ok(());
         }
-        self.record_handles(&guard).await
+        self.publish_opener(&guard).await
     }
 
     /// Broadcasts the last close of a deleted file, so that the host that lists it can free it.
@@ -325,7 +325,7 @@ impl Files {
             for host in hosts {
                 for _ in 0..ATTEMPTS {
                     match files.members.ring(host, &[file.addr], Request::LookAtRanges).await {
-                        Ok(false) => files.device.sleep_about(POLL.1).await,
+                        Ok(false) => files.device.sleep_with_jitter(POLL.1).await,
                         Ok(true) | Err(_) => break,
                     }
                 }

@@ -46,12 +46,16 @@ impl Model {
         held[bytes(lock)].fill(mode.map(|mode| (mode, lock.handle)));
     }
 
-    fn close(&mut self, host: Holder, closed: Gone) {
+    fn close(&mut self, host: Holder, closed: ClosedOwner) {
         for ((lock_owner, call), held) in &mut self.held {
             for byte in held.iter_mut().filter(|_| lock_owner.host == host) {
                 let matches = match closed {
-                    Gone::Process(id) => (lock_owner.id, *call) == (id, LockCall::Fcntl as u8),
-                    Gone::Handle(handle) => byte.is_some_and(|(_, through)| through == handle),
+                    ClosedOwner::Process(id) => {
+                        (lock_owner.id, *call) == (id, LockCall::Fcntl as u8)
+                    }
+                    ClosedOwner::Handle(handle) => {
+                        byte.is_some_and(|(_, through)| through == handle)
+                    }
                 };
                 *byte = byte.filter(|_| !matches);
             }
@@ -173,8 +177,8 @@ fn random_operations_match_the_per_byte_model() {
                 }
                 8 => {
                     let closed = match random.below(2) {
-                        0 => Gone::Process(owner.id),
-                        _ => Gone::Handle(handle),
+                        0 => ClosedOwner::Process(owner.id),
+                        _ => ClosedOwner::Handle(handle),
                     };
                     table.close(owner.host, closed);
                     model.close(owner.host, closed);
@@ -243,9 +247,9 @@ fn late_release_keeps_locks_of_a_reused_owner_id() {
         let mut table = RangeLocks::default();
         table.lock(&of(1));
         table.lock(&of(2));
-        table.close(same.host, Gone::Handle(1));
+        table.close(same.host, ClosedOwner::Handle(1));
         assert_eq!(table.iter().map(|(_, lock)| lock.handle).collect::<Vec<_>>(), [2]);
-        table.close(same.host, Gone::Handle(2));
+        table.close(same.host, ClosedOwner::Handle(2));
         assert!(table.is_empty());
     }
 }

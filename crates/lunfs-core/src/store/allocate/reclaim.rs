@@ -171,7 +171,7 @@ impl Store {
     /// first candidates for the last failed request. Returns whether it acquired any.
     async fn request_groups(&self, most: usize) -> Result<bool> {
         let mut found = Vec::new();
-        let initialised = self.initialised().await?;
+        let initialised = self.read_init_limit().await?;
         let foreign: Vec<u64> = {
             let alloc = self.alloc.borrow();
             let all = alloc.all_from_home(initialised);
@@ -257,7 +257,7 @@ impl Store {
     /// Space of the volume, as last seen. A group that cannot be read has none.
     pub fn space(&self) -> Boxed<'_, Result<Space>> {
         Box::pin(async move {
-            let initialised = self.initialised().await?;
+            let initialised = self.read_init_limit().await?;
             let to_read = self.alloc.borrow_mut().groups_to_read(initialised);
             for chunk in to_read.chunks(32) {
                 let peeks = chunk.iter().map(async |index| (*index, self.peek_group(*index).await));

@@ -94,8 +94,8 @@ impl Disks {
         tx.put_inode(upper.addr, above);
         if let Some(below) = below {
             let mut inode = self.inodes.current(below);
-            inode.layer.combine(lower.into());
-            inode.layer.combine(upper.into());
+            inode.layer.toggle_child(lower.into());
+            inode.layer.toggle_child(upper.into());
             tx.put_inode(below.addr, inode);
         }
     }

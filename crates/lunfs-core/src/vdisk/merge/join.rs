@@ -38,7 +38,7 @@ pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, has_below: bool) -> Joi
     let visible = if upper.zero { 0 } else { lower.mask & !upper.mask };
     let zero = has_below && (upper.zero || lower.zero);
     let entry = |run: &MapEntry| MapEntry { zero, mask: upper.mask | visible, ..*run };
-    let freed = |run: &MapEntry| run.block.map(|start| (start, u64::from(run.grains)));
+    let freed = |run: &MapEntry| run.block.map(|start| (start, u64::from(run.blocks)));
     let kept = |run: &MapEntry, other: &MapEntry, mask: u64| {
         let copy = match (run.block, other.block) {
             (Some(to), Some(from)) if mask != 0 => Some(BlockCopy { mask, from, to }),
@@ -57,7 +57,7 @@ pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, has_below: bool) -> Joi
     }
     // Only the longer run is certain to fit the blocks of both.
     let is_lower_smaller = visible.count_ones() <= upper.mask.count_ones();
-    let keeps_upper = match upper.grains.cmp(&lower.grains) {
+    let keeps_upper = match upper.blocks.cmp(&lower.blocks) {
         _ if visible == 0 => true,
         std::cmp::Ordering::Equal => is_lower_smaller,
         longer => longer.is_gt(),
@@ -67,7 +67,7 @@ pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, has_below: bool) -> Joi
 
 /// The number of blocks allocated to an entry.
 pub(super) fn allocated(entry: &MapEntry) -> i64 {
-    entry.block.map_or(0, |_| i64::from(entry.grains))
+    entry.block.map_or(0, |_| i64::from(entry.blocks))
 }
 
 #[cfg(test)]
@@ -80,11 +80,11 @@ mod tests {
     /// All entries with a run of up to three blocks at `start`, or with none.
     fn entries(start: u64) -> Vec<MapEntry> {
         let mut all = vec![EMPTY_ENTRY, MapEntry { zero: true, ..EMPTY_ENTRY }];
-        for grains in 1..=BLOCKS {
-            for mask in 0..1 << grains {
+        for blocks in 1..=BLOCKS {
+            for mask in 0..1 << blocks {
                 for zero in [false, true] {
                     let block = Some(BlockNo(start));
-                    all.push(MapEntry { block, zero, grains, mask });
+                    all.push(MapEntry { block, zero, blocks, mask });
                 }
             }
         }
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn the_smaller_set_is_copied() {
         let entry =
-            |start, mask| MapEntry { block: Some(BlockNo(start)), zero: false, grains: 64, mask };
+            |start, mask| MapEntry { block: Some(BlockNo(start)), zero: false, blocks: 64, mask };
         let copied = |upper, lower| {
             let joined = joined(&entry(100, upper), &entry(200, lower), true);
             joined.copy.map(|copy| (copy.from.0, copy.mask))

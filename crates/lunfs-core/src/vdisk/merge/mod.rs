@@ -200,7 +200,7 @@ impl Disks {
         let is_used = self.inodes.is_open(disk) || self.lifecycle.operations.get() > 0;
         if is_used {
             self.device
-                .sleep_about((self.device.now().since(began) * PAUSE_FACTOR).min(PAUSE_MAX))
+                .sleep_with_jitter((self.device.now().since(began) * PAUSE_FACTOR).min(PAUSE_MAX))
                 .await;
         }
     }

@@ -18,7 +18,7 @@ use lunfs_format::{EntryBytes, Inode, Layer, Version};
 
 use crate::chain::snapshot_table;
 use crate::error::{Kind, Result};
-use crate::lock::state::{Judged, judge};
+use crate::lock::state::{LockState, classify};
 use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::FileId;
@@ -143,8 +143,8 @@ impl Disks {
         if !known {
             let (lock, bytes) = self.locks.read_inode_lock(id.addr).await?;
             if let Some(lock) = lock.filter(|lock| lock.generation.birth == id.birth)
-                && judge(&lock, self.members.me(), |slot| self.members.known_incarnation(slot))
-                    == Judged::Free
+                && classify(&lock, self.members.me(), |slot| self.members.known_incarnation(slot))
+                    == LockState::Free
                 && let Some(inode) = self.chains.decode_layer(id.into(), &lock, &bytes)?
             {
                 return Ok(inode);

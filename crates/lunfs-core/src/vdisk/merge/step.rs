@@ -60,7 +60,7 @@ impl Disks {
             Err(e) => {
                 // Discard pending changes: a later write-back would modify a frozen layer while
                 // other hosts read it unlocked.
-                self.inodes.state(lower).forget_changes();
+                self.inodes.state(lower).discard_changes();
                 self.chains.invalidate_chain(lower.addr);
                 return Err(e);
             }

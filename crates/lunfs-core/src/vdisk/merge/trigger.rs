@@ -146,7 +146,7 @@ impl Disks {
             let Some((last, _)) = found.last() else { break };
             from = Bound::Excluded(last.clone());
             for (key, _) in found {
-                let Some(Orphan::Layer(layer)) = Orphan::of_key(&key) else {
+                let Some(Orphan::Layer(layer)) = Orphan::from_key(&key) else {
                     return Err(Error::damaged(
                         own.addr,
                         "an orphan directory with an unknown entry",

@@ -49,7 +49,7 @@ impl ExportedFile {
         dead: Option<DeadLog>,
     ) -> Result<Option<DeadLog>> {
         let Some(mut dead) = dead else {
-            self.volume.take_disk(self.id, None).await?;
+            self.volume.disks.acquire_disk(self.id, None).await?;
             self.flush().await?;
             return Ok(None);
         };
@@ -61,7 +61,7 @@ impl ExportedFile {
         let acquiring = async {
             let matches_log = self.matches_log(&dead).await?;
             Ok::<_, Error>(
-                matches_log && self.volume.take_disk(self.id, Some(&incarnations)).await?,
+                matches_log && self.volume.disks.acquire_disk(self.id, Some(&incarnations)).await?,
             )
         };
         match acquiring.await {
@@ -110,14 +110,14 @@ impl ExportedFile {
     /// too, when the disk is acquired.
     async fn matches_log(&self, dead: &DeadLog) -> Result<bool> {
         let (since, durable) = (dead.header.partial_replay_mtime, dead.header.durable_ctime);
-        let is_older = is_restored(&self.volume.getattr(self.id).await?, durable);
+        let is_older = is_restored(&self.volume.files.getattr(self.id).await?, durable);
         Ok(!is_older && (since == 0 || since == self.synced_mtime().await?))
     }
 
     /// Syncs the file and returns its modification time in nanoseconds since the epoch.
     async fn synced_mtime(&self) -> Result<u64> {
-        self.volume.fsync(self.id).await?;
-        Ok(nanoseconds(self.volume.getattr(self.id).await?.mtime))
+        self.volume.data.fsync(self.id).await?;
+        Ok(nanoseconds(self.volume.files.getattr(self.id).await?.mtime))
     }
 
     async fn replay(&self, dead: &DeadLog) -> Result<()> {
@@ -126,7 +126,7 @@ impl ExportedFile {
             // The file may have been truncated since.
             match entry.change() {
                 Change::Write { at, bytes } if at + bytes.len() as u64 <= size => {
-                    self.volume.write(self.id, at, bytes.to_vec()).await?;
+                    self.volume.data.write(self.id, at, bytes.to_vec()).await?;
                 }
                 Change::Zero { at, len, allocate } if at + len <= size => {
                     self.zero(at, len, allocate).await?;

@@ -24,8 +24,8 @@ use lunfs_format::{BlockNo, Holder, VolumeId};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
 
 use super::recovery::{lock_abandoned, was_served_by};
-use crate::disk::Source;
-use crate::elsewhere::identity_at;
+use crate::duplicates::identity_at;
+use crate::lun::Source;
 use crate::mount_table::{Mount, mounts};
 
 /// The log paths of one mounted volume.
@@ -141,7 +141,7 @@ mod tests {
     use std::fs::File;
 
     use super::*;
-    use crate::disk::Access;
+    use crate::lun::Access;
     use crate::scratch::Scratch;
 
     const FILE: FileId = FileId { addr: BlockNo(0x1f04), birth: 10 };

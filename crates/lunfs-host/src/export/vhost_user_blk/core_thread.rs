@@ -19,15 +19,15 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use lunfs_core::env::Instant;
-use lunfs_core::{Kind, Piece, Transfer};
+use lunfs_core::{DirectIo, Kind, Segment};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 use super::guest_thread::GuestThread;
 use super::uring::GuestUring;
 use super::virtio_blk::BlkDevice;
-use crate::bell::Bell;
 use crate::export::file::{ExportedFile, IoCounts};
+use crate::wakeup::Wakeup;
 
 /// An operation for the core thread, with the guest thread's tag for the request.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ pub enum DirectEnd {
 /// Permission for direct I/O: the LUN ranges, and the lease deadline for submitting it.
 #[derive(Debug)]
 pub struct Grant {
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<Segment>,
     pub until: Instant,
 }
 
@@ -251,7 +251,7 @@ fn to_outcome(result: lunfs_core::Result<Vec<Vec<u8>>>) -> Outcome {
 
 /// The outstanding grants, by tag. Each pins the file's lock and blocks during direct I/O.
 #[derive(Default)]
-struct Grants(RefCell<BTreeMap<usize, Transfer>>);
+struct Grants(RefCell<BTreeMap<usize, DirectIo>>);
 
 impl Grants {
     /// Grants direct I/O until `end` is called. `None`: the request must take the copying path.
@@ -262,7 +262,7 @@ impl Grants {
         (at, len, is_write): (u64, u32, bool),
     ) -> lunfs_core::Result<Option<Grant>> {
         let Some(direct) = file.map_direct(at, len, is_write).await? else { return Ok(None) };
-        let (pieces, until) = (direct.pieces.clone(), direct.until);
+        let (pieces, until) = (direct.segments.clone(), direct.until);
         self.0.borrow_mut().insert(tag, direct);
         Ok(Some(Grant { pieces, until }))
     }
@@ -278,12 +278,12 @@ impl Grants {
             DirectEnd::Unused => {}
             DirectEnd::Read => counts.count_direct(),
             DirectEnd::Wrote => {
-                direct.wrote();
+                direct.complete_write();
                 counts.count_direct();
             }
             // Part of it may be visible already, so the next flush must cover it.
-            DirectEnd::Torn => direct.wrote(),
-            DirectEnd::InDoubt(why) => direct.failed(why),
+            DirectEnd::Torn => direct.complete_write(),
+            DirectEnd::InDoubt(why) => direct.self_fence(why),
         }
     }
 
@@ -292,21 +292,21 @@ impl Grants {
         let direct = self.0.borrow_mut().remove(&tag);
         // The client may have disconnected since, which clears all grants. The reply is then
         // unused.
-        direct.ok_or(Kind::Stopped)?.may_believe().await?;
+        direct.ok_or(Kind::Stopped)?.confirm_read().await?;
         counts.count_direct();
         Ok(())
     }
 
     /// Releases all grants after the guest thread has exited. Any of its writes may have landed.
     pub fn clear(&self) {
-        self.0.take().into_values().for_each(Transfer::wrote);
+        self.0.take().into_values().for_each(DirectIo::complete_write);
     }
 }
 
 /// The replies for a guest thread, and the flags that both threads share.
 #[derive(Debug)]
 pub struct Mailbox {
-    pub bell: Bell,
+    pub bell: Wakeup,
     replies: Mutex<Vec<Reply>>,
     is_running: AtomicBool,
     is_closed: AtomicBool,
@@ -315,12 +315,12 @@ pub struct Mailbox {
 impl Mailbox {
     pub fn new() -> io::Result<Mailbox> {
         let (replies, is_running, is_closed) = Default::default();
-        Ok(Mailbox { bell: Bell::new()?, replies, is_running, is_closed })
+        Ok(Mailbox { bell: Wakeup::new()?, replies, is_running, is_closed })
     }
 
     pub fn post(&self, reply: Reply) {
         self.lock().push(reply);
-        self.bell.ring();
+        self.bell.wake();
     }
 
     pub fn has_replies(&self) -> bool {
@@ -347,7 +347,7 @@ impl Mailbox {
     /// Ends the connection. No direct I/O starts after this.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
-        self.bell.ring();
+        self.bell.wake();
     }
 
     pub fn is_closed(&self) -> bool {

@@ -145,7 +145,7 @@ impl GuestThread {
     /// Waits for an event. Returns `true` if the client has sent a message.
     fn wait_for_event(&mut self) -> io::Result<bool> {
         let has_room = self.in_flight.has_room();
-        self.mailbox.bell.falls_asleep();
+        self.mailbox.bell.prepare_wait();
         // An event that came before notifications were enabled has not signalled its eventfd.
         let kicked = has_room && self.queues.iter().any(Queue::enable_kick);
         let timeout = match kicked || self.mailbox.has_replies() || self.mailbox.is_closed() {
@@ -172,10 +172,10 @@ impl GuestThread {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
-        self.mailbox.bell.wakes();
+        self.mailbox.bell.finish_wait();
         let events: Vec<PollFlags> = polled.iter().map(PollFd::revents).collect();
         if !events[1].is_empty() {
-            self.mailbox.bell.silence();
+            self.mailbox.bell.reset();
         }
         for ((queue, _), _) in
             kicks.iter().zip(&events[2..]).filter(|(_, events)| !events.is_empty())

@@ -30,7 +30,7 @@ mod virtqueue;
 
 pub use core_thread::serve;
 
-use super::registry::{Order, Protocol};
+use super::registry::{ExportOptions, Protocol};
 use crate::error::{HostError, Result};
 
 /// Default and maximum number of queues.
@@ -38,7 +38,7 @@ const QUEUES: u16 = 64;
 const QUEUES_MAX: u16 = 256;
 
 /// The number of queues to offer.
-pub fn queues(options: &Order) -> Result<u16> {
+pub fn queues(options: &ExportOptions) -> Result<u16> {
     if options.protocol == Protocol::VhostUserBlk && cfg!(target_endian = "big") {
         return Err(HostError::new("vhost-user-blk is not supported on big-endian hosts"));
     }

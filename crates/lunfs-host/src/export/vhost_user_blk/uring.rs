@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 
 use super::memory::Span;
 use crate::clock::boottime;
-use crate::disk::Source;
+use crate::lun::Source;
 
 /// Submissions in flight.
 const SUBMISSIONS_MAX: usize = 256;
@@ -214,7 +214,7 @@ mod tests {
     use rustix::fs::MemfdFlags;
 
     use super::*;
-    use crate::disk::Access;
+    use crate::lun::Access;
     use crate::scratch::Scratch;
 
     const LEN: usize = 1 << 20;

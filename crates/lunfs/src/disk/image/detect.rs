@@ -3,8 +3,8 @@
 //! A raw disk can contain anything, so every other match must be certain. Unknown content is raw.
 
 use anyhow::{Context, Result};
+pub use lunfs_host::image_format::{CompressionFormat, is_skippable};
 use lunfs_host::image_format::{Content, content};
-pub use lunfs_host::image_format::{Packing, is_skippable};
 
 use super::tables::Number;
 use super::vmdk::TITLE;
@@ -53,7 +53,7 @@ pub fn format_name(driver: &str) -> &str {
 /// The content type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    Packed(Packing),
+    Packed(CompressionFormat),
     Tar,
     Zip,
     /// An image, and its format's name in QEMU.
@@ -104,7 +104,7 @@ const OTHERS: &[(&[u8], &str, &str)] = &[
 /// Classifies a file by its first bytes and, if known, its length.
 pub fn kind(head: &[u8], len: Option<u64>) -> Kind {
     match content(head) {
-        Some(Content::Packed(packing)) => return Kind::Packed(packing),
+        Some(Content::Compressed(packing)) => return Kind::Packed(packing),
         Some(Content::Tar) => return Kind::Tar,
         Some(Content::Zip) => return Kind::Zip,
         Some(Content::Image(format)) => return Kind::Image(format),

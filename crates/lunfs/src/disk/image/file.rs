@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_host::trusted_path::{Held, is_trusted};
+use lunfs_host::trusted_path::{PinnedPath, is_trusted};
 use rustix::fs::{
     CWD, MemfdFlags, Mode, OFlags, SeekFrom, fgetxattr, fstatfs, memfd_create, openat, seek,
 };
@@ -43,10 +43,10 @@ pub struct ImageFile {
 }
 
 /// Resolves a path with `O_PATH`: a real open may have side effects.
-pub fn find(path: &Path) -> Result<Held> {
+pub fn find(path: &Path) -> Result<PinnedPath> {
     let file = openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .with_context(|| format!("cannot find {}", location::shown(path)))?;
-    Ok(Held::new(file)?)
+    Ok(PinnedPath::new(file)?)
 }
 
 /// A file in memory.
@@ -56,7 +56,7 @@ pub fn memory(name: &str) -> Result<File> {
 
 impl ImageFile {
     /// Opens a resolved file for reading.
-    pub fn open(found: &Held, dirs: Vec<PathBuf>) -> Result<ImageFile> {
+    pub fn open(found: &PinnedPath, dirs: Vec<PathBuf>) -> Result<ImageFile> {
         let shown = found.display();
         let kind = fs::metadata(found)?.file_type();
         ensure!(kind.is_file() || kind.is_block_device(), "{shown} is not a file or block device");
@@ -159,7 +159,7 @@ impl ImageFile {
 }
 
 /// A guest can write the header of any format to its disk.
-fn is_raw(file: &File, found: &Held) -> Result<bool> {
+fn is_raw(file: &File, found: &PinnedPath) -> Result<bool> {
     match fgetxattr(file, IS_RAW, &mut [0; 16]) {
         Ok(_) | Err(Errno::RANGE) => Ok(true),
         // Older daemons report the attribute for plain files only.

@@ -8,7 +8,7 @@ use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
-use super::detect::{HEAD, Kind, Packing, is_skippable, kind};
+use super::detect::{CompressionFormat, HEAD, Kind, is_skippable, kind};
 use super::tables::Number;
 
 /// Maximum window size: enough for `xz -9` and `zstd --long=31`.
@@ -83,17 +83,17 @@ enum State<'a> {
 
 /// A decompressing reader. It reaches EOF only if all checksums match.
 pub struct Frames<'a> {
-    packing: Packing,
+    packing: CompressionFormat,
     state: State<'a>,
 }
 
 impl<'a> Frames<'a> {
-    pub fn new(packing: Packing, packed: Input<'a>) -> Frames<'a> {
+    pub fn new(packing: CompressionFormat, packed: Input<'a>) -> Frames<'a> {
         Frames { packing, state: State::Between(packed) }
     }
 
     fn next(&self, mut packed: Input<'a>) -> io::Result<State<'a>> {
-        if self.packing == Packing::Xz {
+        if self.packing == CompressionFormat::Xz {
             skip_padding(&mut packed)?;
         }
         let magic = packed.peek(16)?;
@@ -104,13 +104,13 @@ impl<'a> Frames<'a> {
             return skipped(packed);
         }
         let frame = match self.packing {
-            Packing::Gzip => Frame::Gzip(GzDecoder::new(packed)),
-            Packing::Xz => {
+            CompressionFormat::Gzip => Frame::Gzip(GzDecoder::new(packed)),
+            CompressionFormat::Xz => {
                 let frame = XzReader::new_mem_limit(packed, false, WINDOW_MAX_KIB);
                 Frame::Xz(Box::new(frame))
             }
-            Packing::Bzip2 => Frame::Bzip2(bzip2::bufread::BzDecoder::new(packed)),
-            Packing::Zstd => {
+            CompressionFormat::Bzip2 => Frame::Bzip2(bzip2::bufread::BzDecoder::new(packed)),
+            CompressionFormat::Zstd => {
                 let frame = StreamingDecoder::new_with_max_window_size(packed, WINDOW_MAX);
                 Frame::Zstd(Box::new(frame.map_err(io::Error::other)?))
             }
@@ -248,7 +248,7 @@ mod tests {
 
     fn unpacked(packed: &[u8]) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
-        Frames::new(Packing::Gzip, Input::new(packed)).read_to_end(&mut all)?;
+        Frames::new(CompressionFormat::Gzip, Input::new(packed)).read_to_end(&mut all)?;
         Ok(all)
     }
 

@@ -96,7 +96,7 @@ impl Request {
             return None;
         }
         Some(match self.done + self.attempts as usize {
-            0 => IoError::TooLate,
+            0 => IoError::LeaseExpired,
             _ => self.error("the lease expired before the rest was submitted"),
         })
     }

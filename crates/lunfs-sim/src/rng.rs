@@ -20,23 +20,23 @@ pub fn mix(value: u64) -> u64 {
 
 /// A stream of random numbers.
 #[derive(Debug)]
-pub struct Chance(Cell<u64>);
+pub struct SeededRng(Cell<u64>);
 
-impl Chance {
+impl SeededRng {
     /// The stream of a seed.
-    pub fn new(seed: u64) -> Chance {
-        Chance(Cell::new(mix(seed)))
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng(Cell::new(mix(seed)))
     }
 
     /// Derives the stream of the component `label` from a seed.
-    pub fn stream(seed: u64, label: &str) -> Chance {
+    pub fn stream(seed: u64, label: &str) -> SeededRng {
         let named = label.bytes().fold(seed, |sum, byte| mix(sum ^ u64::from(byte)));
-        Chance::new(named)
+        SeededRng::new(named)
     }
 
     /// A new stream, drawn from this one.
-    pub fn fork(&self) -> Chance {
-        Chance::new(self.next())
+    pub fn fork(&self) -> SeededRng {
+        SeededRng::new(self.next())
     }
 
     /// 64 random bits.
@@ -98,9 +98,9 @@ impl Chance {
     }
 }
 
-impl Rng for Chance {
+impl Rng for SeededRng {
     fn next(&self) -> u64 {
-        Chance::next(self)
+        SeededRng::next(self)
     }
 }
 
@@ -110,14 +110,14 @@ mod tests {
 
     #[test]
     fn a_stream_repeats_from_its_seed() {
-        let (a, b) = (Chance::stream(7, "disk"), Chance::stream(7, "disk"));
+        let (a, b) = (SeededRng::stream(7, "disk"), SeededRng::stream(7, "disk"));
         assert!((0..100).all(|_| a.next() == b.next()));
-        assert_ne!(Chance::stream(7, "disk").next(), Chance::stream(7, "host").next());
+        assert_ne!(SeededRng::stream(7, "disk").next(), SeededRng::stream(7, "host").next());
     }
 
     #[test]
     fn numbers_stay_in_bounds() {
-        let rng = Chance::new(1);
+        let rng = SeededRng::new(1);
         for _ in 0..10_000 {
             assert!(rng.below(10) < 10);
             assert!((5..=9).contains(&rng.between(5, 9)));
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn exponential_durations_have_about_their_mean() {
-        let rng = Chance::new(2);
+        let rng = SeededRng::new(2);
         let sum: u64 = (0..10_000).map(|_| rng.around(1_000)).sum();
         assert!((900_000 * 10..1_150_000 * 10).contains(&sum), "mean {}", sum / 10_000);
     }
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_shuffle_keeps_everything() {
         let mut items: Vec<u32> = (0..50).collect();
-        Chance::new(3).shuffle(&mut items);
+        SeededRng::new(3).shuffle(&mut items);
         let mut sorted = items.clone();
         sorted.sort_unstable();
         assert_eq!(sorted, (0..50).collect::<Vec<u32>>());

@@ -60,7 +60,7 @@ fn retries_after_eagain_are_bounded() {
 #[test]
 fn a_late_write_was_never_submitted_but_its_late_rest_is_in_doubt() {
     let late = write(4096, Instant(1));
-    assert_eq!(late.deadline_error(), Some(IoError::TooLate));
+    assert_eq!(late.deadline_error(), Some(IoError::LeaseExpired));
     let mut begun = write(4096, Instant(1));
     assert_eq!(begun.advance(512, 512), None);
     assert!(matches!(begun.deadline_error(), Some(IoError::InDoubt(_))));

@@ -16,7 +16,7 @@ use crate::types::FileId;
 
 /// The current state of a disk, or one of its snapshots.
 #[derive(Clone, Copy, Debug)]
-pub struct Moment<'a> {
+pub struct DiskVersion<'a> {
     /// The disk.
     pub disk: FileId,
     /// The snapshot name; `None` for the current state.
@@ -125,7 +125,7 @@ impl Disks {
     /// return.
     pub(super) async fn lock_version(
         &self,
-        version: Moment<'_>,
+        version: DiskVersion<'_>,
         other: Option<(FileId, &[u8])>,
     ) -> Result<(Vec<ReadGuard>, LockedVersion, Option<LockedVersion>)> {
         let disks = [Some(version.disk), other.map(|(disk, _)| disk)];

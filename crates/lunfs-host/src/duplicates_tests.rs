@@ -47,8 +47,8 @@ fn end(mut process: Child) {
 fn a_host_on_another_path_to_the_lun_is_reported() {
     let host = sleeper();
     let scratch = volume(VolumeId(random_bytes()), &scratch::heartbeat_of(SLOT, host.id()));
-    let scan = || match hosts_elsewhere(&open(scratch.path())).unwrap() {
-        Some(Elsewhere::SameDisk(named)) => Some(named),
+    let scan = || match find_duplicate(&open(scratch.path())).unwrap() {
+        Some(Duplicate::SameLun(named)) => Some(named),
         other => {
             assert!(other.is_none(), "{other:?}");
             None
@@ -82,12 +82,12 @@ fn advancing_heartbeats_identify_the_same_lun() {
             }
         }
     });
-    let found = hosts_elsewhere(&open(&device.node)).unwrap();
+    let found = find_duplicate(&open(&device.node)).unwrap();
     drop(stop);
     heartbeats.join().unwrap();
     drop(lock);
     end(host);
-    let Some(Elsewhere::SameDisk(named)) = found else { panic!("{found:?}") };
+    let Some(Duplicate::SameLun(named)) = found else { panic!("{found:?}") };
     assert!(named.contains(scratch.path().to_str().unwrap()), "{named}");
 }
 
@@ -98,13 +98,13 @@ fn a_copy_is_known_by_the_host_of_its_original() {
     let original = volume(id, &Heartbeat { counter: 7, ..heartbeat.clone() });
     let (copy, other) = (volume(id, &heartbeat), volume(VolumeId(random_bytes()), &heartbeat));
     let lock = locked(&original);
-    match hosts_elsewhere(&open(copy.path())).unwrap() {
-        Some(Elsewhere::Copied(hosts)) => assert_eq!(hosts, [heartbeat]),
+    match find_duplicate(&open(copy.path())).unwrap() {
+        Some(Duplicate::Copied(hosts)) => assert_eq!(hosts, [heartbeat]),
         found => panic!("{found:?}"),
     }
     drop(lock);
     end(host);
-    assert!(hosts_elsewhere(&open(other.path())).unwrap().is_none());
+    assert!(find_duplicate(&open(other.path())).unwrap().is_none());
 }
 
 /// The original was remounted after it was copied. Both could then be mounted for writing with one
@@ -117,21 +117,21 @@ fn only_one_of_two_luns_with_the_same_identity_mounts() {
         volume(id, &Heartbeat { state: HeartbeatState::Dead, ..dead })
     });
     let fence = |scratch: &Scratch| {
-        ImageFence::of_mount(open(scratch.path()), identity(false).unwrap(), Vec::new())
+        ImageFence::for_mount(open(scratch.path()), identity(false).unwrap(), Vec::new())
     };
     let (first, second) = (fence(&one), fence(&two));
-    assert!(first.enter(SLOT).unwrap());
-    let Some(Elsewhere::Twin(twin)) = hosts_elsewhere(&open(two.path())).unwrap() else {
+    assert!(first.acquire_liveness_lock(SLOT).unwrap());
+    let Some(Duplicate::SameIdentity(twin)) = find_duplicate(&open(two.path())).unwrap() else {
         panic!("it is not noticed");
     };
     assert!(twin.contains(one.path().to_str().unwrap()), "{twin}");
 
     // Both passed the initial scan before either held its lock.
-    let refused = second.enter(SLOT).unwrap_err().to_string();
+    let refused = second.acquire_liveness_lock(SLOT).unwrap_err().to_string();
     assert!(refused.contains("same volume identity"), "{refused}");
-    assert!(fence(&one).enter(SlotNo(6)).unwrap(), "hosts may share one LUN");
-    first.leave(SLOT);
-    assert!(second.enter(SLOT).unwrap());
+    assert!(fence(&one).acquire_liveness_lock(SlotNo(6)).unwrap(), "hosts may share one LUN");
+    first.release_liveness_lock(SLOT);
+    assert!(second.acquire_liveness_lock(SLOT).unwrap());
 }
 
 #[test]

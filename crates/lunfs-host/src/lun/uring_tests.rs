@@ -84,10 +84,10 @@ fn a_write_after_its_deadline_never_lands() {
             let block = lun.capabilities().logical_block as usize;
             let past = boottime();
             let late = lun.write(4096, pattern(1, 4096), false, past).await;
-            assert_eq!(late, Err(IoError::TooLate));
+            assert_eq!(late, Err(IoError::LeaseExpired));
             let late = lun.compare_and_write(4096, vec![0; block], vec![1; block], past).await;
-            assert_eq!(late, Err(IoError::TooLate));
-            assert_eq!(lun.unmap(0, SIZE, past).await, Err(IoError::TooLate));
+            assert_eq!(late, Err(IoError::LeaseExpired));
+            assert_eq!(lun.unmap(0, SIZE, past).await, Err(IoError::LeaseExpired));
             assert_eq!(lun.read(4096, 4096).await.unwrap(), vec![0; 4096]);
         });
     }
@@ -245,7 +245,7 @@ async fn count_up(lun: &UringLun, (at, block): (u64, usize), count: u32) {
 }
 
 async fn counted(lun: &UringLun, at: u64) -> u64 {
-    u64::from_le_bytes(*lun.read(at, RECORD).await.unwrap().first_chunk().unwrap())
+    u64::from_le_bytes(*lun.read(at, SECTOR).await.unwrap().first_chunk().unwrap())
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn four_opens_that_race_lose_no_update() {
     let scratch = Scratch::image("opens", SIZE);
     block_on(async {
         let luns: Vec<UringLun> = (0..4).map(|_| open(scratch.path())).collect();
-        join_all(luns.iter().map(|lun| count_up(lun, (4096, RECORD), 25))).await;
+        join_all(luns.iter().map(|lun| count_up(lun, (4096, SECTOR), 25))).await;
         assert_eq!(counted(&luns[0], 4096).await, 100);
     });
 }
@@ -264,7 +264,7 @@ fn four_processes_that_race_lose_no_update() {
     if let Some(path) = child_argument() {
         return block_on(async {
             let lun = open(Path::new(&path));
-            join_all([4096, 8192].map(|at| count_up(&lun, (at, RECORD), 40))).await;
+            join_all([4096, 8192].map(|at| count_up(&lun, (at, SECTOR), 40))).await;
         });
     }
     let scratch = Scratch::image("processes", SIZE);
@@ -289,7 +289,7 @@ fn block_devices_of_both_block_sizes_work_like_images() {
             let data = pattern(1, 1 << 20);
             luns[0].write(1 << 20, data.clone(), true, Instant::FAR).await.unwrap();
             assert!(luns[1].read(1 << 20, 1 << 20).await.unwrap() == data);
-            join_all(luns.iter().map(|lun| count_up(lun, (4096, RECORD), 20))).await;
+            join_all(luns.iter().map(|lun| count_up(lun, (4096, SECTOR), 20))).await;
             assert_eq!(counted(&luns[0], 4096).await, 40);
             luns[0].unmap(1 << 20, 1 << 20, Instant::FAR).await.unwrap();
             luns[0].flush().await.unwrap();
@@ -307,8 +307,8 @@ fn neighbours_in_one_sector_lose_no_update() {
         let luns: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
         let sectors = || (0..8).map(|index| 4096 + index * 512);
         let own = sectors().zip(luns.iter().cycle());
-        let own = own.map(|(at, lun)| count_up(lun, (at, RECORD), 10));
-        let shared = luns.iter().map(|lun| count_up(lun, (8192 + 512, RECORD), 10));
+        let own = own.map(|(at, lun)| count_up(lun, (at, SECTOR), 10));
+        let shared = luns.iter().map(|lun| count_up(lun, (8192 + 512, SECTOR), 10));
         join_all(own.chain(shared)).await;
         for at in sectors() {
             assert_eq!(counted(&luns[0], at).await, 10, "the sector at {at}");
@@ -372,7 +372,7 @@ fn a_kernel_without_io_uring_is_served_through_threads() {
     }
     block_on(async {
         let lun = open(scratch.path());
-        assert_eq!(lun.carrier(), Carrier::Threads);
+        assert_eq!(lun.engine(), IoEngine::Threads);
         lun.write(4096, pattern(1, 4096), true, Instant::FAR).await.unwrap();
         assert_eq!(lun.read(4096, 4096).await.unwrap(), pattern(1, 4096));
     });
@@ -435,9 +435,9 @@ fn kill_a_writer(test: &str, open: fn(&Path) -> UringLun) {
         std::thread::sleep(Duration::from_micros(100));
     }
     eprintln!("the lock was free {:?} after the kill", boottime().since(killed));
-    let first = watcher.read_now(0, SIZE as usize).unwrap();
+    let first = watcher.read_blocking(0, SIZE as usize).unwrap();
     std::thread::sleep(Duration::from_millis(300));
-    assert!(first == watcher.read_now(0, SIZE as usize).unwrap(), "a write landed afterwards");
+    assert!(first == watcher.read_blocking(0, SIZE as usize).unwrap(), "a write landed afterwards");
     child.wait().unwrap();
 }
 

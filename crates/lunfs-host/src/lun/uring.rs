@@ -8,7 +8,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
 use lunfs_core::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
-use lunfs_format::{BLOCK, RECORD};
+use lunfs_format::{BLOCK, SECTOR};
 use tokio::sync::oneshot;
 
 use super::caw::{self, Exchange};
@@ -16,27 +16,27 @@ use super::driver::Driver;
 use super::request::Command;
 use super::source::{Access, Source};
 use super::{threads, unmap};
-use crate::bell::Bell;
 use crate::error::{HostError, Result};
+use crate::wakeup::Wakeup;
 
 /// Attempts at a read-modify-write while neighbouring sectors keep changing.
 const PART_ATTEMPTS_MAX: u32 = 100;
 
 /// How reads, writes and flushes are submitted to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carrier {
+pub enum IoEngine {
     /// One thread and its io_uring.
     IoUring,
     /// Several threads with a system call each.
     Threads,
 }
 
-impl Carrier {
+impl IoEngine {
     /// The name shown by `lunfs info`.
     pub fn name(self) -> &'static str {
         match self {
-            Carrier::IoUring => "io_uring",
-            Carrier::Threads => "threads",
+            IoEngine::IoUring => "io_uring",
+            IoEngine::Threads => "threads",
         }
     }
 }
@@ -47,14 +47,14 @@ impl Carrier {
 #[derive(Clone)]
 pub struct UringLun {
     source: Arc<Source>,
-    carrier: Carrier,
+    carrier: IoEngine,
     channels: Rc<Channels>,
 }
 
 struct Channels {
     commands: Option<Sender<Command>>,
     /// Wakes a driver that sleeps in its io_uring.
-    wakeup: Option<Arc<Bell>>,
+    wakeup: Option<Arc<Wakeup>>,
     exchanges: Sender<caw::Request>,
     unmaps: Sender<unmap::Request>,
 }
@@ -69,7 +69,7 @@ impl UringLun {
     pub fn start(source: Arc<Source>) -> Result<UringLun> {
         match start_driver(&source) {
             Ok((commands, wakeup)) => {
-                UringLun::new(source, Carrier::IoUring, commands, Some(wakeup))
+                UringLun::new(source, IoEngine::IoUring, commands, Some(wakeup))
             }
             Err(error) => {
                 tracing::warn!(
@@ -86,14 +86,14 @@ impl UringLun {
     /// Like `start`, but never uses io_uring.
     pub fn start_on_threads(source: Arc<Source>) -> Result<UringLun> {
         let commands = threads::start(&source).map_err(|e| cannot_start(&source, e))?;
-        UringLun::new(source, Carrier::Threads, commands, None)
+        UringLun::new(source, IoEngine::Threads, commands, None)
     }
 
     fn new(
         source: Arc<Source>,
-        carrier: Carrier,
+        carrier: IoEngine,
         commands: Sender<Command>,
-        wakeup: Option<Arc<Bell>>,
+        wakeup: Option<Arc<Wakeup>>,
     ) -> Result<UringLun> {
         let (exchanges, queue) = channel();
         let shared = Arc::clone(&source);
@@ -108,7 +108,7 @@ impl UringLun {
     }
 
     /// The I/O engine in use.
-    pub fn carrier(&self) -> Carrier {
+    pub fn engine(&self) -> IoEngine {
         self.carrier
     }
 
@@ -149,7 +149,7 @@ impl UringLun {
         send: impl FnOnce(&Channels, oneshot::Sender<Result<T, IoError>>) + 'static,
     ) -> IoFuture<Result<T, IoError>> {
         let size = self.source.capabilities().size;
-        let sector = RECORD as u64;
+        let sector = SECTOR as u64;
         assert!(
             at.is_multiple_of(sector) && len.is_multiple_of(sector),
             "{at}+{len} is not sector-aligned"
@@ -168,8 +168,8 @@ impl UringLun {
     }
 }
 
-fn start_driver(source: &Arc<Source>) -> io::Result<(Sender<Command>, Arc<Bell>)> {
-    let wakeup = Arc::new(Bell::new()?);
+fn start_driver(source: &Arc<Source>) -> io::Result<(Sender<Command>, Arc<Wakeup>)> {
+    let wakeup = Arc::new(Wakeup::new()?);
     let (commands, queue) = channel();
     let (started, outcome) = channel();
     let (source, shared) = (Arc::clone(source), Arc::clone(&wakeup));
@@ -203,7 +203,7 @@ impl Channels {
 
     fn ring(&self) {
         if let Some(wakeup) = &self.wakeup {
-            wakeup.ring();
+            wakeup.wake();
         }
     }
 }
@@ -259,7 +259,7 @@ impl Lun for UringLun {
         until: Instant,
     ) -> IoFuture<Result<Compared, IoError>> {
         let block = expect.len();
-        let is_one = matches!(block, RECORD | BLOCK) && at.is_multiple_of(block as u64);
+        let is_one = matches!(block, SECTOR | BLOCK) && at.is_multiple_of(block as u64);
         assert!(is_one && new.len() == block, "compare-and-write takes one logical block");
         self.submit(at, block as u64, move |channels, reply| {
             let exchange = Exchange { at, expect, new, until };

@@ -31,4 +31,4 @@ mod uring;
 pub use caw::{Exchange, compare_and_write_blocking};
 pub use exclusive::ExclusiveOpen;
 pub use source::{Access, FileKey, Source, SourceKind};
-pub use uring::{Carrier, UringLun};
+pub use uring::{IoEngine, UringLun};

@@ -24,7 +24,7 @@ use lunfs_core::env::IoError;
 use super::buffer::BufferPool;
 use super::request::{Command, Op, Request};
 use super::source::Source;
-use crate::bell::Bell;
+use crate::wakeup::Wakeup;
 
 /// Requests in flight; more wait.
 const DEPTH: usize = 256;
@@ -35,7 +35,7 @@ const WAKEUP: u64 = u64::MAX;
 pub struct Driver {
     ring: IoUring,
     source: Arc<Source>,
-    wakeup: Arc<Bell>,
+    wakeup: Arc<Wakeup>,
     commands: Receiver<Command>,
     waiting: VecDeque<Command>,
     ready: Vec<Request>,
@@ -49,7 +49,7 @@ impl Driver {
     /// A driver for `source`; must be made on the thread that runs it.
     pub fn new(
         source: Arc<Source>,
-        wakeup: Arc<Bell>,
+        wakeup: Arc<Wakeup>,
         commands: Receiver<Command>,
     ) -> io::Result<Driver> {
         Ok(Driver {
@@ -136,13 +136,13 @@ impl Driver {
 
     /// Submits the queued entries and sleeps until a completion or a wake-up.
     fn wait(&mut self) {
-        self.wakeup.falls_asleep();
+        self.wakeup.prepare_wait();
         // Commands queued before this point did not signal the eventfd.
         let entered = match self.take_commands() {
             true => self.ring.submit(),
             false => self.ring.submit_and_wait(1),
         };
-        self.wakeup.wakes();
+        self.wakeup.finish_wait();
         match entered.map_err(|e| e.raw_os_error()) {
             Ok(_) | Err(Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)) => {}
             Err(e) => panic!("io_uring_enter failed: {e:?}"),
@@ -161,7 +161,7 @@ impl Driver {
             self.ring.completion().map(|c| (c.user_data(), c.result())).collect();
         for (index, result) in done {
             if index == WAKEUP {
-                self.wakeup.silence();
+                self.wakeup.reset();
                 self.arm_wakeup();
                 continue;
             }

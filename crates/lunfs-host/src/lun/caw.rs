@@ -247,7 +247,7 @@ fn exchange_one(
     loop {
         // R1: check the deadline immediately before every submission.
         if boottime() >= *until {
-            return Err(IoError::TooLate);
+            return Err(IoError::LeaseExpired);
         }
         return match rustix::io::pwrite(source, whole, window.start) {
             Ok(count) if count == whole.len() => Ok(Compared::Written),
@@ -308,7 +308,7 @@ impl Drop for WindowLock<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{Access, Source};
+    use crate::lun::{Access, Source};
     use crate::scratch::Scratch;
 
     /// Hosts may use different units: a reflink copy enlarges the unit of an image, and older

@@ -63,8 +63,8 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::disk::Access;
     use crate::format_guard::{foreign_user, in_use};
+    use crate::lun::Access;
     use crate::ofd;
     use crate::scratch::{LoopDevice, Scratch, block_on};
 

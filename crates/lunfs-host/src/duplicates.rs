@@ -21,11 +21,11 @@ use std::time::Duration;
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
 
 use crate::clock::boottime;
-use crate::disk::{Access, FileKey, Source};
 use crate::error::Result;
 use crate::fence::{FenceState, liveness_byte, may_be_running};
 use crate::heartbeats::Heartbeats;
 use crate::identity::identity;
+use crate::lun::{Access, FileKey, Source};
 use crate::ofd;
 use crate::users::processes;
 
@@ -42,18 +42,18 @@ const IO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How another mount of this machine is related to a source on which it has no liveness lock.
 #[derive(Clone, Debug)]
-pub enum Elsewhere {
+pub enum Duplicate {
     /// It uses the same LUN under another name. Each host would miss the other's liveness lock and
     /// consider it dead.
-    SameDisk(String),
+    SameLun(String),
     /// These hosts use the original, of which the source is a copy.
     Copied(Vec<Heartbeat>),
     /// It uses another LUN with the same identity. Either may be the copy.
-    Twin(String),
+    SameIdentity(String),
 }
 
 /// Finds mounts on this machine that use the volume on `source` through another file or device.
-pub fn hosts_elsewhere(source: &Arc<Source>) -> Result<Option<Elsewhere>> {
+pub fn find_duplicate(source: &Arc<Source>) -> Result<Option<Duplicate>> {
     // The caller reports a missing volume.
     let Some(here) = Heartbeats::of(source) else { return Ok(None) };
     let fence = FenceState::new(Arc::clone(source), identity(false)?);
@@ -61,7 +61,7 @@ pub fn hosts_elsewhere(source: &Arc<Source>) -> Result<Option<Elsewhere>> {
     loop {
         let found = scan(&here, &fence)?;
         // The lock or process of a host lingers briefly after a kill or unmount.
-        let is_final = matches!(found, None | Some(Elsewhere::Copied(_)));
+        let is_final = matches!(found, None | Some(Duplicate::Copied(_)));
         if is_final || boottime().since(started) > EXIT_TIMEOUT {
             return Ok(found);
         }
@@ -88,7 +88,7 @@ pub(crate) fn duplicate_in_use(source: &Arc<Source>) -> Option<String> {
     ))
 }
 
-fn scan(here: &Heartbeats, fence: &FenceState) -> Result<Option<Elsewhere>> {
+fn scan(here: &Heartbeats, fence: &FenceState) -> Result<Option<Duplicate>> {
     let luns = luns_in_use(here.source().file_key()?);
     let others: Vec<OtherMount> = luns.iter().filter_map(|lun| examine(lun, here)).collect();
     let is_hidden = |heartbeat: &Heartbeat| {
@@ -101,24 +101,24 @@ fn scan(here: &Heartbeats, fence: &FenceState) -> Result<Option<Elsewhere>> {
 }
 
 /// `hidden`: hosts in this source's slots whose processes are alive but hold no lock on it.
-fn classify(others: &[OtherMount], hidden: Vec<Heartbeat>) -> Option<Elsewhere> {
+fn classify(others: &[OtherMount], hidden: Vec<Heartbeat>) -> Option<Duplicate> {
     if let Some(same) = others.iter().find(|it| !it.is_other_lun) {
-        return Some(Elsewhere::SameDisk(format!("the same LUN as {}", same.describe())));
+        return Some(Duplicate::SameLun(format!("the same LUN as {}", same.describe())));
     }
     let uses_original =
         |heartbeat: &Heartbeat| others.iter().any(|it| it.host.run == heartbeat.run);
     if let Some(Heartbeat { name, pid, .. }) =
         hidden.iter().find(|heartbeat| !uses_original(heartbeat))
     {
-        return Some(Elsewhere::SameDisk(format!(
+        return Some(Duplicate::SameLun(format!(
             "the same LUN as another device, which {name:?} (process {pid}) has mounted"
         )));
     }
     if !hidden.is_empty() {
-        return Some(Elsewhere::Copied(hidden));
+        return Some(Duplicate::Copied(hidden));
     }
     let twin = others.iter().find(|it| it.has_same_identity)?;
-    Some(Elsewhere::Twin(twin.describe()))
+    Some(Duplicate::SameIdentity(twin.describe()))
 }
 
 /// A mount of the same volume, seen from the source in question.
@@ -245,5 +245,5 @@ fn slot_locked(line: &str) -> Option<SlotNo> {
 }
 
 #[cfg(test)]
-#[path = "elsewhere_tests.rs"]
+#[path = "duplicates_tests.rs"]
 mod tests;

@@ -157,7 +157,7 @@ impl Source {
 
     /// Re-reads the size of an image. The result shares the open file description, so locks already
     /// held still cover all writes.
-    pub fn with_its_size(&self) -> Result<Source> {
+    pub fn with_current_size(&self) -> Result<Source> {
         let shown = self.path.display();
         let file = self.file.try_clone();
         let file = file.map_err(|e| HostError::io(format!("cannot open {shown} again"), e))?;
@@ -170,7 +170,7 @@ impl Source {
     }
 
     /// Reads synchronously.
-    pub fn read_now(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
+    pub fn read_blocking(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
         let window = self.window(at, len);
         let mut buffer = AlignedBuffer::new(window.len);
         self.fill(window.start, &mut buffer.bytes_mut()[..window.len])?;
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(source.kind(), SourceKind::Image);
         assert_eq!(source.capabilities().size, 1 << 20);
         assert!(matches!(source.capabilities().logical_block, 512 | 4096));
-        assert_eq!(source.read_now(4096, 8192).unwrap(), vec![0; 8192]);
+        assert_eq!(source.read_blocking(4096, 8192).unwrap(), vec![0; 8192]);
     }
 
     #[test]

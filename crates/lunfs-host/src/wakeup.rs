@@ -8,20 +8,20 @@ use rustix::event::EventfdFlags;
 
 /// Wakes one thread, which must check for work between `prepare_wait` and going to sleep.
 #[derive(Debug)]
-pub struct Bell {
+pub struct Wakeup {
     asleep: AtomicBool,
     event: OwnedFd,
 }
 
-impl Bell {
+impl Wakeup {
     /// Creates the eventfd.
-    pub fn new() -> io::Result<Bell> {
+    pub fn new() -> io::Result<Wakeup> {
         let event = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Bell { asleep: AtomicBool::new(false), event })
+        Ok(Wakeup { asleep: AtomicBool::new(false), event })
     }
 
     /// Wakes the thread if it sleeps. Call this after queueing work.
-    pub fn ring(&self) {
+    pub fn wake(&self) {
         // SeqCst orders this after the queued work: either the thread finds the work before it
         // sleeps, or we find it asleep.
         if self.asleep.swap(false, Ordering::SeqCst) {
@@ -30,24 +30,24 @@ impl Bell {
     }
 
     /// Announces that the thread is about to sleep. It must check for work once more afterwards.
-    pub fn falls_asleep(&self) {
+    pub fn prepare_wait(&self) {
         self.asleep.store(true, Ordering::SeqCst);
     }
 
     /// Announces that the thread is running and needs no wake-up.
-    pub fn wakes(&self) {
+    pub fn finish_wait(&self) {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
     /// Resets the eventfd for the next wake-up.
-    pub fn silence(&self) {
+    pub fn reset(&self) {
         // EAGAIN means that it was not signalled.
         let _ = rustix::io::read(&self.event, &mut [0u8; 8]);
     }
 }
 
 /// The descriptor becomes readable on a wake-up.
-impl AsFd for Bell {
+impl AsFd for Wakeup {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }

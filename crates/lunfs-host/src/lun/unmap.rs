@@ -35,7 +35,7 @@ pub fn serve(source: &Source, requests: &Receiver<Request>) {
         }
         let outcome = match outcome {
             Ok(()) | Err(UnmapError::Unsupported) => Ok(()),
-            Err(UnmapError::TooLate) => Err(IoError::TooLate),
+            Err(UnmapError::TooLate) => Err(IoError::LeaseExpired),
             Err(UnmapError::Device(why)) => Err(IoError::InDoubt(why)),
         };
         // The caller may have stopped waiting.
