@@ -2,10 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::task::Poll;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{Either, LocalBoxFuture, select};
 use tokio::sync::{Notify, mpsc};
 
 use crate::error::{Error, Kind, Result};
@@ -49,7 +50,7 @@ pub struct Lifecycle {
     /// Spawned tasks; `Volume::serve` takes the receiver and runs them.
     pub task_queue: RefCell<Option<mpsc::UnboundedReceiver<Task>>>,
     /// The interrupt of the operation being polled, if it has one.
-    pub(crate) interrupt: RefCell<Option<Rc<Interrupt>>>,
+    interrupt: RefCell<Option<Rc<Interrupt>>>,
 }
 
 /// Counts an operation as in flight until dropped.
@@ -127,6 +128,38 @@ impl Lifecycle {
         };
         // The receiver lives as long as the volume; without it nothing is served any more.
         let _ = self.spawned.send(Box::pin(counted));
+    }
+
+    /// Runs an operation that `interrupt` may end while it waits.
+    pub async fn interruptible<T>(
+        &self,
+        interrupt: &Rc<Interrupt>,
+        operation: impl Future<Output = T>,
+    ) -> T {
+        let mut operation = pin!(operation);
+        poll_fn(|context| {
+            // The interrupt is installed only while this operation is polled.
+            let outer = self.interrupt.replace(Some(Rc::clone(interrupt)));
+            let polled = operation.as_mut().poll(context);
+            self.interrupt.replace(outer);
+            polled
+        })
+        .await
+    }
+
+    /// Awaits `future`, which must be cancel-safe, unless the operation is interrupted first.
+    pub async fn unless_interrupted<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        let interrupt = self.interrupt.borrow().clone();
+        let Some(interrupt) = interrupt else { return Ok(future.await) };
+        match select(pin!(future), pin!(interrupt.wait())).await {
+            Either::Left((done, _)) => Ok(done),
+            Either::Right(_) => Err(Kind::Interrupted.into()),
+        }
+    }
+
+    /// Whether the current operation has been interrupted.
+    pub fn is_interrupted(&self) -> bool {
+        self.interrupt.borrow().as_ref().is_some_and(|interrupt| interrupt.is_raised())
     }
 }
 

@@ -30,7 +30,7 @@ fn a_map_reports_the_layer_and_address_of_each_run() {
             assert_eq!(depths, [(MIB, None), own(1), own(0), own(1), (rest, None)]);
             assert_eq!(page.runs[4], hole(MIB + 3 * BLOCK, rest));
             let at = |run: &Mapping| {
-                run.source.and_then(|MappingSource { offset: place, .. }| place).expect("data")
+                run.source.and_then(|MappingSource { offset, .. }| offset).expect("data")
             };
             assert_eq!(lun.get(at(&page.runs[2]), BLOCK as usize), pattern(BLOCK as usize, 2));
             let then = DiskVersion { disk: d, snapshot: Some(b"s") };

@@ -65,7 +65,7 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
     let heartbeats = CopiedHeartbeats::of(&source)?;
     heartbeats.ensure_no_heartbeats(identity)?;
     let copy = UringLun::start(Arc::clone(&source))?;
-    let carrier = copy.engine();
+    let engine = copy.engine();
     let env = Env {
         lun: Rc::new(Overlay::new(Rc::new(copy))),
         fence: Rc::new(OverlayFence::default()),
@@ -73,7 +73,7 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
         rng: Rc::new(HostRng::default()),
     };
     lunfs_core::mark_slots_dead(&env, identity).await.map_err(|e| HostError::new(e.to_string()))?;
-    Ok(OpenCopy { env, source, engine: carrier, heartbeats })
+    Ok(OpenCopy { env, source, engine, heartbeats })
 }
 
 /// Interval for polling the heartbeats before the mount.

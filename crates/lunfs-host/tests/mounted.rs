@@ -408,10 +408,9 @@ fn a_second_mount_on_a_mount_point_is_refused() {
             labels: Vec::new(),
         };
         let (name, source) = ("z".into(), "z".into());
-        let carrier = lunfs_host::lun::IoEngine::IoUring;
-        let about =
-            MountConfig { name, source, lun: disk, engine: carrier, fence: "", read_only: false };
-        serve_mount(volume, &fuse, about, |_| ()).await.unwrap_err().to_string()
+        let engine = lunfs_host::lun::IoEngine::IoUring;
+        let config = MountConfig { name, source, lun: disk, engine, fence: "", read_only: false };
+        serve_mount(volume, &fuse, config, |_| ()).await.unwrap_err().to_string()
     });
     assert!(refused.contains("mounted at"), "{refused}");
     std::thread::sleep(Duration::from_millis(10));

@@ -463,7 +463,7 @@ impl Model for Hosts {
         }
         for flight in &state.flights {
             actions.push(Action::Land(*flight));
-            let author = flight.process().and_then(|by| state.at(by));
+            let author = flight.host_process().and_then(|by| state.at(by));
             if author.is_none() {
                 actions.push(Action::Discard(*flight));
             }

@@ -125,12 +125,12 @@ pub async fn mount(
             if world.rng.percent(50) {
                 // With these limits, small files exercise the paths that otherwise need large
                 // disks.
-                let (pending, together) = (world.rng.index(12), 1 + world.rng.index(6));
-                let apart = world.rng.percent(50);
+                let (pending, per_transaction) = (world.rng.index(12), 1 + world.rng.index(6));
+                let commit_each = world.rng.percent(50);
                 volume.inodes.limit_write_back(WriteBackLimits {
                     pending,
-                    per_transaction: together,
-                    commit_each: apart,
+                    per_transaction,
+                    commit_each,
                 });
                 volume.store.limit_nodes(pending / 4);
             }

@@ -226,7 +226,7 @@ impl Run<'_> {
         let (Some(event), false) = (chosen, alive.is_empty()) else { return };
         let victim = *rng.pick(&alive);
         match event {
-            Event::Leave => world.process(victim).leave.raise(),
+            Event::Leave => world.host_process(victim).leave.raise(),
             Event::PowerLoss => self.lose_power(rng, supervision),
             Event::Crash => crash(world, victim),
             Event::AimedCrash => crash(world, self.run_to_crash_point(rng, victim)),
@@ -240,7 +240,7 @@ impl Run<'_> {
             }
             Event::Flap => {
                 supervision.visits.set(u32::try_from(rng.between(2, 6)).unwrap_or(2));
-                world.process(victim).leave.raise();
+                world.host_process(victim).leave.raise();
             }
             Event::CrashAtSubmission | Event::PauseAtSubmission => {
                 self.arm(rng, event, victim);
@@ -298,7 +298,7 @@ impl Run<'_> {
     /// Runs until `owner` has copied blocks for a merge or finished one, or until a timeout.
     fn run_to_merge(&self, owner: Owner) {
         let world = &self.world;
-        let process = world.process(owner);
+        let process = world.host_process(owner);
         let steps = || {
             let counters = process.volume.borrow().as_ref()?.counters();
             Some(counters.merges_copied + counters.layers_merged)
@@ -355,7 +355,7 @@ impl Run<'_> {
             return;
         }
         let heartbeats = |owner: &Owner| {
-            let process = world.process(*owner);
+            let process = world.host_process(*owner);
             let volume = process.volume.borrow();
             volume.as_ref().map(|volume| volume.counters().pulses)
         };
@@ -428,14 +428,14 @@ impl Run<'_> {
         supervision.is_on.set(false);
         world.is_idle.set(true);
         for owner in world.alive() {
-            world.process(owner).leave.raise();
+            world.host_process(owner).leave.raise();
         }
         let limit = world.executor.now() + QUIET_BOUND;
         while !world.alive().is_empty() && world.executor.now() < limit && !self.is_over() {
             self.watch_until(world.executor.now() + SECOND, begin);
             // A mount may have completed in the meantime.
             for owner in world.alive() {
-                world.process(owner).leave.raise();
+                world.host_process(owner).leave.raise();
             }
         }
         if !world.alive().is_empty() && !self.is_over() {
@@ -457,7 +457,7 @@ impl Run<'_> {
     /// The storage is repaired: kills hosts that keep a claim, so that others recover both slots.
     fn end_kept_claims(&self) {
         for owner in self.world.alive() {
-            let process = self.world.process(owner);
+            let process = self.world.host_process(owner);
             let volume = process.volume.borrow().clone();
             if volume.is_some_and(|volume| volume.counters().claims_kept > 0) {
                 crash(&self.world, owner);

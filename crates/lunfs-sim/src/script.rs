@@ -76,7 +76,7 @@ impl Sim {
     /// Makes `host` hold the unit of another host's slot for a time, as when ringing its doorbell.
     /// Returns `false` if each sector has its own unit.
     pub fn hold_unit(&self, host: Host, of: Host, nanoseconds: u64) -> bool {
-        let (owner, _) = self.process(host);
+        let (owner, _) = self.host_process(host);
         let volume = self.volume(of);
         let at = volume.superblock().geometry().slot_offset(volume.slot());
         let world = Rc::clone(&self.world);
@@ -141,23 +141,23 @@ impl Sim {
         value.unwrap_or_else(|| self.fail("a step does not end"))
     }
 
-    fn process(&self, host: Host) -> (Owner, Rc<Process>) {
+    fn host_process(&self, host: Host) -> (Owner, Rc<Process>) {
         match self.world.running(host.0) {
-            Some(owner) => (owner, self.world.process(owner)),
+            Some(owner) => (owner, self.world.host_process(owner)),
             None => self.fail(&format!("{host:?} is not running")),
         }
     }
 
     /// The mount of a host.
     pub fn volume(&self, host: Host) -> Rc<Volume> {
-        let (_, process) = self.process(host);
+        let (_, process) = self.host_process(host);
         let volume = process.volume.borrow().clone();
         volume.unwrap_or_else(|| self.fail(&format!("{host:?} has no mount")))
     }
 
     /// The environment of a host.
     pub fn env(&self, host: Host) -> Env {
-        self.world.env(self.process(host).0)
+        self.world.env(self.host_process(host).0)
     }
 
     /// Starts a host, retrying until the mount succeeds.
@@ -203,7 +203,7 @@ impl Sim {
         host: Host,
         act: impl FnOnce(Rc<Volume>) -> F,
     ) -> T {
-        let (owner, _) = self.process(host);
+        let (owner, _) = self.host_process(host);
         self.finish(owner, act(self.volume(host)))
     }
 
@@ -257,7 +257,7 @@ impl Sim {
         act: impl FnOnce(Rc<Volume>) -> F,
     ) {
         let doing = act(self.volume(host));
-        self.world.executor.spawn(self.process(host).0, async move {
+        self.world.executor.spawn(self.host_process(host).0, async move {
             doing.await;
         });
     }
@@ -280,18 +280,18 @@ impl Sim {
 
     /// Kills a host's process and returns the time. Its writes in flight land fully, partly or not.
     pub fn crash(&self, host: Host) -> u64 {
-        self.world.kill(self.process(host).0, Death::Crashed);
+        self.world.kill(self.host_process(host).0, Death::Crashed);
         self.now()
     }
 
     /// Pauses a host.
     pub fn pause(&self, host: Host, nanoseconds: u64) {
-        self.world.pause(self.process(host).0, nanoseconds);
+        self.world.pause(self.host_process(host).0, nanoseconds);
     }
 
     /// Pauses a host at its next write, between the lease check and the device.
     pub fn pause_at_write(&self, host: Host, nanoseconds: u64) {
-        let (owner, _) = self.process(host);
+        let (owner, _) = self.host_process(host);
         let world = Rc::downgrade(&self.world);
         self.world.lun.arm(owner, 1, Some(Request::Write), move || {
             if let Some(world) = world.upgrade() {
@@ -322,7 +322,7 @@ impl Sim {
 
     /// Unmounts a host.
     pub fn unmount(&self, host: Host) {
-        let (owner, process) = self.process(host);
+        let (owner, process) = self.host_process(host);
         let volume = self.volume(host);
         let world = Rc::clone(&self.world);
         let leaving = Rc::clone(&process);

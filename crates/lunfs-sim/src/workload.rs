@@ -92,7 +92,7 @@ pub(crate) struct Worker {
 
 /// Runs a worker until its process unmounts or dies.
 pub async fn work(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
-    let process = world.process(owner);
+    let process = world.host_process(owner);
     let fixture = world.fixture.borrow().clone();
     let pace = world.pace.get();
     let rng = world.rng.fork();

@@ -266,7 +266,7 @@ impl World {
 
     /// The environment of a process.
     pub fn env(self: &Rc<Self>, owner: Owner) -> Env {
-        let host = self.process(owner).host;
+        let host = self.host_process(owner).host;
         let clock = self.clock(host);
         Env {
             lun: Rc::new(HostLun::new(&self.lun, owner, clock)),
@@ -282,19 +282,19 @@ impl World {
     }
 
     /// A process that was started.
-    pub fn process(&self, owner: Owner) -> Rc<Process> {
+    pub fn host_process(&self, owner: Owner) -> Rc<Process> {
         let processes = self.processes.borrow();
         Rc::clone(processes.get(&owner).expect("every owner of an environment is a process"))
     }
 
     /// The run of a process.
     pub fn run_of(&self, owner: Owner) -> [u8; 16] {
-        self.process(owner).run
+        self.host_process(owner).run
     }
 
     /// Whether the process is running.
     pub fn is_alive(&self, owner: Owner) -> bool {
-        self.process(owner).death.get().is_none()
+        self.host_process(owner).death.get().is_none()
     }
 
     /// Processes that run, in the order of their start.
@@ -306,7 +306,7 @@ impl World {
 
     /// The running process of a host.
     pub fn running(&self, host: usize) -> Option<Owner> {
-        self.alive().into_iter().find(|&owner| self.process(owner).host == host)
+        self.alive().into_iter().find(|&owner| self.host_process(owner).host == host)
     }
 
     /// Workers of a host.
@@ -316,7 +316,7 @@ impl World {
 
     /// Ends a process, its tasks and, within the drain time, its I/O.
     pub fn kill(&self, owner: Owner, death: Death) {
-        let process = self.process(owner);
+        let process = self.host_process(owner);
         if process.death.get().is_some() {
             return;
         }

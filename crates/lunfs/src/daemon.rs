@@ -120,14 +120,14 @@ fn watch_parent() {
 
 async fn serve(options: &Options) -> Result<MountExit> {
     let identity = identity(true)?;
-    let (env, opened, carrier, copied) = if options.copy {
+    let (env, opened, engine, copied) = if options.copy {
         let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
         (copy.env, copy.source, copy.engine, Some(copy.heartbeats))
     } else {
         let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
-        let (opened, carrier) = (lun.source(), lun.engine());
+        let (opened, engine) = (lun.source(), lun.engine());
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
-        (runtime::env_with(lun, fence), opened, carrier, None)
+        (runtime::env_with(lun, fence), opened, engine, None)
     };
     let read_only = options.read_only || options.copy;
     let fence = env.fence.method();
@@ -148,14 +148,14 @@ async fn serve(options: &Options) -> Result<MountExit> {
         labels: kernel.labels,
     };
     let name = options.host.clone();
-    let about = MountConfig { name, source, lun: opened, engine: carrier, fence, read_only };
+    let config = MountConfig { name, source, lun: opened, engine, fence, read_only };
     let ready = |mount: &lunfs_host::Mount| report_ready(options, &mount.point);
     if let Some(heartbeats) = copied {
         drop(spawn_local(async move {
             exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
         }));
     }
-    Ok(serve_mount(volume, &fuse, about, ready).await?)
+    Ok(serve_mount(volume, &fuse, config, ready).await?)
 }
 
 fn open(options: &Options, access: Access) -> Result<Source> {

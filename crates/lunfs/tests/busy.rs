@@ -1,7 +1,7 @@
 //! `unmount` reports the users of a busy mount and leaves them intact. Skipped without root and
 //! /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use common::{Fixture, Host, Mounted, stderr_of, wait_until};
+use support::{Fixture, Host, Mounted, stderr_of, wait_until};
 
 /// A namespace created by one test would pin the mounts of all concurrent tests.
 fn one_at_a_time() -> MutexGuard<'static, ()> {

@@ -1,6 +1,6 @@
 //! NBD exports. Skipped without root and /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -8,8 +8,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use common::nbd::{BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES};
-use common::{Fixture, Host, run_ok, stderr_of, wait_until};
+use support::nbd::{BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES};
+use support::{Fixture, Host, run_ok, stderr_of, wait_until};
 
 const MIB: u64 = 1 << 20;
 const EPERM: u64 = 1;
@@ -345,7 +345,7 @@ fn self_fence_disconnects_clients() {
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
     client.write(FUA, 0, b"kept").expect("a write");
-    fixture.corrupt_heartbeat(common::slot_of(&fixture, "a"));
+    fixture.corrupt_heartbeat(support::slot_of(&fixture, "a"));
     client.assert_disconnected();
     a.wait_for_exit();
     assert!(!socket.exists());

@@ -1,16 +1,16 @@
 //! vhost-user-blk exports. Skipped without root and /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use common::guest::{
+use support::guest::{
     DISCARD, FLUSH, GET_ID, Guest, READ, WRITE, ZERO, bytes, disk, export, listed,
 };
-use common::{Fixture, is_blocked_on_socket, stderr_of, wait_until};
+use support::{Fixture, is_blocked_on_socket, stderr_of, wait_until};
 
 const MIB: u64 = 1 << 20;
 const FAILED: u8 = 1;
@@ -122,7 +122,7 @@ fn daemon_survives_truncated_guest_memory() {
     let socket = export(&fixture, "a/vm.raw", &[]);
     let mut guest = Guest::connect(&socket);
     guest.begin(1, WRITE, 0, &[9; 4096], 0);
-    guest.done_within(common::LIMIT).expect("completes");
+    guest.done_within(support::LIMIT).expect("completes");
     // Truncate the buffers but not the ring. Missing pages must not be written as zeroes.
     guest.memory.set_len(5 << 20).expect("it is cut");
     guest.offer(4);
@@ -152,7 +152,7 @@ fn snapshot_export_is_read_only() {
     assert_eq!(guest.execute(WRITE, 8, &[1; 512], 0), Err(FAILED));
     assert_eq!(guest.clear(DISCARD, 8, 8, 0), Err(FAILED));
     expect_success(&["export", "nbd", "a/db.raw@monday", "--socket", "nbd.sock"]);
-    let mut client = common::nbd::Client::connect(&fixture.0.join("nbd.sock"));
+    let mut client = support::nbd::Client::connect(&fixture.0.join("nbd.sock"));
     assert_eq!(client.size, 8 * MIB);
     assert!(client.read(4096, 8192).expect("a read") == bytes(8192));
     assert_eq!(client.write(0, 0, b"no"), Err(1));
@@ -247,7 +247,7 @@ fn run_workload(guest: &mut Guest, file: &File, contents: &mut [u8], rounds: u64
             }
         }
         for _ in 0..PARTS {
-            let (slot, status, read) = guest.done_within(common::LIMIT).expect("completes");
+            let (slot, status, read) = guest.done_within(support::LIMIT).expect("completes");
             assert_eq!(status, 0, "round {round}, slot {slot}");
             if let Some(range) = begun[usize::from(slot)].clone() {
                 assert!(read == contents[range.clone()], "round {round}: {range:?}");
@@ -310,7 +310,7 @@ fn disconnect_releases_all_grants() {
         file.sync_all().expect("sync does not block");
         guest.reconnect(&socket);
         for _ in 0..16 {
-            let (slot, status, _) = guest.done_within(common::LIMIT).expect("completes");
+            let (slot, status, _) = guest.done_within(support::LIMIT).expect("completes");
             assert_eq!(status, 0);
             let mut seen = vec![0; 128 << 10];
             file.read_exact_at(&mut seen, at(slot)).expect("through FUSE");
@@ -353,8 +353,8 @@ fn client_that_blocks_the_export_thread_pins_no_lock() {
         });
         sender.send(synced)
     });
-    receiver.recv_timeout(common::LIMIT).expect("sync does not block").expect("durable");
-    let mut done: Vec<_> = (0..16).map(|_| guest.done_within(common::LIMIT)).collect();
+    receiver.recv_timeout(support::LIMIT).expect("sync does not block").expect("durable");
+    let mut done: Vec<_> = (0..16).map(|_| guest.done_within(support::LIMIT)).collect();
     assert!(done.drain(..).all(|done| done.expect("completes").1 == 0));
     assert!(io_counts(&fixture).0 > 0, "no direct I/O: {:?}", io_counts(&fixture));
 }

@@ -1,21 +1,21 @@
 //! Dead hosts, and volume copies that list the hosts of the original. Skipped without root and
 //! /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Output, Stdio};
 
-use common::disks::{LoopDevice, Mount};
-use common::{
-    Fixture, Host, daemon_of, is_blocked_in_fuse, number_after, open, run_ok, slot_of, stderr_of,
-    wait_until,
-};
 use lunfs_format::{BlockNo, Heartbeat, JOURNAL_RING, SECTOR, SlotNo, Superblock};
 use rustix::io::Errno;
 use rustix::process::Signal;
+use support::disks::{LoopDevice, Mount};
+use support::{
+    Fixture, Host, daemon_of, is_blocked_in_fuse, number_after, open, run_ok, slot_of, stderr_of,
+    wait_until,
+};
 
 /// Makes a point-in-time copy of the mounted volume, like an array snapshot. A plain `cp` may read
 /// a file's map and later its reallocated blocks, and so silently show one file's data in another.

@@ -1,12 +1,12 @@
 //! Unusual valid images and similar invalid ones: each is imported exactly or refused. Skipped
 //! without root, /dev/fuse and qemu-img.
 
-mod common;
+mod support;
 
 use std::fs;
 
-use common::images::{import, read, refused, setup, shell};
-use common::{json, run_ok};
+use support::images::{import, read, refused, setup, shell};
+use support::{json, run_ok};
 
 #[test]
 fn unusual_valid_images_are_imported() {

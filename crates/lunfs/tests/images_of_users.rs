@@ -1,7 +1,7 @@
 //! Users modify their images and directories while root works on them. Root must access only the
 //! files that it specified. Skipped without root, /dev/fuse and qemu-img.
 
-mod common;
+mod support;
 
 use std::fs;
 use std::io::Read as _;
@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 
-use common::images::{assert_volume_empty, import, read, setup, shell};
-use common::{Fixture, json, run_ok, stderr_of};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use support::images::{assert_volume_empty, import, read, setup, shell};
+use support::{Fixture, json, run_ok, stderr_of};
 
 const ALICE: u32 = 61_234;
 

@@ -1,14 +1,14 @@
 //! Log rotation on a running mount. Skipped without root and /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Command;
 
-use common::{Fixture, Host, daemon_of, json, parent_of, run_ok, stderr_of, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use support::{Fixture, Host, daemon_of, json, parent_of, run_ok, stderr_of, wait_until};
 
 /// The manual, whose logrotate configuration is tested.
 const OPERATING: &str = include_str!("../../../docs/operating.md");

@@ -1,14 +1,14 @@
 //! Shared mappings and the page cache, on one and two hosts. Skipped without root, /dev/fuse and
 //! Python.
 
-mod common;
+mod support;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 
-use common::nbd::Client;
-use common::python::{run, start};
-use common::{Fixture, Host, run_ok, wait_until};
+use support::nbd::Client;
+use support::python::{run, start};
+use support::{Fixture, Host, run_ok, wait_until};
 
 /// Regression: the kernel wrote back the last page, clipped at the old EOF, after the file had
 /// grown. A store beyond the old EOF in the meantime was treated as missing from the page.

@@ -1,13 +1,13 @@
 //! A volume mounts on any medium, and other tools recognise it. Skipped without root and /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
-use common::disks::{LoopDevice, Mount};
-use common::{Fixture, Mounted, run_ok, stderr_of};
+use support::disks::{LoopDevice, Mount};
+use support::{Fixture, Mounted, run_ok, stderr_of};
 
 fn assert_clean(fixture: &Fixture, source: &str) {
     assert!(run_ok(fixture, &["check", "--offline", source]).ends_with("clean\n"), "{source}");
@@ -131,7 +131,7 @@ fn other_tools_detect_the_volume() {
     plant_signature();
     assert!(!device.blkid().contains("lunfs"), "{}", device.blkid());
     let host = Mount::new(&fixture, &device.0, "a");
-    common::wait_until("the signature", || device.blkid().contains("LABEL=\"lunfs:ds1\""));
+    support::wait_until("the signature", || device.blkid().contains("LABEL=\"lunfs:ds1\""));
     host.unmount();
     assert_clean(&fixture, &device.0);
 }

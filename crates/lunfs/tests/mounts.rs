@@ -1,6 +1,6 @@
 //! Mounting and unmounting, also with a hung daemon. Skipped without root and /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -8,11 +8,11 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use common::{
+use rustix::process::{Pid, Signal};
+use support::{
     Fixture, Host, daemon_of, is_blocked_in_fuse, is_blocked_on_socket, is_mounted, is_running,
     parent_of, slot_of, stderr_of, wait_until,
 };
-use rustix::process::{Pid, Signal};
 
 /// Regression: a mount hid /etc.
 #[test]

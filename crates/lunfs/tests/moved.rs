@@ -2,14 +2,14 @@
 //!
 //! The test needs its own binary: its mount namespaces would pin the mounts of concurrent tests.
 
-mod common;
+mod support;
 
 use std::fs;
 use std::process::{Command, Output, Stdio};
 
-use common::disks::{LoopDevice, Mount};
-use common::{Fixture, json, stderr_of, wait_until};
 use rustix::process::{Pid, Signal};
+use support::disks::{LoopDevice, Mount};
+use support::{Fixture, json, stderr_of, wait_until};
 
 /// Runs commands in a private mount namespace with a different boot ID and machine ID.
 fn on_another_server(fixture: &Fixture, commands: &str) -> Output {

@@ -1,12 +1,12 @@
 //! Errors of `lunfs mount`. Skipped without root and /dev/fuse.
 
-mod common;
+mod support;
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::Command;
 
-use common::{Fixture, Mounted, stderr_of};
+use support::{Fixture, Mounted, stderr_of};
 
 #[test]
 fn dead_mount_is_reported() {

@@ -1,14 +1,14 @@
 //! Commands, options, exit codes and JSON keys of released versions, which all later versions must
 //! keep. Releases add to these tables and never remove from them.
 
-mod common;
+mod support;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use common::{Fixture, stderr_of};
 use serde_json::Value;
+use support::{Fixture, stderr_of};
 
 /// Each command, with its options.
 const OPTIONS: &[(&str, &[&str])] = &[
@@ -170,7 +170,7 @@ fn act(fixture: &Fixture, what: &str, locked: &mut Option<Child>) {
             let mut lock = Command::new("flock");
             lock.args(["a/lock", "sh", "-c", "touch locked; read end"]).current_dir(&fixture.0);
             *locked = Some(lock.stdin(Stdio::piped()).spawn().expect("flock starts"));
-            common::wait_until("the lock", || fixture.0.join("locked").exists());
+            support::wait_until("the lock", || fixture.0.join("locked").exists());
         }
         "-unlock" => {
             // Waiting closes its stdin first.

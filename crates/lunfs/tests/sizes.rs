@@ -1,10 +1,10 @@
 //! The kernel's cached file size under concurrent changes. Skipped without root, /dev/fuse and
 //! Python.
 
-mod common;
+mod support;
 
-use common::Fixture;
-use common::python::run;
+use support::Fixture;
+use support::python::run;
 
 /// Regression: a `stat` reply gave the kernel a stale size after a truncate. Reads returned zeroes
 /// beyond EOF, and mapped stores were refused.

@@ -1,13 +1,13 @@
 //! Starts and stops the manual's units under a private systemd. Skipped without root, /dev/fuse and
 //! systemd.
 
-mod common;
+mod support;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use common::{Fixture, stderr_of};
+use support::{Fixture, stderr_of};
 
 /// The manual, whose units are tested.
 const OPERATING: &str = include_str!("../../../docs/operating.md");

@@ -7,7 +7,7 @@ const COLUMNS_MAX: usize = 100;
 
 /// Files that may be longer than `LINES_MAX`: path, lines, reason.
 const LONG_FILES: &[(&str, usize, &str)] =
-    &[("crates/lunfs-core/src/tree/tests.rs", 950, "tests with their own checker")];
+    &[("crates/lunfs-core/src/store/tree/tests.rs", 950, "tests with their own checker")];
 
 /// Meaningless suffixes of type names.
 const VAGUE_SUFFIXES: &[&str] = &["Manager", "Helper", "Util", "Utils", "Handler", "Info", "Data"];

@@ -111,20 +111,20 @@ impl DataPath {
                 return Ok(None);
             }
             let chain = self.chains.chain(contents.id).await?;
-            let mut pieces = Vec::new();
+            let mut segments = Vec::new();
             for part in extent_ranges(at, len) {
                 let entry = self.current_entry(contents.id, part.index).await?;
-                add_visible(&mut pieces, self.visible_runs(&chain, &entry, &part).await?, &part);
+                add_visible(&mut segments, self.visible_runs(&chain, &entry, &part).await?, &part);
             }
             let unit = u64::from(self.device.env.lun.capabilities().logical_block);
-            let is_whole = |piece: &Segment| {
-                [piece.len, piece.at.unwrap_or(0)].iter().all(|n| n.is_multiple_of(unit))
+            let is_whole = |segment: &Segment| {
+                [segment.len, segment.at.unwrap_or(0)].iter().all(|n| n.is_multiple_of(unit))
             };
-            if !pieces.iter().all(is_whole) {
+            if !segments.iter().all(is_whole) {
                 return Ok(None);
             }
             let until = self.device.wait_for_lease().await?;
-            Ok(Some(DirectIo { segments: pieces, until, writes: None, contents, data, _operation }))
+            Ok(Some(DirectIo { segments, until, writes: None, contents, data, _operation }))
         })
     }
 
@@ -147,26 +147,19 @@ impl DataPath {
                     else {
                         return Ok(None);
                     };
-                    let (mut pieces, mut extent_guards) = (Vec::new(), Vec::new());
+                    let (mut segments, mut extent_guards) = (Vec::new(), Vec::new());
                     // In ascending order, as in `write`, so that extent locks cannot deadlock.
                     for part in extent_ranges(at, len) {
                         extent_guards.push(state.extent_guards.shared(part.index).await);
                         let entry = self.current_entry(contents.id, part.index).await?;
                         let Some(offset) = overwrite_offset(&entry, &part) else { return Ok(None) };
-                        add(&mut pieces, Some(offset), part.to - part.from);
+                        add(&mut segments, Some(offset), part.to - part.from);
                     }
                     state.direct_writes.set(state.direct_writes.get() + 1);
                     let writes = Some(DirectWrite { state, _extent_guards: extent_guards });
                     let until = self.device.wait_for_lease().await?;
                     let (data, _operation) = self.pin()?;
-                    Ok(Some(DirectIo {
-                        segments: pieces,
-                        until,
-                        writes,
-                        contents,
-                        data,
-                        _operation,
-                    }))
+                    Ok(Some(DirectIo { segments, until, writes, contents, data, _operation }))
                 })
                 .await
         })
@@ -204,25 +197,25 @@ fn overwrite_offset(entry: &MapEntry, part: &ExtentRange) -> Option<u64> {
 }
 
 /// Appends the visible blocks of a part, and holes between them.
-fn add_visible(pieces: &mut Vec<Segment>, mut runs: Vec<BlockRun>, part: &ExtentRange) {
+fn add_visible(segments: &mut Vec<Segment>, mut runs: Vec<BlockRun>, part: &ExtentRange) {
     runs.sort_by_key(|run| run.from);
     let mut next = part.from;
     for run in runs {
         let (from, to) = run.bytes_in(part);
         if from < to {
-            add(pieces, None, from - next);
-            add(pieces, Some(run.block.offset() + from - run.from * BLOCK_SIZE), to - from);
+            add(segments, None, from - next);
+            add(segments, Some(run.block.offset() + from - run.from * BLOCK_SIZE), to - from);
             next = to;
         }
     }
-    add(pieces, None, part.to - next);
+    add(segments, None, part.to - next);
 }
 
 /// Appends a range, merging it with the last one if they are contiguous.
-fn add(pieces: &mut Vec<Segment>, at: Option<u64>, len: u64) {
-    match pieces.last_mut() {
+fn add(segments: &mut Vec<Segment>, at: Option<u64>, len: u64) {
+    match segments.last_mut() {
         _ if len == 0 => {}
         Some(last) if at == last.at.map(|at| at + last.len) => last.len += len,
-        _ => pieces.push(Segment { at, len }),
+        _ => segments.push(Segment { at, len }),
     }
 }

@@ -38,9 +38,9 @@ pub struct LockWaiter {
 
 impl LockWaiter {
     /// Creates a pending request.
-    pub fn new(waits: bool) -> Rc<LockWaiter> {
+    pub fn new(blocking: bool) -> Rc<LockWaiter> {
         let (state, number) = (Cell::new(State::Pending), Cell::new(None));
-        Rc::new(LockWaiter { blocking: waits, state, number, changed: Notify::new() })
+        Rc::new(LockWaiter { blocking, state, number, changed: Notify::new() })
     }
 
     /// Cancels the request. Returns `false` if it has already acquired the lock.
@@ -206,12 +206,12 @@ impl LockOwners {
     fn waits_for(&self, lock_owner: LockOwner) -> Vec<LockOwner> {
         let mut others = Vec::new();
         for local in self.files.values() {
-            let waits = |(waiter, request): &&(Rc<LockWaiter>, RangeLock)| {
+            let blocking = |(waiter, request): &&(Rc<LockWaiter>, RangeLock)| {
                 request.lock_owner == lock_owner
                     && waiter.number().is_some()
                     && waiter.state.get() == State::Pending
             };
-            for (_, request) in local.waiters.iter().filter(waits) {
+            for (_, request) in local.waiters.iter().filter(blocking) {
                 let held = local.own.iter().filter(|(_, lock)| lock.state == RangeState::Held);
                 let blocks = held.filter(|(_, lock)| conflict(lock, request));
                 others.extend(blocks.map(|(_, lock)| lock.lock_owner));

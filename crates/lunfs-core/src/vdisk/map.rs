@@ -41,7 +41,7 @@ impl Run for Mapping {
     fn try_extend(&mut self, next: &Mapping) -> bool {
         let is_same = match (self.source, next.source) {
             (Some(one), Some(other)) => {
-                let follows = one.offset.map(|place| place + self.len);
+                let follows = one.offset.map(|offset| offset + self.len);
                 one.depth == other.depth && follows == other.offset
             }
             (one, other) => one == other,
@@ -64,10 +64,10 @@ impl Default for BlockSources {
 
 impl Collector for BlockSources {
     fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, depth: usize) {
-        for (block, said) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
+        for (block, source) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
             let start = entry.block.filter(|_| entry.mask >> block & 1 == 1);
-            let place = start.map(|start| start.plus(block).offset());
-            *said = Some(MappingSource { depth, offset: place });
+            let offset = start.map(|start| start.plus(block).offset());
+            *source = Some(MappingSource { depth, offset });
         }
     }
 }
@@ -114,13 +114,14 @@ impl Disks {
         let mut is_blank = true;
         for extent in self.chains.resolve_extents::<BlockSources>(&locked.chain, extents).await? {
             let start = extent.index * EXTENT;
-            for (block, said) in (0..).zip(extent.found()?.0) {
-                is_blank &= said.is_none();
+            for (block, source) in (0..).zip(extent.found()?.0) {
+                is_blank &= source.is_none();
                 let from = start + block * BLOCK_SIZE;
                 found.add(from, from + BLOCK_SIZE, |at, len| {
-                    let place = |place| place + (at - from);
-                    let said = said.map(|it| MappingSource { offset: it.offset.map(place), ..it });
-                    Mapping { at, len, source: said }
+                    let offset = |offset| offset + (at - from);
+                    let source =
+                        source.map(|it| MappingSource { offset: it.offset.map(offset), ..it });
+                    Mapping { at, len, source }
                 });
             }
         }

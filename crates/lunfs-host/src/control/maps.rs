@@ -48,18 +48,18 @@ fn change(Change { at, len, has_data }: &Change) -> Value {
 }
 
 /// The format of `qemu-img map --output=json`.
-fn mapped(Mapping { at, len, source: said }: &Mapping) -> Value {
-    let place = said.and_then(|MappingSource { offset: place, .. }| place);
+fn mapped(Mapping { at, len, source }: &Mapping) -> Value {
+    let offset = source.and_then(|MappingSource { offset, .. }| offset);
     let mut run = json!({
         "start": at,
         "length": len,
-        "depth": said.map_or(0, |MappingSource { depth, .. }| depth),
-        "present": said.is_some(),
-        "zero": place.is_none(),
-        "data": place.is_some(),
+        "depth": source.map_or(0, |MappingSource { depth, .. }| depth),
+        "present": source.is_some(),
+        "zero": offset.is_none(),
+        "data": offset.is_some(),
     });
-    if let Some(place) = place {
-        run["offset"] = place.into();
+    if let Some(offset) = offset {
+        run["offset"] = offset.into();
     }
     run
 }

@@ -106,16 +106,10 @@ impl Host {
                 let source = image.display().to_string();
                 let (flags, labels) = (MountFlags::empty(), vec![]);
                 let fuse = FuseOptions { mountpoint, source: source.clone(), flags, labels };
-                let carrier = IoEngine::IoUring;
-                let about = MountConfig {
-                    name,
-                    source,
-                    lun: disk,
-                    engine: carrier,
-                    fence,
-                    read_only: false,
-                };
-                serve_mount(volume, &fuse, about, |_| ready.send(()).unwrap()).await.unwrap()
+                let engine = IoEngine::IoUring;
+                let config =
+                    MountConfig { name, source, lun: disk, engine, fence, read_only: false };
+                serve_mount(volume, &fuse, config, |_| ready.send(()).unwrap()).await.unwrap()
             })
         };
         let thread = Some(std::thread::spawn(body));

@@ -68,7 +68,7 @@ impl State {
                 for process in self.processes.iter_mut().filter(|p| p.me == victim) {
                     process.is_admitted = false;
                 }
-                self.flights.retain(|f| f.process() != Some(victim));
+                self.flights.retain(|f| f.host_process() != Some(victim));
                 true
             }
         }

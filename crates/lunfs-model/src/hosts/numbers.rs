@@ -59,7 +59,7 @@ impl State {
                 process.has_parent = Some(process.me) == last;
             }
         }
-        let in_flight: Vec<HostId> = self.flights.iter().filter_map(|f| f.process()).collect();
+        let in_flight: Vec<HostId> = self.flights.iter().filter_map(|f| f.host_process()).collect();
         self.processes.retain(|p| p.is_running || p.has_parent || in_flight.contains(&p.me));
     }
 

@@ -58,7 +58,7 @@ pub enum Flight {
 
 impl Flight {
     /// The process whose liveness lock covers the write.
-    pub fn process(self) -> Option<HostId> {
+    pub fn host_process(self) -> Option<HostId> {
         match self {
             Flight::Swap { by: Author::Process(by), .. }
             | Flight::Checkpoint { by, .. }
@@ -213,7 +213,7 @@ pub struct State {
 
 impl State {
     /// The process of a host.
-    pub fn process(&self, me: HostId) -> Option<&Process> {
+    pub fn host_process(&self, me: HostId) -> Option<&Process> {
         self.processes.iter().find(|p| p.me == me)
     }
 
@@ -237,14 +237,14 @@ impl State {
 
     /// Whether the process has a write in flight.
     pub fn has_in_flight(&self, by: HostId) -> bool {
-        self.flights.iter().any(|f| f.process() == Some(by))
+        self.flights.iter().any(|f| f.host_process() == Some(by))
     }
 
     /// Whether no process of this slot is running or has writes in flight.
     pub fn is_liveness_lock_free(&self, slot: u8) -> bool {
         let runs = self.processes.iter().any(|p| p.me.slot == slot && p.is_running);
         let has_in_flight =
-            self.flights.iter().any(|f| f.process().is_some_and(|by| by.slot == slot));
+            self.flights.iter().any(|f| f.host_process().is_some_and(|by| by.slot == slot));
         !runs && !has_in_flight
     }
 

@@ -139,7 +139,7 @@ impl Permutation {
         }
     }
 
-    fn process(&self, process: &Process) -> Process {
+    fn host_process(&self, process: &Process) -> Process {
         Process {
             me: self.host(process.me),
             is_running: process.is_running,
@@ -165,7 +165,7 @@ impl Permutation {
                 journal.images = self.by_lock(journal.images);
                 journal
             })),
-            processes: state.processes.iter().map(|process| self.process(process)).collect(),
+            processes: state.processes.iter().map(|process| self.host_process(process)).collect(),
             flights: state.flights.iter().map(|flight| self.flight(*flight)).collect(),
             faults: state.faults,
             violation: state.violation,
@@ -222,7 +222,7 @@ fn slot_signature(state: &State, slot: u8) -> u64 {
             ClaimTask::Ending { .. } => 20,
         });
     }
-    let own = |flight: &&Flight| flight.process().is_some_and(|by| by.slot == slot);
+    let own = |flight: &&Flight| flight.host_process().is_some_and(|by| by.slot == slot);
     add(state.flights.iter().filter(own).count() as u64);
     signature
 }

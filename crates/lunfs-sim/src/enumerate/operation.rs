@@ -436,7 +436,11 @@ mod tests {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
         let (mut core, steps) = (String::new(), include_str!("step.rs"));
         sources(&root.join("../lunfs-core/src"), &mut core);
-        let of_a_volume = core.split("\nimpl").filter(|part| part.starts_with(" Volume "));
+        let layers =
+            ["Volume", "Store", "Inodes", "DataPath", "Files", "Directories", "FileLocks", "Disks"];
+        let is_layer =
+            |part: &&str| layers.iter().any(|name| part.starts_with(&format!(" {name} ")));
+        let of_a_volume = core.split("\nimpl").filter(is_layer);
         let public: BTreeSet<&str> = of_a_volume
             .flat_map(|part| part.split("\n    pub ").skip(1))
             .filter_map(|item| {
@@ -449,10 +453,10 @@ mod tests {
         let unknown: Vec<&&str> = public
             .iter()
             .filter(|name| !OTHERS.contains(*name))
-            .filter(|name| !steps.contains(&format!("`Volume::{name}`")))
+            .filter(|name| !steps.contains(&format!("::{name}`")))
             .collect();
         assert_eq!(unknown, [&""; 0], "neither a step nor known to change nothing");
-        assert!(public.len() > 15, "{public:?}");
+        assert!(public.len() > 50, "{public:?}");
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl Listing {
 
 /// Compares everything that worker `index` has with the model, through a mount of another process.
 pub async fn audit_as(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
-    let process = world.process(owner);
+    let process = world.host_process(owner);
     let fixture = world.fixture.borrow().clone();
     let pace = world.pace.get();
     let rng = SeededRng::new(0);
