@@ -14,7 +14,7 @@
 //!   slot's. Every change raises the generation.
 //! - The LUN is authoritative: a lock that names us is ours, even without an entry in memory.
 
-use lunfs_format::{Holder, Lock, LockMode, LockObject, Lvb, SlotNo, Version};
+use lunfs_format::{Holder, Incarnation, Lock, LockMode, LockObject, Lvb, SlotNo, Version};
 
 /// The state of a lock from this host's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,12 +100,14 @@ pub fn released(lock: &Lock, me: SlotNo, successor: Option<Holder>, lvb: Lvb, no
 /// unreadable. A valid lock value block becomes valid again. A dead holder is put back, because
 /// that is what marks the value block as invalid.
 pub fn restored(before: &Lock, mine: &Lock, me: Holder, nonce: u64) -> Lock {
-    match before.holder {
-        Some(dead) if dead != me => {
-            Lock { holder: Some(dead), generation: mine.generation.next(), nonce, ..*mine }
-        }
-        Some(_) | None => released(mine, me.slot, None, mine.lvb, nonce),
-    }
+    let stale = match before.holder {
+        Some(dead) if dead != me => dead,
+        // The lock named this host without a transfer: it was prepared here, or an acquisition
+        // landed late. Its value block may be outdated. Incarnation 0 is stale in every slot.
+        Some(_) if before.giver.is_none() => Holder { incarnation: Incarnation(0), ..me },
+        Some(_) | None => return released(mine, me.slot, None, mine.lvb, nonce),
+    };
+    Lock { holder: Some(stale), generation: mine.generation.next(), nonce, ..*mine }
 }
 
 /// Whether `now` shows that the release image `new` landed and a later holder changed the lock
@@ -150,8 +152,6 @@ pub fn deleted(lock: &Lock, nonce: u64) -> Lock {
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::Incarnation;
-
     use super::*;
 
     #[test]
@@ -236,5 +236,15 @@ mod tests {
             released(&held_by(holder(5, 8)), SlotNo(5), Some(holder(1, 1)), Lvb::default(), 2);
         assert_eq!(given.mode, LockMode::Exclusive);
         assert_eq!((given.holder, given.giver), (Some(holder(1, 1)), Some(SlotNo(5))));
+    }
+
+    /// A host could not read its new orphan list and freed the lock with the empty value block of a
+    /// prepared lock. The checker then reported a sound volume as damaged.
+    #[test]
+    fn an_unreadable_block_does_not_free_a_prepared_lock() {
+        let me = Holder { slot: SlotNo(2), incarnation: Incarnation(1) };
+        let before = prepared(2, me, 1);
+        let after = restored(&before, &acquired(&before, me, 2), me, 3);
+        assert!(matches!(classify(&after, me, |_| Some(1)), LockState::Stale(_)));
     }
 }
