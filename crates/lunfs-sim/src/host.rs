@@ -18,6 +18,8 @@ use crate::world::{Death, Process, World};
 const PARENTS: u32 = 1_000_000;
 /// Attempts of a parent to write its exit record.
 const EXIT_RECORD_ATTEMPTS: u32 = 5;
+/// Longest extra pause after a refused mount.
+const BACKOFF_MAX: u64 = 8 * SECOND;
 
 /// Settings of the hosts' supervisors.
 #[derive(Debug, Default)]
@@ -51,6 +53,7 @@ pub fn identity(process: &Process, owner: Owner, has_parent: bool) -> Identity {
 
 /// Keeps a host running: a task of the world.
 pub async fn supervise(world: Rc<World>, host: usize, supervision: Rc<Supervision>) {
+    let mut backoff = 0;
     loop {
         while !supervision.is_on.get() {
             world.executor.sleep(20 * MILLISECOND).await;
@@ -70,6 +73,10 @@ pub async fn supervise(world: Rc<World>, host: usize, supervision: Rc<Supervisio
         if has_parent && matches!(death, Some(Death::Crashed | Death::Fenced | Death::Stopped)) {
             write_exit_record(&world, host, owner, &process).await;
         }
+        // Mounts may be refused for hours of virtual time; prompt retries would take real minutes.
+        let is_refused = death == Some(Death::Refused);
+        backoff = if is_refused { (2 * backoff).clamp(MILLISECOND, BACKOFF_MAX) } else { 0 };
+        world.executor.sleep(backoff).await;
         if supervision.visits.get() == 0 {
             let pause = world.rng.below(supervision.pause_max.get().max(MILLISECOND));
             world.executor.sleep(pause).await;
