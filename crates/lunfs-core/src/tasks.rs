@@ -18,7 +18,8 @@ use crate::types::{Boxed, StopReason};
 use crate::volume::Volume;
 
 /// Doorbell polling interval: when idle, and after a request.
-const DOORBELL_POLL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(2));
+const IDLE_POLL: Duration = Duration::from_millis(200);
+const FAST_POLL: Duration = Duration::from_millis(2);
 /// Pause before retrying a failed query.
 const QUERY_RETRY: Duration = Duration::from_secs(1);
 /// How long fast polling lasts after a request.
@@ -35,7 +36,8 @@ const INODES_MAX: usize = 60_000;
 /// Idle locks released per batch: heartbeats queue after their compare-and-writes.
 const RELEASE_BATCH: usize = 256;
 /// Slots in a partial scan and its period, then the period of a full scan, both in heartbeats.
-const SCAN: (u32, u64) = (64, 5);
+const SCAN_SLOTS: u32 = 64;
+const SCAN_PERIOD: u64 = 5;
 const SCAN_ALL: u64 = 60;
 
 impl Volume {
@@ -94,7 +96,7 @@ impl Volume {
                     Ok(whole) => whole,
                     Err(e) if e.kind == Kind::Io => {
                         // The error may be transient; otherwise the watchdog self-fences.
-                        self.device.sleep(DOORBELL_POLL.0).await;
+                        self.device.sleep(IDLE_POLL).await;
                         continue;
                     }
                     Err(e) => return Err(e),
@@ -104,7 +106,7 @@ impl Volume {
                 quiet = Some(whole);
             }
             for (entry, bell) in bells {
-                if bell.request == Request::LookAtRanges {
+                if bell.request == Request::RecheckFiles {
                     rung = self.device.now();
                     self.spawn_query(entry, bell);
                     continue;
@@ -136,7 +138,7 @@ impl Volume {
             }
             self.members.end_work(Service::Doorbell);
             let poll_fast = rung != Instant(0) && self.device.now().since(rung) < FAST_POLL_TIME;
-            self.device.sleep(if poll_fast { DOORBELL_POLL.1 } else { DOORBELL_POLL.0 }).await;
+            self.device.sleep(if poll_fast { FAST_POLL } else { IDLE_POLL }).await;
         }
     }
 
@@ -163,9 +165,9 @@ impl Volume {
     async fn serve_bell(&self, bell: Doorbell) -> Result<()> {
         self.device.count(|c| c.rings_served += 1);
         match bell.request {
-            Request::Transfer | Request::LetGo => self.locks.release_requested(&bell).await,
-            Request::ShowSpace => self.store.publish_free_space().await,
-            Request::LookAtRanges => {
+            Request::Transfer | Request::Release => self.locks.serve_release_request(&bell).await,
+            Request::PublishFreeSpace => self.store.publish_free_space().await,
+            Request::RecheckFiles => {
                 self.file_locks.wake_waiters(&bell.locks);
                 self.files.serve_deleted_query(&bell.locks).await
             }
@@ -207,8 +209,8 @@ impl Volume {
             round += 1;
             let (first, count) = if round.is_multiple_of(SCAN_ALL) {
                 (0, self.sb.slot_count)
-            } else if round.is_multiple_of(SCAN.1) {
-                (0, SCAN.0)
+            } else if round.is_multiple_of(SCAN_PERIOD) {
+                (0, SCAN_SLOTS)
             } else {
                 (self.members.slot().0.saturating_sub(1), 3)
             };
@@ -218,12 +220,12 @@ impl Volume {
             }
             if round.is_multiple_of(SCAN_ALL) {
                 self.lifecycle.spawn(&self.weak, |volume| async move {
-                    if let Err(e) = volume.files.take_over_free_slots().await {
+                    if let Err(e) = volume.files.adopt_orphans_of_free_slots().await {
                         tracing::warn!(event = "adopt", error = %e, "orphans stay listed");
                     }
                 });
             }
-            if round.is_multiple_of(SCAN.1)
+            if round.is_multiple_of(SCAN_PERIOD)
                 && self.store.has_orphans()
                 && self.store.reaping.try_lock().is_ok()
             {
@@ -233,7 +235,7 @@ impl Volume {
                     }
                 });
             }
-            if round.is_multiple_of(SCAN.1) {
+            if round.is_multiple_of(SCAN_PERIOD) {
                 self.disks.merge_if_due();
             }
         }

@@ -7,7 +7,7 @@ use lunfs_format::{BlockNo, Lock, Lvb, SlotNo};
 
 use crate::error::{Kind, Result};
 use crate::file::LayerRefs;
-use crate::lock::Protected;
+use crate::lock::LockCallbacks;
 use crate::lock::table::{Entry, WriteGuard};
 use crate::membership::Recovered;
 use crate::store::Reaper;
@@ -17,7 +17,7 @@ use crate::volume::Volume;
 impl Recovered for Volume {
     fn recovered(&self, journal: BlockNo, slot: SlotNo, incarnation: u64) {
         self.lifecycle.spawn(&self.weak, move |volume| async move {
-            match volume.files.take_over_orphans(journal, slot, incarnation).await {
+            match volume.files.adopt_orphans(journal, slot, incarnation).await {
                 Err(e) if e.kind != Kind::Stopped => {
                     let slot = slot.0;
                     tracing::warn!(event = "adopt", slot, error = %e, "orphans stay listed");
@@ -28,7 +28,7 @@ impl Recovered for Volume {
     }
 }
 
-impl Protected for Volume {
+impl LockCallbacks for Volume {
     fn load<'a>(
         &'a self,
         entry: &'a Entry,

@@ -286,7 +286,7 @@ fn an_unanswered_opener_query_is_withdrawn() {
             let bell = Doorbell::decode(&bytes, b.superblock().volume, b.slot(), *entry);
             let bell = bell.expect("an entry");
             bell.state == BellState::Rung
-                && bell.request == Request::LookAtRanges
+                && bell.request == Request::RecheckFiles
                 && bell.locks.contains(&f.addr)
         });
         assert_eq!(waiting.count(), 0);

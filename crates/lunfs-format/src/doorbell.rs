@@ -55,11 +55,11 @@ numbered! {
         /// Transfer the locks to the requester.
         Transfer = 1,
         /// Release the locks: the requester only reads the blocks they protect.
-        LetGo = 2,
+        Release = 2,
         /// Write freed space to the group headers: the requester needs space.
-        ShowSpace = 3,
+        PublishFreeSpace = 3,
         /// Re-read the byte-range locks of these files: a waiting request was granted.
-        LookAtRanges = 4,
+        RecheckFiles = 4,
     }
 }
 
@@ -153,8 +153,8 @@ impl Doorbell {
     fn check(&self) -> Result<(), DecodeError> {
         let counts = match (self.state, self.request) {
             (BellState::Empty, _) => 0..=DOORBELL_LOCKS,
-            (_, Request::Transfer | Request::LetGo | Request::LookAtRanges) => 1..=DOORBELL_LOCKS,
-            (_, Request::ShowSpace) => 0..=0,
+            (_, Request::Transfer | Request::Release | Request::RecheckFiles) => 1..=DOORBELL_LOCKS,
+            (_, Request::PublishFreeSpace) => 0..=0,
         };
         require(is_slot(self.ringer.slot), "ringer_slot", self.ringer.slot.0)?;
         let count = self.locks.len();

@@ -4,8 +4,8 @@
 //! directory and its own names in the shared directory. It reads everything in the shared
 //! directory, and writes whole blocks of the common files, as all workers do.
 
-mod across;
 pub mod audit;
+mod cross_host;
 mod data;
 mod disks;
 pub mod kinds;

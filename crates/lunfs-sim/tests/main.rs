@@ -4,10 +4,10 @@
 
 mod a_blocked_host_is_not_fenced;
 mod a_freed_block_belongs_to_its_next_owner;
-mod a_handover_shows_the_newest_bytes;
-mod a_stopped_host_is_out;
+mod a_lock_transfer_shows_the_newest_bytes;
+mod a_paused_host_is_fenced;
 mod a_survivor_inherits_a_whole_file;
-mod a_volume_of_dead_hosts_comes_back;
+mod a_volume_with_only_dead_hosts_mounts;
 mod each_operation_costs_few_requests;
 mod extending_a_file_exposes_only_zeroes;
 mod fsynced_data_survives_a_power_loss;

@@ -177,14 +177,14 @@ impl DataPath {
             let reserved = self.store.reserve(64, Purpose::New).await?;
             allocated.borrow_mut().push(part.index);
             let entry = MapEntry { block: Some(reserved.start), blocks: 64, mask: 0, ..old };
-            let complete = self.device.flushes_begun();
+            let flush_epoch = self.device.flushes_begun();
             let count = state.change(
                 || self.store.cached_inode(id.addr),
                 |p| {
                     // A pending removal of this extent must still free its old run.
                     let replaced = p.extents.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
                     let (reserved, outgrown) = (Some(reserved), Vec::new());
-                    let extent = PendingExtent { entry, reserved, replaced, outgrown, complete };
+                    let extent = PendingExtent { entry, reserved, replaced, outgrown, flush_epoch };
                     p.extents.insert(part.index, extent);
                     p.extents.len()
                 },

@@ -124,7 +124,7 @@ impl DataPath {
             |p| {
                 let replaced = run.map(|(b, n)| (b, u64::from(n))).into_iter().collect();
                 // The entry exposes no new data, so it needs no further flush.
-                let complete = p.extents.get(&index).map_or(0, |extent| extent.complete);
+                let flush_epoch = p.extents.get(&index).map_or(0, |extent| extent.flush_epoch);
                 let old = p.extents.insert(
                     index,
                     PendingExtent {
@@ -132,7 +132,7 @@ impl DataPath {
                         reserved: None,
                         replaced,
                         outgrown: Vec::new(),
-                        complete,
+                        flush_epoch,
                     },
                 );
                 assert!(old.is_none_or(|d| d.reserved.is_none() && d.replaced.is_empty()));
@@ -160,8 +160,8 @@ impl DataPath {
             let written = state.and_then(|state| state.written.get());
             let written =
                 if has_direct_writes { Some(self.device.flushes_begun()) } else { written };
-            if let Some(complete) = written {
-                self.inodes.flush_data(complete).await?;
+            if let Some(flush_epoch) = written {
+                self.inodes.flush_data(flush_epoch).await?;
             }
         }
         self.store.journal().commit(&self.device).await

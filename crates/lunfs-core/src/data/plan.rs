@@ -49,8 +49,8 @@ pub(super) struct ExtentWrite {
 }
 
 impl ExtentWrite {
-    /// Makes the entry pending. `complete` counts the flushes begun when the write completed.
-    pub fn install(self, state: &InodeState, complete: u64, current: impl FnOnce() -> Inode) {
+    /// Makes the entry pending. `flush_epoch` counts the flushes begun when the write completed.
+    pub fn install(self, state: &InodeState, flush_epoch: u64, current: impl FnOnce() -> Inode) {
         if !self.changed {
             return;
         }
@@ -63,19 +63,19 @@ impl ExtentWrite {
                         None => replaced.extend(self.replaced),
                     }
                     let reserved = self.reserved;
-                    PendingExtent { entry: self.entry, reserved, replaced, outgrown, complete }
+                    PendingExtent { entry: self.entry, reserved, replaced, outgrown, flush_epoch }
                 }
                 Some(old) => {
                     // Concurrent writes to the same run may have set other bits.
                     let mask = self.entry.mask | old.entry.mask;
-                    PendingExtent { entry: MapEntry { mask, ..self.entry }, complete, ..old }
+                    PendingExtent { entry: MapEntry { mask, ..self.entry }, flush_epoch, ..old }
                 }
                 None => PendingExtent {
                     entry: self.entry,
                     reserved: self.reserved,
                     replaced: self.replaced.into_iter().collect(),
                     outgrown: Vec::new(),
-                    complete,
+                    flush_epoch,
                 },
             };
             p.extents.insert(self.index, extent);
@@ -212,15 +212,15 @@ impl DataPath {
         if !bytes.is_empty() {
             self.device.write(at, bytes, false).await?;
         }
-        let complete = self.device.flushes_begun();
-        state.written.set(Some(complete));
+        let flush_epoch = self.device.flushes_begun();
+        state.written.set(Some(flush_epoch));
         let entry = MapEntry { block: Some(at), blocks: 64, ..*old };
         let replaced = old.block.map(|b| (b, u64::from(old.blocks)));
         let reserved = Some(reserved);
         let (bytes, _guard) = (Vec::new(), state.extent_guards.exclusive(index).await);
         let write =
             ExtentWrite { index, at, bytes, entry, reserved, replaced, changed: true, _guard };
-        write.install(state, complete, || self.store.cached_inode(id.addr));
+        write.install(state, flush_epoch, || self.store.cached_inode(id.addr));
         Ok(())
     }
 

@@ -193,9 +193,9 @@ impl DataPath {
             }
             Content::Empty | Content::Bytes(_) => {
                 self.convert_inline(&state, id).await?;
-                self.write_extending(&state, id, at, data).await?;
+                self.zero_tail_and_write(&state, id, at, data).await?;
             }
-            Content::Tree(_) => self.write_extending(&state, id, at, data).await?,
+            Content::Tree(_) => self.zero_tail_and_write(&state, id, at, data).await?,
         }
         self.note_written(&state, id, end);
         Ok(())
@@ -238,7 +238,7 @@ impl DataPath {
     }
 
     /// Writes to blocks, first zeroing the tail of the last block if `at` is beyond EOF.
-    async fn write_extending(
+    async fn zero_tail_and_write(
         &self,
         state: &Rc<InodeState>,
         id: FileId,
@@ -295,10 +295,10 @@ impl DataPath {
         for result in join_all(writes).await {
             result?;
         }
-        let complete = self.device.flushes_begun();
-        state.written.set(Some(complete));
+        let flush_epoch = self.device.flushes_begun();
+        state.written.set(Some(flush_epoch));
         for plan in plans {
-            plan.install(state, complete, || self.store.cached_inode(id.addr));
+            plan.install(state, flush_epoch, || self.store.cached_inode(id.addr));
         }
         Ok(())
     }

@@ -277,7 +277,7 @@ impl Device {
 
     /// Writes blocks. A failure self-fences this host.
     pub async fn write(&self, at: BlockNo, data: Vec<u8>, fua: bool) -> Result<()> {
-        match self.write_for_dead_host(at, data, fua).await {
+        match self.write_without_self_fence(at, data, fua).await {
             Err(e) if e.kind == Kind::Io => {
                 // The write may still land at any time. The recovering host must fence this one
                 // first, and this one cannot assume either outcome.
@@ -289,7 +289,12 @@ impl Device {
 
     /// Writes blocks on behalf of a dead host. The caller handles a failure: the write may still
     /// land for as long as this host lives.
-    pub async fn write_for_dead_host(&self, at: BlockNo, data: Vec<u8>, fua: bool) -> Result<()> {
+    pub async fn write_without_self_fence(
+        &self,
+        at: BlockNo,
+        data: Vec<u8>,
+        fua: bool,
+    ) -> Result<()> {
         loop {
             let until = self.wait_for_lease().await?;
             match self.env.lun.write(at.offset(), data.clone(), fua, until).await {

@@ -49,12 +49,12 @@ impl Directories {
         self.store
             .with_space(async || {
                 let guard = self.locks.acquire(LockId::from(dir)).await?;
-                self.create_held(&guard, dir, name, new).await
+                self.create_locked(&guard, dir, name, new).await
             })
             .await
     }
 
-    async fn create_held(
+    async fn create_locked(
         &self,
         guard: &WriteGuard,
         dir: FileId,

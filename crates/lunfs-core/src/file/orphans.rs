@@ -125,7 +125,7 @@ impl Files {
             match *orphan {
                 // The last close frees it, even if it was deleted by a host that has since died.
                 Orphan::File(id) if self.inodes.is_open(id) => {
-                    self.inodes.state(id).unlinked.set(true)
+                    self.inodes.state(id).unlinked.set(true);
                 }
                 Orphan::File(id) if !self.is_deferred(id) => files.push(id),
                 _ => {}
@@ -337,7 +337,7 @@ impl Files {
 
     /// Adopts the orphans of all free slots. Their hosts left or were recovered before freeing
     /// everything, and the slots may never be used again.
-    pub(crate) async fn take_over_free_slots(&self) -> Result<()> {
+    pub(crate) async fn adopt_orphans_of_free_slots(&self) -> Result<()> {
         for heartbeat in self
             .members
             .region
@@ -372,13 +372,13 @@ impl Files {
         let (_, block) = self.locks.read_lock(at).await?;
         let inode = Inode::decode(&block, self.sb.volume, at.plus(1));
         if inode.is_ok_and(|inode| inode.size > 0) {
-            self.take_over_orphans(group, heartbeat.slot, heartbeat.incarnation.0).await?;
+            self.adopt_orphans(group, heartbeat.slot, heartbeat.incarnation.0).await?;
         }
         Ok(())
     }
 
     /// Adopts and frees the orphans that `incarnation` left in the journal group of `slot`.
-    pub(crate) async fn take_over_orphans(
+    pub(crate) async fn adopt_orphans(
         &self,
         group: BlockNo,
         slot: SlotNo,

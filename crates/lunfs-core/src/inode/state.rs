@@ -43,7 +43,7 @@ pub struct PendingExtent {
     /// under the write guard.
     pub outgrown: Vec<Reservation>,
     /// Flushes begun when the data write completed.
-    pub complete: u64,
+    pub flush_epoch: u64,
 }
 
 impl PendingExtent {

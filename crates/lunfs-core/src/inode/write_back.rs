@@ -21,10 +21,10 @@ use crate::types::FileId;
 const IMAGES_PER_EXTENT: u64 = 3;
 
 impl Inodes {
-    /// Waits for a flush later than the first `complete` flushes. Concurrent callers share one.
-    pub(crate) async fn flush_data(&self, complete: u64) -> Result<()> {
+    /// Waits for a flush later than the first `flush_epoch` flushes. Concurrent callers share one.
+    pub(crate) async fn flush_data(&self, flush_epoch: u64) -> Result<()> {
         let _flushing = self.flushing.lock().await;
-        self.device.flush_after(complete).await
+        self.device.flush_after(flush_epoch).await
     }
 
     /// Writes back the pending changes of a file.
@@ -54,12 +54,12 @@ impl Inodes {
             // durable before the new size, or a crash exposes stale bytes.
             let grows = pending.inode.size > self.store.cached_inode(id.addr).size;
             let below = state.written.get().filter(|_| grows);
-            pending.extents.values().map(|d| d.complete).max().max(below)
+            pending.extents.values().map(|d| d.flush_epoch).max().max(below)
         };
-        if let Some(complete) = newest {
+        if let Some(flush_epoch) = newest {
             // R10: a crash before this flush completes may lose the data, but no record references
             // it yet.
-            self.flush_data(complete).await?;
+            self.flush_data(flush_epoch).await?;
         }
         while self.write_back_batch(&state).await? {
             if self.write_back_limits.get().commit_each {

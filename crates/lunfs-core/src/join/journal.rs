@@ -133,7 +133,7 @@ impl Volume {
                 self.acquire_empty_group(1..self.store.read_init_limit().await?).await?;
             if let Search::Held(index, holder) = found {
                 let start = self.members.geometry().group_start(index);
-                self.members.ring(holder, &[start], Request::LetGo).await?;
+                self.members.ring(holder, &[start], Request::Release).await?;
                 for _ in 0..RELEASE_POLLS {
                     self.device.sleep_with_jitter(pause / RELEASE_POLLS).await;
                     found = self.acquire_empty_group(index..index + 1).await?;

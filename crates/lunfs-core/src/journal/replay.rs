@@ -482,7 +482,7 @@ async fn apply_one(
         .map(|h| h.version);
     let decision = decide(dead, image, lock.as_ref(), version);
     if decision == Decision::Apply {
-        let done = device.write_for_dead_host(at, image.bytes.clone(), false).await;
+        let done = device.write_without_self_fence(at, image.bytes.clone(), false).await;
         done.map_err(if on_disk.is_some() { ReplayError::Write } else { ReplayError::BadBlock })?;
     }
     Ok(decision)

@@ -78,7 +78,7 @@ impl Locks {
         for lock_id in &lock_ids {
             let guard = self.acquire(*lock_id).await?;
             if lock_id.kind == LockKind::Inode {
-                self.protected().write_back(&guard).await?;
+                self.callbacks().write_back(&guard).await?;
             }
             guards.push(guard);
         }
@@ -215,7 +215,7 @@ impl Locks {
     ) -> Result<()> {
         let entry = self.table.entry(lock_id.addr, lock_id.birth, lock_id.object());
         self.mark_contended(&entry);
-        let mut rung = self.members.ring(holder, &[lock_id.addr], Request::LetGo).await?;
+        let mut rung = self.members.ring(holder, &[lock_id.addr], Request::Release).await?;
         let mut pause = POLL.0;
         let end = self.device.now() + RING_AGAIN;
         while self.device.now() < end {
@@ -231,7 +231,7 @@ impl Locks {
                 return Ok(());
             }
             if !rung {
-                rung = self.members.ring(holder, &[lock_id.addr], Request::LetGo).await?;
+                rung = self.members.ring(holder, &[lock_id.addr], Request::Release).await?;
             }
             self.members.recover_holder_if_dead(holder).await?;
         }
@@ -321,7 +321,7 @@ impl Locks {
         lock: Lock,
         block: Option<&[u8]>,
     ) -> Result<()> {
-        let loaded = self.protected().load(entry, before, lock, block).await;
+        let loaded = self.callbacks().load(entry, before, lock, block).await;
         let undone = match loaded.as_ref().map_err(|e| e.kind) {
             Ok(()) => {
                 entry.held.set(Some(lock));

@@ -41,7 +41,7 @@ use crate::types::Boxed;
 
 /// The cached state that locks protect. It belongs to higher layers, which load it when a lock is
 /// acquired and make it durable before the lock is released (R6).
-pub(crate) trait Protected {
+pub(crate) trait LockCallbacks {
     /// Caches the protected block of a lock that has just changed from `before` to `lock`. `block`
     /// is that block, if it was read with the lock and is known to be current.
     fn load<'a>(
@@ -77,7 +77,7 @@ pub(crate) struct Locks {
     lifecycle: Rc<Lifecycle>,
     device: Rc<Device>,
     members: Rc<Membership>,
-    protected: Weak<dyn Protected>,
+    callbacks: Weak<dyn LockCallbacks>,
     /// The in-memory entries.
     pub(crate) table: Table,
     /// The lock of this host's orphan list.
@@ -85,20 +85,20 @@ pub(crate) struct Locks {
 }
 
 impl Locks {
-    pub(crate) fn new(base: &Base, protected: Weak<dyn Protected>) -> Rc<Locks> {
+    pub(crate) fn new(base: &Base, callbacks: Weak<dyn LockCallbacks>) -> Rc<Locks> {
         Rc::new(Locks {
             sb: base.sb.clone(),
             lifecycle: base.lifecycle.clone(),
             device: base.device.clone(),
             members: base.members.clone(),
-            protected,
+            callbacks,
             table: Table::default(),
             orphan_list: Cell::default(),
         })
     }
 
-    fn protected(&self) -> Rc<dyn Protected> {
-        upcall(&self.protected)
+    fn callbacks(&self) -> Rc<dyn LockCallbacks> {
+        upcall(&self.callbacks)
     }
 
     /// Names the lock of this host's orphan list. Releasing any other lock may need it, so it is

@@ -22,7 +22,7 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(20);
 
 impl Locks {
     /// Transfers or releases the locks that another host requests through the doorbell.
-    pub(crate) async fn release_requested(&self, bell: &Doorbell) -> Result<()> {
+    pub(crate) async fn serve_release_request(&self, bell: &Doorbell) -> Result<()> {
         for addr in &bell.locks {
             let entry = match self.table.get(*addr) {
                 Some(entry) if entry.held.get().is_some() => entry,
@@ -64,7 +64,7 @@ impl Locks {
 
     /// Releases a lock or transfers it to `successor`, and releases its idle neighbours.
     async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
-        let _evicted = self.protected().evict_pages(entry).await;
+        let _evicted = self.callbacks().evict_pages(entry).await;
         let guard = if entry.object == LockObject::Group {
             match self.drain_reservations(entry).await? {
                 Some(guard) => guard,
@@ -87,24 +87,24 @@ impl Locks {
                 }
             }
         }
-        self.release_all(batch).await
+        self.release_batch(batch).await
     }
 
     /// Whether a lock may be released without a request.
     fn may_release_unrequested(&self, entry: &Entry) -> bool {
-        !self.is_orphan_list(entry.addr) && !self.protected().has_pages(entry)
+        !self.is_orphan_list(entry.addr) && !self.callbacks().has_pages(entry)
     }
 
     /// Drains the reservations in a group and returns its write guard. Returns `None` if a file
     /// could not be written back: on a full volume its map may need space in this very group. The
     /// lock then stays here, and the requester retries.
     async fn drain_reservations(&self, entry: &Entry) -> Result<Option<OwnedRwLockWriteGuard<()>>> {
-        let protected = self.protected();
+        let callbacks = self.callbacks();
         // Queue for the guard first, which blocks new reservations. It is granted once the files
         // with reservations have written back their maps.
         let mut queued = Box::pin(entry.rw.clone().write_owned());
         loop {
-            let write_back = protected.drain_group(entry.addr);
+            let write_back = callbacks.drain_group(entry.addr);
             queued = match select(queued, write_back).await {
                 Either::Left((guard, write_back)) => {
                     write_back.await?;
@@ -139,25 +139,25 @@ impl Locks {
             })
             .collect();
         let released = batch.len();
-        self.release_all(batch).await?;
+        self.release_batch(batch).await?;
         Ok(released)
     }
 
     /// Releases the locks of these guards.
     pub(crate) async fn release_held(&self, guards: Vec<WriteGuard>) -> Result<()> {
-        self.release_all(guards.into_iter().map(|guard| (guard, None)).collect()).await
+        self.release_batch(guards.into_iter().map(|guard| (guard, None)).collect()).await
     }
 
     /// Releases a batch according to R6. The guards prove that its operations have drained.
-    async fn release_all(&self, batch: Vec<(WriteGuard, Option<Holder>)>) -> Result<()> {
+    async fn release_batch(&self, batch: Vec<(WriteGuard, Option<Holder>)>) -> Result<()> {
         let (mut batch, mut failed) = (batch, Ok(()));
         for step in RELEASE {
             match step {
                 ReleaseStep::WriteBack => (batch, failed) = self.write_back_batch(batch).await,
-                ReleaseStep::Commit => self.protected().commit().await?,
+                ReleaseStep::Commit => self.callbacks().commit().await?,
                 ReleaseStep::Checkpoint => {
                     let locks = batch.iter().map(|(guard, _)| guard.entry.addr).collect();
-                    self.protected().checkpoint(locks).await?;
+                    self.callbacks().checkpoint(locks).await?;
                 }
                 ReleaseStep::Unlock => {
                     let jobs =
@@ -179,7 +179,7 @@ impl Locks {
         let (mut ready, mut failed) = (Vec::new(), Ok(()));
         for (guard, successor) in batch {
             let written = match guard.entry.object {
-                LockObject::Inode => self.protected().prepare_release(&guard).await,
+                LockObject::Inode => self.callbacks().prepare_release(&guard).await,
                 LockObject::Group | LockObject::Journal | LockObject::System => Ok(()),
             };
             match written {
@@ -192,11 +192,11 @@ impl Locks {
 
     async fn release_on_lun(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let Some(lock) = entry.held.get() else { return Ok(()) };
-        let lvb = self.protected().lvb(entry.addr);
+        let lvb = self.callbacks().lvb(entry.addr);
         let new = released(&lock, self.members.me().slot, successor, lvb, self.device.nonce());
         self.swap_held(entry.addr, &lock, &new).await?;
         entry.held.set(None);
-        self.protected().released(entry, &new);
+        self.callbacks().released(entry, &new);
         self.device.count(|c| {
             c.locks_released += 1;
             c.handovers += u64::from(successor.is_some());

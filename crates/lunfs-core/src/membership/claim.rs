@@ -38,7 +38,7 @@ pub struct Evidence {
 /// What to do with a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing: it is free, lives, or is being recovered.
+    /// The slot is free, its host is alive, or another host is recovering it.
     Ignore,
     /// Claim it; its process is gone.
     Claim,
@@ -188,7 +188,7 @@ pub enum ClaimEnd {
 /// The first claimer self-fences on a failed write, since its path may be at fault. If an earlier
 /// claimer has already died, the block is the likely cause, and self-fencing would take down every
 /// host in turn.
-pub fn end(outcome: StepsOutcome, inherited: bool) -> ClaimEnd {
+pub fn decide_claim_end(outcome: StepsOutcome, inherited: bool) -> ClaimEnd {
     match outcome {
         StepsOutcome::Done => ClaimEnd::Free,
         StepsOutcome::Failed => ClaimEnd::HandBack,
@@ -290,7 +290,7 @@ mod tests {
         ];
         for (outcome, first, inherited) in rows {
             assert_eq!(
-                (end(outcome, false), end(outcome, true)),
+                (decide_claim_end(outcome, false), decide_claim_end(outcome, true)),
                 (first, inherited),
                 "{outcome:?}"
             );

@@ -18,8 +18,8 @@ use lunfs_format::{
 
 use super::Membership;
 use super::claim::{
-    CLAIM_DEADLINE, ClaimEnd, Retry, STEPS, Step, StepsOutcome, Verdict, claimed, decide_takeover,
-    end, freed, handed_back, holder_of, is_handed_on, is_inherited,
+    CLAIM_DEADLINE, ClaimEnd, Retry, STEPS, Step, StepsOutcome, Verdict, claimed, decide_claim_end,
+    decide_takeover, freed, handed_back, holder_of, is_handed_on, is_inherited,
 };
 use super::monitor::POLL_INTERVAL;
 use super::slots::SlotReading;
@@ -35,14 +35,14 @@ const FENCE_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a failure that needs an administrator.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
 
-/// Slots read by each scan for overdue hosts.
-const SCAN: u32 = 64;
+/// A scan of more slots than this reads the whole heartbeat region.
+const PARTIAL_SCAN_MAX: u32 = 64;
 
 impl Membership {
     /// Reads the given slots and all overdue ones, and takes over dead hosts.
     pub(crate) async fn scan_and_recover(&self, first: SlotNo, count: u32) -> Result<()> {
         let submitted = self.device.now();
-        let seen = if count > SCAN {
+        let seen = if count > PARTIAL_SCAN_MAX {
             self.region.scan(&self.device).await?
         } else {
             let around = first.0..first.0.saturating_add(count);
@@ -171,12 +171,12 @@ impl Membership {
             }
         }
         for heartbeat in claimed.iter().rev() {
-            self.recover(heartbeat).await?;
+            self.take_over_if_due(heartbeat).await?;
         }
         Ok(())
     }
 
-    async fn recover(&self, heartbeat: &Heartbeat) -> Result<()> {
+    async fn take_over_if_due(&self, heartbeat: &Heartbeat) -> Result<()> {
         let verdict = decide_takeover(heartbeat, self.evidence(heartbeat));
         if verdict == Verdict::Ignore || !self.device.has_lease() || !self.is_due(heartbeat) {
             return Ok(());
@@ -367,7 +367,7 @@ impl Membership {
     ) -> Result<()> {
         let outcome = done.as_ref().map_or_else(Failure::outcome, |_| StepsOutcome::Done);
         let is_block_bad = inherited || matches!(done, Err(Failure::BadBlock(_)));
-        let done = match (end(outcome, is_block_bad), done) {
+        let done = match (decide_claim_end(outcome, is_block_bad), done) {
             (ClaimEnd::Free | ClaimEnd::HandBack, Ok(done)) => done,
             (ClaimEnd::Keep | ClaimEnd::SelfFence, Ok(_)) => unreachable!("nothing failed"),
             (ClaimEnd::Free | ClaimEnd::HandBack, Err(failure)) => {

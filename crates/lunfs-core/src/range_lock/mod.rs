@@ -423,9 +423,9 @@ impl FileLocks {
             }
             self.lifecycle.spawn_service(&self.weak, move |file_locks| async move {
                 for round in 1..=ATTEMPTS {
-                    match file_locks.members.ring(host, &[file.addr], Request::LookAtRanges).await {
+                    match file_locks.members.ring(host, &[file.addr], Request::RecheckFiles).await {
                         Ok(false) => {
-                            file_locks.device.sleep_with_jitter(RETRY_DELAY * round / 10).await
+                            file_locks.device.sleep_with_jitter(RETRY_DELAY * round / 10).await;
                         }
                         // Best effort: the waiter also polls the table.
                         Ok(true) | Err(_) => return,

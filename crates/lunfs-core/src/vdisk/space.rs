@@ -52,7 +52,7 @@ struct LayerUsage {
 }
 
 impl Disks {
-    /// What a disk and its snapshots take.
+    /// The space used by a disk and its snapshots.
     pub fn disk_space(&self, disk: FileId) -> Boxed<'_, Result<DiskSpace>> {
         Box::pin(async move {
             self.store

@@ -1,8 +1,8 @@
 //! Locks a version of a disk (its current state or a snapshot) and pages through its extents, for
 //! `diff` and `map`.
 //!
-//! While the guards returned with a [`LockedVersion`] are held, its layers are neither changed nor
-//! merged. They are shared guards: reads continue, and exclusive operations wait.
+//! While the guards returned with a [`LockedVersion`] are held, no layer is frozen or merged.
+//! They are shared guards: exclusive operations wait, but a guest may still write the top layer.
 
 use std::ops::Range;
 

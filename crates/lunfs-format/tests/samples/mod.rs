@@ -68,11 +68,11 @@ pub fn doorbell() -> Doorbell {
 }
 
 pub fn doorbell_space() -> Doorbell {
-    Doorbell { request: Request::ShowSpace, locks: Vec::new(), ..doorbell() }
+    Doorbell { request: Request::PublishFreeSpace, locks: Vec::new(), ..doorbell() }
 }
 
 pub fn doorbell_granted() -> Doorbell {
-    Doorbell { request: Request::LookAtRanges, ..doorbell() }
+    Doorbell { request: Request::RecheckFiles, ..doorbell() }
 }
 
 pub fn lock() -> Lock {

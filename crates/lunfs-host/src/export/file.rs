@@ -158,7 +158,7 @@ impl ExportedFile {
     pub async fn map_direct(&self, at: u64, len: u32, is_write: bool) -> Result<Option<DirectIo>> {
         let log = self.redo_log.as_ref().filter(|_| is_write);
         let needs_log = || log.is_some_and(|log| log.divert_direct_write(at, len.into()));
-        if needs_log() || (is_write && self.may_become_image(at, len.into())) {
+        if needs_log() || (is_write && self.touches_probed_sector(at, len.into())) {
             return Ok(None);
         }
         let Some(lun) = self.lun.as_ref().filter(|_| self.snapshot.is_none()) else {

@@ -62,7 +62,7 @@ async fn ensure_flagged_raw(volume: &Volume, file: FileId, format: &str) -> Resu
 
 impl ExportedFile {
     /// Whether a write touches a probed sector and must be inspected first.
-    pub(super) fn may_become_image(&self, at: u64, len: u64) -> bool {
+    pub(super) fn touches_probed_sector(&self, at: u64, len: u64) -> bool {
         let sector = HEAD as u64;
         let reaches_tail = at.saturating_add(len) > self.end.get().saturating_sub(sector);
         self.is_probed.get() && (at < sector || reaches_tail)
@@ -70,7 +70,7 @@ impl ExportedFile {
 
     /// Sets `IS_RAW` if this write would make the file resemble an image.
     pub(super) async fn keep_raw(&self, at: u64, bytes: &[u8]) -> Result<()> {
-        if !self.may_become_image(at, bytes.len() as u64) {
+        if !self.touches_probed_sector(at, bytes.len() as u64) {
             return Ok(());
         }
         let head = self.sector_after(0, at, bytes).await?;

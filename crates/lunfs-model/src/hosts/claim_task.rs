@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lunfs_core::claim::{
     ClaimEnd, EXIT_RECORD_GRACE, Evidence, Retry, STEPS, Step, StepsOutcome, Verdict, claimed,
-    decide_takeover, end, freed, handed_back, is_claimer_over, is_due, is_inherited,
+    decide_claim_end, decide_takeover, freed, handed_back, is_claimer_over, is_due, is_inherited,
 };
 use lunfs_core::env::Instant;
 use lunfs_core::journal::replay::{Decision, Image, decide};
@@ -178,7 +178,7 @@ impl State {
     fn end(&mut self, at: usize, claim: SlotImage, inherited: bool, outcome: StepsOutcome) {
         let me = self.processes[at].me;
         let nonce = u64::from(self.nonce(claim.slot));
-        let new = match end(outcome, inherited) {
+        let new = match decide_claim_end(outcome, inherited) {
             ClaimEnd::Free => freed(&claim.heartbeat(), nonce),
             ClaimEnd::HandBack => handed_back(&claim.heartbeat(), ClaimFailure::Io, nonce),
             ClaimEnd::Keep => {

@@ -228,7 +228,7 @@ impl Files {
         let mut pause = POLL.0;
         let is_acked = loop {
             match &sent {
-                None => sent = self.members.ring_at(host, files, Request::LookAtRanges).await?,
+                None => sent = self.members.ring_at(host, files, Request::RecheckFiles).await?,
                 Some((entry, bell)) if self.is_served(host, *entry, bell).await? => break true,
                 Some(_) => {}
             }
@@ -324,7 +324,7 @@ impl Files {
             let Ok(hosts) = files.members.living_hosts().await else { return };
             for host in hosts {
                 for _ in 0..ATTEMPTS {
-                    match files.members.ring(host, &[file.addr], Request::LookAtRanges).await {
+                    match files.members.ring(host, &[file.addr], Request::RecheckFiles).await {
                         Ok(false) => files.device.sleep_with_jitter(POLL.1).await,
                         Ok(true) | Err(_) => break,
                     }

@@ -154,7 +154,7 @@ impl Store {
     pub(crate) async fn request_space(&self, hosts: Vec<Holder>) -> Result<Vec<Holder>> {
         let mut not_rung = Vec::new();
         for host in hosts {
-            if !self.members.ring(host, &[], Request::ShowSpace).await? {
+            if !self.members.ring(host, &[], Request::PublishFreeSpace).await? {
                 not_rung.push(host);
             }
         }

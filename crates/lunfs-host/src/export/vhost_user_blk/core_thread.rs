@@ -207,12 +207,12 @@ async fn execute(file: &ExportedFile, grants: &Grants, command: Option<Command>)
             Err(error) => Err(error),
         },
         Op::CheckLease => grants.check_lease(&file.counts, tag).await.map(|()| Vec::new()),
-        op => execute_copying(file, op).await,
+        op => execute_forwarded(file, op).await,
     };
     Reply::Done(tag, to_outcome(result))
 }
 
-async fn execute_copying(file: &ExportedFile, op: Op) -> lunfs_core::Result<Vec<Vec<u8>>> {
+async fn execute_forwarded(file: &ExportedFile, op: Op) -> lunfs_core::Result<Vec<Vec<u8>>> {
     let is_durable = match op {
         Op::Read { at, len } => return file.read(at, len).await,
         Op::Write { at, pieces, is_durable } => {

@@ -202,7 +202,7 @@ impl GuestThread {
         self.start_waiting_copies()
     }
 
-    /// Step 1: starts available requests, round robin over the queues, up to the limits.
+    /// Starts available requests, round robin over the queues, up to the limits.
     pub(super) fn start_requests(&mut self) -> io::Result<()> {
         loop {
             let mut has_started = false;
@@ -239,12 +239,12 @@ impl GuestThread {
         self.queues[queue].in_flight += 1;
         match lookup {
             Some(lookup) => self.send_to_core(tag, lookup),
-            None => self.start_copying(tag)?,
+            None => self.forward_to_core(tag)?,
         }
         Ok(())
     }
 
-    /// Step 2: the map lookup to request, if the request qualifies for direct I/O.
+    /// The map lookup to request, if the request qualifies for direct I/O.
     fn map_lookup(&self, request: &Request, action: &Action) -> Option<Op> {
         let (at, len, is_write) = io_range(action)?;
         let uring = self.uring.as_ref()?;
@@ -257,7 +257,7 @@ impl GuestThread {
         qualifies.then_some(Op::Map { at, len, is_write })
     }
 
-    /// Step 3: submits the I/O to the LUN, or falls back to copying if there is no grant.
+    /// Submits the I/O to the LUN, or falls back to copying if there is no grant.
     fn submit_direct(&mut self, tag: usize, grant: Option<Grant>) -> io::Result<()> {
         if self.mailbox.is_closed() {
             // The socket may be closed already, and the client then considers guest memory unused.
@@ -293,7 +293,7 @@ impl GuestThread {
         Ok(())
     }
 
-    /// Step 4: handles the completions of the LUN.
+    /// Handles the completions of the LUN.
     fn reap_direct(&mut self) -> io::Result<()> {
         let completed = self.uring.as_mut().map(GuestUring::reap).unwrap_or_default();
         // Handle all of them even if one fails, because a later one may be in doubt.
@@ -342,14 +342,14 @@ impl GuestThread {
         while self.in_flight.bytes < COPIED_MAX
             && let Some(tag) = self.in_flight.waiting.pop_front()
         {
-            self.start_copying(tag)?;
+            self.forward_to_core(tag)?;
         }
         Ok(())
     }
 
     /// The copying path: hands the whole request to the core thread. Flushes, discards and zeroing
     /// always take it.
-    fn start_copying(&mut self, tag: usize) -> io::Result<()> {
+    fn forward_to_core(&mut self, tag: usize) -> io::Result<()> {
         let is_durable = self.device.is_write_through();
         let ActiveRequest { request, action, .. } = self.in_flight.get(tag);
         let (op, bytes) = match *action {
@@ -373,7 +373,7 @@ impl GuestThread {
         drop(self.commands.send(Command { tag, op }));
     }
 
-    /// Step 5: completes a request of either path, or parks it until there is space.
+    /// Completes a request of either path, or parks it until there is space.
     pub(super) fn finish(&mut self, tag: usize, outcome: Outcome) -> io::Result<()> {
         let active = self.in_flight.remove(tag);
         self.queues[active.queue].in_flight -= 1;

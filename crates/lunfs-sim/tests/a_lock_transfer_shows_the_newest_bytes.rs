@@ -3,7 +3,7 @@
 use lunfs_sim::script::Sim;
 
 #[test]
-fn a_handover_shows_the_newest_bytes() {
+fn a_lock_transfer_shows_the_newest_bytes() {
     let sim = Sim::named("a_handover_shows_the_newest_bytes");
     let hosts: [_; 3] = sim.hosts();
     let file = sim.create(hosts[0], "shared.log");
