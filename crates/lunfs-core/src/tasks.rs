@@ -53,6 +53,7 @@ impl Volume {
                 v.members.heartbeat_loop(|| false).await;
                 Ok(())
             })));
+            // Equivalent mutation (before the statement above): all tasks start concurrently.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.doorbell_loop().await)));
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.monitor_loop().await)));
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.commit_loop().await)));

@@ -19,6 +19,7 @@ mod forged;
 mod give_up_journals;
 mod joining;
 mod lock_transfer;
+mod locking;
 mod long_chains;
 mod merging;
 mod multi_snapshot;

@@ -101,3 +101,24 @@ pub(crate) fn inline_openers(xattrs: &Tree) -> Option<Vec<Opener>> {
 pub(crate) fn decode_openers(entries: &[tree::Entry]) -> Vec<Opener> {
     entries.iter().filter_map(|(key, value)| Opener::decode(key, value).ok()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_opener_entry_is_outdated_only_without_a_handle_of_its_access() {
+        for (recorded, all, writing, is_outdated) in [
+            (None, 0, 0, false),
+            (Some(Access::Read), 1, 0, false),
+            (Some(Access::Read), 0, 0, true),
+            (Some(Access::Write), 1, 1, false),
+            (Some(Access::Write), 1, 0, true),
+        ] {
+            let (all, writing) = (Cell::new(all), Cell::new(writing));
+            let handles = Handles { all, writing, recorded: recorded.into(), ..Handles::default() };
+            assert_eq!(handles.is_opener_outdated(), is_outdated);
+            assert_eq!(handles.is_needed(), recorded.is_some());
+        }
+    }
+}

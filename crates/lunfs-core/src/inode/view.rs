@@ -234,3 +234,21 @@ impl Inodes {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_fourth_read_acquires_the_lock_and_the_counts_are_bounded() {
+        let (mut reads, id) =
+            (UnlockedReads::default(), |birth| FileId { addr: BlockNo(1), birth });
+        for read in 1..=8 {
+            assert_eq!(reads.count_read(id(0)), matches!(read, 4 | 8));
+        }
+        for birth in 0..=COUNTED_MAX as u64 {
+            assert!(!reads.count_read(id(birth)));
+            assert!(reads.0.len() <= COUNTED_MAX);
+        }
+    }
+}

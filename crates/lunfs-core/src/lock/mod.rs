@@ -18,6 +18,8 @@ mod acquire;
 mod release;
 pub(crate) mod state;
 pub(crate) mod table;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
 use std::cell::Cell;
