@@ -433,3 +433,6 @@ impl Device {
         }
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

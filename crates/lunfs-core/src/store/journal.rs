@@ -556,3 +556,6 @@ impl Drop for CheckpointGuard<'_> {
 async fn either<A, B>(a: impl Future<Output = A>, b: impl Future<Output = B>) {
     futures_util::future::select(std::pin::pin!(a), std::pin::pin!(b)).await;
 }
+
+#[cfg(test)]
+mod tests;
