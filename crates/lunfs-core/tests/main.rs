@@ -41,6 +41,7 @@ mod rollback;
 mod scale;
 mod silence;
 mod space;
+mod store;
 mod stray_writes;
 mod support;
 mod transfers;

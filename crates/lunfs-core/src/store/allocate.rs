@@ -16,6 +16,8 @@
 mod headroom;
 pub(super) mod reclaim;
 mod summary;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::rc::Weak;
@@ -508,54 +510,5 @@ impl Store {
         self.locks.swap_held(at, &lock, &new).await?;
         guard.entry.set_held(None);
         Ok(payload > seen)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use lunfs_format::Sizes;
-
-    use super::*;
-
-    const BLOCKS: u32 = 8192;
-
-    fn one_group() -> Allocator {
-        let small = Sizes { group_blocks: Some(BLOCKS), ..Sizes::default() };
-        let geometry = Geometry::plan(1 << 32, 512, small).expect("fits");
-        let mut alloc = Allocator::new(geometry, 0);
-        alloc.add_group(&Group::new(0, BLOCKS));
-        alloc
-    }
-
-    /// Churns large and small files on a volume that is 80% full. With next-fit for small runs, one
-    /// extent in fourteen could not be allocated.
-    #[test]
-    fn small_runs_do_not_fragment_extents() {
-        let mut alloc = one_group();
-        let mut allocated: Vec<(u32, u32)> = Vec::new();
-        let (mut rng, mut tried, mut refused) = (0x9E37_79B9_7F4A_7C15_u64, 0, 0);
-        let mut roll = |below: u32| {
-            rng ^= rng << 13;
-            rng ^= rng >> 7;
-            rng ^= rng << 17;
-            (rng % u64::from(below)) as u32
-        };
-        for _ in 0..200_000 {
-            let used = BLOCKS - alloc.free_seen().free as u32;
-            if used < BLOCKS / 5 * 4 {
-                let large = roll(8) == 0;
-                let len = if large { 64 } else { 1 + roll(8) };
-                tried += u32::from(large);
-                match alloc.take(0, RunRequest { len, headroom: Headroom::NONE }) {
-                    Some(start) => allocated.push((start, len)),
-                    None => refused += u32::from(large),
-                }
-            } else {
-                let (start, len) = allocated.swap_remove(roll(allocated.len() as u32) as usize);
-                let first = alloc.geometry.group_start(0);
-                alloc.unreserve(first.plus(u64::from(start)), u64::from(len));
-            }
-        }
-        assert!(refused * 1000 < tried, "{refused} of {tried} extents were refused");
     }
 }

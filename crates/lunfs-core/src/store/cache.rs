@@ -180,3 +180,22 @@ impl Cache {
         (excess * PARTS).div_ceil(self.nodes.max(1) as u64)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn eviction_is_woken_only_above_the_limit() {
+        let mut cache = Cache { nodes_max: 2, ..Cache::default() };
+        let (lock, version) = (BlockNo(1), Version::default());
+        for (at, is_over) in [(10, false), (11, false), (11, false), (12, true)] {
+            cache.put(BlockNo(at), Cached { meta: Meta::Node(Rc::default()), lock, version });
+            assert_eq!(cache.over_limit.notified().now_or_never().is_some(), is_over, "{at}");
+        }
+        assert_eq!(cache.evict_nodes(lock, |at| at == BlockNo(11)), 1);
+        assert!(!cache.is_over_limit());
+    }
+}

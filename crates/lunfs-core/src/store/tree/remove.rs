@@ -150,3 +150,21 @@ fn merge(left: &Node, separator: &[u8], right: &Node) -> Option<Node> {
     }
     Some(merged)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn siblings_merge_up_to_the_exact_capacity() {
+        // Only inner nodes take over the separator.
+        for (level, spare, merges) in [(0, 0, true), (1, 3, true), (1, 2, false)] {
+            let node = |len: usize| Node {
+                level,
+                entries: vec![(Default::default(), vec![0; len - 4].into())],
+            };
+            let merged = merge(&node(2000), b"key", &node(NODE_CAPACITY - 2000 - spare));
+            assert_eq!(merged.map(|node| node.encoded_len()), merges.then_some(NODE_CAPACITY));
+        }
+    }
+}

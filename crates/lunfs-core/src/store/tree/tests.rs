@@ -774,6 +774,7 @@ fn a_damaged_inline_root_is_rejected() {
         let errors = [
             now(get(&store, &tree, b"a")).unwrap_err(),
             now(scan(&store, &tree, Bound::Unbounded, 9)).unwrap_err(),
+            now(between(&store, &tree, b"a", b"c")).unwrap_err(),
             now(last(&store, &tree, None)).unwrap_err(),
             now(insert(&mut store, &mut tree, 0, b"a", b"")).unwrap_err(),
             now(remove(&mut store, &mut tree, 0, b"a")).unwrap_err(),
