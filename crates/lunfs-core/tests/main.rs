@@ -3,6 +3,7 @@
 //! A comment in the past tense describes the bug that its test guards against. All tests share one
 //! binary, because linking one per file would dominate the build.
 
+mod backing_chains;
 mod changes;
 mod check;
 mod claims;
@@ -22,6 +23,7 @@ mod journal_reading;
 mod lock_transfer;
 mod locking;
 mod long_chains;
+mod merge_steps;
 mod merging;
 mod mount_steps;
 mod multi_snapshot;

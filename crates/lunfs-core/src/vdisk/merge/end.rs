@@ -65,6 +65,7 @@ impl Disks {
         } else if !self.remove_upper(&mut tx, merge, found).await? {
             return Ok(Step::Changed);
         }
+        // Equivalent mutation (before the statement above): `tx` only stages its changes.
         let emptied = emptied(self.inodes.current(gone));
         tx.put_inode(gone.addr, emptied.clone());
         tx.list_orphan(Orphan::File(gone));
@@ -72,6 +73,8 @@ impl Disks {
         self.note_merged(private.disk, objects);
         if gone == top {
             self.inodes.state(private.disk).top.set(Some(stays));
+            // Equivalent mutation (delete): no lookup reaches the old top any more, and freeing it
+            // drops its chain too.
             self.chains.invalidate_chain(top.addr);
         }
         self.chains.update_chains([private.disk, top], |chain| chain.replace(gone, stays));

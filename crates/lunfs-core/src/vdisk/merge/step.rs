@@ -202,6 +202,7 @@ impl Disks {
         let visible = above.layer.visible;
         let guard = guard_of(guards, lower)?;
         // Commit the limit that hides the truncated range, or a crash could expose it.
+        // Equivalent mutation (before the statement above): `guard_of` has no effect.
         self.store.journal().commit(&self.device).await?;
         self.note_merged(private.disk, [upper, lower]);
         self.chains.invalidate_chain(private.disk.addr);
