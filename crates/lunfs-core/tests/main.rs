@@ -23,6 +23,7 @@ mod journal_reading;
 mod lock_transfer;
 mod locking;
 mod long_chains;
+mod membership;
 mod merge_steps;
 mod merging;
 mod mount_steps;

@@ -386,4 +386,16 @@ mod tests {
         assert_eq!(state.retry, Retry::ClaimKept);
         assert_eq!((state.since, state.last), (Instant(1), Instant(3)));
     }
+
+    #[test]
+    fn a_waiter_gets_only_a_failure_that_occurred_during_its_wait_and_after_the_timeout() {
+        let timeout = Duration::from_nanos(10);
+        for (began, now, fails) in [(5, 9, false), (5, 10, true), (4, 11, true), (6, 11, false)] {
+            let (since, last) = (Instant(0), Instant(5));
+            let retry = Retry::At(Instant::FAR);
+            let mut state = Unrecovered { retry, since, last, why: Kind::Io.into() };
+            let error = state.recovery_error(Instant(began), Instant(now), timeout);
+            assert_eq!(error.is_some(), fails, "waiting since {began}, at {now}");
+        }
+    }
 }

@@ -61,6 +61,7 @@ impl Membership {
             };
             self.observe(heartbeat, submitted);
             if heartbeat.state != lunfs_format::HeartbeatState::Free
+                // Equivalent mutation (self.slot()` with true): `last_seen` never has our slot.
                 && heartbeat.slot != self.slot()
             {
                 suspects.push(heartbeat.slot);

@@ -1,0 +1,7 @@
+//! The membership protocol of one real host, against forged slots and a scripted fence.
+
+mod admission;
+mod fixture;
+mod heartbeats;
+mod takeover;
+mod waiters;
