@@ -10,6 +10,7 @@ mod claims;
 mod concurrent_writes;
 mod convert;
 mod damage;
+mod data_path;
 mod deleted;
 mod disk_space;
 mod disks;

@@ -189,3 +189,45 @@ fn ensure_mutable(id: FileId, inode: &Inode) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use lunfs_format::{Layer, Timestamp, Tree, Version};
+
+    use super::*;
+
+    #[test]
+    fn frozen_layers_and_disk_inodes_are_immutable() {
+        let (id, now) = (FileId { addr: BlockNo(9), birth: 1 }, Timestamp::default());
+        for (kind, frozen, top, error) in [
+            (FileKind::Layer, false, None, None),
+            (FileKind::Layer, true, None, Some(Kind::Corrupt)),
+            (FileKind::File, false, Some(id.into()), Some(Kind::Corrupt)),
+        ] {
+            let inode = Inode {
+                version: Version::default(),
+                owner: id.addr,
+                kind,
+                mode: 0,
+                uid: 0,
+                gid: 0,
+                nlink: 1,
+                rdev: 0,
+                size: 0,
+                blocks: 0,
+                atime: now,
+                mtime: now,
+                ctime: now,
+                btime: now,
+                parent: BlockNo(0),
+                parent_birth: 0,
+                top,
+                user: None,
+                layer: Layer { frozen, ..Layer::default() },
+                content: Content::Empty,
+                xattrs: Tree::Empty,
+            };
+            assert_eq!(ensure_mutable(id, &inode).err().map(|e| e.kind), error);
+        }
+    }
+}

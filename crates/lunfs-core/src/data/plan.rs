@@ -106,6 +106,8 @@ impl DataPath {
         let (run, reserved) = if fits_in_place(&old, &part) {
             guard = guard.share();
             (old, None)
+        // Equivalent mutation (`is_aligned(&part)` with false): the slow path reads nothing for
+        // whole blocks without a run, and plans the same write.
         } else if old.block.is_none() && is_aligned(&part) {
             let len = run_len(size, part.index, touched.end);
             let reserved = self.reserve_run(len).await?;

@@ -49,3 +49,18 @@ impl ExtentGuard {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_keeps_only_the_locks_in_use() {
+        let guards = ExtentGuards::default();
+        let used = guards.of(0);
+        (1..PRUNE_AT as u64).for_each(|index| drop(guards.of(index)));
+        assert_eq!(guards.0.borrow().len(), PRUNE_AT);
+        assert!(Arc::ptr_eq(&used, &guards.of(0)));
+        assert_eq!(guards.0.borrow().len(), 1);
+    }
+}

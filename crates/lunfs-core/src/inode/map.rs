@@ -71,3 +71,21 @@ pub(crate) fn decode_entry(id: FileId, key: &[u8], value: &[u8]) -> Result<(u64,
         .map_err(|e| Error::damaged(id.addr, format!("entry {index} of its map: {e}")))?;
     Ok((index, entry))
 }
+
+#[cfg(test)]
+mod tests {
+    use lunfs_format::BlockNo;
+
+    use super::*;
+
+    #[test]
+    fn a_key_is_valid_up_to_the_extent_of_the_maximum_size() {
+        let id = FileId { addr: BlockNo(9), birth: 1 };
+        let entry = MapEntry { block: Some(BlockNo(5000)), zero: false, blocks: 64, mask: 1 };
+        let decode = |key: &[u8]| decode_entry(id, key, &entry.encode()).ok();
+        let last = SIZE_MAX / EXTENT;
+        assert_eq!(decode(&last.to_be_bytes()), Some((last, entry)));
+        assert_eq!(decode(&(last + 1).to_be_bytes()), None);
+        assert_eq!(decode(&[0; 7]), None);
+    }
+}

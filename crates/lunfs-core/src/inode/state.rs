@@ -164,3 +164,40 @@ impl RemoteChanges {
         self.seen = Some(*lock);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use lunfs_format::{LockMode, LockObject, Lvb, Version};
+
+    use super::*;
+
+    fn lock(nonce: u64, checksum: u32) -> Lock {
+        Lock {
+            mode: LockMode::Free,
+            object: LockObject::Inode,
+            holder: None,
+            generation: Version::default(),
+            nonce,
+            lvb: Lvb { checksum, ..Lvb::default() },
+            giver: None,
+            payload: 0,
+        }
+    }
+
+    #[test]
+    fn a_new_lock_image_counts_as_a_change_unless_a_valid_lvb_is_unchanged() {
+        for (old, new, lvb_valid, changes) in [
+            (lock(1, 7), lock(1, 7), false, 0),
+            (lock(1, 7), lock(2, 7), true, 0),
+            (lock(1, 7), lock(2, 7), false, 1),
+            (lock(1, 7), lock(2, 8), true, 1),
+            (lock(1, 0), lock(2, 0), true, 1),
+        ] {
+            let mut remote = RemoteChanges::default();
+            for image in [old, new, new] {
+                remote.note(&image, lvb_valid);
+            }
+            assert_eq!(remote.changes, changes, "{old:?} to {new:?}");
+        }
+    }
+}

@@ -59,6 +59,7 @@ impl Inodes {
         if let Some(flush_epoch) = newest {
             // R10: a crash before this flush completes may lose the data, but no record references
             // it yet.
+            // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
             self.flush_data(flush_epoch).await?;
         }
         while self.write_back_batch(&state).await? {
