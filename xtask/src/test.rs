@@ -59,6 +59,7 @@ const DEEP_PARTS: &[Part] = &[
 /// Longest first. The simulator slice builds its binary while the others wait for I/O.
 const SLICES: &[Slice] = &[
     Slice { scenario: "simulator", rounds: None, planned: 500 },
+    Slice { scenario: "mutations", rounds: None, planned: 600 },
     Slice { scenario: "tools", rounds: None, planned: 250 },
     Slice { scenario: "torture", rounds: None, planned: 140 },
     Slice { scenario: "posix", rounds: None, planned: 100 },

@@ -248,9 +248,8 @@ fn blame(error: &Value, files: &BTreeMap<&str, Rewritten>, points: &[Point]) -> 
 fn cargo(arguments: &[&str]) -> Result<Vec<Value>> {
     let mut cargo = shell::cargo(["--quiet"]);
     cargo.args(arguments).arg("--message-format=json").current_dir(work_dir().join("copy"));
-    // Dependencies are shared with the workspace; executables are not.
+    // A directory of its own, so that this long build blocks no other.
     cargo.env("CARGO_TARGET_DIR", work_dir().join("build"));
-    cargo.env("CARGO_BUILD_BUILD_DIR", root().join("target"));
     cargo.env("CARGO_INCREMENTAL", "0");
     for package in ["lunfs-core", "lunfs-sim"] {
         cargo.arg(format!("--config=profile.dev.package.{package}.debug=0"));

@@ -22,6 +22,7 @@ mod kill_group;
 mod ledger;
 mod locks;
 mod model;
+mod mutations;
 mod nbd;
 mod qemu;
 mod readme;
@@ -283,6 +284,12 @@ const SCENARIOS: &[Scenario] = &[
         about: "every order of events on small volumes preserves the invariants",
         needs: &[],
         run: model::run,
+    },
+    Scenario {
+        name: "mutations",
+        about: "tests and simulator catch generated mutations of the safety code",
+        needs: &[],
+        run: mutations::run,
     },
     Scenario {
         name: "model-whole",

@@ -5,8 +5,8 @@ use anyhow::Result;
 use super::{Measurement, Params, world};
 use crate::shell;
 
-const SEEDS: u32 = 400;
-const SEEDS_OF_A_SLICE: u32 = 40;
+const SEEDS: u32 = 2000;
+const SEEDS_OF_A_SLICE: u32 = 150;
 /// Seeds run in parallel.
 const JOBS: &str = "2";
 
