@@ -227,7 +227,7 @@ impl Volume {
                 });
             }
             if round.is_multiple_of(SCAN_PERIOD)
-                && self.store.has_orphans()
+                && self.store.may_have_orphans()
                 && self.store.reaping.try_lock().is_ok()
             {
                 self.lifecycle.spawn(&self.weak, |volume| async move {

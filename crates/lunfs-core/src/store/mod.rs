@@ -127,11 +127,11 @@ impl Store {
         *self.orphan_list.get().expect("a mounted volume has an orphan list")
     }
 
-    /// Whether this host holds its orphan list and the list has entries.
-    pub(crate) fn has_orphans(&self) -> bool {
+    /// Whether this host's orphan list has entries, or must be acquired to find out.
+    pub(crate) fn may_have_orphans(&self) -> bool {
         let own = self.orphan_list();
-        self.locks.table.get(own.addr).is_some_and(|e| e.held().is_some())
-            && self.cached_inode(own.addr).size > 0
+        self.locks.table.get(own.addr).is_none_or(|e| e.held().is_none())
+            || self.cached_inode(own.addr).size > 0
     }
 
     /// Notes that a finished transaction removed privileges from a file.

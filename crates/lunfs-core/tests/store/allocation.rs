@@ -181,9 +181,13 @@ fn concurrent_requests_share_a_search_and_back_off() {
 }
 
 /// The runs are listed in a group that is read at once, within the wait, or during a search.
+/// With the delays of 1500 and 6500 ms the space became free just before a search of the other
+/// groups, and the allocation failed when that found nothing.
 #[test]
 fn an_allocation_waits_for_local_orphans() {
-    for delay in [0, 600, 2500] {
+    for (delay, slack, searches) in
+        [(0, 600, 0), (600, 600, 0), (1500, 1500, 1), (2500, 600, 1), (6500, 1500, 2)]
+    {
         with_groups(4, async |fx| {
             let large = fx.mounted(async |host| preallocated(host, "large", 8).await).await;
             let id = full_volume(fx, |_| 0).await;
@@ -192,8 +196,8 @@ fn an_allocation_waits_for_local_orphans() {
                 resize(host, large, 0).await;
                 fx.fault_nth(0, fx.group(0), Fault::Slow(Duration::from_millis(delay)));
                 let rings = host.counters().rings;
-                within(&fx.env, delay + 600, allocate(host, id, 0..1)).await.expect("fallocate");
-                assert_eq!(host.counters().rings - rings, u64::from(delay > 2000), "{delay}");
+                within(&fx.env, delay + slack, allocate(host, id, 0..1)).await.expect("fallocate");
+                assert_eq!(host.counters().rings - rings, searches, "{delay}");
             };
             fx.mounted(async |_| fx.mounted(scenario).await).await;
         });

@@ -70,15 +70,12 @@ fn a_crash_at_any_write_of_a_deletion_leaks_nothing() {
     });
 }
 
-/// Frees the listed orphans once for each read of these kinds, with that read failing.
+/// Frees the listed orphans once for each read of these kinds, with that read failing. When the
+/// read of the list itself failed at mount, nothing was freed until the next deletion.
 async fn reap_with_each_read_failing(fx: &Fixture, kinds: &'static [u16]) {
     for n in 0.. {
         let fx = fx.fork(fx.lun.image());
-        let reap = async |host: &Volume| {
-            // Periodic passes run only while the list is held, so its acquisition must succeed.
-            while host.locks().is_empty() {
-                fx.env.clock.sleep(std::time::Duration::from_micros(50)).await;
-            }
+        let reap = async |_: &Volume| {
             let failed = fx.fail_nth_read(n, kinds);
             sleep(&fx.env, 2 * PASS_MS).await;
             fx.lun.clear_rules();

@@ -119,7 +119,7 @@ impl Store {
     /// Frees this host's orphans and waits a bounded time for that. The work runs as a task,
     /// because it may block on another host and the caller must not.
     async fn free_orphans(&self) -> Freeing {
-        if !self.has_orphans() {
+        if !self.may_have_orphans() {
             return Freeing::Nothing;
         }
         let before = self.alloc.borrow().free_seen();
@@ -245,7 +245,9 @@ impl Store {
                     if round == 0 {
                         self.drain_quarantine().await?;
                     } else if !self.reclaim_space(&mut waits).await? {
-                        return Err(e);
+                        // The search skips held groups, where space may have been freed meanwhile.
+                        self.drain_quarantine().await?;
+                        break;
                     }
                 }
                 other => return other,

@@ -46,7 +46,7 @@ enum Above {
 impl Disks {
     /// Starts the merges that are due, unless one is running.
     pub(crate) fn merge_if_due(&self) {
-        let is_due = self.store.has_orphans()
+        let is_due = self.store.may_have_orphans()
             || !self.chains.merge_schedule.borrow().disks_due(self.device.now()).is_empty();
         if is_due && !self.options.read_only && self.merging.try_lock().is_ok() {
             self.lifecycle.spawn(&self.weak, |disks| async move {
