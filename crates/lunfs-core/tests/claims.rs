@@ -392,7 +392,7 @@ fn journal_of(lun: &MemoryLun, of: &Volume) -> Range<u64> {
 
 /// Injects `fault` into reads of this host's journal ring.
 fn fault_ring_reads(lun: &MemoryLun, of: &Volume, fault: Fault) {
-    let (first, _) = journal_headers(&lun, of)[0];
+    let (first, _) = journal_headers(lun, of)[0];
     let ring = first.offset() + (1 << 20)..first.offset() + (4 << 20);
     lun.set_rule(move |request| {
         (request.op == Op::Read && ring.contains(&request.at)).then_some(fault)
@@ -523,8 +523,7 @@ fn a_chain_of_dead_claimers_as_long_as_the_table_is_recovered() {
         let (sb, incarnation) = (a.superblock(), Incarnation(1));
         let dead: Vec<_> = (0..slots).map(SlotNo).filter(|slot| *slot != a.slot()).collect();
         for (i, slot) in dead.iter().enumerate() {
-            let claimer =
-                dead.get(i + 1).map(|next| Holder { slot: *next, incarnation: incarnation });
+            let claimer = dead.get(i + 1).map(|next| Holder { slot: *next, incarnation });
             let state =
                 if claimer.is_some() { HeartbeatState::Claimed } else { HeartbeatState::Dead };
             let heartbeat = Heartbeat { state, claimer, ..Heartbeat::free(*slot, incarnation, 7) };

@@ -157,7 +157,7 @@ async fn read_only_host(world: &World, lost: HeaderFault) -> Rc<Volume> {
     let a = mount(env, "a").await;
     then_unmount(&a, async { a.dirs.create(a.root(), b"f", file()).await.expect("create") }).await;
     env.fence.release_liveness_lock(a.slot());
-    let before = journal_headers(&lun, &a);
+    let before = journal_headers(lun, &a);
     let before: Vec<_> = before.iter().map(|(at, _)| (*at, lun.get(at.offset(), BLOCK))).collect();
     let b = mount(env, "b").await;
     served(&[&b], async { b.dirs.lookup(b.root(), b"f").await.expect("lookup") }).await;

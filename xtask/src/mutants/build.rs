@@ -17,7 +17,7 @@ use super::rewrite::{Edits, Id, Rewritten};
 use super::sources::{CORE, Sources, TESTS};
 use super::unit::UnitTests;
 use super::{Options, hash, work_dir};
-use crate::{root, shell};
+use crate::shell;
 
 /// Path prefixes of the code that is mutated: the code in which a bug loses data.
 const CHANGED: &[&str] = &[

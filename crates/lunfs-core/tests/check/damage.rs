@@ -168,10 +168,10 @@ fn a_wrong_link_count_is_found() {
         &[
             ("links: the stored count is 5, there are 6", |s| s.edit(s.many, |d| d.nlink = 5)),
             ("/file: links: the stored count is 3, there are 2", |s| {
-                s.edit(s.file, |d| d.nlink = 3)
+                s.edit(s.file, |d| d.nlink = 3);
             }),
             ("/link: links: the stored count is 0, there are 1", |s| {
-                s.edit(s.link, |d| d.nlink = 0)
+                s.edit(s.link, |d| d.nlink = 0);
             }),
         ],
     );
@@ -281,13 +281,13 @@ fn an_invalid_map_is_found() {
                 s.edit_entries(s.big, |map| map.push((key_of(7), [0; 15][..].into())));
             }),
             ("/big: blocks: the stored count is 77, there are 76", |s| {
-                s.edit(s.big, |d| d.blocks += 1)
+                s.edit(s.big, |d| d.blocks += 1);
             }),
             ("/huge: blocks: the stored count is 8, there are 9", |s| {
-                s.edit(s.huge, |d| d.blocks -= 1)
+                s.edit(s.huge, |d| d.blocks -= 1);
             }),
             ("/dir: blocks: the stored count is 5, there are 4", |s| {
-                s.edit(s.dir, |d| d.blocks += 1)
+                s.edit(s.dir, |d| d.blocks += 1);
             }),
         ],
     );

@@ -236,7 +236,7 @@ impl Sample {
         self.next.set(at.0 + u64::from(len));
         self.edit_group(0, |group| {
             let offset = at.0 - self.superblock.groups_start.0;
-            group.bitmap.set_run(u32::try_from(offset).unwrap(), len, true);
+            group.bitmap.set_run(u32::try_from(offset).expect("the sample is valid"), len, true);
         });
         at
     }
@@ -350,7 +350,8 @@ impl Sample {
     }
 
     pub fn lock(&self, at: BlockNo) -> Lock {
-        Lock::decode(&self.block(at)[..SECTOR], self.superblock.volume, at).unwrap()
+        Lock::decode(&self.block(at)[..SECTOR], self.superblock.volume, at)
+            .expect("the sample is valid")
     }
 
     pub fn put_lock(&self, at: BlockNo, lock: &Lock) {
@@ -371,7 +372,7 @@ impl Sample {
 
     pub fn inode(&self, at: BlockNo) -> Inode {
         let at = at.plus(1);
-        Inode::decode(&self.block(at), self.superblock.volume, at).unwrap()
+        Inode::decode(&self.block(at), self.superblock.volume, at).expect("the sample is valid")
     }
 
     /// Writes an inode and updates its lock value block.
@@ -404,15 +405,17 @@ impl Sample {
     pub fn edit_value(&self, name: &str, change: impl FnOnce(&mut EntryValue)) {
         let key = self.name_key(name.as_bytes());
         self.edit_entries(self.root, |entries| {
-            let (_, value) = entries.iter_mut().find(|(k, _)| *k == key).unwrap();
-            let mut entry = EntryValue::decode(value).unwrap();
+            let (_, value) =
+                entries.iter_mut().find(|(k, _)| *k == key).expect("the sample is valid");
+            let mut entry = EntryValue::decode(value).expect("the sample is valid");
             change(&mut entry);
             *value = entry.encode()[..].into();
         });
     }
 
     pub fn edit_node(&self, at: BlockNo, change: impl FnOnce(&mut NodeBlock)) {
-        let mut block = NodeBlock::decode(&self.block(at), self.superblock.volume, at).unwrap();
+        let mut block = NodeBlock::decode(&self.block(at), self.superblock.volume, at)
+            .expect("the sample is valid");
         change(&mut block);
         self.put(at, &block.encode(self.superblock.volume, at)[..]);
     }
@@ -420,13 +423,16 @@ impl Sample {
     /// Which blocks of a group are in use.
     pub fn bitmap(&self, index: u64) -> Bitmap {
         let at = self.superblock.geometry().group_start(index).plus(1);
-        Group::decode(&self.block(at), self.superblock.volume, at).unwrap().bitmap
+        Group::decode(&self.block(at), self.superblock.volume, at)
+            .expect("the sample is valid")
+            .bitmap
     }
 
     pub fn edit_group(&self, index: u64, change: impl FnOnce(&mut Group)) {
         let start = self.superblock.geometry().group_start(index);
         let at = start.plus(1);
-        let mut group = Group::decode(&self.block(at), self.superblock.volume, at).unwrap();
+        let mut group = Group::decode(&self.block(at), self.superblock.volume, at)
+            .expect("the sample is valid");
         change(&mut group);
         let bytes = group.encode(self.superblock.volume, at);
         self.put(at, &bytes[..]);
@@ -438,7 +444,8 @@ impl Sample {
     pub fn edit_header(&self, copy: usize, change: impl FnOnce(&mut JournalHeader)) {
         let at = self.journal.plus(JOURNAL_HEADERS[copy]);
         let volume = self.superblock.volume;
-        let mut header = JournalHeader::decode(&self.block(at), volume, at).unwrap();
+        let mut header =
+            JournalHeader::decode(&self.block(at), volume, at).expect("the sample is valid");
         change(&mut header);
         self.put(at, &header.encode(volume, at)[..]);
     }
@@ -450,8 +457,8 @@ impl Sample {
     pub fn edit_heartbeat(&self, slot: SlotNo, change: impl FnOnce(&mut Heartbeat)) {
         let at = self.slot_block(slot);
         let bytes = self.block(at);
-        let mut heartbeat =
-            Heartbeat::decode(&bytes[..SECTOR], self.superblock.volume, slot).unwrap();
+        let mut heartbeat = Heartbeat::decode(&bytes[..SECTOR], self.superblock.volume, slot)
+            .expect("the sample is valid");
         change(&mut heartbeat);
         self.put(at, &heartbeat.encode(self.superblock.volume)[..]);
     }
@@ -483,15 +490,22 @@ impl Sample {
     /// The leaf with this number.
     pub fn leaf_of(&self, at: BlockNo, index: usize) -> BlockNo {
         let root = self.root_of(at);
-        let block = NodeBlock::decode(&self.block(root), self.superblock.volume, root).unwrap();
-        BlockNo(u64::from_le_bytes(block.node.entries[index].1[..].try_into().unwrap()))
+        let block = NodeBlock::decode(&self.block(root), self.superblock.volume, root)
+            .expect("the sample is valid");
+        BlockNo(u64::from_le_bytes(
+            block.node.entries[index].1[..].try_into().expect("the sample is valid"),
+        ))
     }
 
     /// The run of an extent in an inline map.
     pub fn run_of(&self, at: BlockNo, index: u64) -> BlockNo {
         let Content::Tree(Tree::Inline(node)) = self.inode(at).content else { panic!("no map") };
-        let (_, value) = node.entries.iter().find(|(key, _)| *key == key_of(index)).unwrap();
-        MapEntry::decode(value).unwrap().block.unwrap()
+        let (_, value) = node
+            .entries
+            .iter()
+            .find(|(key, _)| *key == key_of(index))
+            .expect("the sample is valid");
+        MapEntry::decode(value).expect("the sample is valid").block.expect("the sample is valid")
     }
 
     /// Every block of metadata but journal headers, of which one suffices.

@@ -47,7 +47,7 @@ fn an_impossible_holder_is_found() {
         1,
         &[
             ("incarnation 4 of slot 3 has not begun: it is free at 4", |s| {
-                hold(s, SLOT, INCARNATION)
+                hold(s, SLOT, INCARNATION);
             }),
             ("incarnation 9 of slot 3 has not begun", |s| hold(s, SLOT, Incarnation(9))),
         ],
@@ -64,7 +64,7 @@ fn a_damaged_system_lock_is_found() {
         &[
             ("the system lock \"rename\" cannot be taken", |s| s.flip(RENAME_LOCK, 70)),
             ("the system lock \"initialised limit\" cannot be taken", |s| {
-                s.flip(INIT_LIMIT_LOCK, 70)
+                s.flip(INIT_LIMIT_LOCK, 70);
             }),
             ("covers a group, not a system object", |s| {
                 s.edit_lock(RENAME_LOCK, |lock| lock.object = LockObject::Group);
