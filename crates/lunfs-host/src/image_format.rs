@@ -1,4 +1,4 @@
-//! Detects image formats by their first and last bytes. Exports, `disk adopt` and imports share
+//! Detects image formats by their first and last bytes. Exports, `disk convert` and imports share
 //! this table of magic numbers.
 
 /// Bytes from the start in which all formats of the table are recognised.

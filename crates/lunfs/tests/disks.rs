@@ -132,6 +132,23 @@ fn deleted_snapshots_are_named_and_can_be_kept() {
     });
 }
 
+/// Only a plain rename logged them.
+#[test]
+fn a_whiteout_rename_over_a_disk_logs_the_deleted_snapshots() {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+    let Some(fixture) = Fixture::new("disk-whiteout") else { return };
+    let a = fixture.mount("a");
+    run_ok(&fixture, &["disk", "create", "a/vm", "--size", "1M"]);
+    run_ok(&fixture, &["snapshot", "create", "a/vm@monday"]);
+    let (new, disk) = (a.point.join("new"), a.point.join("vm"));
+    fs::write(&new, "a file").expect("a file");
+    renameat_with(CWD, &new, CWD, &disk, RenameFlags::WHITEOUT).expect("it replaces the disk");
+    wait_until("the line that names them", || {
+        let log = fs::read_to_string(fixture.0.join("a.log")).expect("a log");
+        log.lines().any(|line| line.contains("was deleted") && line.contains("monday"))
+    });
+}
+
 #[test]
 fn a_disk_is_a_file_on_the_mount() {
     let Some(fixture) = Fixture::new("disk-file") else { return };
@@ -393,7 +410,7 @@ fn invalid_commands_change_nothing() {
         (&["disk", "list", "a/plain"], "a/plain: it is not a directory"),
         (&["disk", "info", "a"], "a is a directory, not a disk"),
         (&["disk", "delete", "a/plain"], "a/plain is a plain file, not a disk"),
-        (&["disk", "delete", "a/link"], "a/link is no file, not a disk"),
+        (&["disk", "delete", "a/link"], "a/link is a special file, not a disk"),
         (&["disk", "resize", "a/plain", "1M"], "a/plain is a plain file, not a disk"),
         (&["snapshot", "create", "a/plain@s"], "a/plain is a plain file, not a disk"),
         (&["snapshot", "create", "a/d@s"], "a/d has a snapshot \"s\" already; nothing was done"),

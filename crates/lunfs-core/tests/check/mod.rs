@@ -36,7 +36,7 @@ fn each_is_found(errors_max: usize, damages: &[Damage]) {
         let report = offline(&sample.lun);
         for repair in &report.repairs {
             if let Repair::Space { group, is, .. } = repair {
-                let before = &in_use[usize::try_from(*group).expect("repair")];
+                let before = &in_use[usize::try_from(*group).expect("fits")];
                 assert_eq!(is.union(before), *is, "{needle:?} and a repair free what is in use");
             }
         }
@@ -141,7 +141,7 @@ impl Random {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        usize::try_from(self.0 >> 11).expect("check") % end
+        usize::try_from(self.0 >> 11).expect("fits") % end
     }
 
     fn of<T: Copy>(&mut self, all: &[T]) -> T {
@@ -149,7 +149,7 @@ impl Random {
     }
 
     fn byte(&mut self, end: usize) -> u8 {
-        u8::try_from(self.below(end)).expect("check")
+        u8::try_from(self.below(end)).expect("fits")
     }
 }
 

@@ -331,7 +331,7 @@ impl Server {
         let shown = self.display_path(path);
         let why = format!(
             "{shown} is {what}, not a disk; nothing was done. Disks are made by `lunfs disk \
-             create` and `lunfs clone`; `lunfs disk adopt` makes one of a plain file"
+             create` and `lunfs clone`; `lunfs disk convert` makes one of a plain file"
         );
         Err(Error::new(Kind::Invalid, why))
     }

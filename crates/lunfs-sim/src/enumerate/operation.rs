@@ -410,7 +410,7 @@ mod tests {
         "probe_sharing",
         "snapshots",
         "space",
-        "transfer_from",
+        "map_direct_read",
         "unlock_range",
         "write_back_cached",
     ];

@@ -58,7 +58,7 @@ pub enum Step {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `DataPath::transfer_to`: direct I/O to the LUN.
+    /// `DataPath::map_direct_write`: direct I/O to the LUN.
     DirectWrite {
         /// The file.
         path: Path,

@@ -62,7 +62,7 @@ impl Worker {
         self.bytes("write", number, &change, async |write| {
             let len = usize::try_from(range.end - range.start).unwrap_or(0);
             let bytes = fill(number, range.start, len, write);
-            if self.rng.percent(30) && self.transfer_to(id, range.start, &bytes).await? {
+            if self.rng.percent(30) && self.map_direct_write(id, range.start, &bytes).await? {
                 return Ok(());
             }
             self.volume.data.write(id, range.start, bytes).await
@@ -161,7 +161,7 @@ impl Worker {
         self.log(|| format!("worker {} reads {len} bytes at {at} of file {number}", self.index));
         let step = self.world.progress.begin(self.owner, "read");
         let result = match self.rng.percent(30) {
-            true => self.transfer_from(id, at, len).await,
+            true => self.map_direct_read(id, at, len).await,
             false => self.volume.data.read(id, at, len).await,
         };
         drop(step);

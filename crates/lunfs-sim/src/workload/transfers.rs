@@ -8,7 +8,7 @@ use crate::lun::faults::MILLISECOND;
 
 impl Worker {
     /// Writes whole blocks directly. Returns `false` if the copying path is needed.
-    pub(super) async fn transfer_to(
+    pub(super) async fn map_direct_write(
         &self,
         id: FileId,
         at: u64,
@@ -51,7 +51,7 @@ impl Worker {
     }
 
     /// Reads directly where possible.
-    pub(super) async fn transfer_from(
+    pub(super) async fn map_direct_read(
         &self,
         id: FileId,
         at: u64,

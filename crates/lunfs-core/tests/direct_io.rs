@@ -8,7 +8,7 @@ use lunfs_core::{DirectIo, Fallocate, FileId, Volume};
 /// Writes directly to the LUN, as a guest's I/O thread does.
 async fn write_direct(env: &Env, v: &Volume, at: u64, bytes: &[u8]) -> DirectIo {
     let d = v.dirs.lookup(v.root(), b"d").await.expect("lookup").id;
-    let grant = v.data.map_direct_write(d, at, bytes.len() as u64).await.expect("transfer_to");
+    let grant = v.data.map_direct_write(d, at, bytes.len() as u64).await.expect("map_direct_write");
     let transfer = grant.expect("whole blocks of a disk");
     let mut rest = bytes;
     for piece in &transfer.segments {
@@ -66,14 +66,18 @@ fn a_direct_read_follows_the_backing_chain() {
             // The first write gives the new layer its map.
             put(a, d, 0, &pattern(16 << 10, 1)[..4096]).await;
             for (at, len) in [(4096, 4096), (0, 8192), (EXTENT, 4096)] {
-                let direct = a.data.map_direct_write(d, at, len).await.expect("transfer_to");
+                let direct = a.data.map_direct_write(d, at, len).await.expect("map_direct_write");
                 assert!(direct.is_none(), "a write that changes the map is not direct");
             }
             put(a, d, 4096, &pattern(4096, 3)).await;
             write_direct(&env, a, 4096, &pattern(4096, 2)).await.complete_write();
             let len = 32 << 10;
-            let transfer =
-                a.data.map_direct_read(d, 0, len).await.expect("transfer_from").expect("is mapped");
+            let transfer = a
+                .data
+                .map_direct_read(d, 0, len)
+                .await
+                .expect("map_direct_read")
+                .expect("is mapped");
             let mut found = Vec::new();
             for piece in &transfer.segments {
                 let len = piece.len as usize;
@@ -102,7 +106,7 @@ fn direct_io_reaches_the_last_block_and_is_flushed_once() {
             let d = disk(&a, "d", MIB).await;
             put(&a, d, MIB - 4096, &pattern(4096, 1)).await;
             write_direct(&env, &a, MIB - 4096, &pattern(4096, 2)).await.complete_write();
-            let last = a.data.map_direct_read(d, MIB - 4096, 4096).await.expect("transfer_from");
+            let last = a.data.map_direct_read(d, MIB - 4096, 4096).await.expect("map_direct_read");
             assert!(last.is_some_and(|last| last.segments[0].at.is_some()));
             a.data.fsync(d).await.expect("fsync");
             let flushes = lun.stats().flushes;
@@ -138,7 +142,7 @@ fn a_merged_block_is_committed_before_a_direct_write_to_it() {
                 a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 while a.counters().layers_merged == 0 {
                     let grant =
-                        a.data.map_direct_write(d, 7 << 12, 4096).await.expect("transfer_to");
+                        a.data.map_direct_write(d, 7 << 12, 4096).await.expect("map_direct_write");
                     if grant.map(drop).is_some() {
                         break;
                     }
