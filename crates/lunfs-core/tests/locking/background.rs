@@ -146,7 +146,8 @@ fn a_failed_write_back_is_retried_every_two_seconds() {
         p.sleep(1000).await;
         p.break_write_back().await;
         p.sleep(5500).await;
-        assert_eq!(attempts.take().len(), 3 * 5, "each read has five attempts");
+        // Three write-backs, and one periodic pass each for orphans and merges.
+        assert_eq!(attempts.take().len(), (3 + 2) * 5, "each read has five attempts");
         p.path_a.clear_rules();
         let commits = p.a.counters().commits;
         p.sleep(3500).await;
