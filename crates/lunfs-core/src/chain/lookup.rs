@@ -301,6 +301,7 @@ impl Chains {
     pub(crate) fn push_top(&self, (old, mut frozen): (FileId, Inode), new: FileId) {
         let known = self.cached.borrow_mut().remove(&old);
         // A snapshot's chain includes the layer itself; a top's does not.
+        // Equivalent mutation (delete): only the chain just removed is cached under a top's lock.
         self.invalidate_chain(old.addr);
         if let Some(mut chain) = known.and_then(|(_, chain)| Rc::into_inner(chain)) {
             let map = content_tree(&mut frozen);

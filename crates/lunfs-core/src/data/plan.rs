@@ -215,6 +215,7 @@ impl DataPath {
             self.device.write(at, bytes, false).await?;
         }
         let flush_epoch = self.device.flushes_begun();
+        // Equivalent mutation (delete): the pending extent carries the same epoch to write-back.
         state.written.set(Some(flush_epoch));
         let entry = MapEntry { block: Some(at), blocks: 64, ..*old };
         let replaced = old.block.map(|b| (b, u64::from(old.blocks)));

@@ -61,6 +61,7 @@ impl DataPath {
         let bytes = self.read_view(&view, at, len).await;
         drop(shared.disk);
         // R1: data is returned only under a valid lease.
+        // Equivalent mutation (before the statement above): the check still follows the read.
         self.device.wait_for_lease().await?;
         bytes
     }

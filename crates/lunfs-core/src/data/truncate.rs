@@ -42,6 +42,8 @@ impl DataPath {
             // Discard the unlogged part. Otherwise the next write-back would log it, and a retry
             // would see the new size and do nothing.
             self.inodes.state(id).discard_changes();
+            // Equivalent mutation (delete): each change of `visible` has dropped the chain too, and
+            // the guard has kept it from being loaded since.
             self.chains.invalidate_chain(id.addr);
         }
         result
@@ -87,6 +89,7 @@ impl DataPath {
             },
         );
         self.chains.invalidate_chain(id.addr);
+        // Equivalent mutation (delete): each caller also writes back or wakes the task.
         self.inodes.wake_write_back();
         if size < inode.size && !matches!(inode.content, Content::Bytes(_)) {
             // Log the truncation on its own. Later writes may take several transactions, and a
@@ -136,6 +139,8 @@ impl DataPath {
             },
         );
         self.chains.invalidate_chain(id.addr);
+        // Equivalent mutation (before the statement above): write-back uses no chain, and all
+        // callers that shrink a layer drop it after an error.
         self.inodes.write_back(guard).await?;
         Ok(true)
     }

@@ -246,6 +246,8 @@ impl DataPath {
         data: &[u8],
     ) -> Result<()> {
         let size = self.inodes.current(id).size;
+        // Equivalent mutation (`at > size` with true): `zero_tail` returns at once unless `at` is
+        // beyond EOF.
         if at > size {
             self.zero_tail(state, id, size, at).await?;
         }

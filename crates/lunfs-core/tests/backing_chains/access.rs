@@ -5,13 +5,14 @@ use super::*;
 #[test]
 fn a_chain_with_an_invalid_layer_is_neither_read_nor_written() {
     // The depth of the damaged layer, the damage, and a part of the error.
-    let cases: [(usize, fn(&mut Inode), &str); 6] = [
+    let cases: [(usize, fn(&mut Inode), &str); 7] = [
         (0, |top| top.layer.frozen = true, "not a writable"),
         (0, |top| top.layer.names = 0, "not a writable"),
         (0, |top| top.layer.below.as_mut().expect("below").birth += 1, "is gone"),
         (1, |layer| layer.layer.below.as_mut().expect("below").birth += 1, "is gone"),
         (1, |layer| layer.layer.below = layer.layer.only_child(), "not frozen"),
         (2, |layer| layer.version.birth += 1, "not the referenced layer"),
+        (2, |layer| layer.owner = layer.owner.plus(2), "not the referenced layer"),
     ];
     for (depth, change, message) in cases {
         on_volume(async |env, lun| {
@@ -366,5 +367,27 @@ fn a_failed_close_of_a_disk_that_is_then_deleted_does_not_delay_unmounting() {
             sleep(env, 5000).await;
         });
         within(env, 20_000, hosts).await;
+    });
+}
+
+#[test]
+fn the_user_of_a_disk_is_committed_within_two_seconds() {
+    on_volume(async |env, _| {
+        mounted(env, async |v| {
+            let d = disk(v, "d", MIB).await;
+            v.files.open(d, Access::Read).await.expect("open");
+            sleep(env, 1_000).await;
+            for change in ["use", "close"] {
+                match change {
+                    "use" => assert_eq!(first_byte(v, d, 0).await, Ok(0)),
+                    _ => v.files.close(d, Access::Read),
+                }
+                sleep(env, 2_000).await;
+                let commits = v.counters().commits;
+                v.data.fsync(d).await.expect("fsync");
+                assert_eq!(v.counters().commits, commits, "{change}");
+            }
+        })
+        .await;
     });
 }

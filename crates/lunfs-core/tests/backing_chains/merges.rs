@@ -347,3 +347,40 @@ fn a_read_only_mount_does_not_merge() {
         assert_eq!(v.counters().layers_merged, 0);
     });
 }
+
+/// Each step would take the disk's locks away from the guest.
+#[test]
+fn a_disk_in_use_is_merged_only_by_its_user() {
+    on_volume(async |env, _| {
+        let (d, _) = layered(env, [1]).await;
+        on_two_hosts(env, async |a, b| {
+            b.files.open(d, Access::Write).await.expect("open");
+            assert_eq!(first_byte(b, d, 0).await, Ok(1));
+            sleep(env, 10_000).await;
+            a.disks.delete_snapshot(d, b"1").await.expect("delete_snapshot");
+            sleep(env, 10_000).await;
+            assert_eq!(a.counters().layers_merged, 0);
+            wait_for_merges(env, b, 1, 70_000).await;
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_scan_that_finds_nothing_to_merge_does_not_commit() {
+    on_volume(async |env, lun| {
+        let (d, [layer]) = layered(env, [1]).await;
+        mounted(env, async |v| {
+            let other = v.dirs.create(v.root(), b"other", file()).await.expect("create").id;
+            assert_eq!(first_byte(v, d, 0).await, Ok(1));
+            lun.once(Fault::Hold, move |request| is_of(layer, request.at));
+            let [read] = lun.wait_held().await;
+            v.dirs.link(other, v.root(), b"link").await.expect("link");
+            let commits = v.counters().commits;
+            lun.release(&read);
+            sleep(env, 10).await;
+            assert_eq!(v.counters().commits, commits);
+        })
+        .await;
+    });
+}

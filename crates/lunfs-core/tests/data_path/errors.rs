@@ -205,3 +205,23 @@ fn a_failed_write_back_is_reported_and_stays_pending() {
         assert_eq!(v.counters().commits, commits, "sync wrote the other file back");
     });
 }
+
+/// A merge works on the logged maps, which lack the pending extents.
+#[test]
+fn a_top_that_cannot_be_written_back_is_not_merged() {
+    with_double_free(async |env, v, id| {
+        if !v.files.getattr(id).await.expect("getattr").is_disk {
+            return;
+        }
+        v.disks.delete_snapshot(id, b"s0").await.expect("delete_snapshot");
+        assert_eq!(error_kind(Punch(E, 2 * E).run(env, v, id, 0).await), Some(Kind::Corrupt));
+        put(v, id, 2 * E, &[1; 4096]).await;
+        let before = bytes(v, id).await;
+        sleep(env, 2_000).await;
+        v.data.fsync(v.root()).await.expect("commit");
+        let commits = v.counters().commits;
+        sleep(env, 10_000).await;
+        assert_eq!((v.counters().layers_merged, v.counters().commits), (0, commits));
+        assert!(bytes(v, id).await == before);
+    });
+}

@@ -3,6 +3,7 @@
 mod cases;
 mod errors;
 mod guards;
+mod interruptions;
 mod large_maps;
 
 use std::ops::Range;

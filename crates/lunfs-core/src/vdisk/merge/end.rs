@@ -57,6 +57,8 @@ impl Disks {
             // guest will write directly to the new top, so commit: a crash must not map a block to
             // its old location.
             self.inodes.flush_data(self.device.flushes_begun()).await?;
+            // Equivalent mutation (before the statement above): no record depends on the
+            // overwrites, and both steps precede the transaction.
             self.store.journal().commit(&self.device).await?;
         }
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;

@@ -53,6 +53,8 @@ impl Disks {
             return Ok(Step::Changed);
         }
         // Bring the guest's pending extents into the map.
+        // Equivalent mutation (before the statement above): write-back changes nothing that
+        // `may_merge` reads, and is due anyway.
         self.inodes.write_back_all(&guards).await?;
         match self.match_sizes(&guards, merge).await {
             Ok(false) => {}
@@ -214,9 +216,14 @@ impl Disks {
         self.data.resize(guard, lower, above.size).await?;
         self.inodes.write_back(guard).await?;
         // Zeroing the tail cached a chain for this frozen layer as if it were a top.
+        // Equivalent mutation (delete): `resize` also drops it, after the zeroing.
+        // Equivalent mutation (before the statement above): write-back uses no chain.
         self.chains.invalidate_chain(lower.addr);
         // A crash before this record keeps the old limit, beyond which the lower layer is empty.
         // After it, the zeroes beyond the old end must be durable.
+        // Equivalent mutation (delete): zeroes are written only if the layer grows, and then write-
+        // back flushes them too.
+        // Equivalent mutation (before the statement above): a flush uses no chain.
         self.inodes.flush_data(self.device.flushes_begun()).await?;
         above.layer.visible = above.size;
         let mut tx = self.store.begin(2, Purpose::Metadata).await?;
