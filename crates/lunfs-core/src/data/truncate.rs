@@ -56,8 +56,7 @@ impl DataPath {
             is_more = self.truncate_step(guard, id, size).await?;
             steps += 1;
         }
-        // If the last step reached the target size, finish now: a second call would see that size
-        // and do nothing.
+        // If the last step reached the target size, finish without another batch.
         if is_more && self.inodes.current(id).size > size {
             return Ok(false);
         }
