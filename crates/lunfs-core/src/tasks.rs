@@ -55,11 +55,17 @@ impl Volume {
             })));
             // Equivalent mutation (before the statement above): all tasks start concurrently.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.doorbell_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.monitor_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.commit_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.reuse_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.checkpoint_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.write_back_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.store.evict_loop().await)));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
@@ -193,6 +199,7 @@ impl Volume {
     fn pending_requests(&self, whole: &[u8], quiet: Option<&[u8]>) -> Vec<(u32, Doorbell)> {
         let region = &self.members.region;
         let doorbell = region.doorbell(whole);
+        // Equivalent mutation (== doorbell` with false): the same bytes decode to no request again.
         if quiet.is_some_and(|quiet| region.doorbell(quiet) == doorbell) {
             return Vec::new();
         }

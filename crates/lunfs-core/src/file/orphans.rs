@@ -296,6 +296,7 @@ impl Files {
         self.locks.swap_held(id.addr, &lock, &deleted(&lock, self.device.nonce())).await?;
         guard.entry.set_held(None);
         self.store.cache.borrow_mut().forget_lock(id.addr);
+        // Equivalent mutation (delete `self): an unheld entry protects nothing and is trimmed.
         self.locks.table.forget(id.addr);
         self.chains.invalidate_chain(id.addr);
         self.inodes.states.borrow_mut().remove(&id);

@@ -94,6 +94,7 @@ impl Inodes {
                 None => None,
             };
             self.count_uncached(file, |count| count + 1);
+            // Equivalent mutation (delete `drop): its scope ends here too.
             drop(evicted);
         })
     }

@@ -4,6 +4,7 @@ mod acquire;
 mod background;
 mod coherence;
 mod release;
+mod stalls;
 
 use std::cell::RefCell;
 use std::future::pending;

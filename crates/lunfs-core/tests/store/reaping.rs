@@ -424,3 +424,60 @@ fn an_inode_that_cannot_be_freed_is_logged() {
     let errors = log.downcast_ref::<ErrorLog>().expect("its type").0.lock().expect("lock");
     assert!(errors.iter().any(|error| error.contains("free already")), "{errors:?}");
 }
+
+/// The failed acquisition freed the lock with the empty value block of a prepared lock, and the
+/// checker reported a sound volume as damaged.
+#[test]
+fn a_new_orphan_list_that_is_unreadable_for_a_while_checks_clean() {
+    for is_readable_before_unmount in [false, true] {
+        with_groups(4, async |fx| {
+            let path = fx.path();
+            let host = mount(&path.env, "a").await;
+            let list = fx.orphan_list(&host).addr;
+            let reads = path.watch_reads(list.plus(1), Some(Fault::Fail));
+            let scenario = async {
+                for ms in [500, PASS_MS] {
+                    sleep(&fx.env, ms).await;
+                    assert!(reads.take() > 0);
+                    assert_ne!(fx.lock(list).mode, LockMode::Free, "its value block is empty");
+                    check_mounted(&fx.env).await;
+                }
+                if is_readable_before_unmount {
+                    path.lun.clear_rules();
+                    sleep(&fx.env, PASS_MS).await;
+                    assert_eq!(fx.lock(list).holder, Some(host.me()));
+                }
+            };
+            then_unmount(&host, scenario).await;
+            check_clean(&fx.env).await;
+        });
+    }
+}
+
+/// After a failure the list is searched for the orphan. A node that entered the cache after a
+/// release would hide later changes by other hosts.
+#[test]
+fn the_orphan_list_is_not_released_while_one_of_its_nodes_is_read() {
+    with_groups(24, async |fx| {
+        let (list, path) = (list_runs(fx, 250).await, fx.path());
+        let (a, b) = (mount(&path.env, "a").await, mount(&fx.env, "b").await);
+        let groups: Vec<_> = (0..24).map(|index| fx.group(index).offset()).collect();
+        path.lun.once(Fault::Hold, move |r| r.op == Op::Read && groups.contains(&r.at));
+        let scenario = async {
+            // Drop the list from the cache while the first run waits for its group.
+            let [group] = fx.lun.wait_held().await;
+            b.files.getattr(list).await.expect("getattr");
+            let failed = path.fail_nth_read(0, &[kind::NODE]);
+            path.lun.once(Fault::Hold, move |r| failed.get() == Some(r.at));
+            fx.lun.release(&group);
+            let [node] = fx.lun.wait_held().await;
+            let watch = async {
+                sleep(&fx.env, 500).await;
+                assert_eq!(fx.lock(list.addr).holder, Some(a.me()));
+                fx.lun.release(&node);
+            };
+            futures_util::future::join(b.files.getattr(list), watch).await.0.expect("getattr");
+        };
+        served(&[&a, &b], within(&fx.env, 5000, scenario)).await;
+    });
+}
