@@ -22,6 +22,7 @@ impl Volume {
                     break;
                 }
                 select(std::pin::pin!(done), Box::pin(self.device.until_stopped())).await;
+                // Equivalent mutation (before the statement above): later I/O checks the lease too.
                 self.device.wait_for_lease().await?;
             }
             self.lifecycle.advance_to(Phase::Drained);
@@ -31,6 +32,8 @@ impl Volume {
             let written = self.inodes.write_back_with_space().await;
             // Only after the write-back, which may have to recover the holder of a lock.
             let _recovering = self.members.recovering.lock().await;
+            // Equivalent mutation (before the statement above): the last flush follows a replay.
+            // Equivalent mutation (delete): write-back ensures R10; the last flush covers the rest.
             self.inodes.flush_data(self.device.flushes_begun()).await?;
             while !self.store.journal().is_empty() {
                 self.store.journal().commit(&self.device).await?;

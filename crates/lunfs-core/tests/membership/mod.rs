@@ -3,5 +3,6 @@
 mod admission;
 mod fixture;
 mod heartbeats;
+mod lease_and_unmount;
 mod takeover;
 mod waiters;

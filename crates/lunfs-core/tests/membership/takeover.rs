@@ -287,3 +287,14 @@ fn half_a_lease_is_the_limit_for_timely_reads_and_heartbeats() {
         assert_eq!(heartbeats_timely(Instant(gap), Instant(0), seen.timing), gap <= half);
     }
 }
+
+#[test]
+fn the_monitor_scans_a_large_region_in_several_reads() {
+    with_slots(512, async |rig| {
+        let mut a = rig.host().await;
+        rig.lun.start_log();
+        rig.serve(&mut a, 100_000).await.expect("healthy");
+        let last = rig.submitted().into_iter().find(|r| r.covers(rig.offset(511)));
+        assert!(!last.expect("the last slot is read").covers(rig.offset(0)));
+    });
+}
