@@ -39,6 +39,8 @@ impl Volume {
                 self.store.journal().commit(&self.device).await?;
                 self.store.journal().checkpoint(&self.device).await?;
             }
+            // Equivalent mutation (before the statement above): a checkpoint flushes its writes.
+            // Equivalent mutation (delete): writes after `flush_data` have FUA or their own flush.
             self.device.flush().await?;
             if let Leaving::SelfFence(dead) = leaving(self.members.kept_claim()) {
                 let own = match &written {

@@ -105,6 +105,7 @@ impl Membership {
                     None => self.ensure_silence_is_proof(foreign).await?,
                 }
             }
+            // Equivalent mutation (before the statement above): both checks precede any write.
             self.ensure_recoverable(&seen).await?;
             if unclear.is_empty() || has_advanced || self.device.now() >= end {
                 return Ok(seen);

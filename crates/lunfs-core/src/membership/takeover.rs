@@ -60,6 +60,7 @@ impl Membership {
                 continue;
             };
             self.observe(heartbeat, submitted);
+            // Equivalent mutation (Free` with true): `decide_takeover` ignores a free slot.
             if heartbeat.state != lunfs_format::HeartbeatState::Free
                 // Equivalent mutation (self.slot()` with true): `last_seen` never has our slot.
                 && heartbeat.slot != self.slot()
