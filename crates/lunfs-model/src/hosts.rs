@@ -352,7 +352,7 @@ impl Hosts {
         actions: &mut Vec<Action>,
     ) {
         let mut push = |delivery, is_readable| {
-            actions.push(Action::Complete { to, task, delivery, is_readable })
+            actions.push(Action::Complete { to, task, delivery, is_readable });
         };
         if op.landed.is_some() {
             push(Delivery::Normal, true);
@@ -402,7 +402,7 @@ impl Hosts {
             Action::FailTakeover(me) => state.fail_takeover(state.at(me)?)?,
             Action::FailWrite(me, _) => state.fail_write(state.at(me)?)?,
             Action::Complete { to, task, delivery, is_readable } => {
-                self.complete(state, to, task, delivery, is_readable)?
+                self.complete(state, to, task, delivery, is_readable)?;
             }
             Action::Die(me, sent) => self.send_and_stop(state, me, sent)?,
             Action::WriteExitRecord(me) => state.write_exit_record(me)?,

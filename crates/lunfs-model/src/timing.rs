@@ -319,7 +319,7 @@ impl Timing {
         match liveness.found(&image) {
             Found::Ours(until) => self.good_heartbeat(state, seen.expect("ours"), until),
             Found::Unchanged if state.rolled_back => {
-                state.violation = Some(Violation::MissedRollback)
+                state.violation = Some(Violation::MissedRollback);
             }
             Found::Unchanged => {}
             Found::Foreign(_) | Found::BackInTime => self.end(state),
@@ -378,7 +378,7 @@ impl Timing {
         match (self.fence, state.observer) {
             (Fence::LivenessLock, Observer::Killing) if is_drained => self.win(state),
             (Fence::LivenessLock, Observer::Claimed) if is_drained => {
-                state.observer = Observer::TookOver
+                state.observer = Observer::TookOver;
             }
             (Fence::Reservation, Observer::Claimed) => {
                 state.write = Write::None;

@@ -176,7 +176,7 @@ impl Checkers {
     fn report_order(&self, owner: Owner, result: Result<Option<CrashPoint>, String>) {
         match result {
             Ok(Some(point)) if self.awaited.get() == Some(point) => {
-                self.reached_by.set(Some(owner))
+                self.reached_by.set(Some(owner));
             }
             Ok(_) => {}
             Err(what) => self.add(owner, format!("write order: {what}")),

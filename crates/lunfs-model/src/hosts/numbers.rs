@@ -69,7 +69,7 @@ impl State {
         let mut versions = [0u64; LOCKS];
         self.each_number(&mut |number| match number {
             Number::Incarnation { slot, incarnation } => {
-                incarnations[slot as usize] |= 1 << *incarnation
+                incarnations[slot as usize] |= 1 << *incarnation;
             }
             Number::Generation { lock, generation } => generations[lock] |= 1 << *generation,
             Number::Version { lock, version } => versions[lock] |= 1 << *version,
@@ -81,7 +81,7 @@ impl State {
         let mut nonces: [Vec<u8>; SLOTS] = Default::default();
         self.each_number(&mut |number| match number {
             Number::Incarnation { slot, incarnation } => {
-                *incarnation = incarnations[slot as usize][*incarnation as usize]
+                *incarnation = incarnations[slot as usize][*incarnation as usize];
             }
             Number::Generation { lock, generation } => {
                 *generation = generations[lock][*generation as usize];

@@ -354,7 +354,7 @@ impl Parameters {
             Fault::Stalls => rates.stall = 0,
             Fault::SlowRequests => {
                 (rates.slow_read, rates.slow_write, rates.slow_flush, rates.slow_node) =
-                    (0, 0, 0, 0)
+                    (0, 0, 0, 0);
             }
             Fault::Failures => {
                 let (late_completion, doubled) = (rates.late_completion, rates.doubled);
