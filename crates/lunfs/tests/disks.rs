@@ -143,10 +143,7 @@ fn a_whiteout_rename_over_a_disk_logs_the_deleted_snapshots() {
     let (new, disk) = (a.point.join("new"), a.point.join("vm"));
     fs::write(&new, "a file").expect("a file");
     renameat_with(CWD, &new, CWD, &disk, RenameFlags::WHITEOUT).expect("it replaces the disk");
-    wait_until("the line that names them", || {
-        let log = fs::read_to_string(fixture.0.join("a.log")).expect("a log");
-        log.lines().any(|line| line.contains("was deleted") && line.contains("monday"))
-    });
+    fixture.wait_for_log("a", |line| line.contains("was deleted") && line.contains("monday"));
 }
 
 #[test]

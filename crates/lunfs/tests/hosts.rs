@@ -193,8 +193,7 @@ fn copy_mount_ends_when_a_host_writes_to_it() {
     image.write_all_at(&heartbeat.encode(volume.volume)[..], at).expect("a write");
 
     wait_until("the end of the mount", || fs::read_dir(fixture.0.join("view")).is_err());
-    let log = fs::read_to_string(fixture.0.join("view.log")).expect("a log");
-    assert!(log.contains("is not a copy but a volume in use"), "{log}");
+    fixture.wait_for_log("view", |line| line.contains("is not a copy but a volume in use"));
     run_ok(&fixture, &["unmount", "a"]);
 }
 

@@ -234,8 +234,7 @@ fn a_late_store_through_a_mapping_is_an_error_and_logged() {
     if !run(&fixture, STORE_DURING_EXPORT, &["a"]) {
         return;
     }
-    let log = fs::read_to_string(fixture.0.join("a.log")).expect("its log");
-    assert!(log.contains("late_write_back"), "{log}");
+    fixture.wait_for_log("a", |line| line.contains("late_write_back"));
 }
 
 const STORE_DURING_EXPORT: &str = "

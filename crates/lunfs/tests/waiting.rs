@@ -382,10 +382,9 @@ fn reconnect_to_a_restored_volume_is_refused() {
         copy(&fixture, "backup.img", "volume.img");
         drop(a);
         a = fixture.mount("a");
-        let log = fs::read_to_string(fixture.0.join("a.log")).expect("a log");
         let is_warning =
             |line: &str| line.contains("was restored") && line.contains("stop this VM");
-        assert!(log.lines().any(is_warning), "{log}");
+        fixture.wait_for_log("a", is_warning);
         // Still refused after another writer has made the disk newer again.
         let file = File::options().write(true).open(fixture.0.join(path)).expect("not in use");
         file.write_all_at(&[3; 512], 8192).and_then(|()| file.sync_all()).expect("a write");

@@ -34,6 +34,14 @@ pub struct Host {
 }
 
 impl Fixture {
+    /// Waits for a line in a host's log, which is written asynchronously.
+    pub fn wait_for_log(&self, host: &str, is_wanted: impl Fn(&str) -> bool) {
+        let log = self.0.join(format!("{host}.log"));
+        wait_until(&format!("a line in {}", log.display()), || {
+            fs::read_to_string(&log).expect("a log").lines().any(&is_wanted)
+        });
+    }
+
     /// `None` if mounting is not possible.
     #[track_caller]
     pub fn new(test: &str) -> Option<Fixture> {
@@ -176,6 +184,7 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
         std::thread::sleep(Duration::from_millis(10));
     }
 }
+
 pub fn daemon_of(fixture: &Fixture, host: &Host) -> Pid {
     let point = host.point.to_str().expect("UTF-8");
     let info = fixture.lunfs(&["info", "--json", point]);
