@@ -1,8 +1,10 @@
 //! A host: restarts its daemon whenever it exits, and writes its exit record.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 
+use futures_util::future::select;
 use lunfs_core::env::{Clock, Compared, Instant, IoError, Lun};
 use lunfs_core::exit_record::{ExitRecord, ExitStep};
 use lunfs_core::{Identity, MountOptions, StopReason, Volume, WriteBackLimits};
@@ -71,7 +73,9 @@ pub async fn supervise(world: Rc<World>, host: usize, supervision: Rc<Supervisio
         process.ended.wait().await;
         let death = process.death.get();
         if has_parent && matches!(death, Some(Death::Crashed | Death::Fenced | Death::Stopped)) {
-            write_exit_record(&world, host, owner, &process).await;
+            // A power loss ends the parent too: its requests in flight never complete.
+            let parent = write_exit_record(&world, host, owner, &process);
+            select(pin!(parent), pin!(next_power_loss(&world))).await;
         }
         // Mounts may be refused for hours of virtual time; prompt retries would take real minutes.
         let is_refused = death == Some(Death::Refused);
@@ -81,6 +85,13 @@ pub async fn supervise(world: Rc<World>, host: usize, supervision: Rc<Supervisio
             let pause = world.rng.below(supervision.pause_max.get().max(MILLISECOND));
             world.executor.sleep(pause).await;
         }
+    }
+}
+
+async fn next_power_loss(world: &World) {
+    let before = world.stats().power_losses;
+    while world.stats().power_losses == before {
+        world.executor.sleep(SECOND).await;
     }
 }
 

@@ -16,7 +16,7 @@ use lunfs_format::{Sizes, Timing};
 
 use crate::checkers::CrashPoint;
 use crate::checkers::offline::check_offline;
-use crate::executor::Owner;
+use crate::executor::{Ended, Owner};
 use crate::finding::Finding;
 use crate::host::{Supervision, session, supervise};
 use crate::lun::DegradedPath;
@@ -480,7 +480,10 @@ impl Run<'_> {
     fn watch_until(&self, end: u64, quiet_since: u64) {
         let world = &self.world;
         while world.executor.now() < end && !self.is_over() {
-            world.run((world.executor.now() + SECOND).min(end), || false);
+            if world.run((world.executor.now() + SECOND).min(end), || false) == Ended::Idle {
+                world.findings.add(Owner::WORLD, "deadlock: no task runs and no timer is set");
+                return;
+            }
             self.end_kept_claims();
             if let Some((owner, what)) = world.progress.overdue() {
                 let all = world.progress.list();
