@@ -3,7 +3,6 @@
 
 mod support;
 
-use std::fs;
 use std::io::{BufRead as _, BufReader};
 
 use support::nbd::Client;
