@@ -161,7 +161,12 @@ impl Worker {
             .collect();
         for number in files.into_keys() {
             let Some(id) = self.world.model.id(number) else { continue };
-            self.world.model.with_file(number, |file| file.is_unlinking = false);
+            self.world.model.with_file(number, |file| {
+                file.is_unlinking = false;
+                // If this read fails, the model does not know which changes survived the crash, and
+                // cannot predict a partial write. The file is then read again before its next use.
+                file.in_doubt = true;
+            });
             if let Next::Stop = self.read_whole(number, id).await {
                 return Next::Stop;
             }
