@@ -6,6 +6,7 @@ use super::{File, Finding};
 /// cargo enforces that by rejecting cycles.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-format", &[]),
+    ("lunfs-array", &[]),
     ("lunfs-core", &["lunfs-format", "lunfs-testkit"]),
     ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
     ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),

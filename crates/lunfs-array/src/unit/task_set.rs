@@ -1,0 +1,197 @@
+//! The task set: every command between its arrival and its end. Nothing here blocks.
+//!
+//! The unit's lock covers each function whole. An abort therefore finds a command either finished
+//! or not started, and an aborted command never executes. Each command is logged exactly once.
+
+use std::collections::BTreeMap;
+
+use super::log::{self, Log, Record};
+use super::{Fault, Lost, Rule, faults};
+use crate::scsi::{Command, Completion, Nexus, Sense, Status};
+use crate::server::{DeviceServer, ReserveOut};
+
+pub type TaskId = u64;
+
+/// ```text
+///             ┌─→ InTransit ─┐ released
+/// arrival ────┤              ↓
+///             └────────────→ Admitted or Refused ─→ finished (removed)
+///
+/// each of them ─→ Aborted ─→ finished (removed)
+/// ```
+enum Stage {
+    InTransit,
+    Admitted,
+    Refused(Completion),
+    /// `answered`: the command ends with TASK ABORTED instead of silently.
+    Aborted {
+        answered: bool,
+    },
+}
+
+pub struct Entry {
+    pub nexus: Nexus,
+    pub fault: Option<Fault>,
+    /// Set from arrival until the command is released or aborted.
+    pub is_held: bool,
+    /// Set once the command has its data and a thread that finishes it.
+    pub is_running: bool,
+    command: Command,
+    arrival_us: u64,
+    stage: Stage,
+}
+
+impl Entry {
+    pub fn is_aborted(&self) -> bool {
+        matches!(self.stage, Stage::Aborted { .. })
+    }
+
+    pub fn is_refused(&self) -> bool {
+        matches!(self.stage, Stage::Refused(_))
+    }
+}
+
+pub struct TaskSet {
+    pub server: DeviceServer,
+    pub rules: Vec<Rule>,
+    pub log: Log,
+    pub entries: BTreeMap<TaskId, Entry>,
+    next_id: TaskId,
+}
+
+impl TaskSet {
+    pub fn new(server: DeviceServer, log: Log) -> Self {
+        Self { server, rules: Vec::new(), log, entries: BTreeMap::new(), next_id: 0 }
+    }
+
+    pub fn enter(&mut self, nexus: &Nexus, command: Command) -> TaskId {
+        let fault = faults::select(&mut self.rules, nexus, &command);
+        let stage = match fault {
+            Some(Fault::HoldInTransit) => Stage::InTransit,
+            Some(Fault::Busy) => Stage::Refused(Status::Busy.into()),
+            Some(Fault::TaskSetFull) => Stage::Refused(Status::TaskSetFull.into()),
+            Some(Fault::UnitAttention { asc, ascq }) => {
+                Stage::Refused(Sense::unit_attention(asc, ascq).into())
+            }
+            _ => self.admit(nexus, &command),
+        };
+        let entry = Entry {
+            nexus: nexus.clone(),
+            fault,
+            is_held: matches!(fault, Some(Fault::Hold | Fault::HoldInTransit)),
+            is_running: false,
+            command,
+            arrival_us: log::now_us(),
+            stage,
+        };
+        self.next_id += 1;
+        self.entries.insert(self.next_id, entry);
+        self.next_id
+    }
+
+    fn admit(&mut self, nexus: &Nexus, command: &Command) -> Stage {
+        self.server.admit(nexus, command).map_or_else(Stage::Refused, |()| Stage::Admitted)
+    }
+
+    /// Executes the command unless it was refused or aborted, and removes it.
+    pub fn finish(&mut self, id: TaskId, data_out: &[u8]) -> Result<Completion, Lost> {
+        let mut entry = self.entries.remove(&id).expect("a task finishes once");
+        if matches!(entry.stage, Stage::InTransit) {
+            entry.stage = self.admit(&entry.nexus, &entry.command);
+        }
+        let record = self.describe(&entry, data_out);
+        let completion = match entry.stage {
+            Stage::InTransit => unreachable!("the command has arrived"),
+            Stage::Aborted { answered: true } => return Ok(Status::TaskAborted.into()),
+            Stage::Aborted { answered: false } => return Err(Lost::Aborted),
+            Stage::Refused(completion) => completion,
+            Stage::Admitted => {
+                let executed = self.server.execute(&entry.nexus, &entry.command, data_out);
+                self.abort_for(&entry.nexus, |victim| executed.abort.contains(victim));
+                executed.completion
+            }
+        };
+        self.append(record, &completion);
+        match entry.fault {
+            Some(Fault::LoseAnswer) => Err(Lost::Answer),
+            Some(Fault::DropConnection) => Err(Lost::Connection),
+            Some(Fault::FailAfterExecution) => Ok(Sense::ABORTED_COMMAND.into()),
+            _ => Ok(completion),
+        }
+    }
+
+    /// Aborts the commands that have arrived from the nexuses `is_victim` selects, on behalf of
+    /// `sender`. Other nexuses are told as the TAS bit says.
+    pub fn abort_for(&mut self, sender: &Nexus, is_victim: impl Fn(&Nexus) -> bool) {
+        let has_arrived = |entry: &Entry| !matches!(entry.stage, Stage::InTransit);
+        for id in self.select(|entry| has_arrived(entry) && is_victim(&entry.nexus)) {
+            let victim = &self.entries[&id].nexus;
+            let is_other = victim != sender;
+            let answered = is_other && self.server.config.task_aborted_status;
+            if is_other && !answered {
+                let sense = Sense::COMMANDS_CLEARED_BY_ANOTHER_INITIATOR;
+                self.server.attentions.establish(victim, sense);
+            }
+            self.abort(id, answered);
+        }
+    }
+
+    /// Aborts the selected commands without an answer or a unit attention.
+    pub fn abort_silently(&mut self, is_victim: impl Fn(&Entry) -> bool) {
+        for id in self.select(is_victim) {
+            self.abort(id, false);
+        }
+    }
+
+    /// Does nothing if the command has finished or was aborted before.
+    pub fn abort(&mut self, id: TaskId, answered: bool) {
+        let Some(entry) = self.entries.get_mut(&id).filter(|entry| !entry.is_aborted()) else {
+            return;
+        };
+        entry.stage = Stage::Aborted { answered };
+        entry.is_held = false;
+        let record = self.describe(&self.entries[&id], &[]);
+        self.append(record, &Status::TaskAborted.into());
+    }
+
+    /// The selected commands that are not aborted, in the order of arrival.
+    pub fn select(&self, is_selected: impl Fn(&Entry) -> bool) -> Vec<TaskId> {
+        let live = self.entries.iter().filter(|(_, entry)| !entry.is_aborted());
+        live.filter(|(_, entry)| is_selected(entry)).map(|(id, _)| *id).collect()
+    }
+
+    /// The record of a command before it takes effect; `append` adds position and result.
+    fn describe(&self, entry: &Entry, data_out: &[u8]) -> Record {
+        let command = &entry.command;
+        let request = ReserveOut::decode(command, data_out).ok();
+        let request = request.filter(|_| command.is_persistent_reserve_out());
+        Record {
+            sequence: 0,
+            time_us: 0,
+            arrival_us: entry.arrival_us,
+            nexus: entry.nexus.clone(),
+            operation: command.operation,
+            opcode: command.opcode(),
+            lba: command.extent().map(|(lba, _)| lba),
+            blocks: command.extent().map(|(_, blocks)| blocks),
+            fua: command.fua(),
+            key: request.as_ref().map(|request| request.key),
+            service_action_key: request.as_ref().map(|request| request.service_action_key),
+            reservation_type: request.and_then(|request| request.kind().ok()),
+            registered_key: self.server.reservations.key_of(&entry.nexus),
+            status: Status::Good,
+            sense: None,
+            fault: entry.fault,
+        }
+    }
+
+    fn append(&mut self, record: Record, result: &Completion) {
+        self.log.append(Record {
+            sequence: self.log.next_sequence(),
+            time_us: log::now_us(),
+            status: result.status,
+            sense: result.sense_code(),
+            ..record
+        });
+    }
+}
