@@ -55,6 +55,7 @@ struct Options {
 }
 
 fn main() -> ExitCode {
+    exit_on_panic();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let result = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [.., "--help" | "-h"] => {
@@ -74,6 +75,15 @@ fn main() -> ExitCode {
         },
         |()| ExitCode::SUCCESS,
     )
+}
+
+/// An array that lost one thread would look like an injected fault to its initiators.
+fn exit_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::exit(101);
+    }));
 }
 
 fn serve(image: &Path, options: Options) -> Result<()> {

@@ -24,11 +24,17 @@ pub struct Connection {
     pub stream: TcpStream,
 }
 
+/// Also after a panic: a later login and the end of the target wait for the removal.
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.target.network.remove(self.link);
+    }
+}
+
 impl Connection {
     /// Serves the connection until it ends.
     pub fn serve(self) {
         let result = self.log_in_and_serve();
-        self.target.network.remove(self.link);
         if let Some(error) = result.err().filter(|e| e.kind() == io::ErrorKind::InvalidData) {
             eprintln!("lunfs-array: closed a connection to portal {}: {error}", self.portal);
         }

@@ -1,0 +1,16 @@
+//! Tests of the array through its public interface. Commands and PDUs are built byte by byte from
+//! the standards and share no code with the array.
+
+#![cfg(test)]
+
+mod aborts;
+mod block;
+mod cdb;
+mod faults;
+mod fixture;
+mod identity;
+mod initiator;
+mod iscsi;
+mod persistence;
+mod program;
+mod reservations;
