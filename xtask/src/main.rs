@@ -1,18 +1,22 @@
 //! Development and CI tasks of the workspace.
 //!
 //! `test` runs everything a change must pass, `tidy` checks project conventions, `prove` runs
-//! scenarios on real mounts, and `fuzz` runs libFuzzer. See docs/testing.md.
+//! scenarios on real mounts, `san` controls a SAN of virtual machines, and `fuzz` runs libFuzzer.
+//! See docs/testing.md.
 
 mod deny;
 mod fuzz;
 mod jobs;
 mod mutants;
+mod packages;
 mod prove;
+mod san;
 mod shell;
 mod soak;
 mod test;
 mod tidy;
 mod tools;
+mod vm;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -41,6 +45,8 @@ enum Task {
     Prove(prove::Options),
     /// Kill, stop, unmount and mount real hosts at random, and verify that no data is lost
     Torture(prove::torture::Options),
+    /// Start and control virtual machines that share a LUN
+    San(san::commands::Options),
     /// Run the long searches: enumeration, fuzzing, torture and the simulator
     Soak(soak::Options),
     /// Write files and log which are durable; spawned by scenarios
@@ -49,6 +55,12 @@ enum Task {
     /// Run as init of a guest; booted by scenarios
     #[command(hide = true)]
     ProveGuest(prove::guest::Options),
+    /// Run as init or agent of a guest of the SAN test bed
+    #[command(hide = true)]
+    SanGuest(san::agent::Options),
+    /// Write or verify files in a guest; run by the SAN scenarios
+    #[command(hide = true)]
+    SanWorkload(prove::san::workload::Options),
 }
 
 /// The result of a task that ran without an internal error.
@@ -56,6 +68,8 @@ enum TaskResult {
     Passed,
     Failed,
     CouldNotRun,
+    /// The exit code of a command that the task ran for the user.
+    Exited(u8),
 }
 
 fn main() -> ExitCode {
@@ -69,6 +83,9 @@ fn main() -> ExitCode {
         Task::Mutants(options) => mutants::run(&options),
         Task::Prove(options) => prove::run(&options),
         Task::Torture(options) => prove::torture::task(&options),
+        Task::San(options) => san::commands::run(&options),
+        Task::SanGuest(options) => san::agent::run(&options),
+        Task::SanWorkload(options) => prove::san::workload::run(&options),
         Task::Soak(options) => soak::run(&options),
         Task::ProveWriter(options) => prove::writer::run(&options),
         Task::ProveGuest(options) => prove::guest::run_init(&options),
@@ -77,6 +94,7 @@ fn main() -> ExitCode {
         Ok(TaskResult::Passed) => ExitCode::SUCCESS,
         Ok(TaskResult::Failed) => ExitCode::FAILURE,
         Ok(TaskResult::CouldNotRun) => ExitCode::from(2),
+        Ok(TaskResult::Exited(code)) => ExitCode::from(code),
         Err(error) => {
             eprintln!("xtask: {error:#}");
             ExitCode::FAILURE
@@ -89,6 +107,11 @@ fn root() -> PathBuf {
     let here = std::env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from);
     here.parent().map_or(here.clone(), std::path::Path::to_path_buf)
+}
+
+/// Where cargo puts what it builds.
+fn target_dir() -> PathBuf {
+    root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// Whether a skipped part counts as a failure.

@@ -205,7 +205,7 @@ fn clippy() -> Result<String> {
 fn tidy() -> Result<String> {
     match tidy::run()? {
         TaskResult::Passed => Ok(String::new()),
-        TaskResult::Failed | TaskResult::CouldNotRun => bail!("see the findings above"),
+        _ => bail!("see the findings above"),
     }
 }
 

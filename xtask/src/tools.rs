@@ -1,11 +1,11 @@
 //! Installs the external tools that tests need.
 
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::{root, shell};
+use crate::{packages, root, shell};
 
 /// A program and the Debian package that has it.
 const DEBIAN: &[(&str, &str)] = &[
@@ -28,10 +28,11 @@ const DEBIAN: &[(&str, &str)] = &[
     ("pkill", "procps"),
 ];
 
+/// The emulator and its package.
+const EMULATOR: (&str, &str) = ("qemu-system-x86_64", "qemu-system-x86");
+
 /// Needed only by scenarios with QEMU.
 const QEMU: &[(&str, &str)] = &[
-    ("qemu-system-x86_64", "qemu-system-x86"),
-    ("qemu-storage-daemon", "qemu-system-x86"),
     ("qemu-img", "qemu-utils"),
     ("qemu-io", "qemu-utils"),
     ("mke2fs", "e2fsprogs"),
@@ -71,7 +72,41 @@ pub fn install() -> Result<String> {
 
 /// Installs the tools for QEMU scenarios.
 pub fn install_qemu() -> Result<String> {
-    install_packages(&missing_packages(QEMU))
+    let summary = install_packages(&missing_packages(QEMU))?;
+    install_emulator()?;
+    Ok(summary)
+}
+
+/// Installs the emulator, or unpacks it if it conflicts with an installed package, such as a newer
+/// qemu-utils.
+pub fn install_emulator() -> Result<()> {
+    let (program, package) = EMULATOR;
+    if shell::exists(program) || packages::dir(package).exists() {
+        return Ok(());
+    }
+    packages::update_lists().with_context(|| format!("missing: {package}"))?;
+    if packages::conflict(&[package])? {
+        packages::unpack(package, || packages::with_dependencies(&[package])).map(drop)
+    } else {
+        install_packages(&[package]).map(drop)
+    }
+}
+
+/// A command for the emulator, without KVM.
+pub fn qemu_system() -> Command {
+    let (program, package) = EMULATOR;
+    let accelerator = ["-accel", "tcg"];
+    if shell::exists(program) {
+        return shell::command(program, accelerator);
+    }
+    let dir = packages::dir(package);
+    let mut qemu = shell::command(dir.join("usr/bin").join(program), accelerator);
+    qemu.env("LD_LIBRARY_PATH", packages::library_path(&dir))
+        .env("QEMU_MODULE_DIR", dir.join("usr/lib/x86_64-linux-gnu/qemu"));
+    for firmware in ["usr/share/qemu", "usr/share/seabios", "usr/lib/ipxe/qemu"] {
+        qemu.arg("-L").arg(dir.join(firmware));
+    }
+    qemu
 }
 
 /// Installs the NBD clients.

@@ -22,13 +22,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::guest::vm::{Attachment, BOOT_LIMIT, Boot, Disk, Vm};
+use super::guest::vm::{Attachment, Disk, Vm, boot_images};
 use super::holes::Holes;
 use super::ledger::Content;
 use super::world::{Host, World};
 use super::writer::Rng;
 use super::{Measurement, Params, fio};
 use crate::shell;
+use crate::vm::{BOOT_LIMIT, Boot};
 
 /// No new round starts after this time.
 const DURATION: Duration = Duration::from_secs(600);
@@ -100,7 +101,7 @@ impl Fixture {
     /// Prefills the region that clones are verified in.
     fn new(params: &Params) -> Result<Fixture> {
         let mut world = World::new("disk-verify", params.is_slice)?;
-        let boot = Boot::new(&world, &["/usr/bin/fio"])?;
+        let boot = boot_images(&world, &["/usr/bin/fio"])?;
         world.format_image("16G")?;
         let (a, b) = (world.mount("a")?, world.mount("b")?);
         let file = a.dir.join("disk");

@@ -27,6 +27,7 @@ mod nbd;
 mod qemu;
 mod readme;
 mod reports;
+pub mod san;
 mod simulator;
 mod stop;
 mod suites;
@@ -64,6 +65,8 @@ pub struct Options {
     /// Run the short slice of `cargo xtask test --deep`, with the debug binaries
     #[arg(long)]
     slice: bool,
+    #[command(flatten)]
+    san: san::Options,
 }
 
 /// The parameters of a scenario run.
@@ -76,6 +79,8 @@ pub struct Params {
     pub seed: u64,
     /// Runs only the parts whose names contain this.
     pub only: Option<String>,
+    /// Options of the SAN scenarios.
+    pub san: san::Options,
 }
 
 /// The result of a scenario.
@@ -101,6 +106,8 @@ pub enum Prerequisite {
     Qemu,
     /// A kernel for a guest.
     Guest,
+    /// The emulator, and the kernel and programs of the SAN test bed.
+    San,
     /// NBD clients.
     Nbd,
     /// fio, and QEMU's exports for comparison.
@@ -119,6 +126,7 @@ struct Scenario {
 }
 
 const MOUNTS: &[Prerequisite] = &[Prerequisite::Root, Prerequisite::Fuse];
+const SAN: &[Prerequisite] = &[Prerequisite::San];
 const GUESTS: &[Prerequisite] =
     &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu, Prerequisite::Guest];
 
@@ -268,6 +276,48 @@ const SCENARIOS: &[Scenario] = &[
         run: qemu::run,
     },
     Scenario {
+        name: "san-kill",
+        about: "a machine on a LUN is killed; the other has all that it synced and writes on",
+        needs: SAN,
+        run: san::kill::run,
+    },
+    Scenario {
+        name: "san-wake",
+        about: "a machine is paused, taken over and woken; it writes nothing and self-fences",
+        needs: SAN,
+        run: san::wake::stop,
+    },
+    Scenario {
+        name: "san-cut",
+        about: "the same with its paths cut for 30 s",
+        needs: SAN,
+        run: san::wake::cut,
+    },
+    Scenario {
+        name: "san-lost-answers",
+        about: "lost answers to compare-and-writes cause no fence and no second owner",
+        needs: SAN,
+        run: san::lost_answers::run,
+    },
+    Scenario {
+        name: "san-claimers",
+        about: "of two machines that wait for a dead one, exactly one recovers it",
+        needs: SAN,
+        run: san::claimers::run,
+    },
+    Scenario {
+        name: "san-refusals",
+        about: "mounts whose fence would not work are refused with reason and remedy",
+        needs: SAN,
+        run: san::refusals::run,
+    },
+    Scenario {
+        name: "san-solo",
+        about: "three machines in one guest share files and survive a kill and a pause",
+        needs: SAN,
+        run: san::solo::run,
+    },
+    Scenario {
         name: "simulator",
         about: "400 seeds without a finding, each twice with the same trace",
         needs: &[],
@@ -330,6 +380,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         is_slice: options.slice,
         seed: options.seed.unwrap_or_else(writer::seed_from_clock),
         only: options.only.clone(),
+        san: options.san.clone(),
     };
     scenario(options.name.as_deref().unwrap_or_default(), &params)
 }
@@ -390,12 +441,13 @@ fn provide(need: Prerequisite) -> Option<String> {
         Prerequisite::Suites => {
             return crate::tools::install_suites().err().map(|why| format!("{why:#}"));
         }
+        Prerequisite::San => return crate::san::install().err().map(|why| format!("{why:#}")),
         Prerequisite::Tools => return crate::tools::install().err().map(|why| format!("{why:#}")),
         Prerequisite::Fio => {
             return crate::tools::install_fio().err().map(|why| format!("{why:#}"));
         }
         Prerequisite::Guest => {
-            return guest::kernel().err().map(|why| format!("no kernel: {why:#}"));
+            return crate::vm::kernel::get().err().map(|why| format!("no kernel: {why:#}"));
         }
     };
     (!condition).then(|| why.to_owned())

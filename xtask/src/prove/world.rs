@@ -247,8 +247,7 @@ pub fn build(program: &str, is_slice: bool) -> Result<PathBuf> {
     // cargo would recompile the core.
     let build = ["build", "--quiet", "--workspace", "--profile", profile, "--bin", program];
     shell::run(&mut shell::cargo(build))?;
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or(root().join("target"), Into::into);
-    Ok(root().join(target).join(folder).join(program))
+    Ok(crate::target_dir().join(folder).join(program))
 }
 
 /// The processes of a group that are still running, zombies not counted.

@@ -16,11 +16,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 
 use super::init::Layout;
-use super::vm::{Attachment, BOOT_LIMIT, Disk, Vm};
+use super::vm::{Attachment, Disk, Vm};
 use super::{DURABLE_MIN, Fixture, attachments};
 use crate::prove::world::Host;
 use crate::prove::{Measurement, Params};
 use crate::shell;
+use crate::vm::BOOT_LIMIT;
 
 const ROUNDS: u32 = 10;
 const SIZE: &str = "256M";

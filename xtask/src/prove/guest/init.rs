@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::system::RebootCommand;
@@ -17,6 +17,7 @@ use rustix::system::RebootCommand;
 use super::records::{Appended, Slots};
 use crate::TaskResult;
 use crate::prove::{fio, wait_until};
+use crate::vm::early::{self, report};
 
 const DISK: &str = "/dev/vda";
 const MOUNT_POINT: &str = "/mnt";
@@ -70,9 +71,7 @@ pub enum Layout {
 
 /// Runs the actions, reports the result and powers off.
 pub fn run(options: &Options) -> Result<TaskResult> {
-    if std::process::id() != 1 {
-        bail!("this command runs only as init of a `prove guest` VM");
-    }
+    early::ensure_init()?;
     match set_up()
         .and_then(|()| options.actions.iter().try_for_each(|action| act(*action, options)))
     {
@@ -85,41 +84,12 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     Ok(TaskResult::Passed)
 }
 
-fn report(what: &str) {
-    println!("guest: {what}");
-}
-
 fn set_up() -> Result<()> {
-    for (kind, dir) in [("devtmpfs", "/dev"), ("proc", "/proc"), ("sysfs", "/sys")] {
-        rustix::mount::mount(kind, dir, kind, MountFlags::empty(), None)
-            .with_context(|| format!("mount {dir}"))?;
-    }
-    load_modules()?;
+    early::set_up()?;
     wait_until(DISK, || Ok(Path::new(DISK).exists()))?;
     let cache = fs::read_to_string("/sys/block/vda/queue/write_cache")?;
     report(&format!("disk of {} bytes, {}", disk_size()?, cache.trim()));
     Ok(())
-}
-
-/// Loads all modules, retrying those whose dependencies were not loaded yet.
-fn load_modules() -> Result<()> {
-    let entries = fs::read_dir("/modules")?.map(|entry| Ok(entry?.path()));
-    let mut waiting = entries.collect::<Result<Vec<_>>>()?;
-    waiting.sort();
-    while !waiting.is_empty() {
-        let count = waiting.len();
-        let mut refused = Vec::new();
-        waiting.retain(|module| load(module).map_err(|error| refused.push(error)).is_err());
-        if waiting.len() == count {
-            return refused.pop().map_or(Ok(()), Err);
-        }
-    }
-    Ok(())
-}
-
-fn load(module: &Path) -> Result<()> {
-    let file = File::open(module)?;
-    rustix::system::finit_module(file, c"", 0).with_context(|| module.display().to_string())
 }
 
 fn disk_size() -> Result<u64> {

@@ -11,8 +11,6 @@
 
 pub mod clones;
 mod init;
-mod initramfs;
-mod kernel;
 mod records;
 pub mod vm;
 
@@ -27,12 +25,12 @@ use clap::ValueEnum as _;
 
 use init::Layout;
 pub use init::{Options, run as run_init};
-pub use kernel::get as kernel;
-use vm::{Attachment, BOOT_LIMIT, Boot, Disk, Vm};
+use vm::{Attachment, Disk, Vm};
 
 use super::world::{Host, World};
 use super::writer::Rng;
 use super::{Measurement, Params, TIMEOUT, format_duration, kill_daemon, wait_until};
+use crate::vm::{BOOT_LIMIT, Boot};
 
 const ROUNDS: u32 = 20;
 const ROUNDS_SLICE: u32 = 3;
@@ -115,7 +113,7 @@ fn attachments(params: &Params) -> Result<Vec<Attachment>> {
 impl Fixture {
     fn new(scenario: &str, params: &Params) -> Result<Fixture> {
         let mut world = World::new(scenario, params.is_slice)?;
-        let boot = Boot::new(&world, &["/sbin/mke2fs", "/sbin/e2fsck"])?;
+        let boot = vm::boot_images(&world, &["/sbin/mke2fs", "/sbin/e2fsck"])?;
         world.format_image("4G")?;
         let survivor = world.mount("b")?;
         let rng = Rng(params.seed | 1);

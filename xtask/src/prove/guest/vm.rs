@@ -1,46 +1,43 @@
 //! A QEMU VM with one disk, and its serial console.
 //!
-//! KVM is not used: it is not always available, and killing a VM during a write has the same effect
-//! under emulation. QEMU joins the process group of a host and dies with it.
+//! QEMU joins the process group of a host and dies with it.
 
 use std::fs::File;
 use std::io::{BufReader, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use super::{initramfs, kernel};
 use crate::prove::wait_within;
 use crate::prove::world::{Host, World};
 use crate::shell;
+use crate::vm::initramfs::{Archive, own_program};
+use crate::vm::{BOOT_LIMIT, Boot, GUEST_PREFIX, kernel};
 
-/// Under emulation on a loaded machine a boot takes a while.
-pub const BOOT_LIMIT: Duration = Duration::from_secs(600);
 /// Twice the largest initramfs, which briefly exists both packed and unpacked.
 const MEMORY: &str = "512M";
-/// Prefix of the lines that init prints.
-const GUEST_PREFIX: &str = "guest: ";
+const MODULES: &[&str] = &["virtio_pci", "virtio_blk", "crc32c_generic", "ext4"];
+/// The defaults of mke2fs.
+const SETTINGS: &str = "/etc/mke2fs.conf";
 
-/// The boot images of a VM.
-pub struct Boot {
-    /// The kernel.
-    pub kernel: PathBuf,
-    /// The initramfs.
-    pub initramfs: PathBuf,
-}
-
-impl Boot {
-    /// Builds an initramfs in `world` that includes the extra `programs`.
-    pub fn new(world: &World, programs: &[&str]) -> Result<Boot> {
-        let kernel = kernel::get()?;
-        println!("guest kernel {}", kernel.image.display());
-        let initramfs = world.path("initramfs");
-        initramfs::make(&initramfs, &kernel.modules, programs)?;
-        Ok(Boot { kernel: kernel.image, initramfs })
+/// Builds an initramfs in `world` that includes the extra `programs`.
+pub fn boot_images(world: &World, programs: &[&str]) -> Result<Boot> {
+    let kernel = kernel::get()?;
+    println!("guest kernel {}", kernel.image.display());
+    let mut archive = Archive::bootable(kernel.modules(MODULES)?);
+    archive.program("init", &own_program())?;
+    for program in programs {
+        archive.program(&program[1..], Path::new(program))?;
     }
+    if Path::new(SETTINGS).exists() {
+        archive.copy(&SETTINGS[1..], Path::new(SETTINGS))?;
+    }
+    let initramfs = world.path("initramfs");
+    std::fs::write(&initramfs, archive.bytes())?;
+    Ok(Boot { kernel: kernel.image, initramfs })
 }
 
 /// How a file on a mount is attached to a VM.
@@ -123,16 +120,10 @@ impl Disk {
 impl Vm {
     /// Starts a VM in the process group of `host`. `init` holds the arguments of the guest's init.
     pub fn start(boot: &Boot, disk: &Disk, host: &Host, init: &str) -> Result<Vm> {
-        let append = format!("console=ttyS0 quiet panic=-1 -- prove-guest {init}");
-        let mut command = shell::command("qemu-system-x86_64", ["-accel", "tcg", "-cpu", "max"]);
+        let mut command = boot.qemu(MEMORY, &format!("prove-guest {init}"));
         command
-            .args(["-m", MEMORY, "-nodefaults", "-display", "none", "-no-reboot"])
-            .args(["-serial", "stdio", "-append", &append, "-kernel"])
-            .arg(&boot.kernel)
-            .arg("-initrd")
-            .arg(&boot.initramfs)
+            .args(["-cpu", "max", "-serial", "stdio"])
             .args(arguments(disk))
-            .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(File::create(disk.log.with_extension("stderr"))?);
         host.add_to_group(&mut command);

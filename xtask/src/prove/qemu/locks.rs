@@ -88,8 +88,9 @@ fn start(world: &World, host: &Host, image: &Path, format: &str) -> Result<Child
     let cache = "cache.direct=on,file.cache.direct=on";
     let disk =
         format!("driver={format},node-name=disk,file.driver=file,file.filename={path},{cache}");
-    let mut command = shell::command("qemu-system-x86_64", ["-accel", "tcg", "-m", "64M", "-S"]);
+    let mut command = crate::tools::qemu_system();
     command
+        .args(["-m", "64M", "-S"])
         .args(["-nodefaults", "-display", "none", "-monitor", "stdio", "-blockdev", &disk])
         .args(["-device", "virtio-blk-pci,drive=disk"])
         .stdin(Stdio::piped())

@@ -1,0 +1,98 @@
+//! Debian packages that are unpacked under `target/tools` instead of being installed.
+//!
+//! This serves packages that conflict with installed ones, and those that only guests need: their
+//! installation would start services on this machine.
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use crate::{root, shell};
+
+/// Where packages keep shared libraries.
+const LIBRARY_DIRS: [&str; 3] = ["lib", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"];
+
+/// The directory of the set `name`. It exists only if the set is complete.
+pub fn dir(name: &str) -> PathBuf {
+    root().join("target/tools").join(name)
+}
+
+/// Unpacks the packages that `select` names as the set `name`, unless that was done before.
+pub fn unpack(name: &str, select: impl Fn() -> Result<Vec<String>>) -> Result<PathBuf> {
+    let dir = dir(name);
+    if !dir.exists() {
+        let attempt = || download(&dir, &select()?);
+        // The package lists may be missing, or name versions that have been replaced.
+        attempt().or_else(|_| update_lists().and_then(|()| attempt()))?;
+    }
+    Ok(dir)
+}
+
+/// Refreshes apt's package lists.
+pub fn update_lists() -> Result<()> {
+    shell::run(&mut shell::command("apt-get", ["update", "-qq"]))
+}
+
+/// `packages`, and those of their dependencies that are not installed.
+pub fn with_dependencies(packages: &[&str]) -> Result<Vec<String>> {
+    let mut all: Vec<_> = packages.iter().map(|&package| package.to_owned()).collect();
+    all.extend(newly_installed(&simulate(packages)?).map(Into::into));
+    all.sort();
+    all.dedup();
+    Ok(all)
+}
+
+/// Whether the installation of `packages` would remove another one.
+pub fn conflict(packages: &[&str]) -> Result<bool> {
+    Ok(simulate(packages)?.lines().any(|line| line.starts_with("Remv ")))
+}
+
+/// The `LD_LIBRARY_PATH` for the programs of the set in `dir`.
+pub fn library_path(dir: &Path) -> OsString {
+    std::env::join_paths(LIBRARY_DIRS.map(|libraries| dir.join(libraries))).unwrap_or_default()
+}
+
+fn simulate(packages: &[&str]) -> Result<String> {
+    let options = ["install", "--simulate", "--no-install-recommends"];
+    shell::output(shell::command("apt-get", options).args(packages))
+}
+
+/// Parses `Inst NAME (VERSION ...)`. An upgrade has `[OLD]` after the name.
+fn newly_installed(simulation: &str) -> impl Iterator<Item = &str> {
+    simulation.lines().filter_map(|line| {
+        let (name, rest) = line.strip_prefix("Inst ")?.split_once(' ')?;
+        rest.starts_with('(').then_some(name)
+    })
+}
+
+fn download(dir: &Path, packages: &[String]) -> Result<()> {
+    println!("unpacking into {}: {}", dir.display(), packages.join(" "));
+    let new = dir.with_extension(format!("new-{}", std::process::id()));
+    let archives = new.join("archives");
+    fs::create_dir_all(&archives)?;
+    // By default apt downloads as an unprivileged user, which cannot write here.
+    let options = ["download", "-q", "-o", "APT::Sandbox::User=root"];
+    shell::output(shell::command("apt-get", options).args(packages).current_dir(&archives))?;
+    for archive in fs::read_dir(&archives)? {
+        shell::output(shell::command("dpkg-deb", ["-x"]).arg(archive?.path()).arg(&new))?;
+    }
+    fs::remove_dir_all(archives)?;
+    // Scenarios run in parallel: another one may have finished first.
+    if fs::rename(&new, dir).is_err() {
+        fs::remove_dir_all(&new)?;
+    }
+    fs::metadata(dir).map(drop).with_context(|| dir.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upgrades_and_removals_are_not_unpacked() {
+        let simulation = "Remv a [1]\nInst b [1] (2 Debian)\nInst c (2 Debian) []\nConf c (2)\n";
+        assert_eq!(newly_installed(simulation).collect::<Vec<_>>(), ["c"]);
+    }
+}

@@ -1,0 +1,191 @@
+//! The fixture of the SAN scenarios: a bed with a volume, and lunfs commands on its machines.
+//!
+//! All files are under `target/prove/<scenario>`. A failed scenario leaves the LUN, the consoles
+//! and the logs of its running machines there.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::Options;
+use super::workload::{FIRST_WRITE, RUNNING};
+use crate::prove::wait_within;
+use crate::root;
+use crate::san::{self, Bed, COMMAND_LIMIT, Job, LUN, Machine, Output, Settings};
+
+/// The mount point on every machine.
+pub const DIR: &str = "/mnt/san";
+/// The directory that `overwrite` uses.
+pub const HELD: &str = "/mnt/san/held";
+
+/// The log of a machine's latest mount.
+const LOG: &str = "/var/log/lunfs.jsonl";
+/// Prints the pid of the daemon, if any.
+const DAEMON: &str = r#"ps -o pid,stat,args | awk '$2 !~ /Z/ && $4 == "daemon" { print $1 }'"#;
+/// Each poll costs an emulated machine tens of milliseconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const SAVE_LIMIT: Duration = Duration::from_secs(30);
+
+/// A bed whose LUN has a volume.
+pub struct Cluster {
+    /// The array and the machines.
+    pub bed: Bed,
+    is_done: bool,
+}
+
+/// The bed that `options` select.
+pub fn settings(options: &Options, machines: u8) -> Settings {
+    Settings {
+        layout: options.array,
+        machines,
+        lun_bytes: (2 << 30) * (1 + options.tree_mb / 500),
+        has_reservations: true,
+        lunfs: options.lunfs.clone(),
+        array_options: Vec::new(),
+    }
+}
+
+impl Cluster {
+    /// Starts a bed, formats its LUN and mounts it on all machines.
+    pub fn mounted(scenario: &str, options: &Options, machines: u8) -> Result<Cluster> {
+        let cluster = Cluster::formatted(scenario, options, &settings(options, machines))?;
+        cluster.bed.machines().try_for_each(mount)?;
+        Ok(cluster)
+    }
+
+    /// Starts a bed and formats its LUN.
+    pub fn formatted(scenario: &str, options: &Options, settings: &Settings) -> Result<Cluster> {
+        let bed = Bed::start(&root().join("target/prove").join(scenario), settings)?;
+        let cluster = Cluster { bed, is_done: false };
+        let timing = options.timing.as_ref().map(|timing| format!("--timing {timing}"));
+        let format = format!("lunfs format --label san {} {LUN}", timing.unwrap_or_default());
+        print!("{}", cluster.bed.machine(1).shell().check(&format)?);
+        Ok(cluster)
+    }
+
+    /// Unmounts everywhere, checks the volume, and removes the bed if it is clean.
+    pub fn finish(mut self) -> Result<()> {
+        let unmount = format!("if grep -q ' {DIR} ' /proc/mounts; then lunfs unmount {DIR}; fi");
+        self.bed.on_all(|machine| machine.shell().check(&unmount))?;
+        let report = self.bed.machine(1).shell().check(&format!("lunfs check --offline {LUN}"))?;
+        println!("check: {}", report.trim().lines().last().unwrap_or("clean"));
+        self.is_done = true;
+        san::remove(&self.bed.path(""))
+    }
+
+    fn save_logs(&self, machine: Machine) -> Result<()> {
+        ensure!(machine.is_running()?, "{} is not running", machine.name());
+        let logs = machine.shell().run("tail -n +1 /var/log/*; dmesg", SAVE_LIMIT)?;
+        Ok(fs::write(self.bed.path(&format!("{}.logs", machine.name())), logs.stdout)?)
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if !self.is_done {
+            self.bed.machines().for_each(|machine| drop(self.save_logs(machine)));
+            println!("kept for inspection: {}", self.bed.path("").display());
+        }
+    }
+}
+
+/// Mounts the volume under the machine's name, with a new log.
+pub fn mount(machine: Machine) -> Result<()> {
+    let Output { code, stderr, .. } = try_mount(machine, LUN)?;
+    ensure!(code == 0, "{} did not mount: {}", machine.name(), stderr.trim());
+    Ok(())
+}
+
+/// Runs `lunfs mount` for `source`, which may be refused.
+pub fn try_mount(machine: Machine, source: &str) -> Result<Output> {
+    let command = format!(
+        "mkdir -p {DIR}; [ ! -e {LOG} ] || mv {LOG} {LOG}.old
+        lunfs mount {source} {DIR} --host {} --log {LOG}",
+        machine.name()
+    );
+    machine.shell().run(&command, COMMAND_LIMIT)
+}
+
+/// Unmounts a live or dead mount.
+pub fn unmount(machine: Machine) -> Result<()> {
+    machine.shell().check(&format!("lunfs unmount {DIR}")).map(drop)
+}
+
+/// Kills the daemon. Its parent survives and writes the exit record.
+pub fn kill_daemon(machine: Machine) -> Result<()> {
+    machine.shell().check(&format!("kill -KILL $({DAEMON})")).map(drop)
+}
+
+/// Kills daemon and parent, so that other machines see only silence.
+pub fn kill_mount(machine: Machine) -> Result<()> {
+    let script = format!(
+        "daemon=$({DAEMON}); parent=$(awk '/^PPid/ {{ print $2 }}' /proc/$daemon/status)
+        kill -KILL $parent $daemon"
+    );
+    machine.shell().check(&script).map(drop)
+}
+
+/// Waits until the daemon has exited.
+pub fn wait_for_daemon_exit(machine: Machine) -> Result<()> {
+    let what = format!("the exit of the daemon on {}", machine.name());
+    poll(&what, || Ok(machine.shell().check(DAEMON)?.is_empty()))
+}
+
+/// The fields of each `event` in the log of the machine's latest mount.
+pub fn events(machine: Machine, event: &str) -> Result<Vec<Value>> {
+    let lines = machine.shell().check(&format!("grep '\"{event}\"' {LOG} || [ $? = 1 ]"))?;
+    let parsed = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    Ok(parsed.map(|mut line| line["fields"].take()).filter(|of| of["event"] == event).collect())
+}
+
+/// Waits for a `condition` that asks a machine.
+pub fn poll(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    let paced = || {
+        let holds = condition()?;
+        if !holds {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(holds)
+    };
+    wait_within(what, COMMAND_LIMIT, paced).map(drop)
+}
+
+/// Starts a workload; `arguments` are those of `workload::Options`.
+pub fn workload(machine: Machine, arguments: &str) -> Result<Job> {
+    machine.shell().spawn(&format!("exec xtask san-workload {arguments}"))
+}
+
+/// Writes or verifies the tree of `seed`, as `action` says.
+pub fn tree(machine: Machine, action: &str, seed: u64, mb: u64) -> Result<()> {
+    let limit = COMMAND_LIMIT + Duration::from_secs(10 * mb);
+    let started = Instant::now();
+    workload(machine, &format!("{action}-tree {DIR}/tree-{seed} {seed} {mb}"))?.succeed(limit)?;
+    println!("{}: {action} {mb} MB: {:.1} s", machine.name(), started.elapsed().as_secs_f64());
+    Ok(())
+}
+
+/// Starts to overwrite the files in [`HELD`] without end. Returns when the machine holds them all.
+pub fn hold(machine: Machine, seed: u64) -> Result<Job> {
+    let mut writer = workload(machine, &format!("overwrite {HELD} {seed}"))?;
+    writer.wait_for(RUNNING, COMMAND_LIMIT)?;
+    Ok(writer)
+}
+
+/// Overwrites the files in [`HELD`] once. Returns the time from `fault` to the first durable write.
+pub fn take_over(machine: Machine, seed: u64, fault: Instant) -> Result<Duration> {
+    let mut writer = workload(machine, &format!("overwrite-once {HELD} {seed}"))?;
+    writer.wait_for(FIRST_WRITE, COMMAND_LIMIT)?;
+    let took = fault.elapsed();
+    writer.succeed(COMMAND_LIMIT)?;
+    Ok(took)
+}
+
+/// Fails unless the files in [`HELD`] are as [`take_over`] left them.
+pub fn ensure_no_stale_bytes(machine: Machine, seed: u64) -> Result<()> {
+    let count = workload(machine, &format!("count-stale {HELD} {seed}"))?.succeed(COMMAND_LIMIT)?;
+    let stale: u64 = count.trim().parse().context("the count of stale bytes")?;
+    ensure!(stale == 0, "{} reads {stale} stale bytes", machine.name());
+    Ok(())
+}

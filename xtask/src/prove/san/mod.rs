@@ -1,0 +1,49 @@
+//! Scenarios with several machines on one LUN, on the bed of `crate::san`.
+//!
+//! Emulated machines stall for seconds, so durations are only reported. A run fails on wrong data,
+//! on a wrong order of commands, or if a step hangs.
+
+pub mod claimers;
+mod cluster;
+pub mod kill;
+pub mod lost_answers;
+mod order;
+pub mod refusals;
+pub mod solo;
+pub mod wake;
+pub mod workload;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::san::Layout;
+
+/// Options of the SAN scenarios.
+#[derive(Args, Clone)]
+#[command(next_help_heading = "SAN scenarios")]
+#[group(id = "san")]
+pub struct Options {
+    /// Where the array and the machines run
+    #[arg(long, default_value = "own")]
+    array: Layout,
+    /// The binary for the machines [default: a release build of the workspace]
+    #[arg(long)]
+    lunfs: Option<PathBuf>,
+    /// Passed to `lunfs format`; a slower timing avoids takeovers by stalls of a loaded machine
+    #[arg(long)]
+    timing: Option<String>,
+    /// Size of the tree of `san-kill` in MB
+    #[arg(long, default_value_t = 300)]
+    tree_mb: u64,
+}
+
+/// The median and the maximum of `durations`, for a measurement.
+fn median_and_maximum(durations: &[Duration]) -> String {
+    let mut sorted = durations.to_vec();
+    sorted.sort();
+    let seconds = |index: usize| sorted.get(index).map_or(0.0, Duration::as_secs_f64);
+    let (median, maximum) = (seconds(sorted.len() / 2), seconds(sorted.len().saturating_sub(1)));
+    format!("median {median:.1} s, slowest {maximum:.1} s")
+}

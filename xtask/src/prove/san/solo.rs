@@ -1,0 +1,43 @@
+//! `san-solo`: a short pass over the SAN scenarios in one guest, for CI.
+//!
+//! Three machines share files. One is killed and taken over, another is paused, taken over and
+//! woken. The order matters on LIO, whose compare-and-write is no longer atomic once it has refused
+//! one: the woken machine comes last.
+
+use anyhow::Result;
+
+use super::Options;
+use super::cluster::{self, Cluster};
+use super::kill::{self, Victim};
+use super::wake::{Outage, Round};
+use crate::prove::{Measurement, Params};
+use crate::san::Layout;
+
+const TREE_MB: u64 = 1;
+/// Three machines and the array share one emulated CPU.
+const TIMING: &str = "calm";
+
+/// Shares files, kills one machine and pauses another.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let timing = params.san.timing.clone().or(Some(TIMING.into()));
+    let options = Options { array: Layout::Solo, timing, ..params.san.clone() };
+    let cluster = Cluster::mounted("san-solo", &options, 3)?;
+    let [a, b, c] = [1, 2, 3].map(|number| cluster.bed.machine(number));
+    let seed = params.seed;
+
+    cluster::tree(c, "write", seed, TREE_MB)?;
+    [a, b].into_iter().try_for_each(|reader| cluster::tree(reader, "verify", seed, TREE_MB))?;
+    let killed = kill::round([a, b], Victim::Machine, seed + 1, TREE_MB)?;
+    let round = Round { outage: Outage::Stop, hold: None, seed: seed + 3 };
+    let paused = round.run(&cluster.bed, [b, c])?;
+    cluster.finish()?;
+    Ok(Measurement {
+        measured: format!(
+            "3 machines; takeover {:.1} s after a kill, {:.1} s after a pause; 0 stale bytes",
+            killed.as_secs_f64(),
+            paused.as_secs_f64()
+        ),
+        bound: "all synced data, 0 stale bytes, clean".into(),
+        passed: true,
+    })
+}

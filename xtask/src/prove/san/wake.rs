@@ -1,0 +1,143 @@
+//! `san-wake` and `san-cut`: a machine that was taken over comes back and writes nothing.
+//!
+//! Machine A overwrites files until it is stopped, or its paths are cut. B overwrites the same
+//! files with its own pattern and syncs. A resumes: its writer must fail and its daemon must
+//! self-fence. B's data must be intact, also for A's next mount, which has nothing cached. Then
+//! they swap roles.
+//!
+//! On `lunfs-array`, two of three rounds also hold writes of A across the takeover, and `order`
+//! judges the command log.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_array::control::Client;
+use lunfs_array::{Fault, Operation, Rule};
+
+use super::cluster::{self, Cluster};
+use super::median_and_maximum;
+use super::order::Takeover;
+use crate::prove::writer::Rng;
+use crate::prove::{Measurement, Params, TIMEOUT};
+use crate::san::{Bed, COMMAND_LIMIT, Layout, Machine, PATHS};
+
+const ROUNDS_OWN: u32 = 50;
+const ROUNDS_LIO: u32 = 20;
+const CUT: Duration = Duration::from_secs(30);
+/// The fault comes at a random point of the writer's pass.
+const DELAY_MS_MAX: u64 = 1000;
+/// In rotation. The array must abort a write in its task set and refuse one that arrives later.
+const HOLDS: [Option<Fault>; 3] = [None, Some(Fault::Hold), Some(Fault::HoldInTransit)];
+
+/// How a machine falls silent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Outage {
+    /// It is paused.
+    Stop,
+    /// Both paths are cut.
+    Cut,
+}
+
+/// The parameters of a round.
+pub struct Round {
+    /// How the victim falls silent.
+    pub outage: Outage,
+    /// How `lunfs-array` holds the victim's writes.
+    pub hold: Option<Fault>,
+    /// The victim's pattern; the survivor's is the next one.
+    pub seed: u64,
+}
+
+/// Stops and wakes machines.
+pub fn stop(params: &Params) -> Result<Measurement> {
+    run("san-wake", Outage::Stop, params)
+}
+
+/// Cuts and restores the paths of machines.
+pub fn cut(params: &Params) -> Result<Measurement> {
+    run("san-cut", Outage::Cut, params)
+}
+
+fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
+    let cluster = Cluster::mounted(scenario, &params.san, 2)?;
+    let is_own = cluster.bed.layout() == Layout::Own;
+    let rounds = params.rounds.unwrap_or(if is_own { ROUNDS_OWN } else { ROUNDS_LIO });
+    let mut pair = [cluster.bed.machine(1), cluster.bed.machine(2)];
+    let mut takeovers = Vec::new();
+    for (number, hold) in (1..=rounds).zip(HOLDS.into_iter().cycle()) {
+        let round = Round { outage, hold, seed: params.seed + 2 * u64::from(number) };
+        let took = round.run(&cluster.bed, pair).with_context(|| format!("round {number}"))?;
+        println!("round {number}: {} taken over in {:.1} s", pair[0].name(), took.as_secs_f64());
+        takeovers.push(took);
+        pair.reverse();
+    }
+    cluster.finish()?;
+    Ok(Measurement {
+        measured: format!(
+            "{rounds} rounds, 0 stale bytes, every victim self-fenced; takeover {}",
+            median_and_maximum(&takeovers)
+        ),
+        bound: "0 stale bytes, claim before preempt before replay, clean".into(),
+        passed: rounds > 0,
+    })
+}
+
+impl Round {
+    /// Lets `b` take over from `a`, and mounts `a` again. Returns the time to `b`'s first write.
+    pub fn run(&self, bed: &Bed, [a, b]: [Machine; 2]) -> Result<Duration> {
+        let array = bed.own_array();
+        let first_record = array.as_ref().map(Client::state).transpose()?.map(|s| s.next_sequence);
+        let mut writer = cluster::hold(a, self.seed)?;
+        std::thread::sleep(Duration::from_millis(Rng(self.seed | 1).below(DELAY_MS_MAX)));
+        let silent_since = self.silence(a, array.as_ref())?;
+        let took = cluster::take_over(b, self.seed + 1, silent_since)?;
+        array.as_ref().map(Client::release_held).transpose()?;
+        self.resume(a, silent_since)?;
+
+        let failure = writer.wait(COMMAND_LIMIT).context("the victim's writer got no error")?;
+        ensure!(failure.code == 1, "the victim's writer ended with {}", failure.code);
+        cluster::wait_for_daemon_exit(a)?;
+        ensure!(!cluster::events(a, "stop")?.is_empty(), "{} logged no `stop`", a.name());
+        // Writes that the map has queued go out when the paths return.
+        a.wait_for_paths()?;
+        cluster::unmount(a)?;
+        if let Some((array, first_record)) = array.zip(first_record) {
+            takeover([a, b])?.judge(&array.log_since(first_record)?)?;
+        }
+        cluster::ensure_no_stale_bytes(b, self.seed + 1)?;
+        cluster::mount(a)?;
+        cluster::ensure_no_stale_bytes(a, self.seed + 1)?;
+        Ok(took)
+    }
+
+    fn silence(&self, victim: Machine, array: Option<&Client>) -> Result<Instant> {
+        if let Some((array, hold)) = array.zip(self.hold) {
+            array.inject(
+                Rule::new(hold).initiator(&victim.initiator()).operation(Operation::Write),
+            )?;
+            ensure!(array.wait_for_held(1, TIMEOUT)?, "the victim sent no write");
+        }
+        let now = Instant::now();
+        match self.outage {
+            Outage::Stop => victim.stop()?,
+            Outage::Cut => victim.cut(&PATHS)?,
+        }
+        array.map(Client::clear_faults).transpose()?;
+        Ok(now)
+    }
+
+    fn resume(&self, victim: Machine, silent_since: Instant) -> Result<()> {
+        if self.outage == Outage::Stop {
+            return victim.wake();
+        }
+        std::thread::sleep(CUT.saturating_sub(silent_since.elapsed()));
+        victim.restore(&PATHS)
+    }
+}
+
+fn takeover([victim, survivor]: [Machine; 2]) -> Result<Takeover> {
+    let claim = cluster::events(survivor, "claim")?.pop();
+    let slot = claim.and_then(|claim| claim["slot"].as_u64());
+    let slot = slot.with_context(|| format!("{} logged no `claim`", survivor.name()))?;
+    Ok(Takeover { victim: victim.initiator(), survivor: survivor.initiator(), slot })
+}

@@ -1,0 +1,84 @@
+//! The array of a bed: `lunfs-array` on this machine, or LIO in a guest.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_array::control::Client;
+use serde_json::Value;
+
+use super::guests::{ARRAY, Guest};
+use super::job::Shell;
+use super::{Bed, LUN_IMAGE, Layout, PATHS, Settings, build, processes, setup};
+use crate::prove::wait_until;
+use crate::shell;
+
+const CONTROL_SOCKET: &str = "array.sock";
+const COMMAND_LOG: &str = "array.jsonl";
+
+impl Bed {
+    /// Injects faults into `lunfs-array` and reads its state. `None` if the array is LIO.
+    pub fn own_array(&self) -> Option<Client> {
+        (self.layout == Layout::Own).then(|| Client::new(self.path(CONTROL_SOCKET)))
+    }
+
+    /// Runs commands in the guest that has LIO.
+    pub fn lio_guest(&self) -> Result<Shell<'_>> {
+        ensure!(self.layout != Layout::Own, "this bed's array is not a guest");
+        Ok(Shell { bed: self, name: ARRAY.into() })
+    }
+
+    /// The command log of `lunfs-array`, or the kernel log of LIO.
+    pub fn array_log(&self) -> Result<String> {
+        match self.layout {
+            Layout::Own => fs::read_to_string(self.path(COMMAND_LOG)).context(COMMAND_LOG),
+            Layout::Lio | Layout::Solo => self.lio_guest()?.check("dmesg"),
+        }
+    }
+
+    /// Starts the array. Machines can be powered on afterwards.
+    pub(super) fn start_array(&self, settings: &Settings) -> Result<()> {
+        match self.layout {
+            Layout::Own => self.start_own_array(settings),
+            Layout::Lio => Guest::new(self, ARRAY).start_lio(),
+            Layout::Solo => Guest::new(self, ARRAY).start_solo(),
+        }
+    }
+
+    /// Waits for LIO's guest, if any, and exports the LUN. Machines can log in afterwards.
+    pub(super) fn configure_lio(&self, settings: &Settings) -> Result<()> {
+        if self.layout == Layout::Own {
+            return Ok(());
+        }
+        Guest::new(self, ARRAY).wait_for_agent()?;
+        if self.layout == Layout::Solo {
+            self.lio_guest()?.check(&setup::solo_common())?;
+        }
+        self.lio_guest()?.check(&setup::lio(settings)).map(drop)
+    }
+
+    /// The array's TCP port on each path.
+    pub(super) fn portal_ports(&self) -> Result<[u16; 2]> {
+        if self.layout != Layout::Own {
+            return Ok([setup::ISCSI_PORT; 2]);
+        }
+        let output = processes::output(&self.dir, ARRAY);
+        let mut ready: Value = serde_json::from_str(output.lines().next().unwrap_or_default())?;
+        Ok(serde_json::from_value(ready["ports"].take())?)
+    }
+
+    fn start_own_array(&self, settings: &Settings) -> Result<()> {
+        let mut array = shell::command(build("lunfs-array")?, ["serve", LUN_IMAGE]);
+        array
+            .args(["--name", setup::TARGET, "--control", CONTROL_SOCKET, "--log", COMMAND_LOG])
+            .args(PATHS.iter().flat_map(|_| ["--portal", "0"]))
+            .args((!settings.has_reservations).then_some("--no-reservations"))
+            .args(&settings.array_options);
+        processes::spawn(&self.dir, ARRAY, &mut array)?;
+        let is_ready = || {
+            let exists = processes::exists(&self.dir, ARRAY);
+            ensure!(exists, "{}", processes::output(&self.dir, ARRAY).trim());
+            Ok(self.portal_ports().is_ok())
+        };
+        wait_until("lunfs-array", is_ready).map(drop)
+    }
+}

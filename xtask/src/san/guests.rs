@@ -1,0 +1,179 @@
+//! The QEMU processes of a bed: their devices, consoles and QMP sockets.
+//!
+//! In each guest `eth0` is the agent's network, reachable only through a forwarded port of the
+//! loopback. The interfaces after it are paths.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+
+use super::image::{self, Role};
+use super::setup::{path_network, product_uuid};
+use super::{Bed, LUN_IMAGE, Layout, Machine, PATHS, agent, free_port, processes};
+use crate::prove::{TIMEOUT, wait_until, wait_within};
+use crate::vm::{BOOT_LIMIT, GUEST_PREFIX};
+
+/// The name of the array's process, and of the agent in LIO's guest.
+pub const ARRAY: &str = "array";
+
+const MEMORY: &str = "1G";
+const SOLO_MEMORY: &str = "2G";
+/// Has the CRC32 instruction and a source of entropy, but not AVX, whose emulation is slow.
+const CPU: &str = "Nehalem,+rdrand";
+
+/// A guest, running or not.
+pub struct Guest<'a> {
+    bed: &'a Bed,
+    name: String,
+}
+
+impl<'a> Guest<'a> {
+    /// The guest `name` of `bed`.
+    pub fn new(bed: &'a Bed, name: &str) -> Guest<'a> {
+        Guest { bed, name: name.to_owned() }
+    }
+
+    /// Starts this guest as machine `number`.
+    pub fn start_machine(&self, number: u8) -> Result<()> {
+        let mut devices = vec![format!("-uuid {}", product_uuid(number))];
+        devices.push(self.agent_network(&[&self.name])?);
+        for path in PATHS {
+            let backend = if self.bed.layout == Layout::Own {
+                let network = path_network(number, path);
+                format!("user,ipv6=off,net={network}.0/24,host={network}.1")
+            } else {
+                link(number, path, "off")
+            };
+            devices.push(interface(&format!("path{path}"), &backend, [1, number, path]));
+        }
+        self.start(Role::Machine, &devices)
+    }
+
+    /// Starts this guest as LIO, with a link for each path of each machine.
+    pub fn start_lio(&self) -> Result<()> {
+        let mut devices = vec![lun_device(), self.agent_network(&[ARRAY])?];
+        let links = (1..=self.bed.machines).flat_map(|number| PATHS.map(|path| (number, path)));
+        for (number, path) in links.clone() {
+            let id = format!("link{number}{path}");
+            devices.push(interface(&id, &link(number, path, "on"), [2, number, path]));
+        }
+        self.start(Role::Array, &devices)?;
+        // Machines connect only once, when they start.
+        self.wait_for("the links", || {
+            links.clone().all(|(number, path)| self.bed.path(&link_socket(number, path)).exists())
+        })?;
+        self.qmp("query-status", json!({})).map(drop)
+    }
+
+    /// Starts this guest as LIO and all machines.
+    pub fn start_solo(&self) -> Result<()> {
+        let machines: Vec<_> = self.bed.machines().map(Machine::name).collect();
+        let agents: Vec<_> =
+            [ARRAY].into_iter().chain(machines.iter().map(|name| &**name)).collect();
+        // Without a UUID the guest has no file on which its machines could mount theirs.
+        let uuid = format!("-uuid {}", product_uuid(0));
+        self.start(Role::Solo, &[uuid, lun_device(), self.agent_network(&agents)?])
+    }
+
+    /// Waits until the guest's agent accepts commands.
+    pub fn wait_for_agent(&self) -> Result<()> {
+        let line = format!("{GUEST_PREFIX}listening");
+        self.wait_for("the agent", || self.console().contains(&line))
+    }
+
+    /// What the guest's kernel and init have printed since it was started.
+    pub fn console(&self) -> String {
+        let bytes = fs::read(self.bed.path(&format!("{}.console", self.name))).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Whether QEMU is running, even if the guest is paused.
+    pub fn exists(&self) -> bool {
+        processes::exists(&self.bed.dir, &self.name)
+    }
+
+    /// Kills QEMU.
+    pub fn kill(&self) -> Result<()> {
+        processes::kill(&self.bed.dir, &self.name)
+    }
+
+    /// Executes a QMP command and returns its result.
+    pub fn qmp(&self, command: &str, arguments: Value) -> Result<Value> {
+        ensure!(self.exists(), "{} is off", self.name);
+        let socket = self.bed.path(&format!("{}.qmp", self.name));
+        wait_until("the QMP socket", || Ok(socket.exists()))?;
+        let mut connection = UnixStream::connect(socket).context("QMP")?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        let request = json!({ "execute": command, "arguments": arguments, "id": 1 });
+        let requests = format!("{}\n{request}\n", json!({ "execute": "qmp_capabilities" }));
+        connection.write_all(requests.as_bytes())?;
+        for line in BufReader::new(connection).lines() {
+            let mut reply: Value = serde_json::from_str(&line?)?;
+            ensure!(reply["error"].is_null(), "{}: {command}: {}", self.name, reply["error"]);
+            if reply["id"] == 1 {
+                return Ok(reply["return"].take());
+            }
+        }
+        bail!("{} ended during {command}", self.name)
+    }
+
+    /// Each of `devices` holds QEMU options, separated by spaces. Paths are relative to the bed.
+    fn start(&self, role: Role, devices: &[String]) -> Result<()> {
+        let name = &self.name;
+        ensure!(!self.exists(), "{name} is already on");
+        let (console, socket) = (format!("{name}.console"), format!("{name}.qmp"));
+        fs::write(self.bed.path(&console), "")?;
+        let _ = fs::remove_file(self.bed.path(&socket));
+        let memory = if role == Role::Solo { SOLO_MEMORY } else { MEMORY };
+        let mut qemu = image::boot(self.bed, role)?.qemu(memory, "san-guest init");
+        qemu.args(["-cpu", CPU, "-serial", &format!("file:{console}")])
+            .args(["-qmp", &format!("unix:{socket},server=on,wait=off")])
+            .args(devices.iter().flat_map(|options| options.split(' ')));
+        processes::spawn(&self.bed.dir, name, &mut qemu)
+    }
+
+    /// Forwards a port of the loopback to each of `agents`, and records it in `NAME.port`.
+    fn agent_network(&self, agents: &[&str]) -> Result<String> {
+        let mut backend = String::from("user,ipv6=off,restrict=on");
+        for (name, inside) in agents.iter().zip(agent::PORT..) {
+            let port = free_port()?;
+            fs::write(self.bed.path(&format!("{name}.port")), port.to_string())?;
+            backend += &format!(",hostfwd=tcp:127.0.0.1:{port}-{}:{inside}", agent::ADDRESS);
+        }
+        Ok(interface("agent", &backend, [0, 0, 0]))
+    }
+
+    fn wait_for(&self, what: &str, condition: impl Fn() -> bool) -> Result<()> {
+        let waited = wait_within(&format!("{what} of {}", self.name), BOOT_LIMIT, || {
+            ensure!(self.exists(), "{} has ended", self.name);
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            Ok(condition())
+        });
+        let output = || processes::output(&self.bed.dir, &self.name) + &self.console();
+        waited.map(drop).with_context(output)
+    }
+}
+
+fn interface(id: &str, backend: &str, mac: [u8; 3]) -> String {
+    let [a, b, c] = mac;
+    format!(
+        "-netdev {backend},id={id} -device \
+         virtio-net-pci,netdev={id},romfile=,mac=52:54:00:{a:02x}:{b:02x}:{c:02x}"
+    )
+}
+
+fn link(number: u8, path: u8, is_server: &str) -> String {
+    format!("stream,server={is_server},addr.type=unix,addr.path={}", link_socket(number, path))
+}
+
+fn link_socket(number: u8, path: u8) -> String {
+    format!("link-{number}-{path}")
+}
+
+/// LIO's guest is never killed, so flushes need not reach this machine's disk.
+fn lun_device() -> String {
+    format!("-drive if=virtio,format=raw,cache=unsafe,discard=unmap,file={LUN_IMAGE}")
+}

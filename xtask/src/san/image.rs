@@ -1,0 +1,168 @@
+//! The initramfs of a bed's guests.
+//!
+//! It has two parts. Modules and packaged programs are archived once for each role and cached.
+//! xtask and `lunfs` are appended for each bed.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use super::{Bed, Layout};
+use crate::vm::initramfs::{Archive, own_program, packaged_file};
+use crate::vm::{Boot, kernel};
+use crate::{packages, shell};
+
+/// The stripped `lunfs` in the bed's directory, and its name in the guests.
+pub const LUNFS: &str = "lunfs";
+
+const PACKAGE_SET: &str = "san-guest";
+const PACKAGES: &[&str] =
+    &["busybox-static", "dmsetup", "multipath-tools", "open-iscsi", "sg3-utils", "udev"];
+
+const COMMON_MODULES: &[&str] = &["crc32c_generic", "virtio_pci", "virtio_net"];
+const TARGET_MODULES: &[&str] = &["virtio_blk", "target_core_iblock", "iscsi_target_mod"];
+const INITIATOR_MODULES: &[&str] = &["sd_mod", "iscsi_tcp", "dm_service_time", "fuse"];
+
+const INITIATOR_PROGRAMS: &[&str] = &[
+    "sbin/dmsetup",
+    "sbin/iscsiadm",
+    "sbin/iscsid",
+    "lib/udev/scsi_id",
+    "usr/bin/sg_inq",
+    "usr/bin/sg_persist",
+    "usr/bin/sg_raw",
+    "usr/bin/sg_turs",
+    "usr/bin/sg_vpd",
+];
+const MULTIPATH_PROGRAMS: &[&str] = &[
+    "bin/udevadm",
+    "sbin/mpathpersist",
+    "sbin/multipath",
+    "sbin/multipathd",
+    "lib/multipath/libchecktur.so",
+    "lib/multipath/libcheckdirectio.so",
+    "lib/multipath/libprioalua.so",
+    "lib/multipath/libprioconst.so",
+    "lib/multipath/libpriosysfs.so",
+];
+/// The stock rules for disks and multipath maps run probes that take seconds under emulation.
+const UDEV_RULES: &[&str] = &["55-dm", "95-dm-notify"];
+/// Gives multipathd the WWID of each path.
+const WWID_RULE: &str = r#"ACTION!="remove", KERNEL=="sd*[!0-9]", \
+    IMPORT{program}="scsi_id --export --whitelisted -d $devnode"
+"#;
+
+const DIRECTORIES: &[&str] =
+    &["dev/mapper", "etc/iscsi", "etc/multipath", "run/lock", "var/log", "etc/target/pr"];
+const FILES: &[(&str, &str)] = &[
+    ("etc/passwd", "root:x:0:0::/:/bin/sh\n"),
+    ("etc/group", "root:x:0:\ndisk:x:6:\n"),
+    ("etc/iscsi/iscsid.conf", ""),
+    ("lib/udev/rules.d/60-wwid.rules", WWID_RULE),
+];
+
+/// What a guest is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// An initiator with udevd and multipathd.
+    Machine,
+    /// LIO.
+    Array,
+    /// LIO and initiators.
+    Solo,
+}
+
+/// Unpacks the kernel and the guests' programs.
+pub fn install() -> Result<()> {
+    kernel::get()?;
+    packages::unpack(PACKAGE_SET, || packages::with_dependencies(PACKAGES)).map(drop)
+}
+
+/// The images that [`make`] wrote for `role`.
+pub fn boot(bed: &Bed, role: Role) -> Result<Boot> {
+    Ok(Boot { kernel: kernel::get()?.image, initramfs: initramfs(bed, role) })
+}
+
+/// Writes the initramfs of each role in `bed`.
+pub fn make(bed: &Bed, lunfs: &Path) -> Result<()> {
+    let roles: &[Role] = match bed.layout {
+        Layout::Own => &[Role::Machine],
+        Layout::Lio => &[Role::Machine, Role::Array],
+        Layout::Solo => &[Role::Solo],
+    };
+    let mut programs = Archive::default();
+    programs.program("init", &strip(&own_program(), bed.path("xtask"))?)?;
+    programs.symlink("bin/xtask", "/init");
+    programs.program(&format!("bin/{LUNFS}"), &strip(lunfs, bed.path(LUNFS))?)?;
+    let programs = programs.bytes();
+    for role in roles {
+        let path = initramfs(bed, *role);
+        // QEMU maps the file: a guest that boots must keep the old one.
+        let new = path.with_extension("new");
+        fs::copy(cached_base(*role)?, &new)?;
+        File::options().append(true).open(&new)?.write_all(&programs)?;
+        fs::rename(new, path)?;
+    }
+    Ok(())
+}
+
+fn initramfs(bed: &Bed, role: Role) -> PathBuf {
+    bed.path(&format!("{role:?}.initramfs").to_lowercase())
+}
+
+fn strip(program: &Path, stripped: PathBuf) -> Result<PathBuf> {
+    shell::output(shell::command("strip", ["-o"]).arg(&stripped).arg(program))?;
+    Ok(stripped)
+}
+
+/// The archive of `role`. Its name changes with this file and with the kernel.
+fn cached_base(role: Role) -> Result<PathBuf> {
+    let mut hasher = DefaultHasher::new();
+    (include_str!("image.rs"), kernel::get()?.image).hash(&mut hasher);
+    let path = packages::dir(PACKAGE_SET).join(format!("{role:?}-{:x}.cpio", hasher.finish()));
+    if !path.exists() {
+        let new = path.with_extension(std::process::id().to_string());
+        fs::write(&new, base(role, &new)?.bytes())?;
+        fs::rename(new, &path)?;
+    }
+    Ok(path)
+}
+
+fn base(role: Role, scratch: &Path) -> Result<Archive> {
+    let (modules, programs): (&[&[&str]], &[&[&str]]) = match role {
+        Role::Machine => (&[INITIATOR_MODULES], &[INITIATOR_PROGRAMS, MULTIPATH_PROGRAMS]),
+        Role::Array => (&[TARGET_MODULES], &[]),
+        Role::Solo => (&[TARGET_MODULES, INITIATOR_MODULES], &[INITIATOR_PROGRAMS]),
+    };
+    let mut modules = kernel::get()?.modules(&[COMMON_MODULES, &modules.concat()].concat())?;
+    for module in &mut modules {
+        // Verifying type information and signatures takes seconds under emulation.
+        fs::write(scratch, &module.bytes)?;
+        shell::output(shell::command("strip", ["--strip-debug", "-R", ".BTF"]).arg(scratch))?;
+        module.bytes = fs::read(scratch)?;
+    }
+    let mut archive = Archive::bootable(modules);
+    let packages = packages::dir(PACKAGE_SET);
+    add_busybox(&mut archive, &packages)?;
+    programs.concat().iter().try_for_each(|name| archive.packaged_program(&packages, name))?;
+    if role == Role::Machine {
+        archive.symlink("sbin/systemd-udevd", "/bin/udevadm");
+        for name in UDEV_RULES.iter().map(|name| format!("lib/udev/rules.d/{name}.rules")) {
+            archive.copy(&name, &packaged_file(&packages, &name))?;
+        }
+    }
+    DIRECTORIES.iter().for_each(|dir| archive.directory(dir));
+    FILES.iter().for_each(|(name, text)| archive.file(name, text.as_bytes().to_vec()));
+    Ok(archive)
+}
+
+fn add_busybox(archive: &mut Archive, packages: &Path) -> Result<()> {
+    let busybox = packaged_file(packages, "bin/busybox");
+    for applet in shell::output(&mut shell::command(&busybox, ["--list"]))?.lines() {
+        archive.symlink(&format!("bin/{applet}"), "busybox");
+    }
+    archive.copy("bin/busybox", &busybox)
+}

@@ -1,0 +1,47 @@
+//! What all guests share: QEMU's command line, the kernel, the initramfs and the start of init.
+//!
+//! KVM is not used: it is not always available, and killing or pausing a VM has the same effect
+//! under emulation. Every guest runs xtask as `/init` and reports on its serial console.
+
+pub mod early;
+pub mod initramfs;
+pub mod kernel;
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use crate::tools;
+
+/// Under emulation on a loaded machine a boot takes a while.
+pub const BOOT_LIMIT: Duration = Duration::from_secs(600);
+/// Prefix of the lines that init prints.
+pub const GUEST_PREFIX: &str = "guest: ";
+
+/// Hardening and self-tests only cost time here, and the timer check fails on a loaded machine.
+const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 mitigations=off init_on_alloc=0 \
+                              cryptomgr.notests no_timer_check tsc=reliable audit=0 \
+                              norandmaps acpi=noirq rodata=off ipv6.disable=1 \
+                              initcall_blacklist=tracer_init_tracefs,trace_eval_init";
+
+/// The boot images of a VM.
+pub struct Boot {
+    /// The kernel.
+    pub kernel: PathBuf,
+    /// The initramfs.
+    pub initramfs: PathBuf,
+}
+
+impl Boot {
+    /// The command for a VM without devices. `init` holds the arguments of xtask in the guest.
+    pub fn qemu(&self, memory: &str, init: &str) -> Command {
+        let mut qemu = tools::qemu_system();
+        qemu.args(["-m", memory, "-nodefaults", "-display", "none", "-no-reboot"])
+            .args(["-append", &format!("{KERNEL_OPTIONS} -- {init}"), "-kernel"])
+            .arg(&self.kernel)
+            .arg("-initrd")
+            .arg(&self.initramfs)
+            .stdin(Stdio::null());
+        qemu
+    }
+}
