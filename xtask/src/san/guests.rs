@@ -19,8 +19,8 @@ use crate::vm::{BOOT_LIMIT, GUEST_PREFIX};
 /// The name of the array's process, and of the agent in LIO's guest.
 pub const ARRAY: &str = "array";
 
-const MEMORY: &str = "1G";
-const SOLO_MEMORY: &str = "2G";
+/// On the default board, routing the interrupt of each device takes half a second.
+const BOARD: &str = "q35";
 /// Has the CRC32 instruction and a source of entropy, but not AVX, whose emulation is slow.
 const CPU: &str = "Nehalem,+rdrand";
 
@@ -127,9 +127,10 @@ impl<'a> Guest<'a> {
         let (console, socket) = (format!("{name}.console"), format!("{name}.qmp"));
         fs::write(self.bed.path(&console), "")?;
         let _ = fs::remove_file(self.bed.path(&socket));
-        let memory = if role == Role::Solo { SOLO_MEMORY } else { MEMORY };
+        let (memory, cpus) = if role == Role::Solo { ("2G", "2") } else { ("1G", "1") };
         let mut qemu = image::boot(self.bed, role)?.qemu(memory, "san-guest init");
-        qemu.args(["-cpu", CPU, "-serial", &format!("file:{console}")])
+        qemu.args(["-machine", BOARD, "-cpu", CPU, "-smp", cpus])
+            .args(["-serial", &format!("file:{console}")])
             .args(["-qmp", &format!("unix:{socket},server=on,wait=off")])
             .args(devices.iter().flat_map(|options| options.split(' ')));
         processes::spawn(&self.bed.dir, name, &mut qemu)

@@ -7,6 +7,7 @@ pub mod early;
 pub mod initramfs;
 pub mod kernel;
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -20,8 +21,8 @@ pub const GUEST_PREFIX: &str = "guest: ";
 
 /// Hardening and self-tests only cost time here, and the timer check fails on a loaded machine.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 mitigations=off init_on_alloc=0 \
-                              cryptomgr.notests no_timer_check tsc=reliable audit=0 \
-                              norandmaps acpi=noirq rodata=off ipv6.disable=1 \
+                              cryptomgr.notests no_timer_check audit=0 \
+                              norandmaps rodata=off ipv6.disable=1 \
                               initcall_blacklist=tracer_init_tracefs,trace_eval_init";
 
 /// The boot images of a VM.
@@ -37,11 +38,35 @@ impl Boot {
     pub fn qemu(&self, memory: &str, init: &str) -> Command {
         let mut qemu = tools::qemu_system();
         qemu.args(["-m", memory, "-nodefaults", "-display", "none", "-no-reboot"])
-            .args(["-append", &format!("{KERNEL_OPTIONS} -- {init}"), "-kernel"])
+            .args(["-append", &format!("{KERNEL_OPTIONS} {} -- {init}", clock_option()), "-kernel"])
             .arg(&self.kernel)
             .arg("-initrd")
             .arg(&self.initramfs)
             .stdin(Stdio::null());
         qemu
+    }
+}
+
+/// A guest that calibrates its clock while this machine is loaded can be off by a factor of 20. Its
+/// time stamp counter is this machine's, so it is told that frequency instead.
+fn clock_option() -> String {
+    let khz = fs::read_to_string("/proc/cpuinfo").ok().and_then(|cpus| counter_khz(&cpus));
+    khz.map_or("clocksource=acpi_pm".into(), |khz| format!("tsc=reliable tsc_early_khz={khz}"))
+}
+
+/// On x86, BogoMIPS are twice the counter's frequency in MHz; `cpu MHz` varies with the load.
+fn counter_khz(cpuinfo: &str) -> Option<u64> {
+    let (_, value) = cpuinfo.lines().find(|line| line.starts_with("bogomips"))?.split_once(':')?;
+    Some((value.trim().parse::<f64>().ok()? * 500.0).round() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_counter_frequency_follows_from_bogomips() {
+        assert_eq!(counter_khz("cpu MHz\t\t: 800.0\nbogomips\t: 3990.62\n"), Some(1_995_310));
+        assert_eq!(counter_khz("cpu MHz\t\t: 800.0\n"), None);
     }
 }
