@@ -48,6 +48,9 @@ pub fn kill(dir: &Path, name: &str) -> Result<()> {
 
 /// Kills all processes of the bed in `dir`.
 pub fn kill_all(dir: &Path) -> Result<()> {
+    if !dir.exists() {
+        return Ok(());
+    }
     for entry in fs::read_dir(dir)? {
         if let Some(name) = entry?.file_name().to_string_lossy().strip_suffix(".pid") {
             kill(dir, name)?;
