@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     /// One letter a command: victim's `w`rite and refused write `x`; survivor's `c`laim, `p`reempt,
-    /// `r`eplay of the victim's block, and write to an`o`ther block.
+    /// `r`eplay of the victim's block, and write `o` to another block.
     fn judge(commands: &str) -> Result<()> {
         let record = |(letter, sequence)| {
             let (initiator, operation, lba) = match letter {
