@@ -44,16 +44,22 @@ impl Bed {
         }
     }
 
-    /// Waits for LIO's guest, if any, and exports the LUN. Machines can log in afterwards.
+    /// Waits for LIO's guest, if any, and exports the LUN. Machines can connect afterwards.
     pub(super) fn configure_lio(&self, settings: &Settings) -> Result<()> {
         if self.layout == Layout::Own {
             return Ok(());
         }
         Guest::new(self, ARRAY).wait_for_agent()?;
+        let guest = self.lio_guest()?;
+        guest.check(&setup::lio(settings))?;
         if self.layout == Layout::Solo {
-            self.lio_guest()?.check(&setup::solo_common())?;
+            guest.check(&setup::solo_common())?;
+            // One at a time: concurrent runs of iscsiadm race for their database.
+            for number in 1..=self.machines {
+                guest.check(&setup::solo_login(number))?;
+            }
         }
-        self.lio_guest()?.check(&setup::lio(settings)).map(drop)
+        Ok(())
     }
 
     /// The array's TCP port on each path.

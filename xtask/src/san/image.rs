@@ -56,7 +56,7 @@ const WWID_RULE: &str = r#"ACTION!="remove", KERNEL=="sd*[!0-9]", \
 "#;
 
 const DIRECTORIES: &[&str] =
-    &["dev/mapper", "etc/iscsi", "etc/multipath", "run/lock", "var/log", "etc/target/pr"];
+    &["dev/mapper", "etc/iscsi", "etc/multipath", "run/lock/iscsi", "var/log", "etc/target/pr"];
 const FILES: &[(&str, &str)] = &[
     ("etc/passwd", "root:x:0:0::/:/bin/sh\n"),
     ("etc/group", "root:x:0:\ndisk:x:6:\n"),

@@ -124,11 +124,10 @@ impl<'a> Machine<'a> {
         if self.is_solo() { Ok(()) } else { self.guest().start_machine(self.number) }
     }
 
-    /// Completes the first boot of its kernel by logging in to the array.
+    /// Completes the boot that `power_on` began, up to the LUN.
     pub(super) fn connect(self) -> Result<()> {
         let (layout, number) = (self.bed.layout, self.number);
         if self.is_solo() {
-            self.bed.lio_guest()?.check(&setup::solo_login(number))?;
             return self.boot();
         }
         self.guest().wait_for_agent()?;
