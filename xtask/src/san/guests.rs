@@ -127,9 +127,9 @@ impl<'a> Guest<'a> {
         let (console, socket) = (format!("{name}.console"), format!("{name}.qmp"));
         fs::write(self.bed.path(&console), "")?;
         let _ = fs::remove_file(self.bed.path(&socket));
-        let (memory, cpus) = if role == Role::Solo { ("2G", "2") } else { ("1G", "1") };
+        let memory = if role == Role::Solo { "2G" } else { "1G" };
         let mut qemu = image::boot(self.bed, role)?.qemu(memory, "san-guest init");
-        qemu.args(["-machine", BOARD, "-cpu", CPU, "-smp", cpus])
+        qemu.args(["-machine", BOARD, "-cpu", CPU])
             .args(["-serial", &format!("file:{console}")])
             .args(["-qmp", &format!("unix:{socket},server=on,wait=off")])
             .args(devices.iter().flat_map(|options| options.split(' ')));

@@ -14,7 +14,7 @@ use crate::prove::{Measurement, Params};
 use crate::san::Layout;
 
 const TREE_MB: u64 = 1;
-/// Three machines and the array share two emulated CPUs.
+/// Three machines and the array share one emulated CPU.
 const TIMING: &str = "calm";
 
 /// Shares files, kills one machine and pauses another.
