@@ -52,6 +52,10 @@ counters! {
     in_doubt_lost,
     /// Times an expired lease was renewed.
     resumes,
+    /// Keys of other hosts that were preempted.
+    keys_preempted,
+    /// Times the registration was checked and completed after a refusal, a new path or its loss.
+    registrations_restored,
     /// Heartbeats that succeeded.
     pulses,
     /// Locks taken by compare-and-write.

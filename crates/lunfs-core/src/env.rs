@@ -1,4 +1,4 @@
-//! The environment traits: LUN, fence, clock and RNG.
+//! The environment traits: LUN, reservations, fence, clock and RNG.
 //!
 //! The core runs on one thread and has no other access to the outside, so the simulator runs
 //! exactly the code that ships. Implementations contain no policy.
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use lunfs_format::{Heartbeat, SlotNo, Timestamp};
+use lunfs_format::{Heartbeat, ReservationKey, SlotNo, Timestamp};
 
 /// A time on this host's clock, in nanoseconds of `CLOCK_BOOTTIME`, which includes system suspend.
 /// Not comparable between hosts.
@@ -53,6 +53,10 @@ pub enum IoError {
     /// The request had no effect and never will; a read returned no data.
     #[error("{0}")]
     Failed(String),
+    /// The array refused the request with a reservation conflict. It will not take effect later; of
+    /// a write that was split, some parts may have landed before.
+    #[error("refused by a persistent reservation: {0}")]
+    Refused(String),
     /// The lease expired before submission. The request had no effect.
     #[error("not submitted: the lease has expired")]
     LeaseExpired,
@@ -117,6 +121,84 @@ pub trait Lun {
     ) -> IoFuture<Result<Compared, IoError>>;
     /// Discards a range. Its contents are undefined afterwards.
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>>;
+    /// Reads one logical block by the route of `compare_and_write`, which may work while `read`
+    /// waits for a path to fail over.
+    fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
+        self.read(at, len)
+    }
+    /// The persistent reservations of the LUN, if they are to be used. `compare_and_write` is then
+    /// atomic between machines.
+    fn reservations(&self) -> Option<Rc<dyn Reservations>> {
+        None
+    }
+}
+
+/// A path from this machine to the LUN. The array registers each path separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PathId(pub u32);
+
+/// The type of a persistent reservation. Under both known types, only registered paths may write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReservationType {
+    /// Write exclusive, all registrants (7): lasts while any key is registered. Used by hosts.
+    AllRegistrants,
+    /// Write exclusive, registrants only (5): has one holder. Used by format and repair.
+    RegistrantsOnly,
+    /// A type that lunfs never uses, by its SCSI code.
+    Other(u8),
+}
+
+/// A persistent reservation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reservation {
+    /// Its type.
+    pub kind: ReservationType,
+    /// The key of its holder; `None` if all registrants hold it.
+    pub holder: Option<ReservationKey>,
+}
+
+/// The registrations and the reservation of a LUN.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReservationStatus {
+    /// The registered keys, usually once for each path.
+    pub keys: Vec<ReservationKey>,
+    /// The reservation, read after the keys.
+    pub reservation: Option<Reservation>,
+}
+
+/// SCSI persistent reservations. Every command ends within a bounded time; a reservation conflict
+/// is `Refused`.
+///
+/// `registered_key`, `register` and `unregister` are sent only after all earlier commands of that
+/// path have left the kernel. Once one of them is answered, no earlier command of the path can take
+/// effect any more, even one in doubt: the array has aborted it or ended its session.
+pub trait Reservations {
+    /// The SCSI identifier of the LUN, which is the same on every machine.
+    fn device_identity(&self) -> String;
+    /// Reserves the paths of this machine for this process, until it has exited and its last
+    /// request has completed. `false`: another process has them.
+    fn lock_paths(&self) -> Result<bool, FenceError>;
+    /// The paths that writes may take now.
+    fn paths(&self) -> Vec<PathId>;
+    /// Reads the keys and the reservation, over any path.
+    fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>>;
+    /// The key under which a path is registered.
+    fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>>;
+    /// Registers a path, replacing its key if it has one.
+    fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>>;
+    /// Removes the registration of a path, if it is under this key.
+    fn unregister(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>>;
+    /// Creates the reservation, over a path that is registered under `key`.
+    fn reserve(&self, key: ReservationKey, kind: ReservationType) -> IoFuture<Result<(), IoError>>;
+    /// PREEMPT AND ABORT, over a path that is registered under `key`: removes the registrations of
+    /// `victim` and aborts their commands. If `victim` is the holder of the reservation, it becomes
+    /// ours, of type `kind`; with `None`, all registrations but that of the path used are removed.
+    fn preempt(
+        &self,
+        key: ReservationKey,
+        victim: Option<ReservationKey>,
+        kind: ReservationType,
+    ) -> IoFuture<Result<(), IoError>>;
 }
 
 /// The state of a slot's process, as far as it is known without waiting.
@@ -135,7 +217,8 @@ pub enum ProcessState {
 #[error("{0}")]
 pub struct FenceError(pub String);
 
-/// Makes sure that a host can no longer write.
+/// Makes sure that a process of this machine can no longer write. With [`Reservations`] the array
+/// fences, and only liveness locks and `wait_for_exit` are used.
 pub trait Fence {
     /// Acquires the liveness lock of `slot`. `false`: another process holds it.
     fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError>;
@@ -159,6 +242,10 @@ pub trait Fence {
     /// running process does so only for one write.
     fn is_blocked(&self, _victim: &Heartbeat, _at: u64, _slots: Range<u64>) -> bool {
         false
+    }
+    /// Whether no other machine can reach the LUN.
+    fn is_private(&self) -> bool {
+        true
     }
     /// The display name of the fencing method, such as `image file`.
     fn method(&self) -> &'static str;

@@ -148,6 +148,7 @@ impl From<IoError> for Error {
             | IoError::StrayUnit(_)
             | IoError::Held(_)
             | IoError::Failed(_)
+            | IoError::Refused(_)
             | IoError::Unflushed(_) => Error::new(Kind::Io, e.to_string()),
         }
     }

@@ -117,7 +117,7 @@ fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
         .map_err(|e| Error::new(Kind::Invalid, e.to_string()))?;
     let now = env.clock.wall();
     let volume = VolumeId(random16(env));
-    Ok(Superblock {
+    let superblock = Superblock {
         volume,
         identity: volume,
         label: options.label.clone(),
@@ -136,10 +136,13 @@ fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
         hash_key: random16(env),
         timing: options.timing,
         geometry_epoch: 1,
-    })
+        device_identity: None,
+    };
+    Ok(superblock.with_device_identity(env.lun.reservations().map(|array| array.device_identity())))
 }
 
-/// Overwrites the LUN with an empty volume. The caller has checked that it holds no data.
+/// Overwrites the LUN with an empty volume, which admits several machines if the LUN has
+/// reservations. The caller has checked that it holds no data, and has excluded all hosts.
 pub fn format_volume<'a>(
     env: &'a Env,
     options: &'a FormatOptions,

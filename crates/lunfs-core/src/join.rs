@@ -13,10 +13,13 @@
 mod journal;
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{Either, select};
-use lunfs_format::{BLOCK, BlockNo, Group, HeartbeatState, JOURNAL_ORPHANS, JOURNAL_RING};
+use lunfs_format::{
+    BLOCK, BlockNo, Group, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, JOURNAL_RING,
+};
 
 use crate::device::{Device, HANG_MAX, Settled};
 use crate::env::{Env, Instant};
@@ -25,7 +28,7 @@ use crate::format::{empty_directory, lock_block, read_superblock};
 use crate::journal::replay::newest_header;
 use crate::lock::state::{acquired, prepared};
 use crate::lock::table::LockId;
-use crate::membership::{Intent, UnusableSlots};
+use crate::membership::{Intent, UnusableSlots, ensure_same_fence};
 use crate::store::journal::Journal;
 use crate::types::{Boxed, FileId, MountOptions};
 use crate::volume::Volume;
@@ -56,11 +59,12 @@ impl Volume {
         unfit: &mut UnusableSlots,
     ) -> Result<Option<Rc<Volume>>> {
         let sb = read_superblock(&env).await?;
+        ensure_same_fence(&env, &sb)?;
         let device = Device::new(env, sb.logical_block);
         // There is no lease without a slot; the only write until then acquires the slot.
         device.set_lease(Instant::FAR);
         let volume = Volume::new(sb, device, options);
-        let joined = volume.members.acquire_slot(unfit).await?;
+        let joined = volume.acquire_slot(unfit).await?;
         volume.store.set_slot(joined.slot);
         tracing::info!(event = "joining", slot = joined.slot.0, incarnation = joined.incarnation.0);
         let setup = Box::pin(async {
@@ -114,6 +118,18 @@ impl Volume {
         Ok(Some(volume))
     }
 
+    /// Without a slot, nothing shows whether a lost key was preempted by a takeover. So the mount
+    /// fails instead of registering again.
+    async fn acquire_slot(&self, unfit: &UnusableSlots) -> Result<Heartbeat> {
+        match select(pin!(self.members.acquire_slot(unfit)), pin!(self.device.until_held())).await {
+            Either::Left((joined, _)) => joined,
+            Either::Right(_) => {
+                let why = "the array dropped this machine's key while it was joining; try again";
+                Err(Error::new(Kind::Busy, why))
+            }
+        }
+    }
+
     /// Waits until all heartbeats in flight have completed.
     async fn drain_heartbeats(&self, heartbeats: impl Future<Output = ()> + Unpin) -> Result<()> {
         let timeout = self.device.sleep(HANG_MAX);
@@ -130,6 +146,11 @@ impl Volume {
     async fn set_up(&self, journal: Option<BlockNo>) -> Result<bool> {
         // From here on the slot names the process to kill if this host hangs.
         self.members.announce(self.members.intent.get()).await?;
+        if !self.device.env.fence.is_private() {
+            // `lunfs tune` may have run since the first read. From now on our slot excludes it.
+            let env = &self.device.env;
+            ensure_same_fence(env, &read_superblock(env).await?)?;
+        }
         let seen = self.members.region.scan(&self.device).await?;
         self.members.resolve_concurrent_join(&seen)?;
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {

@@ -54,6 +54,7 @@ impl Volume {
             // No further write may reach the LUN: another host may already own the slot.
             self.lifecycle.advance_to(Phase::Ended);
             self.device.close();
+            self.members.unregister().await;
             self.lifecycle.ending.notify_waiters();
             written
         })

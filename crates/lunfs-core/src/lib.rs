@@ -8,6 +8,7 @@
 //! | `env`, `error`, `types`, `counters` | environment traits, errors, plain values |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
 //! | `device` | the lease gate (R1), compare-and-writes in doubt (R2) |
+//! | `reservation` | this process's key and its registration with the array |
 //! | `journal` | replay of a dead host's journal |
 //! | `membership` | slots, heartbeats, monitoring, takeover |
 //! | `lock` | on-disk locks (R5), their caching and transfer (R6) |
@@ -21,11 +22,11 @@
 //! | `vdisk` | snapshots, clones, merging |
 //! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
 //!
-//! Three modules work without a mount: `format` creates a volume, `resignature` gives a copy its
-//! own identity, and `check` is the checker, which shares with the layers only the reading of a
+//! Three modules work without a mount: `format` creates a volume, `resignature` changes its
+//! identity or fence, and `check` is the checker, which shares with the layers only the reading of a
 //! journal without headers.
 //!
-//! Rules R1..R14 and write ordering: docs/protocol.md.
+//! Rules R1..R17 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -49,6 +50,7 @@ pub mod lock;
 mod membership;
 mod overlay;
 pub mod range_lock;
+pub mod reservation;
 mod resignature;
 mod store;
 mod tasks;
@@ -72,12 +74,12 @@ pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
 pub use interrupt::Interrupt;
 pub use lunfs_format::Access;
-pub use membership::{claim, exclude_hosts, exit_record, liveness};
+pub use membership::{Exclusion, claim, exclude_hosts, exit_record, liveness, mark_slots_dead};
 pub use overlay::Overlay;
 pub use range_lock::FileLocks;
 pub use range_lock::RangeRequest;
 pub use range_lock::owners::LockWaiter;
-pub use resignature::{mark_slots_dead, resignature};
+pub use resignature::{Tuning, resignature, tune};
 pub use store::Store;
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,

@@ -1,5 +1,7 @@
-//! Gives a copy of a volume its own identity, so that it can be used alongside the original. The
-//! hosts in the copy's slots belong to the original.
+//! Changes the superblock of an unmounted volume: its fence and timing (`tune`), or its identity.
+//!
+//! `resignature` gives a copy of a volume its own identity, so that it can be used alongside the
+//! original. The hosts in the copy's slots belong to the original.
 //!
 //! Metadata blocks keep the original volume id; only the superblock gets an additional identity,
 //! like `meta_uuid` in XFS. Versions without this feature refuse the superblock.
@@ -16,18 +18,16 @@
 //! identify it as a copy. One superblock is valid throughout, and the operation can be rerun from
 //! any of these states.
 
-use lunfs_format::{
-    BLOCK, Heartbeat, HeartbeatState, SECTOR, SUPERBLOCK_COPIES, Superblock, VolumeId,
-};
+use lunfs_format::{BLOCK, BlockNo, SUPERBLOCK_COPIES, Superblock, Timing, VolumeId};
 
-use crate::device::Device;
 use crate::env::{Env, Instant};
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::format::{random16, read_superblock};
-use crate::membership::{Region, exclude_hosts};
+use crate::membership::{exclude_hosts, mark_slots_dead};
 use crate::types::{Boxed, Identity};
 
-/// Gives an unmounted copy of a volume its own identity.
+/// Gives an unmounted copy of a volume its own identity. A volume for several machines stays one if
+/// this LUN has reservations.
 ///
 /// `identity` and `others_are_gone`: see [`exclude_hosts`].
 ///
@@ -39,64 +39,76 @@ pub fn resignature<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Superblock>> {
     Box::pin(async move {
-        let _exclusive = exclude_hosts(env, identity, others_are_gone).await?;
-        let before = read_superblock(env).await?;
-        let [first, second] = SUPERBLOCK_COPIES;
-        let bytes = env.lun.read(first.offset(), BLOCK).await.unwrap_or_default();
-        if Superblock::decode(&bytes, first).is_err() {
-            // Restore the first copy before overwriting the only valid one.
-            write(env, first.offset(), before.encode(first).to_vec()).await?;
-            env.lun.flush().await?;
-        }
-        let after = before.with_identity(VolumeId(random16(env)));
-        for copy in [second, first] {
-            write(env, copy.offset(), after.encode(copy).to_vec()).await?;
-            // One at a time, so that a crash tears at most one copy.
-            env.lun.flush().await?;
-        }
-        // A crash before this leaves stale slots in the new volume. In the opposite order it would
-        // leave a copy that is indistinguishable from the original.
-        mark_slots_dead(env, identity).await?;
-        Ok(after)
+        let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
+        let work = async {
+            let before = read_superblock(env).await?;
+            let lun = before.device_identity.as_ref().and(device_identity(env));
+            let after = before.with_identity(VolumeId(random16(env))).with_device_identity(lun);
+            replace_superblock(env, &before, &after).await?;
+            // A crash before this leaves stale slots in the new volume. In the opposite order it
+            // would leave a copy that is indistinguishable from the original.
+            mark_slots_dead(env, identity).await?;
+            Ok(after)
+        };
+        exclusion.end(work.await).await
     })
 }
 
-/// Marks every used slot dead. The caller guarantees that this LUN is a copy to which those hosts
-/// cannot write.
-pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Result<()>> {
+/// Settings of a volume to change; `None` keeps one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tuning {
+    /// Whether the array fences the hosts, so that several machines may join.
+    pub uses_reservations: Option<bool>,
+    /// The timing of heartbeats.
+    pub timing: Option<Timing>,
+}
+
+/// Changes the settings of an unmounted volume. Arguments and errors: as for [`resignature`].
+pub fn tune<'a>(
+    env: &'a Env,
+    identity: &'a Identity,
+    others_are_gone: bool,
+    tuning: Tuning,
+) -> Boxed<'a, Result<Superblock>> {
     Box::pin(async move {
-        let superblock = read_superblock(env).await?;
-        let region = Region { volume: superblock.volume, geometry: superblock.geometry() };
-        let device = Device::new(env.clone(), superblock.logical_block);
-        // Reads only, so no lease is needed.
-        device.set_lease(Instant::FAR);
-        let seen = region.scan(&device).await?;
-        // Includes dead slots, so that their recovery does not depend on the original machine.
-        let is_in_use = |heartbeat: &&Heartbeat| heartbeat.state != HeartbeatState::Free;
-        for heartbeat in seen.iter().filter_map(|slot| slot.heartbeat.as_ref()).filter(is_in_use) {
-            let dead = Heartbeat {
-                state: HeartbeatState::Dead,
-                claimer: None,
-                counter: heartbeat.counter + 1,
-                nonce: env.rng.next(),
-                program_only: true,
-                io_clean: true,
-                // The process may still be using the original and must not be fenced.
-                run: [0; 16],
-                pid: 0,
-                pid_start: 0,
-                boot: identity.boot,
-                machine: identity.machine_on(superblock.volume),
-                ..heartbeat.clone()
-            };
-            let mut block = vec![0; superblock.logical_block as usize];
-            block[..SECTOR].copy_from_slice(&dead.encode(superblock.volume)[..]);
-            write(env, region.geometry.slot_offset(heartbeat.slot), block).await?;
+        if tuning.uses_reservations == Some(true) && env.lun.reservations().is_none() {
+            return Err(Error::new(Kind::Unsupported, "the LUN has no persistent reservations"));
         }
-        Ok(env.lun.flush().await?)
+        let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
+        let work = async {
+            let before = read_superblock(env).await?;
+            let lun = match tuning.uses_reservations {
+                Some(uses) => device_identity(env).filter(|_| uses),
+                None => before.device_identity.clone(),
+            };
+            let timing = tuning.timing.unwrap_or(before.timing);
+            let after = Superblock { timing, ..before.with_device_identity(lun) };
+            // First, so that after a crash no slot needs a fence that the volume no longer has.
+            mark_slots_dead(env, identity).await?;
+            replace_superblock(env, &before, &after).await?;
+            Ok(after)
+        };
+        exclusion.end(work.await).await
     })
 }
 
-async fn write(env: &Env, at: u64, bytes: Vec<u8>) -> Result<()> {
-    Ok(env.lun.write(at, bytes, true, Instant::FAR).await?)
+fn device_identity(env: &Env) -> Option<String> {
+    env.lun.reservations().map(|array| array.device_identity())
+}
+
+/// Steps 1 and 2 of the table above.
+async fn replace_superblock(env: &Env, before: &Superblock, after: &Superblock) -> Result<()> {
+    let write = async |superblock: &Superblock, at: BlockNo| {
+        env.lun.write(at.offset(), superblock.encode(at).to_vec(), true, Instant::FAR).await?;
+        // One at a time, so that a crash tears at most one copy.
+        env.lun.flush().await
+    };
+    let [first, second] = SUPERBLOCK_COPIES;
+    let bytes = env.lun.read(first.offset(), BLOCK).await.unwrap_or_default();
+    if Superblock::decode(&bytes, first).is_err() {
+        // Restore the first copy before overwriting the only valid one.
+        write(before, first).await?;
+    }
+    write(after, second).await?;
+    Ok(write(after, first).await?)
 }

@@ -245,6 +245,10 @@ impl Volume {
             }
             if round.is_multiple_of(SCAN_PERIOD) {
                 self.disks.merge_if_due();
+                match self.members.sweep_keys().await {
+                    Err(e) if e.kind == Kind::Io => {}
+                    other => other?,
+                }
             }
         }
     }

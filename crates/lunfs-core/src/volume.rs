@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 
 use futures_util::future::{Either, select};
-use lunfs_format::{HeartbeatState, Holder, SlotNo, Superblock};
+use lunfs_format::{HeartbeatState, Holder, ReservationKey, SlotNo, Superblock};
 use tokio::sync::Mutex;
 
 use crate::base::Base;
@@ -200,6 +200,19 @@ impl Volume {
                     heartbeat: s.heartbeat,
                 })
                 .collect())
+        })
+    }
+
+    /// This mount's reservation key, if the array fences the hosts.
+    pub fn key(&self) -> Option<ReservationKey> {
+        self.members.key()
+    }
+
+    /// Fences and recovers the other hosts of this name, even if they are alive, and returns them.
+    pub fn fence_host<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Vec<Holder>>> {
+        Box::pin(async move {
+            let _operation = self.lifecycle.operation()?;
+            self.members.fence_host(name).await
         })
     }
 

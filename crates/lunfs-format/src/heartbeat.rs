@@ -12,7 +12,9 @@ use crate::geometry::{is_slot, sector_address};
 use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
 use crate::schema::{Layout, numbered, raw};
 use crate::superblock::{Timing, check_text, put_text, text};
-use crate::units::{BlockNo, Holder, Incarnation, SECTOR, Sector, SlotNo, Version, VolumeId};
+use crate::units::{
+    BlockNo, Holder, Incarnation, ReservationKey, SECTOR, Sector, SlotNo, Version, VolumeId,
+};
 
 const HAS_PARENT: u16 = 1;
 const PROGRAM_ONLY: u16 = 2;
@@ -39,7 +41,7 @@ raw! {
         pid: U32,
         pid_start: U64,
         pid_namespace: U64,
-        fence_key: U64 = zero,
+        fence_key: U64,
         claimer_slot: U32,
         claim_attempts: U32,
         claimer_incarnation: U64,
@@ -130,6 +132,8 @@ pub struct Heartbeat {
     pub pid_start: u64,
     /// Inode of the process's pid namespace.
     pub pid_namespace: u64,
+    /// The key of this incarnation, on a volume that is fenced by persistent reservations.
+    pub fence_key: Option<ReservationKey>,
     /// The recovering host; present exactly in state claimed.
     pub claimer: Option<Holder>,
     /// Claims started since this incarnation ended.
@@ -164,6 +168,7 @@ impl Heartbeat {
             pid: 0,
             pid_start: 0,
             pid_namespace: 0,
+            fence_key: None,
             claimer: None,
             claim_attempts: 0,
             claim_failure: ClaimFailure::None,
@@ -217,6 +222,7 @@ impl Heartbeat {
             pid: raw.pid.get(),
             pid_start: raw.pid_start.get(),
             pid_namespace: raw.pid_namespace.get(),
+            fence_key: ReservationKey::new(raw.fence_key.get()),
             claimer,
             claim_attempts: raw.claim_attempts.get(),
             claim_failure: ClaimFailure::from_number(raw.claim_failure)?,
@@ -258,6 +264,7 @@ impl Heartbeat {
             raw.pid = self.pid.into();
             raw.pid_start = self.pid_start.into();
             raw.pid_namespace = self.pid_namespace.into();
+            raw.fence_key = ReservationKey::number(self.fence_key).into();
             let claimer = self.claimer.unwrap_or_default();
             raw.claimer_slot = claimer.slot.0.into();
             raw.claim_attempts = self.claim_attempts.into();
@@ -297,6 +304,7 @@ mod tests {
             state: HeartbeatState::Dead,
             claimer: None,
             journal: None,
+            fence_key: ReservationKey::new(u64::MAX),
             ..samples::heartbeat()
         }
     }

@@ -56,10 +56,10 @@ pub use node::{Entry, EntryBytes, INLINE_HEADER, NODE_CAPACITY, Node, NodeBlock}
 pub use opener::{Access, Opener};
 pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
 pub use signature::SIGNATURE;
-pub use superblock::{COMPAT_SERIALS, SUPERBLOCK_COPIES, Superblock, Timing};
+pub use superblock::{COMPAT_SERIALS, DEVICE_IDENTITY_MAX, SUPERBLOCK_COPIES, Superblock, Timing};
 pub use units::{
-    BLOCK, Block, BlockNo, Holder, Incarnation, SECTOR, SIZE_MAX, Sector, SlotNo, Timestamp,
-    Version, VolumeId,
+    BLOCK, Block, BlockNo, Holder, Incarnation, ReservationKey, SECTOR, SIZE_MAX, Sector, SlotNo,
+    Timestamp, Version, VolumeId,
 };
 
 /// Field tables of all structures, for the document test and the fuzzer.

@@ -18,9 +18,14 @@ pub const SUPERBLOCK_COPIES: [BlockNo; 2] = [BlockNo(0), BlockNo(256)];
 /// serials that repeat between volumes, and files on its volumes keep them.
 pub const COMPAT_SERIALS: u64 = 1;
 /// The supported `incompat` bits.
-const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY;
+const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY | INCOMPAT_RESERVATION;
 /// The volume is a resignatured copy: its identity differs from the id in its block headers.
 const INCOMPAT_IDENTITY: u64 = 1;
+/// Hosts are fenced by persistent reservations on the LUN that `device_identity` names. An older
+/// version would emulate compare-and-write, which excludes no other machine.
+const INCOMPAT_RESERVATION: u64 = 2;
+/// Maximum length of a device identity in bytes.
+pub const DEVICE_IDENTITY_MAX: usize = 128;
 
 raw! {
     RawSuperblock, LAYOUT, "Superblock" {
@@ -45,7 +50,7 @@ raw! {
         claim_ms: U32,
         reserved1: U32 = zero,
         geometry_epoch: U64,
-        device_identity: [u8; 128] = zero,
+        device_identity: [u8; DEVICE_IDENTITY_MAX],
         identity: [u8; 16],
         reserved2: [u8; 3696] = zero,
     }
@@ -75,6 +80,8 @@ const HEARTBEAT_MS_MIN: u32 = 100;
 const CLAIM_MS_MAX: u32 = 3_600_000;
 
 impl Timing {
+    /// For LUNs with persistent reservations, where an early takeover cannot lose data.
+    pub const QUICK: Timing = Timing { heartbeat_ms: 1000, lease_ms: 4000, claim_ms: 6000 };
     /// For LUNs with low latency.
     pub const FAST: Timing = Timing { heartbeat_ms: 1000, lease_ms: 4000, claim_ms: 12000 };
     /// For LUNs that stall for seconds during path failover.
@@ -129,6 +136,9 @@ pub struct Superblock {
     pub timing: Timing,
     /// Increases when the volume grows; also the version of the superblock.
     pub geometry_epoch: u64,
+    /// The SCSI identifier of the LUN whose persistent reservations fence the hosts. `None`: all
+    /// hosts run on one machine.
+    pub device_identity: Option<String>,
 }
 
 impl Superblock {
@@ -168,6 +178,8 @@ impl Superblock {
                 claim_ms: raw.claim_ms.get(),
             },
             geometry_epoch: raw.geometry_epoch.get(),
+            device_identity: Some(text("device_identity", &raw.device_identity)?)
+                .filter(|name| !name.is_empty()),
         };
         superblock.check()?;
         Ok(superblock)
@@ -208,6 +220,7 @@ impl Superblock {
             raw.lease_ms = self.timing.lease_ms.into();
             raw.claim_ms = self.timing.claim_ms.into();
             raw.geometry_epoch = self.geometry_epoch.into();
+            put_text(&mut raw.device_identity, self.device_identity.as_deref().unwrap_or(""));
         })
     }
 
@@ -216,6 +229,13 @@ impl Superblock {
         let others = self.incompat & !INCOMPAT_IDENTITY;
         let incompat = if identity == self.volume { others } else { others | INCOMPAT_IDENTITY };
         Superblock { identity, incompat, ..self.clone() }
+    }
+
+    /// Returns the superblock of a volume that is fenced by reservations on this LUN, or by none.
+    pub fn with_device_identity(&self, device_identity: Option<String>) -> Superblock {
+        let feature = if device_identity.is_some() { INCOMPAT_RESERVATION } else { 0 };
+        let incompat = self.incompat & !INCOMPAT_RESERVATION | feature;
+        Superblock { device_identity, incompat, ..self.clone() }
     }
 
     /// The layout of the volume.
@@ -236,6 +256,10 @@ impl Superblock {
         require(unknown == 0, "incompat", unknown)?;
         let has_feature = self.incompat & INCOMPAT_IDENTITY != 0;
         require((self.identity != self.volume) == has_feature, "incompat", self.incompat)?;
+        let device = self.device_identity.as_deref().unwrap_or("");
+        check_text_of("device_identity", device, DEVICE_IDENTITY_MAX)?;
+        let has_feature = self.incompat & INCOMPAT_RESERVATION != 0;
+        require(device.is_empty() != has_feature, "incompat", self.incompat)?;
         let expected = Geometry::of(
             self.volume_blocks,
             self.logical_block,
@@ -268,22 +292,26 @@ fn identity(raw: &RawSuperblock, incompat: u64) -> Result<VolumeId, DecodeError>
     Ok(if is_set { found } else { VolumeId(raw.header.volume) })
 }
 
-pub(crate) fn text(field: &'static str, bytes: &[u8; 64]) -> Result<String, DecodeError> {
+pub(crate) fn text(field: &'static str, bytes: &[u8]) -> Result<String, DecodeError> {
     let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let (text, _) = bytes.split_at(len);
     let text = std::str::from_utf8(text).map_err(|_| DecodeError::BadText { field })?;
-    check_text(field, text)?;
+    check_text_of(field, text, bytes.len())?;
     Ok(text.to_owned())
 }
 
-/// Rejects a string that would not round-trip.
+/// Rejects a name that would not round-trip.
 pub(crate) fn check_text(field: &'static str, text: &str) -> Result<(), DecodeError> {
-    let good = text.len() <= 64 && !text.contains('\0');
+    check_text_of(field, text, 64)
+}
+
+fn check_text_of(field: &'static str, text: &str, size: usize) -> Result<(), DecodeError> {
+    let good = text.len() <= size && !text.contains('\0');
     if good { Ok(()) } else { Err(DecodeError::BadText { field }) }
 }
 
 /// Encodes a string that passed [`check_text`].
-pub(crate) fn put_text(bytes: &mut [u8; 64], text: &str) {
+pub(crate) fn put_text(bytes: &mut [u8], text: &str) {
     for (byte, source) in bytes.iter_mut().zip(text.bytes()) {
         *byte = source;
     }
@@ -297,7 +325,7 @@ mod tests {
     use crate::testing::{codec_tests, with, with_bytes};
 
     codec_tests! {
-        LAYOUT, samples::superblock();
+        LAYOUT, samples::superblock(), samples::superblock().with_device_identity(Some("naa.6".into()));
         encode: |superblock: &Superblock, _, at| superblock.encode(BlockNo(at)),
         decode: |bytes: &[u8], _, at| Superblock::decode(bytes, BlockNo(at)),
     }
@@ -310,10 +338,20 @@ mod tests {
 
     #[test]
     fn unknown_incompat_features_are_refused() {
-        assert_eq!(refused("incompat", 6), DecodeError::UnknownFeatures { incompat: 6 });
+        assert_eq!(refused("incompat", 12), DecodeError::UnknownFeatures { incompat: 12 });
         assert_eq!(refused("incompat", 1), DecodeError::BadField { field: "incompat", value: 1 });
         let other = refused("identity", 7);
         assert_eq!(other, DecodeError::BadField { field: "incompat", value: 0 });
+    }
+
+    #[test]
+    fn a_device_identity_and_its_feature_bit_occur_only_together() {
+        assert_eq!(refused("incompat", 2), DecodeError::BadField { field: "incompat", value: 2 });
+        let other = refused("device_identity", u64::from(b'n'));
+        assert_eq!(other, DecodeError::BadField { field: "incompat", value: 0 });
+        let shared = samples::superblock().with_device_identity(Some("naa.6".into()));
+        assert_eq!(shared.incompat, 2);
+        assert_eq!(shared.with_device_identity(None), samples::superblock());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Sizes, and newtypes for addresses, ids and versions.
 
 use std::fmt;
+use std::num::NonZeroU64;
 
 /// Size of a block in bytes.
 pub const BLOCK: usize = 4096;
@@ -116,6 +117,28 @@ pub struct Holder {
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.slot, self.incarnation)
+    }
+}
+
+/// The key under which a host is registered with the array for persistent reservations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ReservationKey(pub NonZeroU64);
+
+impl ReservationKey {
+    /// `None` for zero, which SCSI and the heartbeat use for "no key".
+    pub fn new(number: u64) -> Option<ReservationKey> {
+        NonZeroU64::new(number).map(ReservationKey)
+    }
+
+    /// The number of a key, or zero.
+    pub fn number(key: Option<ReservationKey>) -> u64 {
+        key.map_or(0, |key| key.0.get())
+    }
+}
+
+impl fmt::Display for ReservationKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:#x}", self.0)
     }
 }
 

@@ -69,6 +69,7 @@ pub fn superblock(volume: VolumeId, geometry: Geometry) -> Superblock {
         root_birth: 1,
         created_seconds: 1,
         hash_key: [3; 16],
+        device_identity: None,
         timing: Timing::FAST,
         geometry_epoch: 1,
     }

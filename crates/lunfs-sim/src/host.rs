@@ -269,6 +269,7 @@ async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process
                 | IoError::StrayUnit(_)
                 | IoError::Held(_)
                 | IoError::Failed(_)
+                | IoError::Refused(_)
                 | IoError::Unflushed(_),
             ) => {
                 clock.sleep(std::time::Duration::from_millis(50)).await;

@@ -10,7 +10,7 @@ const CORE: &str = "crates/lunfs-core/src/";
 /// The modules of each layer, lowest first.
 const LAYERS: &[&[&str]] = &[
     &["env", "error", "types", "counters", "interrupt", "lifecycle", "overlay"],
-    &["device", "format"],
+    &["device", "format", "reservation"],
     &["journal"],
     &["membership", "resignature", "base"],
     &["lock"],

@@ -104,40 +104,44 @@ pub fn give_up_journals<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Vec<GivenUp>>> {
     Box::pin(async move {
-        let _exclusive = exclude_hosts(env, identity, others_are_gone).await?;
-        // As before every replay: the last record may only be in the write cache, and a power loss
-        // could leave it half applied.
-        env.lun.flush().await?;
-        let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
-        let mut dead = dead_hosts(&media).await?;
-        if dead.iter().all(|host| host.refused.is_none()) {
-            return Ok(Vec::new());
-        }
-        let mut trial = dry_run(env, &media, &dead).await?;
-        if !trial.broken.is_empty() {
-            // A directory lacks an inner node. Its checkpointed version may be older but
-            // consistent.
-            let mut older = dead.clone();
-            for host in older.iter_mut().filter(|host| host.refused.is_some()) {
-                host.replay_set.images.retain(|_, image| !trial.broken.contains(&image.lock));
-            }
-            let again = dry_run(env, &media, &older).await?;
-            if again.clash.is_none() && (trial.clash.is_some() || again.reached > trial.reached) {
-                (trial, dead) = (again, older);
-            }
-        }
-        if let Some(clash) = trial.clash {
-            let what = "the readable part of a journal assigns the same blocks to two files, so \
-                        nothing was changed; copy what can be read, and restore the rest";
-            return Err(Error::new(Kind::Corrupt, format!("{what}: {clash}")));
-        }
-        for host in dead.iter_mut().filter(|host| host.refused.is_some()) {
-            host.replay_set.images.retain(|at, _| !trial.unreferenced.contains(at));
-        }
-        let repairer = Repairer { env, media: &media, identity };
-        write_result(&repairer, &dead, &trial.counted).await?;
-        Ok(summarise(&dead, &trial))
+        let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
+        exclusion.end(give_up(env, identity).await).await
     })
+}
+
+async fn give_up(env: &Env, identity: &Identity) -> Result<Vec<GivenUp>> {
+    // As before every replay: the last record may only be in the write cache, and a power loss
+    // could leave it half applied.
+    env.lun.flush().await?;
+    let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
+    let mut dead = dead_hosts(&media).await?;
+    if dead.iter().all(|host| host.refused.is_none()) {
+        return Ok(Vec::new());
+    }
+    let mut trial = dry_run(env, &media, &dead).await?;
+    if !trial.broken.is_empty() {
+        // A directory lacks an inner node. Its checkpointed version may be older but
+        // consistent.
+        let mut older = dead.clone();
+        for host in older.iter_mut().filter(|host| host.refused.is_some()) {
+            host.replay_set.images.retain(|_, image| !trial.broken.contains(&image.lock));
+        }
+        let again = dry_run(env, &media, &older).await?;
+        if again.clash.is_none() && (trial.clash.is_some() || again.reached > trial.reached) {
+            (trial, dead) = (again, older);
+        }
+    }
+    if let Some(clash) = trial.clash {
+        let what = "the readable part of a journal assigns the same blocks to two files, so \
+                        nothing was changed; copy what can be read, and restore the rest";
+        return Err(Error::new(Kind::Corrupt, format!("{what}: {clash}")));
+    }
+    for host in dead.iter_mut().filter(|host| host.refused.is_some()) {
+        host.replay_set.images.retain(|at, _| !trial.unreferenced.contains(at));
+    }
+    let repairer = Repairer { env, media: &media, identity };
+    write_result(&repairer, &dead, &trial.counted).await?;
+    Ok(summarise(&dead, &trial))
 }
 
 fn summarise(dead: &[DeadHost], trial: &Trial) -> Vec<GivenUp> {

@@ -35,14 +35,17 @@ pub fn repair<'a>(
 ) -> Boxed<'a, Result<Vec<Repair>>> {
     Box::pin(async move {
         let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
-        let _exclusive = exclude_hosts(env, identity, others_are_gone).await?;
-        let repairs = check(&*env.lun, &Options::default()).await?.repairs;
-        let repairer = Repairer { env, media: &media, identity };
-        for repair in &repairs {
-            repairer.apply(repair).await?;
-        }
-        env.lun.flush().await?;
-        Ok(repairs)
+        let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
+        let work = async {
+            let repairs = check(&*env.lun, &Options::default()).await?.repairs;
+            let repairer = Repairer { env, media: &media, identity };
+            for repair in &repairs {
+                repairer.apply(repair).await?;
+            }
+            env.lun.flush().await?;
+            Ok(repairs)
+        };
+        exclusion.end(work.await).await
     })
 }
 

@@ -23,6 +23,7 @@ use super::DataPath;
 use super::read::own_runs;
 use crate::chain::SharedContents;
 use crate::chain::lookup::{BlockRun, Chain};
+use crate::device::InFlight;
 use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::inode::extent_guards::ExtentGuard;
@@ -57,6 +58,8 @@ struct DirectWrite {
     state: Rc<InodeState>,
     /// Shared extent locks. They exclude read-modify-write and relocation of the blocks.
     _extent_guards: Vec<ExtentGuard>,
+    /// Set once the write has passed the gate (R15).
+    in_flight: Option<InFlight>,
 }
 
 impl Drop for DirectWrite {
@@ -156,8 +159,11 @@ impl DataPath {
                         add(&mut segments, Some(offset), part.to - part.from);
                     }
                     state.direct_writes.set(state.direct_writes.get() + 1);
-                    let writes = Some(DirectWrite { state, _extent_guards: extent_guards });
+                    let mut write =
+                        DirectWrite { state, _extent_guards: extent_guards, in_flight: None };
                     let until = self.device.wait_for_lease().await?;
+                    write.in_flight = Some(self.device.begin_write());
+                    let writes = Some(write);
                     let (data, _operation) = self.pin()?;
                     Ok(Some(DirectIo { segments, until, writes, contents, data, _operation }))
                 })

@@ -6,15 +6,19 @@
 //! - A write that fails or is in doubt self-fences this host and is never retried. Failed replay
 //!   writes for a dead host are left to the takeover.
 //! - R11: a failed flush self-fences this host, including the flush that implements FUA.
+//! - R15: a request that a reservation refused closes the gate, and is repeated once the
+//!   registration has been verified.
 //! - R2: a compare-and-write in doubt is settled before it returns.
 //!
 //! Heartbeats bypass the gate, since they open it (membership/heartbeat.rs).
 //!
 //! | module | contents |
 //! |---|---|
+//! | `hold` | holding writes back while this host's registration is in question (R15) |
 //! | `settle` | the outcome of a compare-and-write (R2): pure decisions |
 //! | `watchdog` | self-fence when a service hangs |
 
+mod hold;
 pub mod settle;
 mod watchdog;
 
@@ -27,6 +31,8 @@ use tokio::sync::Notify;
 use crate::counters::Counters;
 use crate::env::{Env, Instant, IoError, IoFuture};
 use crate::error::{Error, Kind, Result};
+pub use hold::InFlight;
+use hold::{Hold, Refusals};
 use settle::{Completion, ReadBack, classify_completion, classify_read_back, is_unreadable_fatal};
 use watchdog::Watchdog;
 pub use watchdog::{HANG_MAX, Service};
@@ -104,6 +110,7 @@ pub struct Device {
     /// A flush failed: completed writes may be lost.
     has_lost_writes: Cell<bool>,
     changed: Notify,
+    hold: Hold,
     flushes_begun: Cell<u64>,
     flushes_ended: Cell<u64>,
     watchdog: Watchdog,
@@ -121,6 +128,7 @@ impl Device {
             stopped: RefCell::new(None),
             has_lost_writes: Cell::new(false),
             changed: Notify::new(),
+            hold: Hold::default(),
             flushes_begun: Cell::new(0),
             flushes_ended: Cell::new(0),
             watchdog: Watchdog::default(),
@@ -183,9 +191,11 @@ impl Device {
         self.lease_until.get()
     }
 
-    /// Is the lease open now?
+    /// Is the gate open now?
     pub fn has_lease(&self) -> bool {
-        self.stopped.borrow().is_none() && lease_is_open(self.now(), self.lease_until.get())
+        self.stopped.borrow().is_none()
+            && !self.is_held()
+            && lease_is_open(self.now(), self.lease_until.get())
     }
 
     /// Permanently blocks all writes of this host and returns the error for the caller. Only the
@@ -242,7 +252,7 @@ impl Device {
             if let Some(why) = self.stop_reason() {
                 return Err(Error::new(Kind::Stopped, why));
             }
-            if lease_is_open(self.now(), self.lease_until.get()) {
+            if self.has_lease() {
                 return Ok(self.lease_until.get());
             }
             changed.await;
@@ -295,10 +305,12 @@ impl Device {
         data: Vec<u8>,
         fua: bool,
     ) -> Result<()> {
+        let mut refusals = Refusals::default();
         loop {
             let until = self.wait_for_lease().await?;
-            match self.env.lun.write(at.offset(), data.clone(), fua, until).await {
+            match self.track(self.env.lun.write(at.offset(), data.clone(), fua, until)).await {
                 Ok(()) => return Ok(()),
+                Err(e) if self.hold_if_refused(&e, &mut refusals) => {}
                 Err(IoError::LeaseExpired) => {}
                 Err(e @ IoError::Unflushed(_)) => return Err(self.flush_failed(&e)),
                 Err(e) => {
@@ -311,15 +323,19 @@ impl Device {
 
     /// Makes all completed writes durable.
     pub async fn flush(&self) -> Result<()> {
-        self.wait_for_lease().await?;
-        let number = self.flushes_begun.get() + 1;
-        self.flushes_begun.set(number);
-        match self.env.lun.flush().await {
-            Ok(()) => {
-                self.flushes_ended.set(self.flushes_ended.get().max(number));
-                Ok(())
+        let mut refusals = Refusals::default();
+        loop {
+            self.wait_for_lease().await?;
+            let number = self.flushes_begun.get() + 1;
+            self.flushes_begun.set(number);
+            match self.env.lun.flush().await {
+                Ok(()) => {
+                    self.flushes_ended.set(self.flushes_ended.get().max(number));
+                    return Ok(());
+                }
+                Err(e) if self.hold_if_refused(&e, &mut refusals) => {}
+                Err(e) => return Err(self.flush_failed(&e)),
             }
-            Err(e) => Err(self.flush_failed(&e)),
         }
     }
 
@@ -376,11 +392,17 @@ impl Device {
         (expect, new): (&Sector, &Sector),
         end: Instant,
     ) -> Result<Exchanged> {
-        let mut doubt = false;
+        let (mut doubt, mut refusals) = (false, Refusals::default());
         loop {
             let until = self.wait_for_lease().await?;
             let (old, image) = (self.padded(expect), self.padded(new));
-            let result = self.env.lun.compare_and_write(at, old, image, until).await;
+            let result = self.track(self.env.lun.compare_and_write(at, old, image, until)).await;
+            if result.as_ref().is_err_and(|e| self.hold_if_refused(e, &mut refusals)) {
+                continue;
+            }
+            if let Err(e @ IoError::Refused(_)) = &result {
+                return Err(self.self_fence(format!("a compare-and-write at byte {at}: {e}")));
+            }
             let last = classify_completion(&result);
             match last {
                 Completion::Done => {

@@ -43,7 +43,7 @@ pub fn classify_completion(result: &Result<Compared, IoError>) -> Completion {
     match result {
         Ok(Compared::Written) => Completion::Done,
         Ok(Compared::Miscompare) => Completion::Miscompare,
-        Err(IoError::Failed(_) | IoError::Held(_)) => Completion::NotWritten,
+        Err(IoError::Failed(_) | IoError::Held(_) | IoError::Refused(_)) => Completion::NotWritten,
         Err(IoError::InDoubt(_)) => Completion::InDoubt,
         Err(IoError::Stray(_) | IoError::StrayUnit(_)) => Completion::Stray,
         Err(IoError::LeaseExpired) => Completion::NotSubmitted,
@@ -102,6 +102,7 @@ mod tests {
             (Err(IoError::Stray(message())), Completion::Stray),
             (Err(IoError::StrayUnit(message())), Completion::Stray),
             (Err(IoError::Held(message())), Completion::NotWritten),
+            (Err(IoError::Refused(message())), Completion::NotWritten),
             (Err(IoError::LeaseExpired), Completion::NotSubmitted),
             (Err(IoError::Unflushed(message())), Completion::Unflushed),
         ];

@@ -176,6 +176,7 @@ fn fixture() -> (Rc<Stub>, Rc<Locks>) {
         root_birth: 1,
         created_seconds: 0,
         hash_key: [0; 16],
+        device_identity: None,
         timing: Timing::FAST,
         geometry_epoch: 1,
     });

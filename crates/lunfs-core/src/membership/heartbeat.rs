@@ -2,10 +2,12 @@
 //!
 //! liveness.rs interprets the results. Timing: docs/protocol.md#fencing.
 
+use std::pin::pin;
+
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{Heartbeat, SECTOR};
+use lunfs_format::{Heartbeat, SECTOR, SlotNo};
 
 use crate::device::settle::{Completion, classify_completion};
 use crate::device::{Service, lease_is_open};
@@ -22,15 +24,9 @@ const HEARTBEATS_MAX: usize = 4;
 struct HeartbeatOutcome {
     image: Heartbeat,
     result: std::result::Result<Compared, IoError>,
-    /// The slot as read back, and the counter of the confirmed image when that read began.
-    seen: Option<(SlotContents, u64)>,
-}
-
-/// The contents of this host's slot.
-enum SlotContents {
-    Valid(Box<Heartbeat>),
-    /// Not a valid heartbeat for this slot.
-    Damaged,
+    /// The slot as read back (`None`: damaged), and the counter of the confirmed image when that
+    /// read began.
+    seen: Option<(Option<Heartbeat>, u64)>,
 }
 
 impl Membership {
@@ -43,6 +39,10 @@ impl Membership {
     /// drains those in flight: one that failed unnoticed could land on the slot's next host.
     pub(crate) async fn heartbeat_loop(&self, is_over: impl Fn() -> bool) {
         let _running = self.heartbeat_running.lock().await;
+        select(pin!(self.send_heartbeats(is_over)), pin!(self.registration_loop())).await;
+    }
+
+    async fn send_heartbeats(&self, is_over: impl Fn() -> bool) {
         let mut in_flight = FuturesUnordered::new();
         let mut due = self.device.now();
         loop {
@@ -67,8 +67,8 @@ impl Membership {
                 continue;
             }
             match select(in_flight.next(), wait).await {
-                Either::Left((Some(outcome), _)) => self.complete_heartbeat(outcome),
-                Either::Left((None, _)) | Either::Right((Either::Right(_), _)) => {}
+                Either::Left((Some(Some(outcome)), _)) => self.complete_heartbeat(outcome),
+                Either::Left(_) | Either::Right((Either::Right(_), _)) => {}
                 Either::Right((Either::Left(_), _)) => due = self.device.now(),
             }
             self.log_lease_expiry();
@@ -76,8 +76,14 @@ impl Membership {
     }
 
     /// Submits one heartbeat and reads the slot back if the result is inconclusive. Bypasses the
-    /// lease gate.
-    async fn send_heartbeat(&self) -> HeartbeatOutcome {
+    /// lease gate. `None`: it was not sent, since the array might refuse it.
+    async fn send_heartbeat(&self) -> Option<HeartbeatOutcome> {
+        if let Some(array) = &self.array
+            && !self.device.has_lease()
+            && !self.confirm_registered(array).await
+        {
+            return None;
+        }
         let intent = self.intent.get();
         let progress = self.progress.get();
         let (identity, machine) = (&self.options.identity, self.published_machine());
@@ -106,6 +112,9 @@ impl Membership {
             }
             self.fence_blocking_hosts().await;
         }
+        if matches!(result, Err(IoError::Refused(_))) && self.array.is_some() {
+            self.device.hold();
+        }
         let is_conclusive = matches!(
             classify_completion(&result),
             Completion::Done | Completion::Stray | Completion::Unflushed
@@ -114,16 +123,16 @@ impl Membership {
             None
         } else {
             let confirmed = self.confirmed_counter();
-            let bytes = lun.read(offset, self.sb.logical_block as usize).await;
-            let decode = |bytes: Vec<u8>| {
-                let heartbeat = Heartbeat::decode(&bytes[..SECTOR], self.sb.volume, self.slot());
-                heartbeat.map_or(SlotContents::Damaged, |heartbeat| {
-                    SlotContents::Valid(Box::new(heartbeat))
-                })
-            };
-            bytes.ok().map(|bytes| (decode(bytes), confirmed))
+            self.read_back_slot(self.slot()).await.ok().map(|seen| (seen, confirmed))
         };
-        HeartbeatOutcome { image, result, seen }
+        Some(HeartbeatOutcome { image, result, seen })
+    }
+
+    /// Reads a slot, bypassing the lease gate. `None`: it holds no valid heartbeat.
+    pub(super) async fn read_back_slot(&self, slot: SlotNo) -> Result<Option<Heartbeat>> {
+        let (at, len) = (self.geometry().slot_offset(slot), self.sb.logical_block as usize);
+        let bytes = self.device.env.lun.read_back(at, len).await?;
+        Ok(Heartbeat::decode(&bytes[..SECTOR], self.sb.volume, slot).ok())
     }
 
     fn confirmed_counter(&self) -> u64 {
@@ -160,7 +169,7 @@ impl Membership {
             live.discard_attempt(&outcome.image);
         }
         let Some((seen, confirmed)) = outcome.seen else { return };
-        let SlotContents::Valid(seen) = seen else {
+        let Some(seen) = seen else {
             let is_current = confirmed == live.confirmed().counter;
             drop(slot);
             if is_current {
@@ -186,8 +195,8 @@ impl Membership {
 
     /// Handles a damaged heartbeat sector. No heartbeat can replace it (R2), so the lease cannot be
     /// renewed. Until the lease expires, the damage is assumed to be a transient misread.
-    fn self_fence_if_damaged(&self) {
-        if !self.device.has_lease() {
+    pub(super) fn self_fence_if_damaged(&self) {
+        if !lease_is_open(self.device.now(), self.device.lease_until()) {
             self.device.self_fence(format!(
                 "the heartbeat of this host, slot {}, is damaged on the disk: nothing more is \
                  written; unmount everywhere and run `lunfs check --repair`",

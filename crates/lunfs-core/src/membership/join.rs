@@ -4,7 +4,7 @@ use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
 use super::claim::holder_of;
 use super::liveness::{Liveness, claim_wait, interval, lease};
-use super::slots::{SlotReading, is_running, join_conflict};
+use super::slots::{SlotReading, is_running, machine_conflict, name_conflict};
 use super::{Intent, Membership};
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
@@ -12,10 +12,10 @@ use crate::error::{Error, Kind, Result};
 /// Attempts to acquire a slot. Another host may take the one that this host just freed.
 const SLOT_TRIES: u32 = 4;
 /// Unusable free slots to try before giving up.
-const UNUSABLE_MAX: usize = 4;
+pub(super) const UNUSABLE_MAX: usize = 4;
 /// Bound on the wait to learn which hosts are alive, in silence timeouts. Silence accumulates only
 /// while reads are fast.
-const SILENCES_MAX: u32 = 5;
+pub(super) const SILENCES_MAX: u32 = 5;
 
 /// Free slots whose journals cannot be used, and why.
 pub type UnusableSlots = Vec<(SlotNo, Error)>;
@@ -45,8 +45,14 @@ impl Membership {
     }
 
     async fn take_free_slot(&self, unusable: &UnusableSlots) -> Result<Option<Heartbeat>> {
-        let seen = self.await_foreign_hosts().await?;
-        self.ensure_no_conflict(heartbeats(&seen))?;
+        let seen = match &self.array {
+            Some(array) => self.admit(array).await?,
+            None => {
+                let seen = self.await_foreign_hosts().await?;
+                self.ensure_no_conflict(heartbeats(&seen))?;
+                seen
+            }
+        };
         // Prefer slots with a journal: a full volume has no room for a new one.
         let is_usable =
             |heartbeat: &&Heartbeat| unusable.iter().all(|(slot, _)| *slot != heartbeat.slot);
@@ -128,7 +134,7 @@ impl Membership {
         Ok(())
     }
 
-    async fn ensure_exited(&self, foreign: &Heartbeat) -> Result<()> {
+    pub(super) async fn ensure_exited(&self, foreign: &Heartbeat) -> Result<()> {
         let ended = self.device.env.fence.wait_for_exit(foreign).await;
         ended.map_err(|e| Error::new(Kind::Busy, format!("{e}; nothing was changed")))
     }
@@ -164,21 +170,19 @@ impl Membership {
     /// Fails if a possibly live host conflicts with this one. Dead hosts are recovered after
     /// joining.
     fn ensure_no_conflict<'p>(&self, others: impl Iterator<Item = &'p Heartbeat>) -> Result<()> {
-        let identity = &self.options.identity;
+        let (boot, is_local) = (self.options.identity.boot, self.array.is_none());
         let may_live = |heartbeat: &&Heartbeat| {
-            let is_known = heartbeat.boot == identity.boot;
+            let is_probed = is_local && heartbeat.boot == boot;
             is_running(heartbeat)
-                && if is_known {
-                    !self.is_proven_gone(heartbeat)
-                } else {
-                    self.is_live_foreign_host(heartbeat)
-                }
+                && !self.is_proven_gone(heartbeat)
+                && (is_probed || !self.is_silent(heartbeat))
+        };
+        let conflict = |other: &Heartbeat| {
+            let machine = machine_conflict(other, boot).filter(|_| is_local);
+            machine.or_else(|| name_conflict(other, &self.options.name))
         };
         let alive: Vec<&Heartbeat> = others.filter(may_live).collect();
-        match join_conflict(&alive, &self.options.name, identity.boot) {
-            Some(why) => Err(Error::new(Kind::Busy, why)),
-            None => Ok(()),
-        }
+        alive.into_iter().find_map(conflict).map_or(Ok(()), |why| Err(Error::new(Kind::Busy, why)))
     }
 
     fn unwritable(&self, slot: SlotNo) -> Error {
@@ -215,6 +219,7 @@ impl Membership {
             name: self.options.name.clone(),
             timing: self.sb.timing,
             pid_namespace: identity.pid_namespace,
+            fence_key: self.key(),
             geometry_epoch: self.sb.geometry_epoch,
             journal: free.journal,
             ..Heartbeat::free(free.slot, free.incarnation, 0)
@@ -227,7 +232,8 @@ impl Membership {
     pub(crate) async fn recover_foreign_hosts(&self, seen: &[SlotReading]) -> Result<()> {
         let boot = self.options.identity.boot;
         let is_left = |heartbeat: &&Heartbeat| {
-            is_running(heartbeat) || heartbeat.state == HeartbeatState::Dead
+            let is_dead = self.array.is_none() || self.is_silent(heartbeat);
+            (is_running(heartbeat) && is_dead) || heartbeat.state == HeartbeatState::Dead
         };
         let foreign = heartbeats(seen).filter(is_left).filter(|heartbeat| heartbeat.boot != boot);
         let hosts: Vec<Holder> = foreign
@@ -247,6 +253,7 @@ impl Membership {
     }
 }
 
-fn heartbeats(seen: &[SlotReading]) -> impl Iterator<Item = &Heartbeat> {
+/// The slots that can be decoded.
+pub(super) fn heartbeats(seen: &[SlotReading]) -> impl Iterator<Item = &Heartbeat> {
     seen.iter().filter_map(|seen| seen.heartbeat.as_ref())
 }

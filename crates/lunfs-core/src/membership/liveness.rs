@@ -147,12 +147,18 @@ impl Liveness {
         if ours {
             return Found::BackInTime;
         }
-        Found::Foreign(match seen.claimer {
-            Some(by) => format!("this host's slot was claimed by host {by}"),
-            None => {
-                format!("this host's slot is {:?} at incarnation {}", seen.state, seen.incarnation)
-            }
-        })
+        Found::Foreign(foreign(seen))
+    }
+}
+
+/// The reason for a self-fence after another host has written `seen` into our slot.
+pub fn foreign(seen: &Heartbeat) -> String {
+    match seen.claimer {
+        Some(by) => format!("this host's slot was claimed by host {by}"),
+        None => format!(
+            "this host was taken over: its slot is {:?} at incarnation {}",
+            seen.state, seen.incarnation
+        ),
     }
 }
 

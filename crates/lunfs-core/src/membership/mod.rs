@@ -8,7 +8,10 @@
 //! | `slots` | I/O on the heartbeat region: slots and doorbells |
 //! | `heartbeat`, `requests` | sending heartbeats; sending requests to other hosts |
 //! | `monitor` | the observed state of other slots, and failed recoveries |
+//! | `peers` | finding the other hosts |
 //! | `takeover` | claim, fence, replay, free |
+//! | `manual` | takeovers by order, and of hosts that claimed each other |
+//! | `array` | keys and fencing on a LUN with persistent reservations (R15..R17) |
 //! | `blocked` | fencing a process that blocks our heartbeat |
 //! | `join`, `leave` | acquiring and freeing our slot |
 //! | `slotless` | recovery when every slot has a dead host |
@@ -17,6 +20,7 @@
 //! Depends on the device and on journal replay. The layers above adopt a dead host's orphans when
 //! notified through `Recovered`.
 
+mod array;
 mod blocked;
 pub mod claim;
 pub mod exit_record;
@@ -24,8 +28,10 @@ mod heartbeat;
 mod join;
 mod leave;
 pub mod liveness;
+mod manual;
 mod monitor;
 mod offline;
+mod peers;
 mod requests;
 mod slotless;
 mod slots;
@@ -35,18 +41,22 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
-use lunfs_format::{BlockNo, Geometry, HeartbeatState, Holder, Incarnation, SlotNo, Superblock};
+use lunfs_format::{
+    BlockNo, Geometry, HeartbeatState, Holder, Incarnation, ReservationKey, SlotNo, Superblock,
+};
 use tokio::sync::{Mutex, Notify};
 
 use crate::device::Device;
 use crate::env::Instant;
 use crate::lifecycle::Lifecycle;
 use crate::types::MountOptions;
+use array::ArrayFence;
 use liveness::Liveness;
 use monitor::{MonitoredSlot, Unrecovered};
 
+pub use array::ensure_same_fence;
 pub use join::UnusableSlots;
-pub use offline::exclude_hosts;
+pub use offline::{Exclusion, exclude_hosts, mark_slots_dead};
 pub use slots::Region;
 
 /// The slot number of a host that has none yet.
@@ -76,6 +86,10 @@ pub struct Membership {
     listener: Weak<dyn Recovered>,
     /// The heartbeat region.
     pub region: Region,
+    /// Present if the array fences the hosts.
+    array: Option<ArrayFence>,
+    /// One more than the highest slot that is known to have been used.
+    used_slots: Cell<u32>,
     me: Cell<Holder>,
     live: RefCell<Option<Liveness>>,
     /// The contents of the next heartbeat.
@@ -128,6 +142,8 @@ impl Membership {
             options: options.clone(),
             listener,
             region: Region { volume: sb.volume, geometry: sb.geometry() },
+            array: ArrayFence::new(&device.env),
+            used_slots: Cell::new(0),
             me: Cell::new(Holder { slot: NO_SLOT, incarnation: Incarnation(0) }),
             live: RefCell::new(None),
             intent: Cell::new(Intent { state: HeartbeatState::Joining, journal: None }),
@@ -159,6 +175,11 @@ impl Membership {
     /// This mount's slot and incarnation.
     pub fn me(&self) -> Holder {
         self.me.get()
+    }
+
+    /// This mount's key, if the array fences the hosts.
+    pub fn key(&self) -> Option<ReservationKey> {
+        self.array.as_ref().map(|array| array.registration.key)
     }
 
     pub(crate) fn geometry(&self) -> &Geometry {

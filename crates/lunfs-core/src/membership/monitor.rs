@@ -4,15 +4,14 @@
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, ReservationKey, SlotNo};
 
 use super::Membership;
 use super::claim::{CLAIM_DEADLINE, Evidence, Retry, holder_of, is_claimer_over, is_due};
 use super::liveness::{Observation, claim_wait};
 use super::slots::is_running;
 use crate::env::{Instant, ProcessState};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind};
 use crate::types::Identity;
 
 /// Poll interval for a slot that an operation is waiting for.
@@ -99,8 +98,23 @@ impl Membership {
     /// Whether the process of this heartbeat is gone and its writes have drained. Liveness locks
     /// only cover processes of the current boot of this machine.
     pub(crate) fn is_proven_gone(&self, heartbeat: &Heartbeat) -> bool {
-        heartbeat.boot == self.options.identity.boot
-            && self.device.env.fence.process_state(heartbeat.slot) == ProcessState::Gone
+        match &self.array {
+            Some(array) => array.predecessors.borrow().contains(&holder_of(heartbeat)),
+            None => heartbeat.boot == self.options.identity.boot && self.is_vacant(heartbeat.slot),
+        }
+    }
+
+    /// Whether liveness locks show that no process runs in this slot. They show nothing if other
+    /// machines may join.
+    pub(crate) fn is_vacant(&self, slot: SlotNo) -> bool {
+        self.array.is_none() && self.device.env.fence.process_state(slot) == ProcessState::Gone
+    }
+
+    /// The host whose slot named `key` at the last read.
+    pub(super) fn owner_of(&self, key: ReservationKey) -> Option<Heartbeat> {
+        let monitored = self.monitored.borrow();
+        let mut seen = monitored.values().map(|peer| peer.observation.seen());
+        seen.find(|host| host.fence_key == Some(key)).cloned()
     }
 
     /// Whether this incarnation has ended, which makes its locks stale.
@@ -219,34 +233,6 @@ impl Membership {
                 .claimer
                 .is_some_and(|c| is_claimer_over(c, self.me(), self.known_incarnation(c.slot))),
         }
-    }
-
-    /// All other hosts in state `Live`.
-    pub(crate) async fn other_hosts(&self) -> Result<Vec<Holder>> {
-        let seen =
-            self.region.scan(&self.device).await?.into_iter().filter_map(|seen| seen.heartbeat);
-        Ok(seen
-            .filter(|heartbeat| {
-                heartbeat.state == HeartbeatState::Live && heartbeat.slot != self.slot()
-            })
-            .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
-            .collect())
-    }
-
-    /// All other hosts whose processes may be alive. A host that joins later cannot find a file
-    /// that was unlinked before.
-    pub(crate) async fn living_hosts(&self) -> Result<Vec<Holder>> {
-        let slots = (0..self.sb.slot_count).map(SlotNo).filter(|slot| *slot != self.slot());
-        let locked =
-            slots.filter(|slot| self.device.env.fence.process_state(*slot) != ProcessState::Gone);
-        let mut hosts = Vec::new();
-        for seen in join_all(locked.map(|slot| self.region.heartbeat(&self.device, slot))).await {
-            let heartbeat = seen?;
-            if is_running(&heartbeat) && !self.is_proven_gone(&heartbeat) {
-                hosts.push(Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation });
-            }
-        }
-        Ok(hosts)
     }
 
     /// Whether this volume was ever mounted by the given incarnation. `false` on a copy taken

@@ -4,21 +4,27 @@
 //! all liveness locks -> have all local processes exited?                   no: refused
 //!                    -> are all slots silent for the silence timeout?      no: refused
 //!                    -> are hosts of other machines confirmed to be gone?  no: refused
+//! with reservations  -> take the LUN -> are the slots unchanged?           no: refused
+//!                    -> mark them dead
 //! ```
 //!
 //! Liveness locks and process checks cover this machine only. For other machines, heartbeats prove
 //! life but silence does not prove death: writes queued on a failed path land when it returns.
+//! Hosts with keys need no such proof, since the array fences them.
 
 use lunfs_format::{
-    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, SlotNo,
-    Superblock,
+    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, SECTOR, SLOT_COUNT_MAX, SUPERBLOCK_COPIES,
+    SlotNo, Superblock,
 };
 
+use super::array::exclusive::ExclusiveReservation;
+use super::join::heartbeats;
 use super::liveness::claim_wait;
 use super::slots::{Region, SlotReading, is_running};
 use crate::device::Device;
 use crate::env::{Env, Fence, FenceError, Instant};
 use crate::error::{Error, Kind, Result};
+use crate::format::read_superblock;
 use crate::types::{Boxed, Identity};
 
 /// All liveness locks of a volume. While they are held, no local process can have it mounted.
@@ -69,43 +75,93 @@ impl Drop for LivenessLocks<'_> {
     }
 }
 
-/// Prevents mounts of the volume on the LUN, if there is one, until the result is dropped.
+/// The exclusion of all hosts from a LUN.
+pub struct Exclusion<'e> {
+    env: &'e Env,
+    pub(super) liveness_locks: LivenessLocks<'e>,
+    reservation: Option<ExclusiveReservation>,
+}
+
+impl Exclusion<'_> {
+    /// Admits hosts again and passes on the `result` of the work. After an I/O error the LUN stays
+    /// reserved for this machine, since a failed write may still land.
+    pub async fn end<T>(self, result: Result<T>) -> Result<T> {
+        let is_in_doubt =
+            result.as_ref().is_err_and(|e| matches!(e.kind, Kind::Io | Kind::Stopped));
+        if let Some(reservation) = self.reservation.as_ref().filter(|_| !is_in_doubt) {
+            match has_keys(superblock(self.env).await?.as_ref()) {
+                true => reservation.share().await?,
+                false => reservation.release().await?,
+            }
+        }
+        result
+    }
+}
+
+/// Prevents mounts of the volume on the LUN, if there is one, until [`Exclusion::end`].
 ///
-/// `identity` is the caller's. `others_are_gone`: the caller guarantees that silent hosts of other
-/// machines can no longer write.
+/// `identity` is the caller's. `others_are_gone`: the caller guarantees that silent hosts and
+/// registered initiators of other machines can no longer write.
 ///
 /// # Errors
-/// `Busy`: the volume may be mounted. Other errors: its state is unknown. Nothing was written.
+/// `Busy`: the volume may be mounted. Other errors: its state is unknown. No data was changed.
 pub fn exclude_hosts<'a>(
     env: &'a Env,
     identity: &'a Identity,
     others_are_gone: bool,
-) -> Boxed<'a, Result<LivenessLocks<'a>>> {
+) -> Boxed<'a, Result<Exclusion<'a>>> {
     Box::pin(async move {
         // All possible slots: a new volume may have more than the current one.
         let liveness_locks = LivenessLocks::take_all(env, SLOT_COUNT_MAX)?;
-        let Some(superblock) = superblock(env).await? else { return Ok(liveness_locks) };
-        let region = Region { volume: superblock.volume, geometry: superblock.geometry() };
-        let device = Device::new(env.clone(), superblock.logical_block);
-        // Reads only, so no lease is needed.
-        device.set_lease(Instant::FAR);
-        let seen = region.scan(&device).await?;
+        let reservation = ExclusiveReservation::prepare(env).await?;
+        let exclusion = Exclusion { env, liveness_locks, reservation };
+        let before = read_volume(env).await?;
+        if let Some((superblock, seen)) = &before {
+            exclusion.ensure_silent((superblock, seen), identity, others_are_gone).await?;
+        }
+        let Some(reservation) = &exclusion.reservation else { return Ok(exclusion) };
+        let has_hosts = has_keys(before.as_ref().map(|(superblock, _)| superblock));
+        if let Some(why) = reservation.objection(has_hosts).filter(|_| !others_are_gone) {
+            return Err(busy(why));
+        }
+        reservation.acquire().await?;
+        if read_volume(env).await? != before {
+            // A live host registers again once the reservation admits it.
+            return exclusion
+                .end(Err(busy("another machine has just mounted or changed it")))
+                .await;
+        }
+        // Before any change: a paused host that found its slot intact would register again, and
+        // continue from its caches. A crash before this leaves the volume as it was.
+        if before.is_some() {
+            mark_slots_dead(env, identity).await?;
+        }
+        Ok(exclusion)
+    })
+}
+
+impl Exclusion<'_> {
+    /// Fails if a host is alive, or may still write and is not about to be fenced.
+    async fn ensure_silent(
+        &self,
+        (superblock, seen): (&Superblock, &[SlotReading]),
+        identity: &Identity,
+        others_are_gone: bool,
+    ) -> Result<()> {
+        let is_fenced = |host| self.reservation.as_ref().is_some_and(|ours| ours.fences(host));
         let mut in_doubt = None;
-        for heartbeat in
-            seen.iter().filter_map(|slot| slot.heartbeat.as_ref()).filter(|p| is_in_use(p))
-        {
-            match liveness_locks.ended(heartbeat).await {
+        for heartbeat in heartbeats(seen).filter(|host| is_in_use(host)) {
+            match self.liveness_locks.ended(heartbeat).await {
                 Ok(()) => {}
                 Err(why) if heartbeat.boot == identity.boot => return Err(busy(&why)),
+                Err(_) if is_fenced(heartbeat) => {}
                 Err(_) => in_doubt = Some(heartbeat),
             }
         }
         if seen.iter().any(|slot| may_heartbeat(slot, identity)) {
-            env.clock.sleep(claim_wait(superblock.timing)).await;
-            let now = region.scan(&device).await?;
-            let mut pairs = seen.iter().zip(&now);
-            if let Some((_, SlotReading { slot, .. })) =
-                pairs.find(|(a, b)| a.heartbeat != b.heartbeat)
+            self.env.clock.sleep(claim_wait(superblock.timing)).await;
+            let now = scan(self.env, superblock).await?;
+            if let Some((SlotReading { slot, .. }, _)) = seen.iter().zip(&now).find(|(a, b)| a != b)
             {
                 let why = format!("slot {slot} has a host, which `lunfs hosts` names: unmount it");
                 return Err(busy(why));
@@ -117,9 +173,63 @@ pub fn exclude_hosts<'a>(
                  its last writes may still land; unmount it there. If its machine was powered off \
                  or rebooted, add --others-are-gone"
             ))),
-            _ => Ok(liveness_locks),
+            _ => Ok(()),
         }
+    }
+}
+
+/// Marks every used slot dead. The caller guarantees that those hosts cannot write to this LUN:
+/// they are excluded, or it is a copy.
+pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Result<()>> {
+    Box::pin(async move {
+        let superblock = read_superblock(env).await?;
+        let seen = scan(env, &superblock).await?;
+        // Includes dead slots, so that their recovery does not depend on the original machine.
+        let is_in_use = |heartbeat: &&Heartbeat| heartbeat.state != HeartbeatState::Free;
+        for heartbeat in seen.iter().filter_map(|slot| slot.heartbeat.as_ref()).filter(is_in_use) {
+            let dead = Heartbeat {
+                state: HeartbeatState::Dead,
+                claimer: None,
+                counter: heartbeat.counter + 1,
+                nonce: env.rng.next(),
+                program_only: true,
+                io_clean: true,
+                // The process may still be using the original and must not be fenced.
+                run: [0; 16],
+                pid: 0,
+                pid_start: 0,
+                fence_key: None,
+                boot: identity.boot,
+                machine: identity.machine_on(superblock.volume),
+                ..heartbeat.clone()
+            };
+            let mut block = vec![0; superblock.logical_block as usize];
+            block[..SECTOR].copy_from_slice(&dead.encode(superblock.volume)[..]);
+            let at = superblock.geometry().slot_offset(heartbeat.slot);
+            env.lun.write(at, block, true, Instant::FAR).await?;
+        }
+        Ok(env.lun.flush().await?)
     })
+}
+
+/// Whether the hosts of this volume register keys.
+fn has_keys(superblock: Option<&Superblock>) -> bool {
+    superblock.is_some_and(|superblock| superblock.device_identity.is_some())
+}
+
+/// The superblock and the slots, if the LUN holds a volume.
+async fn read_volume(env: &Env) -> Result<Option<(Superblock, Vec<SlotReading>)>> {
+    let Some(superblock) = superblock(env).await? else { return Ok(None) };
+    let seen = scan(env, &superblock).await?;
+    Ok(Some((superblock, seen)))
+}
+
+async fn scan(env: &Env, superblock: &Superblock) -> Result<Vec<SlotReading>> {
+    let region = Region { volume: superblock.volume, geometry: superblock.geometry() };
+    let device = Device::new(env.clone(), superblock.logical_block);
+    // Reads only, so no lease is needed.
+    device.set_lease(Instant::FAR);
+    region.scan(&device).await
 }
 
 fn busy(why: impl std::fmt::Display) -> Error {
@@ -153,7 +263,7 @@ fn is_in_use(heartbeat: &Heartbeat) -> bool {
 /// Whether the host may be alive although its liveness lock and process are invisible from here. A
 /// host with a damaged heartbeat self-fences when its lease expires.
 fn may_heartbeat(slot: &SlotReading, identity: &Identity) -> bool {
-    slot.heartbeat
-        .as_ref()
-        .is_none_or(|heartbeat| is_in_use(heartbeat) && heartbeat.boot != identity.boot)
+    slot.heartbeat.as_ref().is_none_or(|heartbeat| {
+        is_in_use(heartbeat) && (heartbeat.boot != identity.boot || heartbeat.fence_key.is_some())
+    })
 }

@@ -10,6 +10,7 @@
 //!   exited, and no slot has changed for the silence timeout. No host can write, claim or join,
 //!   so neither claim nor lease is needed (docs/protocol.md#joining).
 //! - The liveness locks are released only if all writes succeeded, otherwise at process exit.
+//! - If other machines may join, the reservation of offline.rs excludes them in the same way.
 //! - A crash at any step leaves the slot dead: replay is idempotent (R8).
 
 use futures_util::future::{Either, select};
@@ -18,7 +19,7 @@ use lunfs_format::{Heartbeat, HeartbeatState};
 use super::Membership;
 use super::claim::freed;
 use super::liveness::claim_wait;
-use super::offline::LivenessLocks;
+use super::offline::{LivenessLocks, exclude_hosts};
 use super::takeover::Failure;
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
@@ -28,6 +29,9 @@ impl Membership {
     /// Recovers one slot of a volume that has no free slot and is not mounted. `false`: it may be
     /// mounted, or no slot can be recovered.
     pub(crate) async fn recover_without_slot(&self) -> Result<bool> {
+        if self.array.is_some() {
+            return self.recover_under_reservation().await;
+        }
         let mut liveness_locks = match LivenessLocks::take_all(&self.device.env, self.sb.slot_count)
         {
             Err(e) if e.kind == Kind::Busy => return Ok(false),
@@ -57,7 +61,30 @@ impl Membership {
         if self.all_heartbeats().await?.as_ref() != Some(&dead) {
             return Ok(false);
         }
-        for victim in &dead {
+        self.recover_one(&dead, &mut liveness_locks).await
+    }
+
+    async fn recover_under_reservation(&self) -> Result<bool> {
+        let mut exclusion =
+            match exclude_hosts(&self.device.env, &self.options.identity, false).await {
+                Err(e) if e.kind == Kind::Busy => return Ok(false),
+                excluded => excluded?,
+            };
+        let recovered = match self.all_heartbeats().await {
+            Ok(Some(all)) if all.iter().any(|slot| slot.state == HeartbeatState::Free) => Ok(true),
+            Ok(Some(dead)) => self.recover_one(&dead, &mut exclusion.liveness_locks).await,
+            unknown => unknown.map(|_| false),
+        };
+        exclusion.end(recovered).await
+    }
+
+    /// Frees the first of the excluded hosts' slots whose journal can be replayed.
+    async fn recover_one(
+        &self,
+        dead: &[Heartbeat],
+        liveness_locks: &mut LivenessLocks<'_>,
+    ) -> Result<bool> {
+        for victim in dead {
             liveness_locks.hold_until_exit();
             match self.replay_unclaimed(victim).await {
                 Ok(done) => {
@@ -116,7 +143,7 @@ impl Membership {
         &self,
         victim: &Heartbeat,
     ) -> std::result::Result<ReplayStats, Failure> {
-        let work = std::pin::pin!(self.replay_fenced(victim));
+        let work = std::pin::pin!(self.run_steps(victim, async || Ok(())));
         let deadline = std::pin::pin!(self.deadline());
         match select(work, deadline).await {
             Either::Left((done, _)) => done,

@@ -20,9 +20,11 @@ use crate::error::{Error, Kind, Result};
 const SCAN: u32 = 64;
 /// Retry limit for writes to a dead host's slot or a doorbell, which block other work.
 const SWAP_MAX: Duration = Duration::from_secs(2);
+/// The same for a slot on an array, where commands time out until a dead path is noticed.
+const ARRAY_SWAP_MAX: Duration = Duration::from_secs(10);
 
 /// A slot as it was read.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotReading {
     /// Which slot.
     pub slot: SlotNo,
@@ -125,9 +127,14 @@ impl Region {
 
     /// Reads all slots.
     pub async fn scan(&self, device: &Device) -> Result<Vec<SlotReading>> {
-        let reads = (0..self.geometry.slot_count)
+        self.scan_first(device, self.geometry.slot_count).await
+    }
+
+    /// Reads the first `count` slots.
+    pub async fn scan_first(&self, device: &Device, count: u32) -> Result<Vec<SlotReading>> {
+        let reads = (0..count)
             .step_by(SCAN as usize)
-            .map(|first| self.read_range(device, SlotNo(first), SCAN));
+            .map(|first| self.read_range(device, SlotNo(first), SCAN.min(count - first)));
         let mut all = Vec::new();
         for part in join_all(reads).await {
             all.extend(part?);
@@ -154,7 +161,8 @@ impl Region {
         expect: &Heartbeat,
         new: &Heartbeat,
     ) -> Result<Option<Settled>> {
-        self.swap_until(device, (expect, new), device.now() + SWAP_MAX).await
+        let limit = if device.env.lun.reservations().is_some() { ARRAY_SWAP_MAX } else { SWAP_MAX };
+        self.swap_until(device, (expect, new), device.now() + limit).await
     }
 
     async fn swap_until(
@@ -231,23 +239,25 @@ pub fn is_running(heartbeat: &Heartbeat) -> bool {
     matches!(heartbeat.state, HeartbeatState::Joining | HeartbeatState::Live)
 }
 
-/// The reason, if any, why a host with this name and boot id conflicts with the hosts in `alive`.
-pub fn join_conflict(alive: &[&Heartbeat], name: &str, boot: [u8; 16]) -> Option<String> {
-    for heartbeat in alive {
-        let Heartbeat { slot, name: other, .. } = heartbeat;
-        if heartbeat.boot != boot {
-            return Some(format!(
-                "slot {slot} is in use by host {other:?} of another machine, and this source \
-                 offers no compare-and-write that works between machines: only hosts of one \
-                 machine may mount it; unmount it there first"
-            ));
-        }
-        if other == name {
-            return Some(format!(
-                "a host named {name:?} has this volume mounted (slot {slot}); choose another name \
-                 with --host, or wait until its death is noticed"
-            ));
-        }
-    }
-    None
+/// Why a host of this boot cannot join a volume for one machine beside the live `other`.
+pub fn machine_conflict(other: &Heartbeat, boot: [u8; 16]) -> Option<String> {
+    let Heartbeat { slot, name, .. } = other;
+    (other.boot != boot).then(|| {
+        format!(
+            "slot {slot} is in use by host {name:?} of another machine, and this volume admits \
+             only hosts of one machine; unmount it there first. If the LUN has persistent \
+             reservations, `lunfs tune --fence reservation` then admits all machines"
+        )
+    })
+}
+
+/// Why a host with this name cannot join beside the live `other`.
+pub fn name_conflict(other: &Heartbeat, name: &str) -> Option<String> {
+    (other.name == name).then(|| {
+        format!(
+            "a host named {name:?} has this volume mounted (slot {}); choose another name with \
+             --host, or wait until its death is noticed",
+            other.slot
+        )
+    })
 }

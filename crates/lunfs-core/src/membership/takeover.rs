@@ -21,19 +21,18 @@ use super::claim::{
     CLAIM_DEADLINE, ClaimEnd, Retry, STEPS, Step, StepsOutcome, Verdict, claimed, decide_claim_end,
     decide_takeover, freed, handed_back, holder_of, is_handed_on, is_inherited,
 };
+use super::manual::LONG_PAUSE;
 use super::monitor::POLL_INTERVAL;
 use super::slots::SlotReading;
 use crate::device::{CancelGuard, Settled};
-use crate::env::{FenceError, IoFuture, ProcessState};
+use crate::env::FenceError;
 use crate::error::{Error, Kind, Result};
 use crate::journal::headers::JournalLocation;
 use crate::journal::replay::{self, ReplayError, ReplayStats};
-use crate::membership::liveness::{claim_wait, interval};
+use crate::membership::liveness::{claim_wait, interval, lease};
 
 /// Pause after a fence that was not confirmed.
 const FENCE_PAUSE: Duration = Duration::from_secs(2);
-/// Pause after a failure that needs an administrator.
-const LONG_PAUSE: Duration = Duration::from_secs(60);
 
 /// A scan of more slots than this reads the whole heartbeat region.
 const PARTIAL_SCAN_MAX: u32 = 64;
@@ -79,7 +78,7 @@ impl Membership {
 
     /// Takes over the holder of an awaited lock if it is dead. Slot reads are rate-limited.
     pub(crate) async fn recover_holder_if_dead(&self, holder: Holder) -> Result<()> {
-        let gone = self.device.env.fence.process_state(holder.slot) == ProcessState::Gone;
+        let gone = self.is_vacant(holder.slot);
         if gone || self.is_read_due(holder.slot) || self.known_incarnation(holder.slot).is_none() {
             self.recover_if_dead(holder.slot).await?;
         }
@@ -161,8 +160,8 @@ impl Membership {
         while let Some(last) = claimed.last()
             && let Some(claimer) = last.claimer
         {
-            if claimed.iter().any(|heartbeat| holder_of(heartbeat) == claimer) {
-                self.note_claim_cycle(last, claimer.slot);
+            if let Some(first) = claimed.iter().find(|heartbeat| holder_of(heartbeat) == claimer) {
+                self.break_claim_cycle(last, first).await?;
                 claimed.pop();
                 break;
             }
@@ -188,6 +187,14 @@ impl Membership {
         if self.is_blocked(heartbeat) {
             return Ok(());
         }
+        self.take_over_if_unchanged(heartbeat, verdict).await
+    }
+
+    pub(super) async fn take_over_if_unchanged(
+        &self,
+        heartbeat: &Heartbeat,
+        verdict: Verdict,
+    ) -> Result<()> {
         let _serialised = self.recovering.lock().await;
         let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
         // The previous holder of the mutex may have failed on this slot, and on disk a kept claim
@@ -198,28 +205,15 @@ impl Membership {
         self.take_over(&fresh, verdict).await
     }
 
-    /// Records a cycle of claims, as left by hosts that used one LUN under two names and took each
-    /// other for dead.
-    fn note_claim_cycle(&self, heartbeat: &Heartbeat, claimer: SlotNo) {
-        if self.is_due(heartbeat) {
-            tracing::error!(
-                event = "claimed_in_a_circle",
-                slot = heartbeat.slot.0,
-                claimer = claimer.0,
-                "two dead hosts were recovering each other, so neither can be recovered and their \
-                 locks stay held; unmount everywhere and run `lunfs check --repair`"
-            );
-            let why = "two dead hosts were recovering each other; unmount everywhere and run \
-                       `lunfs check --repair`";
-            self.note_unrecovered(heartbeat, LONG_PAUSE, Error::new(Kind::Corrupt, why));
-        }
-    }
-
-    async fn take_over(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
+    /// Claims and recovers a host. The caller holds `recovering`.
+    pub(super) async fn take_over(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
         let slot = victim.slot.0;
-        if verdict == Verdict::FenceThenClaim && !self.fence_silent(victim).await {
+        let may_run = verdict == Verdict::FenceThenClaim;
+        // A key is preempted only after the claim, or its host would register again.
+        if may_run && self.array.is_none() && !self.fence_silent(victim).await {
             return Ok(());
         }
+        let may_have_lease = may_run && !self.is_silent(victim);
         let inherited = is_inherited(victim, self.me());
         let claim = claimed(victim, self.me(), self.device.nonce());
         match self.region.try_swap(&self.device, victim, &claim).await? {
@@ -242,8 +236,9 @@ impl Membership {
             last_word = victim.state == HeartbeatState::Dead,
             "dead host claimed"
         );
-        let (work, deadline) = (pin!(self.fence_and_replay(&claim)), pin!(self.deadline()));
-        let done = match select(work, deadline).await {
+        // A crash in any step: the slot is still claimed, and the next claimer repeats all of them.
+        let work = self.run_steps(&claim, async || self.fence(&claim, may_have_lease).await);
+        let done = match select(pin!(work), pin!(self.deadline())).await {
             Either::Left((done, _)) => done,
             Either::Right(_) => Err(self.overrun()),
         };
@@ -296,28 +291,27 @@ impl Membership {
         }
     }
 
-    /// The steps of a takeover. A crash in any of them: the slot is still claimed, and the next
-    /// claimer does all of them again.
-    async fn fence_and_replay(
+    /// Makes sure that no write of a claimed host can still land.
+    async fn fence(
         &self,
         claim: &Heartbeat,
-    ) -> std::result::Result<ReplayStats, Failure> {
-        let fenced = || self.device.env.fence.fence(claim);
-        self.run_steps(claim, fenced).await
+        may_have_lease: bool,
+    ) -> std::result::Result<(), FenceError> {
+        let Some(array) = &self.array else { return self.device.env.fence.fence(claim).await };
+        let lease_end = self.device.now() + lease(claim.timing);
+        let fenced = self.preempt(array, claim).await;
+        if may_have_lease {
+            // The array refuses only writes. Until its lease ends, the host serves reads (R13).
+            self.device.sleep_until(lease_end).await;
+        }
+        fenced.map_err(|e| FenceError(e.what))
     }
 
-    /// Like `fence_and_replay`, for a process that is known to have exited.
-    pub(crate) async fn replay_fenced(
-        &self,
-        victim: &Heartbeat,
-    ) -> std::result::Result<ReplayStats, Failure> {
-        self.run_steps(victim, || Box::pin(async { Ok(()) })).await
-    }
-
-    async fn run_steps(
+    /// Runs the steps of a takeover, with `fenced` as the fence.
+    pub(super) async fn run_steps(
         &self,
         claim: &Heartbeat,
-        fenced: impl Fn() -> IoFuture<std::result::Result<(), FenceError>>,
+        fenced: impl AsyncFn() -> std::result::Result<(), FenceError>,
     ) -> std::result::Result<ReplayStats, Failure> {
         self.replay_is_writing.set(false);
         let mut done = ReplayStats::default();

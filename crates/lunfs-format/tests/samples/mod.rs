@@ -25,6 +25,7 @@ pub fn superblock() -> Superblock {
         hash_key: [0xa5; 16],
         timing: Timing::FAST,
         geometry_epoch: 1,
+        device_identity: None,
     }
 }
 
@@ -48,6 +49,7 @@ pub fn heartbeat() -> Heartbeat {
         pid: 4711,
         pid_start: 123_456,
         pid_namespace: 4_026_531_836,
+        fence_key: None,
         claimer: Some(Holder { slot: SlotNo(8), incarnation: Incarnation(2) }),
         claim_attempts: 2,
         claim_failure: ClaimFailure::Fence,

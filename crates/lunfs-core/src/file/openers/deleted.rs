@@ -117,7 +117,7 @@ impl Files {
         for file in files {
             self.deleted.borrow_mut().suspects.add(file.addr);
         }
-        if self.device.env.fence.is_alone(self.members.slot(), self.sb.slot_count) {
+        if self.members.is_alone() {
             return Ok(files.to_vec());
         }
         let mut closed = Vec::new();

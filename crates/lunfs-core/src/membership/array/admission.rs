@@ -1,0 +1,226 @@
+//! Decides whether this machine may join, and registers its paths (R17).
+//!
+//! ```text
+//! lock the paths -> read their keys -> watch the hosts until each is alive or silent
+//!   -> register, reserve -> preempt what remains of this machine's earlier hosts -> take a slot
+//! ```
+//!
+//! Registering replaces the key on a path without aborting its commands. The host with that key
+//! could then no longer be fenced, so its end must be proven first.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey, SlotNo};
+
+use super::ArrayFence;
+use crate::env::ReservationType;
+use crate::error::{Error, Kind, Result};
+use crate::membership::Membership;
+use crate::membership::claim::holder_of;
+use crate::membership::join::{SILENCES_MAX, heartbeats};
+use crate::membership::liveness::{claim_wait, interval};
+use crate::membership::slots::{SlotReading, is_running, name_conflict};
+use crate::reservation::keys_of;
+use crate::reservation::rules::{describe, obstacle};
+
+/// How the host in a slot is related to a joining process.
+#[derive(Clone, Copy, Debug, Default)]
+struct Relation {
+    /// Its key is on one of our paths.
+    shares_path: bool,
+    is_of_this_boot: bool,
+    is_of_this_machine: bool,
+}
+
+/// What its slot shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    Unknown,
+    Alive,
+    /// Silent for the timeout, marked dead or claimed.
+    Ended,
+}
+
+/// What a joining process does about another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Admission {
+    /// Watch its slot longer.
+    Watch,
+    /// It is alive on another machine.
+    Peer,
+    /// It is alive, and cannot be fenced without us.
+    Refuse,
+    /// Replace its key, once its process is proven to have ended.
+    Replace,
+    /// Preempt its key, which may be on a path of ours that is down now.
+    Preempt,
+    /// Leave it to the ordinary takeover.
+    Ignore,
+}
+
+fn decide_admission(relation: Relation, activity: Activity) -> Admission {
+    let Relation { shares_path, is_of_this_boot, is_of_this_machine } = relation;
+    match activity {
+        // It held the lock of the paths, which is ours now.
+        _ if shares_path && is_of_this_boot => Admission::Replace,
+        Activity::Unknown => Admission::Watch,
+        Activity::Alive if shares_path || is_of_this_boot => Admission::Refuse,
+        Activity::Alive => Admission::Peer,
+        Activity::Ended if shares_path => Admission::Replace,
+        Activity::Ended if is_of_this_boot || is_of_this_machine => Admission::Preempt,
+        Activity::Ended => Admission::Ignore,
+    }
+}
+
+impl Membership {
+    /// Returns all slots. If one is free, this host is registered and may take it.
+    pub(in crate::membership) async fn admit(
+        &self,
+        array: &ArrayFence,
+    ) -> Result<Vec<SlotReading>> {
+        let registration = &array.registration;
+        registration.lock_paths()?;
+        let (status, paths) = registration.survey().await?;
+        let local = keys_of(&paths);
+        if let Some(reservation) = obstacle(&status, &local) {
+            return Err(refuse(&describe(reservation)));
+        }
+        let (seen, hosts) = self.watch_hosts(&local).await?;
+        let mut earlier = Vec::new();
+        for (host, admission) in &hosts {
+            match admission {
+                Admission::Refuse => return Err(refuse(&inseparable(host, &local))),
+                Admission::Watch | Admission::Peer => {
+                    name_conflict(host, &self.options.name)
+                        .map_or(Ok(()), |why| Err(refuse(&why)))?;
+                }
+                Admission::Replace => {
+                    self.ensure_exited(host).await?;
+                    array.predecessors.borrow_mut().insert(holder_of(host));
+                    array.aborted.borrow_mut().extend(host.fence_key);
+                    earlier.extend(host.fence_key);
+                }
+                Admission::Preempt => earlier.extend(host.fence_key),
+                Admission::Ignore => {}
+            }
+        }
+        if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
+            return Ok(seen);
+        }
+        let may_replace = |key| match local.contains(&key) {
+            true => Ok(()),
+            false => Err(refuse("a path of this machine changed its key just now; try again")),
+        };
+        registration.establish((ReservationType::AllRegistrants, None), may_replace).await?;
+        // Before our first write. If a path returned with an earlier key, and this host hung, its
+        // writes would pass there after our own key was preempted.
+        for key in earlier.into_iter().filter(|key| *key != registration.key) {
+            self.remove_key(array, key).await?;
+        }
+        Ok(seen)
+    }
+
+    /// Reads all slots, and watches those in use until each host is known to be alive or silent.
+    /// A host that is still unknown after a bounded time counts as alive.
+    async fn watch_hosts(
+        &self,
+        local: &[ReservationKey],
+    ) -> Result<(Vec<SlotReading>, Vec<(Heartbeat, Admission)>)> {
+        let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
+        let mut seen = self.region.scan(&self.device).await?;
+        self.note_used(&seen);
+        heartbeats(&seen).for_each(|host| self.observe(host, self.device.now()));
+        let mut advanced = BTreeSet::new();
+        loop {
+            let is_over = self.device.now() >= end;
+            let in_use = heartbeats(&seen).filter(|host| host.state != HeartbeatState::Free);
+            let hosts: Vec<(Heartbeat, Admission)> = in_use
+                .map(|host| {
+                    let activity = self.activity(host, is_over || advanced.contains(&host.slot));
+                    (host.clone(), decide_admission(self.relation(host, local), activity))
+                })
+                .collect();
+            let watched = hosts.iter().filter(|(_, admission)| *admission == Admission::Watch);
+            let watched: Vec<SlotNo> = watched.map(|(host, _)| host.slot).collect();
+            if watched.is_empty() {
+                return Ok((seen, hosts));
+            }
+            self.device.sleep(interval(self.sb.timing) / 4).await;
+            let submitted = self.device.now();
+            let reads = watched.iter().map(|slot| self.region.read(&self.device, *slot));
+            // An unreadable or damaged slot adds no evidence.
+            for now in join_all(reads).await.into_iter().flatten() {
+                let Some(host) = &now.heartbeat else { continue };
+                self.observe(host, submitted);
+                let before = &mut seen[now.slot.0 as usize];
+                advanced.extend((before.heartbeat != now.heartbeat).then_some(now.slot));
+                *before = now;
+            }
+        }
+    }
+
+    fn activity(&self, host: &Heartbeat, is_alive: bool) -> Activity {
+        match is_running(host) && !self.is_silent(host) {
+            true if is_alive => Activity::Alive,
+            true => Activity::Unknown,
+            false => Activity::Ended,
+        }
+    }
+
+    fn relation(&self, host: &Heartbeat, local: &[ReservationKey]) -> Relation {
+        let identity = &self.options.identity;
+        Relation {
+            shares_path: host.fence_key.is_some_and(|key| local.contains(&key)),
+            is_of_this_boot: host.boot == identity.boot,
+            is_of_this_machine: host.machine == identity.machine_on(self.sb.volume),
+        }
+    }
+}
+
+fn refuse(why: &str) -> Error {
+    Error::new(Kind::Busy, format!("{why}; nothing was changed"))
+}
+
+fn inseparable(host: &Heartbeat, local: &[ReservationKey]) -> String {
+    let Heartbeat { name, slot, .. } = host;
+    match host.fence_key.filter(|key| local.contains(key)) {
+        Some(key) => format!(
+            "the array takes this machine for that of host {name:?} (slot {slot}, key {key}), so \
+             it could not fence one without the other. Give each machine its own initiator name, \
+             in /etc/iscsi/initiatorname.iscsi for iSCSI"
+        ),
+        None => format!(
+            "host {name:?} (slot {slot}) has the volume mounted on this machine through another \
+             device, and each machine may mount it once: use that mount"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_replaced_only_for_a_host_that_has_ended() {
+        use Activity::{Alive, Ended, Unknown};
+        use Admission::{Ignore, Peer, Preempt, Refuse, Replace, Watch};
+        let related = |shares_path, is_of_this_boot, is_of_this_machine| Relation {
+            shares_path,
+            is_of_this_boot,
+            is_of_this_machine,
+        };
+        let rows = [
+            (related(false, false, false), [Watch, Peer, Ignore]),
+            (related(false, false, true), [Watch, Peer, Preempt]),
+            (related(false, true, false), [Watch, Refuse, Preempt]),
+            (related(true, false, false), [Watch, Refuse, Replace]),
+            (related(true, false, true), [Watch, Refuse, Replace]),
+            (related(true, true, true), [Replace, Replace, Replace]),
+        ];
+        for (relation, expected) in rows {
+            let found = [Unknown, Alive, Ended].map(|seen| decide_admission(relation, seen));
+            assert_eq!(found, expected, "{relation:?}");
+        }
+    }
+}

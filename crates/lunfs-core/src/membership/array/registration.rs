@@ -1,0 +1,175 @@
+//! Checks this host's registration, restores it, and ends it (R15, R17).
+//!
+//! ```text
+//!  a request is refused, our key or the reservation is missing, a path is new
+//!   -> hold the gate -> slot ours? -> drain writes -> register, reserve -> slot ours? -> reopen
+//!                           | no                                               | no
+//!                           +------------------> self-fence <------------------+
+//! ```
+//!
+//! All reads here bypass the gate.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, join, select};
+use lunfs_format::{Heartbeat, ReservationKey};
+
+use super::ArrayFence;
+use crate::device::HANG_MAX;
+use crate::env::{ReservationStatus, ReservationType};
+use crate::error::{Error, Kind, Result};
+use crate::membership::Membership;
+use crate::membership::claim::holder_of;
+use crate::membership::liveness::{foreign, lease};
+use crate::membership::slots::is_running;
+use crate::reservation::RETRY_PAUSE;
+use crate::reservation::rules::{Need, describe, registrations};
+
+/// A host self-fences if the array answers for this long without its registration being restored.
+/// It may be sending heartbeats, so no other host would take over its locks.
+const RESTORE_MAX: Duration = Duration::from_secs(120);
+
+impl Membership {
+    /// Keeps this host registered. Never returns, and may be cancelled at any time.
+    pub(in crate::membership) async fn registration_loop(&self) {
+        let Some(array) = &self.array else { return pending().await };
+        let period = lease(self.sb.timing) / 2;
+        let reservation = async {
+            loop {
+                select(pin!(self.device.until_held()), self.device.sleep(period)).await;
+                if self.device.is_held() {
+                    self.try_to_restore(array).await;
+                } else if let Ok(status) = array.registration.status().await {
+                    self.hold_unless_intact(array, &status);
+                }
+            }
+        };
+        // Separately, since a path that is down takes long to fail.
+        let paths = async {
+            loop {
+                self.device.sleep(period).await;
+                if !self.device.is_held() && array.registration.has_new_path().await {
+                    self.device.hold();
+                }
+            }
+        };
+        join(reservation, paths).await;
+    }
+
+    /// Holds the gate unless our key and the reservation are in place, and returns whether they are.
+    pub(super) fn hold_unless_intact(
+        &self,
+        array: &ArrayFence,
+        status: &ReservationStatus,
+    ) -> bool {
+        let why = match array.registration.need(status) {
+            Need::Nothing => return true,
+            Need::Register if status.reservation.is_some() => "this host's key is missing".into(),
+            Need::Register | Need::Reserve => {
+                "the array has dropped the reservation, perhaps in a \
+                 restart; until it is renewed, a fenced machine can write"
+                    .into()
+            }
+            Need::Convert => "the reservation has changed its type".into(),
+            Need::Wait(reservation) => describe(reservation),
+        };
+        if !self.device.is_held() {
+            tracing::warn!(event = "reservation_lost", key = %array.registration.key, why);
+        }
+        self.device.hold();
+        false
+    }
+
+    /// Whether a heartbeat may be sent while the gate is closed. This host may have been fenced,
+    /// and a refused compare-and-write breaks the atomicity of later ones on some arrays.
+    pub(in crate::membership) async fn confirm_registered(&self, array: &ArrayFence) -> bool {
+        if self.confirm_slot().await.is_err() {
+            return false;
+        }
+        let Ok(status) = array.registration.status().await else { return false };
+        self.hold_unless_intact(array, &status);
+        registrations(&status, array.registration.key) > 0
+    }
+
+    async fn try_to_restore(&self, array: &ArrayFence) {
+        // Before registering, so that a fenced host does not leave a key behind.
+        if self.confirm_slot().await.is_err() {
+            array.failing_since.set(None);
+        } else if let Err(e) = self.restore(array).await {
+            let since = array.failing_since.get().unwrap_or_else(|| {
+                tracing::error!(event = "register_failed", error = %e, "writes wait; retrying");
+                self.device.now()
+            });
+            array.failing_since.set(Some(since));
+            if e.kind == Kind::Stopped || self.device.now().since(since) > RESTORE_MAX {
+                self.device.self_fence(format!("this host cannot register with the array: {e}"));
+            }
+        } else {
+            array.failing_since.set(None);
+            self.device.count(|c| c.registrations_restored += 1);
+            tracing::info!(event = "registered", key = %array.registration.key, "writes continue");
+            self.device.end_hold();
+            self.heartbeat_now.notify_one();
+        }
+        // Also after a success: the next request may be refused again.
+        self.device.sleep(RETRY_PAUSE).await;
+    }
+
+    async fn restore(&self, array: &ArrayFence) -> Result<()> {
+        if let Need::Wait(other) = array.registration.need(&array.registration.status().await?) {
+            return Err(Error::new(Kind::Busy, describe(other)));
+        }
+        // A takeover may have ended while this host was paused. A write still queued in the kernel
+        // would pass under the new registration, and land on recovered blocks.
+        match select(pin!(self.device.drain_writes()), self.device.sleep(HANG_MAX)).await {
+            Either::Left((drained, _)) => drained?,
+            Either::Right(_) => return Err(Error::new(Kind::Io, "a write does not complete")),
+        }
+        let kind = (ReservationType::AllRegistrants, None);
+        array.registration.establish(kind, |key| self.ensure_unowned(key)).await?;
+        // After registering: a claim that this read misses is followed by a preemption of the new
+        // registration.
+        self.confirm_slot().await
+    }
+
+    /// Refuses to replace the key of another host: that host could no longer be fenced.
+    fn ensure_unowned(&self, key: ReservationKey) -> Result<()> {
+        let Some(Heartbeat { name, slot, .. }) = self.owner_of(key) else { return Ok(()) };
+        let why = format!(
+            "a path of this machine has the key of host {name:?} (slot {slot}); give each machine \
+             its own initiator name"
+        );
+        Err(Error::new(Kind::Stopped, why))
+    }
+
+    /// Reads our slot, and self-fences if another host has claimed, freed or marked it.
+    async fn confirm_slot(&self) -> Result<()> {
+        let Some(seen) = self.read_back_slot(self.slot()).await? else {
+            self.self_fence_if_damaged();
+            return Err(Error::new(Kind::Io, "the slot of this host is damaged"));
+        };
+        if is_running(&seen) && holder_of(&seen) == self.me() {
+            return Ok(());
+        }
+        Err(self.device.self_fence(foreign(&seen)))
+    }
+
+    /// Removes our key after our slot was freed, unless no other host has one. The last key holds
+    /// the reservation, without which a machine that was fenced long ago could write again. Of
+    /// hosts that leave together, the last to free its slot finds no other one in use.
+    pub(crate) async fn unregister(&self) {
+        let Some(ArrayFence { registration, .. }) = &self.array else { return };
+        let Ok(status) = registration.status().await else { return };
+        for host in status.keys.iter().filter_map(|key| self.owner_of(*key)) {
+            let Ok(Some(now)) = self.read_back_slot(host.slot).await else { return };
+            if is_running(&now) && now.fence_key == host.fence_key {
+                if let Err(error) = registration.unregister().await {
+                    tracing::warn!(event = "stray_key", %error, "another host will remove our key");
+                }
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The key of this process and its registration with the array. Knows nothing of slots.
+//!
+//! Invariants:
+//! - R15: the caller registers only while none of its writes is in flight, and no write follows
+//!   until the outcome of every REGISTER is known. A late one could undo a later preemption.
+//! - The reservation is never released while a fenced machine may still hold queued writes. It
+//!   changes its type by preemption, which leaves no gap.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `rules` | the meaning of keys and reservation: pure decisions |
+//!
+//! The rules: docs/protocol.md#reservations.
+
+pub mod rules;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lunfs_format::ReservationKey;
+
+use crate::env::{
+    Clock, Env, IoError, PathId, Reservation, ReservationStatus, ReservationType, Reservations,
+};
+use crate::error::{Error, Kind, Result};
+use rules::{Need, decide_need, describe, registrations};
+
+/// Attempts at a sequence of reservation commands.
+pub const ATTEMPTS: u32 = 12;
+/// Pause after a failed attempt.
+pub const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The paths that answered, each with the key under which it is registered.
+pub type PathKeys = Vec<(PathId, Option<ReservationKey>)>;
+
+/// The registration of one process.
+pub struct Registration {
+    array: Rc<dyn Reservations>,
+    clock: Rc<dyn Clock>,
+    /// Random, and used by no other process.
+    pub key: ReservationKey,
+    /// Paths that are known to be registered under `key`.
+    registered: RefCell<BTreeSet<PathId>>,
+    /// Paths with an unanswered REGISTER.
+    in_doubt: RefCell<BTreeSet<PathId>>,
+    /// How often the array listed `key` when the registration was last completed.
+    listed: Cell<usize>,
+}
+
+impl Registration {
+    /// An unregistered key. `None`: the LUN is used without reservations.
+    pub fn new(env: &Env) -> Option<Registration> {
+        Some(Registration {
+            array: env.lun.reservations()?,
+            clock: env.clock.clone(),
+            key: ReservationKey(NonZeroU64::new(env.rng.next()).unwrap_or(NonZeroU64::MAX)),
+            registered: RefCell::default(),
+            in_doubt: RefCell::default(),
+            listed: Cell::new(0),
+        })
+    }
+
+    /// Takes the paths of this machine. A key belongs to a path, not to a process, so the queued
+    /// writes of an earlier process would land under ours.
+    pub fn lock_paths(&self) -> Result<()> {
+        match self.array.lock_paths() {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Error::new(
+                Kind::Busy,
+                "another process of this machine uses the volume, or its I/O has not ended yet. \
+                 The array fences whole machines, so each may mount the volume once: use `mount \
+                 --bind` for a second directory, or `lunfs tune --fence local` for several mounts \
+                 on one machine only",
+            )),
+            Err(e) => Err(Error::new(Kind::Io, e.to_string())),
+        }
+    }
+
+    /// Reads the keys and the reservation once.
+    pub async fn status(&self) -> Result<ReservationStatus> {
+        Ok(self.array.status().await?)
+    }
+
+    /// The next step towards the reservation that hosts use.
+    pub fn need(&self, status: &ReservationStatus) -> Need {
+        decide_need(status, (self.key, self.listed.get()), ReservationType::AllRegistrants)
+    }
+
+    /// Reads the status and the keys of this machine's paths, with retries.
+    pub async fn survey(&self) -> Result<(ReservationStatus, PathKeys)> {
+        let mut left = ATTEMPTS;
+        loop {
+            left -= 1;
+            let surveyed = async {
+                let paths = self.path_keys().await?;
+                Ok((self.status().await?, paths))
+            };
+            match surveyed.await {
+                Err(_) if left > 0 => self.clock.sleep(RETRY_PAUSE).await,
+                surveyed => return surveyed,
+            }
+        }
+    }
+
+    /// Asks each path for its key. Fails if none answers.
+    pub async fn path_keys(&self) -> Result<PathKeys> {
+        let paths = self.array.paths();
+        let answers = join_all(paths.iter().map(|path| self.array.registered_key(*path))).await;
+        let (mut answered, mut error) = (PathKeys::new(), None);
+        for (path, answer) in paths.into_iter().zip(answers) {
+            match answer {
+                Ok(key) => {
+                    self.in_doubt.borrow_mut().remove(&path);
+                    answered.push((path, key));
+                }
+                Err(e) => error = Some(e),
+            }
+        }
+        if answered.is_empty() {
+            let why = error.map_or("there is none".into(), |e| e.to_string());
+            return Err(Error::new(Kind::Io, format!("no path to the LUN answers: {why}")));
+        }
+        Ok(answered)
+    }
+
+    /// Whether a path answers that is not known to be registered.
+    pub async fn has_new_path(&self) -> bool {
+        let mut paths = self.array.paths();
+        paths.retain(|path| !self.registered.borrow().contains(path));
+        let answers = join_all(paths.iter().map(|path| self.array.registered_key(*path))).await;
+        answers.iter().any(|answer| answer.is_ok())
+    }
+
+    /// Whether a REGISTER may still take effect.
+    pub fn is_in_doubt(&self) -> bool {
+        !self.in_doubt.borrow().is_empty()
+    }
+
+    /// Registers all paths that answer, and makes sure of a reservation of type `kind`. The caller
+    /// has no write in flight. `preemptible`: a reservation that may be taken from its holder.
+    /// `may_replace` approves each other key that is found on one of our paths.
+    pub async fn establish(
+        &self,
+        (kind, preemptible): (ReservationType, Option<Reservation>),
+        may_replace: impl Fn(ReservationKey) -> Result<()>,
+    ) -> Result<()> {
+        let mut error = Error::new(Kind::Io, "its keys or its reservation keep changing");
+        for _ in 0..ATTEMPTS {
+            match self.advance((kind, preemptible), &may_replace).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(e) if e.kind == Kind::Io => {
+                    error = e;
+                    self.clock.sleep(RETRY_PAUSE).await;
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Err(Error::new(Kind::Io, format!("cannot register with the array: {error}")))
+    }
+
+    /// One round of `establish`. `true`: nothing is left to do.
+    async fn advance(
+        &self,
+        (kind, preemptible): (ReservationType, Option<Reservation>),
+        may_replace: &impl Fn(ReservationKey) -> Result<()>,
+    ) -> Result<bool> {
+        let paths = self.path_keys().await?;
+        let found = paths.iter().filter_map(|(_, key)| *key);
+        found.filter(|key| *key != self.key).try_for_each(may_replace)?;
+        self.register(&paths).await?;
+        let status = self.status().await?;
+        match decide_need(&status, (self.key, 1), kind) {
+            Need::Nothing => {
+                self.listed.set(registrations(&status, self.key));
+                return Ok(true);
+            }
+            Need::Register => {}
+            // A conflict means that another machine was faster.
+            Need::Reserve => self.array.reserve(self.key, kind).await?,
+            Need::Convert => self.array.preempt(self.key, Some(self.key), kind).await?,
+            Need::Wait(other) if Some(other) == preemptible => {
+                self.array.preempt(self.key, other.holder, kind).await?;
+            }
+            Need::Wait(other) => return Err(Error::new(Kind::Busy, describe(other))),
+        }
+        Ok(false)
+    }
+
+    async fn register(&self, paths: &PathKeys) -> Result<()> {
+        self.registered.borrow_mut().clear();
+        // One at a time: arrays serialise these commands, and some reject concurrent ones.
+        for (path, key) in paths {
+            if *key != Some(self.key) {
+                self.in_doubt.borrow_mut().insert(*path);
+                let registered = self.array.register(*path, self.key).await;
+                if !matches!(registered, Err(IoError::InDoubt(_))) {
+                    self.in_doubt.borrow_mut().remove(path);
+                }
+                registered?;
+            }
+            self.registered.borrow_mut().insert(*path);
+        }
+        if self.is_in_doubt() {
+            return Err(Error::new(Kind::Io, "a path failed while it was being registered"));
+        }
+        Ok(())
+    }
+
+    /// Removes the registrations of `victim` and aborts its commands, under a reservation of type
+    /// `kind`. An error leaves open whether that happened.
+    pub async fn preempt(&self, victim: ReservationKey, kind: ReservationType) -> Result<()> {
+        Ok(self.array.preempt(self.key, Some(victim), kind).await?)
+    }
+
+    /// Removes our registrations, and with the last key the reservation. Tries every path.
+    pub async fn unregister(&self) -> Result<()> {
+        let mut result = Ok(());
+        for path in self.registered.take() {
+            result = result.and(self.array.unregister(path, self.key).await);
+        }
+        Ok(result?)
+    }
+}
+
+/// The distinct keys on these paths.
+pub fn keys_of(paths: &PathKeys) -> Vec<ReservationKey> {
+    let keys: BTreeSet<ReservationKey> = paths.iter().filter_map(|(_, key)| *key).collect();
+    keys.into_iter().collect()
+}
