@@ -189,7 +189,7 @@ fn are_distinct_luns(
 }
 
 /// Runs `job` with a timeout. If a LUN hangs, the thread stays blocked until the process exits.
-fn with_timeout<T: Send + 'static>(
+pub(crate) fn with_timeout<T: Send + 'static>(
     limit: Duration,
     job: impl FnOnce() -> Option<T> + Send + 'static,
 ) -> Option<T> {

@@ -88,6 +88,14 @@ impl ImageFence {
         ImageFence { inner: Rc::new(inner) }
     }
 
+    /// The display name of this fence on a source.
+    pub fn method_on(source: SourceKind) -> &'static str {
+        match source {
+            SourceKind::Image => "image file",
+            SourceKind::BlockDevice => "block device of one machine",
+        }
+    }
+
     /// Creates a fence for a copy. The hosts in `copied` use the original and never write here.
     pub fn for_copy(source: Arc<Source>, identity: Identity, copied: &[Heartbeat]) -> ImageFence {
         let copied = copied.iter().map(|heartbeat| heartbeat.run).collect();
@@ -185,11 +193,12 @@ impl Fence for ImageFence {
         })
     }
 
+    fn is_private(&self) -> bool {
+        self.inner.source.kind() == SourceKind::Image
+    }
+
     fn method(&self) -> &'static str {
-        match self.inner.source.kind() {
-            SourceKind::Image => "image file",
-            SourceKind::BlockDevice => "block device of one machine",
-        }
+        ImageFence::method_on(self.inner.source.kind())
     }
 }
 

@@ -21,6 +21,7 @@ use rustix::io::Errno;
 use crate::error::{HostError, Result};
 use crate::loop_devices::loop_devices;
 use crate::lun::{Access, Source, SourceKind};
+use crate::scsi::multipath_name;
 use crate::{mount_table, ofd};
 
 /// Bytes read at each end of a source. They are searched for signatures, and must be zero.
@@ -127,7 +128,10 @@ fn device_in_use(source: &Source, number: u64) -> Result<Option<String>> {
     }
     let sysfs = format!("/sys/dev/block/{}:{}", device.0, device.1);
     if let Some(holder) = first_name(&Path::new(&sysfs).join("holders")) {
-        return Ok(Some(format!("a part of the device {holder}")));
+        return Ok(Some(match multipath_name(&Path::new("/sys/block").join(&holder)) {
+            Some(map) => format!("one path of a multipath map; use /dev/mapper/{map} instead"),
+            None => format!("a part of the device {holder}"),
+        }));
     }
     // O_EXCL fails while the device is used by a mount in any namespace, swap, RAID, LVM or dm. It
     // also fails while a host or a concurrent check has it open.

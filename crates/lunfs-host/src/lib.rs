@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `lun` | image files and block devices through io_uring or threads; compare-and-write |
+//! | `scsi` | compare-and-write and persistent reservations on a LUN of several machines |
 //! | `ofd` | liveness and write locks between the processes of one machine |
 //! | `fence`, `identity` | identifying, checking and killing the process in a slot |
 //! | `clock`, `rng` | clocks and random numbers |
@@ -61,6 +62,7 @@ mod propagation;
 mod rng;
 #[cfg(test)]
 mod scratch;
+pub mod scsi;
 mod session;
 mod signals;
 pub mod signature;

@@ -9,9 +9,10 @@
 //!       CAW_BASE + offset      held during a compare-and-write at `offset`, for the written range
 //!                              (older versions lock only its first byte)
 //!       LIVENESS_BASE + slot   held for the lifetime of the process in `slot`
+//!       PATHS                  held by the one process that may register this machine's paths
 //! ```
 //!
-//! The two ranges are disjoint, so a liveness lock never blocks a compare-and-write of its slot,
+//! The ranges are disjoint, so a liveness lock never blocks a compare-and-write of its slot,
 //! and a process stopped inside a compare-and-write blocks no liveness lock.
 
 use std::fs;
@@ -23,6 +24,8 @@ use std::os::fd::{AsFd, AsRawFd};
 pub const CAW_BASE: u64 = 1 << 61;
 /// First byte of the liveness locks.
 pub const LIVENESS_BASE: u64 = 1 << 62;
+/// The lock of the paths. Not next to a liveness lock, with which the kernel would merge it.
+pub const PATHS: u64 = LIVENESS_BASE + (1 << 32);
 
 /// Locks one byte exclusively. Returns `false` if another description holds it. Idempotent.
 pub fn try_lock(file: impl AsFd, byte: u64) -> io::Result<bool> {

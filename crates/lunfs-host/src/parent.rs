@@ -17,10 +17,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Child, ExitStatus};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use lunfs_core::env::{Compared, Instant};
+use lunfs_core::env::{Compared, Instant, IoError};
 use lunfs_core::exit_record::{ExitRecord, ExitStep, SkipReason};
 use lunfs_format::{
     Heartbeat, Incarnation, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
@@ -32,10 +33,11 @@ use crate::clock::boottime;
 use crate::error::{HostError, Result};
 use crate::fence::liveness_byte;
 use crate::fusectl::FuseConnection;
-use crate::lun::{Access, Exchange, FileKey, Source, compare_and_write_blocking};
+use crate::lun::{Access, Exchange, FileKey, Source, SourceKind, compare_and_write_blocking};
 use crate::mount_table::mounted_at;
 use crate::ofd;
 use crate::rng::random_bytes;
+use crate::scsi::Array;
 
 /// How long the I/O of a dead daemon may take to land.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -70,6 +72,8 @@ pub enum DaemonExit {
     ExitRecord,
     /// It died, but no longer owns its slot.
     SlotLost(SkipReason),
+    /// It died, and the array refuses the writes of this machine.
+    Fenced,
 }
 
 /// Sends the announcement. Called once, by the daemon.
@@ -98,9 +102,16 @@ pub fn supervise(
     tracing::error!(event = "daemon_died", %status, ?announcement, "the daemon died");
     // The path may now refer to a restored copy, whose slot names the same run.
     let source = Source::open_same(source, file, Access::ReadWrite)?;
-    let ended = write_exit_record(&source, &announcement)?;
+    let ended = write_exit_record(&Arc::new(source), &announcement)?;
     match &ended {
         DaemonExit::SlotLost(why) => tracing::warn!(event = "no_last_word", %why, "no exit record"),
+        DaemonExit::Fenced => {
+            tracing::warn!(
+                event = "no_last_word",
+                why = "this machine has no key",
+                "no exit record"
+            );
+        }
         _ => tracing::info!(event = "last_word", slot = announcement.slot, "exit record written"),
     }
     Ok(ended)
@@ -128,7 +139,7 @@ pub fn abort_fuse_on_exit(daemon: OwnedFd, point: &Path) -> Result<()> {
 }
 
 /// Writes the exit record of a dead daemon once its I/O has drained.
-pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<DaemonExit> {
+pub fn write_exit_record(source: &Arc<Source>, of: &Announcement) -> Result<DaemonExit> {
     let slot = SlotNo(of.slot);
     wait_until_drained(source, slot)?;
     let superblock = read_superblock(source, VolumeId(of.volume))?;
@@ -147,9 +158,15 @@ pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<DaemonExi
             ExitStep::Written => return Ok(DaemonExit::ExitRecord),
             ExitStep::Skip(why) => return Ok(DaemonExit::SlotLost(why)),
         };
-        match compare_and_write_blocking(source, &sector.exchange(image, &exit_record)) {
+        let exchange = sector.exchange(image, &exit_record);
+        let written = match superblock.device_identity {
+            Some(_) if source.kind() == SourceKind::BlockDevice => on_array(source, exchange),
+            _ => compare_and_write_blocking(source, &exchange),
+        };
+        match written {
             Ok(Compared::Written) => return Ok(DaemonExit::ExitRecord),
             Ok(Compared::Miscompare) => {}
+            Err(IoError::Refused(_)) => return Ok(DaemonExit::Fenced),
             Err(e) => {
                 tracing::warn!(event = "last_word_retry", %slot, "{e}");
                 std::thread::sleep(RETRY_PAUSE);
@@ -160,6 +177,23 @@ pub fn write_exit_record(source: &Source, of: &Announcement) -> Result<DaemonExi
         "cannot write the exit record of slot {slot} in {ATTEMPTS_MAX} attempts; other hosts \
          will take it over after their usual wait"
     )))
+}
+
+/// Uses the daemon's registration if that is left. The parent never registers: it cannot drain the
+/// writes of a later daemon.
+fn on_array(source: &Arc<Source>, exchange: Exchange) -> std::result::Result<Compared, IoError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.map_err(|e| IoError::Failed(e.to_string()))?;
+    let written = runtime.block_on(async {
+        let array =
+            Array::of_volume(source).await.map_err(|e| IoError::Failed(e.full_message()))?;
+        let array = array.ok_or(IoError::Failed("the superblock has changed".into()))?;
+        array.find_keys().await?;
+        array.compare_and_write(exchange.at, exchange.expect, exchange.new, exchange.until).await
+    });
+    // A thread may wait for a dead path.
+    runtime.shutdown_background();
+    written
 }
 
 /// A free liveness lock is the proof: the last reference to the daemon's description is gone.

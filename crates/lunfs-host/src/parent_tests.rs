@@ -78,7 +78,7 @@ fn a_slot_that_the_daemon_lost_gets_no_exit_record() {
     ];
     for (found, why) in cases {
         let scratch = volume_with(&found);
-        let ended = write_exit_record(&open(&scratch), &announcement()).unwrap();
+        let ended = write_exit_record(&open(&scratch).into(), &announcement()).unwrap();
         assert_eq!(ended, DaemonExit::SlotLost(why));
         assert_eq!(heartbeat_in(&scratch), found, "nothing was written");
     }
@@ -125,7 +125,7 @@ fn another_volume_on_the_same_source_is_left_alone() {
     let scratch = volume_with(&live());
     let other = Announcement { volume: [8; 16], ..announcement() };
     assert!(
-        write_exit_record(&open(&scratch), &other)
+        write_exit_record(&open(&scratch).into(), &other)
             .unwrap_err()
             .to_string()
             .contains("is now volume")

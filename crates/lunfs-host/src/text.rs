@@ -11,6 +11,11 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 /// Begins a byte that is not UTF-8.
 const ESCAPE: char = '\0';
 
+/// Two hexadecimal digits for each byte.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Encodes a file name.
 pub fn encode(name: impl AsRef<OsStr>) -> String {
     let mut text = String::new();

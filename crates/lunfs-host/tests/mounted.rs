@@ -409,7 +409,15 @@ fn a_second_mount_on_a_mount_point_is_refused() {
         };
         let (name, source) = ("z".into(), "z".into());
         let engine = lunfs_host::lun::IoEngine::IoUring;
-        let config = MountConfig { name, source, lun: disk, engine, fence: "", read_only: false };
+        let config = MountConfig {
+            name,
+            source,
+            lun: disk,
+            engine,
+            fence: "",
+            array: None,
+            read_only: false,
+        };
         serve_mount(volume, &fuse, config, |_| ()).await.unwrap_err().to_string()
     });
     assert!(refused.contains("mounted at"), "{refused}");

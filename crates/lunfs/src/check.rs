@@ -17,8 +17,8 @@ use crate::hosts;
 use crate::location::{self, Location};
 use crate::out::{self, outln};
 use crate::reader::Reader;
-use crate::runtime::{self, env};
 use crate::size::Size;
+use crate::{runtime, sharing};
 
 /// Maximum number of findings in the text output.
 const PRINTED_MAX: usize = 100;
@@ -131,9 +131,11 @@ fn repair(source: &PinnedPath, options: &Options) -> Result<Changes> {
         bail!("{} is in use: {user}; nothing was changed", source.display());
     }
     let identity = identity(false)?;
-    let env = env(UringLun::open(source, Access::ReadWrite)?, &identity, Vec::new());
+    let lun = UringLun::open(source, Access::ReadWrite)?;
     let others_are_gone = options.others_are_gone;
     runtime::block_on(async {
+        let array = sharing::array_for(&lun.source(), None).await?.ok();
+        let env = runtime::offline_env(lun, &identity, array.as_ref());
         let repaired = check::repair(&env, &identity, others_are_gone).await?;
         let given_up = match options.give_up_journals {
             true => check::give_up_journals(&env, &identity, others_are_gone).await?,

@@ -16,6 +16,7 @@ use lunfs_host::control::MountConfig;
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::lun::{Access, FileKey, Source, UringLun};
 use lunfs_host::parent::{Announcement, announce};
+use lunfs_host::scsi::{self, Array};
 use lunfs_host::text::encode;
 use lunfs_host::{ImageFence, MountExit, identity, open_copy, serve_mount, signature};
 use rustix::io::Errno;
@@ -120,17 +121,19 @@ fn watch_parent() {
 
 async fn serve(options: &Options) -> Result<MountExit> {
     let identity = identity(true)?;
-    let (env, opened, engine, copied) = if options.copy {
+    let (env, opened, engine, copied, array) = if options.copy {
         let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
-        (copy.env, copy.source, copy.engine, Some(copy.heartbeats))
+        (copy.env, copy.source, copy.engine, Some(copy.heartbeats), None)
     } else {
         let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
         let (opened, engine) = (lun.source(), lun.engine());
+        let array = Array::of_volume(&opened).await?;
+        array.iter().try_for_each(Array::ensure_sole_key_manager)?;
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
-        (runtime::env_with(lun, fence), opened, engine, None)
+        (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
     };
     let read_only = options.read_only || options.copy;
-    let fence = env.fence.method();
+    let fence = if array.is_some() { scsi::FENCE } else { env.fence.method() };
     let mount_options =
         MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
     let lun = Rc::clone(&env.lun);
@@ -148,7 +151,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
         labels: kernel.labels,
     };
     let name = options.host.clone();
-    let config = MountConfig { name, source, lun: opened, engine, fence, read_only };
+    let config = MountConfig { name, source, lun: opened, engine, fence, array, read_only };
     let ready = |mount: &lunfs_host::Mount| report_ready(options, &mount.point);
     if let Some(heartbeats) = copied {
         drop(spawn_local(async move {

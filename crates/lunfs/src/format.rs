@@ -5,15 +5,15 @@ use std::fs::{self, File};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use clap::{Args, ValueEnum};
-use lunfs_core::env::Instant;
+use clap::Args;
+use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
-use lunfs_format::{Geometry, PlanError, Sizes, Superblock, Timing};
+use lunfs_format::{Geometry, PlanError, Sizes, Superblock};
 use lunfs_host::lun::{Access, Source, UringLun};
+use lunfs_host::scsi::Array;
 use lunfs_host::trusted_path::{PinnedPath, Target};
 use lunfs_host::{format_guard, identity, signature};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
@@ -21,7 +21,8 @@ use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 use crate::location::shown;
 use crate::name;
 use crate::out::{errln, outln};
-use crate::runtime::{self, env};
+use crate::runtime::{self, offline_env};
+use crate::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 use crate::size::Size;
 
 /// Command-line arguments.
@@ -44,9 +45,12 @@ pub struct Options {
     /// the device's sector size to match
     #[arg(long, value_parser = logical_block)]
     logical_block: Option<u32>,
-    /// How soon a silent host is taken over
-    #[arg(long, value_enum, default_value_t = TimingPreset::Fast)]
-    timing: TimingPreset,
+    /// How hosts are fenced [default: reservation if the device supports it, else local]
+    #[arg(long, value_enum)]
+    fence: Option<FenceMethod>,
+    /// How soon a silent host is taken over [default: quick with reservations, else fast]
+    #[arg(long, value_enum)]
+    timing: Option<TimingPreset>,
     /// Overwrite existing data, unless the source is in use
     #[arg(long)]
     force: bool,
@@ -56,42 +60,48 @@ pub struct Options {
     others_are_gone: bool,
 }
 
-/// Timing of a volume.
-#[derive(Clone, Copy, ValueEnum)]
-enum TimingPreset {
-    /// For storage that completes I/O within a second
-    Fast,
-    /// For storage that sometimes takes longer
-    Calm,
+/// A new volume.
+struct Formatted {
+    superblock: Superblock,
+    /// The array that fences its hosts, or why there is none.
+    array: MaybeArray,
 }
 
 /// Creates an empty volume and prints a summary.
 ///
 /// The source is resolved once: a user who owns its directory could replace it after the checks.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let (source, superblock) = match (Target::find(&options.source)?, options.size) {
-        (Target::Found { file, .. }, _) => {
-            let source = PinnedPath::new(file)?;
-            let superblock = overwrite(&source, options)?;
-            (source, superblock)
-        }
-        (Target::Free { dir, name }, Some(size)) => create((&dir, &name), options, size)?,
-        (Target::Free { .. }, None) => {
-            let shown = shown(&options.source);
-            bail!("{shown} does not exist; give --size to create an image")
-        }
-    };
+    let (source, Formatted { superblock, array }) =
+        match (Target::find(&options.source)?, options.size) {
+            (Target::Found { file, .. }, _) => {
+                let source = PinnedPath::new(file)?;
+                let formatted = overwrite(&source, options)?;
+                (source, formatted)
+            }
+            (Target::Free { dir, name }, Some(size)) => create((&dir, &name), options, size)?,
+            (Target::Free { .. }, None) => {
+                let shown = shown(&options.source);
+                bail!("{shown} does not exist; give --size to create an image")
+            }
+        };
     print_summary(&source, &superblock);
+    if fs::metadata(&source).is_ok_and(|stats| !stats.is_file()) {
+        sharing::print_fence(&superblock, &array);
+    }
+    outln!("next: lunfs mount {} DIR", source.display());
     warn_if_overcommitted(&source);
     Ok(ExitCode::SUCCESS)
 }
 
 /// All checks precede the first change, so a refused source is unmodified.
-fn overwrite(source: &PinnedPath, options: &Options) -> Result<Superblock> {
+fn overwrite(source: &PinnedPath, options: &Options) -> Result<Formatted> {
     let shown = shown(&options.source);
     let stats = fs::metadata(source)?;
     if options.size.is_some() && !stats.is_file() {
         bail!("{shown} is not an image file and cannot be resized: omit --size");
+    }
+    if options.fence == Some(FenceMethod::Reservation) && stats.is_file() {
+        bail!("{shown} is an image file and has no reservations: omit --fence");
     }
     ensure_unused(source, options.force)?;
     ensure_valid_geometry(source, options)?;
@@ -109,7 +119,7 @@ fn create(
     (dir, name): (&OwnedFd, &OsStr),
     options: &Options,
     Size(size): Size,
-) -> Result<(PinnedPath, Superblock)> {
+) -> Result<(PinnedPath, Formatted)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     // Mode 0600: the image will hold the disks of all VMs.
     let image = openat(dir, name, flags, Mode::RUSR | Mode::WUSR);
@@ -117,8 +127,8 @@ fn create(
     let made = resize(&image, size).and_then(|()| {
         let source = PinnedPath::new(image)?;
         ensure_valid_geometry(&source, options)?;
-        let superblock = write(&source, options)?;
-        Ok((source, superblock))
+        let formatted = write(&source, options)?;
+        Ok((source, formatted))
     });
     made.inspect_err(|_| {
         // Report the original error, not a failed cleanup.
@@ -200,37 +210,52 @@ fn ensure_unused(source: &PinnedPath, force: bool) -> Result<()> {
     }
 }
 
-fn write(source: &PinnedPath, options: &Options) -> Result<Superblock> {
-    let lun = UringLun::open(source, Access::ReadWrite)?;
+fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
+    let mut lun = UringLun::open(source, Access::ReadWrite)?;
     let opened = lun.source();
     let identity = identity(false)?;
-    let mut env = env(lun, &identity, Vec::new());
-    let format = FormatOptions {
-        label: options.label.clone(),
-        timing: match options.timing {
-            TimingPreset::Fast => Timing::FAST,
-            TimingPreset::Calm => Timing::CALM,
-        },
-        sizes: sizes(&opened, options),
-    };
-    runtime::block_on(async move {
+    runtime::block_on(async {
+        let array = match options.fence {
+            None => sharing::usable(Array::open(&opened).await?)?,
+            fence => sharing::array_for(&opened, fence).await?,
+        };
         // Held from the first write to the last: a concurrent mount finds no slot.
-        let guard_env = env.clone();
-        let _exclusive = exclude_hosts(&guard_env, &identity, options.others_are_gone).await?;
+        let guard_env = offline_env(lun.clone(), &identity, array.as_ref().ok());
+        let exclusion = exclude_hosts(&guard_env, &identity, options.others_are_gone).await?;
+        let array = match sharing::tested(array, options.fence).await {
+            Ok(array) => array,
+            Err(refused) => return exclusion.end(Ok(Err(refused))).await?,
+        };
         let len = fs::metadata(source)?.len();
         if let Some(Size(size)) = options.size.filter(|Size(size)| *size < len) {
             let shown = source.display();
             resize(&*opened, size).with_context(|| format!("{shown} is unchanged"))?;
-            env.lun = Rc::new(UringLun::start(Arc::new(opened.with_current_size()?))?);
+            lun = UringLun::start(Arc::new(opened.with_current_size()?))?;
         }
-        if !punch_image(source)? {
-            signature::clear(&*env.lun).await?;
-        }
-        let superblock = format_volume(&env, &format).await?;
-        signature::refresh(&*env.lun, &superblock, Instant::FAR).await?;
-        env.lun.flush().await?;
-        Ok(superblock)
+        let format = FormatOptions {
+            label: options.label.clone(),
+            timing: options.timing.unwrap_or(TimingPreset::default_for(array.is_ok())).timing(),
+            sizes: sizes(&opened, options),
+        };
+        let env = offline_env(lun, &identity, array.as_ref().ok());
+        let is_blank = punch_image(source)?;
+        let superblock = exclusion.end(write_volume(&env, &format, is_blank).await).await?;
+        Ok(Formatted { superblock, array })
     })
+}
+
+async fn write_volume(
+    env: &Env,
+    format: &FormatOptions,
+    is_blank: bool,
+) -> lunfs_core::Result<Superblock> {
+    if !is_blank {
+        signature::clear(&*env.lun).await?;
+    }
+    let superblock = format_volume(env, format).await?;
+    signature::refresh(&*env.lun, &superblock, Instant::FAR).await?;
+    env.lun.flush().await?;
+    Ok(superblock)
 }
 
 /// Punches out the old contents of an image. Returns `false` if they remain: on a block device, or
@@ -285,5 +310,4 @@ fn print_summary(source: &PinnedPath, superblock: &Superblock) {
         geometry.logical_block,
         geometry.slot_count
     );
-    outln!("next: lunfs mount {} DIR", source.display());
 }

@@ -8,15 +8,16 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::Request;
-use lunfs_host::{Presence, presences};
+use lunfs_host::{Presence, presences, scsi};
 use serde_json::{Value, json};
 
 use crate::location::{self, Location};
 use crate::out::{self, outln};
 use crate::reader::Reader;
+use crate::sharing;
 
 /// A slot as it was read.
-type Slot = (SlotNo, Result<Heartbeat, DecodeError>);
+pub type Slot = (SlotNo, Result<Heartbeat, DecodeError>);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -30,25 +31,42 @@ pub struct Options {
 
 /// Prints a line for each slot that is in use.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let hosts = match Location::of(&options.path)? {
+    let (mut hosts, info) = match Location::of(&options.path)? {
         Location::Source(source) => of_source(&source)?,
-        Location::Mount(mount) => location::call(&mount, &Request::Hosts)?,
+        Location::Mount(mount) => {
+            (location::call(&mount, &Request::Hosts)?, location::call(&mount, &Request::Info)?)
+        }
     };
+    let report = sharing::report_in(&info);
+    for host in hosts.as_array_mut().into_iter().flatten() {
+        let mut machines = report.iter().flat_map(|report| &report.machines);
+        let paths = machines.find(|machine| host["key"] == machine.key).map(|it| &it.paths[..]);
+        host["paths"] = json!(paths.unwrap_or_default());
+    }
     if options.json {
-        out::json(json!({ "hosts": hosts }));
+        out::json(json!({ "hosts": hosts, "fence": info["fence"], "reservation": report }));
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");
     for host in hosts.as_array().into_iter().flatten() {
         print(host);
     }
+    if let Some(report) = report {
+        outln!("");
+        outln!("{:14}{}", "fence", scsi::FENCE);
+        sharing::print_report(&report);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-fn of_source(source: &Path) -> Result<Value> {
-    let heartbeats = Reader::open(source)?.heartbeats()?;
+/// The hosts, and the fence as `lunfs info` has it.
+fn of_source(source: &Path) -> Result<(Value, Value)> {
+    let reader = Reader::open(source)?;
+    let heartbeats = reader.heartbeats()?;
     let known = presence(source, &heartbeats)?;
-    Ok(heartbeats.iter().map(|(slot, heartbeat)| row(*slot, heartbeat, known.get(slot))).collect())
+    let rows = heartbeats.iter().map(|(slot, heartbeat)| row(*slot, heartbeat, known.get(slot)));
+    let (fence, reservation) = sharing::fence_of(&reader, &heartbeats);
+    Ok((rows.collect(), json!({ "fence": fence, "reservation": reservation })))
 }
 
 /// Probes the liveness of the hosts whose slots are marked live.
@@ -81,6 +99,7 @@ fn row(
             "counter": heartbeat.counter,
             "progress": heartbeat.progress,
             "pid": heartbeat.pid,
+            "key": heartbeat.fence_key.map(|key| key.to_string()),
             "has_parent": heartbeat.has_parent,
             "claimer": heartbeat.claimer.map(|holder| holder.to_string()),
             "claim_attempts": heartbeat.claim_attempts,

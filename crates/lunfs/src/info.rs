@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::location::{self, Location};
 use crate::out::{self, outln};
 use crate::reader::Reader;
+use crate::sharing;
 use crate::size::Size;
 
 /// Command-line arguments.
@@ -50,7 +51,8 @@ fn of_mount(mount: &Mount) -> Result<Value> {
 /// The properties that can be read without mounting.
 fn of_source(source: &Path) -> Result<Value> {
     let reader = Reader::open(source)?;
-    let superblock = reader.superblock();
+    let (superblock, slots) = (reader.superblock(), reader.heartbeats()?);
+    let (fence, reservation) = sharing::fence_of(&reader, &slots);
     Ok(json!({
         "label": superblock.label,
         "volume": superblock.identity.to_string(),
@@ -61,7 +63,9 @@ fn of_source(source: &Path) -> Result<Value> {
         "pulse_ms": superblock.timing.heartbeat_ms,
         "lease_ms": superblock.timing.lease_ms,
         "claim_ms": superblock.timing.claim_ms,
-        "slots_in_use": reader.heartbeats()?.len(),
+        "slots_in_use": slots.len(),
+        "fence": fence,
+        "reservation": reservation,
     }))
 }
 
@@ -75,10 +79,13 @@ fn print(info: &Value) {
         ("slot", "slot"),
         ("slots in use", "slots_in_use"),
         ("daemon", "pid"),
-        ("fence", "fence"),
         ("stopped", "stopped"),
+        ("fence", "fence"),
     ] {
         line(title, &info[key]);
+    }
+    if let Some(report) = sharing::report_in(info) {
+        sharing::print_report(&report);
     }
     for (title, key) in [
         ("size", "volume_blocks"),

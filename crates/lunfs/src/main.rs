@@ -14,6 +14,7 @@ mod diff;
 mod disk;
 mod export;
 mod exports;
+mod fence;
 mod format;
 mod hosts;
 mod info;
@@ -29,8 +30,10 @@ mod reader;
 mod resignature;
 mod runs;
 mod runtime;
+mod sharing;
 mod size;
 mod snapshot;
+mod tune;
 mod unexport;
 mod unmount;
 
@@ -60,6 +63,8 @@ enum Command {
     Info(info::Options),
     /// List the hosts of a volume
     Hosts(hosts::Options),
+    /// Fence another host now and take over its files, even if it is alive
+    Fence(fence::Options),
     /// List the locks a mounted host holds
     Locks(locks::Options),
     /// Create, list, resize and delete disks on a mounted volume
@@ -80,6 +85,8 @@ enum Command {
     Check(check::Options),
     /// Give a copy of a volume a new identity, so that both can be mounted
     Resignature(resignature::Options),
+    /// Change the fence or the timing of an unmounted volume
+    Tune(tune::Options),
     /// Dump on-disk structures
     Inspect(inspect::Options),
     /// Demonstrate failover: two hosts share a volume, and one is killed
@@ -138,6 +145,7 @@ fn main() -> ExitCode {
         Command::Unmount(options) => unmount::run(&options),
         Command::Info(options) => info::run(&options),
         Command::Hosts(options) => hosts::run(&options),
+        Command::Fence(options) => fence::run(&options),
         Command::Locks(options) => locks::run(&options),
         Command::Disk(options) => disk::run(&options),
         Command::Snapshot(options) => snapshot::run(&options),
@@ -148,6 +156,7 @@ fn main() -> ExitCode {
         Command::Unexport(options) => unexport::run(&options),
         Command::Check(options) => check::run(&options),
         Command::Resignature(options) => resignature::run(&options),
+        Command::Tune(options) => tune::run(&options),
         Command::Inspect(options) => inspect::run(&options),
         Command::Demo(options) => demo::run(&options),
         Command::Daemon(options) => daemon::run(&options),

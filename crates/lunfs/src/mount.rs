@@ -75,7 +75,7 @@ pub struct Options {
     /// to it. A volume in use is refused
     #[arg(long)]
     copy: bool,
-    /// On a block device: confirm that this host's server was powered off or rebooted and can no
+    /// On a block device that cannot fence it: confirm that this host's server was powered off or rebooted and can no
     /// longer write. The refused mount prints the value
     #[arg(long, value_name = "SLOT/INCARNATION", value_parser = name::holder)]
     gone: Vec<Holder>,
@@ -316,7 +316,11 @@ fn report_exit(ended: &DaemonExit, was_mounted: bool, host: &str) -> Result<Exit
         DaemonExit::Clean if was_mounted => Ok(ExitCode::SUCCESS),
         // The daemon has already printed the error.
         DaemonExit::Clean | DaemonExit::NeverJoined(_) => Ok(ExitCode::FAILURE),
-        DaemonExit::SlotLost(_) if !was_mounted => Ok(ExitCode::FAILURE),
+        DaemonExit::SlotLost(_) | DaemonExit::Fenced if !was_mounted => Ok(ExitCode::FAILURE),
+        DaemonExit::Fenced => bail!(
+            "the daemon of {host} exited, and the array refuses the writes of this machine. Synced \
+             data is safe; unmount the dead mount and mount again"
+        ),
         DaemonExit::ExitRecord => bail!(
             "the daemon of {host} died; its exit record lets other hosts take over. Synced data is \
              safe; unmount the dead mount and mount again"

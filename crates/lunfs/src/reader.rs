@@ -3,6 +3,7 @@
 //! Mounted hosts may change the data at any time: use it for display, never for safety decisions.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use lunfs_format::{
@@ -12,16 +13,21 @@ use lunfs_host::lun::{Access, Source};
 
 /// A volume opened for reading.
 pub struct Reader {
-    source: Source,
+    source: Arc<Source>,
     superblock: Superblock,
 }
 
 impl Reader {
     /// Opens an image or block device and reads its superblock.
     pub fn open(path: &Path) -> Result<Reader> {
-        let source = Source::open(path, Access::ReadOnly)?;
+        let source = Arc::new(Source::open(path, Access::ReadOnly)?);
         let superblock = superblock(&source)?;
         Ok(Reader { source, superblock })
+    }
+
+    /// The open image or device.
+    pub fn source(&self) -> &Arc<Source> {
+        &self.source
     }
 
     /// The superblock.

@@ -14,7 +14,7 @@ use lunfs_host::{Duplicate, ImageFence, find_duplicate, format_guard, identity, 
 use crate::location;
 use crate::mount::COPY_WARNING;
 use crate::out::{errln, outln};
-use crate::runtime;
+use crate::{runtime, sharing};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -57,8 +57,9 @@ fn assign_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superb
     let identity = identity(false)?;
     let lun = UringLun::start(source)?;
     let fence = ImageFence::for_copy(lun.source(), identity.clone(), &copied);
-    let env = runtime::env_with(lun, fence);
     let volume = runtime::block_on(async {
+        let array = sharing::array_for(&lun.source(), None).await?.ok();
+        let env = runtime::env(lun, fence, array.as_ref());
         let superblock = lunfs_core::resignature(&env, &identity, others_are_gone).await?;
         // A crash before this leaves a signature that the next mount corrects.
         signature::refresh(&*env.lun, &superblock, Instant::FAR).await?;

@@ -7,8 +7,8 @@ use std::sync::mpsc::Sender;
 use anyhow::{Context, Result};
 use lunfs_core::Identity;
 use lunfs_core::env::Env;
-use lunfs_format::Holder;
 use lunfs_host::lun::UringLun;
+use lunfs_host::scsi::{Array, ScsiLun};
 use lunfs_host::{HostClock, HostRng, ImageFence, Reload, Signals};
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
@@ -59,19 +59,21 @@ fn spawn_listener<T: Future<Output = Result<()>>>(
     is_ready.recv().context("cannot listen to signals")
 }
 
-/// The production environment of the process `identity`. `gone` lists incarnations whose servers
-/// the administrator has confirmed to be off.
-pub fn env(lun: UringLun, identity: &Identity, gone: Vec<Holder>) -> Env {
-    let fence = ImageFence::new(lun.source(), identity.clone(), gone);
-    env_with(lun, fence)
-}
-
-/// The production environment with a given fence.
-pub fn env_with(lun: UringLun, fence: ImageFence) -> Env {
+/// The production environment. With an `array`, it locks and fences.
+pub fn env(lun: UringLun, fence: ImageFence, array: Option<&Array>) -> Env {
     Env {
-        lun: Rc::new(lun),
+        lun: match array {
+            Some(array) => Rc::new(ScsiLun::new(lun, array.clone())),
+            None => Rc::new(lun),
+        },
         fence: Rc::new(fence),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),
     }
+}
+
+/// The environment of a command that changes an unmounted volume.
+pub fn offline_env(lun: UringLun, identity: &Identity, array: Option<&Array>) -> Env {
+    let fence = ImageFence::new(lun.source(), identity.clone(), Vec::new());
+    env(lun, fence, array)
 }

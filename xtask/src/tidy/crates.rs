@@ -3,7 +3,7 @@
 use super::{File, Finding};
 
 /// The workspace crates that each crate may depend on. The core may use the testkit only in tests;
-/// cargo enforces that by rejecting cycles.
+/// cargo enforces that by rejecting cycles. `lunfs-array` is for tests only, too.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-format", &[]),
     ("lunfs-array", &[]),
@@ -11,7 +11,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
     ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-host", &["lunfs-format", "lunfs-core"]),
+    ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-array"]),
     ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-host"]),
 ];

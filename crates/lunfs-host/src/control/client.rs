@@ -311,6 +311,7 @@ fn timeout_for(request: &Request) -> Duration {
         request if request.changes_files() => UPDATE_TIMEOUT,
         // Reporting the space of disks needs their locks from the hosts that use them.
         Request::Sync
+        | Request::Fence { .. }
         | Request::Serial { .. }
         | Request::Changes { .. }
         | Request::Map { .. }

@@ -32,6 +32,11 @@ pub enum Request {
     Info,
     /// Slots that are in use.
     Hosts,
+    /// Fence and recover another host, even if it is alive.
+    Fence {
+        /// Its name.
+        host: String,
+    },
     /// Locks this host holds.
     Locks {
         /// Only those of this file, a path below the mount point.
@@ -226,6 +231,8 @@ impl Request {
             | Request::DeleteSnapshot { .. } => true,
             Request::Info
             | Request::Hosts
+            // Read-only mounts recover other hosts, too.
+            | Request::Fence { .. }
             | Request::Locks { .. }
             | Request::RangeLocks { .. }
             | Request::Unmount { .. }

@@ -21,8 +21,9 @@ use crate::export::{ExportOptions, ExportSelector, Exports};
 use crate::fullness::Fullness;
 use crate::lun::{IoEngine, Source};
 use crate::mount_table::{self, Mount};
+use crate::scsi::{Array, Report};
 use crate::socket::{Bound, Owner, Socket};
-use crate::text::{decode, encode};
+use crate::text::{decode, encode, hex};
 
 /// Longest request line.
 const REQUEST_MAX: u64 = 64 << 10;
@@ -44,6 +45,8 @@ pub struct MountConfig {
     pub engine: IoEngine,
     /// The fencing method.
     pub fence: &'static str,
+    /// The array, if it fences the hosts.
+    pub array: Option<Array>,
     /// Whether the volume was mounted read-only.
     pub read_only: bool,
 }
@@ -181,6 +184,7 @@ impl Server {
         let outcome = match request {
             Request::Info => self.info().await,
             Request::Hosts => self.hosts().await,
+            Request::Fence { host } => self.fence(&host).await,
             Request::Locks { path } => self.locks(path.as_deref()).await,
             Request::RangeLocks { path } => self.range_locks(path.as_deref()).await,
             Request::Counters => Ok(self.counters()),
@@ -316,7 +320,8 @@ impl Server {
             StopReason::Stopped(why) => why,
         });
         // This blocks while the lease is expired; report the other fields anyway.
-        let space = tokio::time::timeout(Duration::from_secs(1), volume.store.space()).await;
+        let space = tokio::time::timeout(Duration::from_secs(1), volume.store.space());
+        let (space, reservation) = tokio::join!(space, self.reservation());
         let space = space.ok().and_then(Result::ok);
         Ok(json!({
             "label": superblock.label,
@@ -329,6 +334,8 @@ impl Server {
             "pid": std::process::id(),
             "read_only": self.is_read_only(),
             "fence": config.fence,
+            "key": volume.key().map(|key| key.to_string()),
+            "reservation": reservation,
             "io": config.engine.name(),
             "stopped": stopped,
             "logical_block": superblock.logical_block,
@@ -344,6 +351,20 @@ impl Server {
             // Computed without hysteresis, so it may differ from the last log entry.
             "fullness": space.map(|space| Fullness::Enough.next(&space).name()),
         }))
+    }
+
+    /// The state of the array. Its keys have no names while the slots cannot be read.
+    async fn reservation(&self) -> Option<Report> {
+        let array = self.config.array.as_ref()?;
+        let hosts = tokio::time::timeout(Duration::from_secs(3), self.volume.hosts()).await;
+        let hosts = hosts.ok().and_then(Result::ok).unwrap_or_default();
+        let hosts: Vec<_> = hosts.into_iter().filter_map(|host| host.heartbeat).collect();
+        Some(array.report(&hosts).await)
+    }
+
+    async fn fence(&self, host: &str) -> lunfs_core::Result<Value> {
+        let fenced = self.volume.fence_host(host).await?;
+        Ok(json!({ "fenced": fenced.iter().map(ToString::to_string).collect::<Vec<_>>() }))
     }
 
     async fn hosts(&self) -> lunfs_core::Result<Value> {
@@ -422,6 +443,7 @@ fn host(status: &HostStatus) -> Value {
         "pid": heartbeat.pid,
         "boot": hex(&heartbeat.boot),
         "machine": hex(&heartbeat.machine),
+        "key": heartbeat.fence_key.map(|key| key.to_string()),
         "has_parent": heartbeat.has_parent,
         "claimer": heartbeat.claimer.map(|holder| holder.to_string()),
         "claim_attempts": heartbeat.claim_attempts,
@@ -454,8 +476,4 @@ fn range_lock(file: FileId, lock: &RangeLock, hosts: &[HostStatus]) -> Value {
         "host": host.map(|heartbeat| &heartbeat.name),
         "pid": lock.pid,
     })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -31,4 +31,5 @@ mod uring;
 pub use caw::{Exchange, compare_and_write_blocking};
 pub use exclusive::ExclusiveOpen;
 pub use source::{Access, FileKey, Source, SourceKind};
+pub(crate) use unit::Window;
 pub use uring::{IoEngine, UringLun};

@@ -84,6 +84,10 @@ impl Request {
                 drop(reply.send(source.latch_flush(outcome)));
             }
             Op::Write { reply, .. } => drop(reply.send(outcome)),
+            // A refused flush was not executed, and has lost nothing.
+            Op::Flush { reply } if matches!(outcome, Err(IoError::Refused(_))) => {
+                drop(reply.send(source.ensure_no_flush_error().and(outcome)));
+            }
             Op::Flush { reply } => drop(reply.send(source.latch_flush(outcome))),
         }
         self.buffer
@@ -108,6 +112,11 @@ impl Request {
             if again && self.attempts < ATTEMPTS_MAX {
                 self.attempts += 1;
                 return None;
+            }
+            // The block layer's code for a reservation conflict. It tries no other path.
+            if -result == libc::EBADE {
+                let (at, len) = (self.at, self.len);
+                return Some(Err(IoError::Refused(format!("a request of {len} bytes at {at}"))));
             }
             let error = self.error(&io::Error::from_raw_os_error(-result).to_string());
             return Some(Err(match (&self.op, error) {

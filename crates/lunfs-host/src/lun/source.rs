@@ -68,7 +68,7 @@ impl FromStr for FileKey {
 }
 
 /// The result of a flush.
-pub(super) type FlushResult = std::result::Result<(), IoError>;
+pub(crate) type FlushResult = std::result::Result<(), IoError>;
 
 /// An open source: the one open file description that carries all I/O and OFD locks of a process.
 #[derive(Debug)]
@@ -205,7 +205,7 @@ impl Source {
     }
 
     /// Fails if any flush has failed.
-    pub(super) fn ensure_no_flush_error(&self) -> FlushResult {
+    pub(crate) fn ensure_no_flush_error(&self) -> FlushResult {
         self.unflushed.get().map_or(Ok(()), |e| Err(e.clone()))
     }
 

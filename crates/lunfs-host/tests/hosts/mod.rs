@@ -107,8 +107,15 @@ impl Host {
                 let (flags, labels) = (MountFlags::empty(), vec![]);
                 let fuse = FuseOptions { mountpoint, source: source.clone(), flags, labels };
                 let engine = IoEngine::IoUring;
-                let config =
-                    MountConfig { name, source, lun: disk, engine, fence, read_only: false };
+                let config = MountConfig {
+                    name,
+                    source,
+                    lun: disk,
+                    engine,
+                    fence,
+                    array: None,
+                    read_only: false,
+                };
                 serve_mount(volume, &fuse, config, |_| ready.send(()).unwrap()).await.unwrap()
             })
         };

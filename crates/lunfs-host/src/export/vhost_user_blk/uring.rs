@@ -195,9 +195,9 @@ impl Submission {
         if usize::try_from(result) == Ok(len) {
             return IoStatus::Complete;
         }
-        // Short I/O, lost memory and transient errors leave nothing in flight, and a read can
-        // always be repeated.
-        let retryable = [libc::EAGAIN, libc::EINTR, libc::EFAULT, libc::EINVAL];
+        // Short I/O, lost memory, transient errors and a reservation conflict leave nothing in
+        // flight, and a read can always be repeated.
+        let retryable = [libc::EAGAIN, libc::EINTR, libc::EFAULT, libc::EINVAL, libc::EBADE];
         if result >= 0 || !self.is_write || retryable.contains(&-result) {
             return IoStatus::Partial;
         }

@@ -1,0 +1,151 @@
+//! Sorts the result of a command into done, never done and in doubt. No I/O.
+//!
+//! Only a status with which the array rejects a command before executing it counts as never done.
+//! Everything unknown is in doubt.
+
+use lunfs_core::env::IoError;
+
+const GOOD: u8 = 0x00;
+const CHECK_CONDITION: u8 = 0x02;
+const BUSY: u8 = 0x08;
+const RESERVATION_CONFLICT: u8 = 0x18;
+const TASK_SET_FULL: u8 = 0x28;
+
+const RECOVERED_ERROR: u8 = 0x1;
+const NOT_READY: u8 = 0x2;
+const ILLEGAL_REQUEST: u8 = 0x5;
+const UNIT_ATTENTION: u8 = 0x6;
+const DATA_PROTECT: u8 = 0x7;
+const MISCOMPARE: u8 = 0xe;
+
+/// What the kernel reports for a command that it has accepted.
+#[derive(Clone, Debug, Default)]
+pub struct Response {
+    /// The array's status byte.
+    pub status: u8,
+    /// Not zero: the kernel or the adapter ended the command.
+    pub host_status: u16,
+    pub sense: Vec<u8>,
+    pub data: Vec<u8>,
+}
+
+/// The result of a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Done, with the data returned.
+    Good(Vec<u8>),
+    /// Done: the comparison failed, and nothing was written.
+    Miscompare,
+    /// Never done: a reservation conflict.
+    Conflict,
+    /// Never done, but worth repeating at once: a unit attention, or the array is busy.
+    Again(String),
+    /// Never done: the array does not know the command or one of its fields.
+    Unsupported(String),
+    /// Never done on this path.
+    Rejected(String),
+    /// It may have been executed, or may still be.
+    InDoubt(String),
+}
+
+impl Outcome {
+    /// Classifies a response.
+    pub fn of(response: Response) -> Outcome {
+        let Response { status, host_status, sense, data } = response;
+        let sense = sense_code(&sense);
+        let text = |what: &str| match sense {
+            Some([key, asc, ascq]) => format!("{what} (sense {key:x}/{asc:02x}/{ascq:02x})"),
+            None => format!("{what} (status {status:#04x}, host status {host_status:#04x})"),
+        };
+        // Before Linux 6.1, a conflict and some sense keys also set the host status.
+        match (status, sense.map(|[key, ..]| key)) {
+            (GOOD, None) if host_status == 0 => Outcome::Good(data),
+            (CHECK_CONDITION, Some(RECOVERED_ERROR)) if host_status == 0 => Outcome::Good(data),
+            (RESERVATION_CONFLICT, _) => Outcome::Conflict,
+            (BUSY | TASK_SET_FULL, _) => Outcome::Again(text("the array is busy")),
+            (CHECK_CONDITION, Some(MISCOMPARE)) => Outcome::Miscompare,
+            (CHECK_CONDITION, Some(UNIT_ATTENTION)) => Outcome::Again(text("unit attention")),
+            (CHECK_CONDITION, Some(ILLEGAL_REQUEST)) => Outcome::Unsupported(text("not supported")),
+            (CHECK_CONDITION, Some(NOT_READY)) => Outcome::Rejected(text("not ready")),
+            (CHECK_CONDITION, Some(DATA_PROTECT)) => Outcome::Rejected(text("write-protected")),
+            _ if host_status != 0 => Outcome::InDoubt(text("timeout or transport error")),
+            _ => Outcome::InDoubt(text("failed")),
+        }
+    }
+
+    /// The data of a successful command. `what` names the command and its path.
+    pub fn data(self, what: &str) -> Result<Vec<u8>, IoError> {
+        match self {
+            Outcome::Good(data) => Ok(data),
+            Outcome::Conflict => Err(IoError::Refused(what.into())),
+            Outcome::Miscompare => Err(IoError::Failed(format!("{what}: miscompare"))),
+            Outcome::Again(why) | Outcome::Unsupported(why) | Outcome::Rejected(why) => {
+                Err(IoError::Failed(format!("{what}: {why}")))
+            }
+            Outcome::InDoubt(why) => Err(IoError::InDoubt(format!("{what}: {why}"))),
+        }
+    }
+}
+
+/// Sense key, code and qualifier of a current error. A deferred error is about an earlier command.
+fn sense_code(sense: &[u8]) -> Option<[u8; 3]> {
+    let byte = |at: usize| sense.get(at).copied().unwrap_or(0);
+    match sense.first()? & 0x7f {
+        0x70 => Some([byte(2) & 0xf, byte(12), byte(13)]),
+        0x72 => Some([byte(1) & 0xf, byte(2), byte(3)]),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn class(status: u8, host_status: u16, sense: &[u8]) -> &'static str {
+        let response = Response { status, host_status, sense: sense.to_vec(), data: Vec::new() };
+        match Outcome::of(response) {
+            Outcome::Good(_) => "done",
+            Outcome::Miscompare => "miscompare",
+            Outcome::InDoubt(_) => "in doubt",
+            Outcome::Conflict => "refused",
+            Outcome::Again(_) => "again",
+            Outcome::Unsupported(_) | Outcome::Rejected(_) => "never done",
+        }
+    }
+
+    #[test]
+    fn only_a_rejection_by_the_array_is_never_done() {
+        for (status, host_status, expected) in [
+            (GOOD, 0, "done"),
+            (GOOD, 0x03, "in doubt"),
+            (GOOD, 0x0e, "in doubt"),
+            (RESERVATION_CONFLICT, 0, "refused"),
+            (RESERVATION_CONFLICT, 0x11, "refused"),
+            (BUSY, 0, "again"),
+            (TASK_SET_FULL, 0, "again"),
+            (CHECK_CONDITION, 0, "in doubt"),
+            (0x40, 0, "in doubt"),
+        ] {
+            assert_eq!(class(status, host_status, &[]), expected, "{status:#x}, {host_status:#x}");
+        }
+    }
+
+    #[test]
+    fn both_sense_formats_are_sorted_alike_and_deferred_errors_are_in_doubt() {
+        for (key, expected) in [
+            (RECOVERED_ERROR, "done"),
+            (NOT_READY, "never done"),
+            (0x3, "in doubt"),
+            (0x4, "in doubt"),
+            (ILLEGAL_REQUEST, "never done"),
+            (UNIT_ATTENTION, "again"),
+            (DATA_PROTECT, "never done"),
+            (0xb, "in doubt"),
+            (MISCOMPARE, "miscompare"),
+        ] {
+            assert_eq!(class(CHECK_CONDITION, 0, &[0xf0, 0, key]), expected, "fixed {key}");
+            assert_eq!(class(CHECK_CONDITION, 0, &[0x72, key]), expected, "descriptor {key}");
+            assert_eq!(class(CHECK_CONDITION, 0, &[0x71, 0, key]), "in doubt", "deferred {key}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! How the hosts of a volume are fenced and timed: the options, the choice of the array, and its
+//! description. Shared by `format`, `tune`, `check`, `resignature`, `info` and `hosts`.
+
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use clap::ValueEnum;
+use lunfs_format::{Superblock, Timing};
+use lunfs_host::ImageFence;
+use lunfs_host::lun::{Source, SourceKind};
+use lunfs_host::scsi::{self, Array, Report, Support};
+use serde_json::Value;
+
+use crate::hosts::Slot;
+use crate::out::{errln, outln};
+use crate::reader::Reader;
+use crate::runtime;
+
+/// An array, or why none is used.
+pub type MaybeArray = Result<Array, String>;
+
+/// The fence of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum FenceMethod {
+    /// By SCSI persistent reservations: any number of machines, one mount on each
+    Reservation,
+    /// By killing the process: one machine, any number of mounts
+    Local,
+}
+
+/// The timing of a volume.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum TimingPreset {
+    /// After 6 s
+    Quick,
+    /// After 12 s
+    Fast,
+    /// After 16 s, for storage or networks that stall for seconds
+    Calm,
+}
+
+impl TimingPreset {
+    /// The default with or without reservations.
+    pub fn default_for(has_reservations: bool) -> TimingPreset {
+        if has_reservations { TimingPreset::Quick } else { TimingPreset::Fast }
+    }
+
+    /// The values for the superblock.
+    pub fn timing(self) -> Timing {
+        match self {
+            TimingPreset::Quick => Timing::QUICK,
+            TimingPreset::Fast => Timing::FAST,
+            TimingPreset::Calm => Timing::CALM,
+        }
+    }
+}
+
+/// The array for a command that changes an unmounted volume: needed if the volume is fenced by
+/// reservations now, or is `wanted` to be.
+pub async fn array_for(source: &Arc<Source>, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    let is_required = wanted == Some(FenceMethod::Reservation);
+    if !is_required && !scsi::has_shared_volume(source) {
+        return Ok(Err("`--fence local` was given".into()));
+    }
+    required(usable(Array::open(source).await?)?, wanted)
+}
+
+/// Refuses an array whose keys other software manages.
+pub fn usable(support: Support) -> Result<MaybeArray> {
+    Ok(match support {
+        Support::Array(array) => Ok(array.ensure_sole_key_manager().map(|()| array)?),
+        Support::Lacking(why) => Err(why),
+    })
+}
+
+/// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
+pub async fn tested(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    let array = match array {
+        Ok(_) if wanted == Some(FenceMethod::Local) => Err("`--fence local` was given".into()),
+        Ok(array) => array.self_test().await?.map_or(Ok(array), Err),
+        lacking => lacking,
+    };
+    required(array, wanted)
+}
+
+fn required(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    match array {
+        Err(why) if wanted == Some(FenceMethod::Reservation) => bail!(
+            "this device cannot fence machines: {why}; nothing was written. Several machines need \
+             a whole SCSI LUN with COMPARE AND WRITE and persistent reservations; for one \
+             machine, use `--fence local`"
+        ),
+        array => Ok(array),
+    }
+}
+
+/// Prints who may mount a volume that was just formatted or tuned.
+pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
+    match (&superblock.device_identity, array) {
+        (Some(lun), _) => outln!("fence: {} on {lun}; each machine may mount it once", scsi::FENCE),
+        (None, Err(why)) => outln!("fence: local; only one machine may mount it, because {why}"),
+        (None, Ok(_)) => outln!("fence: local; only one machine may mount it"),
+    }
+    if let (Some(_), Ok(array)) = (&superblock.device_identity, array) {
+        array.unproven().iter().for_each(|caveat| errln!("not proven: {caveat}"));
+    }
+}
+
+/// The fence of a volume that need not be mounted here, and the state of its array if it answers.
+pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Report>) {
+    let source = reader.source();
+    if reader.superblock().device_identity.is_none() || source.kind() == SourceKind::Image {
+        return (ImageFence::method_on(source.kind()), None);
+    }
+    let hosts: Vec<_> = slots.iter().filter_map(|(_, host)| host.clone().ok()).collect();
+    let report = runtime::block_on(async {
+        match Array::open(source).await? {
+            Support::Array(array) => Ok(array.report(&hosts).await),
+            Support::Lacking(why) => bail!(why),
+        }
+    });
+    (scsi::FENCE, report.inspect_err(|why| errln!("cannot read the keys: {why:#}")).ok())
+}
+
+/// The state of the array in the JSON of `lunfs info`.
+pub fn report_in(info: &Value) -> Option<Report> {
+    serde_json::from_value(info["reservation"].clone()).ok()
+}
+
+/// Prints the state of an array.
+pub fn print_report(report: &Report) {
+    outln!("{:14}{} of {}, here {}", "LUN", report.lun, report.array, report.devices.join(", "));
+    outln!("{:14}{}", "reservation", report.state);
+    for machine in &report.machines {
+        let host = machine.host.as_deref().unwrap_or("no host");
+        outln!("{:14}{}: {host}", "key", machine.key);
+        machine.paths.iter().for_each(|path| outln!("{:16}path {path}", ""));
+    }
+    report.unproven.iter().for_each(|caveat| outln!("{:14}{caveat}", "not proven"));
+}

@@ -1,0 +1,67 @@
+//! `lunfs tune`: changes the fence or the timing of an unmounted volume.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use clap::{ArgGroup, Args};
+use lunfs_core::{Tuning, exclude_hosts, read_superblock};
+use lunfs_format::Superblock;
+use lunfs_host::lun::{Access, UringLun};
+use lunfs_host::{format_guard, identity};
+
+use crate::out::outln;
+use crate::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
+use crate::{location, runtime};
+
+/// Command-line arguments.
+#[derive(Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["fence", "timing"])))]
+pub struct Options {
+    /// Image file or block device with a volume that is unmounted everywhere
+    source: PathBuf,
+    /// How hosts are fenced. Versions without this option cannot open a volume with `reservation`.
+    /// Before `local`, power off machines that were fenced: it ends the reservation
+    #[arg(long, value_enum)]
+    fence: Option<FenceMethod>,
+    /// How soon a silent host is taken over [default: unchanged; a fence's default follows it]
+    #[arg(long, value_enum)]
+    timing: Option<TimingPreset>,
+    /// Confirm that the servers of silent hosts were powered off or rebooted and can no longer write
+    #[arg(long)]
+    others_are_gone: bool,
+}
+
+/// Changes the superblock and prints the settings. It can be repeated after an interruption.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let source = location::source_to_change(&options.source)?;
+    let shown = source.display();
+    if let Some(user) = format_guard::in_use(&source)? {
+        bail!("{shown} is in use: {user}; nothing was changed");
+    }
+    let lun = UringLun::open(&source, Access::ReadWrite)?;
+    let (superblock, array) =
+        runtime::block_on(tune(lun, options)).with_context(|| format!("cannot tune {shown}"))?;
+    sharing::print_fence(&superblock, &array);
+    outln!("a silent host is taken over after {} ms", superblock.timing.claim_ms);
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArray)> {
+    let identity = identity(false)?;
+    let array = sharing::array_for(&lun.source(), options.fence).await?;
+    let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
+    let before = read_superblock(&env).await?;
+    let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);
+    if uses_reservations == Some(true) {
+        let exclusion = exclude_hosts(&env, &identity, options.others_are_gone).await?;
+        exclusion.end(Ok(sharing::tested(array.clone(), options.fence).await)).await??.ok();
+    }
+    let is_default =
+        before.timing == TimingPreset::default_for(before.device_identity.is_some()).timing();
+    let default = uses_reservations.filter(|_| is_default).map(TimingPreset::default_for);
+    let timing = options.timing.or(default).map(TimingPreset::timing);
+    let tuning = Tuning { uses_reservations, timing };
+    let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
+    Ok((after, array))
+}
