@@ -22,6 +22,11 @@ pub struct MonitoredSlot {
     observation: Observation,
     last_read: Instant,
     gone_since: Option<Instant>,
+    /// When a read first showed this incarnation in use.
+    joined: Instant,
+    /// Its last three heartbeats, oldest first: the start of the first read that showed each, and
+    /// its counter.
+    images: [(Instant, u64); 3],
 }
 
 impl MonitoredSlot {
@@ -110,6 +115,17 @@ impl Membership {
         self.array.is_none() && self.device.env.fence.process_state(slot) == ProcessState::Gone
     }
 
+    /// Whether `host` was alive after `other` had joined, and so cannot be its predecessor on one
+    /// machine. That takes two heartbeats: one may be a dead host's that landed late.
+    pub(super) fn was_alive_beside(&self, host: &Heartbeat, other: &Heartbeat) -> bool {
+        let monitored = self.monitored.borrow();
+        let of = |heartbeat: &Heartbeat| {
+            let peer = monitored.get(&heartbeat.slot);
+            peer.filter(|peer| peer.observation.seen().incarnation == heartbeat.incarnation)
+        };
+        of(host).zip(of(other)).is_some_and(|(host, other)| host.images[0].0 > other.joined)
+    }
+
     /// The host whose slot named `key` at the last read.
     pub(super) fn owner_of(&self, key: ReservationKey) -> Option<Heartbeat> {
         let monitored = self.monitored.borrow();
@@ -189,6 +205,8 @@ impl Membership {
         let now = self.device.now();
         let timely = self.are_heartbeats_timely();
         let gone = self.is_proven_gone(heartbeat);
+        let image = (submitted, heartbeat.counter);
+        let first_images = [Default::default(), Default::default(), image];
         let mut monitored = self.monitored.borrow_mut();
         match monitored.get_mut(&heartbeat.slot) {
             Some(peer) => {
@@ -196,6 +214,11 @@ impl Membership {
                 let is_new_incarnation = seen.incarnation != heartbeat.incarnation;
                 if is_running(heartbeat) && seen != heartbeat {
                     self.note_alive(heartbeat);
+                }
+                if is_new_incarnation || seen.state == HeartbeatState::Free {
+                    (peer.joined, peer.images) = (now, first_images);
+                } else if heartbeat.counter > peer.images[2].1 {
+                    peer.images = [peer.images[1], peer.images[2], image];
                 }
                 peer.observation.observe(heartbeat, submitted, now, timely);
                 if peer.is_overdue() && self.is_blocked(heartbeat) {
@@ -216,6 +239,8 @@ impl Membership {
                         observation: Observation::first(heartbeat.clone(), now),
                         last_read: now,
                         gone_since: gone.then_some(now),
+                        joined: now,
+                        images: first_images,
                     },
                 );
             }

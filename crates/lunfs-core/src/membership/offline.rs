@@ -19,7 +19,7 @@ use lunfs_format::{
 
 use super::array::exclusive::ExclusiveReservation;
 use super::join::heartbeats;
-use super::liveness::claim_wait;
+use super::liveness::{claim_wait, lease};
 use super::slots::{Region, SlotReading, is_running};
 use crate::device::Device;
 use crate::env::{Env, Fence, FenceError, Instant};
@@ -125,6 +125,12 @@ pub fn exclude_hosts<'a>(
             return Err(busy(why));
         }
         reservation.acquire().await?;
+        if let Some((superblock, seen)) = &before
+            && heartbeats(seen).any(is_in_use)
+        {
+            // If a host's key was already gone, nothing has aborted its last writes.
+            env.clock.sleep(lease(superblock.timing)).await;
+        }
         if read_volume(env).await? != before {
             // A live host registers again once the reservation admits it.
             return exclusion

@@ -5,7 +5,7 @@
 //!   gate only if its slot is still its own afterwards. A takeover claims before it preempts, so
 //!   either the host sees the claim, or the preemption removes the new registration.
 //! - R16: a fence is confirmed only while the reservation is in place, the victim's key is gone,
-//!   and every other key is named in a slot.
+//!   and every other key belongs to a host that was alive beside the victim.
 //! - R17: a key on a path is replaced only if its process has ended, and the last host to leave
 //!   stays registered.
 //!

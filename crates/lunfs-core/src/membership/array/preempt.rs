@@ -1,13 +1,13 @@
 //! Fences a host by preempting its key, and removes keys that belong to no host (R16).
 //!
-//! The array fences paths, not processes. If other software has replaced the key on a path of the
-//! victim, the victim can still write there. Such a key is in no slot, so a fence is confirmed only
-//! once every such key is gone, too.
+//! The array fences paths, not processes. A path of the victim may have another key: one that other
+//! software has put there, or that of an earlier host of its machine, on a path that was down when
+//! the victim joined. So a fence is confirmed only once every key is gone or belongs to a host that
+//! was alive beside the victim.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey};
+use lunfs_format::{Heartbeat, ReservationKey};
 
 use super::ArrayFence;
 use crate::env::{ReservationStatus, ReservationType};
@@ -15,10 +15,9 @@ use crate::error::{Error, Kind, Result};
 use crate::membership::Membership;
 use crate::membership::join::heartbeats;
 use crate::membership::liveness::{claim_wait, lease};
+use crate::membership::slots::is_running;
 use crate::reservation::{ATTEMPTS, RETRY_PAUSE};
 
-/// How long a takeover waits for a key to appear in a slot. A joining host registers first.
-const STRAY_GRACE: Duration = Duration::from_secs(2);
 /// Keys that are remembered as aborted. Forgetting one only delays a takeover.
 const ABORTED_MAX: usize = 1024;
 
@@ -38,15 +37,7 @@ impl Membership {
                 self.device.sleep(lease(self.sb.timing)).await;
             }
         }
-        // Later keys cannot be on a path of the victim without a fault after this fence.
-        let mut keys = distinct(&self.intact_status(array).await?);
-        loop {
-            keys = self.remove_strays(array, keys, STRAY_GRACE).await?;
-            if keys.is_empty() {
-                break;
-            }
-            self.device.sleep(RETRY_PAUSE).await;
-        }
+        self.remove_other_keys(array, victim).await?;
         let key = victim.fence_key.map(|key| key.to_string());
         tracing::info!(event = "fenced", slot = %victim.slot, key, "the array refuses its writes");
         Ok(())
@@ -96,43 +87,56 @@ impl Membership {
         Err(error)
     }
 
+    /// Removes every key that may be on a path of `victim`. A host that is joining or has just
+    /// joined gets one lease to show that it is alive; if it is slower, it has to register again.
+    async fn remove_other_keys(&self, array: &ArrayFence, victim: &Heartbeat) -> Result<()> {
+        let end = self.device.now() + lease(self.sb.timing);
+        // A later key could reach a path of the victim only by a fault after this fence.
+        let mut keys = distinct(&self.intact_status(array).await?);
+        keys.remove(&array.registration.key);
+        while !keys.is_empty() {
+            let seen = self.scan_used().await?;
+            for key in keys.clone() {
+                let owner = heartbeats(&seen).find(|host| host.fence_key == Some(key));
+                let has_ended = owner.is_some_and(|host| !is_running(host));
+                if !has_ended && owner.is_some_and(|host| self.was_alive_beside(host, victim)) {
+                    keys.remove(&key);
+                } else if has_ended || self.device.now() >= end {
+                    self.remove_stray(array, key).await?;
+                    keys.remove(&key);
+                }
+            }
+            if !keys.is_empty() {
+                self.device.sleep(RETRY_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Removes keys that no slot has named for the silence timeout: those of the last host to
     /// leave, of format and repair, and of hosts that died while joining or leaving.
     pub(crate) async fn sweep_keys(&self) -> Result<()> {
         let Some(array) = &self.array else { return Ok(()) };
         let mut keys = distinct(&self.intact_status(array).await?);
-        keys.retain(|key| self.owner_of(*key).is_none());
+        let is_stray =
+            |key: &ReservationKey| *key != array.registration.key && self.owner_of(*key).is_none();
+        if keys.iter().any(is_stray) {
+            self.scan_used().await?;
+        }
+        keys.retain(is_stray);
         array.strays.borrow_mut().retain(|key, _| keys.contains(key));
-        self.remove_strays(array, keys, claim_wait(self.sb.timing)).await.map(drop)
+        for key in keys {
+            let since = *array.strays.borrow_mut().entry(key).or_insert(self.device.now());
+            if self.device.now().since(since) >= claim_wait(self.sb.timing) {
+                self.remove_stray(array, key).await?;
+            }
+        }
+        Ok(())
     }
 
-    /// Removes those of `keys` that no slot has named for `grace`. Returns the younger ones.
-    async fn remove_strays(
-        &self,
-        array: &ArrayFence,
-        mut keys: BTreeSet<ReservationKey>,
-        grace: Duration,
-    ) -> Result<BTreeSet<ReservationKey>> {
-        keys.remove(&array.registration.key);
-        if keys.is_empty() {
-            return Ok(keys);
-        }
-        let seen = self.scan_used().await?;
-        let in_use = heartbeats(&seen).filter(|host| host.state != HeartbeatState::Free);
-        for key in in_use.filter_map(|host| host.fence_key) {
-            keys.remove(&key);
-        }
-        let (now, mut younger) = (self.device.now(), BTreeSet::new());
-        for key in keys {
-            let since = *array.strays.borrow_mut().entry(key).or_insert(now);
-            if now.since(since) < grace {
-                younger.insert(key);
-                continue;
-            }
-            tracing::info!(event = "stray_key", %key, "removing a key that belongs to no host");
-            self.remove_key(array, key).await?;
-        }
-        Ok(younger)
+    async fn remove_stray(&self, array: &ArrayFence, key: ReservationKey) -> Result<()> {
+        tracing::info!(event = "stray_key", %key, "removing a key that belongs to no live host");
+        self.remove_key(array, key).await
     }
 }
 
