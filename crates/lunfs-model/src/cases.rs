@@ -5,6 +5,7 @@ use std::time::Instant;
 use crate::explore::{Finding, Goals, Report, goals, safety};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
+use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
 
 /// The expected result of an exploration.
@@ -12,7 +13,7 @@ use crate::timing::{self, Timing};
 pub enum Expect {
     /// All properties hold.
     Holds,
-    /// The named property is violated, because a parameter breaks the protocol's assumptions.
+    /// The named property is violated, because a rule is taken out or an assumption is broken.
     Violates(&'static str),
 }
 
@@ -23,6 +24,8 @@ pub enum Protocol {
     Hosts(Hosts),
     /// Leases and silence.
     Timing(Timing),
+    /// Keys and paths, without clocks.
+    Reservations(Reservations),
     /// Checks that single and merged steps reach the same states.
     Merging(Hosts),
 }
@@ -46,6 +49,7 @@ impl Case {
         match &self.protocol {
             Protocol::Hosts(model) => safety_and_goals(model),
             Protocol::Timing(model) => safety_and_goals(model),
+            Protocol::Reservations(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
     }
@@ -119,6 +123,7 @@ const LATE: &str = "no write lands after the takeover";
 pub fn cases() -> Vec<Case> {
     let mut cases = host_cases();
     cases.extend(timing_cases());
+    cases.extend(reservations::cases::cases());
     cases
 }
 
@@ -246,7 +251,7 @@ fn timing_cases() -> Vec<Case> {
         slow_reads: false,
         ..match timing(Fence::LivenessLock, 3, None, None) {
             Protocol::Timing(timing) => timing,
-            Protocol::Hosts(_) | Protocol::Merging(_) => {
+            Protocol::Hosts(_) | Protocol::Reservations(_) | Protocol::Merging(_) => {
                 unreachable!("it is timing")
             }
         }

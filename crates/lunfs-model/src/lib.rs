@@ -6,6 +6,7 @@
 //! | `explore` | the search: safety with stateright, goals on the full state graph |
 //! | `hosts` | locks, takeovers, replay, exit records, kept claims; untimed |
 //! | `timing` | leases, silence, and the assumptions of each fencing method |
+//! | `reservations` | keys, paths, preemption and registering again; untimed |
 //! | `cases` | the configurations and their expected results |
 //!
 //! The guards are the shipped decision functions of lunfs-core. Each model documents its
@@ -16,4 +17,5 @@ pub mod cases;
 pub mod explore;
 pub mod hosts;
 pub mod image;
+pub mod reservations;
 pub mod timing;

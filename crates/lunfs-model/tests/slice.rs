@@ -1,7 +1,8 @@
 //! The explorations that are fast enough for every test run.
 
-use lunfs_model::cases::{Case, Protocol, cases};
+use lunfs_model::cases::{Case, Expect, Protocol, cases};
 use lunfs_model::explore::safety;
+use lunfs_model::reservations::Reservations;
 
 fn explore(is_selected: impl Fn(&Case) -> bool) {
     let selected: Vec<Case> = cases().into_iter().filter(is_selected).collect();
@@ -36,4 +37,27 @@ fn a_kept_claim_excludes_other_replays() {
 fn a_lease_expires_before_its_slot_can_be_claimed() {
     let names = ["liveness lock", "watchdog without late", "time alone, one tick too soon"];
     explore(|case| names.contains(&case.name));
+}
+
+#[test]
+fn no_write_lands_after_a_fence_by_reservation() {
+    explore(|case| with_keys(case).is_some() && case.is_slice && case.expect == Expect::Holds);
+}
+
+#[test]
+fn each_rule_of_reservations_is_necessary() {
+    explore(|case| with_keys(case).is_some_and(|model| model.without.is_some()));
+}
+
+#[test]
+fn a_write_lands_late_if_an_assumption_of_reservations_is_broken() {
+    let has_all_rules = |case: &Case| with_keys(case).is_some_and(|model| model.without.is_none());
+    explore(|case| has_all_rules(case) && case.expect != Expect::Holds);
+}
+
+fn with_keys(case: &Case) -> Option<&Reservations> {
+    match &case.protocol {
+        Protocol::Reservations(model) => Some(model),
+        Protocol::Hosts(_) | Protocol::Timing(_) | Protocol::Merging(_) => None,
+    }
 }

@@ -1,0 +1,221 @@
+//! An untimed model of the fence by persistent reservations (R15 to R17): up to three machines with
+//! up to two paths each, and up to four processes.
+//!
+//! Each command and each read is a step, so a process can pause anywhere for any time. There is no
+//! lease, since a frozen clock keeps it open, and any host may be taken for dead at any time. A
+//! write waits in the kernel, is admitted by the registration of the path on which it arrives, and
+//! then stays in the array until it lands or is aborted.
+//!
+//! | module | contents | in lunfs-core |
+//! |---|---|---|
+//! | `config` | processes, faults, and the rules that a case can take out | |
+//! | `state` | the state and the actions | |
+//! | `array` | keys, reservation and paths, as SPC-4 defines them | |
+//! | `writes` | writes and faults | `device/hold.rs` |
+//! | `registration` | registering, and restoring a registration | `array/registration.rs` |
+//! | `takeover` | claim, fence, stray keys, cycles of claims | `array/preempt.rs`, `manual.rs` |
+//! | `mount` | joining and leaving | `array/admission.rs` |
+//! | `offline` | format and repair | `array/exclusive.rs`, `offline.rs` |
+//! | `cases` | the configurations and their expected results | |
+//!
+//! The property: no write of a process lands after its replay or an offline change began, and no
+//! replay write lands after its claim has ended. One exception: if the array loses the reservation
+//! after a key was preempted, the writes admitted before the next RESERVE are not checked.
+//!
+//! Assumptions. No fence by reservations can do without the first four:
+//! - Other software registers no path of a host that has been claimed (`Fault::LateForeignKey`),
+//!   and never uses the key of a host. No two machines share a path.
+//! - A REGISTER in doubt does not outlast the start of the machine's next process
+//!   (`Fault::OrphanedRegister`). That process cannot wait for a path that may never return.
+//! - PREEMPT AND ABORT is indivisible, and a path that answers has no failed command left.
+//! - A write that the array held while it had no reservation ends within one lease. Nothing can
+//!   abort it, since its path has no key. A takeover waits that long (`Rule::WaitIfKeyVanished`).
+//!   The offline tool does not, so it assumes that no such write is left.
+//! - A joining host recognises each earlier host of its machine whose key is only on paths that are
+//!   down. The fence spares that key, since a slot names it. `Start::NewMachineId`,
+//!   `Fault::SlowWatch` and `Fault::FirstImageInDoubt` each break this, and
+//!   `Reservations::spares_only_live_hosts` removes the need for it.
+//!
+//! Abstractions:
+//! - A process has one write in flight at a time, and a slot of its own that is never reused.
+//! - A compare-and-write is one step. `hosts` covers lost completions, heartbeats, exit records and
+//!   claims that are handed back.
+//! - Keys and reservation are read in one step, and so are all slots.
+//! - Retries are unbounded. Checks that only end a process are left out, since it may die anyway.
+
+mod array;
+pub(crate) mod cases;
+mod config;
+mod mount;
+mod offline;
+mod registration;
+mod state;
+mod takeover;
+mod writes;
+
+use stateright::{Model, Property};
+
+use crate::explore::{Goal, Goals};
+use array::Held;
+pub use config::{Fault, Reservations, Role, Rule, Start};
+use state::{Action, Gate, Id, Slot, State, Work};
+
+/// The safety property.
+const NO_LATE_WRITE: &str = "no write lands after a replay or an offline change began";
+
+impl Model for Reservations {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        vec![State::new(self)]
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        if state.has_late_write {
+            return;
+        }
+        for id in self.ids() {
+            self.process_actions(state, id, actions);
+            self.write_actions(state, id, actions);
+        }
+        self.path_actions(state, actions);
+        self.fault_actions(state, actions);
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let mut next = *last;
+        let state = &mut next;
+        match action {
+            Action::Work(id, work) => self.work(state, id, work),
+            Action::Restore(id, gate) => self.restore(state, id, gate),
+            Action::Hold(id) => state.hold(id),
+            Action::SelfFence(id) | Action::Die(id) => state.end(id),
+            Action::Claim(id, victim) | Action::ClaimAlive(id, victim) => {
+                self.begin_takeover(state, id, victim);
+            }
+            Action::BreakCycle(id, victim) => self.break_cycle(state, id, victim),
+            Action::Sweep(id) => state.begin_sweep(id),
+            Action::Leave(id) => state.free_own_slot(id),
+            Action::Withdraw(id) => state.share(id),
+            Action::Submit(id, data) => state.submit(id, data),
+            Action::Arrive(id, path) => state.arrive(id, path),
+            Action::Land(id) => state.land(id),
+            Action::FailWrite(id) => state.fail_write(id),
+            Action::PathReturns(path) => state.array.down.remove(path),
+            Action::RegisterLands(path) => state.array.land_register(path),
+            Action::Fault(fault, target) => self.inject(state, fault, target),
+        }
+        (next != *last).then_some(next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(NO_LATE_WRITE, |_, state: &State| !state.has_late_write),
+            Property::sometimes("a replay or an offline change begins", |_, state: &State| {
+                !state.replayed.is_empty()
+            }),
+        ]
+    }
+}
+
+impl Reservations {
+    /// The steps of a process. Each needs a path.
+    fn process_actions(&self, state: &State, id: Id, actions: &mut Vec<Action>) {
+        let (process, role) = (state.process(id), self.role(id));
+        if role.dies && !matches!(process.work, Work::Unstarted | Work::Ended) {
+            actions.push(Action::Die(id));
+        }
+        if process.work == Work::Ended || state.paths_up(id).is_empty() {
+            return;
+        }
+        match process.work {
+            Work::Idle => self.idle_actions(state, id, actions),
+            work => actions.push(Action::Work(id, work)),
+        }
+        if process.work == Work::Offline(offline::Offline::Scan) {
+            actions.push(Action::Withdraw(id));
+        }
+        if !process.is_mounted {
+            return;
+        }
+        if state.slot(id) != Slot::Live {
+            actions.push(Action::SelfFence(id));
+        }
+        match process.gate {
+            // A writer may also act on a check that is long out of date.
+            Gate::Open if role.writes || !state.is_registered(id) => actions.push(Action::Hold(id)),
+            Gate::Open => {}
+            gate => actions.push(Action::Restore(id, gate)),
+        }
+    }
+
+    fn idle_actions(&self, state: &State, id: Id, actions: &mut Vec<Action>) {
+        let role = self.role(id);
+        if !state.can_swap(id) {
+            return;
+        }
+        actions.extend(role.takes_over.iter().filter_map(|v| self.takeover_action(state, id, v)));
+        if role.sweeps {
+            actions.push(Action::Sweep(id));
+        }
+        if role.leaves && state.process(id).write.is_none() {
+            actions.push(Action::Leave(id));
+        }
+    }
+
+    /// Executes the next step of a process's main task. A step that must wait changes nothing.
+    fn work(&self, state: &mut State, id: Id, work: Work) {
+        match work {
+            Work::Unstarted => self.start(state, id),
+            Work::Join(step) => self.join(state, id, step),
+            Work::Fence(fence) => self.fence(state, id, fence),
+            Work::Claim(victim, seen) => self.claim_if_unchanged(state, id, (victim, seen)),
+            Work::Free(victim) => state.free_claimed_slot(id, victim),
+            Work::Leave(step) => self.leave(state, id, step),
+            Work::Offline(step) => self.offline(state, id, step),
+            Work::Idle | Work::Apply(_) | Work::Ended => {}
+        }
+    }
+
+    /// Whether no running host has a takeover left to do.
+    fn is_recovered(&self, state: &State) -> bool {
+        let is_settled = |victim| {
+            matches!(state.slot(victim), Slot::Unused | Slot::Freed) || state.is_running(victim)
+        };
+        let mut running = self.ids().filter(|id| state.is_running(*id));
+        running.all(|id| self.role(id).takes_over.iter().all(is_settled))
+    }
+
+    /// Whether all running hosts can write on all their paths.
+    fn is_writable(&self, state: &State) -> bool {
+        self.ids().filter(|id| state.is_running(*id)).all(|id| {
+            state.process(id).gate == Gate::Open
+                && state.is_registered(id)
+                && state.array.held() == Held::All
+        })
+    }
+}
+
+impl Goals for Reservations {
+    fn is_fault(&self, action: &Action) -> bool {
+        matches!(
+            action,
+            Action::Fault(..)
+                | Action::Die(_)
+                | Action::ClaimAlive(..)
+                | Action::Leave(_)
+                | Action::RegisterLands(_)
+                // The offline tool would reach both goals by ending all hosts.
+                | Action::Work(_, Work::Unstarted)
+        )
+    }
+
+    fn goals(&self) -> Vec<Goal<State>> {
+        let (first, second) = (self.clone(), self.clone());
+        vec![
+            ("every takeover completes".into(), Box::new(move |state| first.is_recovered(state))),
+            ("every live host resumes".into(), Box::new(move |state| second.is_writable(state))),
+        ]
+    }
+}

@@ -1,0 +1,208 @@
+//! The configurations of the model: those that hold, those that lack a rule, and those that break
+//! an assumption.
+
+use super::Fault::{
+    FirstImageInDoubt, ForeignKey, LateForeignKey, LostReservation, OrphanedRegister, PathFails,
+    RegisterInDoubt, SlowWatch,
+};
+use super::state::Set;
+use super::{Fault, NO_LATE_WRITE, Reservations, Role, Rule, Start};
+use crate::cases::{Case, Expect, Protocol};
+
+impl Reservations {
+    fn of(roles: &[Role]) -> Reservations {
+        Reservations { roles: roles.to_vec(), ..Reservations::default() }
+    }
+
+    fn multipath(self, machines: &[u8]) -> Reservations {
+        Reservations { multipath: Set::of(machines), ..self }
+    }
+
+    /// Machine 0 has two paths, of which the second has never been up.
+    fn new_path(self) -> Reservations {
+        Reservations { new_paths: Set::of(&[1]), ..self.multipath(&[0]) }
+    }
+
+    fn faults(self, faults_max: u8, faults: &'static [Fault]) -> Reservations {
+        Reservations { faults, faults_max, ..self }
+    }
+}
+
+/// A writer, and a host that may take it for dead.
+fn takeover() -> Reservations {
+    Reservations::of(&[Role::on(0).writes().dies(), Role::on(1).takes_over(&[0])]).multipath(&[0])
+}
+
+fn paths() -> Reservations {
+    takeover().new_path().faults(2, &[PathFails, RegisterInDoubt])
+}
+
+fn foreign_keys() -> Reservations {
+    takeover().faults(2, &[ForeignKey, PathFails])
+}
+
+fn lost_reservation() -> Reservations {
+    takeover().faults(1, &[LostReservation])
+}
+
+/// Two writers that fence each other.
+fn mutual() -> Reservations {
+    Reservations::of(&[
+        Role::on(0).writes().takes_over(&[1]),
+        Role::on(1).writes().takes_over(&[0]),
+    ])
+}
+
+/// Two hosts that fence each other, and a third that recovers both.
+fn cycle() -> Reservations {
+    let (first, second) = (Role::on(0).takes_over(&[1]), Role::on(1).takes_over(&[0]));
+    Reservations::of(&[first, second, Role::on(2).takes_over(&[0, 1])])
+}
+
+/// Two hosts leave while a fenced one sleeps.
+fn leaving() -> Reservations {
+    let (first, second) = (Role::on(1).takes_over(&[0]).leaves(), Role::on(2).leaves().sweeps());
+    Reservations::of(&[Role::on(0).writes(), first, second]).multipath(&[1])
+}
+
+/// A writer and its successor on one machine, and a host that may take both for dead.
+fn restart(first: Role, start: Start) -> Reservations {
+    let second = Role::on(0).starts(start).writes();
+    Reservations::of(&[first, second, Role::on(1).takes_over(&[0, 1])])
+        .multipath(&[0])
+        .faults(1, &[PathFails])
+}
+
+fn killed() -> Reservations {
+    restart(Role::on(0).writes().dies(), Start::Joins)
+}
+
+/// The successor may find only a path up that its predecessor never had.
+fn rebooted(start: Start) -> Reservations {
+    restart(Role::on(0).dies(), start).new_path()
+}
+
+/// A host joins while another one removes stray keys.
+fn joining() -> Reservations {
+    let joiner = Role::on(0).starts(Start::Joins).writes().dies();
+    Reservations::of(&[joiner, Role::on(1).takes_over(&[0]).sweeps()]).multipath(&[0])
+}
+
+fn offline() -> Reservations {
+    let tool = Role::on(1).starts(Start::Offline).dies();
+    Reservations::of(&[Role::on(0).writes().sweeps(), tool]).multipath(&[0, 1])
+}
+
+/// After the tool, which may crash, a host joins on `machine` and recovers the marked slot.
+fn mount_after_offline(machine: u8) -> Reservations {
+    let tool = Role::on(1).starts(Start::Offline).dies();
+    let joiner = Role::on(machine).starts(Start::Joins).takes_over(&[0]);
+    Reservations::of(&[Role::on(0).writes(), tool, joiner])
+}
+
+/// The three ways in which a joining host overlooks the key of a predecessor.
+fn overlooked() -> [Reservations; 3] {
+    [
+        rebooted(Start::NewMachineId),
+        rebooted(Start::Reboot).faults(2, &[PathFails, SlowWatch]),
+        restart(Role::on(0).starts(Start::Joins), Start::Joins).faults(1, &[FirstImageInDoubt]),
+    ]
+}
+
+fn case(name: &'static str, model: Reservations, expect: Expect) -> Case {
+    Case { name, protocol: Protocol::Reservations(model), expect, is_slice: true }
+}
+
+/// All explorations of this model.
+pub fn cases() -> Vec<Case> {
+    [holding(), mutated(), beyond_assumptions(), large()].concat()
+}
+
+fn holding() -> Vec<Case> {
+    let holds = |name, model| case(name, model, Expect::Holds);
+    let leaver = Role::on(0).writes().leaves();
+    vec![
+        holds("keys: takeover", takeover()),
+        holds("keys: new and failing paths", paths()),
+        holds("keys: other software", foreign_keys()),
+        holds("keys: lost reservation", lost_reservation()),
+        holds("keys: mutual fence", mutual()),
+        holds("keys: cycle of claims", cycle()),
+        holds("keys: hosts leave together", leaving()),
+        holds("keys: joining", joining()),
+        holds("keys: restart", killed()),
+        holds("keys: reboot", rebooted(Start::Reboot)),
+        holds("keys: remount", restart(leaver, Start::Joins)),
+        holds("keys: offline tool", offline()),
+        holds("keys: mount on the machine of the tool", mount_after_offline(1)),
+        holds("keys: mount beside the tool", mount_after_offline(2)),
+    ]
+}
+
+fn mutated() -> Vec<Case> {
+    let without = |rule, model| Reservations { without: Some(rule), ..model };
+    let late =
+        |name, rule, model| case(name, without(rule, model), Expect::Violates(NO_LATE_WRITE));
+    let stuck = Expect::Violates("unreachable: every takeover completes");
+    vec![
+        late("keys without draining", Rule::DrainBeforeRegister, takeover()),
+        late("keys without the second read of the slot", Rule::ReadSlotAfterRegister, takeover()),
+        late("keys without holding in doubt", Rule::HoldWhileInDoubt, paths()),
+        late("keys without claiming first", Rule::ClaimBeforePreempt, takeover()),
+        late("keys without abort", Rule::Abort, takeover()),
+        late("keys without checking our own", Rule::CheckOwnRegistration, lost_reservation()),
+        late("keys without waiting a lease", Rule::WaitIfKeyVanished, lost_reservation()),
+        late("keys without removing strays", Rule::RemoveStrays, foreign_keys()),
+        late("keys without fencing the claimer", Rule::FenceClaimer, cycle()),
+        case("keys without breaking cycles", without(Rule::BreakCycle, cycle()), stuck),
+        late("keys without keeping the last", Rule::KeepLastKey, leaving()),
+        late("keys without locking the paths", Rule::LockPaths, killed()),
+        late("keys without preempting predecessors", Rule::PreemptPredecessors, killed()),
+        late("keys without marking slots dead", Rule::MarkSlotsDead, offline()),
+    ]
+}
+
+fn beyond_assumptions() -> Vec<Case> {
+    let late = |name, model| case(name, model, Expect::Violates(NO_LATE_WRITE));
+    let strict = |name, model| {
+        case(name, Reservations { spares_only_live_hosts: true, ..model }, Expect::Holds)
+    };
+    let [new_id, slow_watch, late_image] = overlooked();
+    let orphaned = rebooted(Start::Joins).faults(1, &[OrphanedRegister]);
+    vec![
+        late("keys: other software after the fence", takeover().faults(1, &[LateForeignKey])),
+        late("keys: a REGISTER outlasts its process", orphaned),
+        late("keys: offline tool, lost reservation", offline().faults(1, &[LostReservation])),
+        late("keys: overlooked, new machine id", new_id.clone()),
+        late("keys: overlooked, slow watch", slow_watch.clone()),
+        late("keys: overlooked, late first image", late_image.clone()),
+        strict("keys: strict fence, new machine id", new_id),
+        strict("keys: strict fence, slow watch", slow_watch),
+        strict("keys: strict fence, late first image", late_image),
+    ]
+}
+
+/// Combinations of the cases above.
+fn large() -> Vec<Case> {
+    let holds = |name, model| Case { is_slice: false, ..case(name, model, Expect::Holds) };
+    let all = &[PathFails, RegisterInDoubt, ForeignKey, LostReservation];
+    let tool = |machine| Role::on(machine).starts(Start::Offline).dies();
+    let strict = |model| Reservations { spares_only_live_hosts: true, ..model };
+    vec![
+        holds("keys: strict fence, cycle of claims", strict(cycle())),
+        holds("keys: strict fence, hosts leave together", strict(leaving())),
+        holds("keys: strict fence, joining", strict(joining())),
+        holds("keys: strict fence, restart", strict(killed())),
+        holds("keys: two faults of any kind", takeover().faults(2, all)),
+        holds("keys: restart with two faults", killed().faults(2, &[PathFails, RegisterInDoubt])),
+        holds("keys: mutual fence, lost reservation", mutual().faults(1, &[LostReservation])),
+        holds(
+            "keys: offline tool, failing paths",
+            offline().faults(1, &[PathFails, RegisterInDoubt]),
+        ),
+        holds(
+            "keys: two offline tools",
+            Reservations::of(&[Role::on(0).writes(), tool(1), tool(2)]),
+        ),
+    ]
+}

@@ -1,0 +1,221 @@
+//! The way of a write from the gate to the medium, and the faults along it.
+//!
+//! ```text
+//!  gate --> Kernel --admitted--> Array --lands--> checked against the property
+//!   ^        | ^                  | |
+//!   +refused-+ +-----aborted------+ +--its process ended--> Orphan: lands, or ends by an abort
+//!                                                           or when its path answers
+//! ```
+
+use super::array::{FOREIGN, Held};
+use super::config::{Fault, Reservations};
+use super::mount::Join;
+use super::registration::Establish;
+use super::state::{Action, Gate, Id, Path, Set, Slot, State, Work};
+
+/// What a write changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Data {
+    Own,
+    /// The blocks of a dead host.
+    Replay(Id),
+    /// Any block, by the offline tool.
+    Offline,
+    /// The first image of its slot.
+    FirstImage,
+}
+
+/// Where a write is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Place {
+    Kernel,
+    Array(Path),
+    /// In the array, although the kernel has reported its failure.
+    Orphan(Path),
+}
+
+/// A write in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Write {
+    pub data: Data,
+    pub place: Place,
+    /// The array held it while there was no reservation.
+    pub is_unreserved: bool,
+}
+
+impl Write {
+    fn new(data: Data, place: Place) -> Write {
+        Write { data, place, is_unreserved: false }
+    }
+
+    /// Whether it still holds the lock of the paths.
+    pub fn is_in_kernel(self) -> bool {
+        !matches!(self.place, Place::Orphan(_))
+    }
+}
+
+impl State {
+    pub fn submit(&mut self, id: Id, data: Data) {
+        self.process_mut(id).write = Some(Write::new(data, Place::Kernel));
+    }
+
+    pub fn arrive(&mut self, id: Id, path: Path) {
+        let write = self.process_mut(id).write.take().expect("it is in the kernel");
+        if self.array.admits(path) {
+            let is_unreserved = self.array.held() == Held::Nobody;
+            let place = Place::Array(path);
+            self.process_mut(id).write = Some(Write { place, is_unreserved, ..write });
+        } else {
+            self.hold(id);
+        }
+    }
+
+    pub fn land(&mut self, id: Id) {
+        let write = self.process_mut(id).write.take().expect("it is in the array");
+        let is_late = match write.data {
+            Data::Own | Data::Offline => self.replayed.contains(id),
+            Data::Replay(of) => self.replayed.contains(id) || self.slot(of) != Slot::Claimed(id),
+            Data::FirstImage => return self.set_slot(id, Slot::Live),
+        };
+        self.has_late_write |= is_late && !(write.is_unreserved && self.exposed.contains(id));
+        if self.process(id).work == Work::Apply(write.data) {
+            match write.data {
+                Data::Replay(victim) => self.continue_with(id, Work::Free(victim)),
+                _ => self.share(id),
+            }
+        }
+    }
+
+    pub fn fail_write(&mut self, id: Id) {
+        let write = &mut self.process_mut(id).write;
+        *write = write.and_then(|write| match write.place {
+            Place::Array(path) => Some(Write { place: Place::Orphan(path), ..write }),
+            Place::Kernel | Place::Orphan(_) => None,
+        });
+    }
+
+    /// Aborts the commands of these paths. The kernel retries those that it still has.
+    pub fn abort(&mut self, paths: Set) {
+        for write in self.processes.iter_mut().map(|process| &mut process.write) {
+            *write = write.and_then(|write| match write.place {
+                Place::Array(path) if paths.contains(path) => {
+                    Some(Write::new(write.data, Place::Kernel))
+                }
+                Place::Orphan(path) if paths.contains(path) => None,
+                _ => Some(write),
+            });
+        }
+    }
+
+    /// Ends the failed commands of a path that has answered.
+    pub fn settle(&mut self, path: Path) {
+        self.array.pending[usize::from(path)] = None;
+        for process in &mut self.processes {
+            process.write.take_if(|write| write.place == Place::Orphan(path));
+        }
+    }
+
+    fn lose_reservation(&mut self) {
+        let dead = self.slots_where(|slot| !matches!(slot, Slot::Unused | Slot::Live));
+        self.exposed = dead.filter(|id| !self.array.keys().contains(id));
+        self.array.clear();
+        for write in self.processes.iter_mut().filter_map(|process| process.write.as_mut()) {
+            write.is_unreserved = write.place != Place::Kernel;
+        }
+    }
+
+    /// The path that a process is about to register.
+    fn registering(&self, id: Id) -> Option<Path> {
+        let mut process = *self.process(id);
+        let Establish::Register(paths) = *process.establishing()? else { return None };
+        paths.first().filter(|path| !self.array.down.contains(*path))
+    }
+
+    fn lose_register(&mut self, id: Id) {
+        let path = self.registering(id).expect("it is about to register");
+        self.array.pending[usize::from(path)] = Some(id);
+        self.array.down.insert(path);
+        let process = self.process_mut(id);
+        process.in_doubt.insert(path);
+        *process.establishing().expect("it is about to register") = Establish::Ask;
+    }
+
+    fn lose_first_image(&mut self, id: Id) {
+        let Some(path) = self.own_path(id) else { return };
+        self.array.down.insert(path);
+        self.process_mut(id).write = Some(Write::new(Data::FirstImage, Place::Orphan(path)));
+        self.end(id);
+    }
+}
+
+impl Reservations {
+    pub(super) fn write_actions(&self, state: &State, id: Id, actions: &mut Vec<Action>) {
+        let process = state.process(id);
+        let Some(write) = process.write else {
+            if let (Gate::Open, Work::Apply(data)) = (process.gate, process.work) {
+                actions.push(Action::Submit(id, data));
+            }
+            if process.gate == Gate::Open && process.is_mounted && self.role(id).writes {
+                actions.push(Action::Submit(id, Data::Own));
+            }
+            return;
+        };
+        match write.place {
+            Place::Kernel => {
+                actions.extend(state.paths_up(id).iter().map(|p| Action::Arrive(id, p)))
+            }
+            Place::Array(_) | Place::Orphan(_) => actions.push(Action::Land(id)),
+        }
+        if process.work == Work::Ended && write.is_in_kernel() {
+            actions.push(Action::FailWrite(id));
+        }
+    }
+
+    pub(super) fn path_actions(&self, state: &State, actions: &mut Vec<Action>) {
+        actions.extend(state.array.down.iter().map(Action::PathReturns));
+        let pending = (0..).zip(state.array.pending).filter(|(_, key)| key.is_some());
+        actions.extend(pending.map(|(path, _)| Action::RegisterLands(path)));
+    }
+
+    pub(super) fn fault_actions(&self, state: &State, actions: &mut Vec<Action>) {
+        if state.faults < self.faults_max {
+            for fault in self.faults {
+                let targets = self.targets(state, *fault);
+                actions.extend(targets.iter().map(|target| Action::Fault(*fault, target)));
+            }
+        }
+    }
+
+    /// The paths or the processes that a fault can strike now.
+    fn targets(&self, state: &State, fault: Fault) -> Set {
+        let all: Set = self.ids().collect();
+        let paths = |ids: Set| ids.iter().flat_map(|id| state.paths_up(id).iter()).collect();
+        let at = |step| all.filter(|id| state.process(id).work == Work::Join(step));
+        match fault {
+            Fault::PathFails => {
+                paths(all.filter(|id| self.multipath.contains(self.role(id).machine)))
+            }
+            Fault::RegisterInDoubt | Fault::OrphanedRegister => {
+                all.filter(|id| state.registering(id).is_some())
+            }
+            Fault::ForeignKey if state.array.held() != Held::All => Set::default(),
+            Fault::ForeignKey => paths(all.filter(|id| state.is_running(id))),
+            Fault::LateForeignKey => paths(all),
+            Fault::LostReservation => Set::of(&[0]),
+            Fault::SlowWatch => at(Join::Watch),
+            Fault::FirstImageInDoubt => at(Join::TakeSlot),
+        }
+    }
+
+    pub(super) fn inject(&self, state: &mut State, fault: Fault, target: u8) {
+        state.faults += 1;
+        match fault {
+            Fault::PathFails => state.array.down.insert(target),
+            Fault::RegisterInDoubt | Fault::OrphanedRegister => state.lose_register(target),
+            Fault::ForeignKey | Fault::LateForeignKey => state.array.register(target, FOREIGN),
+            Fault::LostReservation => state.lose_reservation(),
+            Fault::SlowWatch => self.watch(state, target, false),
+            Fault::FirstImageInDoubt => state.lose_first_image(target),
+        }
+    }
+}
