@@ -22,19 +22,14 @@
 //! replay write lands after its claim has ended. One exception: if the array loses the reservation
 //! after a key was preempted, the writes admitted before the next RESERVE are not checked.
 //!
-//! Assumptions. No fence by reservations can do without the first four:
+//! Assumptions, without which no fence by reservations holds:
 //! - Other software registers no path of a host that has been claimed (`Fault::LateForeignKey`),
 //!   and never uses the key of a host. No two machines share a path.
 //! - A REGISTER in doubt does not outlast the start of the machine's next process
 //!   (`Fault::OrphanedRegister`). That process cannot wait for a path that may never return.
 //! - PREEMPT AND ABORT is indivisible, and a path that answers has no failed command left.
 //! - A write that the array held while it had no reservation ends within one lease. Nothing can
-//!   abort it, since its path has no key. A takeover waits that long (`Rule::WaitIfKeyVanished`).
-//!   The offline tool does not, so it assumes that no such write is left.
-//! - A joining host recognises each earlier host of its machine whose key is only on paths that are
-//!   down. The fence spares that key, since a slot names it. `Start::NewMachineId`,
-//!   `Fault::SlowWatch` and `Fault::FirstImageInDoubt` each break this, and
-//!   `Reservations::spares_only_live_hosts` removes the need for it.
+//!   abort it, since its path has no key. Takeovers and the offline tool wait that long.
 //!
 //! Abstractions:
 //! - A process has one write in flight at a time, and a slot of its own that is never reused.

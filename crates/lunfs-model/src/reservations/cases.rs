@@ -121,6 +121,7 @@ pub fn cases() -> Vec<Case> {
 fn holding() -> Vec<Case> {
     let holds = |name, model| case(name, model, Expect::Holds);
     let leaver = Role::on(0).writes().leaves();
+    let [new_id, slow_watch, late_image] = overlooked();
     vec![
         holds("keys: takeover", takeover()),
         holds("keys: new and failing paths", paths()),
@@ -133,7 +134,11 @@ fn holding() -> Vec<Case> {
         holds("keys: restart", killed()),
         holds("keys: reboot", rebooted(Start::Reboot)),
         holds("keys: remount", restart(leaver, Start::Joins)),
+        holds("keys: predecessor with another machine id", new_id),
+        holds("keys: predecessor taken for alive", slow_watch),
+        holds("keys: predecessor with a late first image", late_image),
         holds("keys: offline tool", offline()),
+        holds("keys: offline tool, lost reservation", offline().faults(1, &[LostReservation])),
         holds("keys: mount on the machine of the tool", mount_after_offline(1)),
         holds("keys: mount beside the tool", mount_after_offline(2)),
     ]
@@ -157,28 +162,22 @@ fn mutated() -> Vec<Case> {
         case("keys without breaking cycles", without(Rule::BreakCycle, cycle()), stuck),
         late("keys without keeping the last", Rule::KeepLastKey, leaving()),
         late("keys without locking the paths", Rule::LockPaths, killed()),
-        late("keys without preempting predecessors", Rule::PreemptPredecessors, killed()),
+        late("keys without doubting slots", Rule::SpareOnlyPeers, rebooted(Start::NewMachineId)),
+        late(
+            "keys without waiting offline",
+            Rule::WaitIfKeyVanished,
+            offline().faults(1, &[LostReservation]),
+        ),
         late("keys without marking slots dead", Rule::MarkSlotsDead, offline()),
     ]
 }
 
 fn beyond_assumptions() -> Vec<Case> {
     let late = |name, model| case(name, model, Expect::Violates(NO_LATE_WRITE));
-    let strict = |name, model| {
-        case(name, Reservations { spares_only_live_hosts: true, ..model }, Expect::Holds)
-    };
-    let [new_id, slow_watch, late_image] = overlooked();
     let orphaned = rebooted(Start::Joins).faults(1, &[OrphanedRegister]);
     vec![
         late("keys: other software after the fence", takeover().faults(1, &[LateForeignKey])),
         late("keys: a REGISTER outlasts its process", orphaned),
-        late("keys: offline tool, lost reservation", offline().faults(1, &[LostReservation])),
-        late("keys: overlooked, new machine id", new_id.clone()),
-        late("keys: overlooked, slow watch", slow_watch.clone()),
-        late("keys: overlooked, late first image", late_image.clone()),
-        strict("keys: strict fence, new machine id", new_id),
-        strict("keys: strict fence, slow watch", slow_watch),
-        strict("keys: strict fence, late first image", late_image),
     ]
 }
 
@@ -187,12 +186,7 @@ fn large() -> Vec<Case> {
     let holds = |name, model| Case { is_slice: false, ..case(name, model, Expect::Holds) };
     let all = &[PathFails, RegisterInDoubt, ForeignKey, LostReservation];
     let tool = |machine| Role::on(machine).starts(Start::Offline).dies();
-    let strict = |model| Reservations { spares_only_live_hosts: true, ..model };
     vec![
-        holds("keys: strict fence, cycle of claims", strict(cycle())),
-        holds("keys: strict fence, hosts leave together", strict(leaving())),
-        holds("keys: strict fence, joining", strict(joining())),
-        holds("keys: strict fence, restart", strict(killed())),
         holds("keys: two faults of any kind", takeover().faults(2, all)),
         holds("keys: restart with two faults", killed().faults(2, &[PathFails, RegisterInDoubt])),
         holds("keys: mutual fence, lost reservation", mutual().faults(1, &[LostReservation])),

@@ -17,7 +17,7 @@ pub enum Rule {
     Abort,
     /// A key counts as absent only if our own key and the reservation are in place (R16).
     CheckOwnRegistration,
-    /// A takeover waits one lease if it has not seen the key aborted (R16).
+    /// A takeover or the offline tool waits one lease if it has not seen the key aborted (R16).
     WaitIfKeyVanished,
     /// A fence also removes the keys that no slot names (R16).
     RemoveStrays,
@@ -29,8 +29,8 @@ pub enum Rule {
     KeepLastKey,
     /// The paths stay locked until the I/O of their process has drained (R17).
     LockPaths,
-    /// A joining host preempts the keys of its predecessors before it takes a slot (R17).
-    PreemptPredecessors,
+    /// A fence spares only the keys of hosts that were alive beside the victim (R16).
+    SpareOnlyPeers,
     /// The offline tool marks all slots dead before it changes anything.
     MarkSlotsDead,
 }
@@ -143,8 +143,6 @@ pub struct Reservations {
     pub faults_max: u8,
     /// The rule that is taken out.
     pub without: Option<Rule>,
-    /// Stricter than the core: a fence also removes the keys of hosts that send no heartbeats.
-    pub spares_only_live_hosts: bool,
 }
 
 impl Reservations {

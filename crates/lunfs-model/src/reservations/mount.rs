@@ -137,9 +137,7 @@ impl Reservations {
                 Admission::Replace => self.note_aborted(state, id, host),
                 Admission::Preempt => {}
             }
-            if self.follows(Rule::PreemptPredecessors) {
-                state.process_mut(id).earlier.insert(host);
-            }
+            state.process_mut(id).earlier.insert(host);
         }
         state.continue_with(id, Work::Join(Join::Establish(Establish::Ask)));
     }

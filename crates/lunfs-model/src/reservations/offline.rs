@@ -45,6 +45,11 @@ impl State {
 
 impl Reservations {
     pub(super) fn offline(&self, state: &mut State, id: Id, step: Offline) {
+        let is_unreserved = |id| state.process(id).write.is_some_and(|write| write.is_unreserved);
+        let is_waiting = self.follows(Rule::WaitIfKeyVanished) && self.ids().any(is_unreserved);
+        if step == Offline::Scan && is_waiting {
+            return;
+        }
         if let Some(next) = self.offline_step(state, id, step) {
             state.continue_with(id, Work::Offline(next));
         } else if step == Offline::Mark(Set::default()) && state.can_swap(id) {

@@ -206,7 +206,9 @@ impl Reservations {
                 }
                 go(Step::Check, fence.keys)
             }
-            Step::Scan => go(Step::Check, fence.keys.filter(|key| !self.is_spared(state, key))),
+            Step::Scan => {
+                go(Step::Check, fence.keys.filter(|key| !self.is_spared(state, key, fence.then)))
+            }
             Step::List => unreachable!("it has no keys yet"),
         }
     }
@@ -218,10 +220,11 @@ impl Reservations {
         }
     }
 
-    fn is_spared(&self, state: &State, key: Id) -> bool {
-        match self.spares_only_live_hosts {
-            true => state.is_running(key),
-            false => state.slot(key).names_key(),
-        }
+    /// The most that the core spares: every host but a predecessor may have been alive beside the
+    /// victim.
+    fn is_spared(&self, state: &State, key: Id, then: Then) -> bool {
+        let is_predecessor =
+            matches!(then, Then::Replay(victim) if self.predecessors(victim).any(|id| id == key));
+        state.slot(key).names_key() && !(is_predecessor && self.follows(Rule::SpareOnlyPeers))
     }
 }
