@@ -23,8 +23,8 @@
 //! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
 //!
 //! Three modules work without a mount: `format` creates a volume, `resignature` changes its
-//! identity or fence, and `check` is the checker, which shares with the layers only the reading of a
-//! journal without headers.
+//! identity or fence, and `check` is the checker, which shares with the layers only the reading of
+//! a journal without headers.
 //!
 //! Rules R1..R17 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]

@@ -325,7 +325,8 @@ mod tests {
     use crate::testing::{codec_tests, with, with_bytes};
 
     codec_tests! {
-        LAYOUT, samples::superblock(), samples::superblock().with_device_identity(Some("naa.6".into()));
+        LAYOUT, samples::superblock(),
+        samples::superblock().with_device_identity(Some("naa.6".into()));
         encode: |superblock: &Superblock, _, at| superblock.encode(BlockNo(at)),
         decode: |bytes: &[u8], _, at| Superblock::decode(bytes, BlockNo(at)),
     }

@@ -117,7 +117,7 @@ impl Model for Reservations {
 impl Reservations {
     /// The steps of a process. Each needs a path.
     fn process_actions(&self, state: &State, id: Id, actions: &mut Vec<Action>) {
-        let (process, role) = (state.process(id), self.role(id));
+        let (process, role) = (state.process_of(id), self.role(id));
         if role.dies && !matches!(process.work, Work::Unstarted | Work::Ended) {
             actions.push(Action::Die(id));
         }
@@ -154,7 +154,7 @@ impl Reservations {
         if role.sweeps {
             actions.push(Action::Sweep(id));
         }
-        if role.leaves && state.process(id).write.is_none() {
+        if role.leaves && state.process_of(id).write.is_none() {
             actions.push(Action::Leave(id));
         }
     }
@@ -185,7 +185,7 @@ impl Reservations {
     /// Whether all running hosts can write on all their paths.
     fn is_writable(&self, state: &State) -> bool {
         self.ids().filter(|id| state.is_running(*id)).all(|id| {
-            state.process(id).gate == Gate::Open
+            state.process_of(id).gate == Gate::Open
                 && state.is_registered(id)
                 && state.array.held() == Held::All
         })

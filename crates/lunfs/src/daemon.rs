@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_core::{MountOptions, Volume};
 use lunfs_format::Holder;
@@ -24,7 +24,7 @@ use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
 
 use crate::logging::Keep;
-use crate::{logging, mount, name, runtime};
+use crate::{logging, mount, name, runtime, sharing};
 
 /// Time allowed for reporting a panic before the process aborts.
 const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -137,7 +137,13 @@ async fn serve(options: &Options) -> Result<MountExit> {
     let mount_options =
         MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
     let lun = Rc::clone(&env.lun);
-    let volume = Volume::mount(env, mount_options).await.map_err(with_advice)?;
+    let volume = match Volume::mount(env, mount_options).await {
+        Ok(volume) => volume,
+        Err(error) if array.is_none() && error.what.contains("another machine") => {
+            bail!("{error}{}", sharing::why_one_machine(&opened).await)
+        }
+        Err(error) => return Err(with_advice(error)),
+    };
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
     if !read_only {
         drop(spawn_local(signature::refresh_after_mount(lun, volume.superblock().clone())));

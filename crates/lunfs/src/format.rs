@@ -87,8 +87,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     print_summary(&source, &superblock);
     if fs::metadata(&source).is_ok_and(|stats| !stats.is_file()) {
         sharing::print_fence(&superblock, &array);
+        // As given: the kernel's name of a device differs between machines.
+        outln!("next: lunfs mount {} DIR", shown(&options.source));
+    } else {
+        outln!("next: lunfs mount {} DIR", source.display());
     }
-    outln!("next: lunfs mount {} DIR", source.display());
     warn_if_overcommitted(&source);
     Ok(ExitCode::SUCCESS)
 }

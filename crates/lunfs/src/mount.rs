@@ -75,8 +75,8 @@ pub struct Options {
     /// to it. A volume in use is refused
     #[arg(long)]
     copy: bool,
-    /// On a block device that cannot fence it: confirm that this host's server was powered off or rebooted and can no
-    /// longer write. The refused mount prints the value
+    /// On a block device that cannot fence it: confirm that this host's server was powered off or
+    /// rebooted and can no longer write. The refused mount prints the value
     #[arg(long, value_name = "SLOT/INCARNATION", value_parser = name::holder)]
     gone: Vec<Holder>,
     /// Allow a non-empty directory; its contents are hidden until the unmount

@@ -94,6 +94,19 @@ fn required(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray
     }
 }
 
+/// A sentence for a mount that a volume for one machine refuses: how to admit several.
+pub async fn why_one_machine(source: &Arc<Source>) -> String {
+    const TUNE: &str = "unmount everywhere and run `lunfs tune --fence reservation`";
+    match Array::open(source).await {
+        Ok(Support::Array(_)) => format!(". To admit several machines, {TUNE}"),
+        Ok(Support::Lacking(why)) if source.kind() == SourceKind::BlockDevice => format!(
+            ". The volume admits one machine because {why}. For several, it needs a whole SCSI LUN \
+             with COMPARE AND WRITE and persistent reservations enabled; then {TUNE}"
+        ),
+        Ok(Support::Lacking(_)) | Err(_) => String::new(),
+    }
+}
+
 /// Prints who may mount a volume that was just formatted or tuned.
 pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
     match (&superblock.device_identity, array) {

@@ -27,7 +27,7 @@ pub struct Options {
     /// How soon a silent host is taken over [default: unchanged; a fence's default follows it]
     #[arg(long, value_enum)]
     timing: Option<TimingPreset>,
-    /// Confirm that the servers of silent hosts were powered off or rebooted and can no longer write
+    /// Confirm that the servers of silent hosts were powered off or rebooted, and cannot write
     #[arg(long)]
     others_are_gone: bool,
 }

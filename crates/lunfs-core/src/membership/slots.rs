@@ -245,8 +245,7 @@ pub fn machine_conflict(other: &Heartbeat, boot: [u8; 16]) -> Option<String> {
     (other.boot != boot).then(|| {
         format!(
             "slot {slot} is in use by host {name:?} of another machine, and this volume admits \
-             only hosts of one machine; unmount it there first. If the LUN has persistent \
-             reservations, `lunfs tune --fence reservation` then admits all machines"
+             only hosts of one machine; unmount it there first"
         )
     })
 }

@@ -132,7 +132,7 @@ impl Registration {
         let mut paths = self.array.paths();
         paths.retain(|path| !self.registered.borrow().contains(path));
         let answers = join_all(paths.iter().map(|path| self.array.registered_key(*path))).await;
-        answers.iter().any(|answer| answer.is_ok())
+        answers.iter().any(std::result::Result::is_ok)
     }
 
     /// Whether a REGISTER may still take effect.

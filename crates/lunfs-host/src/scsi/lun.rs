@@ -200,8 +200,8 @@ impl Exchange {
             tracing::error!(
                 event = "array_fault",
                 path = path.name.device,
-                "LIO has refused a COMPARE AND WRITE, after which it may grant a lock to two hosts; \
-                 unmount everywhere and restart the target"
+                "LIO has refused a COMPARE AND WRITE, after which it may grant a lock to two \
+                 hosts; unmount everywhere and restart the target"
             );
         }
         Ok(outcome)

@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn no_prefix_of_arbitrary_data_panics() {
         for fill in [0, 1, 5, 24, 0x83, 0xff] {
-            let mut data = vec![fill; 80];
+            let mut data = [fill; 80];
             data[4..7].fill(0);
             for data in (0..=data.len()).map(|len| &data[..len]) {
                 let _ = (model(data), device_identity(data), capabilities(data));

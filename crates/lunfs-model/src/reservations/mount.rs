@@ -72,8 +72,8 @@ impl Reservations {
     /// Locks the paths, if they are free.
     pub(super) fn start(&self, state: &mut State, id: Id) {
         let has_released = |earlier| {
-            let process = state.process(earlier);
-            let is_writing = process.write.is_some_and(|write| write.is_in_kernel());
+            let process = state.process_of(earlier);
+            let is_writing = process.write.is_some_and(super::writes::Write::is_in_kernel);
             process.work == Work::Ended && !(is_writing && self.follows(Rule::LockPaths))
         };
         if !self.predecessors(id).all(has_released) {
@@ -86,7 +86,7 @@ impl Reservations {
     }
 
     pub(super) fn join(&self, state: &mut State, id: Id, step: Join) {
-        let local = state.process(id).surveyed.0;
+        let local = state.process_of(id).surveyed.0;
         match step {
             Join::Ask => {
                 state.process_mut(id).surveyed.0 = state.ask_paths(id);
@@ -114,7 +114,7 @@ impl Reservations {
     }
 
     fn read_reservation(&self, state: &mut State, id: Id) {
-        let local: Vec<_> = state.process(id).surveyed.0.iter().map(key).collect();
+        let local: Vec<_> = state.process_of(id).surveyed.0.iter().map(key).collect();
         if obstacle(&state.array.status(), &local).is_some() {
             state.end(id);
         } else if self.role(id).start == Start::Offline {
@@ -127,7 +127,7 @@ impl Reservations {
 
     /// Reads the slots, and decides which keys to preempt. `sees_silence`: the watch ends in time.
     pub(super) fn watch(&self, state: &mut State, id: Id, sees_silence: bool) {
-        let local = state.process(id).surveyed.0;
+        let local = state.process_of(id).surveyed.0;
         let hosts: Set = self.predecessors(id).collect();
         for host in hosts.filter(|host| state.slot(host).names_key()).iter() {
             let seems_alive = state.slot(host) == Slot::Live && !sees_silence;

@@ -13,7 +13,7 @@ use lunfs_core::env::ReservationType;
 use super::config::{Reservations, Rule, Start};
 use super::registration::{Establish, Progress, Wanted};
 use super::state::{Id, Set, Slot, State, Work};
-use super::writes::Data;
+use super::writes::Target;
 
 const KIND: ReservationType = ReservationType::RegistrantsOnly;
 
@@ -39,13 +39,14 @@ impl State {
     fn begin_change(&mut self, id: Id) {
         let hosts = self.slots_where(|slot| slot != Slot::Unused);
         hosts.iter().for_each(|host| self.replayed.insert(host));
-        self.continue_with(id, Work::Apply(Data::Offline));
+        self.continue_with(id, Work::Apply(Target::Offline));
     }
 }
 
 impl Reservations {
     pub(super) fn offline(&self, state: &mut State, id: Id, step: Offline) {
-        let is_unreserved = |id| state.process(id).write.is_some_and(|write| write.is_unreserved);
+        let is_unreserved =
+            |id| state.process_of(id).write.is_some_and(|write| write.is_unreserved);
         let is_waiting = self.follows(Rule::WaitIfKeyVanished) && self.ids().any(is_unreserved);
         if step == Offline::Scan && is_waiting {
             return;
@@ -63,7 +64,7 @@ impl Reservations {
     fn offline_step(&self, state: &mut State, id: Id, step: Offline) -> Option<Offline> {
         match step {
             Offline::Acquire(step) => {
-                let (local, preemptible) = state.process(id).surveyed;
+                let (local, preemptible) = state.process_of(id).surveyed;
                 let wanted = Wanted { kind: KIND, preemptible, replaceable: Some(local) };
                 match self.establish(state, id, (step, wanted)) {
                     Progress::Next(step) => Some(Offline::Acquire(step)),
@@ -97,8 +98,8 @@ impl Reservations {
     /// Records that a host takes a slot: no change that has begun may land from now on.
     pub(super) fn outdate_offline_changes(&self, state: &mut State) {
         for tool in self.ids().filter(|id| self.role(*id).start == Start::Offline) {
-            let process = state.process(tool);
-            if process.write.is_some() || process.work == Work::Apply(Data::Offline) {
+            let process = state.process_of(tool);
+            if process.write.is_some() || process.work == Work::Apply(Target::Offline) {
                 state.replayed.insert(tool);
             }
         }

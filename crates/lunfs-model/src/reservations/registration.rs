@@ -83,7 +83,7 @@ impl State {
     }
 
     pub fn need(&self, id: Id) -> Need {
-        let listed = usize::from(self.process(id).listed);
+        let listed = usize::from(self.process_of(id).listed);
         decide_need(&self.array.status(), (key(id), listed), ReservationType::AllRegistrants)
     }
 
@@ -113,13 +113,13 @@ impl Reservations {
     /// Executes the next step of a host whose gate is held.
     pub(super) fn restore(&self, state: &mut State, id: Id, gate: Gate) {
         let is_taken = state.slot(id) != Slot::Live;
-        let is_writing = state.process(id).write.is_some();
+        let is_writing = state.process_of(id).write.is_some();
         state.process_mut(id).gate = match gate {
             Gate::ReadSlot | Gate::ReadSlotAgain if is_taken => return state.end(id),
             Gate::ReadSlot => Gate::ReadReservation,
             Gate::ReadReservation => match (state.need(id), state.array.held()) {
                 // The tool has crashed, so the host runs into `RESTORE_MAX`.
-                (_, Held::By(tool)) if state.process(tool).work == Work::Ended => {
+                (_, Held::By(tool)) if state.process_of(tool).work == Work::Ended => {
                     return state.end(id);
                 }
                 (Need::Wait(_), _) => Gate::ReadSlot,
@@ -174,7 +174,7 @@ impl Reservations {
     }
 
     fn register_next(&self, state: &State, id: Id, paths: Set) -> Progress {
-        let is_in_doubt = !state.process(id).in_doubt.is_empty();
+        let is_in_doubt = !state.process_of(id).in_doubt.is_empty();
         Progress::Next(match paths.is_empty() {
             false => Establish::Register(paths),
             true if is_in_doubt && self.follows(Rule::HoldWhileInDoubt) => Establish::Ask,

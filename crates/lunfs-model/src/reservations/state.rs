@@ -8,7 +8,7 @@ use super::mount::{Join, Leave};
 use super::offline::Offline;
 pub(super) use super::registration::Gate;
 use super::takeover::Fence;
-use super::writes::{Data, Write};
+use super::writes::{Target, Write};
 
 /// The number of a process, which is also that of its key and of its slot.
 pub type Id = u8;
@@ -100,7 +100,7 @@ pub enum Work {
     /// Claim a slot after a fence, if it still has this image.
     Claim(Id, Slot),
     /// Repeat this write until it has landed.
-    Apply(Data),
+    Apply(Target),
     /// Free the slot of a host that was replayed.
     Free(Id),
     Leave(Leave),
@@ -160,7 +160,7 @@ pub enum Action {
     Leave(Id),
     /// The offline tool finds that a slot has changed, and admits hosts again.
     Withdraw(Id),
-    Submit(Id, Data),
+    Submit(Id, Target),
     Arrive(Id, Path),
     Land(Id),
     /// The kernel gives up the write of a process that has ended.
@@ -186,7 +186,7 @@ impl State {
         state
     }
 
-    pub fn process(&self, id: Id) -> &Process {
+    pub fn process_of(&self, id: Id) -> &Process {
         &self.processes[usize::from(id)]
     }
 
@@ -220,22 +220,22 @@ impl State {
     }
 
     pub fn end(&mut self, id: Id) {
-        let Process { paths, write, .. } = *self.process(id);
+        let Process { paths, write, .. } = *self.process_of(id);
         *self.process_mut(id) = Process { paths, write, work: Work::Ended, ..Process::default() };
     }
 
     /// Whether it is a host that can send heartbeats.
     pub fn is_running(&self, id: Id) -> bool {
-        self.slot(id) == Slot::Live && self.process(id).is_mounted
+        self.slot(id) == Slot::Live && self.process_of(id).is_mounted
     }
 
     pub fn paths_up(&self, id: Id) -> Set {
-        self.process(id).paths.filter(|path| !self.array.down.contains(path))
+        self.process_of(id).paths.filter(|path| !self.array.down.contains(path))
     }
 
     /// Whether a compare-and-write passes the gate, and the array admits it on some path.
     pub fn can_swap(&self, id: Id) -> bool {
-        self.process(id).gate == Gate::Open
+        self.process_of(id).gate == Gate::Open
             && self.paths_up(id).iter().any(|path| self.array.admits(path))
     }
 }

@@ -16,7 +16,7 @@ use lunfs_core::reservation::rules::Need;
 use super::config::{Reservations, Rule};
 use super::mount::Join;
 use super::state::{Action, Id, Set, Slot, State, Work};
-use super::writes::Data;
+use super::writes::Target;
 use crate::image::{HostId, SlotImage, SlotState};
 
 /// A removal of keys in progress.
@@ -112,7 +112,7 @@ impl State {
 
     fn begin_replay(&mut self, id: Id, victim: Id) {
         self.replayed.insert(victim);
-        self.continue_with(id, Work::Apply(Data::Replay(victim)));
+        self.continue_with(id, Work::Apply(Target::Replay(victim)));
     }
 
     fn claim(&mut self, id: Id, victim: Id) {
@@ -196,9 +196,9 @@ impl Reservations {
             Step::Check if state.array.keys().contains(key) => go(Step::Preempt, fence.keys),
             Step::Check if fence.are_strays => go(Step::Scan, rest),
             Step::Check if fence.then == Then::TakeSlot => go(Step::Check, rest),
-            Step::Check if state.process(id).aborted.contains(key) => go(Step::List, rest),
+            Step::Check if state.process_of(id).aborted.contains(key) => go(Step::List, rest),
             Step::Check if self.follows(Rule::WaitIfKeyVanished) => go(Step::Wait, fence.keys),
-            Step::Wait if state.process(key).write.is_some_and(|w| w.is_unreserved) => None,
+            Step::Wait if state.process_of(key).write.is_some_and(|w| w.is_unreserved) => None,
             Step::Check | Step::Wait => go(Step::List, rest),
             Step::Preempt => {
                 if self.preempt(state, id, (Some(key), ReservationType::AllRegistrants)) {

@@ -15,7 +15,7 @@ use super::state::{Action, Gate, Id, Path, Set, Slot, State, Work};
 
 /// What a write changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Data {
+pub enum Target {
     Own,
     /// The blocks of a dead host.
     Replay(Id),
@@ -37,14 +37,14 @@ pub enum Place {
 /// A write in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
-    pub data: Data,
+    pub data: Target,
     pub place: Place,
     /// The array held it while there was no reservation.
     pub is_unreserved: bool,
 }
 
 impl Write {
-    fn new(data: Data, place: Place) -> Write {
+    fn new(data: Target, place: Place) -> Write {
         Write { data, place, is_unreserved: false }
     }
 
@@ -55,7 +55,7 @@ impl Write {
 }
 
 impl State {
-    pub fn submit(&mut self, id: Id, data: Data) {
+    pub fn submit(&mut self, id: Id, data: Target) {
         self.process_mut(id).write = Some(Write::new(data, Place::Kernel));
     }
 
@@ -73,14 +73,14 @@ impl State {
     pub fn land(&mut self, id: Id) {
         let write = self.process_mut(id).write.take().expect("it is in the array");
         let is_late = match write.data {
-            Data::Own | Data::Offline => self.replayed.contains(id),
-            Data::Replay(of) => self.replayed.contains(id) || self.slot(of) != Slot::Claimed(id),
-            Data::FirstImage => return self.set_slot(id, Slot::Live),
+            Target::Own | Target::Offline => self.replayed.contains(id),
+            Target::Replay(of) => self.replayed.contains(id) || self.slot(of) != Slot::Claimed(id),
+            Target::FirstImage => return self.set_slot(id, Slot::Live),
         };
         self.has_late_write |= is_late && !(write.is_unreserved && self.exposed.contains(id));
-        if self.process(id).work == Work::Apply(write.data) {
+        if self.process_of(id).work == Work::Apply(write.data) {
             match write.data {
-                Data::Replay(victim) => self.continue_with(id, Work::Free(victim)),
+                Target::Replay(victim) => self.continue_with(id, Work::Free(victim)),
                 _ => self.share(id),
             }
         }
@@ -126,7 +126,7 @@ impl State {
 
     /// The path that a process is about to register.
     fn registering(&self, id: Id) -> Option<Path> {
-        let mut process = *self.process(id);
+        let mut process = *self.process_of(id);
         let Establish::Register(paths) = *process.establishing()? else { return None };
         paths.first().filter(|path| !self.array.down.contains(*path))
     }
@@ -143,26 +143,26 @@ impl State {
     fn lose_first_image(&mut self, id: Id) {
         let Some(path) = self.own_path(id) else { return };
         self.array.down.insert(path);
-        self.process_mut(id).write = Some(Write::new(Data::FirstImage, Place::Orphan(path)));
+        self.process_mut(id).write = Some(Write::new(Target::FirstImage, Place::Orphan(path)));
         self.end(id);
     }
 }
 
 impl Reservations {
     pub(super) fn write_actions(&self, state: &State, id: Id, actions: &mut Vec<Action>) {
-        let process = state.process(id);
+        let process = state.process_of(id);
         let Some(write) = process.write else {
             if let (Gate::Open, Work::Apply(data)) = (process.gate, process.work) {
                 actions.push(Action::Submit(id, data));
             }
             if process.gate == Gate::Open && process.is_mounted && self.role(id).writes {
-                actions.push(Action::Submit(id, Data::Own));
+                actions.push(Action::Submit(id, Target::Own));
             }
             return;
         };
         match write.place {
             Place::Kernel => {
-                actions.extend(state.paths_up(id).iter().map(|p| Action::Arrive(id, p)))
+                actions.extend(state.paths_up(id).iter().map(|p| Action::Arrive(id, p)));
             }
             Place::Array(_) | Place::Orphan(_) => actions.push(Action::Land(id)),
         }
@@ -190,7 +190,7 @@ impl Reservations {
     fn targets(&self, state: &State, fault: Fault) -> Set {
         let all: Set = self.ids().collect();
         let paths = |ids: Set| ids.iter().flat_map(|id| state.paths_up(id).iter()).collect();
-        let at = |step| all.filter(|id| state.process(id).work == Work::Join(step));
+        let at = |step| all.filter(|id| state.process_of(id).work == Work::Join(step));
         match fault {
             Fault::PathFails => {
                 paths(all.filter(|id| self.multipath.contains(self.role(id).machine)))

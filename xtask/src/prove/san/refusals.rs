@@ -18,17 +18,17 @@ const PATH_DEVICE: Refusal =
 const RESERVATION_KEY: Refusal = Refusal {
     what: "reservation_key in multipath.conf",
     reason: &["reservation_key"],
-    remedy: &["multipath.conf"],
+    remedy: &["multipathd reconfigure"],
 };
 const SECOND_MOUNT: Refusal = Refusal {
     what: "a second mount on one machine",
-    reason: &["already", "one mount"],
-    remedy: &["bind", "unmount"],
+    reason: &["may mount the volume once"],
+    remedy: &["mount --bind"],
 };
 const NO_RESERVATIONS: Refusal = Refusal {
     what: "a second machine on an array without reservations",
-    reason: &["reservations"],
-    remedy: &["unmount", "enable"],
+    reason: &["no SCSI-3 persistent reservations"],
+    remedy: &["tune --fence reservation"],
 };
 
 /// Provokes each refusal.

@@ -58,7 +58,7 @@ impl Membership {
         join(reservation, paths).await;
     }
 
-    /// Holds the gate unless our key and the reservation are in place, and returns whether they are.
+    /// Holds the gate unless our key and the reservation are in place; `true` if they are.
     pub(super) fn hold_unless_intact(
         &self,
         array: &ArrayFence,
