@@ -5,6 +5,7 @@
 //! | `lease` | R1: nothing is submitted after the lease; R4: nothing lands after recovery |
 //! | `one_writer` | R5: lock transitions are legal, and only the holder writes under a lock |
 //! | `order` | R4, R6, R7, R9 to R11: no request depends on a write that is not durable |
+//! | `reservations` | R15 to R17: a fenced machine cannot write, and no other is fenced |
 //! | `progress` | R14: every operation completes |
 //! | `offline` | R6, R8, R12: the unmounted volume is consistent |
 //!
@@ -15,8 +16,9 @@ pub mod offline;
 mod one_writer;
 mod order;
 pub mod progress;
+mod reservations;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{
@@ -27,13 +29,16 @@ use lunfs_format::{
 use crate::executor::Owner;
 use crate::finding::Findings;
 use crate::lun::SharedLun;
+use crate::lun::array::CommandEvent;
 use crate::lun::faults::Request;
 use crate::lun::observer::{Landing, Observer, Submission};
 use crate::story::heartbeat;
 use crate::trace::Trace;
+use crate::world::World;
 use lease::Leases;
 use one_writer::Author;
 pub use order::CrashPoint;
+use reservations::Fencing;
 
 /// Identity and geometry of the volume.
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +78,7 @@ pub struct Checkers {
     awaited: Cell<Option<CrashPoint>>,
     reached_by: Cell<Option<Owner>>,
     writer: one_writer::OneWriter,
+    fencing: OnceCell<Fencing>,
     on_claim: RefCell<Option<OnClaim>>,
     is_alone: RefCell<Option<IsAlone>>,
 }
@@ -90,6 +96,7 @@ impl Checkers {
             awaited: Cell::default(),
             reached_by: Cell::default(),
             writer: one_writer::OneWriter::default(),
+            fencing: OnceCell::new(),
             on_claim: RefCell::default(),
             is_alone: RefCell::default(),
         })
@@ -110,6 +117,19 @@ impl Checkers {
         *self.lun.borrow_mut() = Rc::downgrade(lun);
         self.layout
             .set(Some(Layout { volume: superblock.volume, geometry: superblock.geometry() }));
+    }
+
+    /// Activates the checks of a world with an array.
+    pub fn check_fencing(&self, world: &Rc<World>) {
+        self.fencing.get_or_init(|| Fencing::new(Rc::downgrade(world)));
+    }
+
+    fn ask_fencing(&self, by: Owner, check: impl FnOnce(&Fencing, &Layout) -> Result<(), String>) {
+        if let Some((fencing, layout)) = self.fencing.get().zip(self.layout.get())
+            && let Err(what) = check(fencing, &layout)
+        {
+            self.add(by, what);
+        }
     }
 
     /// Identity and layout of the volume.
@@ -282,11 +302,16 @@ impl Observer for Checkers {
         if let Err(what) = self.leases.submitted(submission, &layout, is_alone) {
             self.add(submission.owner, what);
         }
+        self.ask_fencing(submission.owner, |fencing, layout| fencing.submitted(submission, layout));
         if submission.request != Request::Read
             && let Some(me) = self.leases.holder(submission.owner)
             && let Some(lun) = self.lun.borrow().upgrade()
         {
             let (view, lock_of) = (View::new(layout, lun), |file| self.writer.lock_of(file));
+            // The array refuses the requests of a host that has slept through its recovery.
+            if self.fencing.get().is_some() && view.is_stale(me) {
+                return;
+            }
             let result = self.order.borrow_mut().submitted(submission, me, &view, &lock_of);
             self.report_order(submission.owner, result);
         }
@@ -295,6 +320,15 @@ impl Observer for Checkers {
     fn completed(&self, owner: Owner, number: u64, request: Request) {
         let point = self.order.borrow_mut().completed(owner, number, request);
         self.report_order(owner, Ok(point));
+        self.fencing.get().inspect(|fencing| fencing.completed(owner, number));
+    }
+
+    fn refused(&self, owner: Owner, number: u64) {
+        self.order.borrow_mut().refused(owner, number);
+    }
+
+    fn command(&self, owner: Owner, event: CommandEvent) {
+        self.ask_fencing(owner, |fencing, layout| fencing.command(owner, event, layout));
     }
 
     fn landed(&self, landings: &[Landing<'_>]) {
@@ -341,6 +375,7 @@ impl Checkers {
                 act(landing.owner);
             }
         }
+        self.ask_fencing(landing.owner, |fencing, layout| fencing.landed(landing, layout));
         let me = self.leases.holder(landing.owner);
         if let Err(what) = lease::landed(landing, me, self.leases.has_left(landing.owner), view) {
             self.add(landing.owner, what);

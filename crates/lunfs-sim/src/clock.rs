@@ -1,5 +1,6 @@
 //! Drifting clocks: each host has its own origin and rate.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ pub struct HostClock {
     rate: u64,
     /// The wall-clock time at world time zero, in seconds.
     epoch: i64,
+    /// The world time until which it stands still, and for how long it will have by then.
+    frozen: Rc<Cell<(u64, u64)>>,
 }
 
 impl HostClock {
@@ -35,16 +38,33 @@ impl HostClock {
             offset: rng.between(BILLION, 1_000_000 * BILLION),
             rate: BILLION - DRIFT_MAX * 1_000 + drift * 1_000,
             epoch: 1_700_000_000 + i64::try_from(rng.below(10_000)).unwrap_or(0),
+            frozen: Rc::default(),
         }
     }
 
     /// A clock that shows world time.
     pub fn exact(executor: &Rc<Executor>) -> HostClock {
-        HostClock { executor: Rc::clone(executor), offset: 0, rate: BILLION, epoch: 1_700_000_000 }
+        let (executor, frozen) = (Rc::clone(executor), Rc::default());
+        HostClock { executor, offset: 0, rate: BILLION, epoch: 1_700_000_000, frozen }
     }
 
-    /// The reading at world time `world`.
+    /// Stops the clock and all its clones until world time `until`.
+    pub fn freeze(&self, until: u64) {
+        let (end, lost) = self.frozen.get();
+        let from = end.max(self.executor.now());
+        self.frozen.set((until.max(from), lost + until.saturating_sub(from)));
+    }
+
+    /// Lets a frozen clock run again.
+    pub fn thaw(&self) {
+        let ((end, lost), now) = (self.frozen.get(), self.executor.now());
+        self.frozen.set((end.min(now), lost - end.saturating_sub(now)));
+    }
+
+    /// The reading at world time `world`, which does not precede the last freeze.
     pub fn at(&self, world: u64) -> Instant {
+        let (end, lost) = self.frozen.get();
+        let world = world.max(end) - lost;
         // Second by second, so that nothing overflows: a rate is below two billion.
         let (seconds, rest) = (world / BILLION, world % BILLION);
         let own = seconds.saturating_mul(self.rate).saturating_add(rest * self.rate / BILLION);
@@ -55,7 +75,8 @@ impl HostClock {
     pub fn world(&self, at: Instant) -> u64 {
         let own = at.0.saturating_sub(self.offset);
         let (seconds, rest) = (own / self.rate, own % self.rate);
-        seconds.saturating_mul(BILLION).saturating_add((rest * BILLION).div_ceil(self.rate))
+        let running = (rest * BILLION).div_ceil(self.rate) + self.frozen.get().1;
+        seconds.saturating_mul(BILLION).saturating_add(running)
     }
 }
 
@@ -65,7 +86,13 @@ impl Clock for HostClock {
     }
 
     fn sleep_until(&self, at: Instant) -> LocalBoxFuture<'static, ()> {
-        Box::pin(self.executor.sleep_until(self.world(at)))
+        let clock = self.clone();
+        Box::pin(async move {
+            // The clock may be frozen meanwhile.
+            while clock.now() < at {
+                clock.executor.sleep_until(clock.world(at)).await;
+            }
+        })
     }
 
     fn wall(&self) -> Timestamp {

@@ -266,6 +266,11 @@ impl Executor {
         self.state.borrow().paused.contains_key(&owner)
     }
 
+    /// The end of the pause of `owner`.
+    pub fn paused_until(&self, owner: Owner) -> Option<u64> {
+        self.state.borrow().paused.get(&owner).copied()
+    }
+
     /// Whether `owner` has tasks.
     pub fn has_tasks(&self, owner: Owner) -> bool {
         self.state.borrow().tasks.iter().flatten().any(|task| task.owner == owner)

@@ -30,6 +30,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     let cache = if lun.writes_through { "no cache" } else { "a volatile cache" };
     println!("  {mode:?} device, {tempo:?}, {} hosts with {} workers", world.hosts, world.workers);
     println!("  {} MiB in blocks of {} bytes, {cache}", lun.size >> 20, lun.unit);
+    parameters.array.iter().for_each(|array| println!("  {array:?}"));
     println!("  workers: {kinds:?}");
     println!("  rates in a million: {:?}", parameters.rates);
     println!();

@@ -1,7 +1,8 @@
 //! The fence of image files: a liveness lock per slot, and a reliable kill.
 //!
 //! The real lock belongs to the open file that carries all I/O, so it is free exactly when the
-//! process is dead and its I/O has drained.
+//! process is dead and its I/O has drained. On an array each machine has its own locks, which prove
+//! nothing about other machines, and nothing is killed.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -11,6 +12,7 @@ use lunfs_core::env::{Fence, FenceError, ProcessState};
 use lunfs_format::{Heartbeat, SlotNo};
 
 use crate::executor::Owner;
+use crate::host::identity;
 use crate::lun::faults::MILLISECOND;
 use crate::world::{Death, World};
 
@@ -24,6 +26,12 @@ impl HostFence {
     /// The fence of `owner`.
     pub fn new(world: &Rc<World>, owner: Owner) -> HostFence {
         HostFence { world: Rc::clone(world), owner }
+    }
+
+    fn is_local(&self, host: &Heartbeat) -> bool {
+        let own = identity(&self.world.host_process(self.owner), self.owner, false);
+        let volume = self.world.checkers.volume();
+        volume.is_some_and(|(volume, _)| host.machine == own.machine_on(volume))
     }
 
     fn maybe_fail(&self) -> Result<(), FenceError> {
@@ -48,7 +56,7 @@ impl Fence for HostFence {
         if self.world.rng.hits(self.world.lun.rates().state_unknown) {
             return ProcessState::Unknown;
         }
-        match self.world.process_of(slot) {
+        match self.world.process_of(slot, self.owner) {
             None => ProcessState::Gone,
             Some(_) => ProcessState::Present,
         }
@@ -61,7 +69,10 @@ impl Fence for HostFence {
         Box::pin(async move {
             world.executor.sleep(world.rng.between(MILLISECOND, 20 * MILLISECOND)).await;
             maybe_fail?;
-            let Some(process) = world.process_of(slot) else { return Ok(()) };
+            if world.lun.is_array() {
+                return Err(FenceError("only the array fences".to_owned()));
+            }
+            let Some(process) = world.process_of(slot, by) else { return Ok(()) };
             if world.run_of(process) != run {
                 world.count(|stats| stats.fences_refused += 1);
                 return Err(FenceError(format!("another process runs slot {slot}")));
@@ -79,7 +90,10 @@ impl Fence for HostFence {
     }
 
     fn wait_for_exit(&self, victim: &Heartbeat) -> LocalBoxFuture<'static, Result<(), FenceError>> {
-        let holder = self.world.process_of(victim.slot);
+        let holder = self.world.process_of(victim.slot, self.owner);
+        if !self.is_private() && !self.is_local(victim) {
+            return Box::pin(async { Err(FenceError("it ran on another machine".to_owned())) });
+        }
         let proven =
             self.maybe_fail().and_then(|()| match holder.is_none_or(|by| by == self.owner) {
                 true => Ok(()),
@@ -89,7 +103,11 @@ impl Fence for HostFence {
     }
 
     fn is_blocked(&self, victim: &Heartbeat, at: u64, slots: Range<u64>) -> bool {
-        self.world.lun.is_blocked(self.world.process_of(victim.slot), at, &slots)
+        self.world.lun.is_blocked(self.world.process_of(victim.slot, self.owner), at, &slots)
+    }
+
+    fn is_private(&self) -> bool {
+        !self.world.lun.is_array()
     }
 
     fn method(&self) -> &'static str {

@@ -1,8 +1,10 @@
 //! A host: restarts its daemon whenever it exits, and writes its exit record.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 
 use futures_util::future::select;
 use lunfs_core::env::{Clock, Compared, Instant, IoError, Lun};
@@ -20,6 +22,8 @@ use crate::world::{Death, Process, World};
 const PARENTS: u32 = 1_000_000;
 /// Attempts of a parent to write its exit record.
 const EXIT_RECORD_ATTEMPTS: u32 = 5;
+/// How long a parent waits for the I/O of its child.
+const PARENT_PATIENCE: u64 = 15 * SECOND;
 /// Longest extra pause after a refused mount.
 const BACKOFF_MAX: u64 = 8 * SECOND;
 
@@ -44,7 +48,7 @@ pub fn identity(process: &Process, owner: Owner, has_parent: bool) -> Identity {
     Identity {
         run: process.run,
         boot: process.boot,
-        machine: [2; 16],
+        machine: process.machine,
         machine_id: [0; 16],
         pid: 1_000 + owner.0,
         pid_start: u64::from(owner.0),
@@ -108,7 +112,9 @@ async fn run_process(
         for worker in world.workers_of(process.host) {
             process.working.set(process.working.get() + 1);
             let work = workload::work(Rc::clone(&world), owner, Rc::clone(&volume), worker);
-            world.executor.spawn(owner, work);
+            world
+                .executor
+                .spawn(owner, until_recovered(Rc::clone(&world), Rc::clone(&process), work));
         }
     }
     if supervision.visits.get() > 0 {
@@ -123,6 +129,17 @@ async fn run_process(
     unmount(&world, owner, &process, &volume).await;
     // `serve` ends the process.
     std::future::pending::<()>().await;
+}
+
+/// Suspends a worker for good once its host has been recovered, since the model takes it for dead.
+/// Dropping it would cancel its requests, which a real process that sleeps does not.
+async fn until_recovered(world: Rc<World>, process: Rc<Process>, work: impl Future<Output = ()>) {
+    let mut work = pin!(work);
+    poll_fn(|context| match world.is_recovered(&process) {
+        true => Poll::Pending,
+        false => work.as_mut().poll(context),
+    })
+    .await;
 }
 
 /// Mounts the volume and serves it; a refusal ends the process.
@@ -238,11 +255,16 @@ pub fn session<T: 'static, F: Future<Output = T>>(
 /// The parent of a dead process writes its exit record, once its I/O is drained.
 async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process: &Process) {
     let Some(me) = process.me.get() else { return };
+    let end = world.executor.now() + PARENT_PATIENCE;
     while !world.lun.is_drained(owner) {
+        if world.executor.now() > end {
+            return;
+        }
         world.executor.sleep(MILLISECOND).await;
     }
     world.executor.sleep(world.rng.below(SECOND / 5)).await;
     let parent = Owner(PARENTS + owner.0);
+    world.lun.attach(parent, host);
     let clock = world.clock(host);
     let lun = HostLun::new(&world.lun, parent, clock);
     let Some((volume, geometry)) = world.checkers.volume() else { return };
@@ -269,12 +291,11 @@ async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process
                 | IoError::StrayUnit(_)
                 | IoError::Held(_)
                 | IoError::Failed(_)
-                | IoError::Refused(_)
                 | IoError::Unflushed(_),
             ) => {
                 clock.sleep(std::time::Duration::from_millis(50)).await;
             }
-            Err(IoError::LeaseExpired) => return,
+            Err(IoError::LeaseExpired | IoError::Refused(_)) => return,
         }
     }
 }

@@ -10,10 +10,13 @@
 //! - A compare-and-write is atomic.
 //! - A flush covers only the writes that completed before it was submitted.
 //! - A request outlives its process by at most the drain time, and lands fully, partly or not.
+//!   On an [`array`] it takes its course.
 
+pub mod array;
 mod bad_blocks;
 mod corruption;
 mod degraded;
+mod dispatch;
 pub mod faults;
 mod handle;
 mod losses;
@@ -31,13 +34,14 @@ use std::rc::Rc;
 use std::slice::from_ref;
 
 use lunfs_core::env::{Compared, Instant, IoError};
-use lunfs_format::{SECTOR, kind, kind_of};
+use lunfs_format::SECTOR;
 
 use crate::executor::{Due, Executor, Owner};
 use crate::rng::SeededRng;
 use crate::trace::{Event, Trace};
+use array::Array;
 use bad_blocks::BadBlocks;
-use faults::{Execution, Fate, Latency, MILLISECOND, Rates, Request};
+use faults::{Latency, MILLISECOND, Rates, Request};
 use medium::{InitialContents, Medium};
 use observer::{Landing, Observer, Submission};
 use op::{Command, Completion, Op, Outcome};
@@ -74,6 +78,12 @@ impl Inner {
         self.order
     }
 
+    /// The end of the stalls that affect `owner`.
+    fn stall_end(&self, owner: Owner) -> u64 {
+        let stall = |owner| self.stalled_until.get(&owner).copied().unwrap_or(0);
+        stall(owner).max(stall(Owner::WORLD))
+    }
+
     /// Buffers all reads in flight before the whole medium changes.
     fn buffer_reads(&mut self) {
         self.reads.keep(&self.medium, &mut self.ops, &(0..u64::MAX));
@@ -89,6 +99,7 @@ pub struct SharedLun {
     size: u64,
     observer: RefCell<Option<Rc<dyn Observer>>>,
     inner: RefCell<Inner>,
+    array: RefCell<Option<Array>>,
     /// Requests that were submitted so far.
     requests: Cell<u64>,
     /// Reads that returned corrupted metadata.
@@ -146,6 +157,7 @@ impl SharedLun {
                 degraded: None,
                 order: 0,
             }),
+            array: RefCell::new(None),
             requests: Cell::new(0),
             corrupted_reads: Cell::new(0),
             unflushed: Cell::new(0),
@@ -230,6 +242,9 @@ impl SharedLun {
     /// Cancels all triggers.
     pub fn disarm(&self) {
         self.inner.borrow_mut().triggers.clear();
+        if self.is_array() {
+            self.disarm_commands();
+        }
     }
 
     fn trace(&self, owner: Owner, what: &'static str, at: u64, len: u64, outcome: &'static str) {
@@ -262,6 +277,7 @@ impl SharedLun {
             observer.submitted(&Submission {
                 number,
                 fua: command.fua,
+                is_scsi: command.is_scsi,
                 time: self.executor.now(),
                 owner,
                 request,
@@ -288,6 +304,8 @@ impl SharedLun {
                     reply: Some(sender),
                     completed_at: Rc::new(Cell::new(u64::MAX)),
                     submitted_at,
+                    began: self.executor.now(),
+                    nexus: None,
                     touched: Vec::new(),
                     buffer: None,
                     compared: None,
@@ -339,39 +357,6 @@ impl SharedLun {
         if let Some((_, _, action)) = due {
             action();
         }
-    }
-
-    /// Dispatches a held request to the device.
-    fn dispatch(self: &Rc<Self>, number: u64) {
-        {
-            let mut inner = self.inner.borrow_mut();
-            let Inner { ops, rates, latency, stalled_until, bad_blocks, degraded, medium, .. } =
-                &mut *inner;
-            let Some(op) = ops.get_mut(&number).filter(|op| op.held) else { return };
-            op.held = false;
-            let (request, fua) = (op.command.request, op.command.fua);
-            let is_bad =
-                request == Request::Write && bad_blocks::hits(bad_blocks, op.owner, op.blocks());
-            let fate = match is_bad {
-                true => Fate::InDoubt(Execution::draw(&self.rng)),
-                false => request.fate(rates, &self.rng),
-            };
-            let now = self.executor.now();
-            let fate =
-                degraded.and_then(|path| path.fate(op, medium, now, &self.rng)).unwrap_or(fate);
-            let stall = |owner| stalled_until.get(&owner).copied().unwrap_or(0);
-            let start = now.max(stall(op.owner)).max(stall(Owner::WORLD));
-            let writes = if request == Request::Read { 0 } else { self.writes_stalled_until.get() };
-            let is_node = !fua && kind_of(&op.command.data) == Some(kind::NODE);
-            let is_late = is_node && self.rng.hits(rates.slow_node);
-            let delay = if is_late { self.rng.below(256 * MILLISECOND) } else { 0 };
-            let start = start.max(writes) + delay;
-            let timing = plan::Timing { now, start, latency: *latency, rates: *rates };
-            let count = if request == Request::Compare { 1 } else { op.count };
-            op.steps = plan::plan(request, count, fua, fate, timing, &self.rng);
-            op.steps.reverse();
-        }
-        self.schedule(number, 0);
     }
 
     /// Schedules the next step of a request, if any.
@@ -476,6 +461,9 @@ impl SharedLun {
             Verdict::Failed => {
                 (Err(IoError::Failed("the simulated device refused".to_owned())), "failed")
             }
+            Verdict::Refused => {
+                (Err(IoError::Refused("the simulated path has no key".to_owned())), "refused")
+            }
             Verdict::Unflushed if op.compared == Some(Compared::Written) => {
                 op.is_unflushed = true;
                 self.unflushed.set(self.unflushed.get() + 1);
@@ -512,6 +500,7 @@ impl SharedLun {
                 },
             },
         };
+        self.note_completion(op, verdict);
         if completion.is_ok() {
             op.completed_at.set(order);
         }
@@ -519,10 +508,10 @@ impl SharedLun {
         let (reply, request) = (op.reply.take(), op.command.request);
         drop(inner);
         self.trace(owner, "completes", at, len, status);
-        if completion.is_ok()
-            && let Some(observer) = self.observer.borrow().as_ref()
-        {
-            observer.completed(owner, number, request);
+        match (&completion, self.observer.borrow().as_ref()) {
+            (Ok(_), Some(observer)) => observer.completed(owner, number, request),
+            (Err(IoError::Refused(_)), Some(observer)) => observer.refused(owner, number),
+            _ => {}
         }
         if let Some(reply) = reply {
             reply.send(completion);
@@ -553,6 +542,7 @@ impl Due for SharedLun {
     fn due(self: Rc<Self>, (number, epoch): (u64, u32)) {
         let Some(step) = self.next_step(number, epoch) else { return };
         match step {
+            Step::Arrive => self.arrive(number),
             Step::Touch(units) => self.touch(number, units),
             Step::Harden => self.harden(number),
             Step::Complete(verdict) => self.complete(number, verdict),

@@ -5,14 +5,15 @@
 //!   -> unmount -> offline check -> one host audits all files -> offline check
 //! ```
 
+mod alone;
+pub mod array;
 pub mod parameters;
 mod short;
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use lunfs_core::{Counters, FormatOptions, format_volume};
-use lunfs_format::{Sizes, Timing};
+use lunfs_core::Counters;
 
 use crate::checkers::CrashPoint;
 use crate::checkers::offline::check_offline;
@@ -28,6 +29,7 @@ use crate::workload::kinds::Kind;
 use crate::workload::setup::set_up;
 use crate::workload::{Pace, audit};
 use crate::world::{Death, World};
+pub use alone::{format, recover_alone};
 use parameters::{Event, Tempo};
 pub use parameters::{Mode, Parameters};
 
@@ -78,7 +80,10 @@ pub fn explain(parameters: &Parameters, about: &[String]) -> (Outcome, Vec<Strin
 }
 
 fn run_in(parameters: &Parameters, world: &Rc<World>) -> Outcome {
-    world.lun.draw_units(parameters.world.seed);
+    match &parameters.array {
+        Some(array) => world.use_array(&array.paths),
+        None => world.lun.draw_units(parameters.world.seed),
+    }
     let run =
         Run { world: Rc::clone(world), parameters, chain: Rc::default(), is_spared: Rc::default() };
     if run.prepare() {
@@ -181,12 +186,16 @@ impl Run<'_> {
     fn target_claimers(&self) {
         let (percent, disturb) = (self.parameters.kill_claimers, self.parameters.disturb_claims);
         let rng = SeededRng::stream(self.parameters.world.seed, "spoiled claims");
+        let disturb_fences = self.parameters.array.as_ref().map_or(0, |array| array.disturb_fences);
         let weak = Rc::downgrade(&self.world);
         let (chain, is_spared) = (Rc::clone(&self.chain), Rc::clone(&self.is_spared));
         self.world.checkers.on_claim(move |claimer| {
             let Some(world) = weak.upgrade() else { return };
             if rng.percent(disturb) {
                 disturb_replay(&world, claimer, &rng);
+            }
+            if !is_spared.get() && !world.progress.is_quiet() && rng.percent(disturb_fences) {
+                array::disturb_fence(&world, claimer, &rng);
             }
             let is_next = chain.get() > 0;
             if is_spared.get() || world.is_quiet.get() || !(world.rng.percent(percent) || is_next) {
@@ -223,6 +232,14 @@ impl Run<'_> {
             return self.lose_cache();
         }
         let alive = world.alive();
+        if let Some(array) = &self.parameters.array
+            && !array.events.is_empty()
+            && !alive.is_empty()
+            && rng.percent(50)
+        {
+            let drawn = (*rng.pick(&array.events), *rng.pick(&alive));
+            return self.inject_array_event(drawn, rng, supervision);
+        }
         let (Some(event), false) = (chosen, alive.is_empty()) else { return };
         let victim = *rng.pick(&alive);
         match event {
@@ -419,8 +436,10 @@ impl Run<'_> {
         world.is_idle.set(is_short);
         // The progress bound starts only after the last stall and pause.
         world.run(world.delays_until.get(), || false);
-        let begin = world.executor.now();
         supervision.pause_max.set(SECOND);
+        self.settle_array();
+        self.await_shared_reservation();
+        let begin = world.executor.now();
         world.progress.set_quiet(true);
         if !is_short {
             self.work_without_faults(begin);
@@ -450,6 +469,7 @@ impl Run<'_> {
         if is_left && !self.is_over() {
             // A host that keeps a claim does not free its slot, and in sparse or short runs a dead
             // host may not have been recovered yet.
+            self.settle_array();
             recover_alone(world, 0);
         }
     }
@@ -475,6 +495,9 @@ impl Run<'_> {
         self.watch_until(begin + SETTLED + 45 * SECOND, begin);
         world.pace.set(pace);
         self.watch_until(begin + SETTLED + 60 * SECOND, begin);
+        if let Some(key) = world.lun.stray_key().filter(|_| !self.is_over()) {
+            world.findings.add(Owner::WORLD, format!("R17: the stray key {key} is not removed"));
+        }
     }
 
     fn watch_until(&self, end: u64, quiet_since: u64) {
@@ -526,41 +549,6 @@ impl Run<'_> {
             world.findings.add(Owner::WORLD, what);
         }
     }
-}
-
-/// Makes an empty volume; `false`: it failed, which is a finding.
-pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
-    let (owner, _) = world.new_process(0);
-    let env = world.env(owner);
-    let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
-    let options = FormatOptions { label: "simulated".to_owned(), timing, sizes };
-    let formatting = async move { format_volume(&env, &options).await };
-    let result = world.complete(owner, QUIET_BOUND, formatting);
-    world.kill(owner, Death::Unmounted);
-    match result {
-        Some(Ok(_)) => world.checkers.begin(&world.lun),
-        Some(Err(error)) => world.findings.add(owner, format!("format: {error}")),
-        None => world.findings.add(owner, "format does not end"),
-    }
-    !world.findings.any()
-}
-
-/// One host mounts, waits until all dead slots are recovered, and leaves.
-pub fn recover_alone(world: &Rc<World>, host: usize) {
-    let inside = Rc::clone(world);
-    session(world, host, QUIET_BOUND, move |owner, volume| async move {
-        loop {
-            match volume.hosts().await {
-                Ok(hosts) if hosts.iter().all(|host| host.is_self) => return,
-                Ok(_) => {}
-                Err(error) => {
-                    inside.findings.add(owner, format!("hosts: {error}"));
-                    return;
-                }
-            }
-            inside.executor.sleep(SECOND).await;
-        }
-    });
 }
 
 /// Makes blocks fail during the replay that `claimer` is about to start.

@@ -61,6 +61,24 @@ stats! {
     failed_flushes,
     /// Deaths of a third or later process in a row of takeovers.
     chained_deaths,
+    /// Requests that an array refused.
+    requests_refused,
+    /// Writes that were aborted inside an array.
+    writes_aborted,
+    /// Reservation commands that executed after they had failed.
+    late_commands,
+    /// Keys removed or replaced by other software, or lost by the array.
+    keys_disturbed,
+    /// Pauses during which a machine's clock stood still.
+    freezes,
+    /// Restarts of single machines.
+    reboots,
+    /// Hosts that an array fenced, and that were recovered while their processes lived.
+    sleepers_recovered,
+    /// Fences by an administrator that completed.
+    fences_by_order,
+    /// Runs of offline tools that completed.
+    offline_tools,
     /// Requests to the LUN.
     requests,
     /// Exit records of parents.

@@ -1,7 +1,9 @@
 //! A simulated world: the LUN, virtual time, and the processes of all hosts.
 
+mod machines;
+
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::rc::Rc;
 
@@ -37,6 +39,8 @@ pub enum Death {
     Refused,
     /// It unmounted cleanly.
     Unmounted,
+    /// Its machine was restarted.
+    Rebooted,
     /// The power failed.
     PowerLoss,
 }
@@ -49,6 +53,7 @@ impl Death {
             Death::Stopped => "stopped",
             Death::Refused => "refused",
             Death::Unmounted => "unmounted",
+            Death::Rebooted => "rebooted",
             Death::PowerLoss => "power loss",
         }
     }
@@ -62,6 +67,14 @@ pub struct Process {
     pub run: [u8; 16],
     /// Boot id of the machine that it runs on: new after each power loss.
     pub boot: [u8; 16],
+    /// The id of that machine.
+    pub machine: [u8; 16],
+    /// It is an offline tool, not a mount.
+    pub is_tool: Cell<bool>,
+    /// An administrator has told it to fence a host.
+    pub gives_orders: Cell<bool>,
+    /// Its clock has stood still.
+    pub was_frozen: Cell<bool>,
     /// The volume, once mounted.
     pub volume: RefCell<Option<Rc<Volume>>>,
     /// Its slot, once mounted.
@@ -115,7 +128,10 @@ pub struct World {
     pub rng: SeededRng,
     clocks: Vec<HostClock>,
     processes: RefCell<BTreeMap<Owner, Rc<Process>>>,
-    liveness_locks: RefCell<BTreeMap<SlotNo, Owner>>,
+    /// By machine, if hosts have their own, and slot.
+    liveness_locks: RefCell<BTreeMap<(Option<usize>, SlotNo), Owner>>,
+    /// Incarnations on an array that other hosts have recovered.
+    recovered: RefCell<BTreeSet<Holder>>,
     stats: RefCell<Stats>,
     counters: Cell<Counters>,
     /// Operations in flight.
@@ -164,6 +180,7 @@ impl World {
             rng,
             processes: RefCell::default(),
             liveness_locks: RefCell::default(),
+            recovered: RefCell::default(),
             stats: RefCell::default(),
             counters: Cell::default(),
             progress,
@@ -181,6 +198,12 @@ impl World {
         let is_alone = move |owner| weak.upgrade().is_some_and(|world| world.is_alone(owner));
         world.checkers.set_is_alone(is_alone);
         world
+    }
+
+    /// Makes the LUN an array, and gives each host a machine with this number of paths.
+    pub fn use_array(self: &Rc<Self>, paths: &[usize]) {
+        self.lun.become_array(paths);
+        self.checkers.check_fencing(self);
     }
 
     /// Whether reads may be corrupted now, so that an operation may fail with "corrupt".
@@ -205,6 +228,8 @@ impl World {
         stats.bytes_checked = self.model.bytes_checked();
         stats.corrupted_reads = self.lun.corrupted_reads();
         stats.failed_flushes = self.lun.unflushed();
+        [stats.requests_refused, stats.writes_aborted, stats.late_commands] =
+            self.lun.array_counts();
         stats.requests = self.lun.requests();
         stats
     }
@@ -243,10 +268,20 @@ impl World {
         let mut run = [0; 16];
         run[..8].copy_from_slice(&self.rng.next().to_le_bytes());
         run[8..].copy_from_slice(&self.rng.next().to_le_bytes());
+        self.lun.attach(owner, host);
+        self.clock(host).thaw();
+        let (boots, machine) = match self.lun.is_array() {
+            true => (self.lun.boots(host), host),
+            false => (self.stats.borrow().power_losses, 0),
+        };
         let process = Rc::new(Process {
             host,
             run,
-            boot: (1 + u128::from(self.stats.borrow().power_losses)).to_le_bytes(),
+            boot: (1 + u128::from(boots) + ((machine as u128) << 64)).to_le_bytes(),
+            machine: [2 + machine.to_le_bytes()[0]; 16],
+            is_tool: Cell::new(false),
+            gives_orders: Cell::new(false),
+            was_frozen: Cell::new(false),
             volume: RefCell::new(None),
             me: Cell::new(None),
             leave: Signal::default(),
@@ -328,14 +363,19 @@ impl World {
             self.counters.set(sum);
         }
         self.executor.kill(owner);
+        self.clock(process.host).thaw();
         self.checkers.exited(owner);
         if death == Death::PowerLoss {
             self.liveness_locks.borrow_mut().retain(|_, holder| *holder != owner);
+            if self.lun.is_array() {
+                self.lun.note_exit(owner);
+            }
         } else {
             self.lun.orphan(owner);
         }
         // Changes that an unmount could not write are lost as in a crash.
-        if death != Death::Unmounted || process.has_lost.get() {
+        let may_lose = death != Death::Unmounted || process.has_lost.get();
+        if may_lose && !process.is_tool.get() && !self.is_recovered(&process) {
             self.model.died(owner, &self.workers_of(process.host));
         }
         process.ended.raise();
@@ -378,6 +418,7 @@ impl World {
         self.note(owner, "pauses", length, "");
         let end = self.executor.now().saturating_add(length);
         self.delays_until.set(self.delays_until.get().max(end));
+        self.lun.note_trouble(owner, end);
         let lun = Rc::clone(&self.lun);
         self.executor.pause(owner, end);
         self.executor.at(end, move || lun.resume(owner));
@@ -390,8 +431,10 @@ impl World {
         self.lun.stall(owner, end);
     }
 
-    /// The process that has the liveness lock of `slot`: alive, or dead with I/O in flight.
-    pub fn process_of(&self, slot: SlotNo) -> Option<Owner> {
+    /// The process that has the liveness lock of `slot` on the machine of `asker`: alive, or dead
+    /// with I/O in flight.
+    pub fn process_of(&self, slot: SlotNo, asker: Owner) -> Option<Owner> {
+        let slot = (self.lun.machine_of(asker), slot);
         let mut liveness_locks = self.liveness_locks.borrow_mut();
         let owner = *liveness_locks.get(&slot)?;
         if self.is_alive(owner) || !self.lun.is_drained(owner) {
@@ -403,10 +446,10 @@ impl World {
 
     /// `owner` takes the liveness lock of `slot`; `false`: another process has it.
     pub fn enter(&self, slot: SlotNo, owner: Owner) -> bool {
-        match self.process_of(slot) {
+        match self.process_of(slot, owner) {
             Some(holder) => holder == owner,
             None => {
-                self.liveness_locks.borrow_mut().insert(slot, owner);
+                self.liveness_locks.borrow_mut().insert((self.lun.machine_of(owner), slot), owner);
                 true
             }
         }
@@ -421,7 +464,11 @@ impl World {
 
     /// Releases the liveness lock of `slot`.
     pub fn leave(&self, slot: SlotNo, owner: Owner) {
-        self.liveness_locks.borrow_mut().retain(|holder, by| *holder != slot || *by != owner);
+        let (lock, mut held) =
+            ((self.lun.machine_of(owner), slot), self.liveness_locks.borrow_mut());
+        if held.get(&lock) == Some(&owner) {
+            held.remove(&lock);
+        }
     }
 
     /// The power of LUN and hosts fails.

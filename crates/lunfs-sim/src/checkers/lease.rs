@@ -52,6 +52,11 @@ impl Leases {
         self.leases.borrow().get(&owner)?.holder
     }
 
+    /// The end of the lease of a process, on its clock.
+    pub fn lease_end(&self, owner: Owner) -> Option<Instant> {
+        self.leases.borrow().get(&owner)?.lease_ends
+    }
+
     /// Checks R1. A process without a slot needs no lease if it holds all liveness locks
     /// (`is_alone`).
     pub fn submitted(

@@ -86,6 +86,10 @@ impl Order {
         match (submission.request, view.layout.region(submission.at), submission.expect) {
             (Request::Write, Region::Block(at), _) => {
                 let write = Write::classify(submission, at, me, view);
+                if let Some(first) = writer.volatile.iter_mut().find(|old| write.repeats(old)) {
+                    (first.number, first.is_refused) = (write.number, false);
+                    return Ok(None);
+                }
                 writer.check_write(&write, me, view, &self.initialised)?;
                 writer.volatile.push(write);
             }
@@ -136,6 +140,16 @@ impl Order {
             Purpose::Replay(_) => Some(CrashPoint::Replayed),
             Purpose::NewLock | Purpose::Initialise => None,
         }
+    }
+
+    /// Records that a reservation refused a request. Metadata stays in flight until it is repeated;
+    /// the data of a direct write may be repeated in other pieces.
+    pub fn refused(&mut self, owner: Owner, number: u64) {
+        let Some(writer) = self.writers.get_mut(&owner) else { return };
+        writer.volatile.retain_mut(|write| {
+            write.is_refused |= write.number == number;
+            !write.is_refused || write.purpose != Purpose::Data
+        });
     }
 
     /// Records that the write tagged `(file, write)` was acknowledged to a worker at `tick`.

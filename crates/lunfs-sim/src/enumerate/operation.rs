@@ -407,6 +407,7 @@ mod tests {
         "seek",
         "seek_before",
         "serve",
+        "fence_host",
         "probe_sharing",
         "snapshots",
         "space",

@@ -68,6 +68,10 @@ pub struct Rates {
     pub fence_failed: u32,
     /// The state of a process cannot be determined.
     pub state_unknown: u32,
+    /// A reservation command fails without executing.
+    pub command_failed: u32,
+    /// A reservation command ends in doubt.
+    pub command_in_doubt: u32,
 }
 
 impl Rates {
@@ -90,6 +94,8 @@ impl Rates {
         doubled: 0,
         fence_failed: 0,
         state_unknown: 0,
+        command_failed: 0,
+        command_in_doubt: 0,
     };
 
     /// Draws the rates of one run: each fault is absent, rare or common.

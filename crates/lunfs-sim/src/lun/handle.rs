@@ -3,9 +3,10 @@
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, Lun};
+use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, Lun, Reservations};
 
 use super::SharedLun;
+use super::array::HostReservations;
 use super::faults::Request;
 use super::medium::Bytes;
 use super::op::{Command, Outcome};
@@ -33,7 +34,16 @@ impl HostLun {
 
     fn command(&self, request: Request, at: u64, len: u64, until: Instant) -> Command {
         let data = Rc::clone(&self.empty);
-        Command { request, at, len, data, expect: None, fua: false, until }
+        let is_scsi = request == Request::Compare;
+        Command { request, at, len, data, expect: None, fua: false, is_scsi, until }
+    }
+
+    fn read_by(&self, is_scsi: bool, at: u64, len: usize) -> Completion<Vec<u8>> {
+        let command = self.command(Request::Read, at, len as u64, Instant::FAR);
+        self.submit(Command { is_scsi, ..command }, |outcome| match outcome {
+            Outcome::Data(data) => Some(data),
+            Outcome::Done | Outcome::Compared(_) => None,
+        })
     }
 
     fn submit<T: 'static>(
@@ -64,11 +74,16 @@ impl Lun for HostLun {
     }
 
     fn read(&self, at: u64, len: usize) -> Completion<Vec<u8>> {
-        let command = self.command(Request::Read, at, len as u64, Instant::FAR);
-        self.submit(command, |outcome| match outcome {
-            Outcome::Data(data) => Some(data),
-            Outcome::Done | Outcome::Compared(_) => None,
-        })
+        self.read_by(false, at, len)
+    }
+
+    fn read_back(&self, at: u64, len: usize) -> Completion<Vec<u8>> {
+        self.read_by(true, at, len)
+    }
+
+    fn reservations(&self) -> Option<Rc<dyn Reservations>> {
+        let (lun, owner, clock) = (Rc::clone(&self.lun), self.owner, self.clock.clone());
+        Some(Rc::new(HostReservations { machine: lun.machine_of(owner)?, lun, owner, clock }))
     }
 
     fn write(&self, at: u64, data: Vec<u8>, fua: bool, until: Instant) -> Completion<()> {

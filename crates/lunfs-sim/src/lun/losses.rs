@@ -22,7 +22,7 @@ impl SharedLun {
     }
 
     /// Drains the requests of a dead process: each lands fully, partly or not within the drain
-    /// time.
+    /// time. Those to an array take their course.
     pub fn orphan(self: &Rc<Self>, owner: Owner) {
         let drained = self.executor.now() + self.rng.below(DRAIN_MAX);
         let mut schedules = Vec::new();
@@ -33,6 +33,9 @@ impl SharedLun {
             inner.ops.retain(|_, op| op.owner != owner || (op.may_change() && !op.held));
             let Inner { ops, reads, .. } = &mut *inner;
             reads.forget(|number| !ops.contains_key(&number));
+            if self.is_array() {
+                return self.note_exit(owner);
+            }
             for (&number, op) in inner.ops.iter_mut().filter(|(_, op)| op.owner == owner) {
                 op.epoch += 1;
                 let now = self.executor.now();
@@ -46,10 +49,11 @@ impl SharedLun {
         }
     }
 
-    /// Whether no write of `owner` can land any more.
+    /// Whether no write of `owner` can land any more; on an array, whether none is in its kernel.
     pub fn is_drained(&self, owner: Owner) -> bool {
-        let inner = self.inner.borrow();
-        !inner.ops.values().any(|op| op.owner == owner && op.may_change())
+        let (inner, is_array) = (self.inner.borrow(), self.is_array());
+        let mut writes = inner.ops.values().filter(|op| op.owner == owner && op.may_change());
+        writes.all(|op| is_array && op.reply.is_none())
     }
 
     /// Simulates a power loss: writes in flight are torn, and any version of each unflushed block
@@ -59,7 +63,8 @@ impl SharedLun {
         let ops = std::mem::take(&mut inner.ops);
         inner.reads = Reads::default();
         for op in ops.into_values() {
-            if !op.may_change() || op.command.expect.is_some() {
+            let is_outside = self.is_array() && !op.may_land();
+            if !op.may_change() || op.command.expect.is_some() || is_outside {
                 continue;
             }
             for unit in op.untouched() {
@@ -73,6 +78,9 @@ impl SharedLun {
                     );
                 }
             }
+        }
+        if self.is_array() {
+            self.restart_array();
         }
         inner.stalled_until.clear();
         inner.triggers.clear();

@@ -2,6 +2,7 @@
 
 use lunfs_core::env::Instant;
 
+use super::array::CommandEvent;
 use super::faults::Request;
 use super::medium::Bytes;
 use crate::executor::Owner;
@@ -13,6 +14,8 @@ pub struct Submission<'a> {
     pub number: u64,
     /// Whether a write is durable on completion.
     pub fua: bool,
+    /// Whether it takes the route of compare-and-write.
+    pub is_scsi: bool,
     /// World time.
     pub time: u64,
     /// The submitting process.
@@ -58,4 +61,8 @@ pub trait Observer {
     fn landed(&self, landings: &[Landing<'_>]);
     /// A request completed successfully.
     fn completed(&self, owner: Owner, number: u64, request: Request);
+    /// A reservation refused a request.
+    fn refused(&self, owner: Owner, number: u64);
+    /// A reservation command has advanced.
+    fn command(&self, owner: Owner, event: CommandEvent);
 }

@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use lunfs_core::env::{Compared, Instant, IoError};
+use lunfs_testkit::Nexus;
 
 use super::faults::Request;
 use super::medium::{Bytes, CompletedAt};
-use super::plan::{Steps, Units};
+use super::plan::{Step, Steps, Units};
 use super::reply::Reply;
 use crate::executor::Owner;
 
@@ -29,6 +30,8 @@ pub(crate) struct Command {
     pub data: Bytes,
     pub expect: Option<Vec<u8>>,
     pub fua: bool,
+    /// On an array it is a SCSI command to one path, so it fails instead of waiting for another.
+    pub is_scsi: bool,
     pub until: Instant,
 }
 
@@ -43,6 +46,10 @@ pub(super) struct Op {
     pub completed_at: CompletedAt,
     /// Its position among submissions and completions, which determines the coverage of a flush.
     pub submitted_at: u64,
+    /// The time of its submission.
+    pub began: u64,
+    /// The path on which an array has admitted it.
+    pub nexus: Option<Nexus>,
     /// Which blocks were written.
     pub touched: Vec<Units>,
     /// The data that a read has fetched, if the medium has changed since.
@@ -82,6 +89,11 @@ impl Op {
     /// Whether it may modify the LUN.
     pub fn may_change(&self) -> bool {
         self.command.request.changes()
+    }
+
+    /// Whether it has reached the device and will still modify it.
+    pub fn may_land(&self) -> bool {
+        self.may_change() && self.steps.iter().any(|(_, step)| matches!(step, Step::Touch(_)))
     }
 
     /// The write's bytes, shared.

@@ -27,6 +27,8 @@ pub enum Verdict {
     InDoubt,
     /// An error.
     Failed,
+    /// A reservation conflict.
+    Refused,
     /// The write executed but will never be flushed.
     Unflushed,
 }
@@ -46,6 +48,8 @@ pub enum Units {
 /// One step of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
+    /// The request leaves its machine for the array.
+    Arrive,
     /// These blocks are read, written or compared.
     Touch(Units),
     /// The write becomes durable.

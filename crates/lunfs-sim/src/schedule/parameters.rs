@@ -5,6 +5,7 @@
 
 use lunfs_format::Timing;
 
+use super::array::ArrayParameters;
 use crate::lun::LunModel;
 use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::lun::medium::InitialContents;
@@ -28,6 +29,8 @@ pub struct Parameters {
     pub world: WorldOptions,
     /// The LUN's contract, which determines the guarantees that are checked.
     pub mode: Mode,
+    /// Present if the LUN is an array that several machines share.
+    pub array: Option<ArrayParameters>,
     /// The density of operations and faults.
     pub tempo: Tempo,
     /// Slots of the volume.
@@ -176,6 +179,10 @@ pub enum Fault {
     ScatteredReads,
     /// Fences that fail or cannot determine a process's state.
     FenceFailures,
+    /// Faults of paths, keys and machines, and actions of administrators.
+    ArrayEvents,
+    /// Faults that are aimed at the fence of an array.
+    SpoiledFences,
     /// Parents that outlive their processes.
     Parents,
 }
@@ -186,6 +193,9 @@ pub struct Reduction {
     /// Run only short, intense worlds.
     #[arg(long)]
     pub short: bool,
+    /// Run every world on an array with persistent reservations.
+    #[arg(long)]
+    pub array: bool,
     /// Maximum number of hosts.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub hosts: Option<u64>,
@@ -210,6 +220,7 @@ impl Reduction {
     /// Formats the overrides as command-line arguments, each preceded by a space.
     pub fn arguments(&self) -> String {
         let mut line = String::from(if self.short { " --short" } else { "" });
+        line.push_str(if self.array { " --array" } else { "" });
         let numbers = [
             ("hosts", self.hosts),
             ("workers", self.workers),
@@ -242,7 +253,10 @@ impl Reduction {
     /// Applies the overrides to `parameters`.
     pub fn apply(&self, parameters: &mut Parameters) {
         if self.short {
-            *parameters = Parameters::draw_short(parameters.world.seed);
+            *parameters = Parameters::draw_short(parameters.world.seed).sometimes_on_array();
+        }
+        if self.array {
+            *parameters = parameters.clone().on_array();
         }
         let fewer = |drawn: usize, most: Option<u64>| {
             most.and_then(|most| usize::try_from(most).ok()).map_or(drawn, |most| drawn.min(most))
@@ -262,7 +276,8 @@ impl Parameters {
     /// Draws a run from its seed.
     pub fn draw(seed: u64) -> Parameters {
         let is_long = seed % LONG_RUN_EVERY == LONG_RUN_EVERY - 1;
-        if is_long { Parameters::draw_long(seed) } else { Parameters::draw_short(seed) }
+        let draw = if is_long { Parameters::draw_long } else { Parameters::draw_short };
+        draw(seed).sometimes_on_array()
     }
 
     pub(super) fn draw_long(seed: u64) -> Parameters {
@@ -288,6 +303,7 @@ impl Parameters {
                 verbose: false,
             },
             mode,
+            array: None,
             tempo,
             slots,
             timing: if rng.percent(70) { Timing::FAST } else { Timing::CALM },
@@ -350,6 +366,10 @@ impl Parameters {
         match fault {
             Fault::ClaimerDeaths => self.kill_claimers = 0,
             Fault::SpoiledBlocks => self.disturb_claims = 0,
+            Fault::ArrayEvents => self.array.iter_mut().for_each(|array| array.events.clear()),
+            Fault::SpoiledFences => {
+                self.array.iter_mut().for_each(|array| array.disturb_fences = 0);
+            }
             Fault::Parents => self.parents = 0,
             Fault::Stalls => rates.stall = 0,
             Fault::SlowRequests => {

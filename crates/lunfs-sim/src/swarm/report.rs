@@ -93,6 +93,17 @@ impl Totals {
             ("corrupted reads", stats.corrupted_reads),
             ("compare-and-writes whose flush failed", stats.failed_flushes),
             ("exit records", stats.exit_records),
+            ("requests refused by a reservation", stats.requests_refused),
+            ("writes aborted inside an array", stats.writes_aborted),
+            ("reservation commands that executed late", stats.late_commands),
+            ("keys changed by other software or lost", stats.keys_disturbed),
+            ("frozen clocks", stats.freezes),
+            ("reboots of single machines", stats.reboots),
+            ("hosts recovered while their processes lived", stats.sleepers_recovered),
+            ("fences by order", stats.fences_by_order),
+            ("offline tools", stats.offline_tools),
+            ("keys preempted", counters.keys_preempted),
+            ("registrations restored", counters.registrations_restored),
             ("audits with loss", stats.audits_with_loss),
             ("snapshots", stats.snapshots),
             ("rollbacks", stats.rollbacks),
@@ -119,7 +130,8 @@ impl Totals {
             println!("{number:>12}  {}", name.replace('_', " "));
         }
         let missing = self.missing();
-        let is_poor = seeds >= SEEDS_FOR_ALL && !arguments.reduction.short && !missing.is_empty();
+        let is_whole = !arguments.reduction.short && !arguments.reduction.array;
+        let is_poor = seeds >= SEEDS_FOR_ALL && is_whole && !missing.is_empty();
         if !self.broken.is_empty() {
             println!("{} seeds break a rule", self.broken.len());
         } else if is_poor {

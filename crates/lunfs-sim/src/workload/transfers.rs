@@ -26,7 +26,7 @@ impl Worker {
             let offset = piece.at.unwrap_or(u64::MAX);
             match lun.write(offset, some.to_vec(), false, transfer.until).await {
                 Ok(()) => {}
-                Err(IoError::LeaseExpired) => return Ok(false),
+                Err(IoError::LeaseExpired | IoError::Refused(_)) => return Ok(false),
                 Err(error) => {
                     transfer.self_fence(&format!("a guest's write failed: {error}"));
                     return Err(Error::new(Kind::Stopped, error.to_string()));

@@ -38,6 +38,8 @@ pub struct Write {
     pub completed_after: Option<u64>,
     /// The model file, and the tick at which the write was acknowledged to a worker.
     pub acknowledged: Option<(u64, u64)>,
+    /// A reservation has refused it, and it has not been repeated yet.
+    pub is_refused: bool,
     data: Bytes,
     fua: bool,
 }
@@ -50,6 +52,7 @@ impl Write {
             purpose: purpose(submission, at, me, view),
             completed_after: None,
             acknowledged: None,
+            is_refused: false,
             data: Rc::clone(submission.data),
             fua: submission.fua,
         }
@@ -57,6 +60,10 @@ impl Write {
 
     pub fn blocks(&self) -> impl Iterator<Item = (BlockNo, &[u8])> {
         (self.at.0..).map(BlockNo).zip(self.data.chunks(BLOCK))
+    }
+
+    pub fn repeats(&self, earlier: &Write) -> bool {
+        earlier.is_refused && (self.at, &self.data) == (earlier.at, &earlier.data)
     }
 
     /// Whether the write is durable once the flush numbered `flush` has completed.

@@ -1,0 +1,300 @@
+//! R15 to R17: registration and fencing on an array.
+//!
+//! A broken rule loses data only if a machine sleeps at the wrong instant. As `order` does, this
+//! checker reports the state that would allow it.
+//!
+//! | event | precondition |
+//! |---|---|
+//! | REGISTER | no write is in the kernel of that machine |
+//! | any write | no REGISTER may still execute, and the slot was read after the last one |
+//! | heartbeat without a lease | slot and keys were read within the last lease period |
+//! | claim of a running host | it has had a fault, or an administrator has ordered it |
+//! | PREEMPT AND ABORT | the key is not that of a host which has long been running |
+//! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
+//! | a write lands | the recovery of its incarnation has not begun |
+//! | a write of an offline tool lands | its reservation still excludes all hosts |
+//! | UNREGISTER | the reservation stays |
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Weak;
+use std::time::Duration;
+
+use lunfs_core::env::{Clock, Instant};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, SECTOR, SlotNo};
+
+use super::{Layout, Region};
+use crate::executor::Owner;
+use crate::lun::array::{CommandEvent, ReservationCommand};
+use crate::lun::faults::{Request, SECOND};
+use crate::lun::observer::{Landing, Submission};
+use crate::world::World;
+
+/// A key that has been in its slot for this long cannot be mistaken for a stray one.
+const ESTABLISHED: u64 = 10 * SECOND;
+
+/// What one process has done.
+#[derive(Default)]
+struct Conduct {
+    /// The number of its last request, and of the last one before its latest REGISTER.
+    last_request: u64,
+    registered_after: Option<u64>,
+    /// Reads of its slot in flight, and the latest that has completed, with their submission times.
+    slot_reads: BTreeMap<u64, Instant>,
+    slot_read: (u64, Instant),
+    status_read: (u64, Instant),
+}
+
+/// One use of a slot.
+struct Incarnation {
+    owner: Owner,
+    lease: Duration,
+    joined_at: u64,
+    heartbeat_at: u64,
+    is_running: bool,
+    /// The time of the first claim.
+    claimed_at: Option<u64>,
+    is_in_recovery: bool,
+}
+
+/// The state of the checker.
+pub(super) struct Fencing {
+    world: Weak<World>,
+    conduct: RefCell<BTreeMap<Owner, Conduct>>,
+    incarnations: RefCell<BTreeMap<Holder, Incarnation>>,
+    /// Claimers whose replay has not begun, with the victim and the offsets of its journal headers.
+    claims: RefCell<Vec<(Owner, Holder, [u64; 2])>>,
+}
+
+type Checked = Result<(), String>;
+
+impl Fencing {
+    pub fn new(world: Weak<World>) -> Fencing {
+        let (conduct, incarnations, claims) = Default::default();
+        Fencing { world, conduct, incarnations, claims }
+    }
+
+    pub fn submitted(&self, request: &Submission<'_>, layout: &Layout) -> Checked {
+        let Some(world) = self.world.upgrade() else { return Ok(()) };
+        let (owner, leases) = (request.owner, &world.checkers.leases);
+        let me = leases.holder(owner).filter(|_| !leases.has_left(owner));
+        let is_own_slot =
+            me.is_some_and(|me| layout.region(request.at) == Region::Heartbeat(me.slot));
+        let mut all = self.conduct.borrow_mut();
+        let conduct = all.entry(owner).or_default();
+        conduct.last_request = request.number;
+        match request.request {
+            Request::Read if is_own_slot && request.is_scsi => {
+                conduct.slot_reads.insert(request.number, request.host_now);
+                Ok(())
+            }
+            Request::Read => self.check_read(&world, request, layout),
+            Request::Flush => Ok(()),
+            _ if is_own_slot => {
+                let lease = me.and_then(|me| Some(self.incarnations.borrow().get(&me)?.lease));
+                let read = conduct.slot_read.1.min(conduct.status_read.1);
+                let is_open = |end: Instant| request.host_now < end;
+                match leases.lease_end(owner).is_some_and(is_open)
+                    || is_open(read + lease.unwrap_or_default())
+                {
+                    true => Ok(()),
+                    false => {
+                        Err("R15: a heartbeat without a lease follows no read of slot and keys"
+                            .into())
+                    }
+                }
+            }
+            _ if world.lun.may_register(owner) => {
+                Err("R15: a write is submitted while a REGISTER may still execute".into())
+            }
+            _ if me.is_some() && conduct.registered_after >= Some(conduct.slot_read.0) => {
+                Err("R15: a write is submitted after REGISTER, before the slot was read".into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn completed(&self, owner: Owner, number: u64) {
+        if let Some(conduct) = self.conduct.borrow_mut().get_mut(&owner)
+            && let Some(submitted) = conduct.slot_reads.remove(&number)
+        {
+            conduct.slot_read = conduct.slot_read.max((number, submitted));
+        }
+    }
+
+    /// A replay begins with the headers of the journal.
+    fn check_read(&self, world: &World, read: &Submission<'_>, layout: &Layout) -> Checked {
+        let begun = self.claims.borrow().iter().find_map(|(claimer, victim, headers)| {
+            (*claimer == read.owner && headers.contains(&read.at)).then_some(*victim)
+        });
+        begun.map_or(Ok(()), |victim| self.begin_recovery(world, victim, layout))
+    }
+
+    fn begin_recovery(&self, world: &World, victim: Holder, layout: &Layout) -> Checked {
+        self.claims.borrow_mut().retain(|(_, claimed, _)| *claimed != victim);
+        let mut incarnations = self.incarnations.borrow_mut();
+        let Some(incarnation) = incarnations.get_mut(&victim) else { return Ok(()) };
+        let owner = incarnation.owner;
+        // A process may have abandoned this slot and run in another.
+        let is_its_last = world.checkers.leases.holder(owner) == Some(victim);
+        if std::mem::replace(&mut incarnation.is_in_recovery, true) || !is_its_last {
+            return Ok(());
+        }
+        let begins =
+            |what: String| Err(format!("R16: the recovery of {victim} ({owner}) begins, {what}"));
+        if let Some(at) = first_data(world.lun.writes_in_array(owner), layout) {
+            return begins(format!("but its write at {at:#x} is inside the array"));
+        }
+        let process = world.host_process(owner);
+        // A host that registers after the claim will see it, and has drained its writes before.
+        let open = world.lun.open_path(process.host, incarnation.claimed_at.unwrap_or(u64::MAX));
+        let queued = first_data(world.lun.writes_in_kernel(process.host), layout);
+        let may_write = world.is_alive(owner) || queued.is_some();
+        if let Some(path) =
+            open.filter(|_| may_write && world.lun.user_of(process.host) == Some(owner))
+        {
+            return begins(format!("but it can write on path {path}"));
+        }
+        let now = world.clock(process.host).now();
+        let has_lease = world.checkers.leases.lease_end(owner).is_some_and(|end| now < end);
+        if world.is_alive(owner) && has_lease && !process.was_frozen.get() {
+            return begins("but it still has a lease, and serves reads".into());
+        }
+        Ok(())
+    }
+
+    pub fn landed(&self, landing: &Landing<'_>, layout: &Layout) -> Checked {
+        let Some(world) = self.world.upgrade() else { return Ok(()) };
+        if let Some(me) = world.checkers.leases.holder(landing.owner)
+            && layout.region(landing.at) != Region::Heartbeat(me.slot)
+            && self.incarnations.borrow().get(&me).is_some_and(|it| it.is_in_recovery)
+        {
+            let (name, at) = (landing.request.name(), landing.at);
+            return Err(format!("R16: a {name} at {at:#x} lands after the recovery of {me} began"));
+        }
+        // Only a plain write: the owner of an exit record is no process.
+        let is_tool = || world.host_process(landing.owner).is_tool.get();
+        if landing.request == Request::Write
+            && world.lun.exclusive_period().end <= landing.time
+            && is_tool()
+        {
+            return Err("R16: a write of an offline tool lands after hosts were admitted".into());
+        }
+        match layout.region(landing.at) {
+            Region::Heartbeat(slot) => self.slot_changed(&world, landing, (slot, layout)),
+            Region::Doorbell(_) | Region::Block(_) | Region::Outside => Ok(()),
+        }
+    }
+
+    fn slot_changed(
+        &self,
+        world: &World,
+        landing: &Landing<'_>,
+        (slot, layout): (SlotNo, &Layout),
+    ) -> Checked {
+        let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], layout.volume, slot).ok();
+        let Some((before, after)) = landing.before.and_then(decode).zip(decode(landing.after))
+        else {
+            return Ok(());
+        };
+        let holder = Holder { slot, incarnation: before.incarnation };
+        let mut incarnations = self.incarnations.borrow_mut();
+        let it = incarnations.entry(holder).or_insert(Incarnation {
+            owner: landing.owner,
+            lease: Duration::from_millis(after.timing.lease_ms.into()),
+            joined_at: landing.time,
+            heartbeat_at: landing.time,
+            is_running: true,
+            claimed_at: None,
+            is_in_recovery: false,
+        });
+        let is_running = matches!(after.state, HeartbeatState::Joining | HeartbeatState::Live);
+        let was_running = std::mem::replace(&mut it.is_running, is_running);
+        match after.state {
+            _ if is_running => it.heartbeat_at = landing.time,
+            HeartbeatState::Claimed => {
+                it.claimed_at.get_or_insert(landing.time);
+                let headers = after.journal.map(|at| JOURNAL_HEADERS.map(|n| at.plus(n).offset()));
+                self.claims.borrow_mut().extend(headers.map(|at| (landing.owner, holder, at)));
+                let is_ordered = world.host_process(landing.owner).gives_orders.get();
+                if was_running && !is_ordered && is_healthy(world, it.owner, it.heartbeat_at) {
+                    return Err(format!("R3: the healthy host {holder} is claimed"));
+                }
+            }
+            // The mark of an offline tool.
+            HeartbeatState::Dead if landing.request == Request::Write => {
+                it.claimed_at.get_or_insert(world.lun.exclusive_period().start);
+                drop(incarnations);
+                return self.begin_recovery(world, holder, layout);
+            }
+            HeartbeatState::Free if !was_running => {
+                drop(incarnations);
+                self.begin_recovery(world, holder, layout)?;
+                world.note_recovered(holder);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub fn command(&self, owner: Owner, event: CommandEvent, layout: &Layout) -> Checked {
+        let Some(world) = self.world.upgrade() else { return Ok(()) };
+        let mut all = self.conduct.borrow_mut();
+        let conduct = all.entry(owner).or_default();
+        match event {
+            CommandEvent::Submitted(ReservationCommand::Register(..)) => {
+                let queued = world.lun.writes_in_kernel(world.host_process(owner).host);
+                if let Some(at) = first_data(queued, layout) {
+                    return Err(format!("R15: REGISTER while a write at {at:#x} is in the kernel"));
+                }
+            }
+            CommandEvent::Submitted(ReservationCommand::Preempt(_, Some(key), _)) => {
+                let victim = world.lun.owner_of(key).filter(|victim| *victim != owner);
+                return victim.map_or(Ok(()), |victim| self.check_preempt(&world, owner, victim));
+            }
+            CommandEvent::Submitted(_) => {}
+            CommandEvent::Registered if world.checkers.has_slot(owner) => {
+                let has_left = world.checkers.leases.has_left(owner);
+                conduct.registered_after = Some(conduct.last_request).filter(|_| !has_left);
+            }
+            CommandEvent::Registered => {}
+            CommandEvent::StatusRead(at, own) => {
+                conduct.status_read = conduct.status_read.max((at, own));
+            }
+            // Other software may have removed the key on which this host relied.
+            CommandEvent::ReservationEnded if world.lun.disturbed_at() >= conduct.status_read.0 => {
+            }
+            CommandEvent::ReservationEnded => return Err("R17: a host ends the reservation".into()),
+        }
+        Ok(())
+    }
+
+    /// Without a claim, the victim would register again.
+    fn check_preempt(&self, world: &World, by: Owner, victim: Owner) -> Checked {
+        let Some(holder) = world.checkers.leases.holder(victim) else { return Ok(()) };
+        let incarnations = self.incarnations.borrow();
+        let Some(it) = incarnations.get(&holder).filter(|it| it.is_running) else { return Ok(()) };
+        let is_known = world.executor.now() > it.joined_at + ESTABLISHED;
+        let is_current = world.checkers.has_slot(by) && is_healthy(world, by, it.joined_at);
+        // The fence of another host spares only those that show that they are alive.
+        let is_fencing =
+            incarnations.values().any(|it| it.claimed_at.is_some() && !it.is_in_recovery);
+        let is_spared = !is_fencing || is_healthy(world, victim, it.joined_at);
+        match is_known && is_current && is_spared && world.is_alive(victim) {
+            true => Err(format!("R16: the key of {holder} is preempted without a claim")),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Whether a host is mounted, and has had no fault since `since`.
+fn is_healthy(world: &World, owner: Owner, since: u64) -> bool {
+    world.host_process(owner).volume.borrow().is_some()
+        && !world.lun.is_troubled(owner, since.saturating_sub(SECOND))
+        && world.lun.exclusive_period().end < since
+}
+
+/// The first address that is not a slot: compare-and-write protects those by itself.
+fn first_data(addresses: Vec<u64>, layout: &Layout) -> Option<u64> {
+    addresses.into_iter().find(|at| !matches!(layout.region(*at), Region::Heartbeat(_)))
+}

@@ -1,0 +1,55 @@
+//! The steps of a run in which one process has the volume to itself.
+
+use std::rc::Rc;
+
+use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
+use lunfs_format::{Sizes, Timing};
+
+use super::QUIET_BOUND;
+use crate::host::{identity, session};
+use crate::lun::faults::SECOND;
+use crate::world::{Death, World};
+
+/// Makes an empty volume; `false`: it failed, which is a finding.
+pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
+    let (owner, process) = world.new_process(0);
+    let (env, identity) = (world.env(owner), identity(&process, owner, false));
+    let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
+    let options = FormatOptions { label: "simulated".to_owned(), timing, sizes };
+    let formatting = async move {
+        if env.lun.reservations().is_none() {
+            return format_volume(&env, &options).await;
+        }
+        let exclusion = exclude_hosts(&env, &identity, false).await?;
+        exclusion.end(format_volume(&env, &options).await).await
+    };
+    let result = world.complete(owner, QUIET_BOUND, formatting);
+    world.kill(owner, Death::Unmounted);
+    match result {
+        Some(Ok(_)) => world.checkers.begin(&world.lun),
+        Some(Err(error)) => world.findings.add(owner, format!("format: {error}")),
+        None => world.findings.add(owner, "format does not end"),
+    }
+    !world.findings.any()
+}
+
+/// One host mounts, waits until all dead slots are recovered and all stray keys removed, and
+/// leaves. After an interrupted offline tool, only the host of that machine can.
+pub fn recover_alone(world: &Rc<World>, host: usize) {
+    let host = world.lun.exclusive_machine().unwrap_or(host);
+    let inside = Rc::clone(world);
+    session(world, host, QUIET_BOUND, move |owner, volume| async move {
+        loop {
+            match volume.hosts().await {
+                Ok(_) if inside.lun.stray_key().is_some() => {}
+                Ok(hosts) if hosts.iter().all(|host| host.is_self) => return,
+                Ok(_) => {}
+                Err(error) => {
+                    inside.findings.add(owner, format!("hosts: {error}"));
+                    return;
+                }
+            }
+            inside.executor.sleep(SECOND).await;
+        }
+    });
+}
