@@ -40,6 +40,7 @@ mod page_cache;
 mod races;
 mod range_locks;
 mod repair;
+mod reservations;
 mod reserve;
 mod resignature;
 mod rollback;

@@ -31,6 +31,8 @@ const CHANGED: &[&str] = &[
     "leave.rs",
     "lock/",
     "membership/",
+    "reservation/",
+    "resignature.rs",
     "tasks.rs",
     "upcalls.rs",
     // Data path and merging.

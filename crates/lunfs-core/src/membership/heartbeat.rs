@@ -78,12 +78,7 @@ impl Membership {
     /// Submits one heartbeat and reads the slot back if the result is inconclusive. Bypasses the
     /// lease gate. `None`: it was not sent, since the array might refuse it.
     async fn send_heartbeat(&self) -> Option<HeartbeatOutcome> {
-        if let Some(array) = &self.array
-            && !self.device.has_lease()
-            && !self.confirm_registered(array).await
-        {
-            return None;
-        }
+        let until = self.permit_heartbeat().await?;
         let intent = self.intent.get();
         let progress = self.progress.get();
         let (identity, machine) = (&self.options.identity, self.published_machine());
@@ -105,7 +100,7 @@ impl Membership {
             bytes
         };
         let lun = &self.device.env.lun;
-        let result = lun.compare_and_write(offset, pad(&expect), pad(&image), Instant::FAR).await;
+        let result = lun.compare_and_write(offset, pad(&expect), pad(&image), until).await;
         if let Err(IoError::Held(why)) = &result {
             if self.device.has_lease() {
                 tracing::warn!(event = "pulse_blocked", slot = self.slot().0, why);

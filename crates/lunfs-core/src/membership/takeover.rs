@@ -213,7 +213,9 @@ impl Membership {
         if may_run && self.array.is_none() && !self.fence_silent(victim).await {
             return Ok(());
         }
-        let may_have_lease = may_run && !self.is_silent(victim);
+        // Also in an inherited claim: its first claimer may have fenced a live host by order.
+        let has_ended = victim.state == HeartbeatState::Dead || victim.io_clean;
+        let may_have_lease = !(has_ended || self.is_proven_gone(victim) || self.is_silent(victim));
         let inherited = is_inherited(victim, self.me());
         let claim = claimed(victim, self.me(), self.device.nonce());
         match self.region.try_swap(&self.device, victim, &claim).await? {
@@ -298,7 +300,8 @@ impl Membership {
         may_have_lease: bool,
     ) -> std::result::Result<(), FenceError> {
         let Some(array) = &self.array else { return self.device.env.fence.fence(claim).await };
-        let lease_end = self.device.now() + lease(claim.timing);
+        // The margin allows for a victim whose clock is slower.
+        let lease_end = self.device.now() + lease(claim.timing) * 101 / 100;
         let fenced = self.preempt(array, claim).await;
         if may_have_lease {
             // The array refuses only writes. Until its lease ends, the host serves reads (R13).

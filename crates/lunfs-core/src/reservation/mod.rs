@@ -163,6 +163,26 @@ impl Registration {
         Err(Error::new(Kind::Io, format!("cannot register with the array: {error}")))
     }
 
+    /// Like `establish`, for a reservation that we hold alone, and removes all other keys with
+    /// their commands. `local`: the keys that may be replaced.
+    pub async fn establish_alone(
+        &self,
+        preemptible: Option<Reservation>,
+        local: &[ReservationKey],
+    ) -> Result<()> {
+        let kind = ReservationType::RegistrantsOnly;
+        let mut error = Error::new(Kind::Busy, "other machines keep registering with the LUN");
+        for _ in 0..ATTEMPTS {
+            self.establish((kind, preemptible), |key| ensure_known(key, local)).await?;
+            let (status, _) = self.survey().await?;
+            let Some(other) = status.keys.iter().find(|key| **key != self.key) else {
+                return Ok(());
+            };
+            error = self.preempt(*other, kind).await.err().unwrap_or(error);
+        }
+        Err(error)
+    }
+
     /// One round of `establish`. `true`: nothing is left to do.
     async fn advance(
         &self,
@@ -225,6 +245,12 @@ impl Registration {
         }
         Ok(result?)
     }
+}
+
+/// Refuses to replace a key that was not on our paths when their users were examined.
+pub fn ensure_known(key: ReservationKey, local: &[ReservationKey]) -> Result<()> {
+    let why = "a path of this machine changed its key just now; try again";
+    if local.contains(&key) { Ok(()) } else { Err(Error::new(Kind::Busy, why)) }
 }
 
 /// The distinct keys on these paths.

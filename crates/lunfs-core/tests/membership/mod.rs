@@ -1,7 +1,7 @@
 //! The membership protocol of one real host, against forged slots and a scripted fence.
 
 mod admission;
-mod fixture;
+pub mod fixture;
 mod heartbeats;
 mod lease_and_unmount;
 mod takeover;

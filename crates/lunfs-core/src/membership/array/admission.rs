@@ -21,8 +21,8 @@ use crate::membership::claim::holder_of;
 use crate::membership::join::{SILENCES_MAX, heartbeats};
 use crate::membership::liveness::{claim_wait, interval};
 use crate::membership::slots::{SlotReading, is_running, name_conflict};
-use crate::reservation::keys_of;
 use crate::reservation::rules::{describe, obstacle};
+use crate::reservation::{ensure_known, keys_of};
 
 /// How the host in a slot is related to a joining process.
 #[derive(Clone, Copy, Debug, Default)]
@@ -108,10 +108,12 @@ impl Membership {
         if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
             return Ok(seen);
         }
-        let may_replace = |key| match local.contains(&key) {
-            true => Ok(()),
-            false => Err(refuse("a path of this machine changed its key just now; try again")),
-        };
+        if status.reservation.is_some_and(|found| found.kind == ReservationType::RegistrantsOnly) {
+            // Before any host is admitted: a failed write of the interrupted repair may still wait
+            // on a path that is down.
+            registration.establish_alone(None, &local).await?;
+        }
+        let may_replace = |key| ensure_known(key, &local);
         registration.establish((ReservationType::AllRegistrants, None), may_replace).await?;
         // Before our first write. If a path returned with an earlier key, and this host hung, its
         // writes would pass there after our own key was preempted.

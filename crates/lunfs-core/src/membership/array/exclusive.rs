@@ -10,11 +10,9 @@
 use lunfs_format::{Heartbeat, ReservationKey};
 
 use crate::env::{Env, ReservationStatus, ReservationType};
-use crate::error::{Error, Kind, Result};
+use crate::error::Result;
 use crate::reservation::rules::{describe, obstacle};
-use crate::reservation::{ATTEMPTS, Registration, keys_of};
-
-const KIND: ReservationType = ReservationType::RegistrantsOnly;
+use crate::reservation::{Registration, keys_of};
 
 /// The paths of this machine, and the state of the LUN before anything was changed.
 pub struct ExclusiveReservation {
@@ -53,21 +51,7 @@ impl ExclusiveReservation {
 
     /// Takes the reservation, and removes all other keys with their commands.
     pub async fn acquire(&self) -> Result<()> {
-        let registration = &self.registration;
-        let may_replace = |key| match self.local.contains(&key) {
-            true => Ok(()),
-            false => Err(Error::new(Kind::Busy, "a path has changed its key just now; try again")),
-        };
-        let mut error = Error::new(Kind::Busy, "other machines keep registering with the LUN");
-        for _ in 0..ATTEMPTS {
-            registration.establish((KIND, self.before.reservation), may_replace).await?;
-            let (status, _) = registration.survey().await?;
-            let Some(other) = status.keys.iter().find(|key| **key != registration.key) else {
-                return Ok(());
-            };
-            error = registration.preempt(*other, KIND).await.err().unwrap_or(error);
-        }
-        Err(error)
+        self.registration.establish_alone(self.before.reservation, &self.local).await
     }
 
     /// Admits hosts again. Our key stays: with it the reservation would go, and a fenced machine

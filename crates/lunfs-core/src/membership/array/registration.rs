@@ -18,7 +18,7 @@ use lunfs_format::{Heartbeat, ReservationKey};
 
 use super::ArrayFence;
 use crate::device::HANG_MAX;
-use crate::env::{ReservationStatus, ReservationType};
+use crate::env::{Instant, ReservationStatus, ReservationType};
 use crate::error::{Error, Kind, Result};
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
@@ -82,15 +82,19 @@ impl Membership {
         false
     }
 
-    /// Whether a heartbeat may be sent while the gate is closed. This host may have been fenced,
+    /// Until when a heartbeat may be submitted; `None`: not now. This host may have been fenced,
     /// and a refused compare-and-write breaks the atomicity of later ones on some arrays.
-    pub(in crate::membership) async fn confirm_registered(&self, array: &ArrayFence) -> bool {
-        if self.confirm_slot().await.is_err() {
-            return false;
+    pub(in crate::membership) async fn permit_heartbeat(&self) -> Option<Instant> {
+        let Some(array) = &self.array else { return Some(Instant::FAR) };
+        if self.device.has_lease() {
+            return Some(self.device.lease_until());
         }
-        let Ok(status) = array.registration.status().await else { return false };
+        // From before the reads: this host may be paused while it waits for them.
+        let until = self.device.now() + lease(self.sb.timing);
+        self.confirm_slot().await.ok()?;
+        let status = array.registration.status().await.ok()?;
         self.hold_unless_intact(array, &status);
-        registrations(&status, array.registration.key) > 0
+        (registrations(&status, array.registration.key) > 0).then_some(until)
     }
 
     async fn try_to_restore(&self, array: &ArrayFence) {

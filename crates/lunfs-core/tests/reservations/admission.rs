@@ -1,0 +1,223 @@
+//! Which machines may join, and what becomes of the keys on their paths (R17).
+
+use std::rc::Rc;
+
+use futures_util::future::join;
+use lunfs_core::Tuning;
+use lunfs_format::Timing;
+
+use super::fixture::*;
+
+#[test]
+fn each_machine_registers_all_its_paths_under_the_key_in_its_slot() {
+    with_san(async |san| {
+        let a = san.takes(0..500, san.host(1)).await;
+        let b = san.takes(0..2000, san.host(2)).await;
+        assert_eq!(san.status().keys, [a.key(), a.key(), b.key(), b.key()]);
+        assert_eq!([0, 1].map(|slot| san.get(slot).fence_key), [Some(a.key()), Some(b.key())]);
+        assert_eq!(san.kind(), Some(AllRegistrants));
+        san.sleep(20_000).await;
+        assert_eq!(logged("registered") + logged("reservation_lost") + logged("stray_key"), 0);
+    });
+}
+
+#[test]
+fn a_refused_machine_is_told_why_and_changes_nothing() {
+    let rows: [(fn(&Machine), &str); 7] = [
+        (|m| m.user.set(Some(1)), "each may mount the volume once"),
+        (|m| m.paths.borrow_mut()[1] = Nexus(10), "its own initiator name"),
+        (|m| m.boot.set(1), "through another device"),
+        (|m| m.device.set(Some("naa.2")), "belongs to the LUN naa.1, but this is naa.2"),
+        (|m| m.device.set(None), "was just changed"),
+        (|m| m.always("key", Mishap::Fail), "no path to the LUN answers: busy"),
+        (|m| m.paths.borrow_mut().clear(), "there is none"),
+    ];
+    with_san(async move |san| {
+        let _host = san.host(1).await;
+        let before = san.status();
+        for (prepare, why) in rows {
+            let machine = san.machine(2);
+            prepare(&machine);
+            assert_outcome(san.takes(0..4000, machine.mount()).await, Err(why));
+        }
+        assert_outcome(san.machine(2).mount_as(1).await, Err("a host named \"host1\""));
+        assert_eq!((san.status(), san.get(1).state), (before, Free));
+    });
+}
+
+#[test]
+fn a_reservation_of_another_machine_or_program_refuses_a_mount() {
+    with_san(async |san| {
+        for (kind, why) in [(RegistrantsOnly, "--others-are-gone"), (Other(3), "other software")] {
+            san.reserve(kind);
+            assert_outcome(san.machine(1).mount().await, Err(why));
+            assert_eq!(san.status().keys, [key(99)]);
+        }
+    });
+}
+
+#[test]
+fn an_image_of_a_volume_for_several_machines_mounts_without_reservations() {
+    with_san(async |san| assert_eq!(san.join().await.expect("mount").key(), None));
+}
+
+#[test]
+fn failed_commands_are_repeated_for_a_bounded_time() {
+    with_san(async |san| {
+        for name in ["status", "register", "reserve"] {
+            let machine = san.machine(1);
+            machine.always(name, Mishap::Fail);
+            assert_outcome(san.takes(2500..3500, machine.mount()).await, Err("busy"));
+            machine.once(name, || Some(Mishap::TimeOut));
+            machine.mount().await.expect("mount").leave().await;
+            san.array.take();
+        }
+        let machine = san.machine(1);
+        machine.always("register", Mishap::Ignore);
+        assert_outcome(machine.mount().await, Err("keep changing"));
+    });
+}
+
+#[test]
+fn a_restarted_daemon_recovers_its_predecessor_at_once_and_preempts_it_on_a_dead_path() {
+    with_san(async |san| {
+        let first = san.host(1).await;
+        let id = first.create().await;
+        first.kill();
+        first.machine.down.set(Some(Nexus(11)));
+        let second = san.takes(0..500, first.machine.mount()).await.expect("mount");
+        assert_eq!(san.status().keys, [second.key()]);
+        let read = san.takes(0..500, second.data.read(id, 0, 8192)).await;
+        assert_eq!(read.expect("read"), [1; 8192]);
+    });
+}
+
+#[test]
+fn a_rebooted_machine_waits_for_silence_and_removes_its_old_key() {
+    for paths in [[10, 11], [12, 13]] {
+        with_san(async move |san| {
+            let first = san.host(1).await;
+            first.kill();
+            let (machine, inside, old) = (san.machine(1), san.clone(), first.key());
+            machine.boot.set(7);
+            *machine.paths.borrow_mut() = paths.map(Nexus).into();
+            machine.once("compare", move || {
+                assert_eq!(inside.listed(old), 0, "before the first write");
+                None
+            });
+            let second = san.takes(6000..10_000, machine.mount()).await.expect("mount");
+            assert_eq!(second.counters().takeovers, 1);
+        });
+    }
+}
+
+#[test]
+fn a_joining_host_preempts_a_silent_host_of_another_machine_only_under_a_claim() {
+    with_san(async |san| {
+        san.host(1).await.kill();
+        let (machine, inside) = (san.machine(2), san.clone());
+        machine.once("preempt", move || {
+            assert_eq!(inside.get(0).state, Claimed);
+            None
+        });
+        let host = san.takes(6000..10_500, machine.mount()).await.expect("mount");
+        assert_eq!((host.counters().takeovers, host.counters().keys_preempted), (1, 1));
+    });
+}
+
+#[test]
+fn the_key_of_a_silent_host_of_an_unknown_machine_is_not_replaced() {
+    with_san(async |san| {
+        let sleeper = san.host(1).await;
+        sleeper.is_paused.set(true);
+        let twin = san.machine(2);
+        twin.paths.borrow_mut()[0] = Nexus(10);
+        assert_outcome(san.takes(6000..7000, twin.mount()).await, Err("it ran elsewhere"));
+        assert_eq!(san.listed(sleeper.key()), 2);
+    });
+}
+
+#[test]
+fn a_host_whose_silence_cannot_be_measured_counts_as_alive() {
+    with_san(async |san| {
+        let first = san.host(1).await;
+        first.kill();
+        first.machine.boot.set(7);
+        let at = san.offset(0);
+        san.lun.set_rule(move |read| (read.at == at && read.len == 512).then_some(Fault::Fail));
+        assert_outcome(san.takes(30_000..32_000, first.machine.mount()).await, Err("initiator"));
+    });
+}
+
+#[test]
+fn a_mount_fails_if_its_paths_change_their_keys_before_it_has_a_slot() {
+    let rows: [(&str, fn(&Rc<San>), &str); 2] = [
+        ("status", |san| san.register(Nexus(10), key(5)), "changed its key just now"),
+        ("compare", |san| san.reserve(AllRegistrants), "dropped this machine's key"),
+    ];
+    for (command, change, why) in rows {
+        with_san(async move |san| {
+            let (machine, inside) = (san.machine(1), san.clone());
+            machine.once(command, move || {
+                change(&inside);
+                None
+            });
+            assert_outcome(machine.mount().await, Err(why));
+            assert_eq!(san.get(0).state, Free);
+        });
+    }
+}
+
+#[test]
+fn of_two_machines_that_join_under_one_name_one_leaves_without_its_key() {
+    with_san(async |san| {
+        let (_first, a, b) = (san.host(3).await, san.machine(1), san.machine(2));
+        let (a, b) = join(a.mount_as(1), b.mount_as(1)).await;
+        assert!(a.is_ok() != b.is_ok());
+        assert_eq!(
+            (san.listed(a.or(b).expect("one mount").key()), san.status().keys.len()),
+            (2, 4)
+        );
+    });
+}
+
+#[test]
+fn a_mount_notices_that_the_fence_was_changed_while_it_joined() {
+    with_san(async |san| {
+        let (machine, other) = (san.machine(1), san.machine(2));
+        machine.once("key", || Some(Mishap::Wait(1000)));
+        let local = Tuning { uses_reservations: Some(false), timing: None };
+        let (mounted, tuned) = join(machine.mount(), other.tune(local, false)).await;
+        assert_outcome(tuned, Ok(()));
+        assert_outcome(mounted, Err("was just changed"));
+    });
+}
+
+#[test]
+fn a_volume_whose_slots_all_have_dead_hosts_mounts_unless_one_is_alive() {
+    for is_one_alive in [false, true] {
+        with_san(async move |san| {
+            let first = san.host(1).await;
+            first.create().await;
+            first.is_paused.set(!is_one_alive);
+            for slot in 1..64 {
+                san.crashed(slot, |host| {
+                    (host.fence_key, host.timing) = (Some(key(5)), Timing::QUICK);
+                });
+                san.edit(slot, |host| host.state = Dead);
+            }
+            if is_one_alive {
+                san.lun.set_rule({
+                    let own = san.offset(1)..san.offset(63) + 1;
+                    move |write| (write.fua && own.contains(&write.at)).then_some(Fault::Hang)
+                });
+                assert_outcome(san.machine(2).mount().await, Err("no slot of 64 is free"));
+                return assert_eq!(san.status().keys, [first.key(); 2]);
+            }
+            let host = san.machine(2).mount().await.expect("mount");
+            assert_eq!((host.counters().takeovers_alone, san.listed(first.key())), (1, 0));
+            assert_eq!(san.kind(), Some(AllRegistrants));
+            host.dirs.lookup(host.root(), b"f").await.expect("replayed");
+        });
+    }
+}

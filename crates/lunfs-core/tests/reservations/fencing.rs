@@ -1,0 +1,224 @@
+//! Takeovers by preemption (R16), and what hosts of different machines know of each other.
+
+use std::rc::Rc;
+
+use futures_util::future::join;
+use lunfs_format::{ClaimFailure, Timing};
+
+use super::fixture::*;
+
+/// A running host in slot 0, and one in slot 1 that has just died.
+async fn survivor_and_victim(san: &Rc<San>) -> (Rc<Host>, Rc<Host>) {
+    let (survivor, victim) = (san.host(1).await, san.host(2).await);
+    victim.create().await;
+    victim.kill();
+    (survivor, victim)
+}
+
+/// Writes the exit record of slot 1, and waits for its claim.
+async fn report_exit(san: &San) {
+    san.edit(1, |slot| (slot.state, slot.io_clean) = (Dead, true));
+    san.until(0..2000, &|| san.get(1).state != Dead).await;
+}
+
+#[test]
+fn a_silent_host_is_claimed_then_preempted_then_replayed() {
+    with_san(async |san| {
+        let (survivor, victim) = survivor_and_victim(san).await;
+        let inside = san.clone();
+        survivor.machine.once("preempt", move || {
+            assert_eq!(inside.get(1).state, Claimed, "or the victim would register again");
+            None
+        });
+        let found = san.takes(5000..7000, survivor.dirs.lookup(survivor.root(), b"f")).await;
+        assert_eq!((found.expect("lookup").size, san.listed(victim.key())), (8192, 0));
+        survivor.leave().await;
+        check_clean(&san.env).await;
+    });
+}
+
+#[test]
+fn a_key_that_vanished_without_an_abort_costs_one_lease_unless_its_process_exited() {
+    for (has_exited, ms) in [(false, 3980..4500), (true, 0..500)] {
+        with_san(async move |san| {
+            let (survivor, victim) = survivor_and_victim(san).await;
+            san.remove(victim.key());
+            san.edit(1, |slot| (slot.state, slot.io_clean) = (Dead, has_exited));
+            san.until(0..2000, &|| san.get(1).state != Dead).await;
+            survivor.recovers(1, ms).await;
+        });
+    }
+}
+
+/// Without a reservation the victim can write although its key is gone.
+#[test]
+fn the_absence_of_a_key_counts_only_under_an_intact_reservation() {
+    with_san(async |san| {
+        let (survivor, _) = survivor_and_victim(san).await;
+        let inside = san.clone();
+        survivor.machine.set_rule(move |name| match name {
+            "preempt" => {
+                inside.array.take();
+                Some(Mishap::Ignore)
+            }
+            "reserve" => Some(Mishap::Wait(1000)),
+            _ => None,
+        });
+        report_exit(san).await;
+        san.until(0..3000, &|| san.get(1).state == Free).await;
+        assert_eq!(san.kind(), Some(AllRegistrants));
+    });
+}
+
+#[test]
+fn a_claim_is_handed_back_if_the_key_cannot_be_removed() {
+    for (name, mishap) in
+        [("preempt", Mishap::TimeOut), ("preempt", Mishap::Ignore), ("status", Mishap::Fail)]
+    {
+        with_san(async move |san| {
+            let (survivor, _) = survivor_and_victim(san).await;
+            survivor.machine.always(name, mishap);
+            san.edit(1, |slot| slot.state = Dead);
+            let least = if matches!(mishap, Mishap::Ignore) { 0 } else { 3000 };
+            san.until(least..5000, &|| survivor.counters().claims_handed_back == 1).await;
+            assert_eq!(san.get(1).claim_failure, ClaimFailure::Fence);
+            survivor.machine.once(name, move || Some(mishap));
+            survivor.recovers(1, 0..4000).await;
+        });
+    }
+}
+
+/// Each of them may be on a path of the victim.
+#[test]
+fn a_fence_removes_all_keys_but_those_of_hosts_that_were_alive_beside_the_victim() {
+    with_san(async |san| {
+        let (survivor, victim) = (san.host(1).await, san.host(2).await);
+        let peer = san.host(3).await;
+        victim.kill();
+        san.register(Nexus(21), key(5));
+        san.register(Nexus(22), key(6));
+        san.crashed(9, |slot| (slot.fence_key, slot.timing) = (Some(key(6)), Timing::CALM));
+        let recovered = || survivor.counters().takeovers + peer.counters().takeovers == 1;
+        report_exit(san).await;
+        san.until(3900..4500, &recovered).await;
+        assert_eq!(san.status().keys, [survivor.key(), survivor.key(), peer.key(), peer.key()]);
+        assert_eq!(logged("registered"), 0);
+    });
+}
+
+#[test]
+fn known_hosts_do_not_delay_a_fence_whether_alive_or_ended() {
+    with_san(async |san| {
+        let (survivor, victim) = (san.host(1).await, san.host(2).await);
+        let peer = san.host(3).await;
+        san.sleep(25_000).await;
+        peer.is_paused.set(true);
+        victim.kill();
+        san.register(Nexus(22), key(6));
+        san.crashed(40, |slot| {
+            slot.fence_key = Some(key(6));
+            claim_by(slot, 2);
+        });
+        // Slots behind a long run of unused ones are not read.
+        (7..40).step_by(8).for_each(|slot| san.edit(slot, |free| free.incarnation.0 = 2));
+        report_exit(san).await;
+        survivor.recovers(1, 0..300).await;
+        assert_eq!((san.listed(key(6)), san.listed(peer.key())), (0, 2));
+    });
+}
+
+#[test]
+fn a_stray_key_is_removed_after_the_silence_timeout_but_not_that_of_a_new_host() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        san.register(FOREIGN, key(99));
+        san.until(6000..20_000, &|| san.listed(key(99)) == 0).await;
+        san.sleep(7000).await;
+        san.register(FOREIGN, key(99));
+        san.until(6000..20_000, &|| san.listed(key(99)) == 0).await;
+        let hosts = join(san.host(2), san.host(3)).await;
+        san.sleep(30_000).await;
+        assert_eq!((host.counters().keys_preempted, san.listed(hosts.1.key())), (2, 2));
+    });
+}
+
+/// The array refuses only writes, so the victim serves reads from its cache until its lease ends.
+#[test]
+fn a_host_that_is_fenced_by_order_is_recovered_after_its_lease() {
+    with_san(async |san| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        assert_outcome(a.fence_host("host1").await, Err("is this host"));
+        assert_outcome(a.fence_host("host3").await, Err("no host is named"));
+        assert_outcome(a.fence_host("").await, Err("no host is named"));
+        assert_eq!(san.takes(4040..4600, a.fence_host("host2")).await.expect("fence"), [b.me()]);
+        b.stops(0..10, "claimed by").await;
+        assert_eq!((san.get(1).state, san.listed(b.key())), (Free, 0));
+    });
+}
+
+/// A host claimed a live one by order and died. The next claimer took the victim for dead and freed
+/// its slot at once, while the victim still had a lease and served old data.
+#[test]
+fn an_inherited_claim_waits_for_the_lease_of_its_victim() {
+    with_san(async |san| {
+        let (heir, victim) = (san.host(1).await, san.host(2).await);
+        victim.is_paused.set(true);
+        san.edit(1, |slot| claim_by(slot, 2));
+        san.edit(2, |slot| slot.incarnation.0 = 2);
+        heir.recovers(1, 4000..6000).await;
+    });
+}
+
+#[test]
+fn a_fence_by_order_reports_why_it_does_not_end() {
+    with_san(async |san| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        a.machine.always("preempt", Mishap::Fail);
+        assert_outcome(
+            san.takes(6000..20_000, a.fence_host("host2")).await,
+            Err("cannot be preempted"),
+        );
+        b.kill();
+        let c = san.host(3).await;
+        a.kill();
+        san.crashed(9, |slot| {
+            slot.name = "stuck".into();
+            claim_by(slot, 10);
+        });
+        san.crashed(10, |_| {});
+        let order = san.takes(60_000..62_000, c.fence_host("stuck"));
+        let ordered = crate::support::while_serving(san.keep_alive(10), order).await;
+        assert_outcome(ordered, Err("has not ended"));
+    });
+}
+
+#[test]
+fn hosts_that_have_claimed_each_other_are_both_recovered() {
+    with_san(async |san| {
+        let (survivor, a, b) = (san.host(1).await, san.host(2).await, san.host(3).await);
+        a.create().await;
+        [&a, &b].iter().for_each(|host| host.is_paused.set(true));
+        san.edit(1, |slot| claim_by(slot, 2));
+        san.edit(2, |slot| claim_by(slot, 1));
+        survivor.recovers(2, 4000..20_000).await;
+        assert_eq!(san.status().keys, [survivor.key(); 2]);
+        survivor.dirs.lookup(survivor.root(), b"f").await.expect("replayed");
+    });
+}
+
+/// Liveness locks show nothing of other machines, so the deleting host must read the slots.
+#[test]
+fn a_deleted_file_stays_while_it_is_open_on_another_machine() {
+    with_san(async |san| {
+        let a = san.host(1).await;
+        let id = a.create().await;
+        let b = san.host(2).await;
+        b.files.open(id, Access::Read).await.expect("open");
+        a.dirs.unlink(a.root(), b"f").await.expect("unlink");
+        san.sleep(10_000).await;
+        assert_eq!(b.data.read(id, 0, 8192).await.expect("still open"), [1; 8192]);
+        b.files.close(id, Access::Read);
+        san.sleep(10_000).await;
+        assert!(a.files.getattr(id).await.is_err(), "freed after the last close");
+    });
+}

@@ -1,0 +1,483 @@
+//! An array whose machines, paths and commands the test controls. Times are in milliseconds.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::ops::Deref;
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::future::LocalBoxFuture;
+pub use lunfs_core::env::ReservationType::{AllRegistrants, Other, RegistrantsOnly};
+use lunfs_core::env::{
+    Capabilities, Compared, Env, Fence, FenceError, Instant, IoError, IoFuture, Lun, PathId,
+    ProcessState, ReservationStatus, ReservationType, Reservations,
+};
+use lunfs_core::{FileId, Identity, MountOptions, StopReason, Tuning, Volume, tune};
+pub use lunfs_format::HeartbeatState::{Claimed, Dead, Free, Live};
+use lunfs_format::{Heartbeat, ReservationKey, SlotNo, Timing};
+pub use lunfs_testkit::Nexus;
+use lunfs_testkit::{MemoryFence, Registrations};
+
+use crate::membership::fixture::with_rig;
+pub use crate::membership::fixture::{Rig, assert_outcome, claim_by, logged};
+pub use crate::support::{Access, Fault, check_clean, fence_reason, file, sleep, within};
+
+type Result<T, E = lunfs_core::Error> = std::result::Result<T, E>;
+
+/// A path of a machine that does not run lunfs.
+pub const FOREIGN: Nexus = Nexus(99);
+
+pub fn key(number: u64) -> ReservationKey {
+    ReservationKey::new(number).expect("not zero")
+}
+
+/// What happens to a reservation command or a write instead of its execution.
+#[derive(Clone, Copy)]
+pub enum Mishap {
+    /// It fails.
+    Fail,
+    /// It fails in doubt, without effect so far.
+    TimeOut,
+    /// It succeeds without effect.
+    Ignore,
+    /// It waits in the kernel for this long first.
+    Wait(u64),
+}
+
+/// Gets the name of a command, or "write", "compare" or "flush".
+type Rule = Rc<dyn Fn(&str) -> Option<Mishap>>;
+
+/// A volume for several machines, with the `quick` timing.
+pub struct San {
+    rig: Rig,
+    pub array: RefCell<Registrations>,
+    hosts: RefCell<Vec<Rc<Host>>>,
+}
+
+impl Deref for San {
+    type Target = Rig;
+    fn deref(&self) -> &Rig {
+        &self.rig
+    }
+}
+
+/// Runs `scenario` on a LUN without keys. Hosts are served in the background.
+pub fn with_san(scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
+    run(Box::new(|san| Box::pin(async move { scenario(&san).await })));
+}
+
+/// Not generic, so that it is compiled once.
+fn run(scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
+    with_rig(async |rig| {
+        let (array, hosts) = Default::default();
+        let san = Rc::new(San { rig: rig.clone(), array, hosts });
+        let tuning = Tuning { uses_reservations: Some(true), timing: Some(Timing::QUICK) };
+        san.machine(8).tune(tuning, false).await.expect("tune");
+        san.array.take();
+        let mut scenario = pin!(scenario(san.clone()));
+        poll_fn(|context| {
+            let polled = scenario.as_mut().poll(context);
+            for host in san.hosts.borrow().iter().filter(|host| !host.is_paused.get()) {
+                let mut serve = host.serve.borrow_mut();
+                if serve.as_mut().is_some_and(|serve| serve.as_mut().poll(context).is_ready()) {
+                    *serve = None;
+                }
+            }
+            polled
+        })
+        .await;
+    });
+}
+
+impl San {
+    /// A machine with the paths `10 * number` and the next. Requests take the last one that is up.
+    pub fn machine(self: &Rc<Self>, number: u8) -> Rc<Machine> {
+        let first = 10 * u32::from(number);
+        Rc::new(Machine {
+            san: self.clone(),
+            number,
+            boot: Cell::new(number),
+            paths: RefCell::new(vec![Nexus(first), Nexus(first + 1)]),
+            down: Cell::new(None),
+            device: Cell::new(Some("naa.1")),
+            user: Cell::new(None),
+            rule: RefCell::new(Rc::new(|_| None)),
+            log: RefCell::default(),
+        })
+    }
+
+    /// Mounts on a new machine.
+    pub async fn host(self: &Rc<Self>, number: u8) -> Rc<Host> {
+        self.machine(number).mount().await.expect("mount")
+    }
+
+    pub fn status(&self) -> ReservationStatus {
+        self.array.borrow().status()
+    }
+
+    pub fn kind(&self) -> Option<ReservationType> {
+        self.status().reservation.map(|reservation| reservation.kind)
+    }
+
+    /// The number of paths that have this key.
+    pub fn listed(&self, key: ReservationKey) -> usize {
+        self.status().keys.iter().filter(|listed| **listed == key).count()
+    }
+
+    pub fn register(&self, nexus: Nexus, key: ReservationKey) {
+        self.array.borrow_mut().register(nexus, key);
+    }
+
+    /// Removes a key from all paths.
+    pub fn remove(&self, key: ReservationKey) {
+        (0..100).for_each(|nexus| self.array.borrow_mut().unregister(Nexus(nexus), key));
+    }
+
+    /// Replaces all keys by a reservation of a foreign machine.
+    pub fn reserve(&self, kind: ReservationType) {
+        self.array.take();
+        self.register(FOREIGN, key(99));
+        self.array.borrow_mut().reserve((FOREIGN, key(99)), kind).expect("reserve");
+    }
+
+    pub async fn sleep(&self, ms: u64) {
+        sleep(&self.env, ms).await;
+    }
+
+    /// Waits for `done`, which must take a time within `ms`.
+    pub fn until<'a>(
+        &'a self,
+        ms: std::ops::Range<u64>,
+        done: &'a dyn Fn() -> bool,
+    ) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.takes(ms, async move {
+            while !done() {
+                self.sleep(10).await;
+            }
+        }))
+    }
+}
+
+pub struct Machine {
+    san: Rc<San>,
+    number: u8,
+    pub boot: Cell<u8>,
+    pub paths: RefCell<Vec<Nexus>>,
+    /// A path that is listed, but does not answer.
+    pub down: Cell<Option<Nexus>>,
+    /// The identity of the LUN; `None`: it has no reservations.
+    pub device: Cell<Option<&'static str>>,
+    /// The process that has locked the paths.
+    pub user: Cell<Option<u64>>,
+    rule: RefCell<Rule>,
+    /// The commands and writes that were submitted.
+    pub log: RefCell<Vec<&'static str>>,
+}
+
+impl Machine {
+    pub fn set_rule(&self, rule: impl Fn(&str) -> Option<Mishap> + 'static) {
+        *self.rule.borrow_mut() = Rc::new(rule);
+    }
+
+    /// Lets `action` decide about the next command of this name.
+    pub fn once(&self, name: &'static str, action: impl FnOnce() -> Option<Mishap> + 'static) {
+        let action = Cell::new(Some(action));
+        self.set_rule(move |found| if found == name { action.take()?() } else { None });
+    }
+
+    pub fn always(&self, name: &'static str, mishap: Mishap) {
+        self.set_rule(move |found| (found == name).then_some(mishap));
+    }
+
+    /// How often a command is in the log.
+    pub fn sent(&self, name: &str) -> usize {
+        self.log.borrow().iter().filter(|found| **found == name).count()
+    }
+
+    /// Adds a path that is not registered, and that all requests take.
+    pub fn add_path(&self) -> Nexus {
+        let nexus = Nexus(10 * u32::from(self.number) + 2);
+        self.paths.borrow_mut().push(nexus);
+        nexus
+    }
+
+    pub fn identity(&self) -> Identity {
+        let (boot, machine) = ([self.boot.get(); 16], [self.number; 16]);
+        Identity { run: [self.san.env.rng.next() as u8; 16], boot, machine, ..Identity::default() }
+    }
+
+    /// Runs `work` as a new process, which exits if that fails or `exits`.
+    async fn start<T>(
+        self: &Rc<Self>,
+        exits: bool,
+        work: impl AsyncFnOnce(&Env, &Identity) -> Result<T>,
+    ) -> Result<T> {
+        let id = self.san.env.rng.next();
+        let process = Rc::new(Process { machine: self.clone(), id, locks: Rc::default() });
+        let env = Env { lun: process.clone(), fence: process, ..self.san.env.clone() };
+        let result = work(&env, &self.identity()).await;
+        self.user.set(self.user.get().filter(|user| *user != id || !(exits || result.is_err())));
+        result
+    }
+
+    /// Runs an offline tool.
+    pub async fn run<T>(
+        self: &Rc<Self>,
+        tool: impl AsyncFnOnce(&Env, &Identity) -> Result<T>,
+    ) -> Result<T> {
+        self.start(true, tool).await
+    }
+
+    pub fn tune<'a>(
+        self: &'a Rc<Self>,
+        tuning: Tuning,
+        is_forced: bool,
+    ) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(self.run(async move |env, me| tune(env, me, is_forced, tuning).await.map(drop)))
+    }
+
+    /// Mounts as "host" and the number of this machine.
+    pub fn mount<'a>(self: &'a Rc<Self>) -> LocalBoxFuture<'a, Result<Rc<Host>>> {
+        self.mount_as(self.number)
+    }
+
+    pub fn mount_as<'a>(self: &'a Rc<Self>, name: u8) -> LocalBoxFuture<'a, Result<Rc<Host>>> {
+        Box::pin(self.start(false, async move |env, identity| {
+            let (name, identity) = (format!("host{name}"), identity.clone());
+            let options = MountOptions { name, read_only: false, identity };
+            let volume = Volume::mount(env.clone(), options).await?;
+            let served = volume.clone();
+            let serve = RefCell::new(Some(Box::pin(async move { served.serve().await }) as _));
+            let host =
+                Rc::new(Host { volume, machine: self.clone(), serve, is_paused: Cell::new(false) });
+            self.san.hosts.borrow_mut().push(host.clone());
+            Ok(host)
+        }))
+    }
+
+    /// Passes a request or command through the kernel. `None`: it is to be ignored.
+    fn send(self: &Rc<Self>, name: &'static str) -> IoFuture<Result<Option<()>, IoError>> {
+        self.log.borrow_mut().push(name);
+        let (rule, san) = (self.rule.borrow().clone(), self.san.clone());
+        let mishap = rule(name);
+        Box::pin(async move {
+            match mishap {
+                Some(Mishap::Fail) => return Err(IoError::Failed("busy".into())),
+                Some(Mishap::TimeOut) => return Err(IoError::InDoubt("timeout".into())),
+                Some(Mishap::Ignore) => return Ok(None),
+                Some(Mishap::Wait(ms)) => san.sleep(ms).await,
+                None => {}
+            }
+            Ok(Some(()))
+        })
+    }
+
+    fn up(&self) -> Vec<Nexus> {
+        self.paths.borrow().iter().copied().filter(|path| Some(*path) != self.down.get()).collect()
+    }
+}
+
+/// A mount.
+pub struct Host {
+    volume: Rc<Volume>,
+    pub machine: Rc<Machine>,
+    serve: RefCell<Option<LocalBoxFuture<'static, StopReason>>>,
+    pub is_paused: Cell<bool>,
+}
+
+impl Deref for Host {
+    type Target = Volume;
+    fn deref(&self) -> &Volume {
+        &self.volume
+    }
+}
+
+impl Host {
+    pub fn key(&self) -> ReservationKey {
+        self.volume.key().expect("a key")
+    }
+
+    /// The process exits, and its I/O ends.
+    pub fn kill(&self) {
+        self.serve.take();
+        self.machine.user.set(None);
+    }
+
+    pub async fn leave(&self) {
+        self.unmount().await.expect("unmount");
+        self.kill();
+    }
+
+    /// Creates the durable file "f" with two blocks of ones.
+    pub async fn create(&self) -> FileId {
+        let id = self.dirs.create(self.root(), b"f", file()).await.expect("create").id;
+        self.data.write(id, 0, vec![1; 8192]).await.expect("write");
+        self.data.fsync(id).await.expect("fsync");
+        id
+    }
+
+    /// Asserts that this host self-fences within `ms`, for a reason that contains `why`.
+    pub async fn stops(&self, ms: std::ops::Range<u64>, why: &str) {
+        self.machine.san.until(ms, &|| self.stopped().is_some()).await;
+        assert_outcome(Err::<(), _>(fence_reason(self.stopped().expect("stopped"))), Err(why));
+    }
+
+    /// Waits until this host has recovered `count` others, which must take a time within `ms`.
+    pub async fn recovers(&self, count: u64, ms: std::ops::Range<u64>) {
+        self.machine.san.until(ms, &|| self.counters().takeovers >= count).await;
+    }
+}
+
+#[derive(Clone)]
+struct Process {
+    machine: Rc<Machine>,
+    id: u64,
+    locks: Rc<MemoryFence>,
+}
+
+impl Process {
+    /// Starts `request` on the LUN if the array admits it.
+    fn write_by<T: 'static>(
+        &self,
+        (name, until): (&'static str, Instant),
+        request: impl FnOnce(&dyn Lun) -> IoFuture<Result<T, IoError>> + 'static,
+    ) -> IoFuture<Result<T, IoError>> {
+        if self.machine.san.env.clock.now() >= until {
+            return Box::pin(async { Err(IoError::LeaseExpired) });
+        }
+        let (sent, machine) = (self.machine.send(name), self.machine.clone());
+        Box::pin(async move {
+            sent.await?;
+            if !machine.san.array.borrow().admits(*machine.up().last().expect("a path")) {
+                return Err(IoError::Refused("conflict".into()));
+            }
+            request(&*machine.san.lun).await
+        })
+    }
+
+    /// Executes a command on `path`, or else on one that has `key`.
+    fn command<T: Default + 'static>(
+        &self,
+        (name, path, key): (&'static str, Option<PathId>, Option<ReservationKey>),
+        execute: impl FnOnce(&mut Registrations, Nexus) -> Result<T, IoError> + 'static,
+    ) -> IoFuture<Result<T, IoError>> {
+        let (sent, machine) = (self.machine.send(name), self.machine.clone());
+        Box::pin(async move {
+            let Some(()) = sent.await? else { return Ok(T::default()) };
+            machine.san.sleep(1).await;
+            let mut array = machine.san.array.borrow_mut();
+            let wanted = path.map(|path| machine.paths.borrow()[path.0 as usize]);
+            let usable =
+                machine.up().into_iter().filter(|up| wanted.is_none_or(|path| path == *up));
+            let nexus = usable.min_by_key(|nexus| array.key_of(*nexus) != key);
+            execute(&mut array, nexus.ok_or(IoError::InDoubt("the path is down".into()))?)
+        })
+    }
+}
+
+impl Lun for Process {
+    fn capabilities(&self) -> Capabilities {
+        self.machine.san.lun.capabilities()
+    }
+    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
+        self.machine.san.lun.read(at, len)
+    }
+    fn write(
+        &self,
+        at: u64,
+        data: Vec<u8>,
+        fua: bool,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        self.write_by(("write", until), move |lun| lun.write(at, data, fua, until))
+    }
+    fn flush(&self) -> IoFuture<Result<(), IoError>> {
+        self.write_by(("flush", Instant::FAR), |lun| lun.flush())
+    }
+    fn compare_and_write(
+        &self,
+        at: u64,
+        expect: Vec<u8>,
+        new: Vec<u8>,
+        until: Instant,
+    ) -> IoFuture<Result<Compared, IoError>> {
+        self.write_by(("compare", until), move |lun| lun.compare_and_write(at, expect, new, until))
+    }
+    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
+        self.write_by(("write", until), move |lun| lun.unmap(at, len, until))
+    }
+    fn reservations(&self) -> Option<Rc<dyn Reservations>> {
+        self.machine.device.get().map(|_| Rc::new(self.clone()) as _)
+    }
+}
+
+impl Reservations for Process {
+    fn device_identity(&self) -> String {
+        self.machine.device.get().unwrap_or_default().into()
+    }
+    fn lock_paths(&self) -> Result<bool, FenceError> {
+        self.machine.user.set(self.machine.user.get().or(Some(self.id)));
+        Ok(self.machine.user.get() == Some(self.id))
+    }
+    fn paths(&self) -> Vec<PathId> {
+        (0..self.machine.paths.borrow().len() as u32).map(PathId).collect()
+    }
+    fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
+        self.command(("status", None, None), |array, _| Ok(array.status()))
+    }
+    fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
+        self.command(("key", Some(path), None), |array, nexus| Ok(array.key_of(nexus)))
+    }
+    fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
+        self.command(("register", Some(path), None), move |array, nexus| {
+            array.register(nexus, key);
+            Ok(())
+        })
+    }
+    fn unregister(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
+        self.command(("unregister", Some(path), None), move |array, nexus| {
+            array.unregister(nexus, key);
+            Ok(())
+        })
+    }
+    fn reserve(&self, key: ReservationKey, kind: ReservationType) -> IoFuture<Result<(), IoError>> {
+        self.command(("reserve", None, Some(key)), move |array, at| array.reserve((at, key), kind))
+    }
+    fn preempt(
+        &self,
+        key: ReservationKey,
+        victim: Option<ReservationKey>,
+        kind: ReservationType,
+    ) -> IoFuture<Result<(), IoError>> {
+        self.command(("preempt", None, Some(key)), move |array, nexus| {
+            array.preempt((nexus, key), victim, kind).map(drop)
+        })
+    }
+}
+
+impl Fence for Process {
+    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
+        self.locks.acquire_liveness_lock(slot)
+    }
+    fn release_liveness_lock(&self, slot: SlotNo) {
+        self.locks.release_liveness_lock(slot);
+    }
+    fn process_state(&self, slot: SlotNo) -> ProcessState {
+        self.locks.process_state(slot)
+    }
+    fn fence(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+        unreachable!("only the array fences")
+    }
+    fn wait_for_exit(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
+        let machine = &self.machine;
+        let is_local = victim.machine == machine.identity().machine_on(machine.san.sb.volume);
+        let proven = is_local.then_some(()).ok_or(FenceError("it ran elsewhere".into()));
+        Box::pin(async { proven })
+    }
+    fn is_private(&self) -> bool {
+        false
+    }
+    fn method(&self) -> &'static str {
+        "scripted array"
+    }
+}

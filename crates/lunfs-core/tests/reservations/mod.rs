@@ -1,0 +1,7 @@
+//! Several machines on an array with persistent reservations (R15 to R17).
+
+mod admission;
+mod fencing;
+mod fixture;
+mod offline;
+mod registration;

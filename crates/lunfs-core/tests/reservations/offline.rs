@@ -1,0 +1,210 @@
+//! The reservation of format, tune, resignature and repair.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use futures_util::future::join;
+use lunfs_core::check::repair;
+use lunfs_core::env::{Env, Instant};
+use lunfs_core::{
+    FormatOptions, Identity, Result, Tuning, exclude_hosts, format_volume, read_superblock,
+    resignature, tune,
+};
+use lunfs_format::{SUPERBLOCK_COPIES, Sizes, Timing};
+
+use super::fixture::*;
+
+const LOCAL: Tuning = Tuning { uses_reservations: Some(false), timing: None };
+const SHARED: Tuning = Tuning { uses_reservations: Some(true), timing: None };
+const NOTHING: Tuning = Tuning { uses_reservations: None, timing: None };
+
+async fn format(env: &Env, me: &Identity, others_are_gone: bool) -> Result<()> {
+    let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
+    let options = FormatOptions { label: "t".into(), timing: Timing::QUICK, sizes };
+    let exclusion = exclude_hosts(env, me, others_are_gone).await?;
+    exclusion.end(format_volume(env, &options).await.map(drop)).await
+}
+
+async fn run_tool(name: &str, env: &Env, me: &Identity) -> Result<()> {
+    match name {
+        "format" => format(env, me, false).await,
+        "tune" => tune(env, me, false, NOTHING).await.map(drop),
+        "resignature" => resignature(env, me, false).await.map(drop),
+        _ => repair(env, me, false).await.map(drop),
+    }
+}
+
+#[test]
+fn each_tool_writes_under_its_own_reservation_and_a_paused_host_does_not_continue() {
+    for tool in ["format", "tune", "resignature", "repair"] {
+        with_san(async move |san| {
+            let sleeper = san.host(1).await;
+            sleeper.is_paused.set(true);
+            let (machine, inside) = (san.machine(2), san.clone());
+            machine.set_rule(move |name| {
+                let is_exclusive =
+                    inside.kind() == Some(RegistrantsOnly) && inside.status().keys.len() == 2;
+                assert!(name != "write" || is_exclusive, "{tool}: {:?}", inside.status());
+                None
+            });
+            let work = machine.run(async |env, me| run_tool(tool, env, me).await);
+            san.takes(10_000..12_000, work).await.expect(tool);
+            assert_eq!(
+                (san.kind(), san.listed(sleeper.key())),
+                (Some(AllRegistrants), 0),
+                "{tool}"
+            );
+            sleeper.machine.log.take();
+            sleeper.is_paused.set(false);
+            sleeper.stops(0..100, if tool == "format" { "damaged" } else { "taken over" }).await;
+            assert_eq!(sleeper.machine.sent("register"), 0, "{tool}");
+            san.takes(0..5000, san.host(3)).await;
+        });
+    }
+}
+
+#[test]
+fn a_tool_is_refused_while_a_host_runs() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        assert_outcome(host.machine.tune(NOTHING, true).await, Err("another process"));
+        assert_outcome(san.machine(2).tune(NOTHING, true).await, Err("slot 0 has a host"));
+        let same_boot = san.machine(1);
+        assert_outcome(same_boot.tune(NOTHING, true).await, Err("slot 0 has a host"));
+        assert_eq!(san.status().keys, [host.key(); 2]);
+    });
+}
+
+#[test]
+fn a_tool_yields_to_a_host_that_joins_before_the_reservation() {
+    with_san(async |san| {
+        let machine = san.machine(2);
+        san.reserve(AllRegistrants);
+        machine.once("register", || Some(Mishap::Wait(1000)));
+        let (tuned, host) = join(machine.tune(NOTHING, false), san.host(1)).await;
+        assert_outcome(tuned, Err("has just mounted"));
+        san.takes(0..2000, host.create()).await;
+    });
+}
+
+#[test]
+fn a_silent_host_that_the_reservation_does_not_fence_needs_confirmation() {
+    for host_key in [None, Some(key(5))] {
+        with_san(async move |san| {
+            san.crashed(3, |slot| slot.fence_key = host_key);
+            san.register(Nexus(20), key(5));
+            assert_outcome(san.machine(2).tune(NOTHING, false).await, Err("may still land"));
+            assert_outcome(san.machine(2).tune(NOTHING, true).await, Ok(()));
+            assert_eq!((san.get(3).state, san.get(3).fence_key), (Dead, None));
+        });
+    }
+}
+
+/// Returns the machine of a tool whose write has failed.
+async fn interrupt_tool(san: &Rc<San>) -> Rc<Machine> {
+    let machine = san.machine(1);
+    machine.once("write", || Some(Mishap::TimeOut));
+    assert_outcome(machine.tune(NOTHING, false).await, Err("timeout"));
+    assert_eq!(san.kind(), Some(RegistrantsOnly));
+    machine
+}
+
+#[test]
+fn after_a_failed_write_only_that_machine_or_a_forced_tool_continues() {
+    with_san(async |san| {
+        let machine = interrupt_tool(san).await;
+        assert_outcome(san.machine(2).mount().await, Err("another machine has reserved the LUN"));
+        assert_outcome(san.machine(2).tune(NOTHING, false).await, Err("--others-are-gone"));
+        assert_outcome(machine.tune(NOTHING, false).await, Ok(()));
+        interrupt_tool(san).await;
+        assert_outcome(san.machine(2).tune(NOTHING, true).await, Ok(()));
+        assert_eq!((san.kind(), san.status().keys.len()), (Some(AllRegistrants), 2));
+    });
+}
+
+/// The next mount replaced the key of the tool on the paths that answered. On a path that was down
+/// the key stayed, and with it the failed write, which could land on the mounted volume.
+#[test]
+fn a_mount_preempts_an_interrupted_tool_on_a_path_that_is_down() {
+    with_san(async |san| {
+        let machine = interrupt_tool(san).await;
+        machine.down.set(Some(Nexus(11)));
+        let inside = san.clone();
+        machine.set_rule(move |_| {
+            assert!(inside.kind() == Some(RegistrantsOnly) || inside.status().keys.len() == 1);
+            None
+        });
+        let host = machine.mount().await.expect("mount");
+        assert_eq!((san.kind(), san.status().keys), (Some(AllRegistrants), vec![host.key()]));
+    });
+}
+
+#[test]
+fn the_fence_of_a_volume_is_changed_both_ways() {
+    with_san(async |san| {
+        let machine = san.machine(1);
+        let device = async || read_superblock(&san.env).await.expect("superblock").device_identity;
+        assert_outcome(machine.tune(LOCAL, false).await, Ok(()));
+        assert_eq!((device().await, san.status()), (None, Default::default()));
+        machine.run(async |env, me| resignature(env, me, false).await).await.expect("resignature");
+        assert_eq!(device().await, None);
+        machine.device.set(None);
+        assert_outcome(machine.tune(SHARED, false).await, Err("no persistent reservations"));
+        machine.device.set(Some("naa.2"));
+        assert_outcome(machine.tune(SHARED, false).await, Ok(()));
+        assert_eq!((device().await, san.kind()), (Some("naa.2".into()), Some(AllRegistrants)));
+        machine.device.set(Some("naa.3"));
+        machine.run(async |env, me| resignature(env, me, false).await).await.expect("resignature");
+        assert_eq!(device().await, Some("naa.3".into()));
+    });
+}
+
+#[test]
+fn a_lun_without_a_volume_is_not_taken_from_a_registered_machine() {
+    with_san(async |san| {
+        for copy in SUPERBLOCK_COPIES {
+            san.env
+                .lun
+                .write(copy.offset(), vec![0; 4096], true, Instant::FAR)
+                .await
+                .expect("wipe");
+        }
+        san.register(Nexus(10), key(5));
+        san.register(FOREIGN, key(99));
+        let machine = san.machine(1);
+        let refused = machine.run(async |env, me| format(env, me, false).await).await;
+        assert_outcome(refused, Err("under the key 0x63"));
+        machine.run(async |env, me| format(env, me, true).await).await.expect("format");
+        assert_eq!(san.listed(key(99)), 0);
+    });
+}
+
+#[test]
+fn a_tool_removes_keys_that_appear_meanwhile_but_not_for_ever() {
+    for (rounds, expected) in [(3, Ok(())), (1000, Err("keep registering"))] {
+        with_san(async move |san| {
+            let (machine, inside, left) = (san.machine(1), san.clone(), Cell::new(rounds));
+            machine.set_rule(move |name| {
+                if name == "status" && inside.kind() == Some(RegistrantsOnly) && left.get() > 0 {
+                    left.set(left.get() - 1);
+                    inside.register(FOREIGN, key(99));
+                }
+                assert!(name != "write" || inside.listed(key(99)) == 0);
+                None
+            });
+            assert_outcome(machine.tune(NOTHING, false).await, expected);
+        });
+    }
+}
+
+#[test]
+fn a_tool_does_not_replace_a_key_that_appears_on_its_path() {
+    with_san(async |san| {
+        let (machine, inside) = (san.machine(1), san.clone());
+        machine.once("status", move || {
+            inside.register(Nexus(10), key(5));
+            None
+        });
+        assert_outcome(machine.tune(NOTHING, false).await, Err("changed its key just now"));
+    });
+}
