@@ -378,8 +378,8 @@ mod tests {
 
     use super::*;
 
-    /// Operations of `Volume` that change nothing, or that every case contains.
-    const OTHERS: [&str; 33] = [
+    /// Operations of `Volume` that change nothing, or that every case contains, as a takeover.
+    const OTHERS: [&str; 34] = [
         "begin_uncached_writes",
         "changes",
         "disk_space",
