@@ -40,7 +40,9 @@ fn a_refused_machine_is_told_why_and_changes_nothing() {
             prepare(&machine);
             assert_outcome(san.takes(0..4000, machine.mount()).await, Err(why));
         }
-        assert_outcome(san.machine(2).mount_as(1).await, Err("a host named \"host1\""));
+        let machine = san.machine(2);
+        assert_outcome(machine.mount_as(1).await, Err("a host named \"host1\""));
+        assert_eq!(machine.sent("register"), 0);
         assert_eq!((san.status(), san.get(1).state), (before, Free));
     });
 }
@@ -93,20 +95,21 @@ fn a_restarted_daemon_recovers_its_predecessor_at_once_and_preempts_it_on_a_dead
 }
 
 #[test]
-fn a_rebooted_machine_waits_for_silence_and_removes_its_old_key() {
-    for paths in [[10, 11], [12, 13]] {
+fn after_a_reboot_or_with_new_paths_a_machine_waits_for_silence_and_removes_its_old_key() {
+    for (boot, paths) in [(7, [10, 11]), (7, [12, 13]), (1, [12, 13])] {
         with_san(async move |san| {
             let first = san.host(1).await;
             first.kill();
             let (machine, inside, old) = (san.machine(1), san.clone(), first.key());
-            machine.boot.set(7);
+            machine.boot.set(boot);
             *machine.paths.borrow_mut() = paths.map(Nexus).into();
             machine.once("compare", move || {
                 assert_eq!(inside.listed(old), 0, "before the first write");
                 None
             });
             let second = san.takes(6000..10_000, machine.mount()).await.expect("mount");
-            assert_eq!(second.counters().takeovers, 1);
+            second.recovers(1, 0..if boot == 1 { 5000 } else { 1 }).await;
+            assert!(san.lun.stats().reads < 500, "the slot is polled, not read in a loop");
         });
     }
 }
@@ -194,30 +197,111 @@ fn a_mount_notices_that_the_fence_was_changed_while_it_joined() {
 }
 
 #[test]
-fn a_volume_whose_slots_all_have_dead_hosts_mounts_unless_one_is_alive() {
-    for is_one_alive in [false, true] {
-        with_san(async move |san| {
-            let first = san.host(1).await;
-            first.create().await;
-            first.is_paused.set(!is_one_alive);
-            for slot in 1..64 {
-                san.crashed(slot, |host| {
-                    (host.fence_key, host.timing) = (Some(key(5)), Timing::QUICK);
-                });
-                san.edit(slot, |host| host.state = Dead);
-            }
-            if is_one_alive {
-                san.lun.set_rule({
-                    let own = san.offset(1)..san.offset(63) + 1;
-                    move |write| (write.fua && own.contains(&write.at)).then_some(Fault::Hang)
-                });
-                assert_outcome(san.machine(2).mount().await, Err("no slot of 64 is free"));
-                return assert_eq!(san.status().keys, [first.key(); 2]);
-            }
-            let host = san.machine(2).mount().await.expect("mount");
-            assert_eq!((host.counters().takeovers_alone, san.listed(first.key())), (1, 0));
-            assert_eq!(san.kind(), Some(AllRegistrants));
-            host.dirs.lookup(host.root(), b"f").await.expect("replayed");
+fn a_mount_fails_if_the_old_key_of_its_machine_cannot_be_removed() {
+    with_san(async |san| {
+        let first = san.host(1).await;
+        first.kill();
+        first.machine.down.set(Some(Nexus(11)));
+        first.machine.always("preempt", Mishap::Fail);
+        assert_outcome(first.machine.mount().await, Err("cannot be preempted: busy"));
+    });
+}
+
+#[test]
+fn a_live_host_is_an_obstacle_also_behind_an_ended_one_but_not_once_it_has_left() {
+    with_san(async |san| {
+        let (first, second) = (san.host(1).await, san.host(2).await);
+        [&first, &second].iter().for_each(|host| host.kill());
+        san.edit(0, |slot| slot.state = Dead);
+        let machine = san.machine(1);
+        *machine.paths.borrow_mut() = vec![Nexus(12)];
+        let refused = crate::support::while_serving(san.keep_alive(1), machine.mount_as(2)).await;
+        assert_outcome(refused, Err("a host named"));
+        assert_eq!(machine.sent("register"), 0);
+        let leave = async {
+            san.sleep(1000).await;
+            san.edit(1, |slot| *slot = lunfs_core::claim::freed(slot, 1));
+        };
+        assert_outcome(join(machine.mount_as(2), leave).await.0, Ok(()));
+    });
+}
+
+#[test]
+fn a_path_that_fails_during_a_mount_does_not_delay_it() {
+    with_san(async |san| {
+        let machine = san.machine(1);
+        machine.down.set(Some(Nexus(10)));
+        let inside = machine.clone();
+        machine.once("key", move || {
+            inside.first_listed.set(1);
+            None
         });
+        assert_outcome(san.takes(0..200, machine.mount()).await, Ok(()));
+    });
+}
+
+#[test]
+fn a_slot_is_not_given_up_while_a_dead_path_goes_unnoticed() {
+    with_san(async |san| {
+        let (machine, clock) = (san.machine(1), san.env.clock.clone());
+        let end = clock.now() + std::time::Duration::from_secs(3);
+        machine.set_rule(move |name| {
+            (name == "compare" && clock.now() < end).then_some(Mishap::TimeOut)
+        });
+        assert_eq!(machine.mount().await.expect("mount").slot().0, 0);
+    });
+}
+
+/// Puts dead hosts into all slots from `first`.
+fn fill_slots(san: &San, first: u32) {
+    for slot in first..64 {
+        san.crashed(slot, |host| (host.state, host.fence_key) = (Dead, Some(key(5))));
     }
+}
+
+#[test]
+fn a_volume_whose_slots_all_have_dead_hosts_mounts() {
+    with_san(async |san| {
+        let first = san.host(1).await;
+        first.create().await;
+        first.is_paused.set(true);
+        fill_slots(san, 1);
+        let host = san.host(2).await;
+        assert_eq!((host.counters().takeovers_alone, san.listed(first.key())), (1, 0));
+        assert_eq!(san.kind(), Some(AllRegistrants));
+        host.dirs.lookup(host.root(), b"f").await.expect("replayed");
+    });
+}
+
+#[test]
+fn no_slot_is_recovered_from_outside_beside_a_live_host_or_a_damaged_slot() {
+    with_san(async |san| {
+        fill_slots(san, 0);
+        san.reserve(AllRegistrants);
+        san.crashed(0, |host| host.timing = Timing::QUICK);
+        let machine = san.machine(2);
+        let mount = san.takes(6000..8000, machine.mount());
+        let refused = crate::support::while_serving(san.keep_alive(0), mount).await;
+        assert_outcome(refused, Err("no slot of 64 is free"));
+        assert_eq!(san.status().keys, [key(99)]);
+        san.corrupt(0);
+        assert_outcome(san.takes(6000..7000, machine.mount()).await, Err("no slot of 64 is free"));
+        machine.always("preempt", Mishap::Fail);
+        assert_outcome(machine.mount().await, Err("cannot register with the array: busy"));
+    });
+}
+
+#[test]
+fn a_slot_that_is_freed_meanwhile_is_taken_without_a_recovery() {
+    with_san(async |san| {
+        fill_slots(san, 0);
+        let (machine, inside, surveys) = (san.machine(1), san.clone(), std::cell::Cell::new(0));
+        machine.set_rule(move |name| {
+            if name == "status" && surveys.replace(surveys.get() + 1) == 1 {
+                inside.edit(5, |slot| *slot = lunfs_core::claim::freed(slot, 1));
+            }
+            None
+        });
+        assert_eq!(machine.mount().await.expect("mount").counters().takeovers_alone, 0);
+    });
 }

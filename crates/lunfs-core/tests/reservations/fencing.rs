@@ -103,27 +103,120 @@ fn a_fence_removes_all_keys_but_those_of_hosts_that_were_alive_beside_the_victim
         san.until(3900..4500, &recovered).await;
         assert_eq!(san.status().keys, [survivor.key(), survivor.key(), peer.key(), peer.key()]);
         assert_eq!(logged("registered"), 0);
+        assert!(san.lun.stats().reads < 1000, "the slots are polled, not read in a loop");
+    });
+}
+
+/// An exit record counts like a heartbeat, so the heartbeats of an ended host prove nothing.
+#[test]
+fn known_hosts_do_not_delay_a_fence_and_only_running_ones_keep_their_keys() {
+    with_san(async |san| {
+        // Slots behind a long run of unused ones are read only if that is known from the mount.
+        san.mark_used(32);
+        let (survivor, victim) = (san.host(1).await, san.host(2).await);
+        let (peer, ended) = (san.host(3).await, san.host(4).await);
+        san.sleep(25_000).await;
+        [&victim, &peer, &ended].iter().for_each(|host| host.kill());
+        san.register(Nexus(22), key(6));
+        [3, 40, 48].into_iter().for_each(|slot| san.crashed(slot, |slot| claim_by(slot, 2)));
+        san.edit(48, |slot| slot.fence_key = Some(key(6)));
+        report_exit(san).await;
+        survivor.recovers(1, 0..100).await;
+        assert_eq!(san.status().keys, [survivor.key(), survivor.key(), peer.key(), peer.key()]);
+    });
+}
+
+/// It may have run on the machine of the victim, and left its key on a path that was down.
+#[test]
+fn a_host_that_fell_silent_before_the_victim_joined_loses_its_key() {
+    for was_in_use in [false, true] {
+        with_san(async move |san| {
+            let survivor = san.host(1).await;
+            san.register(Nexus(22), key(6));
+            san.crashed(2, |slot| (slot.fence_key, slot.timing) = (Some(key(6)), Timing::CALM));
+            if was_in_use {
+                san.crashed(1, |slot| slot.timing = Timing::CALM);
+            }
+            for _ in 0..4 {
+                san.edit(2, |slot| slot.counter += 1);
+                san.sleep(1600).await;
+            }
+            san.crashed(1, |slot| slot.incarnation.0 += u64::from(was_in_use));
+            report_exit(san).await;
+            survivor.recovers(1, 3900..4500).await;
+            assert_eq!(san.listed(key(6)), 0);
+        });
+    }
+}
+
+#[test]
+fn a_fence_fails_while_a_stray_key_cannot_be_removed() {
+    with_san(async |san| {
+        let (survivor, victim) = survivor_and_victim(san).await;
+        san.remove(victim.key());
+        san.register(Nexus(21), key(5));
+        survivor.machine.always("preempt", Mishap::Fail);
+        report_exit(san).await;
+        san.until(6000..8000, &|| survivor.counters().claims_handed_back == 1).await;
     });
 }
 
 #[test]
-fn known_hosts_do_not_delay_a_fence_whether_alive_or_ended() {
+fn a_claimer_that_has_lost_its_key_registers_before_it_preempts() {
     with_san(async |san| {
-        let (survivor, victim) = (san.host(1).await, san.host(2).await);
-        let peer = san.host(3).await;
-        san.sleep(25_000).await;
-        peer.is_paused.set(true);
-        victim.kill();
-        san.register(Nexus(22), key(6));
-        san.crashed(40, |slot| {
-            slot.fence_key = Some(key(6));
-            claim_by(slot, 2);
+        let (survivor, _) = survivor_and_victim(san).await;
+        let (inside, key) = (san.clone(), survivor.key());
+        survivor.machine.set_rule(move |name| {
+            if name == "status" && inside.get(1).state == Claimed && logged("reservation_lost") == 0
+            {
+                inside.remove(key);
+            }
+            (name == "register").then_some(Mishap::Wait(500))
         });
-        // Slots behind a long run of unused ones are not read.
-        (7..40).step_by(8).for_each(|slot| san.edit(slot, |free| free.incarnation.0 = 2));
         report_exit(san).await;
-        survivor.recovers(1, 0..300).await;
-        assert_eq!((san.listed(key(6)), san.listed(peer.key())), (0, 2));
+        survivor.recovers(1, 900..1500).await;
+        assert_eq!((survivor.machine.sent("preempt"), logged("claim_handed_back")), (1, 0));
+    });
+}
+
+/// The first image of a slot that a host gave up may land late.
+#[test]
+fn a_host_does_not_preempt_its_own_key() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        san.crashed(1, |slot| (slot.state, slot.fence_key) = (Dead, Some(host.key())));
+        host.recovers(1, 0..2000).await;
+        assert_eq!(host.machine.sent("preempt"), 0);
+    });
+}
+
+#[test]
+fn the_key_of_a_host_in_a_rarely_read_slot_is_not_taken_for_a_stray_one() {
+    with_san_of(128, async |san| {
+        san.mark_used(68);
+        let _host = san.host(1).await;
+        san.corrupt(3);
+        san.register(FOREIGN, key(99));
+        san.crashed(70, |slot| slot.fence_key = Some(key(99)));
+        crate::support::while_serving(san.keep_alive(70), san.sleep(25_000)).await;
+        assert_eq!(san.listed(key(99)), 1);
+    });
+}
+
+#[test]
+fn a_fence_by_order_recovers_a_dead_host_at_once_and_spares_the_next_one_in_a_slot() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        san.crashed(9, |slot| (slot.state, slot.name) = (Dead, "dead".into()));
+        assert_outcome(san.takes(0..500, host.fence_host("dead")).await, Ok(()));
+        san.crashed(9, |slot| slot.name = "quick".into());
+        let inside = san.clone();
+        san.lun.set_rule(move |read| {
+            (read.at == inside.offset(9)).then(|| inside.edit(9, |slot| slot.incarnation.0 = 3));
+            None
+        });
+        assert_outcome(host.fence_host("quick").await, Ok(()));
+        assert_eq!(san.get(9).state, Live);
     });
 }
 
@@ -159,14 +252,17 @@ fn a_host_that_is_fenced_by_order_is_recovered_after_its_lease() {
 /// A host claimed a live one by order and died. The next claimer took the victim for dead and freed
 /// its slot at once, while the victim still had a lease and served old data.
 #[test]
-fn an_inherited_claim_waits_for_the_lease_of_its_victim() {
-    with_san(async |san| {
-        let (heir, victim) = (san.host(1).await, san.host(2).await);
-        victim.is_paused.set(true);
-        san.edit(1, |slot| claim_by(slot, 2));
-        san.edit(2, |slot| slot.incarnation.0 = 2);
-        heir.recovers(1, 4000..6000).await;
-    });
+fn an_inherited_claim_waits_for_the_lease_of_a_victim_that_has_not_exited() {
+    for (has_exited, ms) in [(false, 4000..6000), (true, 0..2000)] {
+        with_san(async move |san| {
+            let (heir, victim) = (san.host(1).await, san.host(2).await);
+            victim.is_paused.set(true);
+            san.edit(1, |slot| claim_by(slot, 2));
+            san.edit(1, |slot| slot.io_clean = has_exited);
+            san.mark_used(2);
+            heir.recovers(1, ms).await;
+        });
+    }
 }
 
 #[test]
@@ -176,8 +272,11 @@ fn a_fence_by_order_reports_why_it_does_not_end() {
         a.machine.always("preempt", Mishap::Fail);
         assert_outcome(
             san.takes(6000..20_000, a.fence_host("host2")).await,
-            Err("cannot be preempted"),
+            Err("cannot be preempted: busy"),
         );
+        a.machine.always("status", Mishap::Fail);
+        assert_outcome(a.fence_host("host2").await, Err("busy"));
+        a.machine.always("preempt", Mishap::Fail);
         b.kill();
         let c = san.host(3).await;
         a.kill();
@@ -200,7 +299,11 @@ fn hosts_that_have_claimed_each_other_are_both_recovered() {
         [&a, &b].iter().for_each(|host| host.is_paused.set(true));
         san.edit(1, |slot| claim_by(slot, 2));
         san.edit(2, |slot| claim_by(slot, 1));
-        survivor.recovers(2, 4000..20_000).await;
+        survivor.machine.always("preempt", Mishap::Fail);
+        san.sleep(10_000).await;
+        assert_eq!(logged("claim"), 0, "a claim ends only once its claimer is fenced");
+        survivor.machine.set_rule(|_| None);
+        survivor.recovers(2, 0..20_000).await;
         assert_eq!(san.status().keys, [survivor.key(); 2]);
         survivor.dirs.lookup(survivor.root(), b"f").await.expect("replayed");
     });
@@ -221,4 +324,26 @@ fn a_deleted_file_stays_while_it_is_open_on_another_machine() {
         san.sleep(10_000).await;
         assert!(a.files.getattr(id).await.is_err(), "freed after the last close");
     });
+}
+
+#[test]
+fn deleting_a_file_reads_only_the_first_slots_and_waits_for_one_that_is_newly_damaged() {
+    for (is_damaged, ms) in [(false, 0..1000), (true, 6000..60_000)] {
+        with_san(async move |san| {
+            let host = san.host(1).await;
+            let id = host.create().await;
+            match is_damaged {
+                true => san.corrupt(3),
+                false => san.inject(Op::Read, san.offset(20), Fault::Hang),
+            }
+            host.dirs.unlink(host.root(), b"f").await.expect("unlink");
+            let freed = async {
+                while host.files.getattr(id).await.is_ok() {
+                    san.sleep(100).await;
+                }
+            };
+            san.takes(ms, freed).await;
+            assert_eq!(host.counters().rings, 0);
+        });
+    }
 }

@@ -18,9 +18,9 @@ use lunfs_format::{Heartbeat, ReservationKey, SlotNo, Timing};
 pub use lunfs_testkit::Nexus;
 use lunfs_testkit::{MemoryFence, Registrations};
 
-use crate::membership::fixture::with_rig;
+use crate::membership::fixture::with_slots;
 pub use crate::membership::fixture::{Rig, assert_outcome, claim_by, logged};
-pub use crate::support::{Access, Fault, check_clean, fence_reason, file, sleep, within};
+pub use crate::support::{Access, Fault, Op, check_clean, fence_reason, file, sleep, within};
 
 type Result<T, E = lunfs_core::Error> = std::result::Result<T, E>;
 
@@ -38,13 +38,15 @@ pub enum Mishap {
     Fail,
     /// It fails in doubt, without effect so far.
     TimeOut,
+    /// It is refused, whatever the registration.
+    Refuse,
     /// It succeeds without effect.
     Ignore,
     /// It waits in the kernel for this long first.
     Wait(u64),
 }
 
-/// Gets the name of a command, or "write", "compare" or "flush".
+/// Gets the name of a command, or "write", "flush", "lock", or "compare" for a slot.
 type Rule = Rc<dyn Fn(&str) -> Option<Mishap>>;
 
 /// A volume for several machines, with the `quick` timing.
@@ -63,12 +65,16 @@ impl Deref for San {
 
 /// Runs `scenario` on a LUN without keys. Hosts are served in the background.
 pub fn with_san(scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
-    run(Box::new(|san| Box::pin(async move { scenario(&san).await })));
+    with_san_of(64, scenario);
+}
+
+pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
+    run(slots, Box::new(|san| Box::pin(async move { scenario(&san).await })));
 }
 
 /// Not generic, so that it is compiled once.
-fn run(scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
-    with_rig(async |rig| {
+fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
+    with_slots(slots, async |rig| {
         let (array, hosts) = Default::default();
         let san = Rc::new(San { rig: rig.clone(), array, hosts });
         let tuning = Tuning { uses_reservations: Some(true), timing: Some(Timing::QUICK) };
@@ -99,6 +105,7 @@ impl San {
             boot: Cell::new(number),
             paths: RefCell::new(vec![Nexus(first), Nexus(first + 1)]),
             down: Cell::new(None),
+            first_listed: Cell::new(0),
             device: Cell::new(Some("naa.1")),
             user: Cell::new(None),
             rule: RefCell::new(Rc::new(|_| None)),
@@ -140,6 +147,11 @@ impl San {
         self.array.borrow_mut().reserve((FOREIGN, key(99)), kind).expect("reserve");
     }
 
+    /// Makes a free slot one that has had a host.
+    pub fn mark_used(&self, slot: u32) {
+        self.edit(slot, |free| free.incarnation.0 = 2);
+    }
+
     pub async fn sleep(&self, ms: u64) {
         sleep(&self.env, ms).await;
     }
@@ -165,6 +177,8 @@ pub struct Machine {
     pub paths: RefCell<Vec<Nexus>>,
     /// A path that is listed, but does not answer.
     pub down: Cell<Option<Nexus>>,
+    /// The paths before this one are not listed.
+    pub first_listed: Cell<u32>,
     /// The identity of the LUN; `None`: it has no reservations.
     pub device: Cell<Option<&'static str>>,
     /// The process that has locked the paths.
@@ -264,6 +278,7 @@ impl Machine {
             match mishap {
                 Some(Mishap::Fail) => return Err(IoError::Failed("busy".into())),
                 Some(Mishap::TimeOut) => return Err(IoError::InDoubt("timeout".into())),
+                Some(Mishap::Refuse) => return Err(IoError::Refused("conflict".into())),
                 Some(Mishap::Ignore) => return Ok(None),
                 Some(Mishap::Wait(ms)) => san.sleep(ms).await,
                 None => {}
@@ -401,7 +416,8 @@ impl Lun for Process {
         new: Vec<u8>,
         until: Instant,
     ) -> IoFuture<Result<Compared, IoError>> {
-        self.write_by(("compare", until), move |lun| lun.compare_and_write(at, expect, new, until))
+        let name = if at <= self.machine.san.offset(63) { "compare" } else { "lock" };
+        self.write_by((name, until), move |lun| lun.compare_and_write(at, expect, new, until))
     }
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.write_by(("write", until), move |lun| lun.unmap(at, len, until))
@@ -420,7 +436,9 @@ impl Reservations for Process {
         Ok(self.machine.user.get() == Some(self.id))
     }
     fn paths(&self) -> Vec<PathId> {
-        (0..self.machine.paths.borrow().len() as u32).map(PathId).collect()
+        (self.machine.first_listed.get()..self.machine.paths.borrow().len() as u32)
+            .map(PathId)
+            .collect()
     }
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
         self.command(("status", None, None), |array, _| Ok(array.status()))

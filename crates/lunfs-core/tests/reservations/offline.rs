@@ -95,7 +95,9 @@ fn a_silent_host_that_the_reservation_does_not_fence_needs_confirmation() {
             san.register(Nexus(20), key(5));
             assert_outcome(san.machine(2).tune(NOTHING, false).await, Err("may still land"));
             assert_outcome(san.machine(2).tune(NOTHING, true).await, Ok(()));
-            assert_eq!((san.get(3).state, san.get(3).fence_key), (Dead, None));
+            let slot = san.get(3);
+            assert_eq!((slot.state, slot.fence_key), (Dead, None));
+            assert!(slot.io_clean && slot.program_only);
         });
     }
 }
@@ -206,5 +208,57 @@ fn a_tool_does_not_replace_a_key_that_appears_on_its_path() {
             None
         });
         assert_outcome(machine.tune(NOTHING, false).await, Err("changed its key just now"));
+    });
+}
+
+#[test]
+fn a_tool_does_not_take_the_lun_from_another_that_was_faster() {
+    with_san(async |san| {
+        san.reserve(AllRegistrants);
+        let (machine, inside) = (san.machine(1), san.clone());
+        machine.once("register", move || {
+            inside.reserve(RegistrantsOnly);
+            None
+        });
+        assert_outcome(machine.tune(NOTHING, false).await, Err("another machine has reserved"));
+    });
+}
+
+/// The writes are those of a slot, of the second superblock, and of a damaged first one.
+#[test]
+fn a_tool_stops_at_its_first_failed_write() {
+    let rows: [(&str, fn(&San)); 3] = [
+        ("repair", |san| san.crashed(3, |slot| slot.fence_key = Some(key(5)))),
+        ("resignature", |_| {}),
+        ("tune", |san| san.lun.put(0, &[0; 512])),
+    ];
+    for (tool, prepare) in rows {
+        with_san(async move |san| {
+            prepare(san);
+            let machine = san.machine(1);
+            machine.once("write", || Some(Mishap::TimeOut));
+            assert_outcome(
+                machine.run(async |env, me| run_tool(tool, env, me).await).await,
+                Err("timeout"),
+            );
+            assert_eq!((machine.sent("write"), san.kind()), (1, Some(RegistrantsOnly)));
+        });
+    }
+}
+
+/// After a crash between the two, no slot may need a fence that the volume no longer has.
+#[test]
+fn without_reservations_tune_marks_the_slots_before_it_changes_the_superblock() {
+    with_san(async |san| {
+        let me = Identity::default();
+        let device = async || read_superblock(&san.env).await.expect("superblock").device_identity;
+        san.crashed(3, |_| {});
+        san.lun.once(Fault::Fail, {
+            let at = san.offset(3);
+            move |request| request.op == Op::Write && request.at == at
+        });
+        assert!(tune(&san.env, &me, false, LOCAL).await.is_err() && device().await.is_some());
+        tune(&san.env, &me, false, LOCAL).await.expect("tune");
+        assert_eq!((san.get(3).state, device().await), (Dead, None));
     });
 }

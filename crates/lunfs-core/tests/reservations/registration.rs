@@ -1,14 +1,16 @@
 //! How a host keeps its paths registered (R15), and when it unregisters them (R17).
 
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::future::{join, select};
+use lunfs_core::env::IoError;
 
 use super::fixture::*;
 
 #[test]
 fn a_refused_request_is_repeated_after_its_path_is_registered() {
-    for name in ["write", "flush", "compare"] {
+    for name in ["write", "flush", "lock"] {
         with_san(async move |san| {
             let host = san.host(1).await;
             let machine = host.machine.clone();
@@ -103,6 +105,7 @@ fn a_host_that_cannot_know_whether_its_writes_have_drained_self_fences() {
             let mut write = Some(host.data.write(id, 0, vec![2; 4096]));
             select(write.as_mut().expect("a write"), pin!(san.sleep(10))).await;
             write.take_if(|_| is_abandoned);
+            host.data.write(id, 4096, vec![3; 4096]).await.expect("a later write");
             host.machine.log.take();
             host.machine.paths.borrow_mut().insert(0, Nexus(12));
             host.stops(ms, why).await;
@@ -166,27 +169,103 @@ fn only_an_unbroken_run_of_failures_ends_a_host() {
 }
 
 #[test]
-fn a_request_that_is_refused_on_a_registered_path_fails_in_the_end() {
-    for name in ["write", "compare"] {
+fn time_in_which_the_lun_does_not_answer_does_not_count_as_failure() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        san.reserve(RegistrantsOnly);
+        san.sleep(70_000).await;
+        san.inject(Op::Read, san.offset(0), Fault::Fail);
+        san.sleep(1000).await;
+        san.lun.clear_rules();
+        host.stops(119_000..121_000, "cannot register").await;
+    });
+}
+
+#[test]
+fn only_a_refused_request_is_repeated_and_not_for_ever() {
+    let rows = [
+        ("write", Mishap::Refuse, 39..42, "refused by a persistent reservation"),
+        ("lock", Mishap::Refuse, 39..42, "a compare-and-write at byte"),
+        ("write", Mishap::TimeOut, 1..2, "timeout"),
+    ];
+    for (name, mishap, attempts, why) in rows {
         with_san(async move |san| {
             let host = san.host(1).await;
-            let id = host.create().await;
-            let (inside, key) = (san.clone(), host.key());
-            san.register(FOREIGN, super::fixture::key(99));
-            host.machine.set_rule(move |found| {
-                (found == name).then(|| inside.array.borrow_mut().unregister(Nexus(11), key));
-                None
-            });
-            let work = async {
-                host.data.write(id, 0, vec![2; 4096]).await?;
-                host.dirs.create(host.root(), b"g", file()).await?;
-                host.dirs.unlink(host.root(), b"g").await?;
-                host.unmount().await
-            };
-            assert!(within(&san.env, 30_000, work).await.is_err());
-            assert!(host.stopped().is_some());
+            host.machine.always(name, mishap);
+            host.machine.log.take();
+            assert!(host.dirs.create(host.root(), b"f", file()).await.is_err());
+            host.stops(0..10, why).await;
+            assert!(attempts.contains(&host.machine.sent(name)), "{:?}", host.machine.log);
         });
     }
+}
+
+/// Nothing would reopen the gate.
+#[test]
+fn a_host_without_reservations_takes_a_refusal_for_an_ordinary_failure() {
+    with_san(async |san| {
+        let mut host = Rig::host(san).await;
+        let refuse = async |op| {
+            let slot = san.offset(0);
+            san.lun.once(Fault::Hold, move |it| it.op == op && (op == Op::Write || it.at == slot));
+            let [request] = san.lun.wait_held().await;
+            san.lun.fail(&request, IoError::Refused("conflict".into()));
+        };
+        assert_outcome(
+            join(san.serve(&mut host, 3000), refuse(Op::CompareAndWrite)).await.0,
+            Ok(()),
+        );
+        assert!(!host.volume.is_lease_expired());
+        let create = host.volume.dirs.create(host.volume.root(), b"f", file());
+        assert_outcome(join(create, refuse(Op::Write)).await.0, Err("refused"));
+    });
+}
+
+#[test]
+fn a_host_runs_on_while_its_keys_cannot_be_read() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        host.machine.always("status", Mishap::Fail);
+        san.sleep(20_000).await;
+        host.create().await;
+    });
+}
+
+#[test]
+fn a_path_that_was_down_when_the_keys_were_lost_is_registered_when_it_returns() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        host.machine.down.set(Some(Nexus(10)));
+        san.array.take();
+        san.sleep(3000).await;
+        host.machine.down.set(None);
+        san.until(0..2100, &|| san.listed(host.key()) == 2).await;
+    });
+}
+
+#[test]
+fn a_register_whose_answer_is_lost_is_settled_by_reading_the_key() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        let (inside, path, key) = (san.clone(), host.machine.add_path(), host.key());
+        host.machine.once("register", move || {
+            inside.register(path, key);
+            Some(Mishap::TimeOut)
+        });
+        san.takes(0..1000, host.create()).await;
+    });
+}
+
+#[test]
+fn a_direct_write_that_waits_at_the_gate_does_not_delay_the_registration() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        let id = host.create().await;
+        san.reserve(RegistrantsOnly);
+        san.until(0..2100, &|| host.is_lease_expired()).await;
+        san.array.take();
+        san.takes(0..1000, host.data.map_direct_write(id, 0, 4096)).await.expect("map");
+    });
 }
 
 #[test]
@@ -200,32 +279,50 @@ fn a_host_self_fences_instead_of_replacing_the_key_of_another() {
 }
 
 #[test]
-fn a_host_that_wakes_after_its_takeover_sends_nothing() {
-    with_san(async |san| {
-        let (sleeper, other) = (san.host(1).await, san.host(2).await);
-        sleeper.is_paused.set(true);
-        other.recovers(1, 5000..10_000).await;
-        sleeper.machine.log.take();
-        sleeper.is_paused.set(false);
-        sleeper.stops(0..100, "taken over").await;
-        assert_eq!(sleeper.machine.sent("compare") + sleeper.machine.sent("register"), 0);
-    });
+fn a_host_that_wakes_during_or_after_its_takeover_sends_nothing() {
+    let changes: [(fn(&mut lunfs_format::Heartbeat), bool); 3] = [
+        (|slot| claim_by(slot, 1), true),
+        (|slot| *slot = lunfs_core::claim::freed(slot, 1), false),
+        (|slot| slot.incarnation.0 += 1, false),
+    ];
+    for (change, has_key) in changes {
+        with_san(async move |san| {
+            let sleeper = san.host(1).await;
+            sleeper.is_paused.set(true);
+            san.sleep(7000).await;
+            san.edit(0, change);
+            if !has_key {
+                san.reserve(AllRegistrants);
+            }
+            sleeper.machine.log.take();
+            sleeper.is_paused.set(false);
+            sleeper.stops(0..100, "this host").await;
+            assert_eq!(sleeper.machine.sent("compare") + sleeper.machine.sent("register"), 0);
+        });
+    }
 }
 
 /// The host read its slot and its key, was paused before it saw the answer, and sent its heartbeat
 /// long after the takeover. LIO loses atomicity when it refuses a compare-and-write.
 #[test]
 fn reads_from_before_a_pause_permit_no_heartbeat() {
-    with_san(async |san| {
-        let sleeper = san.host(1).await;
-        sleeper.is_paused.set(true);
-        san.sleep(5000).await;
-        sleeper.machine.always("status", Mishap::Wait(4500));
-        sleeper.machine.log.take();
-        sleeper.is_paused.set(false);
-        san.sleep(10_000).await;
-        assert_eq!(sleeper.machine.sent("compare"), 0);
-    });
+    for is_at_slot in [false, true] {
+        with_san(async move |san| {
+            let sleeper = san.host(1).await;
+            sleeper.is_paused.set(true);
+            san.sleep(5000).await;
+            match is_at_slot {
+                true => {
+                    san.inject(Op::Read, san.offset(0), Fault::Slow(Duration::from_millis(4500)))
+                }
+                false => sleeper.machine.always("status", Mishap::Wait(4500)),
+            }
+            sleeper.machine.log.take();
+            sleeper.is_paused.set(false);
+            san.sleep(10_000).await;
+            assert_eq!(sleeper.machine.sent("compare"), 0);
+        });
+    }
 }
 
 #[test]

@@ -182,7 +182,9 @@ impl Run<'_> {
                 disturb_keys(world, event, victim);
             }
             ArrayEvent::FenceByOrder => {
-                let by = *rng.pick(&world.alive());
+                let mut others = world.alive();
+                others.retain(|owner| *owner != victim);
+                let by = others.get(rng.index(others.len())).copied().unwrap_or(victim);
                 fence_by_order(world, by, victim);
                 if rng.percent(40) {
                     fence_by_order(world, victim, by);
@@ -218,10 +220,14 @@ impl Run<'_> {
         let world = &self.world;
         self.unmount_others(sleeper, supervision);
         if rng.percent(80) {
-            pause_at_write(world, sleeper, (rng.between(5, 25) * SECOND, rng.percent(50)));
-            world.run(world.executor.now() + SECOND, || world.executor.is_paused(sleeper));
+            let pause = (rng.between(5, 25) * SECOND, rng.percent(50));
+            pause_at_write(world, sleeper, pause);
+            world.run(world.executor.now() + SECOND / 2, || world.executor.is_paused(sleeper));
+            world.pause_machine(sleeper, pause);
         }
-        let (owner, process) = world.new_process(rng.index(world.options.hosts));
+        let (machine, machines) = (world.host_process(sleeper).host, world.options.hosts);
+        let (owner, process) =
+            world.new_process((machine + 1 + rng.index(machines - 1)) % machines);
         process.is_tool.set(true);
         let (inside, env, identity) =
             (Rc::clone(world), world.env(owner), identity(&process, owner, false));

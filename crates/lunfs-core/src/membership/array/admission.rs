@@ -117,7 +117,7 @@ impl Membership {
         registration.establish((ReservationType::AllRegistrants, None), may_replace).await?;
         // Before our first write. If a path returned with an earlier key, and this host hung, its
         // writes would pass there after our own key was preempted.
-        for key in earlier.into_iter().filter(|key| *key != registration.key) {
+        for key in earlier {
             self.remove_key(array, key).await?;
         }
         Ok(seen)
