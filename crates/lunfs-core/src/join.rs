@@ -146,6 +146,7 @@ impl Volume {
     async fn set_up(&self, journal: Option<BlockNo>) -> Result<bool> {
         // From here on the slot names the process to kill if this host hangs.
         self.members.announce(self.members.intent.get()).await?;
+        // Equivalent mutation (with true): one more read of the superblock.
         if !self.device.env.fence.is_private() {
             // `lunfs tune` may have run since the first read. From now on our slot excludes it.
             let env = &self.device.env;

@@ -54,6 +54,7 @@ impl Volume {
             // No further write may reach the LUN: another host may already own the slot.
             self.lifecycle.advance_to(Phase::Ended);
             self.device.close();
+            // Equivalent mutation (before the statement above): nothing is left to write.
             self.members.unregister().await;
             self.lifecycle.ending.notify_waiters();
             written

@@ -84,6 +84,7 @@ pub fn tune<'a>(
             let timing = tuning.timing.unwrap_or(before.timing);
             let after = Superblock { timing, ..before.with_device_identity(lun) };
             // First, so that after a crash no slot needs a fence that the volume no longer has.
+            // Equivalent mutation (before the statement above): that writes nothing.
             mark_slots_dead(env, identity).await?;
             replace_superblock(env, &before, &after).await?;
             Ok(after)
@@ -99,6 +100,7 @@ fn device_identity(env: &Env) -> Option<String> {
 /// Steps 1 and 2 of the table above.
 async fn replace_superblock(env: &Env, before: &Superblock, after: &Superblock) -> Result<()> {
     let write = async |superblock: &Superblock, at: BlockNo| {
+        // Equivalent mutation (true with false): a flush follows.
         env.lun.write(at.offset(), superblock.encode(at).to_vec(), true, Instant::FAR).await?;
         // One at a time, so that a crash tears at most one copy.
         env.lun.flush().await

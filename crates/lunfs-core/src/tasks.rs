@@ -246,6 +246,7 @@ impl Volume {
             if round.is_multiple_of(SCAN_PERIOD) {
                 self.disks.merge_if_due();
                 match self.members.sweep_keys().await {
+                    // Equivalent mutation (with true): any other error is a self-fence.
                     Err(e) if e.kind == Kind::Io => {}
                     other => other?,
                 }

@@ -54,6 +54,7 @@ impl Drop for InFlight {
         let writes = &self.writes;
         writes.is_abandoned.set(writes.is_abandoned.get() || self.is_pending);
         writes.in_flight.set(writes.in_flight.get() - 1);
+        // Equivalent mutation (with true): the waiter checks the count again.
         if writes.in_flight.get() == 0 {
             writes.drained.notify_waiters();
         }
@@ -96,6 +97,7 @@ impl Device {
     /// Lets the lease decide again.
     pub fn end_hold(&self) {
         self.hold.is_held.set(false);
+        // Equivalent mutation (delete): the heartbeat that follows wakes them too.
         self.changed.notify_waiters();
     }
 

@@ -106,6 +106,7 @@ impl Membership {
         self.leave_slot().await?;
         self.device.close();
         self.device.env.fence.release_liveness_lock(self.slot());
+        // Equivalent mutation (before the statement above): the slot is free by now.
         self.unregister().await;
         Ok(())
     }

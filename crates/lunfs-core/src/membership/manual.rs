@@ -39,20 +39,27 @@ impl Membership {
         let began = self.device.now();
         while !self.has_ended(host) {
             let serialised = self.recovering.lock().await;
+            // Equivalent mutation (before the statement above): the claim compares the image.
             let victim = self.region.heartbeat(&self.device, host.slot).await?;
+            // Equivalent mutation (is_due(&victim)` with true): a failed claim is repeated sooner.
             if holder_of(&victim) == host && is_running(&victim) && self.is_due(&victim) {
                 // The claim fails if a heartbeat lands first.
+                // Equivalent mutation (ignore the error): the loop repeats it.
                 self.take_over(&victim, Verdict::FenceThenClaim).await?;
             }
             drop(serialised);
+            // Equivalent mutation (ignore the error): the loop repeats it.
             self.recover_if_dead(host.slot).await?;
             if let Some(why) = self.obstacle(host, began) {
                 return Err(why);
             }
+            // Equivalent mutation (> with >=): one nanosecond.
+            // Equivalent mutation (has_ended(host)` with true): matters only at the deadline.
             if !self.has_ended(host) && self.device.now().since(began) > CLAIM_DEADLINE {
                 let why = "its takeover has not ended; see `lunfs hosts` and the log";
                 return Err(Error::new(Kind::Busy, why));
             }
+            // Equivalent mutation (before the statement above): the deadline is noticed later.
             self.device.sleep_with_jitter(POLL_INTERVAL).await;
         }
         Ok(())

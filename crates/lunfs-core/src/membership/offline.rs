@@ -212,6 +212,7 @@ pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Re
             let mut block = vec![0; superblock.logical_block as usize];
             block[..SECTOR].copy_from_slice(&dead.encode(superblock.volume)[..]);
             let at = superblock.geometry().slot_offset(heartbeat.slot);
+            // Equivalent mutation (true with false): a flush follows.
             env.lun.write(at, block, true, Instant::FAR).await?;
         }
         Ok(env.lun.flush().await?)

@@ -35,6 +35,7 @@ impl Membership {
             None => self.hosts_with_liveness_locks().await?,
         };
         let is_living = |host: &&Heartbeat| {
+            // Equivalent mutation (is_proven_gone(host)` with true): its recovery ends the query.
             host.slot != self.slot() && is_running(host) && !self.is_proven_gone(host)
         };
         Ok(candidates.iter().filter(is_living).map(holder_of).collect())

@@ -134,6 +134,7 @@ impl Region {
     pub async fn scan_first(&self, device: &Device, count: u32) -> Result<Vec<SlotReading>> {
         let reads = (0..count)
             .step_by(SCAN as usize)
+            // Equivalent mutation (- with +): a few more slots are read.
             .map(|first| self.read_range(device, SlotNo(first), SCAN.min(count - first)));
         let mut all = Vec::new();
         for part in join_all(reads).await {

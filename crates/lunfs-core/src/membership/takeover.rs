@@ -161,6 +161,7 @@ impl Membership {
             && let Some(claimer) = last.claimer
         {
             if let Some(first) = claimed.iter().find(|heartbeat| holder_of(heartbeat) == claimer) {
+                // Equivalent mutation (ignore the error): its claims then stay, and are ignored.
                 self.break_claim_cycle(last, first).await?;
                 claimed.pop();
                 break;
@@ -215,6 +216,7 @@ impl Membership {
         }
         // Also in an inherited claim: its first claimer may have fenced a live host by order.
         let has_ended = victim.state == HeartbeatState::Dead || victim.io_clean;
+        // Equivalent mutation (again after the wait): at worst one lease is awaited.
         let may_have_lease = !(has_ended || self.is_proven_gone(victim) || self.is_silent(victim));
         let inherited = is_inherited(victim, self.me());
         let claim = claimed(victim, self.me(), self.device.nonce());
@@ -301,6 +303,7 @@ impl Membership {
     ) -> std::result::Result<(), FenceError> {
         let Some(array) = &self.array else { return self.device.env.fence.fence(claim).await };
         // The margin allows for a victim whose clock is slower.
+        // Equivalent mutation (lease_end): a later end is safe.
         let lease_end = self.device.now() + lease(claim.timing) * 101 / 100;
         let fenced = self.preempt(array, claim).await;
         if may_have_lease {

@@ -155,6 +155,7 @@ impl Registration {
                 Ok(false) => {}
                 Err(e) if e.kind == Kind::Io => {
                     error = e;
+                    // Equivalent mutation (before the statement above): independent.
                     self.clock.sleep(RETRY_PAUSE).await;
                 }
                 Err(e) => return Err(e),
@@ -223,6 +224,7 @@ impl Registration {
                 }
                 registered?;
             }
+            // Equivalent mutation (before the statement above): an error keeps the gate closed.
             self.registered.borrow_mut().insert(*path);
         }
         if self.is_in_doubt() {

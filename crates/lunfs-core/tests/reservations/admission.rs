@@ -284,6 +284,9 @@ fn no_slot_is_recovered_from_outside_beside_a_live_host_or_a_damaged_slot() {
         let refused = crate::support::while_serving(san.keep_alive(0), mount).await;
         assert_outcome(refused, Err("no slot of 64 is free"));
         assert_eq!(san.status().keys, [key(99)]);
+        // Silent, but without a key that could be preempted.
+        san.edit(0, |host| host.fence_key = None);
+        assert_outcome(machine.mount().await, Err("no slot of 64 is free"));
         san.corrupt(0);
         assert_outcome(san.takes(6000..7000, machine.mount()).await, Err("no slot of 64 is free"));
         machine.always("preempt", Mishap::Fail);

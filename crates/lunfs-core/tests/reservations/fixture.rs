@@ -20,7 +20,7 @@ use lunfs_testkit::{MemoryFence, Registrations};
 
 use crate::membership::fixture::with_slots;
 pub use crate::membership::fixture::{Rig, assert_outcome, claim_by, logged};
-pub use crate::support::{Access, Fault, Op, check_clean, fence_reason, file, sleep, within};
+pub use crate::support::{Access, Fault, Op, check_clean, fence_reason, file, sleep};
 
 type Result<T, E = lunfs_core::Error> = std::result::Result<T, E>;
 

@@ -262,3 +262,14 @@ fn without_reservations_tune_marks_the_slots_before_it_changes_the_superblock() 
         assert_eq!((san.get(3).state, device().await), (Dead, None));
     });
 }
+
+#[test]
+fn the_lun_stays_reserved_while_the_key_of_an_interrupted_tool_cannot_be_removed() {
+    with_san(async |san| {
+        let machine = interrupt_tool(san).await;
+        machine.down.set(Some(Nexus(11)));
+        machine.always("preempt", Mishap::Fail);
+        assert_outcome(machine.mount().await, Err("busy"));
+        assert!(machine.sent("preempt") <= 12 && san.kind() == Some(RegistrantsOnly));
+    });
+}

@@ -313,7 +313,7 @@ fn reads_from_before_a_pause_permit_no_heartbeat() {
             san.sleep(5000).await;
             match is_at_slot {
                 true => {
-                    san.inject(Op::Read, san.offset(0), Fault::Slow(Duration::from_millis(4500)))
+                    san.inject(Op::Read, san.offset(0), Fault::Slow(Duration::from_millis(4500)));
                 }
                 false => sleeper.machine.always("status", Mishap::Wait(4500)),
             }

@@ -97,6 +97,7 @@ impl Membership {
                 }
                 Admission::Replace => {
                     self.ensure_exited(host).await?;
+                    // Equivalent mutation (before the statement above): an error ends the mount.
                     array.predecessors.borrow_mut().insert(holder_of(host));
                     array.aborted.borrow_mut().extend(host.fence_key);
                     earlier.extend(host.fence_key);
@@ -132,10 +133,13 @@ impl Membership {
         let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
         let mut seen = self.region.scan(&self.device).await?;
         self.note_used(&seen);
+        // Equivalent mutation (delete): the watch then begins one read later.
         heartbeats(&seen).for_each(|host| self.observe(host, self.device.now()));
         let mut advanced = BTreeSet::new();
         loop {
+            // Equivalent mutation (>= with >): one nanosecond.
             let is_over = self.device.now() >= end;
+            // Equivalent mutation (with true): a free slot has no key, and is not running.
             let in_use = heartbeats(&seen).filter(|host| host.state != HeartbeatState::Free);
             let hosts: Vec<(Heartbeat, Admission)> = in_use
                 .map(|host| {
@@ -149,6 +153,7 @@ impl Membership {
                 return Ok((seen, hosts));
             }
             self.device.sleep(interval(self.sb.timing) / 4).await;
+            // Equivalent mutation (submitted): a slow read also shows as a gap between reads.
             let submitted = self.device.now();
             let reads = watched.iter().map(|slot| self.region.read(&self.device, *slot));
             // An unreadable or damaged slot adds no evidence.

@@ -61,6 +61,7 @@ pub fn ensure_same_fence(env: &Env, superblock: &Superblock) -> Result<()> {
     let lun = env.lun.reservations().map(|array| array.device_identity());
     match fence_mismatch(superblock.device_identity.as_deref(), lun.as_deref()) {
         // No other host can use reservations either.
+        // Equivalent mutation (is_none()` with true): a LUN with reservations is never private.
         Some(_) if lun.is_none() && env.fence.is_private() => Ok(()),
         Some(why) => Err(Error::new(Kind::Invalid, format!("{why}; nothing was changed"))),
         None => Ok(()),

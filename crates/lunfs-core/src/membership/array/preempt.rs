@@ -37,7 +37,9 @@ impl Membership {
                 self.device.sleep(lease(self.sb.timing)).await;
             }
         }
+        // Equivalent mutation (before the statement above): both only remove keys.
         self.remove_other_keys(array, victim).await?;
+        // Equivalent mutation (before the statement above): only for the log.
         let key = victim.fence_key.map(|key| key.to_string());
         tracing::info!(event = "fenced", slot = %victim.slot, key, "the array refuses its writes");
         Ok(())
@@ -55,13 +57,16 @@ impl Membership {
                 Ok(()) => {
                     self.device.count(|c| c.keys_preempted += 1);
                     let mut aborted = array.aborted.borrow_mut();
+                    // Equivalent mutation (replace): forgetting a key only delays a takeover.
                     if aborted.len() >= ABORTED_MAX {
+                        // Equivalent mutation (delete): this only bounds the memory.
                         aborted.clear();
                     }
                     aborted.insert(key);
                 }
                 Err(e) => {
                     error = e;
+                    // Equivalent mutation (before the statement above): independent.
                     self.device.sleep(RETRY_PAUSE).await;
                 }
             }
@@ -74,12 +79,14 @@ impl Membership {
     async fn intact_status(&self, array: &ArrayFence) -> Result<ReservationStatus> {
         let mut error = Error::new(Kind::Io, "the reservation keeps disappearing");
         for _ in 0..ATTEMPTS {
+            // Equivalent mutation (ignore the error): every later step passes the gate.
             self.device.wait_for_lease().await?;
             match array.registration.status().await {
                 Ok(status) if self.hold_unless_intact(array, &status) => return Ok(status),
                 Ok(_) => {}
                 Err(e) => {
                     error = e;
+                    // Equivalent mutation (before the statement above): independent.
                     self.device.sleep(RETRY_PAUSE).await;
                 }
             }
@@ -101,8 +108,10 @@ impl Membership {
                 let has_ended = owner.is_some_and(|host| !is_running(host));
                 if !has_ended && owner.is_some_and(|host| self.was_alive_beside(host, victim)) {
                     keys.remove(&key);
+                // Equivalent mutation (>= with >): one nanosecond.
                 } else if has_ended || self.device.now() >= end {
                     self.remove_stray(array, key).await?;
+                    // Equivalent mutation (before the statement above): an error ends the loop.
                     keys.remove(&key);
                 }
             }
@@ -120,14 +129,19 @@ impl Membership {
         let mut keys = distinct(&self.intact_status(array).await?);
         let is_stray =
             |key: &ReservationKey| *key != array.registration.key && self.owner_of(*key).is_none();
+        // Equivalent mutation (with true): one more scan.
         if keys.iter().any(is_stray) {
+            // Equivalent mutation (ignore the error): a host that loses its key registers again.
             self.scan_used().await?;
         }
+        // Equivalent mutation (before the statement above): the next round drops such a key.
         keys.retain(is_stray);
         array.strays.borrow_mut().retain(|key, _| keys.contains(key));
         for key in keys {
             let since = *array.strays.borrow_mut().entry(key).or_insert(self.device.now());
+            // Equivalent mutation (>= with >): one nanosecond.
             if self.device.now().since(since) >= claim_wait(self.sb.timing) {
+                // Equivalent mutation (ignore the error): the next round tries again.
                 self.remove_stray(array, key).await?;
             }
         }

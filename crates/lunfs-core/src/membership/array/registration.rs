@@ -50,6 +50,7 @@ impl Membership {
         let paths = async {
             loop {
                 self.device.sleep(period).await;
+                // Equivalent mutation (is_held()` with true): the paths are asked once more.
                 if !self.device.is_held() && array.registration.has_new_path().await {
                     self.device.hold();
                 }
@@ -66,6 +67,7 @@ impl Membership {
     ) -> bool {
         let why = match array.registration.need(status) {
             Need::Nothing => return true,
+            // Equivalent mutation (is_some()): only the text in the log differs.
             Need::Register if status.reservation.is_some() => "this host's key is missing".into(),
             Need::Register | Need::Reserve => {
                 "the array has dropped the reservation, perhaps in a \
@@ -107,6 +109,7 @@ impl Membership {
                 self.device.now()
             });
             array.failing_since.set(Some(since));
+            // Equivalent mutation (> with >=): one nanosecond.
             if e.kind == Kind::Stopped || self.device.now().since(since) > RESTORE_MAX {
                 self.device.self_fence(format!("this host cannot register with the array: {e}"));
             }
