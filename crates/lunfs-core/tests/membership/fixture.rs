@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -14,8 +13,8 @@ use lunfs_format::{
     Heartbeat, HeartbeatState, Holder, Incarnation, SECTOR, Sizes, SlotNo, Superblock,
 };
 use lunfs_testkit::{Limits, MemoryFence};
-use tracing::{Dispatch, Event, Metadata, Subscriber, field::Field, span};
 
+pub use crate::support::log::logged;
 use crate::support::*;
 
 pub const OTHER_BOOT: [u8; 16] = [9; 16];
@@ -86,11 +85,7 @@ pub fn with_rig(scenario: impl AsyncFnOnce(&Rig)) {
 }
 
 pub fn with_slots(slots: u32, scenario: impl AsyncFnOnce(&Rig)) {
-    // With a single dispatcher, `tracing` lets threads without one disable an event globally.
-    static SECOND: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(EventLog));
-    LazyLock::force(&SECOND);
-    let _log = tracing::subscriber::set_default(EventLog);
-    EVENTS.take();
+    let _log = log::capture();
     let (env, time, lun) = env_with_lun(64 << 20);
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
     block_on(&time, mkfs_with(&env, sizes));
@@ -243,35 +238,4 @@ pub fn assert_outcome<T>(found: Result<T, impl ToString>, expected: Result<(), &
         (Err(why), Err(part)) if why.contains(part) => {}
         (found, _) => panic!("expected {expected:?}, found {found:?}"),
     }
-}
-
-thread_local! {
-    static EVENTS: RefCell<Vec<String>> = RefCell::default();
-}
-
-/// How often this scenario has logged `event`.
-pub fn logged(event: &str) -> usize {
-    EVENTS.with_borrow(|all| all.iter().filter(|name| name.trim_matches('"') == event).count())
-}
-
-struct EventLog;
-
-impl Subscriber for EventLog {
-    fn enabled(&self, _: &Metadata<'_>) -> bool {
-        true
-    }
-    fn event(&self, event: &Event<'_>) {
-        event.record(&mut |field: &Field, value: &dyn std::fmt::Debug| {
-            if field.name() == "event" {
-                EVENTS.with_borrow_mut(|all| all.push(format!("{value:?}")));
-            }
-        });
-    }
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
 }

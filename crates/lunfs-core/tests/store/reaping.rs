@@ -1,12 +1,10 @@
 //! Orphans are freed exactly once, and nothing else is freed with them.
 
 use std::cell::RefCell;
-use std::sync::Mutex;
 
 use super::*;
 use lunfs_core::XattrMode;
 use lunfs_format::{Content, Incarnation, LockMode, Node, SlotNo, Tree};
-use tracing::{Dispatch, Event, Metadata, Subscriber, field::Field, span};
 
 /// Long enough for the next periodic pass over the orphan list.
 const PASS_MS: u64 = 8_000;
@@ -380,35 +378,9 @@ fn deleted_disks_do_not_displace_the_cached_chain_of_a_live_one() {
     });
 }
 
-/// Collects the `error` fields of log events.
-#[derive(Default)]
-struct ErrorLog(Mutex<Vec<String>>);
-
-impl Subscriber for ErrorLog {
-    fn enabled(&self, _: &Metadata<'_>) -> bool {
-        true
-    }
-    fn event(&self, event: &Event<'_>) {
-        event.record(&mut |field: &Field, value: &dyn std::fmt::Debug| {
-            if field.name() == "error" {
-                self.0.lock().expect("lock").push(format!("{value:?}"));
-            }
-        });
-    }
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-    fn enter(&self, _: &span::Id) {}
-    fn exit(&self, _: &span::Id) {}
-}
-
 #[test]
 fn an_inode_that_cannot_be_freed_is_logged() {
-    // With only one dispatcher, another thread can disable a call site for this one.
-    let [log, _second] = [(); 2].map(|()| Dispatch::new(ErrorLog::default()));
-    let _default = tracing::dispatcher::set_default(&log);
+    let _log = log::capture();
     with_groups(4, async |fx| {
         let id = fx.mounted(async |host| create(host, "f").await).await;
         let offset = (id.addr.0 - fx.group(0).0) as u32;
@@ -421,7 +393,7 @@ fn an_inode_that_cannot_be_freed_is_logged() {
         })
         .await;
     });
-    let errors = log.downcast_ref::<ErrorLog>().expect("its type").0.lock().expect("lock");
+    let errors = log::values("error");
     assert!(errors.iter().any(|error| error.contains("free already")), "{errors:?}");
 }
 

@@ -5,6 +5,7 @@
 
 pub mod crash;
 pub mod disks;
+pub mod log;
 
 use std::cell::Cell;
 use std::rc::Rc;
