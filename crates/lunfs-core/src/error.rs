@@ -56,6 +56,10 @@ pub enum Kind {
 /// Advice appended to corruption errors.
 const RUN_CHECK_ADVICE: &str = "; unmount everywhere and run `lunfs check`";
 
+/// Attempts of an operation that looks an object up, locks it, and finds it replaced. Each lost race
+/// is the success of another operation, so only starvation reaches this bound.
+pub(crate) const RACES_MAX: u32 = 10_000;
+
 /// An error of the core.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
@@ -95,6 +99,12 @@ impl Error {
     /// Corruption. `what` gives the location and the consequence; advice is appended.
     pub fn damage(what: impl std::fmt::Display) -> Error {
         Error::new(Kind::Corrupt, format!("{what}{RUN_CHECK_ADVICE}"))
+    }
+
+    /// An operation has lost `RACES_MAX` races for `what`.
+    pub(crate) fn starved(what: &str) -> Error {
+        let why = format!("{what} was replaced {RACES_MAX} times during the operation");
+        Error::new(Kind::Busy, format!("{why}; nothing was changed, try again"))
     }
 
     /// The message without the advice to run the checker, for use by the checker.

@@ -8,6 +8,7 @@ mod changes;
 mod check;
 mod claims;
 mod concurrent_writes;
+mod contention;
 mod convert;
 mod damage;
 mod data_path;

@@ -25,7 +25,7 @@ use lunfs_format::{Content, EntryValue, Inode, Superblock, Tree};
 use crate::base::Base;
 use crate::chain::{Chains, snapshot_table};
 use crate::device::Device;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::file::Files;
 use crate::inode::Inodes;
 use crate::inode::view::View;
@@ -161,7 +161,7 @@ impl Directories {
     pub fn lookup<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             Self::validate_length(name)?;
-            loop {
+            for _ in 0..RACES_MAX {
                 let found =
                     self.inodes.with_view(dir, async |view| self.find(view, name).await).await?;
                 let id = found.ok_or(Kind::NotFound)?;
@@ -175,6 +175,7 @@ impl Directories {
                     other => return other,
                 }
             }
+            Err(Error::starved("the file"))
         })
     }
 
@@ -339,7 +340,7 @@ impl Directories {
         Self::validate_length(name)?;
         self.store
             .with_space(async || {
-                loop {
+                for _ in 0..RACES_MAX {
                     let found =
                         self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
                     let id = found.ok_or(Kind::NotFound)?;
@@ -359,6 +360,7 @@ impl Directories {
                         return self.remove_entry(dir, name, id, removal).await;
                     }
                 }
+                Err(Error::starved("the file"))
             })
             .await
     }

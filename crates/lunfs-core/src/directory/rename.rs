@@ -8,7 +8,7 @@
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
 use super::{Dir, Directories, LINKS_MAX, dangling_entry, drop_subdir_link, log_deleted_snapshots};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
@@ -59,7 +59,7 @@ impl Directories {
             Self::validate_name(to_name)?;
             self.store
                 .with_space(async || {
-                    loop {
+                    for _ in 0..RACES_MAX {
                         let from =
                             self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
                         let from = from.ok_or(Kind::NotFound)?;
@@ -72,6 +72,7 @@ impl Directories {
                             return Ok(());
                         }
                     }
+                    Err(Error::starved("the source or the target"))
                 })
                 .await
         })

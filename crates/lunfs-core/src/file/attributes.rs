@@ -15,7 +15,7 @@ use lunfs_format::{
 use super::Files;
 use super::privileges::CAPABILITY;
 use crate::chain::Contents;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::inode::ensure_file;
 use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
@@ -72,7 +72,7 @@ impl Files {
     /// Returns the attributes of a file.
     pub fn getattr(&self, file: FileId) -> Boxed<'_, Result<Attr>> {
         Box::pin(async move {
-            loop {
+            for _ in 0..RACES_MAX {
                 let (attr, top) = self
                     .inodes
                     .with_view(file, async |view| {
@@ -95,6 +95,7 @@ impl Files {
                     top_attr => return Ok(disk_attr(attr, &top_attr?)),
                 }
             }
+            Err(Error::starved("the top layer of the disk"))
         })
     }
 
