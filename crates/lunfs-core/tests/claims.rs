@@ -129,6 +129,10 @@ fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
         let refused = Volume::mount(env.clone(), options).await.map(drop);
         let refused = refused.expect_err("it keeps a claim");
         assert!(refused.what.contains("may still land"), "{refused}");
+        let sb = lunfs_core::read_superblock(&env).await.expect("read_superblock");
+        let sector = lun.get(sb.geometry().slot_offset(SlotNo(3)), SECTOR);
+        let own = Heartbeat::decode(&sector, sb.volume, SlotNo(3)).expect("a heartbeat");
+        assert_eq!((own.name.as_str(), own.state), ("d", HeartbeatState::Joining));
     });
 }
 

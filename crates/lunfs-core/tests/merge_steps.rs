@@ -332,6 +332,65 @@ fn a_disk_can_be_deleted_during_a_merge() {
     race(INTO_SNAPSHOT, &[Unlink], 0);
 }
 
+/// Runs `actions` on the merging host while each request of the merge is slow. The last step waits
+/// for the lock of the next layer, and holds no other guard meanwhile.
+fn race_with_requests(history: History, actions: &[Action]) {
+    let fixture = Fixture::new(history);
+    at_every_step(|n| {
+        on_image(fixture.image.clone(), async |env, lun| {
+            let v = mount(env, "a").await;
+            let is_merging = then_unmount(&v, async {
+                let mut model = fixture.begin_merge(lun, &v).await;
+                let is_merging = delay_request(env, lun, &v, (n, 200)).await;
+                for action in actions {
+                    apply(&v, fixture.d, *action, &mut model).await;
+                }
+                sleep(env, 2000).await;
+                assert!(contents(&v).await == model, "request {n}");
+                is_merging
+            })
+            .await;
+            check_clean(env).await;
+            is_merging
+        })
+    });
+}
+
+/// Returns once the `n`th request of the merge is delayed by `ms`; `false` if the merge ends before.
+async fn delay_request(env: &Env, lun: &MemoryLun, v: &Volume, (n, ms): (u32, u64)) -> bool {
+    let injected = inject(lun, v, n, Fault::Delayed(Duration::from_millis(ms)));
+    while !injected.get() && v.counters().layers_merged == 0 {
+        sleep(env, 1).await;
+    }
+    v.counters().layers_merged == 0
+}
+
+/// The upper layer moves down, and its child is a snapshot whose lock the last step acquires.
+const BELOW_SNAPSHOT: History = &[Write(0, 4, 1), Snapshot("s"), Snapshot("u"), Snapshot("v")];
+/// The lower layer moves up, and the last step acquires the lock of `base`.
+const ABOVE_SNAPSHOT: History =
+    &[Write(0, 4, 1), Snapshot("base"), Write(64, 1, 2), Snapshot("s"), Write(128, 1, 3)];
+
+#[test]
+fn the_last_step_of_a_merge_notices_a_deleted_disk_or_snapshot() {
+    race_with_requests(BELOW_SNAPSHOT, &[Delete("u")]);
+    race_with_requests(BELOW_SNAPSHOT, &[Unlink]);
+    race_with_requests(ABOVE_SNAPSHOT, &[Unlink]);
+}
+
+#[test]
+fn the_last_step_of_a_merge_notices_a_new_child() {
+    race_with_requests(BELOW_SNAPSHOT, &[Fork(Some("u"))]);
+    race_with_requests(BELOW_SNAPSHOT, &[Rollback("u"), Write(1, 2, 9)]);
+    race_with_requests(ABOVE_SNAPSHOT, &[Snapshot("new"), Write(64, 1, 9)]);
+}
+
+#[test]
+fn the_last_step_of_a_merge_keeps_a_pending_write_or_truncation() {
+    race_with_requests(ABOVE_SNAPSHOT, &[Write(1, 2, 9)]);
+    race_with_requests(ABOVE_SNAPSHOT, &[Resize(5000), Resize(SIZE)]);
+}
+
 /// Runs `actions` on another host while each request of the merge is slow.
 fn race_with_other_host(history: History, actions: &[Action]) {
     let fixture = Fixture::new(history);
@@ -340,11 +399,7 @@ fn race_with_other_host(history: History, actions: &[Action]) {
             let mut is_merging = false;
             on_two_hosts(env, async |a, b| {
                 let mut model = fixture.begin_merge(lun, a).await;
-                let injected = inject(lun, a, n, Fault::Delayed(Duration::from_millis(900)));
-                while !injected.get() && a.counters().layers_merged == 0 {
-                    sleep(env, 1).await;
-                }
-                is_merging = a.counters().layers_merged == 0;
+                is_merging = delay_request(env, lun, a, (n, 900)).await;
                 for action in actions {
                     apply(b, fixture.d, *action, &mut model).await;
                 }
@@ -390,6 +445,25 @@ fn a_merge_stops_when_a_clone_shares_its_layers() {
             .await;
         });
     }
+}
+
+#[test]
+fn a_merge_stops_when_its_open_disk_is_deleted() {
+    let fixture = Fixture::new(SNAPSHOT_DOWN);
+    on_image(fixture.image.clone(), async |env, lun| {
+        let v = mount(env, "a").await;
+        served(&[&v], async {
+            v.files.open(fixture.d, Access::Read).await.expect("open");
+            let mut model = fixture.begin_merge(lun, &v).await;
+            lun.once(Fault::Hold, |request| *request.data == [3; BLOCK_SIZE as usize]);
+            let [copy] = lun.wait_held().await;
+            apply(&v, fixture.d, Unlink, &mut model).await;
+            lun.release(&copy);
+            sleep(env, 2000).await;
+            assert_eq!(v.counters().layers_merged, 0);
+        })
+        .await;
+    });
 }
 
 /// Runs `actions` after the scan, and crashes before each later flush and record, with and without

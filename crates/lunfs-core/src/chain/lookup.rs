@@ -560,6 +560,20 @@ mod tests {
     }
 
     #[test]
+    fn the_cache_of_runs_is_cleared_only_above_its_limit() {
+        let mut chain = Chain::default();
+        let runs: Rc<[BlockRun]> = BlockRun::runs(0b1_0101, BlockNo(9), 0).collect();
+        // Each extent counts once, and once for each run.
+        let full = RUNS_MAX as u64 / 4 + 1;
+        (0..full).for_each(|index| chain.cache_runs(index, &runs));
+        chain.invalidate_extents(&[0]);
+        chain.cache_runs(full, &runs);
+        assert_eq!(chain.runs.borrow().len() as u64, full);
+        (0..2).for_each(|index| chain.cache_runs(index, &runs));
+        assert_eq!(chain.runs.borrow().len(), 2);
+    }
+
+    #[test]
     fn runs_are_the_set_bits_in_order() {
         let all = |mask| runs(mask).collect::<Vec<_>>();
         assert_eq!(all(0), []);

@@ -164,6 +164,9 @@ mod tests {
         let back = restored(&made, &acquired(&made, me, 3), me, 4);
         assert_eq!((back.mode, back.holder), (made.mode, Some(dead)));
         assert!(back.generation > acquired(&made, me, 3).generation);
+        let given = released(&made, dead.slot, Some(me), free.lvb, 2);
+        let back = restored(&given, &acquired(&given, me, 3), me, 4);
+        assert_eq!((back.mode, back.holder, back.lvb), (free.mode, None, free.lvb));
     }
 
     fn holder(slot: u32, incarnation: u64) -> Holder {

@@ -198,4 +198,11 @@ mod tests {
         assert_eq!(cache.evict_nodes(lock, |at| at == BlockNo(11)), 1);
         assert!(!cache.is_over_limit());
     }
+
+    #[test]
+    fn the_parts_to_evict_cover_the_excess() {
+        for (nodes, parts) in [(0, 0), (100, 0), (101, 1), (200, PARTS / 2), (10_000, PARTS)] {
+            assert_eq!(Cache { nodes, nodes_max: 100, ..Cache::default() }.excess(), parts);
+        }
+    }
 }

@@ -182,6 +182,35 @@ fn a_hole_stays_if_the_merge_cannot_remove_the_entry_below_it() {
     }
 }
 
+/// An entry that stayed in both maps would have its run freed, and one in neither would be lost.
+#[test]
+fn entries_stay_in_one_map_if_the_other_cannot_be_changed() {
+    for is_source in [true, false] {
+        on_volume(async |env, lun| {
+            let (d, [layer]) = layered(env, [1]).await;
+            mounted(env, async |v| {
+                let keys = [0, 200, 400, 600].map(|key| Vec::from_iter(key..key + 70));
+                // The source reads this sibling to rebalance; the target allocates to grow.
+                let sibling = forge_map(lun, v, layer, &keys)[1];
+                let bad = if is_source { sibling } else { lunfs_format::INIT_LIMIT_LOCK }.offset();
+                damage(lun, v, layer, |inode| inode.blocks = 0);
+                lun.set_rule(move |request| request.covers(bad).then_some(Fault::Fail));
+                v.disks.delete_snapshot(d, b"1").await.expect("delete_snapshot");
+                v.sync().await.expect("sync");
+                let commits = v.counters().commits;
+                sleep(env, 10_000).await;
+                lun.clear_rules();
+                assert_eq!(v.counters().commits, commits + u64::from(!is_source));
+                assert_eq!(v.counters().layers_merged, 0);
+                for extent in keys.concat() {
+                    assert_eq!(first_byte(v, d, extent).await, Ok(1), "{extent}");
+                }
+            })
+            .await;
+        });
+    }
+}
+
 /// The cached chain of the snapshot includes its layer, so it must not be reused for the top.
 #[test]
 fn a_small_top_merges_down_and_leaves_no_backing_layer() {

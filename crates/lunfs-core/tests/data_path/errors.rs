@@ -114,6 +114,7 @@ fn a_full_volume_fails_operations_and_keeps_the_contents() {
         while Reserve(end, end + E).run(env, v, filler, 0).await.is_ok() {
             end += E;
         }
+        Reserve(0, end).run(env, v, filler, 0).await.expect("it is allocated already");
         for (id, (setup, step)) in ids.into_iter().zip(cases) {
             assert_eq!(error_kind(step.run(env, v, id, 9).await), Some(Kind::NoSpace), "{step:?}");
             assert!(bytes(v, id).await == contents(setup), "{step:?}");

@@ -249,3 +249,15 @@ fn a_direct_write_that_waits_for_a_relocation_goes_to_the_new_run() {
         assert!(done == (Ok(()), Ok(())) && bytes(v, id).await == contents(&steps));
     });
 }
+
+#[test]
+fn a_declined_direct_write_does_not_make_fsync_flush() {
+    on_host(32 * MIB, async |env, lun, v| {
+        let id = create(env, v, &[Write(0, B), Resize(E), Fsync]).await;
+        v.files.open(id, Access::Read).await.expect("open");
+        assert!(v.data.map_direct_write(id, B, B).await.expect("map").is_none());
+        let flushes = lun.stats().flushes;
+        v.data.fsync(id).await.expect("fsync");
+        assert_eq!(lun.stats().flushes, flushes);
+    });
+}

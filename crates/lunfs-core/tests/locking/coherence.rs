@@ -241,3 +241,15 @@ fn a_backing_chain_is_read_again_after_another_host_changed_it() {
         assert!(bytes(&p.a, id).await == [[1; BLOCK], [0; BLOCK]].concat());
     });
 }
+
+#[test]
+fn opening_after_a_lookup_learns_of_a_writer_without_reading_the_inode() {
+    with_pair(async |p| {
+        p.a.files.open(p.id, Access::Write).await.expect("open");
+        p.b.dirs.lookup(p.b.root(), b"f").await.expect("lookup");
+        let reads = intercept(&p.path_b, None, at(Op::Read, p.id.addr));
+        let sharing = p.b.files.open(p.id, Access::Read).await.expect("open");
+        assert_eq!(sharing, lunfs_core::Sharing::SharedWith(vec![p.a.me()]));
+        assert_eq!(reads.take().len(), 0);
+    });
+}

@@ -110,3 +110,38 @@ fn the_monitor_starts_no_scan_while_the_lease_is_expired() {
         assert_eq!((p.a.stopped(), scans.take().len()), (None, 0));
     });
 }
+
+/// The operation that unmount waits for may in turn wait for the requesting host.
+#[test]
+fn requests_are_served_while_unmount_waits_for_an_operation() {
+    with_pair(async |p| {
+        let io = p.direct_read(synced_file(&p.a, b"busy").await).await;
+        let transfer = async {
+            within(&p.env, 1000, put(&p.b, p.id, 0, b"new")).await;
+            drop(io);
+        };
+        join(p.a.unmount(), transfer).await.0.expect("unmount");
+    });
+}
+
+#[test]
+fn unmount_does_not_wait_for_the_pause_after_a_failed_write_back() {
+    with_pair(async |p| {
+        p.sleep(1000).await;
+        p.break_write_back().await;
+        p.sleep(600).await;
+        p.path_a.clear_rules();
+        within(&p.env, 500, p.a.unmount()).await.expect("unmount");
+        assert!(bytes(&p.b, p.id).await == pattern(EXTENT as usize, 2));
+    });
+}
+
+#[test]
+fn a_change_that_frees_nothing_does_not_need_the_orphan_list() {
+    with_pair(async |p| {
+        let list = p.orphan_list();
+        intercept(&p.path_a, Some(Fault::Fail), at(Op::Read, list));
+        p.request_release(&[list]).await;
+        synced_file(&p.a, b"g").await;
+    });
+}

@@ -453,3 +453,44 @@ fn the_orphan_list_is_not_released_while_one_of_its_nodes_is_read() {
         served(&[&a, &b], within(&fx.env, 5000, scenario)).await;
     });
 }
+
+#[test]
+fn an_entry_of_an_unknown_kind_is_logged_and_frees_nothing() {
+    let _log = log::capture();
+    with_groups(4, async |fx| {
+        let populate = async |host: &Volume| (create(host, "f").await, fx.orphan_list(host));
+        let (f, list) = fx.mounted(populate).await;
+        let key = [&[3][..], &f.addr.0.to_be_bytes(), &2u64.to_be_bytes()].concat();
+        fx.edit_inode(list, |inode| {
+            let entries = vec![(key.into(), Default::default())];
+            (inode.size, inode.content) =
+                (1, Content::Tree(Tree::Inline(Node { level: 0, entries })));
+        });
+        let used = fx.report().await.blocks_used;
+        fx.mounted(async |_| sleep(&fx.env, PASS_MS).await).await;
+        assert_eq!((fx.report().await.blocks_used, fx.inode(list).size), (used, 1));
+    });
+    assert!(log::logged("reap") > 0 && log::logged("merge") > 0);
+}
+
+#[test]
+fn an_adopted_file_can_be_opened_again_and_is_freed_at_its_last_close() {
+    with_groups(8, async |fx| {
+        fx.mounted(async |adopter| {
+            let id = create(adopter, "f").await;
+            adopter.files.open(id, Access::Read).await.expect("open");
+            fx.mounted(async |host| host.dirs.unlink(host.root(), b"f").await.expect("unlink"))
+                .await;
+            sleep(&fx.env, 100_000).await;
+            adopter.files.open(id, Access::Write).await.expect("it is still open");
+            adopter.files.close(id, Access::Write);
+            sleep(&fx.env, 100).await;
+            assert_ne!(fx.lock(id.addr).mode, LockMode::Deleted);
+            adopter.files.close(id, Access::Read);
+            sleep(&fx.env, 100).await;
+            assert_eq!(fx.lock(id.addr).mode, LockMode::Deleted);
+        })
+        .await;
+        assert_all_freed(fx, ()).await;
+    });
+}
