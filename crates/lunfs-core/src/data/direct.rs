@@ -199,6 +199,7 @@ fn overwrite_offset(entry: &MapEntry, part: &ExtentRange) -> Option<u64> {
     let blocks = block_range(part.from, part.to);
     let is_allocated = blocks.end <= u64::from(entry.blocks);
     let is_valid = mask_of(blocks.clone()) & !entry.mask == 0;
+    // Equivalent mutation (`is_allocated` with true): a valid block lies inside its run.
     entry.block.filter(|_| is_allocated && is_valid).map(|run| run.plus(blocks.start).offset())
 }
 

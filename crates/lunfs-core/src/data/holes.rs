@@ -267,6 +267,7 @@ impl DataPath {
         let below = self.chains.backing_runs(chain, part.index).await?;
         let visible = if old.zero { 0 } else { below.iter().fold(0, |mask, p| mask | p.mask()) };
         self.zero_edges(state, id, size, part, old.mask | visible).await?;
+        // Equivalent mutation (before the statement above): this only computes a range.
         let whole = part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE;
         if whole.is_empty() {
             return Ok(());
@@ -308,6 +309,7 @@ impl DataPath {
         from: u64,
     ) -> Result<Vec<(u64, MapEntry)>> {
         let own = self.entries_from(id, from).await?;
+        // Equivalent mutation (before the statement above): the two scans are independent.
         let below = self.chains.backing_extents(chain, from, ENTRIES_MAX).await?;
         Ok(merge_scans(own, below, ENTRIES_MAX))
     }

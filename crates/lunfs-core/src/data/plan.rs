@@ -212,6 +212,7 @@ impl DataPath {
         let mut bytes = vec![0; to_usize(used(old) * BLOCK_SIZE)];
         self.read_blocks(old, valid, 0, &mut bytes).await?;
         if !bytes.is_empty() {
+            // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
             self.device.write(at, bytes, false).await?;
         }
         let flush_epoch = self.device.flushes_begun();

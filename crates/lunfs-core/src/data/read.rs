@@ -59,6 +59,7 @@ impl DataPath {
         let shared = self.chains.lock_disk_shared(disk).await?;
         let view = View::held(&self.inodes, shared.id, shared.guard);
         let bytes = self.read_view(&view, at, len).await;
+        // Equivalent mutation (delete): the top's guard is held during the wait anyway.
         drop(shared.disk);
         // R1: data is returned only under a valid lease.
         // Equivalent mutation (before the statement above): the check still follows the read.

@@ -90,6 +90,8 @@ impl DataPath {
         self.chains.invalidate_chain(id.addr);
         // Equivalent mutation (delete): each caller also writes back or wakes the task.
         self.inodes.wake_write_back();
+        // Equivalent mutation (`matches!(inode.content, Content::Bytes(_))` with false): an early
+        // write-back does no harm.
         if size < inode.size && !matches!(inode.content, Content::Bytes(_)) {
             // Log the truncation on its own. Later writes may take several transactions, and a
             // crash between them would leave part of the truncated range present as zeroes.

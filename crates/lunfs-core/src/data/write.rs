@@ -269,6 +269,7 @@ impl DataPath {
         }
         let entry = self.current_entry(id, size / EXTENT).await?;
         let block = size % EXTENT / BLOCK_SIZE;
+        // Equivalent mutation (is_none()` with false): an entry without a run has no valid block.
         if entry.block.is_none() || entry.mask >> block & 1 == 0 {
             return Ok(());
         }

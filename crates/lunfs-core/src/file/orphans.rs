@@ -391,6 +391,7 @@ impl Files {
             return Ok(());
         }
         if let Some(directory) = self.orphan_list_in(group).await?
+            // Equivalent mutation (> with >=): one more pass does no harm.
             && self.move_orphans(directory, slot, incarnation).await? > 0
         {
             self.reap_orphans().await?;

@@ -106,6 +106,7 @@ impl Locks {
             return Ok(Some(guard));
         }
         let Ok(guard) = entry.rw.clone().try_write_owned() else { return Ok(None) };
+        // Equivalent mutation (with true): `try_read` succeeds if the lock is held.
         if entry.held.get().is_none() {
             match self.attempt(&entry).await? {
                 Attempt::Done => {}

@@ -121,6 +121,7 @@ impl Allocator {
     pub fn remove_group(&mut self, lock: BlockNo) {
         if let Some(index) = self.geometry.group_of(lock) {
             self.held.remove(&index);
+            // Equivalent mutation (with false): `reserve_in` refuses a group that is not held.
             if self.current == Some(index) {
                 self.current = None;
             }

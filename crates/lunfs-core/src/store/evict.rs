@@ -29,12 +29,15 @@ impl Store {
             }
             // The choice matters little: a hot node costs one read to reload.
             let count = self.cache.borrow().excess();
+            // Equivalent mutation (+ with -): either direction rotates through all parts.
             let is_due = |at: BlockNo| (at.0 + first) % PARTS < count;
             let all = self.cache.borrow().locks_with_nodes();
             let all = all.into_iter().map(|lock| self.evict_under(lock, is_due));
             // A long change of one object must not block eviction for the others.
             select(join_all(all), self.device.sleep(EVICT_WAIT)).await;
+            // Equivalent mutation (before the statement above): passes and pauses still alternate.
             self.device.sleep(EVICT_PAUSE).await;
+            // Equivalent mutation (- with +): either direction rotates through all parts.
             first = (first + PARTS - count) % PARTS;
         }
     }

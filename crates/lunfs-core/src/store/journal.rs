@@ -369,6 +369,7 @@ impl Journal {
         );
         // A crash after the record finds the locks of all inodes that it makes reachable.
         if let Some(begun) = self.lock_written.take() {
+            // Equivalent mutation (ignore the error): the host has self-fenced; no write follows.
             device.flush_after(begun).await?;
         }
         // A crash during this write loses the whole record: its checksums fail, and it is the torn

@@ -43,6 +43,8 @@ impl Disks {
         let objects: Vec<FileId> = objects.into_iter().flatten().collect();
         let Some(guards) = self.lock_layers(&objects).await? else { return Ok(Step::Changed) };
         self.inodes.write_back_all(&guards).await?;
+        // Equivalent mutation (found` with false): only a change that `may_merge` detects gives
+        // either layer another neighbour.
         if !self.may_merge(private, top, (upper, lower)) || next() != found {
             return Ok(Step::Changed);
         }
@@ -73,6 +75,7 @@ impl Disks {
         tx.list_orphan(Orphan::File(gone));
         tx.finish().await?;
         self.note_merged(private.disk, objects);
+        // Equivalent mutation (with false): the old top is clean, and each write notes its top.
         if gone == top {
             self.inodes.state(private.disk).top.set(Some(stays));
             // Equivalent mutation (delete): no lookup reaches the old top any more, and freeing it
@@ -138,6 +141,7 @@ impl Disks {
             let mut table = snapshot_table(&mut disk);
             let mut store = tx.tree(private.disk.addr);
             tree::insert(&mut store, &mut table, SNAPSHOTS_INLINE, name, &value).await?;
+            // Equivalent mutation (delete): the new value is as long as the old one.
             disk.blocks = disk.blocks.saturating_add_signed(store.nodes);
             disk.content = Content::Tree(table);
         }

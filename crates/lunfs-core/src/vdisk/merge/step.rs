@@ -155,6 +155,7 @@ impl Disks {
             if !moved.is_empty() && !tx.has_room(worst as u64) {
                 break;
             }
+            // Equivalent mutation (read key again): `index` does not change.
             let key = index.to_be_bytes();
             let mut store = tx.tree(from.addr);
             tree::remove(&mut store, &mut source_map, MAP_INLINE, &key).await?;
@@ -178,6 +179,7 @@ impl Disks {
         tx.put_inode(from.addr, source);
         tx.put_inode(to.addr, target);
         tx.finish().await?;
+        // Equivalent mutation (before the statement above): a needless note only checkpoints more.
         self.note_merged(merge.private.disk, [from, to]);
         self.chains.update_chains([merge.private.disk, merge.top], |chain| {
             chain.set_map(from, &source_map);

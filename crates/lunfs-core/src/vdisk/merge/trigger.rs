@@ -174,6 +174,8 @@ impl Disks {
     async fn above(&self, layer: FileId) -> Result<Above> {
         let (lock, _) = self.locks.read_inode_lock(layer.addr).await?;
         let is_there =
+            // Equivalent mutation (layer.birth` with true): the next read finds that the layer is
+            // stale.
             |lock: &Lock| lock.generation.birth == layer.birth && lock.mode != LockMode::Deleted;
         if !lock.as_ref().is_some_and(is_there) {
             return Ok(Above::Nothing);
