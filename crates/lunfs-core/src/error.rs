@@ -56,8 +56,8 @@ pub enum Kind {
 /// Advice appended to corruption errors.
 const RUN_CHECK_ADVICE: &str = "; unmount everywhere and run `lunfs check`";
 
-/// Attempts of an operation that looks an object up, locks it, and finds it replaced. Each lost race
-/// is the success of another operation, so only starvation reaches this bound.
+/// Attempts of an operation that looks an object up, locks it, and finds it replaced. Each lost
+/// race is the success of another operation, so only starvation reaches this bound.
 pub(crate) const RACES_MAX: u32 = 10_000;
 
 /// An error of the core.

@@ -356,7 +356,7 @@ fn race_with_requests(history: History, actions: &[Action]) {
     });
 }
 
-/// Returns once the `n`th request of the merge is delayed by `ms`; `false` if the merge ends before.
+/// Returns once the `n`th request of the merge is delayed by `ms`; `false` if it ends before.
 async fn delay_request(env: &Env, lun: &MemoryLun, v: &Volume, (n, ms): (u32, u64)) -> bool {
     let injected = inject(lun, v, n, Fault::Delayed(Duration::from_millis(ms)));
     while !injected.get() && v.counters().layers_merged == 0 {
