@@ -77,9 +77,12 @@ const SLICES: &[Slice] = &[
     Slice { scenario: "holetest", rounds: None, planned: 20 },
 ];
 
+/// Runs after the others and alone: beside them, its emulated machines would lose their leases.
+const LAST_SLICE: Slice = Slice { scenario: "san-solo", rounds: None, planned: 240 };
+
 /// The time planned for all parts of a run, in seconds.
 const PLANNED: u64 = 15 * 60;
-const PLANNED_DEEP: u64 = 25 * 60;
+const PLANNED_DEEP: u64 = 28 * 60;
 
 /// The summary printed at the end.
 #[derive(Default)]
@@ -100,14 +103,15 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         let outcome = (part.run)().map_err(|error| format!("{error:#}"));
         summary.add(part.name, &outcome, started.elapsed(), part.planned);
     }
-    let jobs: Vec<Job> = slices.iter().map(|slice| slice.job()).collect();
-    if !jobs.is_empty() {
+    for together in slices.chunk_by(|_, next| next.scenario != LAST_SLICE.scenario) {
+        let jobs: Vec<Job> = together.iter().map(|slice| slice.job()).collect();
         println!("\n== {} slices in parallel", jobs.len());
+        jobs::run(&jobs, |done| {
+            let slice = slices.iter().find(|slice| slice.name() == done.name);
+            let planned = slice.map_or(0, |slice| slice.planned);
+            summary.add(&done.name, &outcome(done), done.took, planned);
+        });
     }
-    jobs::run(&jobs, |done| {
-        let slice = slices.iter().find(|slice| slice.name() == done.name);
-        summary.add(&done.name, &outcome(done), done.took, slice.map_or(0, |slice| slice.planned));
-    });
     println!("\n{:24}{:>8}{:>8}", "part", "seconds", "planned");
     summary.rows.iter().for_each(|row| println!("{row}"));
     let planned = if options.deep { PLANNED_DEEP } else { PLANNED };
@@ -122,19 +126,20 @@ pub fn run(options: &Options) -> Result<TaskResult> {
 
 /// Selects the parts to run. A filter that matches nothing is an error, not an empty pass.
 fn select(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)> {
+    let all_slices = || SLICES.iter().chain([&LAST_SLICE]);
     let Some(only) = options.only.as_deref() else {
         return Ok(if options.deep {
-            (DEEP_PARTS.iter().collect(), SLICES.iter().collect())
+            (DEEP_PARTS.iter().collect(), all_slices().collect())
         } else {
             (PARTS.iter().collect(), Vec::new())
         });
     };
     let parts = PARTS.iter().chain(DEEP_PARTS).filter(|part| part.name.contains(only));
     let parts: Vec<_> = parts.collect();
-    let slices: Vec<_> = SLICES.iter().filter(|slice| slice.name().contains(only)).collect();
+    let slices: Vec<_> = all_slices().filter(|slice| slice.name().contains(only)).collect();
     if parts.is_empty() && slices.is_empty() {
         let names = PARTS.iter().chain(DEEP_PARTS).map(|part| part.name.to_owned());
-        let names: Vec<_> = names.chain(SLICES.iter().map(Slice::name)).collect();
+        let names: Vec<_> = names.chain(all_slices().map(Slice::name)).collect();
         bail!("no part is called {only:?}; the parts are {}", names.join(", "));
     }
     Ok((parts, slices))

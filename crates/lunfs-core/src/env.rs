@@ -121,6 +121,16 @@ pub trait Lun {
     ) -> IoFuture<Result<Compared, IoError>>;
     /// Discards a range. Its contents are undefined afterwards.
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>>;
+    /// A `compare_and_write` that does not queue behind those of locks, and is awaited for longer.
+    fn write_heartbeat(
+        &self,
+        at: u64,
+        expect: Vec<u8>,
+        new: Vec<u8>,
+        until: Instant,
+    ) -> IoFuture<Result<Compared, IoError>> {
+        self.compare_and_write(at, expect, new, until)
+    }
     /// Reads one logical block by the route of `compare_and_write`, which may work while `read`
     /// waits for a path to fail over.
     fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {

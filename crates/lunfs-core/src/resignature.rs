@@ -105,12 +105,17 @@ async fn replace_superblock(env: &Env, before: &Superblock, after: &Superblock) 
         // One at a time, so that a crash tears at most one copy.
         env.lun.flush().await
     };
-    let [first, second] = SUPERBLOCK_COPIES;
-    let bytes = env.lun.read(first.offset(), BLOCK).await.unwrap_or_default();
-    if Superblock::decode(&bytes, first).is_err() {
-        // Restore the first copy before overwriting the only valid one.
-        write(before, first).await?;
+    let [mut late, mut early] = SUPERBLOCK_COPIES;
+    if before.device_identity.is_some() && after.device_identity.is_none() {
+        // Older versions use the second copy if they cannot decode the first. After a crash they
+        // must not find a volume for one machine there while newer ones still see a shared one.
+        std::mem::swap(&mut early, &mut late);
     }
-    write(after, second).await?;
-    Ok(write(after, first).await?)
+    let bytes = env.lun.read(late.offset(), BLOCK).await.unwrap_or_default();
+    if Superblock::decode(&bytes, late).is_err() {
+        // Restore this copy before overwriting the only valid one.
+        write(before, late).await?;
+    }
+    write(after, early).await?;
+    Ok(write(after, late).await?)
 }

@@ -16,6 +16,9 @@ use crate::out::{errln, outln};
 use crate::reader::Reader;
 use crate::runtime;
 
+/// The reason why a volume has no array, if one was not even looked for.
+const LOCAL: &str = "its fence is set to `local`";
+
 /// An array, or why none is used.
 pub type MaybeArray = Result<Array, String>;
 
@@ -55,14 +58,24 @@ impl TimingPreset {
     }
 }
 
-/// The array for a command that changes an unmounted volume: needed if the volume is fenced by
-/// reservations now, or is `wanted` to be.
+/// The array for a command that changes an unmounted volume: needed if the LUN is reserved now, or
+/// the volume is `wanted` to use reservations.
 pub async fn array_for(source: &Arc<Source>, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
-    let is_required = wanted == Some(FenceMethod::Reservation);
-    if !is_required && !scsi::has_shared_volume(source) {
-        return Ok(Err("`--fence local` was given".into()));
-    }
-    required(usable(Array::open(source).await?)?, wanted)
+    let support = match wanted {
+        None => Array::of_volume(source).await?.map(Support::Array),
+        Some(FenceMethod::Local) if !scsi::has_shared_volume(source) => {
+            // An interrupted command may have left its reservation.
+            match Array::open(source).await {
+                Ok(Support::Array(array)) if array.is_reserved().await => {
+                    Some(Support::Array(array))
+                }
+                _ => None,
+            }
+        }
+        Some(_) => Some(Array::open(source).await?),
+    };
+    let support = support.unwrap_or(Support::Lacking(LOCAL.into()));
+    required(usable(support)?, wanted)
 }
 
 /// Refuses an array whose keys other software manages.
@@ -76,7 +89,7 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
 /// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
 pub async fn tested(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     let array = match array {
-        Ok(_) if wanted == Some(FenceMethod::Local) => Err("`--fence local` was given".into()),
+        Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
         Ok(array) => array.self_test().await?.map_or(Ok(array), Err),
         lacking => lacking,
     };

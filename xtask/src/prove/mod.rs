@@ -312,6 +312,12 @@ const SCENARIOS: &[Scenario] = &[
         run: san::refusals::run,
     },
     Scenario {
+        name: "san-admin",
+        about: "fence, repair and tune by hand; new sessions and a cleared reservation",
+        needs: SAN,
+        run: san::admin::run,
+    },
+    Scenario {
         name: "san-solo",
         about: "three machines in one guest share files and survive a kill and a pause",
         needs: SAN,

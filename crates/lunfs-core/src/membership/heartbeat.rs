@@ -100,7 +100,7 @@ impl Membership {
             bytes
         };
         let lun = &self.device.env.lun;
-        let result = lun.compare_and_write(offset, pad(&expect), pad(&image), until).await;
+        let result = lun.write_heartbeat(offset, pad(&expect), pad(&image), until).await;
         if let Err(IoError::Held(why)) = &result {
             if self.device.has_lease() {
                 tracing::warn!(event = "pulse_blocked", slot = self.slot().0, why);

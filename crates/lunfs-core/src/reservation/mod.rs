@@ -227,10 +227,14 @@ impl Registration {
             // Equivalent mutation (before the statement above): an error keeps the gate closed.
             self.registered.borrow_mut().insert(*path);
         }
-        if self.is_in_doubt() {
-            return Err(Error::new(Kind::Io, "a path failed while it was being registered"));
+        if !self.is_in_doubt() {
+            return Ok(());
         }
-        Ok(())
+        // A path that has been removed will never settle the doubt.
+        let present = self.array.paths();
+        let may_answer = self.in_doubt.borrow().iter().all(|path| present.contains(path));
+        let kind = if may_answer { Kind::Io } else { Kind::Stopped };
+        Err(Error::new(kind, "a path failed while it was being registered"))
     }
 
     /// Removes the registrations of `victim` and aborts its commands, under a reservation of type

@@ -121,7 +121,7 @@ impl Disks {
 
     /// Makes this host the user of an open disk, durably. With `last`, returns `false` and does
     /// nothing if an incarnation outside `last` may have changed the disk since. Plain files track
-    /// no user and always succeed.
+    /// no user, so they pass only if all hosts are on this machine, whose redo logs show writers.
     pub fn acquire_disk<'a>(
         &'a self,
         disk: FileId,
@@ -131,7 +131,7 @@ impl Disks {
             let _operation = self.lifecycle.operation()?;
             let guard = self.locks.acquire(disk).await?;
             if self.inodes.current(disk).top.is_none() {
-                return Ok(true);
+                return Ok(last.is_none() || self.members.key().is_none());
             }
             drop(guard);
             let guards = self.chains.lock_disk(disk).await?;

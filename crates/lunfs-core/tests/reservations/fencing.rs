@@ -347,3 +347,14 @@ fn deleting_a_file_reads_only_the_first_slots_and_waits_for_one_that_is_newly_da
         });
     }
 }
+
+/// A fenced machine's redo log was replayed over what another machine had written to the file.
+#[test]
+fn a_guest_does_not_resume_on_a_plain_file() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        let id = host.create().await;
+        assert_eq!(host.disks.acquire_disk(id, None).await, Ok(true));
+        assert_eq!(host.disks.acquire_disk(id, Some(&[host.me()])).await, Ok(false));
+    });
+}

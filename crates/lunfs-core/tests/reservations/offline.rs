@@ -11,6 +11,7 @@ use lunfs_core::{
     resignature, tune,
 };
 use lunfs_format::{SUPERBLOCK_COPIES, Sizes, Timing};
+use lunfs_testkit::Stage;
 
 use super::fixture::*;
 
@@ -158,6 +159,21 @@ fn the_fence_of_a_volume_is_changed_both_ways() {
         machine.device.set(Some("naa.3"));
         machine.run(async |env, me| resignature(env, me, false).await).await.expect("resignature");
         assert_eq!(device().await, Some("naa.3".into()));
+    });
+}
+
+/// Older versions fall back to the second superblock, and would mount beside newer hosts.
+#[test]
+fn the_second_superblock_never_admits_older_versions_to_a_shared_volume() {
+    with_san(async |san| {
+        let machine = san.machine(1);
+        san.lun.start_log();
+        assert_outcome(machine.tune(LOCAL, false).await, Ok(()));
+        assert_outcome(machine.tune(SHARED, false).await, Ok(()));
+        let [first, second] = SUPERBLOCK_COPIES.map(lunfs_format::BlockNo::offset);
+        let landed = san.lun.take_log().into_iter().filter(|event| event.stage == Stage::Landed);
+        let order: Vec<u64> = landed.map(|event| event.request.at).collect();
+        assert_eq!(order, [first, second, second, first]);
     });
 }
 

@@ -153,6 +153,19 @@ fn an_unanswered_register_holds_writes_until_its_path_answers() {
 }
 
 #[test]
+fn a_host_self_fences_if_a_path_is_removed_during_its_register() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        let (machine, _) = (host.machine.clone(), host.machine.add_path());
+        host.machine.once("register", move || {
+            machine.paths.borrow_mut().pop();
+            Some(Mishap::TimeOut)
+        });
+        host.stops(0..4000, "a path failed while it was being registered").await;
+    });
+}
+
+#[test]
 fn only_an_unbroken_run_of_failures_ends_a_host() {
     with_san(async |san| {
         let host = san.host(1).await;

@@ -196,7 +196,7 @@ impl Source {
 
     /// Latches a flush error and returns the result to report. The kernel reports an error only
     /// once per description, so a later successful flush proves nothing about earlier writes.
-    pub(super) fn latch_flush(&self, result: FlushResult) -> FlushResult {
+    pub(crate) fn latch_flush(&self, result: FlushResult) -> FlushResult {
         if let Err(e) = result {
             // Keep the first error.
             drop(self.unflushed.set(e));

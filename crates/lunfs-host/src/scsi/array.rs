@@ -9,7 +9,7 @@ use lunfs_core::env::{Instant, IoError, PathId};
 use tokio::sync::Notify;
 
 use super::path::Path;
-use super::probe::Properties;
+use super::probe::{Properties, verify};
 use super::topology::Topology;
 use crate::clock::boottime;
 use crate::lun::Source;
@@ -55,22 +55,39 @@ pub(super) struct Needs<F> {
     pub timeout: Duration,
 }
 
+impl Array {
+    /// Runs a job that changes nothing, on any path. That includes new ones: after a new login,
+    /// they are the only way to learn whether this host may register again.
+    pub(super) async fn query<T: Send + 'static>(
+        &self,
+        job: impl Fn(&Path) -> Result<T, IoError> + Clone + Send + 'static,
+    ) -> Result<T, IoError> {
+        let needs = Needs { is_eligible: |_: &Path| true, is_urgent: true, timeout: TIMEOUT };
+        let properties = Arc::clone(&self.properties);
+        let job = move |path: &Path| {
+            let verified = if path.is_verified() { Ok(()) } else { verify(path, &properties) };
+            verified.and_then(|()| job(path)).map_err(without_effect)
+        };
+        let result = self.paths.run(needs, job).await;
+        let result = result.unwrap_or(Err(IoError::Failed("the LUN has no path".into())));
+        result.map_err(without_effect).inspect_err(|_| drop(self.paths.refresh()))
+    }
+}
+
 impl Paths {
     pub fn new(topology: Box<dyn Topology>) -> Paths {
         let (open, next_id, job_ended) = Default::default();
         Paths { topology, open, next_id, job_ended }
     }
 
-    /// Opens new paths, closes removed ones, and returns all. A path that cannot be opened is left
-    /// out: it is being removed, or its node does not exist yet.
+    /// Adds new paths, drops removed ones, and returns all.
     pub fn refresh(&self) -> Vec<Arc<Path>> {
         let names = self.topology.list();
         let mut open = self.open.borrow_mut();
         open.retain(|path| names.contains(&path.name));
         for name in names {
-            if open.iter().all(|path| path.name != name)
-                && let Ok(transport) = self.topology.open(&name)
-            {
+            if open.iter().all(|path| path.name != name) {
+                let transport = self.topology.transport(&name);
                 let id = PathId(self.next_id.replace(self.next_id.get() + 1));
                 open.push(Arc::new(Path::new((id, name), transport, Arc::clone(&self.job_ended))));
             }
@@ -108,17 +125,6 @@ impl Paths {
         }
     }
 
-    /// Runs a job that changes nothing, on any path.
-    pub async fn query<T: Send + 'static>(
-        &self,
-        job: impl Fn(&Path) -> Result<T, IoError> + Clone + Send + 'static,
-    ) -> Result<T, IoError> {
-        let needs = Needs { is_eligible: |_: &Path| true, is_urgent: true, timeout: TIMEOUT };
-        let job = move |path: &Path| job(path).map_err(without_effect);
-        let result = self.run(needs, job).await;
-        result.unwrap_or(Err(IoError::Failed("the LUN has no path".into()))).map_err(without_effect)
-    }
-
     /// Waits until an eligible path has fewer than `limit` jobs. `None`: no path is eligible.
     async fn choose(
         &self,
@@ -129,7 +135,7 @@ impl Paths {
         loop {
             let job_ended = self.job_ended.notified();
             let mut paths = self.open.borrow().clone();
-            paths.retain(|path| path.is_verified() && is_eligible(path));
+            paths.retain(|path| is_eligible(path));
             let free = paths.iter().filter(|path| path.jobs() < limit);
             let best = free.min_by_key(|path| path.rank()).cloned();
             if best.is_some() || paths.is_empty() {

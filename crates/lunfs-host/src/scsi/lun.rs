@@ -12,7 +12,7 @@ use super::outcome::Outcome;
 use super::path::{ATTEMPTS, Path, RETRY_PAUSE};
 use super::probe::Properties;
 use crate::clock::boottime;
-use crate::lun::{UringLun, Window};
+use crate::lun::{Source, UringLun, Window};
 
 /// How long a lock waits for its answer before it is read back. Heartbeats wait longer, since the
 /// next one does not wait for them.
@@ -64,6 +64,17 @@ impl Lun for ScsiLun {
         until: Instant,
     ) -> IoFuture<Result<Compared, IoError>> {
         let array = self.array.clone();
+        Box::pin(async move { array.exchange(at, (expect, new), until, false).await })
+    }
+
+    fn write_heartbeat(
+        &self,
+        at: u64,
+        expect: Vec<u8>,
+        new: Vec<u8>,
+        until: Instant,
+    ) -> IoFuture<Result<Compared, IoError>> {
+        let array = self.array.clone();
         Box::pin(async move { array.compare_and_write(at, expect, new, until).await })
     }
 
@@ -85,6 +96,7 @@ impl Lun for ScsiLun {
 #[derive(Clone)]
 struct Exchange {
     properties: Arc<Properties>,
+    source: Arc<Source>,
     /// The block, and the offset of `expect` and `new` on the LUN.
     window: Window,
     at: u64,
@@ -107,28 +119,39 @@ impl Array {
     pub(super) async fn read_block(&self, at: u64, len: usize) -> Result<Vec<u8>, IoError> {
         let part = len.min(self.block_size());
         let window = Window::around(at, part, self.block_size());
-        let block = self.paths.query(move |path| read(path, window)).await?;
+        let block = self.query(move |path| read(path, window)).await?;
         let mut bytes = block[window.inner(at, part)].to_vec();
         bytes.resize(len, 0);
         Ok(bytes)
     }
 
-    /// Replaces a logical block of the volume, over a registered path. Arrays may compare only one
-    /// of their own blocks, which suffices: the rest of a larger logical block is padding.
+    /// Replaces a logical block of the volume over a registered path, with the priority and the
+    /// timeout of a heartbeat.
     pub async fn compare_and_write(
         &self,
         at: u64,
-        mut expect: Vec<u8>,
-        mut new: Vec<u8>,
+        expect: Vec<u8>,
+        new: Vec<u8>,
         until: Instant,
+    ) -> Result<Compared, IoError> {
+        self.exchange(at, (expect, new), until, true).await
+    }
+
+    /// Arrays may compare only one of their own blocks, which suffices: the rest of a larger
+    /// logical block is padding.
+    pub(super) async fn exchange(
+        &self,
+        at: u64,
+        (mut expect, mut new): (Vec<u8>, Vec<u8>),
+        until: Instant,
+        is_urgent: bool,
     ) -> Result<Compared, IoError> {
         self.source.ensure_no_flush_error()?;
         let len = expect.len().min(self.block_size());
         assert!(expect.split_off(len) == new.split_off(len), "only the first sector may change");
         let window = Window::around(at, len, self.block_size());
-        let properties = Arc::clone(&self.properties);
-        let exchange = Exchange { properties, window, at, expect, new, until };
-        let is_urgent = until == Instant::FAR;
+        let Array { properties, source, .. } = self.clone();
+        let exchange = Exchange { properties, source, window, at, expect, new, until };
         let timeout = if is_urgent { TIMEOUT } else { LOCK_TIMEOUT };
         let needs = Needs { is_eligible: |path: &Path| path.key().is_some(), is_urgent, timeout };
         let result = self.paths.run(needs, move |path| exchange.run(path)).await;
@@ -178,9 +201,24 @@ impl Exchange {
         }
         path.result(&command, outcome)?;
         if !self.properties.has_fua {
-            flush(path)?;
+            self.flush(path)?;
         }
         Ok(Compared::Written)
+    }
+
+    /// Makes a written block durable. If the outcome is unknown, the caller reads the block back
+    /// and flushes by itself.
+    fn flush(&self, path: &Path) -> Result<(), IoError> {
+        let command = Command::synchronize_cache();
+        match path.send(&command) {
+            // It has no cache.
+            Outcome::Good(_) | Outcome::Unsupported(_) => Ok(()),
+            // R11: any cached write may be lost, and the next flush may not say so.
+            Outcome::Failed(why) => self.source.latch_flush(Err(IoError::Unflushed(why))),
+            other => {
+                path.result(&command, other).map(drop).map_err(|e| IoError::InDoubt(e.to_string()))
+            }
+        }
     }
 
     fn submit(&self, path: &Path, command: &Command) -> Result<Outcome, IoError> {
@@ -218,17 +256,5 @@ fn read(path: &Path, block: Window) -> Result<Vec<u8>, IoError> {
     match data.len() == block.len {
         true => Ok(data),
         false => Err(IoError::Failed(format!("READ on {} was short", path.name.device))),
-    }
-}
-
-/// Makes a written block durable. If that fails, the caller reads it back and flushes by itself.
-fn flush(path: &Path) -> Result<(), IoError> {
-    let command = Command::synchronize_cache();
-    match path.send(&command) {
-        // It has no cache.
-        Outcome::Good(_) | Outcome::Unsupported(_) => Ok(()),
-        other => {
-            path.result(&command, other).map(drop).map_err(|e| IoError::InDoubt(e.to_string()))
-        }
     }
 }

@@ -13,10 +13,16 @@ const TASK_SET_FULL: u8 = 0x28;
 
 const RECOVERED_ERROR: u8 = 0x1;
 const NOT_READY: u8 = 0x2;
+const MEDIUM_ERROR: u8 = 0x3;
+const HARDWARE_ERROR: u8 = 0x4;
 const ILLEGAL_REQUEST: u8 = 0x5;
 const UNIT_ATTENTION: u8 = 0x6;
 const DATA_PROTECT: u8 = 0x7;
 const MISCOMPARE: u8 = 0xe;
+
+/// Additional sense codes.
+const UNIT_NOT_READY: u8 = 0x04;
+const NO_SUCH_UNIT: u8 = 0x25;
 
 /// What the kernel reports for a command that it has accepted.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +50,8 @@ pub enum Outcome {
     Unsupported(String),
     /// Never done on this path.
     Rejected(String),
+    /// In doubt: the array reports an error of its storage, perhaps after a partial execution.
+    Failed(String),
     /// It may have been executed, or may still be.
     InDoubt(String),
 }
@@ -57,6 +65,7 @@ impl Outcome {
             Some([key, asc, ascq]) => format!("{what} (sense {key:x}/{asc:02x}/{ascq:02x})"),
             None => format!("{what} (status {status:#04x}, host status {host_status:#04x})"),
         };
+        let asc = sense.map_or(0, |[_, asc, _]| asc);
         // Before Linux 6.1, a conflict and some sense keys also set the host status.
         match (status, sense.map(|[key, ..]| key)) {
             (GOOD, None) if host_status == 0 => Outcome::Good(data),
@@ -65,8 +74,17 @@ impl Outcome {
             (BUSY | TASK_SET_FULL, _) => Outcome::Again(text("the array is busy")),
             (CHECK_CONDITION, Some(MISCOMPARE)) => Outcome::Miscompare,
             (CHECK_CONDITION, Some(UNIT_ATTENTION)) => Outcome::Again(text("unit attention")),
+            (CHECK_CONDITION, Some(ILLEGAL_REQUEST)) if asc == NO_SUCH_UNIT => {
+                Outcome::Rejected(text("the LUN is not mapped to this port"))
+            }
             (CHECK_CONDITION, Some(ILLEGAL_REQUEST)) => Outcome::Unsupported(text("not supported")),
-            (CHECK_CONDITION, Some(NOT_READY)) => Outcome::Rejected(text("not ready")),
+            (CHECK_CONDITION, Some(NOT_READY)) if asc == UNIT_NOT_READY => {
+                Outcome::Rejected(text("not ready"))
+            }
+            // LIO reports errors of its own storage as "not ready".
+            (CHECK_CONDITION, Some(NOT_READY | MEDIUM_ERROR | HARDWARE_ERROR)) => {
+                Outcome::Failed(text("storage error"))
+            }
             (CHECK_CONDITION, Some(DATA_PROTECT)) => Outcome::Rejected(text("write-protected")),
             _ if host_status != 0 => Outcome::InDoubt(text("timeout or transport error")),
             _ => Outcome::InDoubt(text("failed")),
@@ -82,7 +100,9 @@ impl Outcome {
             Outcome::Again(why) | Outcome::Unsupported(why) | Outcome::Rejected(why) => {
                 Err(IoError::Failed(format!("{what}: {why}")))
             }
-            Outcome::InDoubt(why) => Err(IoError::InDoubt(format!("{what}: {why}"))),
+            Outcome::Failed(why) | Outcome::InDoubt(why) => {
+                Err(IoError::InDoubt(format!("{what}: {why}")))
+            }
         }
     }
 }
@@ -106,7 +126,7 @@ mod tests {
         match Outcome::of(response) {
             Outcome::Good(_) => "done",
             Outcome::Miscompare => "miscompare",
-            Outcome::InDoubt(_) => "in doubt",
+            Outcome::Failed(_) | Outcome::InDoubt(_) => "in doubt",
             Outcome::Conflict => "refused",
             Outcome::Again(_) => "again",
             Outcome::Unsupported(_) | Outcome::Rejected(_) => "never done",
@@ -134,9 +154,9 @@ mod tests {
     fn both_sense_formats_are_sorted_alike_and_deferred_errors_are_in_doubt() {
         for (key, expected) in [
             (RECOVERED_ERROR, "done"),
-            (NOT_READY, "never done"),
-            (0x3, "in doubt"),
-            (0x4, "in doubt"),
+            (NOT_READY, "in doubt"),
+            (MEDIUM_ERROR, "in doubt"),
+            (HARDWARE_ERROR, "in doubt"),
             (ILLEGAL_REQUEST, "never done"),
             (UNIT_ATTENTION, "again"),
             (DATA_PROTECT, "never done"),
@@ -147,5 +167,6 @@ mod tests {
             assert_eq!(class(CHECK_CONDITION, 0, &[0x72, key]), expected, "descriptor {key}");
             assert_eq!(class(CHECK_CONDITION, 0, &[0x71, 0, key]), "in doubt", "deferred {key}");
         }
+        assert_eq!(class(CHECK_CONDITION, 0, &[0x72, NOT_READY, UNIT_NOT_READY]), "never done");
     }
 }

@@ -83,7 +83,9 @@ impl Path {
     }
 
     pub fn set_verified(&self, is_verified: bool) {
-        self.state().is_verified = is_verified;
+        let mut state = self.state();
+        (state.is_verified, state.key) = (is_verified, state.key.filter(|_| is_verified));
+        state.failed = state.failed.or((!is_verified).then(boottime));
     }
 
     /// The number of jobs that have not ended.
@@ -142,7 +144,9 @@ impl Path {
         let outcome = self.transport.execute(command);
         let mut state = self.state();
         match outcome {
-            Outcome::Rejected(_) | Outcome::InDoubt(_) => state.failed = Some(boottime()),
+            Outcome::Rejected(_) | Outcome::Failed(_) | Outcome::InDoubt(_) => {
+                state.failed = Some(boottime());
+            }
             _ => (state.failed, state.last_answer) = (None, boottime()),
         }
         outcome

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lunfs_core::env::{Compared, Instant, IoError, ReservationType};
+use lunfs_core::env::{Compared, Instant, IoError, ReservationType, Reservations as _};
 use lunfs_format::{BlockNo, ReservationKey};
 
 use super::array::{Array, Needs, Paths, TIMEOUT};
@@ -88,8 +88,8 @@ impl Array {
             Support::Array(array) => Ok(Some(array)),
             Support::Lacking(why) => Err(HostError::new(format!(
                 "the volume on {} is fenced by persistent reservations, but {why}; nothing was \
-                 changed. Name the LUN itself. If the volume was moved here, `lunfs tune --fence \
-                 local` makes it a volume for one machine",
+                 changed. Name the LUN itself. If the volume was copied or moved here, `lunfs tune \
+                 --fence local` makes it a volume for one machine",
                 source.path().display()
             ))),
         }
@@ -97,15 +97,15 @@ impl Array {
 
     pub(super) async fn over(topology: Box<dyn Topology>, source: &Arc<Source>) -> Result<Support> {
         let (paths, shown) = (Rc::new(Paths::new(topology)), source.path().display());
-        let mut error = String::from("it has no path that can be opened");
+        let mut error = String::from("it has no path");
         for _ in 0..ATTEMPTS {
             let (all, end) = (paths.refresh(), boottime() + TIMEOUT);
             let answers = join_all(all.iter().map(|path| path.run(end, probe))).await;
-            let mut found: Option<Properties> = None;
+            let (mut found, mut lacking): (Option<Properties>, _) = (None, None);
             for (path, answer) in all.iter().zip(answers) {
                 match answer {
                     Err(e) => error = e.to_string(),
-                    Ok(Err(why)) => return Ok(Support::Lacking(why)),
+                    Ok(Err(why)) => lacking = Some(why),
                     Ok(Ok(properties)) => {
                         let first = found.get_or_insert(properties.clone());
                         if first.identity != properties.identity {
@@ -123,8 +123,16 @@ impl Array {
                 let source = Arc::clone(source);
                 return Ok(Support::Array(Array { paths, properties, source, map: None }));
             }
+            if let Some(why) = lacking {
+                return Ok(Support::Lacking(why));
+            }
         }
         Err(HostError::new(format!("{shown} does not answer SCSI commands: {error}")))
+    }
+
+    /// Whether the LUN has a reservation. `false` if that cannot be read.
+    pub async fn is_reserved(&self) -> bool {
+        self.status().await.is_ok_and(|status| status.reservation.is_some())
     }
 
     /// Fails if other software on this machine would register keys for this LUN.
@@ -169,8 +177,21 @@ pub fn has_shared_volume(source: &Source) -> bool {
     superblock(source).is_some_and(|superblock| superblock.device_identity.is_some())
 }
 
+/// Checks that a path leads to our LUN. It may be new, or the array may have remapped it.
+pub(super) fn verify(path: &Path, properties: &Properties) -> std::result::Result<(), IoError> {
+    let found = identify(path)?;
+    let is_ours = found.as_ref() == Some(&properties.identity);
+    path.set_verified(is_ours);
+    if is_ours {
+        return Ok(());
+    }
+    let (device, found) = (&path.name.device, found.unwrap_or_default());
+    tracing::error!(event = "array_fault", path = device, found, "a path leads to another LUN");
+    Err(IoError::Failed(format!("{device} leads to another LUN: {found}")))
+}
+
 /// The identity of the LUN behind a path, if it has one.
-pub(super) fn identify(path: &Path) -> std::result::Result<Option<String>, IoError> {
+fn identify(path: &Path) -> std::result::Result<Option<String>, IoError> {
     let page = optional(path, &Command::vpd(VpdPage::DeviceIdentification))?;
     Ok(page.and_then(|page| pages::device_identity(&page)))
 }

@@ -51,7 +51,7 @@ impl Array {
         let full_status = |path: &_| read_list(path, Query::FullStatus, pages::registrants);
         let registrants = match keys.is_empty() {
             true => Vec::new(),
-            false => self.paths.query(full_status).await.unwrap_or_default(),
+            false => self.query(full_status).await.unwrap_or_default(),
         };
         let machine = |key: &ReservationKey| Machine {
             key: key.to_string(),

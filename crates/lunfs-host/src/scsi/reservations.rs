@@ -14,7 +14,7 @@ use super::command::{Command, Query};
 use super::outcome::Outcome;
 use super::pages;
 use super::path::Path;
-use super::probe::{Properties, identify};
+use super::probe::{Properties, verify};
 use crate::clock::boottime;
 use crate::ofd;
 
@@ -76,8 +76,8 @@ impl Reservations for Array {
     }
 
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
-        let paths = self.paths.clone();
-        Box::pin(async move { paths.query(status).await })
+        let array = self.clone();
+        Box::pin(async move { array.query(status).await })
     }
 
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
@@ -143,19 +143,6 @@ pub(super) fn read_list<T>(
         }
     }
     Err(IoError::Failed(format!("{} returns an incomplete list: {query:?}", path.name.device)))
-}
-
-/// Checks that a path leads to our LUN. It may be new, or the array may have remapped it.
-fn verify(path: &Path, properties: &Properties) -> Result<(), IoError> {
-    let found = identify(path)?;
-    let is_ours = found.as_ref() == Some(&properties.identity);
-    path.set_verified(is_ours);
-    if is_ours {
-        return Ok(());
-    }
-    let (device, found) = (&path.name.device, found.unwrap_or_default());
-    tracing::error!(event = "array_fault", path = device, found, "a path leads to another LUN");
-    Err(IoError::Failed(format!("{device} leads to another LUN: {found}")))
 }
 
 /// No command returns the key of its own path on every transport. But replacing a key by itself

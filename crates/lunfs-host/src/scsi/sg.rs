@@ -5,7 +5,8 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use super::command::{Command, Transfer};
 use super::outcome::{Outcome, Response};
@@ -50,19 +51,35 @@ struct SgIoHeader {
     info: c_uint,
 }
 
-/// A SCSI disk, such as /dev/sda.
-pub struct SgDevice(File);
+/// A SCSI disk, such as /dev/sda. It is opened by its first command, on that command's thread:
+/// opening waits while the adapter recovers from an error.
+pub struct SgDevice {
+    node: PathBuf,
+    file: OnceLock<File>,
+}
 
 impl SgDevice {
+    pub fn new(node: PathBuf) -> SgDevice {
+        SgDevice { node, file: OnceLock::new() }
+    }
+
     /// Opens it for reading, which suffices with `CAP_SYS_RAWIO`. Closing a device that was open
     /// for writing would make udev probe it.
-    pub fn open(node: &Path) -> io::Result<SgDevice> {
-        OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(node).map(SgDevice)
+    fn file(&self) -> io::Result<&File> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&self.node)?;
+        Ok(self.file.get_or_init(|| file))
     }
 }
 
 impl Transport for SgDevice {
     fn execute(&self, command: &Command) -> Outcome {
+        let file = match self.file() {
+            Ok(file) => file,
+            Err(e) => return Outcome::Rejected(format!("cannot open it: {e}")),
+        };
         let (direction, mut data) = match &command.transfer {
             Transfer::None => (SG_DXFER_NONE, Vec::new()),
             Transfer::In(len) => (SG_DXFER_FROM_DEV, vec![0; *len]),
@@ -84,7 +101,7 @@ impl Transport for SgDevice {
         };
         // SAFETY: the header names three live buffers with their lengths. The kernel accesses them
         // only until the call returns, which no signal can hasten.
-        if unsafe { libc::ioctl(self.0.as_raw_fd(), SG_IO, &raw mut header) } < 0 {
+        if unsafe { libc::ioctl(file.as_raw_fd(), SG_IO, &raw mut header) } < 0 {
             return ioctl_failed(&io::Error::last_os_error());
         }
         sense.truncate(header.sb_len_wr.into());

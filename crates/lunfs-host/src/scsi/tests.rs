@@ -1,16 +1,16 @@
 //! The SCSI layer against the logical unit of `lunfs-array`, without a kernel in between.
 
 use std::cell::RefCell;
-use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use lunfs_array::{Config, Fault, Nexus, Operation, Persistence, Record, Rule, Status, Unit};
 use lunfs_core::env::ReservationType::{AllRegistrants, RegistrantsOnly};
-use lunfs_core::env::{Compared, Env, Instant, IoError, PathId, Reservations as _};
+use lunfs_core::env::{Compared, Env, Instant, IoError, Lun as _, PathId, Reservations as _};
 use lunfs_core::{FormatOptions, MountOptions, Volume, exclude_hosts, format_volume};
 use lunfs_format::{ReservationKey, Sizes, Timing};
 
@@ -26,11 +26,20 @@ use crate::{HostClock, HostRng, ImageFence, boottime, identity};
 const SIZE: u64 = 64 << 20;
 const AT: u64 = 1 << 20;
 
+/// A path, which may answer the commands that begin with some bytes by itself, with sense data.
 #[derive(Clone)]
-struct Cable(Unit, Nexus);
+struct Cable(Unit, Nexus, Option<(&'static [u8], [u8; 2])>);
+
+fn instance(cable: &Cable) -> u64 {
+    cable.1.isid * 10 + u64::from(cable.1.portal)
+}
 
 impl Transport for Cable {
     fn execute(&self, command: &Command) -> Outcome {
+        if let Some((_, [key, asc])) = self.2.filter(|(start, _)| command.cdb.starts_with(start)) {
+            let sense = vec![0x72, key, asc, 0];
+            return Outcome::of(Response { status: 2, sense, ..Response::default() });
+        }
         let out = if let Transfer::Out(data) = &command.transfer { &data[..] } else { &[] };
         Outcome::of(match self.0.execute(&self.1, &command.cdb, out) {
             Ok(done) => Response {
@@ -50,11 +59,12 @@ struct Cables(Rc<RefCell<Vec<Cable>>>);
 impl Topology for Cables {
     fn list(&self) -> Vec<PathName> {
         let name = |instance| PathName { device: format!("sd{instance}"), instance };
-        (0..self.0.borrow().len() as u64).map(name).collect()
+        self.0.borrow().iter().map(instance).map(name).collect()
     }
 
-    fn open(&self, path: &PathName) -> io::Result<Box<dyn Transport>> {
-        Ok(Box::new(self.0.borrow()[path.instance as usize].clone()))
+    fn transport(&self, path: &PathName) -> Box<dyn Transport> {
+        let cables = self.0.borrow();
+        Box::new(cables.iter().find(|cable| instance(cable) == path.instance).unwrap().clone())
     }
 }
 
@@ -73,13 +83,20 @@ impl San {
     }
 
     fn cables(&self, machine: &str) -> Cables {
-        let cable = |portal| Cable(self.unit.clone(), Nexus::new(machine, 1, portal));
+        let cable = |portal| Cable(self.unit.clone(), Nexus::new(machine, 1, portal), None);
         Cables(Rc::new(RefCell::new(vec![cable(1), cable(2)])))
     }
 
     async fn probe(&self, cables: &Cables) -> crate::Result<Support> {
         let source = Arc::new(Source::open(self.image.path(), Access::ReadWrite).unwrap());
         Array::over(Box::new(cables.clone()), &source).await
+    }
+
+    /// A machine whose paths fail some commands with this sense key and code.
+    async fn failing(&self, start: &'static [u8], sense: [u8; 2]) -> Array {
+        let cables = self.cables("a");
+        cables.0.borrow_mut().iter_mut().for_each(|cable| cable.2 = Some((start, sense)));
+        array(self.probe(&cables).await.unwrap())
     }
 
     async fn machine(&self, name: &str) -> Array {
@@ -155,7 +172,7 @@ fn a_path_to_another_lun_is_refused_at_the_start_and_never_registered_later() {
     block_on(async {
         let cables = san.cables("a");
         let array = array(san.probe(&cables).await.unwrap());
-        cables.0.borrow_mut().push(Cable(other.unit.clone(), Nexus::new("a", 1, 1)));
+        cables.0.borrow_mut().push(Cable(other.unit.clone(), Nexus::new("a", 1, 3), None));
         let error = array.registered_key(array.paths()[2]).await.unwrap_err();
         assert!(error.to_string().contains("another LUN"), "{error}");
         let error = san.probe(&cables).await.err().unwrap();
@@ -175,6 +192,58 @@ fn a_compare_and_write_is_durable_with_or_without_fua() {
         san.unit.power_loss().unwrap();
         assert_eq!(san.byte(AT), 1, "FUA {fua}");
     }
+}
+
+/// Heartbeats swallowed the error, and a guest's next flush succeeded for data that was lost.
+#[test]
+fn a_flush_that_fails_after_a_compare_and_write_fails_all_later_flushes() {
+    let san = San::new(Config { fua: false, ..Config::default() });
+    block_on(async {
+        let a = join(san.failing(&[0x35], [3, 0x0c]).await, 1).await;
+        assert!(matches!(swap(&a, 0, 1).await, Err(IoError::Unflushed(_))));
+        assert!(a.source.ensure_no_flush_error().is_err());
+    });
+}
+
+/// One port without the LUN made `mount` advise a volume for one machine.
+#[test]
+fn a_path_without_the_lun_does_not_hide_the_others() {
+    let san = San::new(Config::default());
+    for sense in [[5, 0x25], [5, 0x20]] {
+        let cables = san.cables("a");
+        cables.0.borrow_mut()[0].2 = Some((&[], sense));
+        block_on(async { array(san.probe(&cables).await.unwrap()).status().await.unwrap() });
+    }
+}
+
+/// After a new login a host with a held gate could not read its slot, and so never registered.
+#[test]
+fn reads_continue_when_all_paths_have_been_replaced() {
+    let san = San::new(Config::default());
+    block_on(async {
+        let cables = san.cables("a");
+        let a = array(san.probe(&cables).await.unwrap());
+        cables.0.borrow_mut().iter_mut().for_each(|cable| cable.1.isid = 2);
+        assert_eq!(a.paths(), [PathId(2), PathId(3)]);
+        assert_eq!(a.read_block(AT, 512).await, Ok(vec![0; 512]));
+    });
+}
+
+/// A batch of lock releases on a slow array took all threads, until the lease expired.
+#[test]
+fn a_heartbeat_passes_locks_that_wait_for_the_array() {
+    let san = San::new(Config::default());
+    block_on(async {
+        let array = san.host("a", 1).await;
+        let lun = ScsiLun::new(UringLun::start(Arc::clone(&array.source)).unwrap(), array);
+        let (lease, sector) = (boottime() + Duration::from_secs(600), |byte| vec![byte; 512]);
+        san.unit.inject(Rule::new(Fault::Hold).lbas(0..1));
+        join_all((0..100).map(|_| lun.compare_and_write(0, sector(1), sector(2), lease))).await;
+        let heartbeat = lun.write_heartbeat(AT, sector(0), sector(1), lease).await;
+        san.unit.clear_faults();
+        san.unit.release_held();
+        assert_eq!(heartbeat, Ok(Compared::Written));
+    });
 }
 
 #[test]
@@ -252,7 +321,7 @@ fn a_path_that_hangs_delays_no_other_and_is_registered_only_after_its_command() 
         let a = san.host("a", 1).await;
         san.once(Fault::Hold);
         let lease = boottime() + Duration::from_secs(600);
-        let lock = a.compare_and_write(AT + 512, vec![0; 512], vec![1; 512], lease).await;
+        let lock = a.exchange(AT + 512, (vec![0; 512], vec![1; 512]), lease, false).await;
         assert!(matches!(lock, Err(IoError::InDoubt(_))), "{lock:?}");
         assert!(san.unit.wait_for_held(1, Duration::from_secs(60)));
         assert_eq!(swap(&a, 0, 1).await, Ok(Compared::Written));
@@ -329,32 +398,12 @@ fn logical_blocks_of_either_size_work_on_luns_of_either_size() {
 
 #[test]
 fn the_self_test_finds_a_command_that_the_array_only_announces() {
-    /// Rejects one operation code and service action.
-    struct Without(Cable, [u8; 2]);
-    impl Transport for Without {
-        fn execute(&self, command: &Command) -> Outcome {
-            match command.cdb.starts_with(&self.1) {
-                true => Outcome::Unsupported("not supported".into()),
-                false => self.0.execute(command),
-            }
-        }
-    }
-    impl Topology for Without {
-        fn list(&self) -> Vec<PathName> {
-            vec![PathName { device: "sda".into(), instance: 0 }]
-        }
-        fn open(&self, _: &PathName) -> io::Result<Box<dyn Transport>> {
-            Ok(Box::new(Without(self.0.clone(), self.1)))
-        }
-    }
-    for (missing, name) in
-        [([0x89, 0x08], Some("COMPARE AND WRITE")), ([0x5f, 5], Some("PREEMPT")), ([0xff, 0], None)]
-    {
+    let rows: [(&[u8], _); 3] =
+        [(&[0x89], Some("COMPARE AND WRITE")), (&[0x5f, 5], Some("PREEMPT")), (&[0xff], None)];
+    for (missing, name) in rows {
         let san = San::new(Config::default());
-        let source = Arc::new(Source::open(san.image.path(), Access::ReadWrite).unwrap());
-        let topology = Without(Cable(san.unit.clone(), Nexus::new("a", 1, 1)), missing);
         let found = block_on(async {
-            let a = array(Array::over(Box::new(topology), &source).await.unwrap());
+            let a = san.failing(missing, [5, 0x20]).await;
             a.register(PathId(0), key(1)).await.unwrap();
             a.reserve(key(1), RegistrantsOnly).await.unwrap();
             a.self_test().await.unwrap()

@@ -1,7 +1,6 @@
 //! Finds the paths of a block device in sysfs: the disks below a multipath map, or the disk itself.
 
 use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -11,8 +10,8 @@ use super::sg::{SgDevice, Transport};
 pub trait Topology {
     /// Names the present paths. A path that was removed and added again has a new name.
     fn list(&self) -> Vec<PathName>;
-    /// Opens one of them.
-    fn open(&self, path: &PathName) -> io::Result<Box<dyn Transport>>;
+    /// The transport of one of them. Never blocks.
+    fn transport(&self, path: &PathName) -> Box<dyn Transport>;
 }
 
 /// Identifies a path.
@@ -81,8 +80,8 @@ impl Topology for Sysfs {
         paths
     }
 
-    fn open(&self, path: &PathName) -> io::Result<Box<dyn Transport>> {
-        Ok(Box::new(SgDevice::open(&Path::new("/dev").join(&path.device))?))
+    fn transport(&self, path: &PathName) -> Box<dyn Transport> {
+        Box::new(SgDevice::new(Path::new("/dev").join(&path.device)))
     }
 }
 

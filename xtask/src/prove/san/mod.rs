@@ -3,6 +3,7 @@
 //! Emulated machines stall for seconds, so durations are only reported. A run fails on wrong data,
 //! on a wrong order of commands, or if a step hangs.
 
+pub mod admin;
 pub mod claimers;
 mod cluster;
 pub mod kill;

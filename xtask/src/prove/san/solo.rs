@@ -10,7 +10,7 @@ use super::Options;
 use super::cluster::{self, Cluster};
 use super::kill::{self, Victim};
 use super::wake::{Outage, Round};
-use crate::prove::{Measurement, Params};
+use crate::prove::{Measurement, Params, world};
 use crate::san::Layout;
 
 const TREE_MB: u64 = 1;
@@ -20,7 +20,10 @@ const TIMING: &str = "calm";
 /// Shares files, kills one machine and pauses another.
 pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some(TIMING.into()));
-    let options = Options { array: Layout::Solo, timing, ..params.san.clone() };
+    // A release build would take longer than the whole slice.
+    let debug = params.is_slice.then(|| world::build("lunfs", false)).transpose()?;
+    let lunfs = params.san.lunfs.clone().or(debug);
+    let options = Options { array: Layout::Solo, timing, lunfs, ..params.san.clone() };
     let cluster = Cluster::mounted("san-solo", &options, 3)?;
     let [a, b, c] = [1, 2, 3].map(|number| cluster.bed.machine(number));
     let seed = params.seed;

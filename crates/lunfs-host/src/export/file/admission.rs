@@ -69,8 +69,8 @@ impl ExportedFile {
             Ok(false) => {
                 log.refuse_dead_clients(dead);
                 let why = "the disk was written or replaced by an older one since its daemon \
-                           died, so the guest's caches no longer match it: stop this VM and \
-                           start it again";
+                           died, or is a plain file that another machine may have written, so the \
+                           guest's caches may not match it: stop this VM and start it again";
                 return Err(Error::new(Kind::Invalid, why));
             }
             Err(error) => {

@@ -1,0 +1,135 @@
+//! `san-admin`: the commands of docs/san.md, and events that a running host must survive.
+//!
+//! The volume has the calm timing, so that a new login fits into its silence timeout.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::Options;
+use super::cluster::{self, Cluster, DIR};
+use crate::prove::{Measurement, Params};
+use crate::san::{COMMAND_LIMIT, Job, LUN, Machine, PATHS};
+
+/// One step, which begins and ends with both machines mounted.
+type Step = fn([Machine; 2], u64) -> Result<()>;
+
+const STEPS: [(&str, Step); 6] = [
+    ("hosts and info", show),
+    ("fence by order", fence),
+    ("new sessions", log_in_again),
+    ("cleared reservation", clear),
+    ("repair beside a paused host", repair),
+    ("tune to one machine and back", tune),
+];
+
+/// Runs all steps on one bed.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let timing = params.san.timing.clone().or(Some("calm".into()));
+    let cluster = Cluster::mounted("san-admin", &Options { timing, ..params.san.clone() }, 2)?;
+    let pair = [cluster.bed.machine(1), cluster.bed.machine(2)];
+    for ((name, step), seed) in STEPS.into_iter().zip((params.seed..).step_by(2)) {
+        let started = Instant::now();
+        step(pair, seed).context(name)?;
+        println!("{name}: {:.1} s", started.elapsed().as_secs_f64());
+    }
+    cluster.finish()?;
+    let measured = format!("{} steps", STEPS.len());
+    Ok(Measurement { measured, bound: "all as documented, clean".into(), passed: true })
+}
+
+fn json(machine: Machine, command: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&machine.shell().check(&format!("lunfs {command} --json"))?)?)
+}
+
+fn show([a, _]: [Machine; 2], _: u64) -> Result<()> {
+    for target in [DIR, LUN] {
+        let (hosts, info) =
+            (json(a, &format!("hosts {target}"))?, json(a, &format!("info {target}"))?);
+        for host in hosts["hosts"].as_array().context("no hosts")? {
+            let paths = host["paths"].as_array().map_or(0, Vec::len);
+            ensure!(host["key"].is_string() && paths == PATHS.len(), "{host}");
+        }
+        for shown in [hosts, info] {
+            let array = &shown["reservation"];
+            ensure!(shown["fence"] == "persistent reservation", "{shown}");
+            ensure!(
+                array["machines"][1]["host"] == "m2" && array["unproven"][0].is_string(),
+                "{array}"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn fence([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+    let writer = cluster::hold(a, seed)?;
+    print!("{}", b.shell().check(&format!("lunfs fence {}", a.name()))?);
+    cluster::take_over(b, seed + 1, Instant::now())?;
+    rejoin(a, writer)?;
+    cluster::ensure_no_stale_bytes(a, seed + 1)
+}
+
+/// New sessions are new paths without a key, on which the queued writes are refused at first.
+fn log_in_again([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+    let mut writer = cluster::hold(a, seed)?;
+    a.shell().check("iscsiadm -m node --logout && iscsiadm -m node --login")?;
+    a.wait_for_paths()?;
+    cluster::tree(a, "write", seed, 1)?;
+    writer.ensure_running()?;
+    ensure!(!cluster::events(a, "registered")?.is_empty(), "no path was registered");
+    drop(writer);
+    cluster::tree(b, "verify", seed, 1)
+}
+
+fn clear([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+    let key = json(a, &format!("info {DIR}"))?["key"].as_str().context("no key")?.to_owned();
+    let clear = format!("sg_persist --out --clear --param-rk={key} {LUN}");
+    // The first command may only collect a unit attention.
+    a.shell().check(&format!("{clear} || {clear}"))?;
+    cluster::poll("the renewal of all keys", || {
+        let array = json(b, &format!("info {DIR}"))?["reservation"].take();
+        let is_complete = |at: usize| array["machines"][at]["paths"][PATHS.len() - 1].is_string();
+        Ok(array["state"] != "none" && is_complete(0) && is_complete(1))
+    })?;
+    ensure!(!cluster::events(b, "reservation_lost")?.is_empty(), "the loss was not logged");
+    cluster::tree(a, "write", seed, 1)?;
+    cluster::tree(b, "verify", seed, 1)
+}
+
+fn repair([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+    cluster::unmount(b)?;
+    let repair = format!("lunfs check --repair {LUN}");
+    let refused = b.shell().run(&repair, COMMAND_LIMIT)?;
+    ensure!(refused.code == 2 && refused.stderr.contains("has a host"), "{}", refused.stderr);
+    let writer = cluster::hold(a, seed)?;
+    a.stop()?;
+    b.shell().check(&repair)?;
+    a.wake()?;
+    rejoin(a, writer)?;
+    cluster::mount(b)
+}
+
+fn tune([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+    [a, b].into_iter().try_for_each(cluster::unmount)?;
+    a.shell().check(&format!("lunfs tune --fence local {LUN}"))?;
+    cluster::mount(b)?;
+    cluster::tree(b, "write", seed, 1)?;
+    let refused = cluster::try_mount(a, LUN)?;
+    ensure!(refused.stderr.contains("tune --fence reservation"), "{}", refused.stderr);
+    cluster::unmount(b)?;
+    a.shell().check(&format!("lunfs tune --fence reservation {LUN}"))?;
+    [b, a].into_iter().try_for_each(cluster::mount)?;
+    cluster::tree(a, "verify", seed, 1)
+}
+
+/// Waits until a fenced machine has noticed, and mounts it again.
+fn rejoin(machine: Machine, mut writer: Job) -> Result<()> {
+    ensure!(writer.wait(COMMAND_LIMIT)?.code == 1, "the writer got no error");
+    cluster::wait_for_daemon_exit(machine)?;
+    ensure!(!cluster::events(machine, "stop")?.is_empty(), "{} logged no `stop`", machine.name());
+    machine.wait_for_paths()?;
+    cluster::unmount(machine)?;
+    cluster::mount(machine)
+}
