@@ -44,7 +44,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         host["paths"] = json!(paths.unwrap_or_default());
     }
     if options.json {
-        out::json(json!({ "hosts": hosts, "fence": info["fence"], "reservation": report }));
+        out::json(match info["fence"] == scsi::FENCE {
+            true => json!({ "hosts": hosts, "fence": info["fence"], "reservation": report }),
+            false => json!({ "hosts": hosts }),
+        });
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");

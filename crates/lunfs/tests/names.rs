@@ -150,6 +150,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     all.run_ok("inspect %.img");
     all.run_ok("inspect %.img slot 0");
     all.run_ok("unmount %.img");
+    all.run_ok("tune --timing calm %.img");
     all.run_ok("resignature %.img");
     all.run_ok("check --offline %.img");
 
@@ -185,6 +186,9 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "check %",
         "resignature %",
         "inspect %",
+        "fence a %",
+        "fence % %mnt",
+        "tune --timing calm %",
     ] {
         all.run_err(line);
     }

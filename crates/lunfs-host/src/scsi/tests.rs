@@ -441,7 +441,8 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
         assert_eq!(status.reservation.map(|reservation| reservation.kind), Some(AllRegistrants));
     });
     let refused = |record: &&Record| {
-        record.operation == Operation::CompareAndWrite && record.status != Status::Good
+        record.operation == Operation::CompareAndWrite
+            && record.status == Status::ReservationConflict
     };
     assert_eq!(san.unit.log_since(0).iter().find(refused), None);
 }

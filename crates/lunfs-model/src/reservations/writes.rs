@@ -116,8 +116,14 @@ impl State {
     }
 
     fn lose_reservation(&mut self) {
-        let dead = self.slots_where(|slot| !matches!(slot, Slot::Unused | Slot::Live));
-        self.exposed = dead.filter(|id| !self.array.keys().contains(id));
+        // The offline tool preempts a host before it marks the slot.
+        let is_offline = matches!(self.array.held(), Held::By(_));
+        let fenced = self.slots_where(|slot| match slot {
+            Slot::Unused => false,
+            Slot::Live => is_offline,
+            _ => true,
+        });
+        self.exposed = fenced.filter(|id| !self.array.keys().contains(id));
         self.array.clear();
         for write in self.processes.iter_mut().filter_map(|process| process.write.as_mut()) {
             write.is_unreserved = write.place != Place::Kernel;

@@ -21,7 +21,7 @@ const TIMING: &str = "calm";
 pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some(TIMING.into()));
     // A release build would take longer than the whole slice.
-    let debug = params.is_slice.then(|| world::build("lunfs", false)).transpose()?;
+    let debug = params.is_slice.then(|| world::build("lunfs", true)).transpose()?;
     let lunfs = params.san.lunfs.clone().or(debug);
     let options = Options { array: Layout::Solo, timing, lunfs, ..params.san.clone() };
     let cluster = Cluster::mounted("san-solo", &options, 3)?;
