@@ -176,6 +176,10 @@ impl Registration {
         for _ in 0..ATTEMPTS {
             self.establish((kind, preemptible), |key| ensure_known(key, local)).await?;
             let (status, _) = self.survey().await?;
+            // Other keys count as absent only while we hold the reservation (R16).
+            if decide_need(&status, (self.key, 1), kind) != Need::Nothing {
+                continue;
+            }
             let Some(other) = status.keys.iter().find(|key| **key != self.key) else {
                 return Ok(());
             };

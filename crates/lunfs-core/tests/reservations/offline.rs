@@ -64,6 +64,26 @@ fn each_tool_writes_under_its_own_reservation_and_a_paused_host_does_not_continu
     }
 }
 
+/// An empty list of keys was taken for "no other key is left", although the tool's own key and its
+/// reservation had gone with the others.
+#[test]
+fn a_tool_that_loses_its_key_while_it_lists_the_others_reserves_again() {
+    for lost_at in 0..2 {
+        with_san(async move |san| {
+            let (machine, inside, reads) = (san.machine(1), san.clone(), Cell::new(0));
+            machine.set_rule(move |name| {
+                let is_reserved = inside.kind() == Some(RegistrantsOnly);
+                assert!(name != "write" || is_reserved, "{:?}", inside.status());
+                if name == "status" && is_reserved && reads.replace(reads.get() + 1) == lost_at {
+                    inside.remove(inside.status().keys[0]);
+                }
+                None
+            });
+            assert_outcome(machine.tune(NOTHING, false).await, Ok(()));
+        });
+    }
+}
+
 #[test]
 fn a_tool_is_refused_while_a_host_runs() {
     with_san(async |san| {

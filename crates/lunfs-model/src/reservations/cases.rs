@@ -168,6 +168,11 @@ fn mutated() -> Vec<Case> {
             Rule::WaitIfKeyVanished,
             offline().faults(1, &[LostReservation]),
         ),
+        late(
+            "keys without checking the tool's own",
+            Rule::CheckOwnRegistration,
+            offline().faults(1, &[LostReservation]),
+        ),
         late("keys without marking slots dead", Rule::MarkSlotsDead, offline()),
     ]
 }

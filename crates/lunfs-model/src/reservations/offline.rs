@@ -10,6 +10,7 @@
 
 use lunfs_core::env::ReservationType;
 
+use super::array::Held;
 use super::config::{Reservations, Rule, Start};
 use super::registration::{Establish, Progress, Wanted};
 use super::state::{Id, Set, Slot, State, Work};
@@ -71,6 +72,12 @@ impl Reservations {
                     Progress::Done => Some(Offline::List),
                     Progress::Busy => None,
                 }
+            }
+            Offline::List
+                if self.follows(Rule::CheckOwnRegistration)
+                    && state.array.held() != Held::By(id) =>
+            {
+                Some(Offline::Acquire(Establish::Ask))
             }
             Offline::List => {
                 Some(state.array.keys().without(id).first().map_or(Offline::Scan, Offline::Preempt))
