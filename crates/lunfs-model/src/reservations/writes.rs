@@ -10,6 +10,7 @@
 use super::array::{FOREIGN, Held};
 use super::config::{Fault, Reservations};
 use super::mount::Join;
+use super::offline::Offline;
 use super::registration::Establish;
 use super::state::{Action, Gate, Id, Path, Set, Slot, State, Work};
 
@@ -124,6 +125,14 @@ impl State {
             _ => true,
         });
         self.exposed = fenced.filter(|id| !self.array.keys().contains(id));
+        // The same exception for a tool that a host has preempted: what it does next is not checked.
+        for id in (0..).take(self.processes.len()) {
+            let is_acquired =
+                matches!(self.process_of(id).work, Work::Offline(Offline::Scan | Offline::Mark(_)));
+            if is_acquired && !self.array.keys().contains(id) {
+                self.end(id);
+            }
+        }
         self.array.clear();
         for write in self.processes.iter_mut().filter_map(|process| process.write.as_mut()) {
             write.is_unreserved = write.place != Place::Kernel;
