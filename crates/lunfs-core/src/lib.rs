@@ -74,7 +74,10 @@ pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
 pub use interrupt::Interrupt;
 pub use lunfs_format::Access;
-pub use membership::{Exclusion, claim, exclude_hosts, exit_record, liveness, mark_slots_dead};
+pub use membership::{
+    Exclusion, claim, exclude_hosts, exclude_hosts_without_fence, exit_record, liveness,
+    mark_slots_dead,
+};
 pub use overlay::Overlay;
 pub use range_lock::FileLocks;
 pub use range_lock::RangeRequest;

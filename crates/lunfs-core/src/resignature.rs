@@ -16,14 +16,15 @@
 //!
 //! The identity changes first, so a copy with the original's identity always retains the slots that
 //! identify it as a copy. One superblock is valid throughout, and the operation can be rerun from
-//! any of these states.
+//! any of these states. With reservations `exclude_hosts` marks the slots first; `device_identity`
+//! then identifies the copy.
 
 use lunfs_format::{BLOCK, BlockNo, SUPERBLOCK_COPIES, Superblock, Timing, VolumeId};
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::{random16, read_superblock};
-use crate::membership::{exclude_hosts, mark_slots_dead};
+use crate::membership::{exclude_hosts, exclude_hosts_without_fence, mark_slots_dead};
 use crate::types::{Boxed, Identity};
 
 /// Gives an unmounted copy of a volume its own identity. A volume for several machines stays one if
@@ -74,7 +75,10 @@ pub fn tune<'a>(
         if tuning.uses_reservations == Some(true) && env.lun.reservations().is_none() {
             return Err(Error::new(Kind::Unsupported, "the LUN has no persistent reservations"));
         }
-        let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
+        let exclusion = match tuning.uses_reservations {
+            Some(false) => exclude_hosts_without_fence(env, identity, others_are_gone).await?,
+            _ => exclude_hosts(env, identity, others_are_gone).await?,
+        };
         let work = async {
             let before = read_superblock(env).await?;
             let lun = match tuning.uses_reservations {

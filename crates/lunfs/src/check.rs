@@ -34,8 +34,8 @@ pub struct Options {
     /// Repair unambiguous damage, then check again. The volume must be unmounted everywhere
     #[arg(long)]
     repair: bool,
-    /// Repair despite silent hosts of other servers. Confirms that those servers were powered off
-    /// or rebooted and can no longer write
+    /// Repair despite silent hosts of other machines. Confirms that those were powered off or
+    /// rebooted. Also takes the LUN from any other software that has reserved it
     #[arg(long, requires = "repair")]
     others_are_gone: bool,
     /// Replay the readable part of a damaged journal and discard the rest. Save an image of the

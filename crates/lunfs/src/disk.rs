@@ -60,7 +60,7 @@ enum Command {
 
 #[derive(Args)]
 struct List {
-    /// Directory or mount point [default: all mounts of this server]
+    /// Directory or mount point [default: all mounts of this machine]
     dir: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]

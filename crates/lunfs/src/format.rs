@@ -10,10 +10,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_core::env::{Env, Instant};
-use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
+use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
 use lunfs_format::{Geometry, PlanError, Sizes, Superblock};
 use lunfs_host::lun::{Access, Source, UringLun};
-use lunfs_host::scsi::Array;
+use lunfs_host::scsi::{self, Array};
 use lunfs_host::trusted_path::{PinnedPath, Target};
 use lunfs_host::{format_guard, identity, signature};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
@@ -45,7 +45,8 @@ pub struct Options {
     /// the device's sector size to match
     #[arg(long, value_parser = logical_block)]
     logical_block: Option<u32>,
-    /// How hosts are fenced [default: reservation if the device supports it, else local]
+    /// How hosts are fenced [default: reservation if the device supports it, else local]. `local`
+    /// ends a reservation: first power off machines that were fenced
     #[arg(long, value_enum)]
     fence: Option<FenceMethod>,
     /// How soon a silent host is taken over [default: quick with reservations, else fast]
@@ -54,8 +55,8 @@ pub struct Options {
     /// Overwrite existing data, unless the source is in use
     #[arg(long)]
     force: bool,
-    /// Overwrite a volume despite silent hosts of other servers. Confirms that those servers were
-    /// powered off or rebooted and can no longer write
+    /// Overwrite a volume despite silent hosts of other machines. Confirms that those were powered
+    /// off or rebooted. Also takes the LUN from any other software that has reserved it
     #[arg(long, requires = "force")]
     others_are_gone: bool,
 }
@@ -224,8 +225,15 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
         };
         // Held from the first write to the last: a concurrent mount finds no slot.
         let guard_env = offline_env(lun.clone(), &identity, array.as_ref().ok());
-        let exclusion = exclude_hosts(&guard_env, &identity, options.others_are_gone).await?;
-        let array = match sharing::tested(array, options.fence).await {
+        let exclude = match options.fence {
+            Some(FenceMethod::Local) => exclude_hosts_without_fence,
+            _ => exclude_hosts,
+        };
+        let exclusion = exclude(&guard_env, &identity, options.others_are_gone).await?;
+        // A failed self-test must not end the reservation that fences the old volume's hosts.
+        let is_fencing = array.is_ok() && scsi::has_shared_volume(&opened);
+        let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
+        let array = match sharing::self_test(array, wanted).await {
             Ok(array) => array,
             Err(refused) => return exclusion.end(Ok(Err(refused))).await?,
         };

@@ -21,7 +21,8 @@ use crate::{runtime, sharing};
 pub struct Options {
     /// Image file or block device with the copy, not the original. It must be unmounted everywhere
     copy: PathBuf,
-    /// Confirm that the hosts of other servers listed in the copy write only to the original
+    /// Confirm that the hosts of other machines listed in the copy write only to the original. Also
+    /// takes the LUN from any other software that has reserved it
     #[arg(long)]
     others_are_gone: bool,
 }

@@ -87,7 +87,7 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
 }
 
 /// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
-pub async fn tested(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
         Ok(array) => array.self_test().await?.map_or(Ok(array), Err),
@@ -99,7 +99,7 @@ pub async fn tested(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<Ma
 fn required(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     match array {
         Err(why) if wanted == Some(FenceMethod::Reservation) => bail!(
-            "this device cannot fence machines: {why}; nothing was written. Several machines need \
+            "this device cannot fence machines: {why}; no data was changed. Several machines need \
              a whole SCSI LUN with COMPARE AND WRITE and persistent reservations; for one \
              machine, use `--fence local`"
         ),
@@ -124,8 +124,10 @@ pub async fn why_one_machine(source: &Arc<Source>) -> String {
 pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
     match (&superblock.device_identity, array) {
         (Some(lun), _) => outln!("fence: {} on {lun}; each machine may mount it once", scsi::FENCE),
-        (None, Err(why)) => outln!("fence: local; only one machine may mount it, because {why}"),
-        (None, Ok(_)) => outln!("fence: local; only one machine may mount it"),
+        (None, Err(why)) if why != LOCAL => {
+            outln!("fence: local; only one machine may mount it, because {why}");
+        }
+        (None, _) => outln!("fence: local; only one machine may mount it"),
     }
     if let (Some(_), Ok(array)) = (&superblock.device_identity, array) {
         array.unproven().iter().for_each(|caveat| errln!("not proven: {caveat}"));

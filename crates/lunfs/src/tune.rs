@@ -24,10 +24,12 @@ pub struct Options {
     /// Before `local`, power off machines that were fenced: it ends the reservation
     #[arg(long, value_enum)]
     fence: Option<FenceMethod>,
-    /// How soon a silent host is taken over [default: unchanged; a fence's default follows it]
+    /// How soon a silent host is taken over [default: unchanged; with --fence, a default timing
+    /// becomes that of the new fence]
     #[arg(long, value_enum)]
     timing: Option<TimingPreset>,
-    /// Confirm that the servers of silent hosts were powered off or rebooted, and cannot write
+    /// Confirm that the machines of silent hosts were powered off or rebooted. Also takes the LUN
+    /// from any other software that has reserved it
     #[arg(long)]
     others_are_gone: bool,
 }
@@ -54,8 +56,10 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let before = read_superblock(&env).await?;
     let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);
     if uses_reservations == Some(true) {
+        // Before the superblock changes: a failed test or a crash leaves the fence as it was.
         let exclusion = exclude_hosts(&env, &identity, options.others_are_gone).await?;
-        exclusion.end(Ok(sharing::tested(array.clone(), options.fence).await)).await??.ok();
+        let tested = sharing::self_test(array.clone(), options.fence).await.map(drop);
+        exclusion.end(Ok(tested)).await??;
     }
     let is_default =
         before.timing == TimingPreset::default_for(before.device_identity.is_some()).timing();

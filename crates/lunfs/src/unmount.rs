@@ -16,7 +16,7 @@ use crate::out::{errln, outln};
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point, or a source that is mounted only once on this server
+    /// Mount point, or a source that is mounted only once on this machine
     dir: PathBuf,
     /// Unmount even if the mount is busy or the daemon hangs; takes at most the deadline plus 20 s
     #[arg(long)]

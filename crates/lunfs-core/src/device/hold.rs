@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Any path may register at any time, also that of a fenced host, whose queued writes would then
-//! land. So every write is counted from the gate to its completion, and membership/registration.rs
+//! land. So every write is counted from the gate to its completion, and `membership/array`
 //! registers only while the gate is held and the count is zero.
 
 use std::cell::Cell;

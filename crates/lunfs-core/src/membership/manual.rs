@@ -56,7 +56,7 @@ impl Membership {
             // Equivalent mutation (> with >=): one nanosecond.
             // Equivalent mutation (has_ended(host)` with true): matters only at the deadline.
             if !self.has_ended(host) && self.device.now().since(began) > CLAIM_DEADLINE {
-                let why = "its takeover has not ended; see `lunfs hosts` and the log";
+                let why = "its takeover has not ended, so it may not be fenced; see `lunfs hosts`";
                 return Err(Error::new(Kind::Busy, why));
             }
             // Equivalent mutation (before the statement above): the deadline is noticed later.

@@ -10,7 +10,8 @@
 //!
 //! Liveness locks and process checks cover this machine only. For other machines, heartbeats prove
 //! life but silence does not prove death: writes queued on a failed path land when it returns.
-//! Hosts with keys need no such proof, since the array fences them.
+//! Hosts with keys need no such proof, since the array fences them, unless the work ends the
+//! reservation.
 
 use lunfs_format::{
     BLOCK, ClaimFailure, Heartbeat, HeartbeatState, SECTOR, SLOT_COUNT_MAX, SUPERBLOCK_COPIES,
@@ -53,7 +54,7 @@ impl LivenessLocks<'_> {
     }
 
     /// Verifies that a slot's process has exited. It may run where its liveness lock is invisible.
-    pub async fn ended(&self, of: &Heartbeat) -> std::result::Result<(), FenceError> {
+    pub async fn wait_for_exit(&self, of: &Heartbeat) -> std::result::Result<(), FenceError> {
         self.fence.wait_for_exit(of).await
     }
 
@@ -88,13 +89,15 @@ impl Exclusion<'_> {
     pub async fn end<T>(self, result: Result<T>) -> Result<T> {
         let is_in_doubt =
             result.as_ref().is_err_and(|e| matches!(e.kind, Kind::Io | Kind::Stopped));
-        if let Some(reservation) = self.reservation.as_ref().filter(|_| !is_in_doubt) {
-            match has_keys(superblock(self.env).await?.as_ref()) {
-                true => reservation.share().await?,
-                false => reservation.release().await?,
-            }
+        let Some(reservation) = &self.reservation else { return result };
+        if is_in_doubt {
+            return result.map_err(still_reserved);
         }
-        result
+        let ended = match has_keys(superblock(self.env).await.map_err(still_reserved)?.as_ref()) {
+            true => reservation.share().await,
+            false => reservation.release().await,
+        };
+        ended.map_err(still_reserved).and(result)
     }
 }
 
@@ -110,6 +113,31 @@ pub fn exclude_hosts<'a>(
     identity: &'a Identity,
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Exclusion<'a>>> {
+    exclude(env, identity, Evidence { others_are_gone, keeps_reservation: true })
+}
+
+/// Like [`exclude_hosts`], for work that ends the reservation. The array then admits the queued
+/// writes of a silent host again, so its fence is no proof.
+pub fn exclude_hosts_without_fence<'a>(
+    env: &'a Env,
+    identity: &'a Identity,
+    others_are_gone: bool,
+) -> Boxed<'a, Result<Exclusion<'a>>> {
+    exclude(env, identity, Evidence { others_are_gone, keeps_reservation: false })
+}
+
+/// What shows that a silent host of another machine can no longer write.
+#[derive(Clone, Copy)]
+struct Evidence {
+    others_are_gone: bool,
+    keeps_reservation: bool,
+}
+
+fn exclude<'a>(
+    env: &'a Env,
+    identity: &'a Identity,
+    evidence: Evidence,
+) -> Boxed<'a, Result<Exclusion<'a>>> {
     Box::pin(async move {
         // All possible slots: a new volume may have more than the current one.
         let liveness_locks = LivenessLocks::take_all(env, SLOT_COUNT_MAX)?;
@@ -117,14 +145,14 @@ pub fn exclude_hosts<'a>(
         let exclusion = Exclusion { env, liveness_locks, reservation };
         let before = read_volume(env).await?;
         if let Some((superblock, seen)) = &before {
-            exclusion.ensure_silent((superblock, seen), identity, others_are_gone).await?;
+            exclusion.ensure_silent((superblock, seen), identity, evidence).await?;
         }
         let Some(reservation) = &exclusion.reservation else { return Ok(exclusion) };
         let has_hosts = has_keys(before.as_ref().map(|(superblock, _)| superblock));
-        if let Some(why) = reservation.objection(has_hosts).filter(|_| !others_are_gone) {
+        if let Some(why) = reservation.objection(has_hosts).filter(|_| !evidence.others_are_gone) {
             return Err(busy(why));
         }
-        reservation.acquire().await?;
+        reservation.acquire().await.map_err(still_reserved)?;
         if let Some((superblock, seen)) = &before
             && heartbeats(seen).any(is_in_use)
         {
@@ -152,12 +180,13 @@ impl Exclusion<'_> {
         &self,
         (superblock, seen): (&Superblock, &[SlotReading]),
         identity: &Identity,
-        others_are_gone: bool,
+        Evidence { others_are_gone, keeps_reservation }: Evidence,
     ) -> Result<()> {
-        let is_fenced = |host| self.reservation.as_ref().is_some_and(|ours| ours.fences(host));
+        let reservation = self.reservation.as_ref().filter(|_| keeps_reservation);
+        let is_fenced = |host| reservation.is_some_and(|ours| ours.fences(host));
         let mut in_doubt = None;
         for heartbeat in heartbeats(seen).filter(|host| is_in_use(host)) {
-            match self.liveness_locks.ended(heartbeat).await {
+            match self.liveness_locks.wait_for_exit(heartbeat).await {
                 Ok(()) => {}
                 Err(why) if heartbeat.boot == identity.boot => return Err(busy(&why)),
                 Err(_) if is_fenced(heartbeat) => {}
@@ -237,6 +266,12 @@ async fn scan(env: &Env, superblock: &Superblock) -> Result<Vec<SlotReading>> {
     // Reads only, so no lease is needed.
     device.set_lease(Instant::FAR);
     region.scan(&device).await
+}
+
+fn still_reserved(mut error: Error) -> Error {
+    error.what += "; the LUN may still be reserved for this machine, so that no other can mount \
+                   it: run this command again";
+    error
 }
 
 fn busy(why: impl std::fmt::Display) -> Error {

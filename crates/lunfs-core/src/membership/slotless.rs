@@ -50,7 +50,7 @@ impl Membership {
             return Ok(true);
         }
         for heartbeat in &dead {
-            if let Err(e) = liveness_locks.ended(heartbeat).await {
+            if let Err(e) = liveness_locks.wait_for_exit(heartbeat).await {
                 let slot = heartbeat.slot.0;
                 tracing::warn!(event = "alone", slot, error = %e, "the process may still run");
                 return Ok(false);

@@ -121,8 +121,8 @@ impl Registration {
             }
         }
         if answered.is_empty() {
-            let why = error.map_or("there is none".into(), |e| e.to_string());
-            return Err(Error::new(Kind::Io, format!("no path to the LUN answers: {why}")));
+            let why = error.map_or(String::new(), |e| format!(": {e}"));
+            return Err(Error::new(Kind::Io, format!("no path to the LUN answers{why}")));
         }
         Ok(answered)
     }

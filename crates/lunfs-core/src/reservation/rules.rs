@@ -60,13 +60,14 @@ pub fn describe(reservation: Reservation) -> String {
     match reservation.kind {
         ReservationType::RegistrantsOnly => format!(
             "another machine has reserved the LUN{key}, as `lunfs format`, `tune` and `check \
-             --repair` do. Wait for it; if it was interrupted, run it again there, or here with \
-             --others-are-gone"
+             --repair` do. Wait for it. If it was interrupted, repeat that command there, or run \
+             it here with --others-are-gone"
         ),
         ReservationType::AllRegistrants => "other machines have reserved the LUN".into(),
         ReservationType::Other(code) => format!(
-            "other software has reserved the LUN{key} (type {code}); find it with `sg_persist \
-             --read-full-status`, and stop it"
+            "other software has reserved the LUN{key} (type {code}); `sg_persist \
+             --read-full-status` names the machine. Check that this is the right LUN, then \
+             release the reservation there"
         ),
     }
 }

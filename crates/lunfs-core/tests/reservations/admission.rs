@@ -30,7 +30,7 @@ fn a_refused_machine_is_told_why_and_changes_nothing() {
         (|m| m.device.set(Some("naa.2")), "belongs to the LUN naa.1, but this is naa.2"),
         (|m| m.device.set(None), "was just changed"),
         (|m| m.always("key", Mishap::Fail), "no path to the LUN answers: busy"),
-        (|m| m.paths.borrow_mut().clear(), "there is none"),
+        (|m| m.paths.borrow_mut().clear(), "no path to the LUN answers"),
     ];
     with_san(async move |san| {
         let _host = san.host(1).await;

@@ -123,6 +123,19 @@ fn a_silent_host_that_the_reservation_does_not_fence_needs_confirmation() {
     }
 }
 
+/// The silent machine was fenced and the reservation released, so its queued writes could land.
+#[test]
+fn ending_the_reservation_needs_confirmation_that_a_silent_machine_is_gone() {
+    with_san(async |san| {
+        let sleeper = san.host(1).await;
+        sleeper.is_paused.set(true);
+        assert_outcome(san.machine(2).tune(LOCAL, false).await, Err("may still land"));
+        assert_eq!(san.status().keys, [sleeper.key(); 2]);
+        assert_outcome(san.machine(2).tune(LOCAL, true).await, Ok(()));
+        assert_eq!(san.kind(), None);
+    });
+}
+
 /// Returns the machine of a tool whose write has failed.
 async fn interrupt_tool(san: &Rc<San>) -> Rc<Machine> {
     let machine = san.machine(1);

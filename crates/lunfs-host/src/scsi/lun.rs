@@ -214,7 +214,7 @@ impl Exchange {
             // It has no cache.
             Outcome::Good(_) | Outcome::Unsupported(_) => Ok(()),
             // R11: any cached write may be lost, and the next flush may not say so.
-            Outcome::Failed(why) => self.source.latch_flush(Err(IoError::Unflushed(why))),
+            Outcome::StorageError(why) => self.source.latch_flush(Err(IoError::Unflushed(why))),
             other => {
                 path.result(&command, other).map(drop).map_err(|e| IoError::InDoubt(e.to_string()))
             }

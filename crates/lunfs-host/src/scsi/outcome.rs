@@ -51,7 +51,7 @@ pub enum Outcome {
     /// Never done on this path.
     Rejected(String),
     /// In doubt: the array reports an error of its storage, perhaps after a partial execution.
-    Failed(String),
+    StorageError(String),
     /// It may have been executed, or may still be.
     InDoubt(String),
 }
@@ -83,7 +83,7 @@ impl Outcome {
             }
             // LIO reports errors of its own storage as "not ready".
             (CHECK_CONDITION, Some(NOT_READY | MEDIUM_ERROR | HARDWARE_ERROR)) => {
-                Outcome::Failed(text("storage error"))
+                Outcome::StorageError(text("storage error"))
             }
             (CHECK_CONDITION, Some(DATA_PROTECT)) => Outcome::Rejected(text("write-protected")),
             _ if host_status != 0 => Outcome::InDoubt(text("timeout or transport error")),
@@ -100,7 +100,7 @@ impl Outcome {
             Outcome::Again(why) | Outcome::Unsupported(why) | Outcome::Rejected(why) => {
                 Err(IoError::Failed(format!("{what}: {why}")))
             }
-            Outcome::Failed(why) | Outcome::InDoubt(why) => {
+            Outcome::StorageError(why) | Outcome::InDoubt(why) => {
                 Err(IoError::InDoubt(format!("{what}: {why}")))
             }
         }
@@ -126,7 +126,7 @@ mod tests {
         match Outcome::of(response) {
             Outcome::Good(_) => "done",
             Outcome::Miscompare => "miscompare",
-            Outcome::Failed(_) | Outcome::InDoubt(_) => "in doubt",
+            Outcome::StorageError(_) | Outcome::InDoubt(_) => "in doubt",
             Outcome::Conflict => "refused",
             Outcome::Again(_) => "again",
             Outcome::Unsupported(_) | Outcome::Rejected(_) => "never done",

@@ -113,8 +113,10 @@ impl Path {
             Job(Arc::clone(self), number)
         };
         let thread = tokio::task::spawn_blocking(move || job(&running.0));
-        if let Ok(Ok(result)) = tokio::time::timeout(end.since(boottime()), thread).await {
-            return result;
+        match tokio::time::timeout(end.since(boottime()), thread).await {
+            Ok(Ok(result)) => return result,
+            Ok(Err(e)) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
+            Ok(Err(_)) | Err(_) => {}
         }
         self.state().failed = Some(boottime());
         Err(IoError::InDoubt(format!("{} does not answer", self.name.device)))
@@ -144,7 +146,7 @@ impl Path {
         let outcome = self.transport.execute(command);
         let mut state = self.state();
         match outcome {
-            Outcome::Rejected(_) | Outcome::Failed(_) | Outcome::InDoubt(_) => {
+            Outcome::Rejected(_) | Outcome::StorageError(_) | Outcome::InDoubt(_) => {
                 state.failed = Some(boottime());
             }
             _ => (state.failed, state.last_answer) = (None, boottime()),

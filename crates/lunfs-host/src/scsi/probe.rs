@@ -48,7 +48,8 @@ impl Properties {
     /// Whether this is Linux's target, which many small arrays run under their own name. After one
     /// refused COMPARE AND WRITE it executes later ones concurrently.
     pub fn is_lio(&self) -> bool {
-        self.model.starts_with("LIO-ORG") || self.identity.starts_with("naa.6001405")
+        ["LIO-ORG", "QNAP", "SYNOLOGY"].iter().any(|vendor| self.model.starts_with(vendor))
+            || self.identity.starts_with("naa.6001405")
     }
 }
 

@@ -125,7 +125,7 @@ impl State {
             _ => true,
         });
         self.exposed = fenced.filter(|id| !self.array.keys().contains(id));
-        // The same exception for a tool that a host has preempted: what it does next is not checked.
+        // The same exception for a tool that a host has preempted: its next steps are not checked.
         for id in (0..).take(self.processes.len()) {
             let is_acquired =
                 matches!(self.process_of(id).work, Work::Offline(Offline::Scan | Offline::Mark(_)));

@@ -48,7 +48,7 @@ pub struct Create {
     /// Archive member to import, if there are several images
     #[arg(long, value_name = "NAME", requires = "from")]
     from_member: Option<String>,
-    /// Let the image refer to any file on this server, not only to files in or below its directory.
+    /// Let the image refer to any file on this machine, not only to those below its directory.
     /// Use only for your own images
     #[arg(long, requires = "from")]
     from_trusted: bool,

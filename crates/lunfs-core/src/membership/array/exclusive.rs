@@ -4,7 +4,7 @@
 //!  all registrants --preempt--> registrants only --preempt our own key--> all registrants
 //! ```
 //!
-//! Hosts do not register under a reservation of the second type. After a crash it stays, and with
+//! No host opens its gate under a reservation of the second type. After a crash it stays, and with
 //! it the proof that the work is unfinished, until this machine mounts or the command is repeated.
 
 use lunfs_format::{Heartbeat, ReservationKey};

@@ -102,7 +102,8 @@ impl Membership {
     async fn try_to_restore(&self, array: &ArrayFence) {
         // Before registering, so that a fenced host does not leave a key behind.
         if self.confirm_slot().await.is_err() {
-            array.failing_since.set(None);
+            // With a lease, heartbeats still succeed, and no other host would end the wait.
+            array.failing_since.set(array.failing_since.get().filter(|_| self.device.has_lease()));
         } else if let Err(e) = self.restore(array).await {
             let since = array.failing_since.get().unwrap_or_else(|| {
                 tracing::error!(event = "register_failed", error = %e, "writes wait; retrying");
