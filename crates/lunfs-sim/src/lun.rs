@@ -10,7 +10,7 @@
 //! - A compare-and-write is atomic.
 //! - A flush covers only the writes that completed before it was submitted.
 //! - A request outlives its process by at most the drain time, and lands fully, partly or not.
-//!   On an [`array`] it takes its course.
+//!   On an [`mod@array`] it takes its course.
 
 pub mod array;
 mod bad_blocks;
