@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{join, select};
 use lunfs_core::env::IoError;
-use lunfs_format::HeartbeatState::{Dead, Free, Live};
+use lunfs_format::HeartbeatState::{Dead, Free, Joining, Live};
 use lunfs_format::SECTOR;
+use lunfs_testkit::Stage;
 
 use super::fixture::*;
 use crate::support::*;
@@ -154,6 +155,46 @@ fn a_blocked_host_fences_silent_hosts_only_while_its_own_io_is_timely() {
             assert!((1..=6).contains(&logged("pulse_blocked")), "logged until the lease expires");
         });
     }
+}
+
+/// The host may have sent a heartbeat while the read was in flight.
+#[test]
+fn a_blocked_host_counts_silence_only_up_to_the_submission_of_a_read() {
+    with_rig(async |rig| {
+        let mut a = rig.host().await;
+        rig.on_write(0, Live, |_| Some(Fault::Hold));
+        while_serving(block_held(rig), async {
+            rig.serve(&mut a, 6500).await.expect("only expired");
+            rig.hung(1, |_| ());
+            rig.inject(Op::Read, rig.offset(1), Fault::Slow(Duration::from_millis(900)));
+            rig.lun.start_log();
+            rig.serve_until(&mut a, 12_000..16_000, || logged("fence") == 1).await;
+        })
+        .await;
+        let mut reads = rig.lun.take_log();
+        reads.retain(|event| event.request.covers(rig.offset(1)));
+        let first = reads.iter().find(|event| event.stage == Stage::Completed).expect("a read");
+        let last = reads.iter().rfind(|event| event.stage == Stage::Completed).expect("a read");
+        let last = reads.iter().find(|event| event.request.id == last.request.id).expect("logged");
+        assert!(last.time.since(first.time) >= Duration::from_secs(12));
+    });
+}
+
+/// Until the joiner has begun its journal, the group that its slot names may be another host's.
+#[test]
+fn a_blocked_joiner_writes_no_probe_and_fences_no_host() {
+    with_rig(async |rig| {
+        create_and_unmount(&rig.env).await;
+        let probe = rig.get(0).journal.expect("a journal").plus(1).offset();
+        rig.hung(1, |_| ());
+        rig.on_write(0, Joining, |rig| (rig.get(0).state == Joining).then_some(Fault::Hold));
+        rig.lun.start_log();
+        let hosts = select(Box::pin(rig.join()), Box::pin(sleep(&rig.env, 20_000)));
+        while_serving(block_held(rig), hosts).await;
+        assert!(logged("pulse_blocked") > 0);
+        assert!(!rig.submitted().iter().any(|r| r.op != Op::Read && r.covers(probe)));
+        assert_eq!(*rig.fence.attempts.borrow(), []);
+    });
 }
 
 #[test]

@@ -298,3 +298,23 @@ fn the_monitor_scans_a_large_region_in_several_reads() {
         assert!(!last.expect("the last slot is read").covers(rig.offset(0)));
     });
 }
+
+#[test]
+fn the_wait_for_an_exit_record_begins_anew_with_each_incarnation() {
+    with_rig(async |rig| {
+        let mut a = rig.host().await;
+        rig.crashed(1, |h| h.has_parent = true);
+        let (slots, at) = (rig.clone(), rig.offset(1));
+        rig.lun.set_rule(move |request| {
+            // Only at a scan: the read before a claim finds the slot unchanged.
+            if request.covers(at) && request.len > SECTOR {
+                slots.edit(1, |h| h.incarnation.0 += 1);
+            }
+            None
+        });
+        rig.serve(&mut a, 5000).await.expect("healthy");
+        assert_eq!(logged("claim"), 0);
+        rig.lun.clear_rules();
+        rig.serve_until(&mut a, 0..2000, || logged("recovered") == 1).await;
+    });
+}

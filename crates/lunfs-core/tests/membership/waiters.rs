@@ -3,7 +3,7 @@
 use futures_util::future::join;
 use lunfs_core::env::IoError;
 use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest, Volume};
-use lunfs_format::HeartbeatState::Dead;
+use lunfs_format::HeartbeatState::{Dead, Free};
 use lunfs_format::{
     BellState, DOORBELLS, Doorbell, Incarnation, LOCK_LAST, LockCall, RangeMode, SECTOR, SlotNo,
 };
@@ -183,5 +183,50 @@ fn a_read_that_began_before_the_recovery_of_the_holder_is_repeated() {
         rig.lun.release(&read);
         let seen = reader.await.expect("getattr");
         assert_eq!(seen.mtime, v.files.getattr(root).await.expect("getattr").mtime);
+    });
+}
+
+#[test]
+fn a_reader_polls_a_requested_lock_often_at_first_and_then_at_a_limited_rate() {
+    with_rig(async |rig| {
+        let (a, _) = with_hung_holder(rig).await;
+        let root = a.volume.root();
+        let mut reader = a.volume.files.getattr(root);
+        for (ms, expected) in [(25, 6..=10), (300, 15..=27)] {
+            rig.lun.start_log();
+            while_serving(&mut reader, sleep(&rig.env, ms)).await;
+            let polls = rig.submitted().iter().filter(|r| r.covers(root.addr.offset())).count();
+            assert!(expected.contains(&polls), "{polls} polls in {ms} ms");
+        }
+    });
+}
+
+/// The slot may have a new host by then, whose pending request the entry would replace.
+#[test]
+fn a_reader_sends_no_request_to_a_holder_that_it_has_recovered() {
+    with_rig(async |rig| {
+        let (a, _) = with_hung_holder(rig).await;
+        let at = |entry| rig.sb.geometry().doorbell_offset(SlotNo(0), entry);
+        let root = a.volume.root();
+        let fill = move |rig: &Rig, target| {
+            for entry in 0..DOORBELLS {
+                let (state, target_incarnation) = (BellState::Rung, Incarnation(target));
+                let locks = vec![root.addr];
+                let bell = Doorbell { state, target_incarnation, locks, ..Doorbell::empty(1) };
+                let at = rig.sb.geometry().doorbell_offset(SlotNo(0), entry);
+                rig.lun.put(at, &bell.encode(rig.sb.volume, SlotNo(0), entry)[..]);
+            }
+        };
+        fill(rig, 1);
+        rig.on_write(0, Free, move |rig| {
+            fill(rig, 2);
+            None
+        });
+        rig.env.fence.release_liveness_lock(SlotNo(0));
+        rig.lun.start_log();
+        a.volume.files.getattr(root).await.expect("getattr");
+        let is_request = |r: &Request| r.op != Op::Read && (0..DOORBELLS).any(|e| at(e) == r.at);
+        assert_eq!(logged("recovered"), 1);
+        assert!(!rig.submitted().iter().any(is_request));
     });
 }
