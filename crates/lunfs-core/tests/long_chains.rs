@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::support::disks::*;
 use crate::support::*;
-use lunfs_core::Volume;
 use lunfs_core::env::Env;
-use lunfs_format::{BLOCK, BlockNo, FileKind, Inode, Lock, Tree, stored_checksum};
+use lunfs_core::{Fallocate, Volume};
+use lunfs_format::{BLOCK, BlockNo, FileKind, Inode, Lock, NodeBlock, Tree, stored_checksum};
 
 const MANY: u64 = 1000;
 
@@ -71,6 +71,60 @@ fn layers_of_a_long_chain_are_read_concurrently() {
         let (found, _, took) = cost(&env, &lun, first).await;
         assert_eq!(found, [967u64 as u8; 512]);
         assert!(took > Duration::from_millis(200), "{took:?}");
+    });
+}
+
+/// A layer lists only its nearest hundred ancestors.
+#[test]
+fn read_ahead_continues_with_the_list_of_the_last_listed_layer() {
+    let (env, time, lun) = env_with_lun(64 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let d = then_unmount(&a, async {
+            let d = disk(&a, "d", EXTENT).await;
+            put(&a, d, 0, &[1; 512]).await;
+            for n in 0..160 {
+                a.disks.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
+            }
+            d
+        })
+        .await;
+        let (found, _, took) = cost(&env, &lun, async |v| v.data.read(d, 0, 512).await).await;
+        assert_eq!(found, Ok(vec![1; 512]));
+        assert!(took < Duration::from_millis(6), "{took:?}");
+    });
+}
+
+#[test]
+fn a_read_does_not_need_the_map_of_a_layer_that_is_hidden_in_its_region() {
+    let (env, time, lun) = env_with_lun(128 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let (d, base) = then_unmount(&a, async {
+            let d = disk(&a, "d", 200 * EXTENT).await;
+            for n in 0..200 {
+                put(&a, d, n * EXTENT, &[1; BLOCK]).await;
+            }
+            a.disks.snapshot(d, b"base").await.expect("snapshot");
+            let base = a.disks.snapshots(d).await.expect("snapshots")[0].layer;
+            a.data.fallocate(d, 0, 64 * EXTENT, Fallocate::PunchHole).await.expect("fallocate");
+            a.disks.snapshot(d, b"punched").await.expect("snapshot");
+            (d, base)
+        })
+        .await;
+        let (path, volume) = (lun.path(), a.superblock().volume);
+        lun.set_rule(move |request| {
+            let at = BlockNo(request.at / BLOCK_SIZE);
+            let node = NodeBlock::decode(&path.get(at.offset(), BLOCK), volume, at).ok()?;
+            (node.owner == base.addr).then_some(Fault::Fail)
+        });
+        cost(&env, &lun, async |v| {
+            assert_eq!(v.data.read(d, 0, 512).await, Ok(vec![0; 512]));
+            v.data.read(d, 64 * EXTENT, 512).await.expect_err("it needs that map");
+        })
+        .await;
     });
 }
 

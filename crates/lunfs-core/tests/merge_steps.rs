@@ -1,5 +1,6 @@
 //! Interrupts small merges at every step: by another operation, an I/O error or a crash.
 
+mod cost;
 mod slow_requests;
 
 use std::cell::{Cell, RefCell};
