@@ -54,6 +54,7 @@ async fn fail_reads_of(lun: &MemoryLun, v: &Volume, id: FileId, at: u64) {
 /// later takes over the layer would be read without it.
 #[test]
 fn a_snapshot_merged_into_a_layer_whose_resize_had_failed_keeps_its_data() {
+    let _log = log::capture();
     on_host(32 * MIB, async |env, lun, v| {
         let setup = [Write(0, 5000), Snapshot];
         let id = create(env, v, &setup).await;
@@ -62,6 +63,7 @@ fn a_snapshot_merged_into_a_layer_whose_resize_had_failed_keeps_its_data() {
         v.disks.delete_snapshot(id, b"s1").await.expect("delete_snapshot");
         sleep(env, 15_000).await;
         assert_eq!(v.counters().layers_merged, 0);
+        assert_eq!(log::logged("merge"), 1, "the merge is postponed");
         lun.clear_rules();
         // The sizes match again, so the retry does not resize the layer.
         resize(v, id, 5000).await;

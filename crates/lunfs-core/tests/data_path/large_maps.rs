@@ -127,3 +127,53 @@ fn an_unreadable_map_node_fails_a_punch_without_damaging_the_map() {
     };
     assert!((0..9).take_while(fails).count() >= 3);
 }
+
+/// Runs `step` on a new mount while the `nth` read of a map node and all later ones fail, then
+/// repeats it if it failed. Returns whether it did, and the resulting layout.
+fn with_unreadable_nodes(image: &Image, id: FileId, step: Step, nth: u32) -> (bool, Layout) {
+    on_image(image.clone(), async |env, lun| {
+        let found = mounted(env, async |v| {
+            let (path, reads) = (lun.path(), Rc::new(std::cell::Cell::new(0)));
+            let count = reads.clone();
+            lun.set_rule(move |r| {
+                let is_node = r.op == Op::Read && kind_of(&path.get(r.at, 512)) == Some(kind::NODE);
+                (is_node && count.replace(count.get() + 1) >= nth).then_some(Fault::Fail)
+            });
+            let failed = error_kind(step.run(env, v, id, 9).await.and(v.data.fsync(id).await));
+            lun.clear_rules();
+            assert_eq!(failed, (reads.get() > nth).then_some(Kind::Io), "{step:?}, read {nth}");
+            if failed.is_some() {
+                step.run(env, v, id, 9).await.expect("retry");
+            }
+            let edge = v.data.read(id, 40 * E, 2 * B as usize).await.expect("read");
+            let ranges = data_ranges(v, id).await;
+            (failed.is_some(), (size_and_blocks(v, id).await, ranges, edge))
+        })
+        .await;
+        check_clean(env).await;
+        found
+    })
+}
+
+/// Size and blocks, the data ranges, and the first bytes of extent 40.
+type Layout = ((u64, u64), Vec<(u64, u64)>, Vec<u8>);
+
+#[test]
+fn each_unreadable_map_node_fails_an_operation_and_a_retry_completes_it() {
+    let size = 40 * E + B + 9;
+    let setup = [Snapshot, Write(40 * E, size + 9), Resize(size), Reserve(0, 200 * E)];
+    let (id, image) = on_volume(128 * MIB, async |env, lun| {
+        (mounted(env, async |v| create(env, v, &setup).await).await, lun.image())
+    });
+    let resizes = [Resize(0), Resize(40 * E + 9), ResizeDisk(size), Resize(size + 99)];
+    let others = [Write(size + 9, size + 99), Zero(9, 190 * E), Allocate(190 * E, 210 * E)];
+    for step in resizes.into_iter().chain(others) {
+        let (_, expected) = with_unreadable_nodes(&image, id, step, 1000);
+        let fails = |nth: &u32| {
+            let (has_failed, found) = with_unreadable_nodes(&image, id, step, *nth);
+            assert!(found == expected, "{step:?}, read {nth}");
+            has_failed
+        };
+        assert!((0..20).take_while(fails).count() >= 2, "{step:?}");
+    }
+}

@@ -26,6 +26,8 @@ enum Step {
     Direct(u64, u64),
     Append(u64),
     Resize(u64),
+    /// Unlike `Resize`, also frees the blocks beyond an unchanged size.
+    ResizeDisk(u64),
     Punch(u64, u64),
     Zero(u64, u64),
     Allocate(u64, u64),
@@ -64,6 +66,7 @@ impl Step {
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
                 v.files.setattr(id, set).await.map(drop)
             }
+            ResizeDisk(size) => v.disks.resize_disk(id, size).await,
             Punch(from, to) => fallocate(from, to, Fallocate::PunchHole).await,
             Zero(from, to) => fallocate(from, to, Fallocate::ZeroRange { keep_size: false }).await,
             Allocate(from, to) => {
@@ -82,7 +85,7 @@ impl Step {
         let (size, at, data) = match self {
             Write(from, to) | Direct(from, to) => (size.max(to), from, payload(to - from, salt)),
             Append(len) => (size + len, size, payload(len, salt)),
-            Resize(size) => (size, 0, Vec::new()),
+            Resize(size) | ResizeDisk(size) => (size, 0, Vec::new()),
             Punch(from, to) => (size, from.min(size), zeroes(to.min(size) - from.min(size))),
             Zero(from, to) => (size.max(to), from, zeroes(to - from)),
             Allocate(_, to) => (size.max(to), 0, Vec::new()),

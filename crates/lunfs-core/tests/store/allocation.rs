@@ -252,3 +252,48 @@ fn without_orphans_a_search_starts_after_one_checkpoint() {
         .await;
     });
 }
+
+#[test]
+fn an_orphan_that_stays_open_does_not_prolong_a_failing_allocation() {
+    let rounds = [false, true].map(|is_deleted| {
+        let mut rounds = 0;
+        with_groups(4, async |fx| {
+            let open = fx.mounted(async |host| create(host, "open").await).await;
+            let id = full_volume(fx, |_| 0).await;
+            fx.mounted(async |host| {
+                host.files.open(open, Access::Read).await.expect("open");
+                if is_deleted {
+                    host.dirs.unlink(host.root(), b"open").await.expect("unlink");
+                }
+                let reads = fx.watch_reads(INIT_LIMIT_LOCK, None);
+                assert_fails(allocate(host, id, 0..1).await, Kind::NoSpace, "");
+                rounds = reads.get();
+            })
+            .await;
+        });
+        rounds
+    });
+    assert_eq!(rounds[0], rounds[1]);
+}
+
+/// "No space" would send the administrator after the wrong cause.
+#[test]
+fn a_joiner_that_cannot_request_a_group_for_its_journal_reports_the_read_error() {
+    with_groups(4, async |fx| {
+        fx.mounted(async |holder| {
+            let groups = (0..fx.sb.group_count).map(|index| fx.group(index));
+            let groups = groups.filter(|at| fx.lock(*at).object == LockObject::Group);
+            groups.for_each(|at| assign(fx, at, holder));
+            let (path, geometry) = (fx.path(), fx.sb.geometry());
+            let doorbell = (Op::Read, geometry.slot_offset(holder.slot()), geometry.slot_len());
+            // The first request, to publish free space, succeeds.
+            let is_first = Cell::new(true);
+            path.lun.set_rule(move |r| {
+                ((r.op, r.at, r.len) == doorbell && !is_first.replace(false)).then_some(Fault::Fail)
+            });
+            let joined = lunfs_testkit::mount(&path.env, "joiner").await;
+            assert_fails(joined, Kind::Io, "injected fault");
+        })
+        .await;
+    });
+}

@@ -494,3 +494,46 @@ fn an_adopted_file_can_be_opened_again_and_is_freed_at_its_last_close() {
         assert_all_freed(fx, ()).await;
     });
 }
+
+#[test]
+fn the_orphans_of_a_dead_host_are_freed_right_after_its_recovery() {
+    with_groups(8, async |fx| {
+        let dead = mount(&fx.env, "dead").await;
+        let delete = async {
+            let id = create(&dead, "f").await;
+            unlink_while_open(&dead, id, "f").await;
+            dead.sync().await.expect("sync");
+            id
+        };
+        let id = served(&[&dead], delete).await;
+        fx.mounted(async |host| {
+            sleep(&fx.env, 100).await;
+            fx.env.fence.release_liveness_lock(dead.slot());
+            wait_for_takeovers(&fx.env, host, 1).await;
+            sleep(&fx.env, 200).await;
+            assert_eq!(fx.lock(id.addr).mode, LockMode::Deleted);
+        })
+        .await;
+        assert_all_freed(fx, ()).await;
+    });
+}
+
+/// The host in that slot may have the file open.
+#[test]
+fn a_damaged_slot_postpones_freeing_and_the_log_names_its_block() {
+    let _log = log::capture();
+    with_groups(8, async |fx| {
+        let at = fx.sb.geometry().slot_offset(mount(&fx.env, "other").await.slot());
+        fx.mounted(async |host| {
+            let id = create(host, "f").await;
+            fx.mounted(async |other| other.files.getattr(id).await.expect("getattr")).await;
+            fx.lun.put(at, &[0xEE; SECTOR]);
+            host.dirs.unlink(host.root(), b"f").await.expect("unlink");
+            sleep(&fx.env, PASS_MS).await;
+            assert_ne!(fx.lock(id.addr).mode, LockMode::Deleted);
+        })
+        .await;
+        let why = format!("block {} is corrupt", at / BLOCK as u64);
+        assert!(log::values("error").iter().any(|error| error.contains(&why)));
+    });
+}
