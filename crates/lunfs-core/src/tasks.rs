@@ -31,8 +31,6 @@ const COMMIT_AGE: Duration = Duration::from_secs(1);
 const WRITE_BACK_AGE: Duration = Duration::from_millis(400);
 /// Interval at which a host without writes trims its caches.
 const TRIM_AGE: Duration = Duration::from_secs(5);
-/// Cached inodes above which idle locks are released.
-const INODES_MAX: usize = 60_000;
 /// Idle locks released per batch: heartbeats queue after their compare-and-writes.
 const RELEASE_BATCH: usize = 256;
 /// Slots in a partial scan and its period, then the period of a full scan, both in heartbeats.
@@ -326,11 +324,16 @@ impl Volume {
         }
     }
 
+    /// Sets the limit of cached inodes. Lets tests release idle locks with few files.
+    pub fn limit_inodes(&self, max: usize) {
+        self.inodes_max.set(max);
+    }
+
     /// Releases idle locks while too many inodes are cached. The time is bounded so that write-back
     /// is not starved.
     async fn release_excess_locks(&self) -> Result<()> {
         let end = self.device.now() + WRITE_BACK_AGE;
-        while self.store.cache.borrow().inodes() > INODES_MAX
+        while self.store.cache.borrow().inodes() > self.inodes_max.get()
             && self.locks.release_idle(RELEASE_BATCH).await? > 0
         {
             if self.device.now() >= end {

@@ -3,7 +3,7 @@
 //! Mounting (join.rs), background tasks (tasks.rs) and unmounting (leave.rs) are the same in the
 //! simulator and on a real host. The caller polls `serve` concurrently with its operations.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
@@ -29,6 +29,9 @@ use crate::range_lock::FileLocks;
 use crate::store::Store;
 use crate::types::{Boxed, FileId, HostStatus, LockStatus, MountOptions, StopReason};
 use crate::vdisk::Disks;
+
+/// The default limit of cached inodes.
+const INODES_MAX: usize = 60_000;
 
 /// A mounted volume: one of each layer.
 pub struct Volume {
@@ -57,6 +60,8 @@ pub struct Volume {
     pub(crate) queries_in_flight: RefCell<BTreeSet<(u32, u64)>>,
     /// Held by the write-back task, or by unmount to exclude it.
     pub(crate) writing_back: Mutex<()>,
+    /// Cached inodes above which idle locks are released.
+    pub(crate) inodes_max: Cell<usize>,
 }
 
 impl Volume {
@@ -103,6 +108,7 @@ impl Volume {
                 disks,
                 queries_in_flight: RefCell::default(),
                 writing_back: Mutex::default(),
+                inodes_max: Cell::new(INODES_MAX),
             }
         })
     }

@@ -318,3 +318,28 @@ impl Files {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use lunfs_format::{BlockNo, Inode, Timestamp, VolumeId};
+
+    use super::*;
+    use crate::format::empty_directory;
+    use crate::inode::handles::RemoteOpeners;
+
+    #[test]
+    fn remote_openers_are_remembered_for_a_bounded_number_of_files_that_may_have_some() {
+        let volume = VolumeId::default();
+        let (at, bytes) = &empty_directory(volume, BlockNo(8), 1, Timestamp::default(), 1)[0];
+        let closed = Inode::decode(bytes, volume, *at).expect("an inode");
+        let unknown = Inode { xattrs: Tree::Root(BlockNo(20)), ..closed.clone() };
+        let (mut seen, id) = (RemoteOpeners::default(), |birth| FileId { addr: BlockNo(8), birth });
+        for birth in (0..20_000).rev() {
+            seen.note(id(birth), &unknown);
+            assert!(seen.0.contains_key(&id(birth)));
+        }
+        assert_eq!(seen.0.len(), 16_384);
+        seen.note(id(0), &closed);
+        assert_eq!((seen.0.len(), seen.0.get(&id(0))), (16_383, None));
+    }
+}

@@ -1,6 +1,7 @@
 //! The schedule of the background tasks, and their handling of errors.
 
 use super::*;
+use lunfs_core::env::IoError;
 use lunfs_format::{Incarnation, kind};
 
 /// Matches the doorbell polls of `a`.
@@ -161,4 +162,78 @@ fn the_watchdog_does_not_self_fence_a_host_that_is_idle_after_a_commit() {
         p.sleep(35_000).await;
         assert_eq!(p.a.stopped(), None);
     });
+}
+
+/// Ends all held requests with an error that no task expects of a read.
+async fn fail_held(p: &Pair) {
+    loop {
+        let [request] = p.lun.wait_held().await;
+        p.lun.fail(&request, IoError::LeaseExpired);
+    }
+}
+
+/// Otherwise its heartbeats would go on, and no other host would ever get its locks.
+#[test]
+fn a_host_self_fences_when_a_background_task_ends_with_an_error() {
+    for task in ["doorbell poll", "doorbell write", "monitor"] {
+        with_pair(async |p| {
+            let neighbour = p.a.superblock().geometry().slot_offset(p.b.slot());
+            let (is_poll, entry) = (doorbell_polls(p), p.bell_offset());
+            p.path_a.set_rule(move |request| match task {
+                "doorbell poll" => is_poll(request).then_some(Fault::Hold),
+                "monitor" => request.covers(neighbour).then_some(Fault::Hold),
+                _ if request.op == Op::Read => (request.at == entry).then_some(Fault::Hold),
+                _ => (request.at == entry).then_some(Fault::Fail),
+            });
+            let request = join(p.send(p.bell(Release, &[p.id.addr])), p.sleep(2500));
+            while_serving(fail_held(p), request).await;
+            let reason = fence_reason(p.a.stopped().expect(task));
+            assert!(reason.contains("a service ended"), "{task}: {reason}");
+            assert!(bytes(&p.b, p.id).await == pattern(LEN, 1));
+        });
+    }
+}
+
+fn held_inodes(p: &Pair) -> usize {
+    p.a.locks().iter().filter(|lock| p.lock(lock.addr).object == LockObject::Inode).count()
+}
+
+#[test]
+fn idle_locks_are_released_only_above_the_limit_of_cached_inodes() {
+    with_pair(async |p| {
+        let held = held_inodes(p);
+        for (limit, left) in [(held, held), (held - 1, 1), (0, 1)] {
+            p.a.limit_inodes(limit);
+            p.sleep(12_000).await;
+            assert_eq!(held_inodes(p), left, "the orphan list always stays; limit {limit}");
+        }
+        assert!(bytes(&p.b, p.id).await == pattern(LEN, 1));
+    });
+}
+
+#[test]
+fn a_slow_release_of_idle_locks_yields_to_write_back_between_batches() {
+    for (delay, gap) in [(100, 100..200), (500, 900..1000)] {
+        with_pair(async |p| {
+            for n in 0..260 {
+                let name = n.to_string();
+                p.a.dirs.create(p.a.root(), name.as_bytes(), file()).await.expect("create");
+            }
+            p.sleep(6000).await;
+            let (first, slow) = (p.a.root().addr.offset(), Duration::from_millis(delay));
+            let releases = intercept(&p.path_a, Some(Fault::Slow(slow)), move |request| {
+                request.op == Op::CompareAndWrite && request.at >= first
+            });
+            let time_of = async |count| {
+                while releases.borrow().len() < count {
+                    p.sleep(5).await;
+                }
+                p.env.clock.now()
+            };
+            p.a.limit_inodes(0);
+            let began = time_of(1).await;
+            let found = time_of(257).await.since(began).as_millis() + 5;
+            assert!(gap.contains(&found), "{found} ms between the batches");
+        });
+    }
 }

@@ -145,3 +145,45 @@ fn a_change_that_frees_nothing_does_not_need_the_orphan_list() {
         synced_file(&p.a, b"g").await;
     });
 }
+
+#[test]
+fn unmount_waits_for_the_release_of_an_idle_lock() {
+    with_pair(async |p| {
+        p.path_a.once(Fault::Hold, at(Op::CompareAndWrite, p.id.addr));
+        p.a.limit_inodes(0);
+        let [release] = p.lun.wait_held().await;
+        let mut unmount = p.a.unmount();
+        p.assert_blocked(1000, &mut unmount).await;
+        p.lun.release(&release);
+        unmount.await.expect("unmount");
+    });
+}
+
+#[test]
+fn a_busy_file_without_a_reservation_in_a_group_does_not_block_its_release() {
+    with_pair(async |p| {
+        let busy = synced_file(&p.a, b"busy").await;
+        p.sleep(1000).await;
+        put(&p.a, busy, 0, b"overwritten").await;
+        let _io = p.direct_read(busy).await;
+        let writes = intercept(&p.path_a, None, |request| request.data.starts_with(b"pending"));
+        put(&p.a, p.id, EXTENT, b"pending").await;
+        let group = p.group_of(BlockNo(writes.take()[0].at / 4096));
+        p.request_release(&[group]).await;
+        assert_eq!(p.lock(group).holder, None);
+    });
+}
+
+/// The groups that it could not read any more must not pass for full ones.
+#[test]
+fn a_count_of_free_space_fails_if_the_host_self_fences_meanwhile() {
+    with_pair(async |p| {
+        let (io, first) = (p.direct_read(p.id).await, p.group_of(p.a.root().addr).offset());
+        p.path_a.once(Fault::Hold, move |request| request.op == Op::Read && request.at >= first);
+        let mut space = p.a.store.space();
+        let [read] = while_serving(&mut space, p.lun.wait_held()).await;
+        io.self_fence("a test");
+        p.lun.release(&read);
+        assert_eq!(space.await.expect_err("no lease").kind, Kind::Stopped);
+    });
+}
