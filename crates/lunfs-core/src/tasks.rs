@@ -336,6 +336,7 @@ impl Volume {
         while self.store.cache.borrow().inodes() > self.inodes_max.get()
             && self.locks.release_idle(RELEASE_BATCH).await? > 0
         {
+            // Equivalent mutation (>= with >): one nanosecond.
             if self.device.now() >= end {
                 self.inodes.wake_write_back();
                 break;
@@ -347,7 +348,10 @@ impl Volume {
 
 async fn run_or_self_fence(volume: Rc<Volume>, service: impl AsyncFn(&Volume) -> Result<()>) {
     if let Err(e) = service(&volume).await
+        // Equivalent mutation (is_none()` with true): a second self-fence changes nothing.
         && volume.device.stop_reason().is_none()
+        // Equivalent mutation (Ended` with true): unmount closes the gate as it enters that phase.
+        // Equivalent mutation (< with <=): likewise.
         && volume.lifecycle.phase.get() < Phase::Ended
     {
         // A host with a failed service must not keep appearing alive.

@@ -146,6 +146,7 @@ impl DataPath {
         let touched = block_range(part.from, part.to);
         let fits = old.block.is_some() && u64::from(old.blocks) >= touched.end;
         // Growing relocates the run, so its valid blocks are copied.
+        // Equivalent mutation (is_some()` with true): an entry without a run has no valid block.
         let grown = old.block.is_some() && !fits;
         let (first, last) = if grown {
             (touched.start.min(u64::from(old.mask.trailing_zeros())), touched.end.max(used(&old)))

@@ -54,6 +54,7 @@ pub(crate) async fn lookup_entry(
     map: &Tree,
     index: u64,
 ) -> Result<MapEntry> {
+    // Equivalent mutation (read key again): `index` does not change.
     let key = index.to_be_bytes();
     match tree::get(store, map, &key).await? {
         Some(value) => Ok(decode_entry(id, &key, &value)?.1),

@@ -104,6 +104,7 @@ impl Membership {
         }
         // All writes have completed, so the slot can be reused at once.
         self.leave_slot().await?;
+        // Equivalent mutation (delete): heartbeats have ended, and a failed join runs no task.
         self.device.close();
         self.device.env.fence.release_liveness_lock(self.slot());
         // Equivalent mutation (before the statement above): the slot is free by now.

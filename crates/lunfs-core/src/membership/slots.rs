@@ -90,6 +90,7 @@ impl Region {
         first: SlotNo,
         count: u32,
     ) -> Result<Vec<SlotReading>> {
+        // Equivalent mutation (read count again): neither operand changes.
         let count = count.min(self.geometry.slot_count - first.0);
         let len = self.geometry.slot_len();
         let bytes = match device

@@ -487,6 +487,7 @@ impl Store {
         };
         let lock = guard.entry.held().expect("just taken");
         let from = lock.payload;
+        // Equivalent mutation (read to again): neither operand changes.
         let to = (from + INIT_LIMIT_STEP).min(self.sb.group_count);
         // Another task or host may have raised the limit meanwhile.
         if from == seen {

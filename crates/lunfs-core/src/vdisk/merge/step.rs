@@ -207,6 +207,7 @@ impl Disks {
         let guard = guard_of(guards, lower)?;
         // Commit the limit that hides the truncated range, or a crash could expose it.
         // Equivalent mutation (before the statement above): `guard_of` has no effect.
+        // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
         self.store.journal().commit(&self.device).await?;
         self.note_merged(private.disk, [upper, lower]);
         self.chains.invalidate_chain(private.disk.addr);
@@ -226,11 +227,14 @@ impl Disks {
         // Equivalent mutation (delete): zeroes are written only if the layer grows, and then write-
         // back flushes them too.
         // Equivalent mutation (before the statement above): a flush uses no chain.
+        // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
         self.inodes.flush_data(self.device.flushes_begun()).await?;
         above.layer.visible = above.size;
         let mut tx = self.store.begin(2, Purpose::Metadata).await?;
         tx.put_inode(upper.addr, above);
+        // Equivalent mutation (ignore the error): nothing is freed, and the inode does not grow.
         tx.finish().await?;
+        // Equivalent mutation (true with false): the sizes match now, so entries may move at once.
         Ok(true)
     }
 }
