@@ -54,7 +54,6 @@ async fn fail_reads_of(lun: &MemoryLun, v: &Volume, id: FileId, at: u64) {
 /// later takes over the layer would be read without it.
 #[test]
 fn a_snapshot_merged_into_a_layer_whose_resize_had_failed_keeps_its_data() {
-    let _log = log::capture();
     on_host(32 * MIB, async |env, lun, v| {
         let setup = [Write(0, 5000), Snapshot];
         let id = create(env, v, &setup).await;
@@ -63,7 +62,6 @@ fn a_snapshot_merged_into_a_layer_whose_resize_had_failed_keeps_its_data() {
         v.disks.delete_snapshot(id, b"s1").await.expect("delete_snapshot");
         sleep(env, 15_000).await;
         assert_eq!(v.counters().layers_merged, 0);
-        assert_eq!(log::logged("merge"), 1, "the merge is postponed");
         lun.clear_rules();
         // The sizes match again, so the retry does not resize the layer.
         resize(v, id, 5000).await;
@@ -72,6 +70,21 @@ fn a_snapshot_merged_into_a_layer_whose_resize_had_failed_keeps_its_data() {
             sleep(env, 100).await;
         }
         assert!(v.disks.read_snapshot(id, b"new", 0, 5000).await == Ok(contents(&setup)));
+    });
+}
+
+/// The last block of the lower layer has truncated bytes, which only the upper layer's limit hides.
+#[test]
+fn a_merge_that_cannot_zero_the_tail_of_a_layer_keeps_it_hidden() {
+    on_host(32 * MIB, async |env, lun, v| {
+        let setup = [Write(0, 2 * B), Resize(5000), Snapshot, Resize(E)];
+        let id = create(env, v, &setup).await;
+        fail_reads_of(lun, v, id, B).await;
+        v.disks.delete_snapshot(id, b"s2").await.expect("delete_snapshot");
+        sleep(env, 15_000).await;
+        lun.clear_rules();
+        assert_eq!(v.counters().layers_merged, 0);
+        assert!(bytes(v, id).await == contents(&setup));
     });
 }
 

@@ -537,3 +537,23 @@ fn a_damaged_slot_postpones_freeing_and_the_log_names_its_block() {
         assert!(log::values("error").iter().any(|error| error.contains(&why)));
     });
 }
+
+#[test]
+fn the_lock_of_a_deleted_file_stays_held_until_it_is_marked_on_the_lun() {
+    with_groups(8, async |fx| {
+        fx.mounted(async |host| {
+            let id = create(host, "f").await;
+            let is_held = || host.locks().iter().any(|lock| lock.addr == id.addr);
+            let marks = (Op::CompareAndWrite, id.addr.offset());
+            fx.lun.once(Fault::Hold, move |request| (request.op, request.at) == marks);
+            host.dirs.unlink(host.root(), b"f").await.expect("unlink");
+            let [write] = fx.lun.wait_held().await;
+            assert_eq!((fx.lock(id.addr).holder, is_held()), (Some(host.me()), true));
+            fx.lun.release(&write);
+            sleep(&fx.env, 200).await;
+            assert_eq!((fx.lock(id.addr).mode, is_held()), (LockMode::Deleted, false));
+        })
+        .await;
+        assert_all_freed(fx, ()).await;
+    });
+}
