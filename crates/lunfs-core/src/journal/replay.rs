@@ -86,6 +86,7 @@ pub fn decide(
     on_disk: Option<Version>,
 ) -> Decision {
     let covered = lock.is_some_and(|lock| {
+        // Equivalent mutation (Exclusive` with true): a decoded lock has no holder in other modes.
         lock.mode == LockMode::Exclusive
             && lock.holder == Some(dead)
             && lock.generation == image.lock_generation
