@@ -45,9 +45,10 @@ fn mount_options_are_enforced() {
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("it may run");
     assert_eq!(error_of(Command::new(&program).status()), Some(Errno::ACCESS));
 
-    // The same through mount(8).
+    // The same through mount(8). The helper of libfuse, if installed, would search PATH for lunfs.
     let remount = |options: &str| {
-        let done = Command::new("mount").args(["-o", options]).arg(fixture.0.join("a")).output();
+        let arguments = ["--internal-only", "-o", options];
+        let done = Command::new("mount").args(arguments).arg(fixture.0.join("a")).output();
         let done = done.expect("mount starts");
         assert!(done.status.success(), "{}", stderr_of(&done));
     };
