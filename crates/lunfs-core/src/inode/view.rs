@@ -220,8 +220,7 @@ impl Inodes {
         for _ in 0..ATTEMPTS_MAX {
             let view = self.view_or_acquire(id).await?;
             let result = read(&view).await;
-            // Equivalent mutation (is_held()` with false): a held view is valid, without a read.
-            if view.is_held() || view.is_valid().await? {
+            if view.is_valid().await? {
                 return result;
             }
             self.device.count(|c| c.reads_retried += 1);

@@ -24,6 +24,8 @@ pub struct MonitoredSlot {
     gone_since: Option<Instant>,
     /// When a read first showed this incarnation in use.
     joined: Instant,
+    /// When a read first showed the slot claimed or dead after its last heartbeat.
+    declared_dead: Option<Instant>,
     /// Its last three heartbeats, oldest first: the start of the first read that showed each, and
     /// its counter.
     images: [(Instant, u64); 3],
@@ -136,6 +138,22 @@ impl Membership {
         seen.find(|host| host.fence_key == Some(key)).cloned()
     }
 
+    /// Since when `host` is known to have been claimed or dead, and so has not renewed its lease.
+    pub(super) fn declared_dead_since(&self, host: &Heartbeat) -> Option<Instant> {
+        let monitored = self.monitored.borrow();
+        let peer = monitored.get(&host.slot)?;
+        peer.declared_dead.filter(|_| has_same_heartbeat(peer.observation.seen(), host))
+    }
+
+    /// Key and heartbeat counter of each host that will not write under a new registration unless
+    /// that counter changes: it would find its slot claimed, or has no lease.
+    pub(super) fn keys_of_inactive_hosts(&self) -> Vec<(ReservationKey, u64)> {
+        let monitored = self.monitored.borrow();
+        let observations = monitored.values().map(|peer| &peer.observation);
+        let inactive = observations.filter(|it| is_declared_dead(it.seen()) || it.is_silent());
+        inactive.filter_map(|it| Some((it.seen().fence_key?, it.seen().counter))).collect()
+    }
+
     /// Whether this incarnation has ended, which makes its locks stale.
     pub(crate) fn has_ended(&self, host: Holder) -> bool {
         self.known_incarnation(host.slot).is_some_and(|reached| reached > host.incarnation.0)
@@ -146,9 +164,9 @@ impl Membership {
     pub(super) fn may_be_dead(&self, slot: SlotNo) -> bool {
         let monitored = self.monitored.borrow();
         let Some(peer) = monitored.get(&slot) else { return false };
-        let is_declared_dead =
-            matches!(peer.observation.seen().state, HeartbeatState::Dead | HeartbeatState::Claimed);
-        (is_declared_dead || peer.gone_since.is_some() || peer.is_overdue())
+        (is_declared_dead(peer.observation.seen())
+            || peer.gone_since.is_some()
+            || peer.is_overdue())
             && !self.damaged.borrow().contains_key(&slot)
     }
 
@@ -210,11 +228,15 @@ impl Membership {
         let gone = self.is_proven_gone(heartbeat);
         let image = (submitted, heartbeat.counter);
         let first_images = [Default::default(), Default::default(), image];
+        let declared_dead = is_declared_dead(heartbeat).then_some(now);
         let mut monitored = self.monitored.borrow_mut();
         match monitored.get_mut(&heartbeat.slot) {
             Some(peer) => {
                 let seen = peer.observation.seen();
                 let is_new_incarnation = seen.incarnation != heartbeat.incarnation;
+                // A claim that was only in the array's cache may be lost, and its host continue.
+                let earlier = peer.declared_dead.filter(|_| has_same_heartbeat(seen, heartbeat));
+                peer.declared_dead = earlier.or(declared_dead);
                 if is_running(heartbeat) && seen != heartbeat {
                     self.note_alive(heartbeat);
                 }
@@ -243,6 +265,7 @@ impl Membership {
                         last_read: now,
                         gone_since: gone.then_some(now),
                         joined: now,
+                        declared_dead,
                         images: first_images,
                     },
                 );
@@ -275,6 +298,15 @@ impl Membership {
         reached > host.incarnation.0
             || (reached == host.incarnation.0 && host != self.me() && is_taken())
     }
+}
+
+/// Whether no heartbeat lies between two images of a slot.
+fn has_same_heartbeat(a: &Heartbeat, b: &Heartbeat) -> bool {
+    (a.incarnation, a.counter) == (b.incarnation, b.counter)
+}
+
+fn is_declared_dead(heartbeat: &Heartbeat) -> bool {
+    matches!(heartbeat.state, HeartbeatState::Dead | HeartbeatState::Claimed)
 }
 
 /// Whether this is a host of version 3d66919 on our machine. Later versions set `program_only`

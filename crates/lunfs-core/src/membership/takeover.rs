@@ -302,9 +302,10 @@ impl Membership {
         may_have_lease: bool,
     ) -> std::result::Result<(), FenceError> {
         let Some(array) = &self.array else { return self.device.env.fence.fence(claim).await };
+        let claimed_at = self.declared_dead_since(claim).unwrap_or(self.device.now());
         // The margin allows for a victim whose clock is slower.
         // Equivalent mutation (lease_end): a later end is safe.
-        let lease_end = self.device.now() + lease(claim.timing) * 101 / 100;
+        let lease_end = claimed_at + lease(claim.timing) * 101 / 100;
         let fenced = self.preempt(array, claim).await;
         if may_have_lease {
             // The array refuses only writes. Until its lease ends, the host serves reads (R13).

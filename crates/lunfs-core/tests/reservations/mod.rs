@@ -5,3 +5,4 @@ mod fencing;
 mod fixture;
 mod offline;
 mod registration;
+mod waits;

@@ -37,6 +37,8 @@ pub(super) struct ArrayFence {
     pub predecessors: RefCell<BTreeSet<Holder>>,
     /// Keys whose commands are known to have ended: this host preempted or replaced them.
     aborted: RefCell<BTreeSet<ReservationKey>>,
+    /// Keys of inactive hosts, each with its heartbeat counter, and when each was first missing.
+    vanished: RefCell<BTreeMap<(ReservationKey, u64), Instant>>,
     /// Registered keys that no slot names, and when each was first seen.
     strays: RefCell<BTreeMap<ReservationKey, Instant>>,
     /// Since when attempts to restore the registration have failed although the array answers.
@@ -50,6 +52,7 @@ impl ArrayFence {
             registration: Registration::new(env)?,
             predecessors: RefCell::default(),
             aborted: RefCell::default(),
+            vanished: RefCell::default(),
             strays: RefCell::default(),
             failing_since: Cell::new(None),
         })

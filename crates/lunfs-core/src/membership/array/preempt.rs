@@ -34,7 +34,9 @@ impl Membership {
             if !array.aborted.borrow().contains(&key) && !victim.io_clean {
                 // The key vanished without a confirmed abort. SCSI makes the command that removed
                 // it indivisible, but an array may list keys while that abort is still running.
-                self.device.sleep(lease(self.sb.timing)).await;
+                let since = array.vanished.borrow().get(&(key, victim.counter)).copied();
+                let end = since.unwrap_or(self.device.now()) + lease(self.sb.timing);
+                self.device.sleep_until(end).await;
             }
         }
         // Equivalent mutation (before the statement above): both only remove keys.
@@ -81,8 +83,13 @@ impl Membership {
         for _ in 0..ATTEMPTS {
             // Equivalent mutation (ignore the error): every later step passes the gate.
             self.device.wait_for_lease().await?;
+            // Before the read: a host that was active during it may have registered and written.
+            let inactive = self.keys_of_inactive_hosts();
             match array.registration.status().await {
-                Ok(status) if self.hold_unless_intact(array, &status) => return Ok(status),
+                Ok(status) if self.hold_unless_intact(array, &status) => {
+                    self.note_vanished(array, inactive, &status);
+                    return Ok(status);
+                }
                 Ok(_) => {}
                 Err(e) => {
                     error = e;
@@ -92,6 +99,20 @@ impl Membership {
             }
         }
         Err(error)
+    }
+
+    /// Starts the wait for unconfirmed aborts for all `inactive` hosts at once. After an array has
+    /// lost all keys, each takeover would otherwise take one lease.
+    fn note_vanished(
+        &self,
+        array: &ArrayFence,
+        inactive: Vec<(ReservationKey, u64)>,
+        status: &ReservationStatus,
+    ) {
+        let earlier = array.vanished.take();
+        let missing = inactive.into_iter().filter(|(key, _)| !status.keys.contains(key));
+        let since = |key| earlier.get(&key).copied().unwrap_or(self.device.now());
+        array.vanished.replace(missing.map(|key| (key, since(key))).collect());
     }
 
     /// Removes every key that may be on a path of `victim`. A host that is joining or has just

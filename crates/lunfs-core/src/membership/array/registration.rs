@@ -116,6 +116,8 @@ impl Membership {
             }
         } else {
             array.failing_since.set(None);
+            // While the reservation was missing, the array accepted writes without a key.
+            array.vanished.take();
             self.device.count(|c| c.registrations_restored += 1);
             tracing::info!(event = "registered", key = %array.registration.key, "writes continue");
             self.device.end_hold();
