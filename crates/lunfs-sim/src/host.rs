@@ -87,8 +87,19 @@ pub async fn supervise(world: Rc<World>, host: usize, supervision: Rc<Supervisio
         world.executor.sleep(backoff).await;
         if supervision.visits.get() == 0 {
             let pause = world.rng.below(supervision.pause_max.get().max(MILLISECOND));
-            world.executor.sleep(pause).await;
+            stay_down(&world, pause, &supervision).await;
         }
+    }
+}
+
+/// Waits for `pause`, or less if the limit is lowered meanwhile: some host must be running when
+/// the faults have ended, or nothing would be recovered.
+async fn stay_down(world: &World, pause: u64, supervision: &Supervision) {
+    let mut waited = 0;
+    while waited < pause.min(supervision.pause_max.get()) {
+        let step = SECOND.min(pause - waited);
+        world.executor.sleep(step).await;
+        waited += step;
     }
 }
 
