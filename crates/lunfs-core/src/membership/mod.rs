@@ -9,7 +9,7 @@
 //! | `heartbeat`, `requests` | sending heartbeats; sending requests to other hosts |
 //! | `monitor` | the observed state of other slots, and failed recoveries |
 //! | `peers` | finding the other hosts |
-//! | `takeover` | claim, fence, replay, free |
+//! | `takeover`, `claim_end` | claim, fence, replay; then free the slot or give up |
 //! | `manual` | takeovers by order, and of hosts that claimed each other |
 //! | `array` | keys and fencing on a LUN with persistent reservations (R15..R17) |
 //! | `blocked` | fencing a process that blocks our heartbeat |
@@ -23,6 +23,7 @@
 mod array;
 mod blocked;
 pub mod claim;
+mod claim_end;
 pub mod exit_record;
 mod heartbeat;
 mod join;

@@ -18,9 +18,9 @@ use lunfs_format::{Heartbeat, HeartbeatState};
 
 use super::Membership;
 use super::claim::freed;
+use super::claim_end::Failure;
 use super::liveness::claim_wait;
 use super::offline::{LivenessLocks, exclude_hosts};
-use super::takeover::Failure;
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
 use crate::journal::replay::ReplayStats;
