@@ -1,9 +1,10 @@
 //! Development and CI tasks of the workspace.
 //!
 //! `test` runs everything a change must pass, `tidy` checks project conventions, `prove` runs
-//! scenarios on real mounts, `san` controls a SAN of virtual machines, and `fuzz` runs libFuzzer.
-//! See docs/testing.md.
+//! scenarios on real mounts, `san` controls a SAN of virtual machines, `bench` measures speed, and
+//! `fuzz` runs libFuzzer. See docs/testing.md.
 
+mod bench;
 mod deny;
 mod fuzz;
 mod jobs;
@@ -43,6 +44,8 @@ enum Task {
     Mutants(mutants::Options),
     /// Run one named scenario on real mounts, or list them
     Prove(prove::Options),
+    /// Measure speed beside a baseline
+    Bench(bench::Options),
     /// Kill, stop, unmount and mount real hosts at random, and verify that no data is lost
     Torture(prove::torture::Options),
     /// Start and control virtual machines that share a LUN
@@ -82,6 +85,7 @@ fn main() -> ExitCode {
         Task::Fuzz(options) => fuzz::run(&options),
         Task::Mutants(options) => mutants::run(&options),
         Task::Prove(options) => prove::run(&options),
+        Task::Bench(options) => bench::run(&options),
         Task::Torture(options) => prove::torture::task(&options),
         Task::San(options) => san::commands::run(&options),
         Task::SanGuest(options) => san::agent::run(&options),

@@ -119,6 +119,11 @@ pub fn install_fio() -> Result<String> {
     install_packages(&missing_packages(FIO))
 }
 
+/// Installs the baseline and the tools of the file benchmark.
+pub fn install_file_benchmark() -> Result<String> {
+    install_packages(&missing_packages(&[("bindfs", "bindfs"), ("git", "git"), ("tar", "tar")]))
+}
+
 /// Builds and installs the file system test suites.
 pub fn install_suites() -> Result<String> {
     let (header, package) = SUITES;
