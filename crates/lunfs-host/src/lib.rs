@@ -24,7 +24,8 @@
 //! | `trusted_path` | safe path resolution for commands run as root |
 //! | `text` | file names in JSON and on terminals |
 //! | `mount_table`, `fusectl`, `loop_devices` | kernel state of mounts and loop devices |
-//! | `wakeup`, `child` | waking a sleeping thread; signal setup for child processes |
+//! | `wakeup`, `polling` | waking a sleeping thread; polling instead of sleeping |
+//! | `child` | signal setup for child processes |
 //!
 //! A daemon is assembled on one thread, inside a `LocalSet`:
 //!
@@ -57,6 +58,7 @@ pub mod lun;
 mod mount_table;
 mod ofd;
 pub mod parent;
+mod polling;
 mod presence;
 mod propagation;
 mod rng;

@@ -1,20 +1,25 @@
-//! /dev/fuse: the INIT handshake, the reader thread, and replies.
+//! /dev/fuse: the INIT handshake, reading requests, and replies.
+//!
+//! The core thread reads the requests itself: passing one between threads takes longer than most
+//! operations.
 //!
 //! Invariants:
-//! - One thread reads requests and forwards them in order, so a close starts before any lock
-//!   request that follows it.
+//! - Requests start in the order in which they are read, so a close starts before any lock request
+//!   that follows it.
 //! - Each request gets exactly one reply. A dropped request fails with EIO.
 
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
-use std::thread;
 
 use rustix::io::Errno;
-use tokio::sync::{mpsc, oneshot};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 use super::codec::Encoder;
 use super::request::{Operation, Request};
+use crate::clock::boottime;
+use crate::polling::{POLL_TIME, Polling};
 
 /// Largest read and write of one request.
 const WRITE_MAX: u32 = 1 << 20;
@@ -22,6 +27,8 @@ const WRITE_MAX: u32 = 1 << 20;
 const REQUEST_MAX: usize = WRITE_MAX as usize + 4096;
 /// Asynchronous requests that the kernel may have outstanding.
 const BACKGROUND_MAX: u16 = 64;
+/// The device reports an unmount as an error.
+const READY: Interest = Interest::READABLE.add(Interest::ERROR);
 /// The implemented protocol version.
 const VERSION: (u32, u32) = (7, 38);
 
@@ -105,17 +112,60 @@ impl Drop for Reply {
     }
 }
 
-/// Performs the handshake and starts the reader thread. The receiver resolves on unmount.
-pub fn serve(
-    device: Arc<File>,
-    jobs: mpsc::UnboundedSender<Job>,
-) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-    let mut buffer = vec![0; REQUEST_MAX];
-    handshake(&device, &mut buffer)?;
-    let (end, ended) = oneshot::channel();
-    let body = move || drop(end.send(read_all(&device, &mut buffer, &jobs)));
-    thread::Builder::new().name("lunfs-fuse".into()).spawn(body)?;
-    Ok(ended)
+/// The requests of one mount.
+pub struct Requests {
+    device: AsyncFd<Arc<File>>,
+    buffer: Vec<u8>,
+    polling: Polling,
+}
+
+impl Requests {
+    /// Performs the handshake.
+    pub fn start(device: Arc<File>) -> io::Result<Requests> {
+        let mut buffer = vec![0; REQUEST_MAX];
+        handshake(&device, &mut buffer)?;
+        rustix::io::ioctl_fionbio(&*device, true)?;
+        // SAFETY: the `File` keeps its descriptor open and unchanged while it is shared.
+        let device = unsafe { AsyncFd::register_with_interest(device, READY) }?;
+        Ok(Requests { device, buffer, polling: Polling::default() })
+    }
+
+    /// The next valid request. `None`: the kernel has unmounted.
+    pub async fn next(&mut self) -> io::Result<Option<Job>> {
+        while let Some((request, reply)) = self.receive().await? {
+            match request.operation {
+                Ok(Operation::Destroy) => {
+                    reply.send(Ok(Vec::new()));
+                    break;
+                }
+                Err(error) => reply.send(Err(error)),
+                Ok(_) => return Ok(Some((request, reply))),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Polls for a request for a moment, then sleeps until there is one.
+    async fn receive(&mut self) -> io::Result<Option<Job>> {
+        if self.polling.is_worthwhile() {
+            let mut deadline = None;
+            // Yields first, so that the previous request can complete.
+            while deadline.is_none_or(|deadline| boottime() < deadline) {
+                tokio::task::yield_now().await;
+                match read_request(self.device.get_ref(), &mut self.buffer) {
+                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+                    read => {
+                        self.polling.note_hit();
+                        return read;
+                    }
+                }
+                deadline.get_or_insert(boottime() + POLL_TIME);
+            }
+            self.polling.note_miss();
+        }
+        let read = |device: &Arc<File>| read_request(device, &mut self.buffer);
+        self.device.async_io(READY, read).await
+    }
 }
 
 /// Handles INIT. A kernel with a newer major version repeats it with ours.
@@ -167,35 +217,13 @@ fn init_reply(readahead: u32, offered: u64) -> Vec<u8> {
     out.u32(1).u16(pages).u16(0).u32(high).bytes(&[0; 28]).0
 }
 
-fn read_all(
-    device: &Arc<File>,
-    buffer: &mut [u8],
-    jobs: &mpsc::UnboundedSender<Job>,
-) -> io::Result<()> {
-    while let Some((request, reply)) = read_request(device, buffer)? {
-        match &request.operation {
-            Ok(Operation::Destroy) => {
-                reply.send(Ok(Vec::new()));
-                return Ok(());
-            }
-            Err(error) => {
-                let error = *error;
-                reply.send(Err(error));
-            }
-            // If the core has exited, dropping the reply fails the request.
-            Ok(_) => drop(jobs.send((request, reply))),
-        }
-    }
-    Ok(())
-}
-
 /// The next request. `None`: the kernel has unmounted.
 fn read_request(device: &Arc<File>, buffer: &mut [u8]) -> io::Result<Option<Job>> {
     loop {
         let len = match rustix::io::read(&**device, &mut *buffer) {
             Ok(len) => len,
             // The request was aborted before it was read.
-            Err(Errno::NOENT | Errno::INTR | Errno::AGAIN) => continue,
+            Err(Errno::NOENT | Errno::INTR) => continue,
             Err(Errno::NODEV) => return Ok(None),
             Err(e) => return Err(e.into()),
         };

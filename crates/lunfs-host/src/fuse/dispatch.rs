@@ -162,7 +162,7 @@ impl Context<'_> {
                 let found = server.find_lock(lock).await?;
                 Ok(encode::lock(found.as_ref()))
             }
-            // INIT and DESTROY are handled by the reader thread.
+            // INIT and DESTROY are handled in device.rs.
             _ => Err(Errno::INVAL),
         }
     }

@@ -1,12 +1,11 @@
 //! The FUSE front end: translates POSIX operations into calls of the core.
 //!
 //! ```text
-//!  reader thread    device     reads requests in order
-//!                   request    decodes them
-//!                     |  unbounded channel; the kernel bounds outstanding requests
-//!  core thread      dispatch   one local task per request
-//!                   server     node id -> FileId, calls the volume
-//!                   encode     encodes the reply
+//!  device     reads requests in order, on the core thread
+//!  request    decodes them
+//!  dispatch   one local task per request
+//!  server     node id -> FileId, calls the volume
+//!  encode     encodes the reply
 //! ```
 //!
 //! - A node id is the address of the inode, or 1 for the root. An unguessable generation

@@ -12,10 +12,9 @@ use std::sync::Arc;
 
 use lunfs_core::Volume;
 use rustix::mount::{MountFlags, UnmountFlags};
-use tokio::sync::{mpsc, oneshot};
-use tokio::task;
+use tokio::task::{self, JoinHandle};
 
-use super::device::{self, Job};
+use super::device::Requests;
 use super::dispatch::dispatch;
 use super::notify::Notifier;
 use super::server::Server;
@@ -44,7 +43,7 @@ pub struct FuseOptions {
 pub struct FuseMount {
     mount: Mount,
     /// `None` once the end was reported.
-    ended: Option<oneshot::Receiver<io::Result<()>>>,
+    ended: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl FuseMount {
@@ -70,7 +69,7 @@ impl FuseMount {
     /// Waits until the kernel has unmounted the file system.
     pub async fn ended(&mut self) -> io::Result<()> {
         if let Some(ended) = &mut self.ended {
-            let lost = |_| Err(io::Error::other("the FUSE thread exited"));
+            let lost = |_| Err(io::Error::other("the FUSE task ended"));
             let outcome = ended.await.unwrap_or_else(lost);
             self.ended = None;
             return outcome;
@@ -120,25 +119,22 @@ fn mount(point: &Path, options: &FuseOptions) -> Result<File> {
     Ok(device)
 }
 
-fn serve(
-    volume: &Rc<Volume>,
-    device: File,
-    point: &Path,
-) -> Result<oneshot::Receiver<io::Result<()>>> {
-    let (jobs, queue) = mpsc::unbounded_channel();
+fn serve(volume: &Rc<Volume>, device: File, point: &Path) -> Result<JoinHandle<io::Result<()>>> {
     let device = Arc::new(device);
     let notifier = Notifier(Arc::clone(&device));
-    let ended = device::serve(device, jobs)
+    let requests = Requests::start(device)
         .map_err(|e| HostError::io(format!("cannot serve {}", point.display()), e))?;
-    task::spawn_local(run_jobs(Rc::new(Server::new(Rc::clone(volume), notifier)), queue));
-    Ok(ended)
+    Ok(task::spawn_local(run(Rc::new(Server::new(Rc::clone(volume), notifier)), requests)))
 }
 
 /// Spawns one local task per request. Requests serialise only inside the volume.
-async fn run_jobs(server: Rc<Server>, mut queue: mpsc::UnboundedReceiver<Job>) {
-    while let Some((request, reply)) = queue.recv().await {
+async fn run(server: Rc<Server>, mut requests: Requests) -> io::Result<()> {
+    while let Some((request, reply)) = requests.next().await? {
         task::spawn_local(dispatch(Rc::clone(&server), request, reply));
+        // Heartbeats share this thread, and the kernel may have requests without a pause.
+        task::coop::consume_budget().await;
     }
+    Ok(())
 }
 
 fn entry(point: &Path) -> Result<Mount> {
