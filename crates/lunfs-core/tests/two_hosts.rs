@@ -1,5 +1,6 @@
 //! Two hosts: lock transfers and takeovers.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::support::*;
@@ -55,6 +56,35 @@ fn two_hosts_in_one_directory_both_make_progress() {
         join(work(a, "a"), work(b, "b")).await;
         assert_eq!(a.dirs.readdir(a.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
         assert_eq!(b.dirs.readdir(b.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
+    });
+}
+
+#[test]
+fn the_attributes_of_an_unlocked_file_cost_one_read_and_those_of_a_held_one_none() {
+    let World { env, time, lun } = world();
+    block_on(&time, async {
+        mkfs(&env).await;
+        let (_, id) = create_and_unmount(&env).await;
+        // A lock that was released for a reader is free. An unmount leaves stale ones.
+        on_two_hosts(&env, async |c, d| {
+            c.data.write(id, 0, vec![1]).await.expect("write");
+            d.files.getattr(id).await.expect("getattr");
+        })
+        .await;
+        let b = mount(&env, "c").await;
+        let reads = async || {
+            lun.start_log();
+            b.files.getattr(id).await.expect("getattr");
+            let log = lun.take_log().into_iter().map(|event| event.request);
+            let reads = log.filter(|request| request.covers(id.addr.offset()));
+            reads.map(|request| request.id).collect::<BTreeSet<_>>().len()
+        };
+        then_unmount(&b, async {
+            assert_eq!(reads().await, 1);
+            b.data.write(id, 0, vec![2]).await.expect("write");
+            assert_eq!(reads().await, 0);
+        })
+        .await;
     });
 }
 

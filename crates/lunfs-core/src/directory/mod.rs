@@ -162,8 +162,10 @@ impl Directories {
         Box::pin(async move {
             Self::validate_length(name)?;
             for _ in 0..RACES_MAX {
-                let found =
-                    self.inodes.with_view(dir, async |view| self.find(view, name).await).await?;
+                let found = self
+                    .inodes
+                    .with_metadata(dir, async |view| self.find(view, name).await)
+                    .await?;
                 let id = found.ok_or(Kind::NotFound)?;
                 match self.files.getattr(id).await {
                     // The file may have been deleted between the two reads: retry.
@@ -183,7 +185,7 @@ impl Directories {
     pub fn readdir(&self, dir: FileId, after: u64, max: usize) -> Boxed<'_, Result<Vec<DirEntry>>> {
         Box::pin(async move {
             self.inodes
-                .with_view(dir, async |view| {
+                .with_metadata(dir, async |view| {
                     if view.inode.kind != lunfs_format::FileKind::Directory {
                         return Err(Kind::NotDirectory.into());
                     }

@@ -75,7 +75,7 @@ impl Files {
             for _ in 0..RACES_MAX {
                 let (attr, top) = self
                     .inodes
-                    .with_view(file, async |view| {
+                    .with_metadata(file, async |view| {
                         ensure_file(&view.inode)?;
                         let mode = acls::read_visible_mode(view, file, &view.inode).await?;
                         Ok((Attr { mode, ..self.attr_of(file, &view.inode) }, view.inode.top))

@@ -6,11 +6,12 @@
 //! A lock without an exclusive holder changes its image before the inode changes. Data read between
 //! two reads of the same image is thus consistent (docs/protocol.md#locks).
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_format::{
-    BlockNo, Content, FileKind, Holder, Inode, Lock, LockObject, Node, Tree, Version,
+    BlockNo, Content, FileKind, Holder, Inode, Lock, LockMode, LockObject, Node, Tree, Version,
 };
 
 use super::Inodes;
@@ -57,7 +58,7 @@ enum Protection {
     /// This host holds the lock.
     Held { _guard: ReadGuard },
     /// The lock has no live holder; its image must be unchanged after the read.
-    Optimistic { lock: Lock },
+    Optimistic { lock: Lock, has_read_node: Cell<bool> },
 }
 
 /// Read access to one inode.
@@ -82,9 +83,16 @@ impl<'v> View<'v> {
 
     /// Whether the reads through this view so far are consistent.
     pub async fn is_valid(&self) -> Result<bool> {
-        let Protection::Optimistic { lock } = &self.protection else { return Ok(true) };
+        let Protection::Optimistic { lock, .. } = &self.protection else { return Ok(true) };
         let (now, _) = self.inodes.locks.read_lock(self.id.addr).await?;
         Ok(now.as_ref() == Some(lock))
+    }
+
+    /// Whether the view has shown only an inode that matches the value block of its free lock. Both
+    /// came from one read, and that inode was current when the lock was read.
+    fn has_shown_only_verified_inode(&self) -> bool {
+        matches!(&self.protection, Protection::Optimistic { lock, has_read_node }
+            if lock.mode == LockMode::Free && !has_read_node.get())
     }
 
     /// Whether this host holds the lock.
@@ -105,11 +113,21 @@ impl NodeStore for View<'_> {
     async fn node(&self, at: BlockNo) -> Result<Rc<Node>> {
         match &self.protection {
             Protection::Held { .. } => self.inodes.store.load_node(self.id.addr, at).await,
-            Protection::Optimistic { .. } => {
+            Protection::Optimistic { has_read_node, .. } => {
+                has_read_node.set(true);
                 Ok(Rc::new(self.inodes.store.read_node(self.id.addr, at).await?.node))
             }
         }
     }
+}
+
+/// What the user of a view reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reads {
+    /// The inode, and tree nodes through the view.
+    Metadata,
+    /// File data or other objects, too.
+    Anything,
 }
 
 enum UnlockedRead {
@@ -134,7 +152,10 @@ impl Inodes {
                         inodes: self,
                         id,
                         inode: Rc::from(inode),
-                        protection: Protection::Optimistic { lock },
+                        protection: Protection::Optimistic {
+                            lock,
+                            has_read_node: Cell::new(false),
+                        },
                     });
                 }
                 UnlockedRead::NeedsLock => drop(self.locks.acquire(lock_id).await?),
@@ -203,10 +224,29 @@ impl Inodes {
     pub(crate) async fn with_view<T>(
         &self,
         id: FileId,
+        read: impl AsyncFnMut(&View<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.read_under_lease(id, Reads::Anything, read).await
+    }
+
+    /// Like `with_view`, for a `read` that does no I/O except through the view. That often saves
+    /// the second read of the lock.
+    pub(crate) async fn with_metadata<T>(
+        &self,
+        id: FileId,
+        read: impl AsyncFnMut(&View<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.read_under_lease(id, Reads::Metadata, read).await
+    }
+
+    async fn read_under_lease<T>(
+        &self,
+        id: FileId,
+        reads: Reads,
         mut read: impl AsyncFnMut(&View<'_>) -> Result<T>,
     ) -> Result<T> {
         let _operation = self.lifecycle.operation()?;
-        let result = self.read_consistently(id, &mut read).await;
+        let result = self.read_consistently(id, reads, &mut read).await;
         // R1: even cached data is returned only under a valid lease.
         self.device.wait_for_lease().await?;
         result
@@ -215,12 +255,14 @@ impl Inodes {
     async fn read_consistently<T>(
         &self,
         id: FileId,
+        reads: Reads,
         read: &mut impl AsyncFnMut(&View<'_>) -> Result<T>,
     ) -> Result<T> {
         for _ in 0..ATTEMPTS_MAX {
             let view = self.view_or_acquire(id).await?;
             let result = read(&view).await;
-            if view.is_valid().await? {
+            let is_verified = reads == Reads::Metadata && view.has_shown_only_verified_inode();
+            if is_verified || view.is_valid().await? {
                 return result;
             }
             self.device.count(|c| c.reads_retried += 1);
