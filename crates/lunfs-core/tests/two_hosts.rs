@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::support::*;
 use futures_util::future::{join, join_all};
 use lunfs_core::env::Env;
-use lunfs_core::{Kind, StopReason, Volume};
+use lunfs_core::{Kind, SetAttr, StopReason, Volume};
 use lunfs_format::Sizes;
 
 /// Runs `scenario` on two hosts that both serve.
@@ -57,6 +58,37 @@ fn two_hosts_in_one_directory_both_make_progress() {
         assert_eq!(a.dirs.readdir(a.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
         assert_eq!(b.dirs.readdir(b.root(), 0, 1000).await.expect("readdir").len(), 2 * 26);
     });
+}
+
+/// The lock moved after almost every operation, and both hosts spent their time on transfers.
+#[test]
+fn busy_hosts_take_turns_in_batches_and_an_idle_one_gives_way_at_once() {
+    let World { env, time, .. } = world();
+    block_on(&time, mkfs(&env));
+    let scenario = on_two_hosts(&env, async |a, b| {
+        let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+        let change = async |v: &Volume| {
+            let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
+            v.files.setattr(id, set).await.expect("setattr");
+        };
+        let transfers = || a.counters().handovers + b.counters().handovers;
+        let end = env.clock.now() + Duration::from_secs(1);
+        let work = async |v: &Volume| {
+            while env.clock.now() < end {
+                change(v).await;
+                env.clock.sleep_until(env.clock.now() + Duration::from_micros(500)).await;
+            }
+        };
+        join(work(a), work(b)).await;
+        assert!((10..=21).contains(&transfers()), "{} transfers", transfers());
+        within(&env, 250, async {
+            for host in [a, b].into_iter().cycle().take(10) {
+                change(host).await;
+            }
+        })
+        .await;
+    });
+    block_on(&time, scenario);
 }
 
 #[test]

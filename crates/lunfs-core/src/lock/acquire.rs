@@ -326,6 +326,7 @@ impl Locks {
         let undone = match loaded.as_ref().map_err(|e| e.kind) {
             Ok(()) => {
                 entry.held.set(Some(lock));
+                entry.acquired.set(self.device.now());
                 return Ok(());
             }
             Err(Kind::Stopped) => return loaded,

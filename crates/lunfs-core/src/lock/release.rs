@@ -19,6 +19,10 @@ use crate::error::{Kind, Result};
 
 /// Interval between write-backs while a group is being drained.
 const DRAIN_PAUSE: Duration = Duration::from_millis(20);
+/// A requested inode lock stays for up to `TENURE` after its acquisition, as long as it is used
+/// without a pause of `IDLE`. A transfer costs as much as dozens of operations under the lock.
+const TENURE: Duration = Duration::from_millis(50);
+const IDLE: Duration = Duration::from_millis(1);
 
 impl Locks {
     /// Transfers or releases the locks that another host requests through the doorbell.
@@ -64,6 +68,7 @@ impl Locks {
 
     /// Releases a lock or transfers it to `successor`, and releases its idle neighbours.
     async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
+        self.wait_for_tenure(entry).await;
         let _evicted = self.callbacks().evict_pages(entry).await;
         let guard = if entry.object == LockObject::Group {
             match self.drain_reservations(entry).await? {
@@ -88,6 +93,17 @@ impl Locks {
             }
         }
         self.release_batch(batch).await
+    }
+
+    /// Lets local operations continue under a lock that was acquired only just now.
+    async fn wait_for_tenure(&self, entry: &Entry) {
+        while entry.object == LockObject::Inode {
+            let end = (entry.acquired.get() + TENURE).min(entry.used.get() + IDLE);
+            if self.device.now() >= end {
+                return;
+            }
+            self.device.sleep_until(end).await;
+        }
     }
 
     /// Whether a lock may be released without a request.

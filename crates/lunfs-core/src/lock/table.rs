@@ -36,6 +36,8 @@ pub struct Entry {
     pub(super) held: Cell<Option<Lock>>,
     pub(super) contended_until: Cell<Instant>,
     pub(super) used: Cell<Instant>,
+    /// When this host last acquired it on the LUN.
+    pub(super) acquired: Cell<Instant>,
 }
 
 impl Entry {
@@ -114,6 +116,7 @@ impl Table {
             held: Cell::new(None),
             contended_until: Cell::new(Instant(0)),
             used: Cell::new(Instant(0)),
+            acquired: Cell::new(Instant(0)),
         });
         entries.insert((addr, birth), entry.clone());
         entry
