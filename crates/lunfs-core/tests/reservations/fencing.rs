@@ -309,6 +309,25 @@ fn hosts_that_have_claimed_each_other_are_both_recovered() {
     });
 }
 
+/// Two hosts broke one cycle. Once the faster had recovered it, no host counted as alive beside the
+/// victim any more, and the slower one preempted the keys of all healthy hosts.
+#[test]
+fn a_fence_ends_when_another_host_has_recovered_its_victim() {
+    with_san(async |san| {
+        let slower = san.host(1).await;
+        san.register(Nexus(21), key(5));
+        san.crashed(3, |slot| (slot.fence_key, slot.timing) = (Some(key(5)), Timing::CALM));
+        san.crashed(1, |slot| claim_by(slot, 2));
+        san.crashed(2, |slot| claim_by(slot, 1));
+        san.sleep(2500).await;
+        for slot in [1, 2] {
+            san.edit(slot, |it| *it = lunfs_core::claim::freed(it, 1));
+        }
+        crate::support::while_serving(san.keep_alive(3), san.sleep(10_000)).await;
+        assert_eq!((slower.counters().keys_preempted, san.listed(key(5))), (0, 1));
+    });
+}
+
 /// Liveness locks show nothing of other machines, so the deleting host must read the slots.
 #[test]
 fn a_deleted_file_stays_while_it_is_open_on_another_machine() {

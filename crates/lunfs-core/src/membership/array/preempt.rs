@@ -13,6 +13,7 @@ use super::ArrayFence;
 use crate::env::{ReservationStatus, ReservationType};
 use crate::error::{Error, Kind, Result};
 use crate::membership::Membership;
+use crate::membership::claim::holder_of;
 use crate::membership::join::heartbeats;
 use crate::membership::liveness::{claim_wait, lease};
 use crate::membership::slots::is_running;
@@ -124,6 +125,10 @@ impl Membership {
         keys.remove(&array.registration.key);
         while !keys.is_empty() {
             let seen = self.scan_used().await?;
+            if self.has_ended(holder_of(victim)) {
+                // Another host has broken the same cycle of claims, and confirmed this fence.
+                break;
+            }
             for key in keys.clone() {
                 let owner = heartbeats(&seen).find(|host| host.fence_key == Some(key));
                 let has_ended = owner.is_some_and(|host| !is_running(host));
