@@ -14,7 +14,7 @@ use super::image::{self, Role};
 use super::setup::{path_network, product_uuid};
 use super::{Bed, LUN_IMAGE, Layout, Machine, PATHS, agent, free_port, processes};
 use crate::prove::{TIMEOUT, wait_until, wait_within};
-use crate::vm::{BOOT_LIMIT, GUEST_PREFIX};
+use crate::vm::{BOOT_LIMIT, GUEST_PREFIX, NO_TRACING};
 
 /// The name of the array's process, and of the agent in LIO's guest.
 pub const ARRAY: &str = "array";
@@ -128,7 +128,8 @@ impl<'a> Guest<'a> {
         fs::write(self.bed.path(&console), "")?;
         let _ = fs::remove_file(self.bed.path(&socket));
         let memory = if role == Role::Solo { "2G" } else { "1G" };
-        let mut qemu = image::boot(self.bed, role)?.qemu(memory, "san-guest init");
+        let options = if role == Role::Array { "" } else { NO_TRACING };
+        let mut qemu = image::boot(self.bed, role)?.qemu(memory, options, "san-guest init");
         qemu.args(["-machine", BOARD, "-cpu", CPU])
             .args(["-serial", &format!("file:{console}")])
             .args(["-qmp", &format!("unix:{socket},server=on,wait=off")])

@@ -22,8 +22,9 @@ pub const GUEST_PREFIX: &str = "guest: ";
 /// Hardening and self-tests only cost time here, and the timer check fails on a loaded machine.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 mitigations=off init_on_alloc=0 \
                               cryptomgr.notests no_timer_check audit=0 \
-                              norandmaps rodata=off ipv6.disable=1 \
-                              initcall_blacklist=tracer_init_tracefs,trace_eval_init";
+                              norandmaps rodata=off ipv6.disable=1";
+/// Saves seconds of each boot.
+pub const NO_TRACING: &str = "initcall_blacklist=tracer_init_tracefs,trace_eval_init";
 
 /// The boot images of a VM.
 pub struct Boot {
@@ -34,11 +35,12 @@ pub struct Boot {
 }
 
 impl Boot {
-    /// The command for a VM without devices. `init` holds the arguments of xtask in the guest.
-    pub fn qemu(&self, memory: &str, init: &str) -> Command {
+    /// The command for a VM without devices. `options` are for its kernel, `init` for its xtask.
+    pub fn qemu(&self, memory: &str, options: &str, init: &str) -> Command {
+        let line = format!("{KERNEL_OPTIONS} {options} {} -- {init}", clock_option());
         let mut qemu = tools::qemu_system();
         qemu.args(["-m", memory, "-nodefaults", "-display", "none", "-no-reboot"])
-            .args(["-append", &format!("{KERNEL_OPTIONS} {} -- {init}", clock_option()), "-kernel"])
+            .args(["-append", &line, "-kernel"])
             .arg(&self.kernel)
             .arg("-initrd")
             .arg(&self.initramfs)

@@ -15,7 +15,7 @@ use crate::prove::wait_within;
 use crate::prove::world::{Host, World};
 use crate::shell;
 use crate::vm::initramfs::{Archive, own_program};
-use crate::vm::{BOOT_LIMIT, Boot, GUEST_PREFIX, kernel};
+use crate::vm::{BOOT_LIMIT, Boot, GUEST_PREFIX, NO_TRACING, kernel};
 
 /// Twice the largest initramfs, which briefly exists both packed and unpacked.
 const MEMORY: &str = "512M";
@@ -120,7 +120,7 @@ impl Disk {
 impl Vm {
     /// Starts a VM in the process group of `host`. `init` holds the arguments of the guest's init.
     pub fn start(boot: &Boot, disk: &Disk, host: &Host, init: &str) -> Result<Vm> {
-        let mut command = boot.qemu(MEMORY, &format!("prove-guest {init}"));
+        let mut command = boot.qemu(MEMORY, NO_TRACING, &format!("prove-guest {init}"));
         command
             .args(["-cpu", "max", "-serial", "stdio"])
             .args(arguments(disk))

@@ -7,13 +7,13 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::Options;
-use super::cluster::{self, Cluster, DIR};
+use super::cluster::{self, DIR};
+use super::{Options, lio};
 use crate::prove::{Measurement, Params};
-use crate::san::{COMMAND_LIMIT, Job, LUN, Machine, PATHS};
+use crate::san::{Bed, COMMAND_LIMIT, Job, LUN, Machine, PATHS};
 
 /// One step, which begins and ends with both machines mounted.
-type Step = fn([Machine; 2], u64) -> Result<()>;
+type Step = fn(&Bed, [Machine; 2], u64) -> Result<()>;
 
 const STEPS: [(&str, Step); 6] = [
     ("hosts and info", show),
@@ -24,18 +24,20 @@ const STEPS: [(&str, Step); 6] = [
     ("tune to one machine and back", tune),
 ];
 
-/// Runs all steps on one bed.
+/// Runs all steps.
 pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some("calm".into()));
-    let cluster = Cluster::mounted("san-admin", &Options { timing, ..params.san.clone() }, 2)?;
-    let pair = [cluster.bed.machine(1), cluster.bed.machine(2)];
-    for ((name, step), seed) in STEPS.into_iter().zip((params.seed..).step_by(2)) {
+    let options = Options { timing, ..params.san.clone() };
+    let count = u32::try_from(STEPS.len())?;
+    let faults = lio::rounds(("san-admin", &options, 2), count, |bed, number| {
+        let (name, step) = STEPS[number as usize - 1];
         let started = Instant::now();
-        step(pair, seed).context(name)?;
+        step(bed, [bed.machine(1), bed.machine(2)], params.seed + 2 * u64::from(number))
+            .context(name)?;
         println!("{name}: {:.1} s", started.elapsed().as_secs_f64());
-    }
-    cluster.finish()?;
-    let measured = format!("{} steps", STEPS.len());
+        Ok(())
+    })?;
+    let measured = format!("{count} steps{faults}");
     Ok(Measurement { measured, bound: "all as documented, clean".into(), passed: true })
 }
 
@@ -43,7 +45,7 @@ fn json(machine: Machine, command: &str) -> Result<Value> {
     Ok(serde_json::from_str(&machine.shell().check(&format!("lunfs {command} --json"))?)?)
 }
 
-fn show([a, _]: [Machine; 2], _: u64) -> Result<()> {
+fn show(_: &Bed, [a, _]: [Machine; 2], _: u64) -> Result<()> {
     for target in [DIR, LUN] {
         let (hosts, info) =
             (json(a, &format!("hosts {target}"))?, json(a, &format!("info {target}"))?);
@@ -63,16 +65,20 @@ fn show([a, _]: [Machine; 2], _: u64) -> Result<()> {
     Ok(())
 }
 
-fn fence([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn fence(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let writer = cluster::hold(a, seed)?;
     print!("{}", b.shell().check(&format!("lunfs fence {}", a.name()))?);
     cluster::take_over(b, seed + 1, Instant::now())?;
-    rejoin(a, writer)?;
+    wait_until_fenced(a, writer)?;
+    if bed.lio_overlap()?.is_some() {
+        return cluster::ensure_no_stale_bytes(b, seed + 1);
+    }
+    cluster::mount(a)?;
     cluster::ensure_no_stale_bytes(a, seed + 1)
 }
 
 /// New sessions are new paths without a key, on which the queued writes are refused at first.
-fn log_in_again([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn log_in_again(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let mut writer = cluster::hold(a, seed)?;
     a.shell().check("iscsiadm -m node --logout && iscsiadm -m node --login")?;
     a.wait_for_paths()?;
@@ -83,7 +89,7 @@ fn log_in_again([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::tree(b, "verify", seed, 1)
 }
 
-fn clear([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn clear(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let key = json(a, &format!("info {DIR}"))?["key"].as_str().context("no key")?.to_owned();
     let clear = format!("sg_persist --out --clear --param-rk={key} {LUN}");
     // The first command may only collect a unit attention.
@@ -98,7 +104,7 @@ fn clear([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::tree(b, "verify", seed, 1)
 }
 
-fn repair([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn repair(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::unmount(b)?;
     let repair = format!("lunfs check --repair {LUN}");
     let refused = b.shell().run(&repair, COMMAND_LIMIT)?;
@@ -107,11 +113,14 @@ fn repair([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     a.stop()?;
     b.shell().check(&repair)?;
     a.wake()?;
-    rejoin(a, writer)?;
-    cluster::mount(b)
+    wait_until_fenced(a, writer)?;
+    if bed.lio_overlap()?.is_some() {
+        return Ok(());
+    }
+    [a, b].into_iter().try_for_each(cluster::mount)
 }
 
-fn tune([a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn tune(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     [a, b].into_iter().try_for_each(cluster::unmount)?;
     a.shell().check(&format!("lunfs tune --fence local {LUN}"))?;
     cluster::mount(b)?;
@@ -124,12 +133,11 @@ fn tune([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::tree(a, "verify", seed, 1)
 }
 
-/// Waits until a fenced machine has noticed, and mounts it again.
-fn rejoin(machine: Machine, mut writer: Job) -> Result<()> {
+/// Waits until a fenced machine has noticed, and unmounts it.
+fn wait_until_fenced(machine: Machine, mut writer: Job) -> Result<()> {
     ensure!(writer.wait(COMMAND_LIMIT)?.code == 1, "the writer got no error");
     cluster::wait_for_daemon_exit(machine)?;
     ensure!(!cluster::events(machine, "stop")?.is_empty(), "{} logged no `stop`", machine.name());
     machine.wait_for_paths()?;
-    cluster::unmount(machine)?;
-    cluster::mount(machine)
+    cluster::unmount(machine)
 }

@@ -5,11 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
-use super::cluster::{self, Cluster, HELD};
-use super::median_and_maximum;
+use super::cluster::{self, HELD};
 use super::workload::BLOCKS_FILE;
+use super::{lio, median_and_maximum};
 use crate::prove::{Measurement, Params};
 use crate::san::{COMMAND_LIMIT, Machine};
 
@@ -18,23 +18,21 @@ const MACHINE_KILL_EVERY: u32 = 10;
 
 /// Kills one of three machines in each round.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let cluster = Cluster::mounted("san-claimers", &params.san, 3)?;
     let rounds = params.rounds.unwrap_or(ROUNDS);
-    let mut machines = [1, 2, 3].map(|number| cluster.bed.machine(number));
     let mut waits = Vec::new();
-    for number in 1..=rounds {
+    let faults = lio::rounds(("san-claimers", &params.san, 3), rounds, |bed, number| {
+        let mut machines = [1, 2, 3].map(|number| bed.machine(number));
+        machines.rotate_left((number as usize - 1) % 3);
         let seed = params.seed + u64::from(number);
-        let (winner, took) = round(machines, number.is_multiple_of(MACHINE_KILL_EVERY), seed)
-            .with_context(|| format!("round {number}"))?;
+        let (winner, took) = round(machines, number.is_multiple_of(MACHINE_KILL_EVERY), seed)?;
         let (victim, seconds) = (machines[0].name(), took.as_secs_f64());
         println!("round {number}: {winner} recovered {victim}; both wrote after {seconds:.1} s");
         waits.push(took);
-        machines.rotate_left(1);
-    }
-    cluster.finish()?;
+        Ok(())
+    })?;
     Ok(Measurement {
         measured: format!(
-            "{rounds} rounds with one recovery each; both wrote after: {}",
+            "{rounds} rounds with one recovery each; both wrote after: {}{faults}",
             median_and_maximum(&waits)
         ),
         bound: "one recovery a round, clean".into(),

@@ -66,11 +66,16 @@ impl Cluster {
     }
 
     /// Unmounts everywhere, checks the volume, and removes the bed if it is clean.
-    pub fn finish(mut self) -> Result<()> {
+    pub fn finish(self) -> Result<()> {
         let unmount = format!("if grep -q ' {DIR} ' /proc/mounts; then lunfs unmount {DIR}; fi");
         self.bed.on_all(|machine| machine.shell().check(&unmount))?;
         let report = self.bed.machine(1).shell().check(&format!("lunfs check --offline {LUN}"))?;
         println!("check: {}", report.trim().lines().last().unwrap_or("clean"));
+        self.discard()
+    }
+
+    /// Removes the bed.
+    pub fn discard(mut self) -> Result<()> {
         self.is_done = true;
         san::remove(&self.bed.path(""))
     }

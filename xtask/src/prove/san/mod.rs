@@ -7,6 +7,7 @@ pub mod admin;
 pub mod claimers;
 mod cluster;
 pub mod kill;
+mod lio;
 pub mod lost_answers;
 mod order;
 pub mod refusals;

@@ -14,9 +14,8 @@ use anyhow::{Context, Result, ensure};
 use lunfs_array::control::Client;
 use lunfs_array::{Fault, Operation, Rule};
 
-use super::cluster::{self, Cluster};
-use super::median_and_maximum;
 use super::order::Takeover;
+use super::{cluster, lio, median_and_maximum};
 use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params, TIMEOUT};
 use crate::san::{Bed, COMMAND_LIMIT, Layout, Machine, PATHS};
@@ -59,31 +58,21 @@ pub fn cut(params: &Params) -> Result<Measurement> {
 }
 
 fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
-    let mut cluster = Cluster::mounted(scenario, &params.san, 2)?;
-    let is_own = cluster.bed.layout() == Layout::Own;
-    let rounds = params.rounds.unwrap_or(if is_own { ROUNDS_OWN } else { ROUNDS_LIO });
-    let (mut takeovers, mut lio_faults) = (Vec::new(), 0);
-    for (number, hold) in (1..=rounds).zip(HOLDS.into_iter().cycle()) {
+    let default = if params.san.array == Layout::Own { ROUNDS_OWN } else { ROUNDS_LIO };
+    let rounds = params.rounds.unwrap_or(default);
+    let mut takeovers = Vec::new();
+    let faults = lio::rounds((scenario, &params.san, 2), rounds, |bed, number| {
+        let hold = HOLDS[(number as usize - 1) % HOLDS.len()];
         let round = Round { outage, hold, seed: params.seed + 2 * u64::from(number) };
-        let pair = if number % 2 == 1 { [1, 2] } else { [2, 1] }.map(|n| cluster.bed.machine(n));
-        let took = round.fence(&cluster.bed, pair).with_context(|| format!("round {number}"))?;
+        let pair = if number % 2 == 1 { [1, 2] } else { [2, 1] }.map(|n| bed.machine(n));
+        let took = round.run(bed, pair)?;
         println!("round {number}: {} taken over in {:.1} s", pair[0].name(), took.as_secs_f64());
         takeovers.push(took);
-        if cluster::events(pair[0], "array_fault")?.is_empty() {
-            round.rejoin(pair[0]).with_context(|| format!("round {number}"))?;
-            continue;
-        }
-        // As docs/san.md tells administrators: this target's locks are no longer atomic.
-        println!("LIO has refused a compare-and-write; restarting the target");
-        lio_faults += 1;
-        cluster.finish()?;
-        cluster = Cluster::mounted(scenario, &params.san, 2)?;
-    }
-    cluster.finish()?;
-    let restarts = if is_own { String::new() } else { format!("; LIO's fault in {lio_faults}") };
+        Ok(())
+    })?;
     Ok(Measurement {
         measured: format!(
-            "{rounds} rounds, 0 stale bytes, every victim self-fenced{restarts}; takeover {}",
+            "{rounds} rounds, 0 stale bytes, every victim self-fenced; takeover {}{faults}",
             median_and_maximum(&takeovers)
         ),
         bound: "0 stale bytes, claim before preempt before replay, clean".into(),
@@ -94,17 +83,6 @@ fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
 impl Round {
     /// Lets `b` take over from `a`, and mounts `a` again. Returns the time to `b`'s first write.
     pub fn run(&self, bed: &Bed, [a, b]: [Machine; 2]) -> Result<Duration> {
-        let took = self.fence(bed, [a, b])?;
-        self.rejoin(a)?;
-        Ok(took)
-    }
-
-    fn rejoin(&self, victim: Machine) -> Result<()> {
-        cluster::mount(victim)?;
-        cluster::ensure_no_stale_bytes(victim, self.seed + 1)
-    }
-
-    fn fence(&self, bed: &Bed, [a, b]: [Machine; 2]) -> Result<Duration> {
         let array = bed.own_array();
         let first_record = array.as_ref().map(Client::state).transpose()?.map(|s| s.next_sequence);
         let mut writer = cluster::hold(a, self.seed)?;
@@ -125,6 +103,10 @@ impl Round {
             takeover([a, b])?.judge(&array.log_since(first_record)?)?;
         }
         cluster::ensure_no_stale_bytes(b, self.seed + 1)?;
+        if bed.lio_overlap()?.is_none() {
+            cluster::mount(a)?;
+            cluster::ensure_no_stale_bytes(a, self.seed + 1)?;
+        }
         Ok(took)
     }
 

@@ -1,0 +1,114 @@
+//! Runs the rounds of a scenario, and tells the known faults of LIO from those of lunfs.
+//!
+//! Both faults are recognised without lunfs: lost atomicity in the target's kernel, a hang by the
+//! iSCSI sessions of the machines. After either the bed is replaced, as docs/san.md tells
+//! administrators to restart the target. Any other failure ends the scenario.
+
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::Options;
+use super::cluster::Cluster;
+use crate::root;
+use crate::san::{Bed, Layout, Machine};
+
+/// The initiator's kernel drops a session after 10 s without a reply, and logs in again at once.
+const OUTAGE_MAX: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// A round that hangs the target more often fails.
+const ATTEMPTS: u32 = 3;
+
+/// How often each fault of LIO occurred.
+#[derive(Default)]
+pub struct Faults {
+    overlaps: u32,
+    hangs: u32,
+}
+
+impl std::fmt::Display for Faults {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match *self {
+            Faults { overlaps: 0, hangs: 0 } => Ok(()),
+            Faults { overlaps, hangs } => write!(
+                f,
+                "; LIO was restarted {overlaps} times for lost atomicity, {hangs} for a hang"
+            ),
+        }
+    }
+}
+
+/// Runs `round` with the numbers 1 to `count` on a mounted cluster, and checks the volume.
+pub fn rounds(
+    (scenario, options, machines): (&str, &Options, u8),
+    count: u32,
+    mut round: impl FnMut(&Bed, u32) -> Result<()>,
+) -> Result<Faults> {
+    let mut faults = Faults::default();
+    let mut running = None;
+    let (mut number, mut attempts) = (1, 0);
+    while number <= count {
+        let cluster = match running.take() {
+            Some(cluster) => cluster,
+            None => Cluster::mounted(scenario, options, machines)?,
+        };
+        let (result, is_hung) = watched(&cluster.bed, || round(&cluster.bed, number));
+        if is_hung {
+            (faults.hangs, attempts) = (faults.hangs + 1, attempts + 1);
+            let saved = root().join(format!("target/prove/{scenario}-hang-{}.log", faults.hangs));
+            std::fs::write(&saved, cluster.bed.lio_console())?;
+            println!("round {number}: LIO answers no machine; its stacks: {}", saved.display());
+            ensure!(attempts < ATTEMPTS, "round {number} has hung LIO {attempts} times");
+            cluster.discard()?;
+            continue;
+        }
+        result.with_context(|| format!("round {number}"))?;
+        (number, attempts) = (number + 1, 0);
+        if let Some(evidence) = cluster.bed.lio_overlap()? {
+            println!("LIO lets compare-and-writes overlap ({evidence}); restarting the target");
+            faults.overlaps += 1;
+            cluster.finish()?;
+        } else {
+            running = Some(cluster);
+        }
+    }
+    running.map_or(Ok(()), Cluster::finish)?;
+    Ok(faults)
+}
+
+/// Runs `work`, and tells whether LIO stopped answering meanwhile.
+fn watched(bed: &Bed, work: impl FnOnce() -> Result<()>) -> (Result<()>, bool) {
+    if bed.layout() != Layout::Lio {
+        return (work(), false);
+    }
+    std::thread::scope(|scope| {
+        let (working, done) = mpsc::channel();
+        let watcher = scope.spawn(move || watch(bed, &done));
+        let result = work();
+        drop(working);
+        (result, watcher.join().unwrap_or(false))
+    })
+}
+
+/// Returns `true` once no machine has had a session for too long. It then turns the machines off,
+/// so that commands on them fail instead of running into their time limits.
+fn watch(bed: &Bed, done: &Receiver<()>) -> bool {
+    let mut last_session = Instant::now();
+    while done.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        if bed.machines().any(has_session) {
+            last_session = Instant::now();
+        } else if last_session.elapsed() > OUTAGE_MAX {
+            bed.dump_lio_stacks();
+            bed.machines().for_each(|machine| drop(machine.kill()));
+            return true;
+        }
+    }
+    false
+}
+
+fn has_session(machine: Machine) -> bool {
+    let command = "grep -q LOGGED_IN /sys/class/iscsi_session/*/state";
+    machine.is_running().unwrap_or(false)
+        && machine.shell().run(command, POLL_INTERVAL).is_ok_and(|output| output.code == 0)
+}
