@@ -86,9 +86,9 @@ impl Array {
         )];
         if self.properties.is_lio() {
             unproven.push(
-                "this is Linux's LIO target. After it has refused one COMPARE AND WRITE, as it may \
-                 when a fenced machine wakes, it can grant a lock to two hosts until the target is \
-                 restarted. Keep no data here that you have nowhere else"
+                "this is Linux's LIO target. After it has refused or aborted one COMPARE AND \
+                 WRITE, as it may when a machine is fenced, it can grant a lock to two hosts until \
+                 the target is restarted. Keep no data here that you have nowhere else"
                     .into(),
             );
         }
