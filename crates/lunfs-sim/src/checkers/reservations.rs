@@ -21,7 +21,9 @@ use std::rc::Weak;
 use std::time::Duration;
 
 use lunfs_core::env::{Clock, Instant};
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, SECTOR, SlotNo};
+use lunfs_format::{
+    Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, ReservationKey, SECTOR, SlotNo,
+};
 
 use super::{Layout, Region};
 use crate::executor::Owner;
@@ -48,6 +50,7 @@ struct Conduct {
 /// One use of a slot.
 struct Incarnation {
     owner: Owner,
+    key: Option<ReservationKey>,
     lease: Duration,
     joined_at: u64,
     heartbeat_at: u64,
@@ -201,6 +204,7 @@ impl Fencing {
         let mut incarnations = self.incarnations.borrow_mut();
         let it = incarnations.entry(holder).or_insert(Incarnation {
             owner: landing.owner,
+            key: after.fence_key,
             lease: Duration::from_millis(after.timing.lease_ms.into()),
             joined_at: landing.time,
             heartbeat_at: landing.time,
@@ -250,7 +254,8 @@ impl Fencing {
             }
             CommandEvent::Submitted(ReservationCommand::Preempt(_, Some(key), _)) => {
                 let victim = world.lun.owner_of(key).filter(|victim| *victim != owner);
-                return victim.map_or(Ok(()), |victim| self.check_preempt(&world, owner, victim));
+                return victim
+                    .map_or(Ok(()), |victim| self.check_preempt(&world, owner, (victim, key)));
             }
             CommandEvent::Submitted(_) => {}
             CommandEvent::Registered if world.checkers.has_slot(owner) => {
@@ -270,10 +275,17 @@ impl Fencing {
     }
 
     /// Without a claim, the victim would register again.
-    fn check_preempt(&self, world: &World, by: Owner, victim: Owner) -> Checked {
+    fn check_preempt(
+        &self,
+        world: &World,
+        by: Owner,
+        (victim, key): (Owner, ReservationKey),
+    ) -> Checked {
         let Some(holder) = world.checkers.leases.holder(victim) else { return Ok(()) };
         let incarnations = self.incarnations.borrow();
-        let Some(it) = incarnations.get(&holder).filter(|it| it.is_running) else { return Ok(()) };
+        // A process that has joined twice may have left its first key on a path that is gone.
+        let is_in_use = |it: &&Incarnation| it.is_running && it.key == Some(key);
+        let Some(it) = incarnations.get(&holder).filter(is_in_use) else { return Ok(()) };
         let is_known = world.executor.now() > it.joined_at + ESTABLISHED;
         let is_current = world.checkers.has_slot(by) && is_healthy(world, by, it.joined_at);
         // The fence of another host spares only those that show that they are alive.
