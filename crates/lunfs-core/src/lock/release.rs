@@ -68,7 +68,9 @@ impl Locks {
 
     /// Releases a lock or transfers it to `successor`, and releases its idle neighbours.
     async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
-        self.wait_for_tenure(entry).await;
+        if entry.object == LockObject::Inode {
+            self.wait_for_tenure(entry).await;
+        }
         let _evicted = self.callbacks().evict_pages(entry).await;
         let guard = if entry.object == LockObject::Group {
             match self.drain_reservations(entry).await? {
@@ -97,7 +99,7 @@ impl Locks {
 
     /// Lets local operations continue under a lock that was acquired only just now.
     async fn wait_for_tenure(&self, entry: &Entry) {
-        while entry.object == LockObject::Inode {
+        loop {
             let end = (entry.acquired.get() + TENURE).min(entry.used.get() + IDLE);
             if self.device.now() >= end {
                 return;
