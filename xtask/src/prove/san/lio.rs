@@ -58,7 +58,7 @@ pub fn rounds(
             (faults.hangs, attempts) = (faults.hangs + 1, attempts + 1);
             let saved = root().join(format!("target/prove/{scenario}-hang-{}.log", faults.hangs));
             std::fs::write(&saved, cluster.bed.lio_console())?;
-            println!("round {number}: LIO answers no machine; its stacks: {}", saved.display());
+            println!("round {number}: LIO has hung; its stacks: {}", saved.display());
             ensure!(attempts < ATTEMPTS, "round {number} has hung LIO {attempts} times");
             cluster.discard()?;
             continue;
@@ -91,14 +91,14 @@ fn watched(bed: &Bed, work: impl FnOnce() -> Result<()>) -> (Result<()>, bool) {
     })
 }
 
-/// Returns `true` once no machine has had a session for too long. It then turns the machines off,
-/// so that commands on them fail instead of running into their time limits.
+/// Returns `true` once every machine has lacked a session for too long. It then turns the machines
+/// off, so that commands on them fail instead of running into their time limits.
 fn watch(bed: &Bed, done: &Receiver<()>) -> bool {
-    let mut last_session = Instant::now();
+    let mut last_healthy = Instant::now();
     while done.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        if bed.machines().any(has_session) {
-            last_session = Instant::now();
-        } else if last_session.elapsed() > OUTAGE_MAX {
+        if bed.machines().any(has_all_sessions) {
+            last_healthy = Instant::now();
+        } else if last_healthy.elapsed() > OUTAGE_MAX {
             bed.dump_lio_stacks();
             bed.machines().for_each(|machine| drop(machine.kill()));
             return true;
@@ -107,8 +107,8 @@ fn watch(bed: &Bed, done: &Receiver<()>) -> bool {
     false
 }
 
-fn has_session(machine: Machine) -> bool {
-    let command = "grep -q LOGGED_IN /sys/class/iscsi_session/*/state";
+fn has_all_sessions(machine: Machine) -> bool {
+    let command = "! grep -qv LOGGED_IN /sys/class/iscsi_session/*/state";
     machine.is_running().unwrap_or(false)
         && machine.shell().run(command, POLL_INTERVAL).is_ok_and(|output| output.code == 0)
 }
