@@ -302,7 +302,6 @@ impl Membership {
         let Some(array) = &self.array else { return self.device.env.fence.fence(claim).await };
         let claimed_at = self.declared_dead_since(claim).unwrap_or(self.device.now());
         // The margin allows for a victim whose clock is slower.
-        // Equivalent mutation (lease_end): a later end is safe.
         let lease_end = claimed_at + lease(claim.timing) * 101 / 100;
         let fenced = self.preempt(array, claim).await;
         if may_have_lease {
