@@ -1,5 +1,7 @@
 //! Collects the rates of all rounds, and prints their medians as a Markdown table.
 
+use crate::prove::median;
+
 /// The column of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
@@ -37,17 +39,13 @@ impl Table {
 
 impl Row {
     fn markdown(&self) -> String {
-        let [ours, theirs] = self.samples.clone().map(median);
+        let [ours, theirs] =
+            self.samples.clone().map(|mut rates| (!rates.is_empty()).then(|| median(&mut rates)));
         let ratio = ours.zip(theirs).map_or(String::new(), |(a, b)| format!("{:.2}", a / b));
         let [ours, theirs] =
             [ours, theirs].map(|rate| rate.map_or(String::new(), |r| format!("{r:.0}")));
         format!("| {} | {ours} | {theirs} | {ratio} |\n", self.name)
     }
-}
-
-fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied()
 }
 
 #[cfg(test)]

@@ -37,6 +37,8 @@ mod workload;
 pub mod world;
 pub mod writer;
 
+pub use disk_sizes::median;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
