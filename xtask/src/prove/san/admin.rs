@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::cluster::{self, DIR};
 use super::{Options, lio};
 use crate::prove::{Measurement, Params};
-use crate::san::{Bed, COMMAND_LIMIT, Job, LUN, Machine, PATHS};
+use crate::san::{Bed, COMMAND_LIMIT, LUN, Machine, PATHS};
 
 /// One step, which begins and ends with both machines mounted.
 type Step = fn(&Bed, [Machine; 2], u64) -> Result<()>;
@@ -69,7 +69,7 @@ fn fence(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let writer = cluster::hold(a, seed)?;
     print!("{}", b.shell().check(&format!("lunfs fence {}", a.name()))?);
     cluster::take_over(b, seed + 1, Instant::now())?;
-    wait_until_fenced(a, writer)?;
+    cluster::unmount_when_fenced(a, writer)?;
     if bed.lio_overlap()?.is_some() {
         return cluster::ensure_no_stale_bytes(b, seed + 1);
     }
@@ -113,7 +113,7 @@ fn repair(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     a.stop()?;
     b.shell().check(&repair)?;
     a.wake()?;
-    wait_until_fenced(a, writer)?;
+    cluster::unmount_when_fenced(a, writer)?;
     if bed.lio_overlap()?.is_some() {
         return Ok(());
     }
@@ -131,13 +131,4 @@ fn tune(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     a.shell().check(&format!("lunfs tune --fence reservation {LUN}"))?;
     [b, a].into_iter().try_for_each(cluster::mount)?;
     cluster::tree(a, "verify", seed, 1)
-}
-
-/// Waits until a fenced machine has noticed, and unmounts it.
-fn wait_until_fenced(machine: Machine, mut writer: Job) -> Result<()> {
-    ensure!(writer.wait(COMMAND_LIMIT)?.code == 1, "the writer got no error");
-    cluster::wait_for_daemon_exit(machine)?;
-    ensure!(!cluster::events(machine, "stop")?.is_empty(), "{} logged no `stop`", machine.name());
-    machine.wait_for_paths()?;
-    cluster::unmount(machine)
 }

@@ -132,8 +132,19 @@ pub fn kill_mount(machine: Machine) -> Result<()> {
     machine.shell().check(&script).map(drop)
 }
 
+/// Waits until a fenced machine has noticed: its `writer` fails and its daemon exits. Unmounts it.
+pub fn unmount_when_fenced(machine: Machine, mut writer: Job) -> Result<()> {
+    let failure = writer.wait(COMMAND_LIMIT).context("the victim's writer got no error")?;
+    ensure!(failure.code == 1, "the victim's writer ended with {}", failure.code);
+    wait_for_daemon_exit(machine)?;
+    ensure!(!events(machine, "stop")?.is_empty(), "{} logged no `stop`", machine.name());
+    // Writes that the map has queued go out when the paths return.
+    machine.wait_for_paths()?;
+    unmount(machine)
+}
+
 /// Waits until the daemon has exited.
-pub fn wait_for_daemon_exit(machine: Machine) -> Result<()> {
+fn wait_for_daemon_exit(machine: Machine) -> Result<()> {
     let what = format!("the exit of the daemon on {}", machine.name());
     poll(&what, || Ok(machine.shell().check(DAEMON)?.is_empty()))
 }

@@ -18,7 +18,7 @@ use super::order::Takeover;
 use super::{cluster, lio, median_and_maximum};
 use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params, TIMEOUT};
-use crate::san::{Bed, COMMAND_LIMIT, Layout, Machine, PATHS};
+use crate::san::{Bed, Layout, Machine, PATHS};
 
 const ROUNDS_OWN: u32 = 50;
 const ROUNDS_LIO: u32 = 20;
@@ -85,20 +85,14 @@ impl Round {
     pub fn run(&self, bed: &Bed, [a, b]: [Machine; 2]) -> Result<Duration> {
         let array = bed.own_array();
         let first_record = array.as_ref().map(Client::state).transpose()?.map(|s| s.next_sequence);
-        let mut writer = cluster::hold(a, self.seed)?;
+        let writer = cluster::hold(a, self.seed)?;
         std::thread::sleep(Duration::from_millis(Rng(self.seed | 1).below(DELAY_MS_MAX)));
         let silent_since = self.silence(a, array.as_ref())?;
         let took = cluster::take_over(b, self.seed + 1, silent_since)?;
         array.as_ref().map(Client::release_held).transpose()?;
         self.resume(a, silent_since)?;
 
-        let failure = writer.wait(COMMAND_LIMIT).context("the victim's writer got no error")?;
-        ensure!(failure.code == 1, "the victim's writer ended with {}", failure.code);
-        cluster::wait_for_daemon_exit(a)?;
-        ensure!(!cluster::events(a, "stop")?.is_empty(), "{} logged no `stop`", a.name());
-        // Writes that the map has queued go out when the paths return.
-        a.wait_for_paths()?;
-        cluster::unmount(a)?;
+        cluster::unmount_when_fenced(a, writer)?;
         if let Some((array, first_record)) = array.zip(first_record) {
             takeover([a, b])?.judge(&array.log_since(first_record)?)?;
         }
