@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+pub use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use lunfs_format::{Heartbeat, ReservationKey, SlotNo, Timestamp};
 
@@ -107,6 +108,16 @@ pub trait Lun {
         fua: bool,
         until: Instant,
     ) -> IoFuture<Result<(), IoError>>;
+    /// Like `write`, from a buffer that the caller keeps too. A LUN may use it without a copy.
+    fn write_shared(
+        &self,
+        at: u64,
+        data: Bytes,
+        fua: bool,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        self.write(at, data.to_vec(), fua, until)
+    }
     /// Makes all previously completed writes durable. Fails with `Unflushed` if this or any earlier
     /// flush failed, including one within a FUA write or a compare-and-write.
     fn flush(&self) -> IoFuture<Result<(), IoError>>;

@@ -79,21 +79,21 @@ fn write_inside_never_extends_a_file() {
             let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(100_000, 1)).await.expect("write");
             a.data
-                .write_within_size(id, 90_000, &pattern(10_000, 2))
+                .write_within_size(id, 90_000, pattern(10_000, 2).into())
                 .await
                 .expect("ends where the disk ends");
-            let refused = a.data.write_within_size(id, 90_001, &pattern(10_000, 3)).await;
+            let refused = a.data.write_within_size(id, 90_001, pattern(10_000, 3).into()).await;
             assert_eq!(refused.expect_err("one byte too far").kind, Kind::TooLarge);
             assert_eq!(a.files.getattr(id).await.expect("getattr").size, 100_000);
             // An inline file.
             let small = a.dirs.create(a.root(), b"small", file()).await.expect("create").id;
             a.data.write(small, 0, pattern(100, 1)).await.expect("write");
             a.data
-                .write_within_size(small, 50, &pattern(50, 2))
+                .write_within_size(small, 50, pattern(50, 2).into())
                 .await
                 .expect("ends where the disk ends");
             a.data
-                .write_within_size(small, 51, &pattern(50, 3))
+                .write_within_size(small, 51, pattern(50, 3).into())
                 .await
                 .expect_err("one byte too far");
         })

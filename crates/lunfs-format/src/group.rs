@@ -134,6 +134,11 @@ impl Bitmap {
         index >= self.blocks || self.word(index / WORD) & (1 << (index % WORD)) != 0
     }
 
+    /// Whether `len` blocks from `start` on lie within the group, and are all used or all free.
+    pub fn is_run(&self, start: u32, len: u32, used: bool) -> bool {
+        start.checked_add(len).is_some_and(|end| end <= self.next(start, !used))
+    }
+
     /// Marks the `len` blocks from `start` on as in use or free.
     ///
     /// # Panics
@@ -253,6 +258,25 @@ mod tests {
             let bytes = with(bytes.as_slice(), &LAYOUT, field, value);
             let error = Group::decode(&bytes, VOLUME, AT_BLOCK).unwrap_err();
             assert_eq!(error, DecodeError::BadField { field, value });
+        }
+    }
+
+    #[test]
+    fn a_run_has_equal_bits_and_ends_within_the_group() {
+        let mut bitmap = Group::new(0, 1024).bitmap;
+        bitmap.set_run(60, 70, true);
+        bitmap.set_run(1020, 4, true);
+        for (start, len, is_used, is_free) in [
+            (60, 70, true, false),
+            (59, 2, false, false),
+            (60, 71, false, false),
+            (130, 890, false, true),
+            (1020, 4, true, false),
+            (1020, 5, false, false),
+            (u32::MAX, 2, false, false),
+        ] {
+            let found = [true, false].map(|used| bitmap.is_run(start, len, used));
+            assert_eq!(found, [is_used, is_free], "{len} at {start}");
         }
     }
 

@@ -242,8 +242,10 @@ impl Chains {
         if let Some((_, chain)) = self.cached.borrow().get(&id) {
             return Ok(chain.clone());
         }
-        let top = self.inodes.current(id);
-        let chain = Rc::new(self.chain_from(id, top.layer.below, top.layer.visible).await?);
+        let top = self.inodes.current_ref(id);
+        // Boxed, since it would bloat the future of every read and write.
+        let chain =
+            Rc::new(Box::pin(self.chain_from(id, top.layer.below, top.layer.visible)).await?);
         if top.kind == FileKind::Layer {
             self.cache_chain(id, id.addr, &chain);
             if let Some(disk) = top.layer.disk.filter(|_| !chain.is_empty()) {

@@ -20,7 +20,8 @@ use crate::inode::ensure_file;
 use crate::inode::map::{
     BLOCK_SIZE, EMPTY_ENTRY, EXTENT, ExtentRange, SIZE_MAX, decode_entry, extent_ranges, mask_of,
 };
-use crate::inode::state::{InodeState, PendingExtent};
+use crate::inode::pending_extent::PendingExtent;
+use crate::inode::state::InodeState;
 use crate::inode::view::View;
 use crate::lifecycle::yield_now;
 use crate::lock::table::WriteGuard;
@@ -183,9 +184,8 @@ impl DataPath {
                 |p| {
                     // A pending removal of this extent must still free its old run.
                     let replaced = p.extents.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
-                    let (reserved, outgrown) = (Some(reserved), Vec::new());
-                    let extent = PendingExtent { entry, reserved, replaced, outgrown, flush_epoch };
-                    p.extents.insert(part.index, extent);
+                    let extent = PendingExtent::new(entry, Some(reserved), flush_epoch);
+                    p.extents.insert(part.index, PendingExtent { replaced, ..extent });
                     p.extents.len()
                 },
             );
@@ -287,7 +287,7 @@ impl DataPath {
             let to = (part.to / BLOCK_SIZE * BLOCK_SIZE).min(end);
             let zeroes = vec![0; to_usize(to - from)];
             let at = part.index * EXTENT + from;
-            return self.write_mapped(state, id, size, at, &zeroes).await;
+            return self.write_mapped(state, id, size, at, &zeroes.into()).await;
         }
         let zero = old.zero || visible & whole != 0;
         if mask == 0 && old.block.is_none() && zero == old.zero {
@@ -343,7 +343,7 @@ impl DataPath {
             let valid = from < to && visible >> (from / BLOCK_SIZE) & 1 == 1;
             if valid && to - from < BLOCK_SIZE {
                 let zeroes = vec![0; to_usize(to - from)];
-                self.write_mapped(state, id, size, start + from, &zeroes).await?;
+                self.write_mapped(state, id, size, start + from, &zeroes.into()).await?;
             }
         }
         Ok(())

@@ -40,7 +40,8 @@ use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::Inodes;
 use crate::inode::map::{EMPTY_ENTRY, lookup_entry};
-use crate::inode::state::{InodeState, PendingExtent};
+use crate::inode::pending_extent::PendingExtent;
+use crate::inode::state::InodeState;
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
 use crate::store::Store;
@@ -127,16 +128,8 @@ impl DataPath {
                 let replaced = run.map(|(b, n)| (b, u64::from(n))).into_iter().collect();
                 // The entry exposes no new data, so it needs no further flush.
                 let flush_epoch = p.extents.get(&index).map_or(0, |extent| extent.flush_epoch);
-                let old = p.extents.insert(
-                    index,
-                    PendingExtent {
-                        entry,
-                        reserved: None,
-                        replaced,
-                        outgrown: Vec::new(),
-                        flush_epoch,
-                    },
-                );
+                let extent = PendingExtent::new(entry, None, flush_epoch);
+                let old = p.extents.insert(index, PendingExtent { replaced, ..extent });
                 assert!(old.is_none_or(|d| d.reserved.is_none() && d.replaced.is_empty()));
             },
         );
@@ -163,17 +156,11 @@ impl DataPath {
         // A disk's state remembers its top for as long as the top has unsynced changes.
         let top = self.inodes.states.borrow().get(&file).and_then(|state| state.top.get());
         for id in [Some(file), top].into_iter().flatten() {
+            // First, so that it does not count the writes that complete during the write-back.
+            let written = self.inodes.last_write_epoch(id);
             if with_times || !self.inodes.has_only_new_times(id) {
-                self.inodes.write_back_id(id).await?;
+                self.inodes.write_back_earlier(id).await?;
             }
-            let state = self.inodes.states.borrow().get(&id).cloned();
-            // A direct write may be acknowledged to the guest before it is reported here.
-            let has_direct_writes = state.as_ref().is_some_and(|state| {
-                state.direct_writes.get() > 0 || state.has_cached_writes.get()
-            });
-            let written = state.and_then(|state| state.written.get());
-            let written =
-                if has_direct_writes { Some(self.device.flushes_begun()) } else { written };
             if let Some(flush_epoch) = written {
                 self.inodes.flush_data(flush_epoch).await?;
             }

@@ -1,5 +1,6 @@
 //! Plans the write to one extent: allocates its run and assembles whole blocks.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use futures_util::future::join_all;
@@ -7,10 +8,12 @@ use lunfs_format::{BLOCK, BlockNo, Inode, MapEntry};
 
 use super::{DataPath, to_usize};
 use crate::chain::lookup::Chain;
+use crate::env::Bytes;
 use crate::error::Result;
 use crate::inode::extent_guards::ExtentGuard;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_bytes, mask_of};
-use crate::inode::state::{InodeState, PendingExtent};
+use crate::inode::pending_extent::{NewestBlocks, PendingExtent};
+use crate::inode::state::InodeState;
 use crate::store::allocate::{Purpose, Reservation};
 use crate::types::FileId;
 
@@ -33,17 +36,46 @@ fn fits_in_place(entry: &MapEntry, part: &ExtentRange) -> bool {
     is_aligned(part) && entry.block.is_some() && u64::from(entry.blocks) * BLOCK_SIZE >= part.to
 }
 
+/// The whole blocks that are written to an extent.
+enum Payload {
+    /// This part of the caller's data, as it is.
+    Part(Range<usize>),
+    Assembled(Vec<u8>),
+}
+
+/// Takes the writes to the LUN out of consecutive plans for `data`. Parts that are adjacent on the
+/// LUN become one write.
+pub(super) fn take_writes(plans: &mut [ExtentWrite], data: &Bytes) -> Vec<(BlockNo, Bytes)> {
+    let mut writes: Vec<(BlockNo, Payload)> = Vec::with_capacity(plans.len());
+    for plan in plans {
+        let payload = std::mem::replace(&mut plan.payload, Payload::Part(0..0));
+        match (writes.last_mut(), payload) {
+            (Some((at, Payload::Part(last))), Payload::Part(next))
+                if at.offset() + last.len() as u64 == plan.at.offset() =>
+            {
+                last.end = next.end;
+            }
+            (_, payload) => writes.push((plan.at, payload)),
+        }
+    }
+    let bytes = |payload| match payload {
+        Payload::Part(range) => data.slice(range),
+        Payload::Assembled(blocks) => Bytes::from(blocks),
+    };
+    writes.into_iter().map(|(at, payload)| (at, bytes(payload))).collect()
+}
+
 /// A write of whole blocks to one extent, and the resulting map entry.
 pub(super) struct ExtentWrite {
     index: u64,
     /// Target address on the LUN.
-    pub at: BlockNo,
-    pub bytes: Vec<u8>,
+    at: BlockNo,
+    payload: Payload,
     entry: MapEntry,
     reserved: Option<Reservation>,
     replaced: Option<(BlockNo, u64)>,
-    /// Whether `entry` differs from the current one.
-    changed: bool,
+    /// The entry when the write was planned.
+    old: MapEntry,
     /// Held until the entry is installed.
     _guard: ExtentGuard,
 }
@@ -53,49 +85,48 @@ impl ExtentWrite {
     pub fn install(self, state: &InodeState, flush_epoch: u64, current: impl FnOnce() -> Inode) {
         // Also after an overwrite: the caller may have logged it, which forbids direct writes.
         state.extent_guards.map_caches.forget(&extent_bytes(self.index));
-        if !self.changed {
+        if self.entry == self.old {
             return;
         }
-        state.change(current, |p| {
-            let extent = match p.extents.remove(&self.index) {
-                Some(old) if self.reserved.is_some() => {
-                    let PendingExtent { mut replaced, mut outgrown, .. } = old;
-                    match old.reserved {
-                        Some(run) => outgrown.push(run),
-                        None => replaced.extend(self.replaced),
-                    }
-                    let reserved = self.reserved;
-                    PendingExtent { entry: self.entry, reserved, replaced, outgrown, flush_epoch }
+        state.mapped.set(Some(flush_epoch));
+        state.change(current, |p| match p.extents.get_mut(&self.index) {
+            // Concurrent writes to the same run may have set other bits.
+            Some(pending) if self.reserved.is_none() => {
+                pending.add_blocks(self.entry.mask, flush_epoch);
+            }
+            Some(pending) => {
+                match std::mem::replace(&mut pending.reserved, self.reserved) {
+                    Some(run) => pending.outgrown.push(run),
+                    None => pending.replaced.extend(self.replaced),
                 }
-                Some(old) => {
-                    // Concurrent writes to the same run may have set other bits.
-                    let mask = self.entry.mask | old.entry.mask;
-                    PendingExtent { entry: MapEntry { mask, ..self.entry }, flush_epoch, ..old }
+                (pending.entry, pending.flush_epoch) = (self.entry, flush_epoch);
+                pending.newest = None;
+            }
+            None => {
+                let mask = self.entry.mask & !self.old.mask;
+                let mut extent = PendingExtent::new(self.entry, self.reserved, flush_epoch);
+                match self.replaced {
+                    Some(run) => extent.replaced.push(run),
+                    None => extent.newest = Some(NewestBlocks { mask, earlier_epoch: None }),
                 }
-                None => PendingExtent {
-                    entry: self.entry,
-                    reserved: self.reserved,
-                    replaced: self.replaced.into_iter().collect(),
-                    outgrown: Vec::new(),
-                    flush_epoch,
-                },
-            };
-            p.extents.insert(self.index, extent);
+                p.extents.insert(self.index, extent);
+            }
         });
     }
 }
 
 impl DataPath {
-    /// Plans the write of `part`. Callers plan extents in ascending order, so that extent guards
-    /// cannot deadlock.
+    /// Plans the write of `part`, which begins at `from` in `data`. Callers plan extents in
+    /// ascending order, so that extent guards cannot deadlock.
     pub(super) async fn plan(
         &self,
         state: &InodeState,
         chain: &Chain,
         size: u64,
         part: ExtentRange,
-        bytes: &[u8],
+        (data, from): (&[u8], usize),
     ) -> Result<ExtentWrite> {
+        let source = from..from + to_usize(part.to - part.from);
         let mut guard = state.extent_guards.shared(part.index).await;
         let mut old = self.current_entry(state.id, part.index).await?;
         if !fits_in_place(&old, &part) {
@@ -116,17 +147,19 @@ impl DataPath {
             let blocks = u8::try_from(len).expect("at most 64");
             (MapEntry { block: Some(reserved.start), blocks, ..old }, Some(reserved))
         } else {
-            return self.plan_read_modify_write(chain, old, size, part, bytes, guard).await;
+            let slow = self.plan_read_modify_write(chain, old, size, part, &data[source], guard);
+            // Boxed, since it would bloat the future of every write.
+            return Box::pin(slow).await;
         };
         let entry = MapEntry { mask: old.mask | mask_of(touched.clone()), ..run };
         Ok(ExtentWrite {
             index: part.index,
             at: run.block.expect("the run is allocated").plus(touched.start),
-            bytes: bytes.to_vec(),
+            payload: Payload::Part(source),
             entry,
             reserved,
             replaced: None,
-            changed: entry != old,
+            old,
             _guard: guard,
         })
     }
@@ -186,17 +219,16 @@ impl DataPath {
             mask,
         };
         let replaced = old.block.filter(|_| grown).map(|b| (b, u64::from(old.blocks)));
-        let changed = entry != old;
         let at = start.plus(first);
         let index = part.index;
         Ok(ExtentWrite {
             index,
             at,
-            bytes: buffer,
+            payload: Payload::Assembled(buffer),
             entry,
             reserved,
             replaced,
-            changed,
+            old,
             _guard: guard,
         })
     }
@@ -224,9 +256,9 @@ impl DataPath {
         let entry = MapEntry { block: Some(at), blocks: 64, ..*old };
         let replaced = old.block.map(|b| (b, u64::from(old.blocks)));
         let reserved = Some(reserved);
-        let (bytes, _guard) = (Vec::new(), state.extent_guards.exclusive(index).await);
+        let (payload, _guard) = (Payload::Part(0..0), state.extent_guards.exclusive(index).await);
         let write =
-            ExtentWrite { index, at, bytes, entry, reserved, replaced, changed: true, _guard };
+            ExtentWrite { index, at, payload, entry, reserved, replaced, old: *old, _guard };
         write.install(state, flush_epoch, || self.store.cached_inode(id.addr));
         Ok(())
     }

@@ -6,14 +6,15 @@
 //! - Blocks are written whole, with the part beyond the old EOF zeroed.
 //! - A growing run is relocated with its valid blocks; the same entry frees the old run.
 
-use std::borrow::Cow;
 use std::rc::Rc;
 
 use futures_util::future::join_all;
-use lunfs_format::{Content, FileKind, Tree};
+use lunfs_format::{BlockNo, Content, FileKind, Tree};
 
+use super::plan::take_writes;
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
 use crate::chain::SharedContents;
+use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, extent_ranges};
 use crate::inode::state::InodeState;
@@ -36,15 +37,10 @@ impl DataPath {
     }
 
     /// Like `write`, but never extends the file: a guest may not know yet that its disk has shrunk.
-    pub fn write_within_size<'a>(
-        &'a self,
-        file: FileId,
-        at: u64,
-        data: &'a [u8],
-    ) -> Boxed<'a, Result<()>> {
+    pub fn write_within_size(&self, file: FileId, at: u64, data: Bytes) -> Boxed<'_, Result<()>> {
         let conditions = Conditions { may_grow: false, unless_changed: None };
         self.store.acquire_ahead();
-        self.write_if(file, at, data.into(), conditions)
+        self.write_if(file, at, data, conditions)
     }
 
     /// Writes back pages cached when `remote_changes` was `changes`. Fails with `Stale`, writing
@@ -60,13 +56,13 @@ impl DataPath {
         self.write_if(file, at, data.into(), conditions)
     }
 
-    fn write_if<'a>(
-        &'a self,
+    fn write_if(
+        &self,
         file: FileId,
         at: u64,
-        data: Cow<'a, [u8]>,
+        data: Bytes,
         conditions: Conditions,
-    ) -> Boxed<'a, Result<()>> {
+    ) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let end = at.checked_add(data.len() as u64).filter(|end| *end <= SIZE_MAX);
@@ -77,12 +73,13 @@ impl DataPath {
                     if self.try_write_shared(file, at, &data, conditions).await? {
                         return Ok(());
                     }
-                    let held = self.chains.lock_contents(file).await?;
+                    // Boxed, since the slow path would bloat the future of every write.
+                    let held = Box::pin(self.chains.lock_contents(file)).await?;
                     self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
                     if !conditions.may_grow && end > self.inodes.current(held.id).size {
                         return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
                     }
-                    self.write_exclusive(&held.guard, held.id, at, &data).await
+                    Box::pin(self.write_exclusive(&held.guard, held.id, at, &data)).await
                 })
                 .await
         })
@@ -90,6 +87,7 @@ impl DataPath {
 
     /// Appends atomically under the file's lock. Returns the offset written to.
     pub fn append(&self, file: FileId, data: Vec<u8>) -> Boxed<'_, Result<u64>> {
+        let data = Bytes::from(data);
         Box::pin(async move {
             self.options.ensure_writable()?;
             self.store
@@ -115,7 +113,7 @@ impl DataPath {
         &self,
         file: FileId,
         at: u64,
-        data: &[u8],
+        data: &Bytes,
         conditions: Conditions,
     ) -> Result<bool> {
         if data.is_empty() {
@@ -147,17 +145,17 @@ impl DataPath {
             let state = self.inodes.state(id);
             self.inodes.state(file).previous_user.set(None);
             if !self.needs_write_back(&state) {
+                self.inodes.start_write_back_if_due(&state);
                 return Ok(Some((shared, state, inode.size)));
             }
             drop(shared);
-            self.inodes.write_back_id(id).await?;
+            Box::pin(self.inodes.write_back_id(id)).await?;
         }
         Ok(None)
     }
 
     fn needs_write_back(&self, state: &InodeState) -> bool {
-        let max = self.inodes.write_back_limits.get().pending;
-        state.pending.borrow().as_ref().is_some_and(|p| p.extents.len() > max)
+        state.pending_extents() > self.inodes.write_back_limits.get().pending
     }
 
     /// Updates size and timestamps after a write up to `end`.
@@ -178,7 +176,7 @@ impl DataPath {
         guard: &WriteGuard,
         id: FileId,
         at: u64,
-        data: &[u8],
+        data: &Bytes,
     ) -> Result<()> {
         if data.is_empty() {
             return Ok(());
@@ -236,7 +234,7 @@ impl DataPath {
         };
         let size = inode.size;
         if !bytes.is_empty() {
-            self.write_mapped(state, id, size, 0, &bytes).await?;
+            self.write_mapped(state, id, size, 0, &bytes.into()).await?;
         }
         state.change(
             || self.store.cached_inode(id.addr),
@@ -251,7 +249,7 @@ impl DataPath {
         state: &Rc<InodeState>,
         id: FileId,
         at: u64,
-        data: &[u8],
+        data: &Bytes,
     ) -> Result<()> {
         let size = self.inodes.current(id).size;
         // Equivalent mutation (`at > size` with true): `zero_tail` returns at once unless `at` is
@@ -282,7 +280,7 @@ impl DataPath {
             return Ok(());
         }
         let zeroes = vec![0; to_usize(end - size)];
-        self.write_mapped(state, id, size, size, &zeroes).await
+        self.write_mapped(state, id, size, size, &zeroes.into()).await
     }
 
     pub(super) async fn write_mapped(
@@ -291,26 +289,29 @@ impl DataPath {
         id: FileId,
         size: u64,
         at: u64,
-        data: &[u8],
+        data: &Bytes,
     ) -> Result<()> {
         let chain = self.chains.chain(id).await?;
-        let mut plans = Vec::new();
+        let mut plans = Vec::with_capacity(1);
         for part in extent_ranges(at, data.len() as u64) {
             let from = to_usize(part.index * EXTENT + part.from - at);
-            let bytes = &data[from..from + to_usize(part.to - part.from)];
-            plans.push(self.plan(state, &chain, size, part, bytes).await?);
+            plans.push(self.plan(state, &chain, size, part, (data, from)).await?);
         }
-        let writes = plans
-            .iter_mut()
-            .map(|plan| self.device.write(plan.at, std::mem::take(&mut plan.bytes), false));
-        for result in join_all(writes).await {
-            result?;
-        }
+        self.write_all(take_writes(&mut plans, data)).await?;
         let flush_epoch = self.device.flushes_begun();
         state.written.set(Some(flush_epoch));
         for plan in plans {
             plan.install(state, flush_epoch, || self.store.cached_inode(id.addr));
         }
         Ok(())
+    }
+
+    /// Writes concurrently, and returns only when none of the writes is in flight.
+    async fn write_all(&self, writes: Vec<(BlockNo, Bytes)>) -> Result<()> {
+        let write = |(at, bytes)| self.device.write(at, bytes, false);
+        match <[_; 1]>::try_from(writes) {
+            Ok([only]) => write(only).await,
+            Err(writes) => join_all(writes.into_iter().map(write)).await.into_iter().collect(),
+        }
     }
 }

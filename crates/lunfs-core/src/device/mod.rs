@@ -29,7 +29,7 @@ use lunfs_format::{BLOCK, BlockNo, SECTOR, Sector, Timestamp};
 use tokio::sync::Notify;
 
 use crate::counters::Counters;
-use crate::env::{Env, Instant, IoError, IoFuture};
+use crate::env::{Bytes, Env, Instant, IoError, IoFuture};
 use crate::error::{Error, Kind, Result};
 use crate::map_cache::MapCaches;
 pub use hold::InFlight;
@@ -289,7 +289,7 @@ impl Device {
     }
 
     /// Writes blocks. A failure self-fences this host.
-    pub async fn write(&self, at: BlockNo, data: Vec<u8>, fua: bool) -> Result<()> {
+    pub async fn write(&self, at: BlockNo, data: impl Into<Bytes>, fua: bool) -> Result<()> {
         match self.write_without_self_fence(at, data, fua).await {
             Err(e) if e.kind == Kind::Io => {
                 // The write may still land at any time. The recovering host must fence this one
@@ -305,13 +305,14 @@ impl Device {
     pub async fn write_without_self_fence(
         &self,
         at: BlockNo,
-        data: Vec<u8>,
+        data: impl Into<Bytes>,
         fua: bool,
     ) -> Result<()> {
-        let mut refusals = Refusals::default();
+        let (data, mut refusals) = (data.into(), Refusals::default());
         loop {
             let until = self.wait_for_lease().await?;
-            match self.track(self.env.lun.write(at.offset(), data.clone(), fua, until)).await {
+            let write = self.env.lun.write_shared(at.offset(), data.clone(), fua, until);
+            match self.track(write).await {
                 Ok(()) => return Ok(()),
                 Err(e) if self.hold_if_refused(&e, &mut refusals) => {}
                 Err(IoError::LeaseExpired) => {}
@@ -353,6 +354,11 @@ impl Device {
     /// The number of flushes begun. Writes completed by now are durable once a later flush ends.
     pub fn flushes_begun(&self) -> u64 {
         self.flushes_begun.get()
+    }
+
+    /// The highest number of a completed flush.
+    pub fn flushes_ended(&self) -> u64 {
+        self.flushes_ended.get()
     }
 
     /// Flushes, unless a flush numbered above `begun` has completed.

@@ -32,6 +32,17 @@ impl Inodes {
         state.logged.borrow_mut().retain(|_, record| !self.store.journal().is_durable(*record));
     }
 
+    /// A flush epoch that covers all acknowledged writes to a file, if there may be any.
+    pub(crate) fn last_write_epoch(&self, id: FileId) -> Option<u64> {
+        let states = self.states.borrow();
+        let state = states.get(&id)?;
+        // A direct write may be acknowledged to the guest before it is reported here.
+        match state.direct_writes.get() > 0 || state.has_cached_writes.get() {
+            true => Some(self.device.flushes_begun()),
+            false => state.written.get(),
+        }
+    }
+
     /// Whether `fdatasync` may leave the file's pending changes as they are.
     ///
     /// The inode must be newer than the lock's value block. After a crash, other hosts would
@@ -43,11 +54,16 @@ impl Inodes {
         if version <= guard.entry.held().map(|lock| lock.lvb.version) {
             return false;
         }
-        let (state, logged) = (self.state(id), self.store.cached_inode_ref(id.addr));
-        state.pending.borrow().as_ref().is_none_or(|p| {
-            let (mtime, ctime) = (logged.mtime, logged.ctime);
-            p.extents.is_empty() && Inode { mtime, ctime, ..p.inode.clone() } == *logged
-        })
+        let state = self.state(id);
+        state.pending_extents() == 0 && self.is_logged_but_for_times(&state)
+    }
+
+    /// Whether the pending inode differs from the logged one in its times at most.
+    pub(super) fn is_logged_but_for_times(&self, state: &InodeState) -> bool {
+        let logged = self.store.cached_inode_ref(state.id.addr);
+        let (mtime, ctime) = (logged.mtime, logged.ctime);
+        let pending = state.pending.borrow();
+        pending.as_ref().is_none_or(|p| Inode { mtime, ctime, ..Inode::clone(&p.inode) } == *logged)
     }
 
     /// Accounts for the writes from map caches. The write guard has recalled them.

@@ -49,7 +49,10 @@ pub(crate) fn block_range(from: u64, to: u64) -> std::ops::Range<u64> {
 
 /// The mask of a range of blocks.
 pub(crate) fn mask_of(blocks: std::ops::Range<u64>) -> u64 {
-    blocks.fold(0, |mask, block| mask | 1 << block)
+    match blocks.end.saturating_sub(blocks.start) {
+        0 => 0,
+        len => u64::MAX >> (64 - len) << blocks.start,
+    }
 }
 
 /// Looks up an extent, ignoring pending changes.

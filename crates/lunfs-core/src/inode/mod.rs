@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `state` | the in-memory inode and its pending changes |
+//! | `pending_extent` | a changed map entry, and how much of it may be logged |
 //! | `map` | units and entries of the extent map |
 //! | `write_back` | turning pending changes into transactions |
 //! | `durability` | which changes a crash would lose |
@@ -22,6 +23,7 @@ pub(crate) mod handles;
 mod kernel_cache;
 pub(crate) mod map;
 pub(crate) mod page_cache;
+pub(crate) mod pending_extent;
 pub(crate) mod state;
 pub(crate) mod view;
 mod write_back;
@@ -102,11 +104,13 @@ impl Inodes {
                     id,
                     handles: Handles::default(),
                     written: Cell::new(None),
+                    mapped: Cell::new(None),
                     top: Cell::new(None),
                     previous_user: Cell::new(None),
                     unlinked: Cell::new(false),
                     unnamed: Cell::new(false),
                     pending: RefCell::new(None),
+                    has_background_write_back: Cell::new(false),
                     extent_guards: ExtentGuards::default(),
                     direct_writes: Cell::new(0),
                     has_cached_writes: Cell::new(false),
@@ -145,12 +149,12 @@ impl Inodes {
         Rc::unwrap_or_clone(self.current_ref(id))
     }
 
-    /// Like `current`, but copies the inode only if it has pending changes.
+    /// Like `current`, without a copy.
     pub(crate) fn current_ref(&self, id: FileId) -> Rc<Inode> {
         if let Some(state) = self.states.borrow().get(&id)
             && let Some(pending) = state.pending.borrow().as_ref()
         {
-            return Rc::new(pending.inode.clone());
+            return Rc::clone(&pending.inode.0);
         }
         self.store.cached_inode_ref(id.addr)
     }

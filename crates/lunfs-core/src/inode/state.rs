@@ -2,18 +2,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
+use std::rc::Rc;
 
-use lunfs_format::{BlockNo, Holder, Inode, Lock, MapEntry};
+use lunfs_format::{BlockNo, Holder, Inode, Lock};
 
 use super::extent_guards::ExtentGuards;
 use super::handles::Handles;
-use crate::store::allocate::Reservation;
+use super::pending_extent::PendingExtent;
 use crate::types::FileId;
 
 /// Bounds on the pending extents of one file.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBackLimits {
-    /// Pending extents above which a write forces write-back.
+    /// Pending extents above which a write waits for write-back. That starts at half of them.
     ///
     /// Write-back always has space: a leaf holds about 150 entries, whose runs fill more than half
     /// a group, and each group reserves more metadata blocks than a leaf can split into.
@@ -27,39 +29,33 @@ pub struct WriteBackLimits {
 
 impl Default for WriteBackLimits {
     fn default() -> WriteBackLimits {
-        WriteBackLimits { pending: 1024, per_transaction: 48, commit_each: false }
-    }
-}
-
-/// A changed map entry whose data may not be durable yet.
-pub struct PendingExtent {
-    /// The new entry.
-    pub entry: MapEntry,
-    /// Its run, if no transaction has allocated it yet.
-    pub reserved: Option<Reservation>,
-    /// Runs to free when the entry is logged.
-    pub replaced: Vec<(BlockNo, u64)>,
-    /// Superseded reservations. A concurrent read may still use them, so they are dropped only
-    /// under the write guard.
-    pub outgrown: Vec<Reservation>,
-    /// Flushes begun when the data write completed.
-    pub flush_epoch: u64,
-}
-
-impl PendingExtent {
-    /// The change in the file's block count once this extent is logged.
-    pub fn growth(&self) -> i64 {
-        let reserved = self.reserved.as_ref().map_or(0, |reserved| reserved.len as i64);
-        reserved - self.replaced.iter().map(|(_, len)| *len as i64).sum::<i64>()
+        WriteBackLimits { pending: 8192, per_transaction: 48, commit_each: false }
     }
 }
 
 /// Changes that are not in a transaction yet.
 pub struct Pending {
     /// The new inode. Its map does not include `extents`.
-    pub inode: Inode,
+    pub inode: SharedInode,
     /// Changed map entries by extent.
     pub extents: BTreeMap<u64, PendingExtent>,
+}
+
+/// An inode that readers share. A change copies it if one of them still has it.
+pub struct SharedInode(pub Rc<Inode>);
+
+impl Deref for SharedInode {
+    type Target = Inode;
+
+    fn deref(&self) -> &Inode {
+        &self.0
+    }
+}
+
+impl DerefMut for SharedInode {
+    fn deref_mut(&mut self) -> &mut Inode {
+        Rc::make_mut(&mut self.0)
+    }
 }
 
 /// The in-memory state of an inode that this host uses.
@@ -69,6 +65,9 @@ pub struct InodeState {
     pub handles: Handles,
     /// Flushes begun when data was last written.
     pub written: Cell<Option<u64>>,
+    /// The same for writes that changed the map. Unlike `pending`, it also covers the extents that
+    /// a write-back has taken and not logged yet.
+    pub mapped: Cell<Option<u64>>,
     /// For a disk: the top that this host last used.
     pub top: Cell<Option<FileId>>,
     /// For a disk only read here so far: its previous user, an ended incarnation.
@@ -79,6 +78,8 @@ pub struct InodeState {
     pub unnamed: Cell<bool>,
     /// Changes that are not in a transaction yet.
     pub pending: RefCell<Option<Pending>>,
+    /// A task writes back the pending extents before they reach their limit.
+    pub has_background_write_back: Cell<bool>,
     /// Locks for concurrent writes.
     pub extent_guards: ExtentGuards,
     /// Direct writes in flight, possibly already acknowledged to the guest.
@@ -116,6 +117,11 @@ impl InodeState {
         extent.is_some_and(|extent| extent.reserved.is_some())
     }
 
+    /// The number of pending extents.
+    pub fn pending_extents(&self) -> usize {
+        self.pending.borrow().as_ref().map_or(0, |p| p.extents.len())
+    }
+
     /// Whether changes are pending.
     pub fn is_dirty(&self) -> bool {
         self.pending.borrow().is_some() || self.has_cached_writes.get()
@@ -124,7 +130,7 @@ impl InodeState {
     /// Whether the pending state differs from `written`. Clears it if not.
     pub fn retain_if_changed(&self, written: &Inode) -> bool {
         let mut pending = self.pending.borrow_mut();
-        if pending.as_ref().is_some_and(|p| p.extents.is_empty() && p.inode == *written) {
+        if pending.as_ref().is_some_and(|p| p.extents.is_empty() && *p.inode == *written) {
             *pending = None;
         }
         pending.is_some()
@@ -143,9 +149,8 @@ impl InodeState {
         f: impl FnOnce(&mut Pending) -> T,
     ) -> T {
         let mut pending = self.pending.borrow_mut();
-        let pending =
-            pending.get_or_insert_with(|| Pending { inode: current(), extents: BTreeMap::new() });
-        f(pending)
+        let clean = || Pending { inode: SharedInode(Rc::new(current())), extents: BTreeMap::new() };
+        f(pending.get_or_insert_with(clean))
     }
 }
 

@@ -2,14 +2,20 @@
 //!
 //! R10: a map entry enters a transaction only after its data was written and a flush that began
 //! later has completed.
+//!
+//! `write_back` leaves nothing pending, and flushes under the file's write guard. For `fsync` and
+//! in the background, `write_back_earlier` flushes first and takes the guard only to log, so that a
+//! guest's I/O continues during both the flush and the record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use lunfs_format::{BlockNo, Content, Inode, LockObject, Tree};
 
 use super::Inodes;
 use super::map::{EMPTY_ENTRY, EXTENT, MAP_INLINE};
-use super::state::{InodeState, PendingExtent, WriteBackLimits};
+use super::pending_extent::{Loggable, PendingExtent};
+use super::state::{InodeState, WriteBackLimits};
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::{LockId, WriteGuard};
 use crate::map_cache::Recall;
@@ -36,6 +42,53 @@ impl Inodes {
         }
     }
 
+    /// Writes back the changes of a file that are pending now. Later writes may stay pending.
+    pub(crate) async fn write_back_earlier(&self, id: FileId) -> Result<()> {
+        match self.flush_and_lock(id).await? {
+            Some(guard) => self.write_back_flushed(&guard).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Starts a write-back in the background if half of the limit of pending extents is reached.
+    pub(crate) fn start_write_back_if_due(&self, state: &Rc<InodeState>) {
+        let is_due = state.pending_extents() > self.write_back_limits.get().pending / 2;
+        if !is_due || state.has_background_write_back.replace(true) {
+            return;
+        }
+        let state = Rc::clone(state);
+        self.lifecycle.spawn(&self.weak, |inodes| async move {
+            // The periodic write-back, or the write that reaches the limit, reports any failure.
+            let _ = inodes.write_back_earlier(state.id).await;
+            state.has_background_write_back.set(false);
+        });
+    }
+
+    /// Flushes the data of a file's pending extents, then locks it if it has pending changes.
+    async fn flush_and_lock(&self, id: FileId) -> Result<Option<WriteGuard>> {
+        let mapped = self.states.borrow().get(&id).and_then(|state| state.mapped.get());
+        if let Some(flush_epoch) = mapped.filter(|epoch| !self.device.is_flushed_after(*epoch)) {
+            self.flush_data(flush_epoch).await?;
+        }
+        self.lock_if_dirty(id).await
+    }
+
+    /// Logs what the last flush covers. If later changes cannot stay behind, it flushes them too.
+    async fn write_back_flushed(&self, guard: &WriteGuard) -> Result<()> {
+        let state = self.state(FileId { addr: guard.entry.addr, birth: guard.entry.birth });
+        let flushed = self.device.flushes_ended();
+        let is_separable =
+            |extent: &PendingExtent| extent.loggable(flushed) != Loggable::NeedsFlush;
+        let has_separable = (state.pending.borrow().as_ref())
+            .is_some_and(|p| !p.extents.is_empty() && p.extents.values().all(is_separable));
+        // A new size or form of the contents is valid only together with all extents.
+        if !has_separable || !self.is_logged_but_for_times(&state) {
+            return self.write_back(guard).await;
+        }
+        self.collect_cached_writes(&state);
+        Box::pin(self.log_flushed(&state, flushed)).await
+    }
+
     /// Locks a file if it has pending changes.
     async fn lock_if_dirty(&self, id: FileId) -> Result<Option<WriteGuard>> {
         if !self.states.borrow().get(&id).is_some_and(|i| i.is_dirty()) {
@@ -54,22 +107,29 @@ impl Inodes {
 
     async fn write_back_pending(&self, state: &InodeState) -> Result<()> {
         self.collect_cached_writes(state);
-        let newest = {
-            let pending = state.pending.borrow();
-            let Some(pending) = pending.as_ref() else { return Ok(()) };
-            // Growth within a block creates no pending extent, but the zeroes or data must be
-            // durable before the new size, or a crash exposes stale bytes.
-            let grows = pending.inode.size > self.store.cached_inode_ref(state.id.addr).size;
-            let below = state.written.get().filter(|_| grows);
-            pending.extents.values().map(|d| d.flush_epoch).max().max(below)
-        };
-        if let Some(flush_epoch) = newest {
+        if let Some(flush_epoch) = self.epoch_to_flush(state) {
             // R10: a crash before this flush completes may lose the data, but no record references
             // it yet.
             // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
             self.flush_data(flush_epoch).await?;
         }
-        while self.write_back_batch(state).await? {
+        self.log_flushed(state, self.device.flushes_ended()).await
+    }
+
+    /// The flush epoch of the newest data that the pending changes expose.
+    fn epoch_to_flush(&self, state: &InodeState) -> Option<u64> {
+        let pending = state.pending.borrow();
+        let pending = pending.as_ref()?;
+        // Growth within a block creates no pending extent, but the zeroes or data must be durable
+        // before the new size, or a crash exposes stale bytes.
+        let grows = pending.inode.size > self.store.cached_inode_ref(state.id.addr).size;
+        let below = state.written.get().filter(|_| grows);
+        pending.extents.values().map(|extent| extent.flush_epoch).max().max(below)
+    }
+
+    /// Logs the inode, and the extents as far as the flush numbered `flushed` covers them.
+    async fn log_flushed(&self, state: &InodeState, flushed: u64) -> Result<()> {
+        while self.write_back_batch(state, flushed).await? {
             if self.write_back_limits.get().commit_each {
                 self.store.journal().commit(&self.device).await?;
             }
@@ -85,18 +145,19 @@ impl Inodes {
 
     /// Logs one batch of extents; the last batch carries the final inode. Returns whether more
     /// remain.
-    async fn write_back_batch(&self, state: &InodeState) -> Result<bool> {
+    async fn write_back_batch(&self, state: &InodeState, flushed: u64) -> Result<bool> {
         let extents = {
             let mut pending = state.pending.borrow_mut();
             let Some(p) = pending.as_mut() else { return Ok(false) };
-            let shrinks = p.inode.size < self.store.cached_inode(state.id.addr).size;
-            let keys = p.extents.keys().copied();
+            let shrinks = p.inode.size < self.store.cached_inode_ref(state.id.addr).size;
+            let keys = loggable_indices(&p.extents, flushed);
+            let max = self.write_back_limits.get().per_transaction;
             // A file shrinks from its end.
-            let mut keys: Vec<u64> = if shrinks { keys.rev().collect() } else { keys.collect() };
-            keys.truncate(self.write_back_limits.get().per_transaction);
+            let keys: Vec<u64> =
+                if shrinks { keys.rev().take(max).collect() } else { keys.take(max).collect() };
             keys.iter().filter_map(|k| Some((*k, p.extents.remove(k)?))).collect()
         };
-        match self.log_extents(state, extents).await {
+        match self.log_extents(state, extents, flushed).await {
             Ok(more) => Ok(more),
             Err((extents, e)) => {
                 // Unlogged extents stay pending and keep their reservations.
@@ -111,6 +172,7 @@ impl Inodes {
         &self,
         state: &InodeState,
         mut extents: Vec<(u64, PendingExtent)>,
+        flushed: u64,
     ) -> std::result::Result<bool, (Vec<(u64, PendingExtent)>, Error)> {
         let lock = state.id.addr;
         let images = IMAGES_PER_EXTENT * extents.len() as u64 + 8;
@@ -125,6 +187,7 @@ impl Inodes {
         let mut nodes = 0;
         let mut logged = 0;
         let mut headers = BTreeSet::new();
+        let mut newest = Vec::new();
         for (index, extent) in &extents {
             let runs = extent.reserved.iter().map(|r| r.start);
             let runs = runs.chain(extent.replaced.iter().map(|(start, _)| *start));
@@ -136,10 +199,12 @@ impl Inodes {
             }
             let mut store = tx.tree(lock);
             let key = index.to_be_bytes();
-            let done = if extent.entry == EMPTY_ENTRY {
+            let (entry, rest) = extent.split(flushed);
+            newest.extend(rest.map(|rest| (*index, rest)));
+            let done = if entry == EMPTY_ENTRY {
                 tree::remove(&mut store, &mut map, MAP_INLINE, &key).await
             } else {
-                let value = extent.entry.encode();
+                let value = entry.encode();
                 tree::insert(&mut store, &mut map, MAP_INLINE, &key, &value).await
             };
             nodes += store.nodes;
@@ -153,14 +218,14 @@ impl Inodes {
         let (inode, more) = {
             let pending = state.pending.borrow();
             let p = pending.as_ref().expect("pending until written back");
-            let mut inode = p.inode.clone();
+            let mut inode = Inode::clone(&p.inode);
             if !(extents.is_empty() && matches!(inode.content, Content::Empty | Content::Bytes(_)))
             {
                 inode.content = Content::Tree(map);
             }
             inode.blocks = inode.blocks.saturating_add_signed(blocks);
             set_intermediate_size(&self.store.cached_inode(lock), &mut inode, &p.extents);
-            (inode, !p.extents.is_empty())
+            (inode, loggable_indices(&p.extents, flushed).next().is_some())
         };
         for (start, len) in extents.iter().flat_map(|(_, d)| &d.replaced) {
             tx.free_run(*start, *len);
@@ -184,7 +249,8 @@ impl Inodes {
         tx.put_inode(lock, inode);
         tx.apply();
         self.note_logged(state, &indices, sizes);
-        if !more {
+        put_back(state, newest);
+        if state.pending_extents() == 0 {
             *state.pending.borrow_mut() = None;
         }
         Ok(more)
@@ -219,12 +285,12 @@ impl Inodes {
 
     /// Writes back a file unless it was deleted, which discarded its pending changes.
     async fn write_back_unless_deleted(&self, id: FileId) -> Result<()> {
-        match self.lock_if_dirty(id).await {
+        match self.flush_and_lock(id).await {
             // Only `Stale` from the file's own lock means deleted; from any other lock it is a
             // failure.
             Err(e) if e.kind == Kind::Stale => Ok(()),
             Err(e) => Err(e),
-            Ok(Some(guard)) => self.write_back(&guard).await,
+            Ok(Some(guard)) => self.write_back_flushed(&guard).await,
             Ok(None) => Ok(()),
         }
     }
@@ -256,6 +322,15 @@ impl Inodes {
         }
         Ok(())
     }
+}
+
+/// The extents of which all or a part may be logged, in ascending order.
+fn loggable_indices(
+    extents: &BTreeMap<u64, PendingExtent>,
+    flushed: u64,
+) -> impl DoubleEndedIterator<Item = u64> {
+    let loggable = extents.iter().filter(move |(_, it)| it.loggable(flushed) != Loggable::Nothing);
+    loggable.map(|(index, _)| *index)
 }
 
 /// Sets the size for a transaction that leaves the extents in `left` pending.

@@ -252,8 +252,7 @@ impl<'v> Transaction<'v> {
         let lock = self.store.members.geometry().group_start(index);
         let header = self.store.cached_group(lock);
         let (first, len) = ((run.start.0 - lock.0) as u32, run.len as u32);
-        let is_free = (first..first + len).any(|block| !header.bitmap.get(block));
-        if is_free { Err(double_free(run)) } else { Ok(()) }
+        if header.bitmap.is_run(first, len, true) { Ok(()) } else { Err(double_free(run)) }
     }
 
     /// Rejects a run that overlaps another one freed by this transaction.
@@ -345,7 +344,7 @@ impl<'v> Transaction<'v> {
         let header =
             headers.entry(index).or_insert_with(|| Group::clone(&self.store.cached_group(first)));
         let (offset, len) = ((start.0 - first.0) as u32, len as u32);
-        let once = (offset..offset + len).all(|i| header.bitmap.get(i) != used);
+        let once = header.bitmap.is_run(offset, len, !used);
         // Continuing would give one block two owners.
         assert!(once, "{len} blocks at {start} are allocated or freed twice");
         header.bitmap.set_run(offset, len, used);
@@ -429,6 +428,10 @@ impl NodeStoreMut for StagedTree<'_, '_> {
     fn put(&mut self, at: BlockNo, node: Node) {
         let meta = Meta::Node(Rc::new(node));
         self.tx.changes.insert(at, Change { meta, lock: self.lock });
+    }
+
+    fn release_for_put(&mut self, at: BlockNo) {
+        self.tx.changes.remove(&at);
     }
 
     async fn allocate(&mut self) -> Result<BlockNo> {

@@ -63,6 +63,9 @@ pub trait NodeStore {
 pub trait NodeStoreMut: NodeStore {
     /// Stores `node` at `at`.
     fn put(&mut self, at: BlockNo, node: Node);
+    /// Announces that a `put` at `at` follows without fail. The store may drop its reference to the
+    /// node, which spares a copy.
+    fn release_for_put(&mut self, _at: BlockNo) {}
     /// Allocates a block for a node.
     async fn allocate(&mut self) -> Result<BlockNo>;
     /// Frees a block that the tree no longer refers to.

@@ -38,15 +38,16 @@ fn empty_and_out_of_range_requests_change_nothing() {
             assert_eq!(lun.stats().reads, reads);
             assert_eq!(error_kind(Allocate(at, at).run(env, v, id, 0).await), Some(Kind::Invalid));
         }
-        for write in
-            [v.data.write_within_size(id, B, &[1]), v.data.write_back_cached(id, B, vec![1], 0)]
-        {
+        for write in [
+            v.data.write_within_size(id, B, vec![1].into()),
+            v.data.write_back_cached(id, B, vec![1], 0),
+        ] {
             assert_eq!(error_kind(write.await), Some(Kind::TooLarge));
         }
         assert_eq!(error_kind(v.data.seek(id, B, Seek::Hole).await), Some(Kind::NotFound));
         assert_eq!(v.files.getattr(id).await, before);
         let sparse = create(env, v, &[Resize(B)]).await;
-        v.data.write_within_size(sparse, B - 1, &[1]).await.expect("the last byte");
+        v.data.write_within_size(sparse, B - 1, vec![1].into()).await.expect("the last byte");
     });
 }
 

@@ -174,8 +174,9 @@ fn a_hole_is_not_reported_after_a_self_fence() {
         bytes(&v, ids[0]).await;
         put(&v, ids[1], B, &[1; 4096]).await;
         lun.once(Fault::Hold, |request| request.op == Op::Flush);
-        // The read waits for the top, which `fsync` has locked.
-        let mut read = pin!(join(v.data.fsync(ids[1]), v.data.read(ids[1], 9 * B, 1)));
+        // The read waits for the top, which a seek has locked to write it back.
+        let write_back = v.data.seek(ids[1], 0, Seek::Data);
+        let mut read = pin!(join(write_back, v.data.read(ids[1], 9 * B, 1)));
         assert!(is_blocked(env, 1, &mut read).await);
         let mut seek = v.data.seek(ids[0], B, Seek::Data);
         assert!(is_blocked(env, 0, &mut seek).await, "a seek yields between scans");

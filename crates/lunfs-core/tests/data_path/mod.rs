@@ -5,6 +5,7 @@ mod errors;
 mod guards;
 mod interruptions;
 mod large_maps;
+mod pipelining;
 
 use std::ops::Range;
 use std::rc::Rc;

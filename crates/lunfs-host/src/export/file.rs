@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use lunfs_core::env::Bytes;
 use lunfs_core::{
     Access, DiskVersion, Error, Fallocate, FileId, Kind, Result, Seek, SnapshotStatus, Volume,
 };
@@ -28,6 +29,7 @@ mod direct;
 mod flush;
 
 pub use admission::is_restored;
+use direct::FirstWrites;
 use flush::FullFlushes;
 
 /// Bytes per read or write of the volume, as with FUSE.
@@ -62,6 +64,7 @@ pub struct ExportedFile {
     /// The same for direct I/O from the daemon's own buffers.
     pub direct: Option<UringLun>,
     full_flushes: FullFlushes,
+    first_writes: FirstWrites,
     /// Present if the export is writable.
     pub redo_log: Option<Rc<RedoLog>>,
     /// Identifies the disk to the guest.
@@ -151,6 +154,7 @@ impl ExportedFile {
             lun: None,
             direct: None,
             full_flushes: FullFlushes::default(),
+            first_writes: FirstWrites::default(),
             redo_log: None,
             serial: String::new(),
             is_probed: Cell::new(false),
@@ -196,31 +200,32 @@ impl ExportedFile {
             let len = piece.len() as u64;
             if let Some(piece) = self.try_overwrite(at, piece).await? {
                 are_overwrites = false;
-                self.write_logged(at, &piece).await?;
+                self.write_logged(at, Bytes::from_owner(piece)).await?;
             }
             at += len;
         }
         Ok(are_overwrites)
     }
 
-    async fn write_logged(&self, at: u64, bytes: &[u8]) -> Result<()> {
-        self.keep_raw(at, bytes).await?;
-        let entry = self.log_change(Change::Write { at, bytes }).await;
-        let write = self.volume.data.write_within_size(self.id, at, bytes);
-        self.apply_logged(entry, (at, bytes.len() as u64), write).await
+    async fn write_logged(&self, at: u64, bytes: Bytes) -> Result<()> {
+        self.keep_raw(at, &bytes).await?;
+        let entry = self.log_change(Change::Write { at, bytes: bytes.clone() }).await;
+        let range = (at, bytes.len() as u64);
+        self.apply_logged(entry, range, self.volume.data.write_within_size(self.id, at, bytes))
+            .await
     }
 
     /// Logs a change before it starts. `None`: logging is unavailable, and the change must be
     /// flushed before it is acknowledged.
-    async fn log_change(&self, change: Change<'_>) -> Result<Option<u64>> {
+    async fn log_change(&self, change: Change) -> Result<Option<u64>> {
         let Some(log) = &self.redo_log else { return Ok(None) };
-        if !log.owns_file() {
-            // The replay of a dead daemon's log may be running, and must come first.
-            drop(log.admission.lock().await);
-        }
         loop {
             let ended = log.ended.notified();
-            match log.begin(change) {
+            // The replay of a dead daemon's log may be running, and must come first.
+            let admission = if log.owns_file() { None } else { Some(log.admission.lock().await) };
+            let begun = log.begin(&change).await;
+            drop(admission);
+            match begun {
                 Ok(Some(sequence)) => return Ok(Some(sequence)),
                 Ok(None) if log.has_unflushed() => self.flush().await?,
                 // The log is full of changes in flight.

@@ -30,18 +30,21 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, IoSlice};
+use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lunfs_core::env::Bytes;
 use lunfs_format::Holder;
-use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use rustix::fs::{FallocateFlags, fallocate};
 use tokio::sync::Notify;
 
 use crate::identity::boot_id;
 
+mod append;
 mod header;
 mod paths;
 mod recovery;
@@ -64,19 +67,15 @@ const ENTRY_TRAILER: usize = 8;
 const AGE_MAX: Duration = Duration::from_secs(1);
 /// Granularity of the index of logged ranges.
 const CHUNK: u64 = 256 << 10;
-/// A change of more chunks counts as covering the file: a guest may discard its whole disk.
-const CHUNKS_MAX: u64 = 1024;
-/// The same limit for the whole index.
-const INDEX_MAX: usize = 100_000;
 /// Flag in `kind`: the change failed.
 const FAILED: u64 = 1 << 8;
 
 /// A change of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change<'a> {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
     Write {
         at: u64,
-        bytes: &'a [u8],
+        bytes: Bytes,
     },
     /// Zeroes a range. With `allocate`, it has space allocated afterwards.
     Zero {
@@ -86,10 +85,10 @@ pub enum Change<'a> {
     },
 }
 
-impl Change<'_> {
+impl Change {
     fn range(&self) -> (u64, u64) {
         match *self {
-            Change::Write { at, bytes } => (at, bytes.len() as u64),
+            Change::Write { at, ref bytes } => (at, bytes.len() as u64),
             Change::Zero { at, len, .. } => (at, len),
         }
     }
@@ -106,14 +105,14 @@ pub struct Entry {
     kind: u64,
     at: u64,
     len: u64,
-    bytes: Vec<u8>,
+    bytes: Bytes,
 }
 
 impl Entry {
-    pub fn change(&self) -> Change<'_> {
+    pub fn change(&self) -> Change {
         let Entry { kind, at, len, ref bytes, .. } = *self;
         match kind {
-            0 => Change::Write { at, bytes },
+            0 => Change::Write { at, bytes: bytes.clone() },
             _ => Change::Zero { at, len, allocate: kind == 2 },
         }
     }
@@ -126,6 +125,8 @@ pub struct RedoLog {
     state: RefCell<State>,
     /// Held during admission, so that another connection of the client cannot overtake the replay.
     pub admission: tokio::sync::Mutex<()>,
+    /// Held from choosing an entry's position until it is written and counted.
+    appending: Arc<tokio::sync::Mutex<()>>,
     /// Notified when a change completes or fails.
     pub ended: Notify,
 }
@@ -134,7 +135,7 @@ pub struct RedoLog {
 struct State {
     /// Created and locked for the first client. `None` before that, while another mount has the
     /// log, or while a dead daemon's client waits and no other client has written.
-    file: Option<File>,
+    file: Option<Arc<File>>,
     header: Header,
     /// Clients whose process the next daemon could not identify.
     unknown: usize,
@@ -179,8 +180,8 @@ impl RedoLog {
     /// `path` must be on a memory file system.
     pub fn new(path: PathBuf) -> RedoLog {
         let state = State { next: 1, durable: 1, is_changed: true, ..State::default() };
-        let (admission, ended) = (tokio::sync::Mutex::default(), Notify::new());
-        RedoLog { path, state: RefCell::new(state), admission, ended }
+        let (admission, appending, ended) = Default::default();
+        RedoLog { path, state: RefCell::new(state), admission, appending, ended }
     }
 
     pub fn path(&self) -> &Path {
@@ -310,21 +311,6 @@ impl RedoLog {
         self.state.borrow_mut().is_changed = true;
     }
 
-    /// Logs a change before it starts. `None`: the log is full until the next flush.
-    pub fn begin(&self, change: Change<'_>) -> io::Result<Option<u64>> {
-        let mut state = self.state.borrow_mut();
-        state.is_changed = true;
-        // First, so that a dead daemon's log is never replayed over this change, logged or not.
-        let made = state.acquire_file(&self.path, true);
-        if state.unknown > 0 {
-            // The next daemon could not replay the log for such a client.
-            let why = "a client's process is not visible: run lunfs in the VMs' PID namespace";
-            return Err(io::Error::other(why));
-        }
-        made?;
-        state.append(change)
-    }
-
     /// Reports that a logged change has completed or failed.
     pub fn end(&self, sequence: u64, is_done: bool) {
         let offset = self.state.borrow_mut().in_flight.remove(&sequence);
@@ -385,7 +371,8 @@ impl RedoLog {
         if covers || !is_known {
             state.write_header_or_warn(&self.path);
         }
-        if covers && let Err(error) = state.empty_halves() {
+        let is_appending = self.appending.try_lock().is_err();
+        if covers && let Err(error) = state.empty_halves(is_appending) {
             warn(&self.path, &error);
         }
     }
@@ -404,45 +391,6 @@ impl RedoLog {
 }
 
 impl State {
-    fn append(&mut self, change: Change<'_>) -> io::Result<Option<u64>> {
-        let (at, len) = change.range();
-        let (kind, bytes) = match change {
-            Change::Write { bytes, .. } => (0, bytes),
-            Change::Zero { allocate, .. } => (1 + u64::from(allocate), &[][..]),
-        };
-        let size = (ENTRY_HEADER + bytes.len() + ENTRY_TRAILER) as u64;
-        if self.is_full(size)? {
-            let other = 1 - self.half;
-            if self.halves[other].at > 0 {
-                return Ok(None);
-            }
-            self.half = other;
-        }
-        let sequence = self.next;
-        let sealed = sequence ^ self.seal;
-        let before = [sealed, kind, at, len].map(u64::to_le_bytes).concat();
-        let after = sealed.to_le_bytes();
-        let offset = HEADER_LEN + self.half as u64 * HALF + self.halves[self.half].at;
-        let parts = [IoSlice::new(&before), IoSlice::new(bytes), IoSlice::new(&after)];
-        let file = self.file.as_ref().expect("`begin` has opened the log");
-        if rustix::io::pwritev(file, &parts, offset)? as u64 != size {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        self.next += 1;
-        let half = &mut self.halves[self.half];
-        (half.at, half.last) = (half.at + size, sequence);
-        self.in_flight.insert(sequence, offset);
-        let chunks = chunks(at, len);
-        let is_short = chunks.end() - chunks.start() < CHUNKS_MAX;
-        if is_short && self.chunks.len() < INDEX_MAX {
-            self.chunks.extend(chunks.map(|chunk| (chunk, sequence)));
-        } else {
-            self.chunks.clear();
-            self.whole_file = sequence;
-        }
-        Ok(Some(sequence))
-    }
-
     /// No change before this sequence number is in flight.
     fn ended_before(&self) -> u64 {
         self.in_flight.keys().next().copied().unwrap_or(self.next)
@@ -469,24 +417,12 @@ impl State {
         }
     }
 
-    /// Whether the current half lacks room for `more` bytes.
-    fn is_full(&self, more: u64) -> io::Result<bool> {
-        let at = self.halves[self.half].at;
-        if at + more > HALF {
-            return Ok(true);
-        }
-        let grows = at >= SMALL && at / SMALL < (at + more) / SMALL;
-        let Some(file) = self.file.as_ref().filter(|_| grows) else { return Ok(false) };
-        let room = fstatvfs(file)?;
-        Ok(room.f_bavail < room.f_blocks / 4)
-    }
-
-    /// Rewinds each half whose entries are all durable.
-    fn empty_halves(&mut self) -> io::Result<()> {
+    /// Rewinds each half whose entries are all durable, unless an entry is being appended to it.
+    fn empty_halves(&mut self, is_appending: bool) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
         let mut emptied = Ok(());
         for (n, half) in (0..).zip(&mut self.halves) {
-            if half.last >= self.durable {
+            if half.last >= self.durable || (is_appending && n == self.half as u64) {
                 continue;
             }
             let used = std::mem::take(&mut half.at);
@@ -534,7 +470,7 @@ impl State {
         file.write_all_at(&self.header.encode(self.seal, u64::MAX), 0)?;
         file.set_len(HEADER_LEN)?;
         file.write_all_at(&self.header.encode(self.seal, self.durable), 0)?;
-        self.file = Some(file);
+        self.file = Some(Arc::new(file));
         Ok(())
     }
 

@@ -2,6 +2,8 @@
 
 use std::sync::Mutex;
 
+use lunfs_core::env::Bytes;
+
 /// Alignment of every buffer, sufficient for all supported storage.
 pub const ALIGNMENT: usize = 4096;
 /// Most bytes cached in the pool.
@@ -50,6 +52,8 @@ enum Memory {
     /// A buffer that returns to the pool, and its used length.
     Pooled(AlignedBuffer, usize),
     Plain(Vec<u8>),
+    /// Copied before a change.
+    Shared(Bytes),
 }
 
 static POOL: Mutex<BufferPool> = Mutex::new(BufferPool { free: Vec::new(), cached: 0 });
@@ -76,10 +80,20 @@ impl Buffer {
 
     /// The same bytes in aligned memory.
     pub fn into_aligned(self) -> Buffer {
-        match &self.0 {
-            Memory::Plain(bytes) if !bytes.is_empty() => Buffer::copy_of(bytes),
-            Memory::Pooled(..) | Memory::Plain(_) => self,
-        }
+        let is_aligned = self.is_empty() || self.as_ptr().addr().is_multiple_of(ALIGNMENT);
+        if is_aligned { self } else { Buffer::copy_of(&self) }
+    }
+}
+
+impl From<Bytes> for Buffer {
+    fn from(bytes: Bytes) -> Buffer {
+        Buffer(Memory::Shared(bytes))
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        self
     }
 }
 
@@ -106,15 +120,20 @@ impl std::ops::Deref for Buffer {
         match &self.0 {
             Memory::Pooled(buffer, len) => &buffer.bytes()[..*len],
             Memory::Plain(bytes) => bytes,
+            Memory::Shared(bytes) => bytes,
         }
     }
 }
 
 impl std::ops::DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
+        if let Memory::Shared(bytes) = &self.0 {
+            *self = Buffer::copy_of(bytes);
+        }
         match &mut self.0 {
             Memory::Pooled(buffer, len) => &mut buffer.bytes_mut()[..*len],
             Memory::Plain(bytes) => bytes,
+            Memory::Shared(_) => unreachable!("copied above"),
         }
     }
 }

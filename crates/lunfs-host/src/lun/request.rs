@@ -51,8 +51,13 @@ impl Request {
     }
 
     /// The operation, and the LUN offset and memory of its remaining part.
-    pub fn rest(&mut self) -> (Op, u64, &mut [u8]) {
-        (self.op, self.at + self.done as u64, &mut self.buffer[self.done..])
+    pub fn rest(&self) -> (Op, u64, &[u8]) {
+        (self.op, self.at + self.done as u64, &self.buffer[self.done..])
+    }
+
+    /// The memory of the remaining part of a read.
+    pub fn unfilled(&mut self) -> &mut [u8] {
+        &mut self.buffer[self.done..]
     }
 
     pub fn flushes(&self) -> bool {

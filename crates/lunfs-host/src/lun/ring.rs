@@ -166,10 +166,12 @@ impl AsRawFd for Ring {
 fn entry(request: &mut Request, source: &Source) -> Entry {
     let file = types::Fd(source.as_fd().as_raw_fd());
     let (op, at, rest) = request.rest();
-    let (memory, len) = (rest.as_mut_ptr(), u32::try_from(rest.len()));
+    let (memory, len) = (rest.as_ptr(), u32::try_from(rest.len()));
     let len = len.expect("no request is as large as 4 GiB");
     match op {
-        Op::Read => opcode::Read::new(file, memory, len).offset(at).build(),
+        Op::Read => {
+            opcode::Read::new(file, request.unfilled().as_mut_ptr(), len).offset(at).build()
+        }
         Op::Write { fua, .. } => {
             let flags = if fua { libc::RWF_DSYNC } else { 0 };
             opcode::Write::new(file, memory, len).offset(at).rw_flags(flags).build()

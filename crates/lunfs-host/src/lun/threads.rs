@@ -58,7 +58,7 @@ fn execute(source: &Source, request: &mut Request) -> Result<(), IoError> {
 fn submit(source: &Source, request: &mut Request) -> i32 {
     let (op, at, rest) = request.rest();
     let done = match op {
-        Op::Read => rustix::io::pread(source, rest, at),
+        Op::Read => rustix::io::pread(source, request.unfilled(), at),
         Op::Write { fua, .. } => {
             let flags = if fua { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
             rustix::io::pwritev2(source, &[IoSlice::new(rest)], at, flags)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
-use lunfs_core::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
+use lunfs_core::env::{Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun};
 use lunfs_format::{BLOCK, SECTOR};
 use tokio::sync::oneshot;
 
@@ -151,7 +151,7 @@ impl UringLun {
 
     /// Writes part of a storage unit. The other sectors belong to other hosts and may change at any
     /// time, so the whole unit is updated by compare-and-write.
-    fn write_part(&self, at: u64, data: Vec<u8>, until: Instant) -> IoFuture<Result<(), IoError>> {
+    fn write_part(&self, at: u64, data: Bytes, until: Instant) -> IoFuture<Result<(), IoError>> {
         let (lun, window) = (self.clone(), self.source.window(at, data.len()));
         Box::pin(async move {
             for _ in 0..PART_ATTEMPTS_MAX {
@@ -299,6 +299,16 @@ impl Lun for UringLun {
         &self,
         at: u64,
         data: Vec<u8>,
+        fua: bool,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        self.write_shared(at, data.into(), fua, until)
+    }
+
+    fn write_shared(
+        &self,
+        at: u64,
+        data: Bytes,
         fua: bool,
         until: Instant,
     ) -> IoFuture<Result<(), IoError>> {

@@ -4,7 +4,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun, Reservations};
+use lunfs_core::env::{
+    Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Reservations,
+};
 
 use super::array::{Array, Needs, TIMEOUT, without_effect};
 use super::command::Command;
@@ -51,6 +53,16 @@ impl Lun for ScsiLun {
         until: Instant,
     ) -> IoFuture<Result<(), IoError>> {
         self.data.write(at, data, fua, until)
+    }
+
+    fn write_shared(
+        &self,
+        at: u64,
+        data: Bytes,
+        fua: bool,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        self.data.write_shared(at, data, fua, until)
     }
 
     fn flush(&self) -> IoFuture<Result<(), IoError>> {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node, Tree};
 
 use super::walk::{self, Step};
-use super::{DEPTH_MAX, Edits, Entry, NodeStoreMut, Planned, find};
+use super::{DEPTH_MAX, Edits, Entry, NodeStoreMut, Planned, entry_len, find};
 use crate::error::{Error, Kind, Result};
 
 /// Plans an insertion.
@@ -25,6 +25,10 @@ pub(super) async fn plan(
         }
         Tree::Root(root) => {
             let (steps, leaf) = walk::descend(edits.store, *root, Some(key)).await?;
+            // Only a split can fail.
+            if leaf.node.encoded_len() + entry_len(key, value) <= NODE_CAPACITY {
+                edits.store.release_for_put(leaf.at);
+            }
             let mut node = Rc::unwrap_or_clone(leaf.node);
             let (index, old) = set(&mut node, key, value);
             return Ok((put_or_split(edits, steps, leaf.at, node, index).await?, old));

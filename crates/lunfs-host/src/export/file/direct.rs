@@ -3,6 +3,7 @@
 //! A direct write is not in the redo log. So its blocks must be committed, and no logged change may
 //! be replayed over it.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -10,6 +11,28 @@ use lunfs_core::{DirectIo, MapCache, Result};
 
 use super::ExportedFile;
 use crate::lun::{Buffer, UringLun};
+
+/// After this many logged writes in a row, only one in `LOOKUP_INTERVAL` tries the direct path.
+const STREAK_MIN: u32 = 16;
+/// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
+const LOOKUP_INTERVAL: u32 = 7;
+
+/// Counts the writes since the last overwrite or flush. It spares a client that fills its disk one
+/// of two lookups. An overwrite among them may be logged, which is merely slower.
+#[derive(Default)]
+pub(super) struct FirstWrites(Cell<u32>);
+
+impl FirstWrites {
+    /// Counts a write, and returns whether it should try the direct path.
+    fn count(&self) -> bool {
+        let streak = self.0.replace(self.0.get().wrapping_add(1));
+        streak < STREAK_MIN || streak.is_multiple_of(LOOKUP_INTERVAL)
+    }
+
+    pub fn reset(&self) {
+        self.0.set(0);
+    }
+}
 
 impl ExportedFile {
     /// Maps a range for direct I/O. `None`: the caller must use `read` or `write`.
@@ -78,9 +101,32 @@ impl ExportedFile {
 
     /// Returns the data if the caller must write it through the volume.
     pub(super) async fn try_overwrite(&self, at: u64, data: Buffer) -> Result<Option<Buffer>> {
-        match self.map_blocks((at, data.len()), true).await? {
-            Some((lun, direct)) => lun.write_direct(direct, data).await,
-            None => Ok(Some(data)),
+        match self.first_writes.count() {
+            // Boxed, since it would bloat the future of every first write.
+            true => Box::pin(self.overwrite_if_mapped(at, data)).await,
+            false => Ok(Some(data)),
         }
+    }
+
+    async fn overwrite_if_mapped(&self, at: u64, data: Buffer) -> Result<Option<Buffer>> {
+        let Some((lun, direct)) = self.map_blocks((at, data.len()), true).await? else {
+            return Ok(Some(data));
+        };
+        self.first_writes.reset();
+        lun.write_direct(direct, data).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_streak_of_first_writes_thins_out_the_lookups() {
+        let writes = FirstWrites::default();
+        let lookups = |count| (0..count).filter(|_| writes.count()).count();
+        assert_eq!((lookups(16), lookups(70)), (16, 10));
+        writes.reset();
+        assert_eq!(lookups(16), 16);
     }
 }

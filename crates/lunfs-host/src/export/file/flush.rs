@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use lunfs_core::{Error, Kind, Result};
+use lunfs_core::{Boxed, Error, Kind, Result};
 
 use super::ExportedFile;
 use super::admission::change_time;
@@ -33,6 +33,7 @@ impl ExportedFile {
     /// A client's flush: makes all writes durable that any connection or mount of this host has
     /// acknowledged.
     pub async fn sync(&self) -> Result<()> {
+        self.first_writes.reset();
         let flushed = match self.full_flushes.admit(Instant::now()) {
             true => self.flush().await,
             false => self.flush_data().await,
@@ -52,7 +53,12 @@ impl ExportedFile {
         flushed
     }
 
-    pub(super) async fn flush(&self) -> Result<()> {
+    /// Boxed, since it would bloat the future of every write.
+    pub(super) fn flush(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(self.flush_with_times())
+    }
+
+    async fn flush_with_times(&self) -> Result<()> {
         let Some(log) = &self.redo_log else { return self.volume.data.fsync(self.id).await };
         let flush = log.start_flush();
         // Read before the flush, so that no crash can leave the file with an older change time.

@@ -192,5 +192,5 @@ fn decode_entry(bytes: &[u8], seal: u64) -> Option<(Entry, &[u8])> {
     let (after, rest_after) = rest_after.split_at_checked(ENTRY_TRAILER)?;
     let sequence = sealed ^ seal;
     let is_whole = sealed > 0 && kind & !FAILED <= 2 && after == sealed.to_le_bytes();
-    is_whole.then(|| (Entry { sequence, kind, at, len, bytes: data.to_vec() }, rest_after))
+    is_whole.then(|| (Entry { sequence, kind, at, len, bytes: data.to_vec().into() }, rest_after))
 }

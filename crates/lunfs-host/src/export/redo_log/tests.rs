@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use lunfs_format::{Incarnation, SlotNo};
 
+use super::append::{CHUNKS_MAX, INDEX_MAX};
 use super::*;
 use crate::identity::process_start;
 
@@ -45,8 +46,16 @@ impl Drop for LogDir {
     }
 }
 
+fn change(at: u64, bytes: &[u8]) -> Change {
+    Change::Write { at, bytes: Bytes::copy_from_slice(bytes) }
+}
+
+fn begin(log: &RedoLog, change: &Change) -> io::Result<Option<u64>> {
+    tokio::runtime::Builder::new_current_thread().build()?.block_on(log.begin(change))
+}
+
 fn write(log: &RedoLog, at: u64, bytes: &[u8]) {
-    let sequence = log.begin(Change::Write { at, bytes }).unwrap().expect("there is room");
+    let sequence = begin(log, &change(at, bytes)).unwrap().expect("there is room");
     log.end(sequence, true);
 }
 
@@ -71,23 +80,21 @@ fn unflushed_changes_are_replayed_only_for_their_client() {
     let dir = LogDir::new();
     let first = dir.serving();
     write(&first, 4096, b"flushed");
-    let in_flight = first.begin(Change::Write { at: 0, bytes: b"begun" }).unwrap().unwrap();
+    let in_flight = begin(&first, &change(0, b"begun")).unwrap().unwrap();
     let upto = first.start_flush();
     // It completes during the flush, which therefore may not cover it.
     first.end(in_flight, true);
     write(&first, 8192, b"accepted");
     first.flushed(upto, None);
     let zeroed = Change::Zero { at: 1 << 40, len: 1 << 30, allocate: true };
-    first.end(first.begin(zeroed).unwrap().unwrap(), true);
+    first.end(begin(&first, &zeroed).unwrap().unwrap(), true);
     drop(first);
 
     let second = dir.daemon();
     assert!(second.lock_dead_log(None).is_none() && second.lock_dead_log(Some(OTHER)).is_none());
     let dead = second.lock_dead_log(Some(GUEST)).expect("the client has a log");
     let changes: Vec<_> = dead.entries.iter().map(Entry::change).collect();
-    let [begun, accepted] = [(0, &b"begun"[..]), (8192, b"accepted")];
-    let [begun, accepted] = [begun, accepted].map(|(at, bytes)| Change::Write { at, bytes });
-    assert_eq!(changes, [begun, accepted, zeroed]);
+    assert_eq!(changes, [change(0, b"begun"), change(8192, b"accepted"), zeroed]);
     drop(dead);
     let dead = second.lock_dead_log(Some(GUEST)).expect("an unfinished replay keeps the log");
     second.join(Some(GUEST), Some(dead), INCARNATION);
@@ -107,7 +114,7 @@ fn write_by_another_client_discards_the_dead_log() {
     assert!(second.lock_dead_log(Some(GUEST)).is_none());
     drop(second);
     let dead = dir.daemon().lock_dead_log(Some(OTHER)).expect("the client has a log");
-    assert_eq!(dead.entries[0].change(), Change::Write { at: 0, bytes: b"newer" });
+    assert_eq!(dead.entries[0].change(), change(0, b"newer"));
 }
 
 #[test]
@@ -119,8 +126,8 @@ fn half_is_reused_only_when_durable() {
     for n in 0..2 * whole {
         write(&log, n, &large);
     }
-    let more = Change::Write { at: 0, bytes: &large };
-    assert_eq!(log.begin(more).unwrap(), None);
+    let more = change(0, &large);
+    assert_eq!(begin(&log, &more).unwrap(), None);
     flush(&log);
     assert!(!log.divert_direct_write(0, 1 << 20), "the map has all of it");
     for n in 100..103 {
@@ -137,18 +144,17 @@ fn full_log_flushes_changes_that_completed_during_the_last_flush() {
     let dir = LogDir::new();
     let log = dir.serving();
     let large = vec![3; 1 << 20];
-    let change = |at| Change::Write { at, bytes: &large };
-    let oldest = log.begin(change(0)).unwrap().expect("there is room");
+    let oldest = begin(&log, &change(0, &large)).unwrap().expect("there is room");
     for n in 2..2 * (HALF >> 20) - 1 {
         write(&log, n, &large);
     }
     let upto = log.start_flush();
     log.end(oldest, true);
     log.flushed(upto, None);
-    assert_eq!(log.begin(change(0)).unwrap(), None);
+    assert_eq!(begin(&log, &change(0, &large)).unwrap(), None);
     assert!(log.has_unflushed());
     flush(&log);
-    assert!(log.begin(change(0)).unwrap().is_some() && !log.has_unflushed());
+    assert!(begin(&log, &change(0, &large)).unwrap().is_some() && !log.has_unflushed());
 }
 
 /// A daemon in a container cannot see the VM's process. The next daemon could not match the log to
@@ -158,10 +164,10 @@ fn unidentifiable_client_disables_logging() {
     let dir = LogDir::new();
     let log = dir.serving();
     log.join(None, None, INCARNATION);
-    let change = Change::Write { at: 0, bytes: b"accepted" };
-    assert!(log.begin(change).is_err(), "it has to be durable");
+    let accepted = change(0, b"accepted");
+    assert!(begin(&log, &accepted).is_err(), "it has to be durable");
     log.leave(None);
-    assert!(log.begin(change).unwrap().is_some());
+    assert!(begin(&log, &accepted).unwrap().is_some());
 }
 
 /// Guest data that resembled an entry ended up directly after a real one and was replayed. That let
@@ -178,6 +184,28 @@ fn guest_data_cannot_forge_an_entry() {
     write(&log, 8192, &[5; 4 + ENTRY_HEADER]);
     drop(log);
     assert_eq!(replayed_offsets(&dir, GUEST), [8192]);
+}
+
+#[test]
+fn a_flush_does_not_rewind_the_half_under_an_entry_that_another_thread_writes() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    write(&log, 0, &[1; 2 << 20]);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.max_blocking_threads(1).build().unwrap();
+    // Keeps the only thread busy until the flush is done.
+    let (flushed, wait) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || wait.recv());
+    let (large, small) = (change(1, &[2; 1 << 20]), change(2, b"small"));
+    let flushing = async {
+        flush(&log);
+        drop(flushed);
+    };
+    let (large, small, ()) = runtime
+        .block_on(async { tokio::join!(biased; log.begin(&large), log.begin(&small), flushing) });
+    assert_eq!((large.unwrap(), small.unwrap()), (Some(2), Some(3)));
+    drop(log);
+    assert_eq!(replayed_offsets(&dir, GUEST), [1, 2]);
 }
 
 #[test]
@@ -219,7 +247,7 @@ fn failed_change_is_not_replayed() {
     let dir = LogDir::new();
     let log = dir.serving();
     write(&log, 0, b"accepted");
-    let failed = log.begin(Change::Write { at: 4096, bytes: b"refused" }).unwrap().unwrap();
+    let failed = begin(&log, &change(4096, b"refused")).unwrap().unwrap();
     write(&log, 8192, b"accepted");
     log.end(failed, false);
     drop(log);
@@ -298,7 +326,7 @@ fn reconnect_after_a_write_through_another_mount_is_refused() {
         first.join(vm, None, INCARNATION);
         write(&first, 0, b"accepted");
         second.join(Some(OTHER), None, INCARNATION);
-        assert!(second.begin(Change::Write { at: 0, bytes: b"durable" }).is_err());
+        assert!(begin(&second, &change(0, b"durable")).is_err());
         drop(first);
         assert!(second.dead_log_lists(vm) && !second.is_refused(vm));
         write_newer(&second);
@@ -321,7 +349,7 @@ fn log_is_locked_during_replay() {
     let [second, other] = [dir.daemon(), dir.daemon()];
     let dead = second.lock_dead_log(vm).expect("the client has a log");
     other.join(Some(OTHER), None, INCARNATION);
-    assert!(other.begin(Change::Write { at: 0, bytes: b"durable" }).is_err());
+    assert!(begin(&other, &change(0, b"durable")).is_err());
     assert!(other.lock_dead_log(vm).is_none());
     second.join(vm, Some(dead), INCARNATION);
     assert!(!second.is_refused(vm));
@@ -362,7 +390,7 @@ fn a_discard_of_everything_takes_little_memory() {
     let log = dir.serving();
     for n in 0..1000 {
         let zeroed = Change::Zero { at: n << 27, len: 1 << 27, allocate: false };
-        log.end(log.begin(zeroed).unwrap().unwrap(), true);
+        log.end(begin(&log, &zeroed).unwrap().unwrap(), true);
     }
     assert!(log.state.borrow().chunks.len() <= INDEX_MAX + CHUNKS_MAX as usize);
     assert!(log.divert_direct_write(0, 4096) && log.divert_direct_write(999 << 27, 4096));
@@ -395,7 +423,7 @@ fn clean_shutdown_leaves_no_log() {
     );
     assert!(log.divert_direct_write(4096, 4096) && log.is_flush_due());
     let all = Change::Zero { at: 0, len: 1 << 44, allocate: false };
-    log.end(log.begin(all).unwrap().unwrap(), true);
+    log.end(begin(&log, &all).unwrap().unwrap(), true);
     assert!(log.divert_direct_write(1 << 40, 4096));
     log.close();
     assert!(dir.0.join("f").exists(), "it is unflushed");

@@ -111,6 +111,9 @@ pub enum Reply {
 /// How often the file's size is polled and a blocked guest thread is interrupted.
 const TICK: Duration = Duration::from_secs(1);
 
+/// Commands that are taken from the channel together.
+const BATCH_MAX: usize = 64;
+
 /// Cache fills at a time. Further misses leave the cache as it is.
 const FILLS_MAX: usize = 32;
 
@@ -180,8 +183,10 @@ pub async fn serve(
             }
             Some(()) = fills.next() => {}
             Some(command) = received.recv() => {
-                let command = grants.end_or_pass(&file, command);
-                pending.extend(command.map(|command| execute(&file, &grants, Some(command))));
+                let queued = std::iter::from_fn(|| received.try_recv().ok()).take(BATCH_MAX);
+                let commands = [command].into_iter().chain(queued);
+                let commands = commands.filter_map(|command| grants.end_or_pass(&file, command));
+                pending.extend(commands.map(|command| execute(&file, &grants, Some(command))));
             }
         }
     };
@@ -218,13 +223,15 @@ async fn execute(
     };
     let mut missed = None;
     let result = match op {
-        Op::Map { at, len, is_write } => match grants.begin(file, tag, (at, len, is_write)).await {
-            Ok(grant) => {
-                let missed = grant.as_ref().map(|_| (at..at + u64::from(len), is_write));
-                return (Reply::Grant(tag, grant), missed);
+        Op::Map { at, len, is_write } => {
+            match Box::pin(grants.begin(file, tag, (at, len, is_write))).await {
+                Ok(grant) => {
+                    let missed = grant.as_ref().map(|_| (at..at + u64::from(len), is_write));
+                    return (Reply::Grant(tag, grant), missed);
+                }
+                Err(error) => Err(error),
             }
-            Err(error) => Err(error),
-        },
+        }
         op => execute_forwarded(file, op, &mut missed).await,
     };
     if result.as_ref().is_err_and(|error| error.kind == Kind::NoSpace) {
@@ -238,8 +245,9 @@ async fn execute_forwarded(
     op: Op,
     missed: &mut Option<Access>,
 ) -> lunfs_core::Result<Vec<Buffer>> {
+    // The rarer operations are boxed, since they would bloat the future of every write.
     let is_durable = match op {
-        Op::Read { at, len } => return file.read(at, len).await,
+        Op::Read { at, len } => return Box::pin(file.read(at, len)).await,
         Op::Write { at, pieces, is_durable } => {
             let end = at + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
             *missed = file.write(at, pieces).await?.then_some((at..end, true));
@@ -247,8 +255,8 @@ async fn execute_forwarded(
         }
         Op::Zero { at, len, allocate, is_durable } => {
             match allocate {
-                true => file.zero_allocated(at, len).await?,
-                false => file.punch(at, len).await?,
+                true => Box::pin(file.zero_allocated(at, len)).await?,
+                false => Box::pin(file.punch(at, len)).await?,
             }
             is_durable
         }
@@ -256,7 +264,7 @@ async fn execute_forwarded(
         Op::Map { .. } | Op::EndDirect(_) | Op::FailCached(..) => unreachable!("handled earlier"),
     };
     if is_durable {
-        file.sync().await?;
+        Box::pin(file.sync()).await?;
     }
     Ok(Vec::new())
 }

@@ -1,0 +1,138 @@
+//! A changed map entry on its way into the journal.
+//!
+//! A flush epoch is the number of flushes that had begun when a write completed. The write is
+//! durable once a flush with a higher number has ended; `flushed` is the highest such number.
+//!
+//! R10: a block's bit is logged only when its first write is durable. Writes continue during a
+//! flush, so an entry may be logged in two parts: without its newest blocks, and later with them.
+
+use lunfs_format::{BlockNo, MapEntry};
+
+use crate::store::allocate::Reservation;
+
+/// A changed map entry whose data may not be durable yet.
+pub struct PendingExtent {
+    /// The new entry.
+    pub entry: MapEntry,
+    /// Its run, if no transaction has allocated it yet.
+    pub reserved: Option<Reservation>,
+    /// Runs to free when the entry is logged.
+    pub replaced: Vec<(BlockNo, u64)>,
+    /// Superseded reservations. A concurrent read may still use them, so they are dropped only
+    /// under the write guard.
+    pub outgrown: Vec<Reservation>,
+    /// The flush epoch of the last change.
+    pub flush_epoch: u64,
+    /// `None` unless all changes of that epoch are writes that only added blocks.
+    pub newest: Option<NewestBlocks>,
+}
+
+/// The blocks that became valid in an extent's last flush epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NewestBlocks {
+    pub mask: u64,
+    /// The flush epoch of the pending changes before them, if there are any.
+    pub earlier_epoch: Option<u64>,
+}
+
+/// How much of a pending extent may be logged without another flush.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loggable {
+    All,
+    /// Everything from before the last flush began, which is the entry without these blocks.
+    Without(u64),
+    /// Nothing: all its changes came after the last flush began.
+    Nothing,
+    /// Earlier changes cannot be separated from those that need a flush.
+    NeedsFlush,
+}
+
+impl PendingExtent {
+    /// An entry that can only be logged as a whole.
+    pub fn new(entry: MapEntry, reserved: Option<Reservation>, flush_epoch: u64) -> PendingExtent {
+        let (replaced, outgrown) = (Vec::new(), Vec::new());
+        PendingExtent { entry, reserved, replaced, outgrown, flush_epoch, newest: None }
+    }
+
+    /// Adds blocks that were written to the same run.
+    pub fn add_blocks(&mut self, mask: u64, flush_epoch: u64) {
+        let added = mask & !self.entry.mask;
+        self.newest = match flush_epoch == self.flush_epoch {
+            true => self.newest.map(|newest| NewestBlocks { mask: newest.mask | added, ..newest }),
+            false => Some(NewestBlocks { mask: added, earlier_epoch: Some(self.flush_epoch) }),
+        };
+        self.entry.mask |= added;
+        self.flush_epoch = flush_epoch;
+    }
+
+    pub fn loggable(&self, flushed: u64) -> Loggable {
+        match self.newest {
+            _ if self.flush_epoch < flushed => Loggable::All,
+            Some(NewestBlocks { earlier_epoch: None, .. }) => Loggable::Nothing,
+            Some(NewestBlocks { mask, earlier_epoch: Some(earlier) }) if earlier < flushed => {
+                Loggable::Without(mask)
+            }
+            Some(_) | None => Loggable::NeedsFlush,
+        }
+    }
+
+    /// The entry to log now, and what then stays pending.
+    pub fn split(&self, flushed: u64) -> (MapEntry, Option<PendingExtent>) {
+        match self.loggable(flushed) {
+            Loggable::All => (self.entry, None),
+            Loggable::Without(mask) => {
+                let newest = Some(NewestBlocks { mask, earlier_epoch: None });
+                let rest = PendingExtent::new(self.entry, None, self.flush_epoch);
+                let entry = MapEntry { mask: self.entry.mask & !mask, ..self.entry };
+                (entry, Some(PendingExtent { newest, ..rest }))
+            }
+            Loggable::Nothing | Loggable::NeedsFlush => panic!("R10: its data is not durable"),
+        }
+    }
+
+    /// The change in the file's block count once this extent is logged.
+    pub fn growth(&self) -> i64 {
+        let reserved = self.reserved.as_ref().map_or(0, |reserved| reserved.len as i64);
+        reserved - self.replaced.iter().map(|(_, len)| *len as i64).sum::<i64>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Loggable::{All, NeedsFlush, Nothing, Without};
+    use super::*;
+
+    /// Block 0 is logged. Block 1 changed in epoch 1, by a write if `is_write`. Block 2 and the
+    /// following ones were written in `epochs`.
+    fn extent(is_write: bool, epochs: &[u64]) -> PendingExtent {
+        let entry = MapEntry { block: Some(BlockNo(5000)), zero: false, blocks: 64, mask: 0b11 };
+        let newest = is_write.then_some(NewestBlocks { mask: 0b10, earlier_epoch: None });
+        let mut extent = PendingExtent { newest, ..PendingExtent::new(entry, None, 1) };
+        (2..).zip(epochs).for_each(|(block, epoch)| extent.add_blocks(1 | 1 << block, *epoch));
+        extent
+    }
+
+    #[test]
+    fn only_blocks_that_a_flush_covers_are_loggable() {
+        for (is_write, epochs, by_flushed) in [
+            (true, &[][..], [Nothing, All, All, All]),
+            (false, &[], [NeedsFlush, All, All, All]),
+            (true, &[1], [Nothing, All, All, All]),
+            (false, &[1], [NeedsFlush, All, All, All]),
+            (true, &[2, 2], [NeedsFlush, Without(0b1100), All, All]),
+            (false, &[1, 2], [NeedsFlush, Without(0b1000), All, All]),
+            (true, &[2, 3], [NeedsFlush, NeedsFlush, Without(0b1000), All]),
+        ] {
+            let extent = extent(is_write, epochs);
+            assert_eq!([1, 2, 3, 4].map(|flushed| extent.loggable(flushed)), by_flushed);
+        }
+    }
+
+    #[test]
+    fn the_rest_of_a_split_extent_waits_for_the_next_flush() {
+        let (entry, rest) = extent(true, &[2]).split(2);
+        let rest = rest.expect("block 2 is not flushed");
+        assert_eq!((entry.mask, rest.loggable(2)), (0b011, Nothing));
+        assert_eq!(rest.split(3).0.mask, 0b111);
+    }
+}
