@@ -71,6 +71,7 @@ pub use device::settle;
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
+pub use file::attributes::SERVED_XATTR;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use format::{FormatOptions, format_volume, read_superblock};

@@ -304,6 +304,9 @@ impl Session {
         self.saved.remove();
         // A VM that is cut off keeps reconnecting. Its log shows the next mount whether it may.
         let has_clients = !self.exports.in_use().is_empty();
+        if !has_clients {
+            self.exports.unlist_former_clients().await;
+        }
         let exit = self.leave_volume(serving).await;
         if matches!(exit, Ok(MountExit::Unmounted)) && !has_clients {
             self.exports.discard_redo_logs();

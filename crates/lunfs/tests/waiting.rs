@@ -4,7 +4,7 @@
 mod support;
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::Command;
 use std::time::Duration;
 
@@ -297,6 +297,54 @@ fn rename_logs_as_released(volume: &str) {
             fs::rename(entry.path(), entry.path().with_file_name(released)).expect("a name");
         }
     }
+}
+
+/// Regression: after its redo log was removed or hidden by a mount, a guest looked like a new one.
+/// It resumed without its unflushed writes, and its next flush succeeded.
+#[test]
+fn a_guest_is_refused_until_its_missing_redo_log_returns() {
+    let Some(fixture) = Fixture::new("waiting-missing") else { return };
+    let a = fixture.mount("a");
+    disk(&a, "vm.raw", 8 * MIB);
+    let info = json(&fixture, &["info", "a"]);
+    let socket = export(&fixture, "a/vm.raw", &[]);
+    let mut guest = Guest::connect(&socket);
+    guest.execute(WRITE, 2048, &bytes(8192), 0).expect("a write");
+    let logs = fs::read_dir("/run/lunfs/unflushed").expect("unflushed logs").flatten();
+    let volume = info["volume"].as_str().expect("its identity");
+    let mut logs = logs.filter(|entry| entry.file_name().to_string_lossy().starts_with(volume));
+    let log = logs.next().expect("the guest's log").path();
+    let hidden = fixture.0.join("hidden");
+    copy(&fixture, &log.to_string_lossy(), "hidden");
+    fs::remove_file(&log).expect("the log exists");
+
+    let _a = guest.restart_daemon(&fixture, a);
+    guest.assert_refused(&export(&fixture, "a/vm.raw", &[]));
+    fs::copy(hidden, &log).expect("the log returns");
+    guest.reconnect(&socket);
+    assert!(guest.execute(READ, 2048, b"", 8192).expect("a read") == bytes(8192));
+}
+
+#[test]
+fn former_guests_may_return_after_an_unmount_and_have_not_changed_the_file() {
+    let Some(fixture) = Fixture::new("waiting-former") else { return };
+    let mut a = fixture.mount("a");
+    disk(&a, "vm.raw", 8 * MIB).sync_all().expect("fsync");
+    let ctime = |host: &Host| {
+        let file = fs::metadata(host.point.join("vm.raw")).expect("stat");
+        (file.ctime(), file.ctime_nsec())
+    };
+    drop(Guest::connect(&export(&fixture, "a/vm.raw", &[])));
+    let before = ctime(&a);
+    for _ in 0..2 {
+        wait_until("the unmount", || fixture.lunfs(&["unmount", "a"]).status.success());
+        a.wait_for_exit();
+        drop(a);
+        a = fixture.mount("a");
+        let mut guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));
+        guest.execute(READ, 0, b"", 4096).expect("it is admitted");
+    }
+    assert_eq!(ctime(&a), before);
 }
 
 /// Regression: a copy shares the volume identity and inode numbers, so its daemon took the

@@ -39,6 +39,10 @@ const NAMES_FROM: &[u8] = &[1];
 /// A change to the xattr tree: a key and its new value, or `None` to remove it.
 pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 
+/// Lists the clients of a file's exports. Changing it keeps the file's change time, by which a
+/// restored volume is recognised.
+pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
+
 impl Files {
     pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {
         Attr {
@@ -272,7 +276,9 @@ impl Files {
                     _ => {}
                 }
                 let edits = replacement_edits(old, name, value);
-                inode.ctime = self.device.wall();
+                if name != SERVED_XATTR {
+                    inode.ctime = self.device.wall();
+                }
                 self.edit_attributes(file, inode, &edits, purpose).await?;
                 if name == CAPABILITY {
                     self.store.note_lost_privileges();

@@ -27,10 +27,12 @@ use crate::lun::{Buffer, Source, UringLun};
 mod admission;
 mod direct;
 mod flush;
+mod served;
 
 pub use admission::is_restored;
 use direct::FirstWrites;
 use flush::FullFlushes;
+pub use served::unlist_all;
 
 /// Bytes per read or write of the volume, as with FUSE.
 const PIECE: u64 = 1 << 20;

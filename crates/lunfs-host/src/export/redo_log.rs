@@ -24,6 +24,7 @@
 //! - A log belongs to one LUN, not to its copies (`paths`) or to an older state of it. A file older
 //!   than the log's last flush was restored, and its clients are refused.
 //! - A waiting client knows only its socket, and is never served another file there.
+//! - The volume lists the clients too, so a log that has vanished is noticed (`file/served.rs`).
 //! - Direct writes are not logged, since the LUN has them. They are refused for logged ranges,
 //!   where a replay would overwrite them.
 
@@ -57,6 +58,8 @@ pub use recovery::{DeadLog, had_another_file, sweep};
 use recovery::{create_or_lock, dead_log_lists, header_at, read, read_header, refuse_clients};
 pub use waiting::WaitingVm;
 
+/// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
+pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
 const HALF: u64 = 64 << 20;
 /// A half may always grow to this size. Beyond it, `/run` must have space to spare.
 const SMALL: u64 = 1 << 20;
@@ -254,6 +257,13 @@ impl RedoLog {
             None => state.acquire_file(&self.path, false),
         };
         written.unwrap_or_else(|error| warn(&self.path, &error));
+    }
+
+    /// The process of each connection that the log lists, whichever daemon has it.
+    pub fn clients(&self) -> Vec<Client> {
+        let state = self.state.borrow();
+        let elsewhere = state.file.is_none().then(|| header_at(&self.path)).flatten();
+        elsewhere.iter().chain([&state.header]).flat_map(|header| header.clients.clone()).collect()
     }
 
     /// Whether this daemon owns the log file.

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::range_lock::ImageUse;
-use lunfs_core::{Error, FileId, Kind, Volume, Writer};
+use lunfs_core::{FileId, Kind, Volume, Writer};
 use rustix::fs::{OFlags, fcntl_getfl};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -37,9 +37,9 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 use tokio::task;
 
-use super::file::{ExportedFile, IoCounts};
+use super::file::{ExportedFile, IoCounts, unlist_all};
 use super::held::HeldFiles;
-use super::redo_log::{Client, LogPaths, RedoLog, had_another_file, sweep};
+use super::redo_log::{Client, LogPaths, REDO_LOGS, RedoLog, sweep};
 use super::serials::{Serials, legacy_serial};
 use super::sockets::{REMOVE_MAX, bind, remove, remove_now, wait_for_first_byte};
 use super::{ensure_raw, locks, nbd, vhost_user_blk};
@@ -52,8 +52,6 @@ pub(crate) use saved::{SavedExport, SavedList};
 
 /// Exports per mount, so that they and their clients cannot exhaust file descriptors.
 const EXPORTS_MAX: usize = 32;
-/// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
-const REDO_LOGS: &str = "/run/lunfs/unflushed";
 /// Clients per NBD export. Further ones are refused.
 const CLIENTS_MAX: usize = 16;
 /// How long to wait for the requests of forcibly disconnected clients.
@@ -337,6 +335,16 @@ impl Exports {
         Rc::clone(all.entry(id).or_insert_with(new))
     }
 
+    /// Precedes a clean unmount without clients. A slow LUN does not delay it for long.
+    pub async fn unlist_former_clients(&self) {
+        let mut logs = self.redo_log.borrow().clone();
+        logs.retain(|_, log| log.owns_file() && !log.clients().is_empty());
+        for (file, volume) in logs.into_keys().map(|file| (file, Rc::clone(&self.volume))) {
+            let unlisting = task::spawn_local(async move { unlist_all(&volume, file).await });
+            drop(tokio::time::timeout(END_MAX, unlisting).await);
+        }
+    }
+
     /// Discards the redo logs after a clean unmount, when everything is durable.
     pub fn discard_redo_logs(&self) {
         self.redo_log.take().into_values().for_each(|log| log.forget());
@@ -555,7 +563,7 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
             return;
         }
         let peer = Client::of(&stream);
-        match admit(&file, peer).await {
+        match file.admit(peer).await {
             Ok(()) => {}
             // The client reconnects repeatedly, and its refusal was logged already.
             Err(e) if e.kind == Kind::Stale => return,
@@ -584,17 +592,4 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
             Err(e) => tracing::debug!(event = "export", "{label}: a client was lost: {e}"),
         }
     });
-}
-
-/// Runs before a client's first request. A VM whose daemon died may find another file at its
-/// socket, because its own was restored or converted to a disk. Its acknowledged writes would be
-/// missing, yet its next flush would succeed.
-async fn admit(file: &ExportedFile, peer: Option<Client>) -> lunfs_core::Result<()> {
-    let log = file.redo_log.as_ref().map(|log| log.path());
-    if peer.is_some_and(|peer| had_another_file(Path::new(REDO_LOGS), log, peer)) {
-        let why = "when its daemon died, it had another file or write access at this socket: \
-                   restore that export, or stop the VM and start it again";
-        return Err(Error::new(Kind::Invalid, why));
-    }
-    file.admit(peer).await
 }

@@ -1,13 +1,15 @@
 //! Admission of clients: acquiring the disk, and replaying the redo log of a dead daemon for a
 //! client that reconnects.
 
+use std::path::Path;
+
 use lunfs_core::env::Clock as _;
 use lunfs_core::{Attr, Error, Kind, Result};
 use lunfs_format::Timestamp;
 
 use super::ExportedFile;
 use crate::clock::HostClock;
-use crate::export::redo_log::{Change, Client, DeadLog, RedoLog};
+use crate::export::redo_log::{Change, Client, DeadLog, REDO_LOGS, RedoLog, had_another_file};
 
 /// How many daemons of other mounts may die during one admission.
 const DEATHS_MAX: u32 = 8;
@@ -16,24 +18,44 @@ impl ExportedFile {
     /// Runs before a client's first request. On success the disk has every write that a dead daemon
     /// acknowledged to this client, and no other writer has changed it since.
     pub async fn admit(&self, client: Option<Client>) -> Result<()> {
+        self.ensure_same_file(client)?;
         let Some(log) = &self.redo_log else { return Ok(()) };
         let _admission = log.admission.lock().await;
         for _ in 0..DEATHS_MAX {
             if log.is_refused(client) {
                 return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
             }
-            let dead = self.acquire_and_replay(log, log.lock_dead_log(client)).await?;
+            let dead = log.lock_dead_log(client);
+            if dead.is_none() {
+                self.ensure_log_is_present(log, client).await?;
+            }
+            let dead = self.acquire_and_replay(log, dead).await?;
             // Another mount on this machine may have held the log during `lock_dead_log` and died
             // since.
             if dead.is_none() && log.dead_log_lists(client) {
                 continue;
             }
             log.join(client, dead, self.volume.me());
+            // After the log has the client: a crash in between must not look like a missing log.
+            self.list_as_served(log, client).await;
             return Ok(());
         }
         let why = "the redo log of its dead daemon cannot be read: stop this VM and check its \
                    file systems";
         Err(Error::new(Kind::Io, why))
+    }
+
+    /// A VM whose daemon died may find another file at its socket, because its own was restored or
+    /// converted to a disk. Its acknowledged writes would be missing, yet its next flush would
+    /// succeed.
+    fn ensure_same_file(&self, client: Option<Client>) -> Result<()> {
+        let log = self.redo_log.as_ref().map(|log| log.path());
+        if client.is_some_and(|client| had_another_file(Path::new(REDO_LOGS), log, client)) {
+            let why = "when its daemon died, it had another file or write access at this socket: \
+                       restore that export, or stop the VM and start it again";
+            return Err(Error::new(Kind::Invalid, why));
+        }
+        Ok(())
     }
 
     /// Acquires the disk and replays the log of a reconnecting client. If the replay fails, the log
@@ -126,7 +148,7 @@ impl ExportedFile {
             // The file may have been truncated since.
             match entry.change() {
                 Change::Write { at, bytes } if at + bytes.len() as u64 <= size => {
-                    self.volume.data.write(self.id, at, bytes.to_vec()).await?;
+                    self.volume.data.write(self.id, at, bytes.into()).await?;
                 }
                 Change::Zero { at, len, allocate } if at + len <= size => {
                     self.zero(at, len, allocate).await?;
@@ -141,11 +163,16 @@ impl ExportedFile {
     /// the next writer on any host.
     pub async fn leave(&self, client: Option<Client>) {
         let Some(log) = &self.redo_log else { return };
-        match self.flush().await {
-            Ok(()) => log.leave(client),
-            Err(error) => {
-                tracing::debug!(event = "export", "cannot flush {}: {error}", self.name);
-            }
+        let leaving = async {
+            self.flush().await?;
+            self.unlist_and_leave(log, client).await
+        };
+        if let Err(error) = leaving.await {
+            tracing::debug!(
+                event = "export",
+                "{}: a client stays in the redo log: {error}",
+                self.name
+            );
         }
     }
 
