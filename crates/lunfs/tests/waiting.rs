@@ -288,14 +288,18 @@ fn copy(fixture: &Fixture, from: &str, to: &str) {
     assert!(made.expect("cp starts").success());
 }
 
+/// The redo logs of the volume with this identity.
+fn logs_of(volume: &str) -> Vec<fs::DirEntry> {
+    let logs = fs::read_dir("/run/lunfs/unflushed").expect("unflushed logs").flatten();
+    logs.filter(|entry| entry.file_name().to_str().expect("UTF-8").starts_with(volume)).collect()
+}
+
 /// Renames a volume's unflushed-write logs to the names used by version 3d66919.
 fn rename_logs_as_released(volume: &str) {
-    for entry in fs::read_dir("/run/lunfs/unflushed").expect("unflushed logs").flatten() {
+    for entry in logs_of(volume) {
         let name = entry.file_name().into_string().expect("UTF-8");
-        if name.starts_with(volume) {
-            let released = name.rsplitn(3, '-').last().expect("it has parts");
-            fs::rename(entry.path(), entry.path().with_file_name(released)).expect("a name");
-        }
+        let released = name.rsplitn(3, '-').last().expect("it has parts");
+        fs::rename(entry.path(), entry.path().with_file_name(released)).expect("a name");
     }
 }
 
@@ -310,10 +314,8 @@ fn a_guest_is_refused_until_its_missing_redo_log_returns() {
     let socket = export(&fixture, "a/vm.raw", &[]);
     let mut guest = Guest::connect(&socket);
     guest.execute(WRITE, 2048, &bytes(8192), 0).expect("a write");
-    let logs = fs::read_dir("/run/lunfs/unflushed").expect("unflushed logs").flatten();
     let volume = info["volume"].as_str().expect("its identity");
-    let mut logs = logs.filter(|entry| entry.file_name().to_string_lossy().starts_with(volume));
-    let log = logs.next().expect("the guest's log").path();
+    let log = logs_of(volume).first().expect("the guest's log").path();
     let hidden = fixture.0.join("hidden");
     copy(&fixture, &log.to_string_lossy(), "hidden");
     fs::remove_file(&log).expect("the log exists");

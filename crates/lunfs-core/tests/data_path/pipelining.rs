@@ -20,6 +20,19 @@ fn after_crash(image: Image, id: FileId, verify: impl FnOnce(Vec<(u64, u64)>, Ve
     });
 }
 
+/// Writes a block at each of `offsets` and then releases the flush that the LUN holds.
+async fn write_during_flush(
+    (env, lun, v): (&Env, &MemoryLun, &Volume),
+    id: FileId,
+    offsets: &[u64],
+) {
+    let [flush] = lun.wait_held().await;
+    for at in offsets {
+        within(env, 10, put(v, id, *at, &payload(B, 7))).await;
+    }
+    lun.release(&flush);
+}
+
 #[test]
 fn writes_continue_during_the_flush_of_an_fsync_and_wait_for_the_next() {
     let (id, images) = on_volume(32 * MIB, async |env, lun| {
@@ -27,13 +40,7 @@ fn writes_continue_during_the_flush_of_an_fsync_and_wait_for_the_next() {
             let setup = [Resize(4 * E), Write(3 * E, 4 * E), Fsync, Write(0, B)];
             let id = create(env, v, &setup).await;
             lun.once(Fault::HoldCompletion, |request| request.op == Op::Flush);
-            let writing = async {
-                let [flush] = lun.wait_held().await;
-                for at in [B, E] {
-                    within(env, 10, put(v, id, at, &payload(B, 7))).await;
-                }
-                lun.release(&flush);
-            };
+            let writing = write_during_flush((env, lun, v), id, &[B, E]);
             join(v.data.fsync(id), writing).await.0.expect("fsync");
             let first = lun.crash_image(|_| false);
             v.data.fsync(id).await.expect("fsync");
@@ -58,9 +65,7 @@ fn an_fsync_covers_the_newest_blocks_of_an_extent_that_another_one_is_logging() 
                 let id = create(env, v, &setup).await;
                 lun.once(Fault::HoldCompletion, |request| request.op == Op::Flush);
                 let second = async {
-                    let [flush] = lun.wait_held().await;
-                    put(v, id, B, &payload(B, 7)).await;
-                    lun.release(&flush);
+                    write_during_flush((env, lun, v), id, &[B]).await;
                     for _ in 0..polls {
                         yield_once().await;
                     }
@@ -92,11 +97,7 @@ fn an_fsync_of_a_growing_file_covers_the_size_of_earlier_writes() {
             let setup = [Resize(2 * E), Write(E, E + B), Fsync, Write(2 * E, 2 * E + B)];
             let id = create(env, v, &setup).await;
             lun.once(Fault::HoldCompletion, |request| request.op == Op::Flush);
-            let writing = async {
-                let [flush] = lun.wait_held().await;
-                put(v, id, 0, &payload(B, 7)).await;
-                lun.release(&flush);
-            };
+            let writing = write_during_flush((env, lun, v), id, &[0]);
             join(v.data.fsync(id), writing).await.0.expect("fsync");
             (id, lun.crash_image(|_| false))
         })

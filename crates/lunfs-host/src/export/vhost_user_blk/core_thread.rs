@@ -111,9 +111,6 @@ pub enum Reply {
 /// How often the file's size is polled and a blocked guest thread is interrupted.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Commands that are taken from the channel together.
-const BATCH_MAX: usize = 64;
-
 /// Cache fills at a time. Further misses leave the cache as it is.
 const FILLS_MAX: usize = 32;
 
@@ -183,10 +180,8 @@ pub async fn serve(
             }
             Some(()) = fills.next() => {}
             Some(command) = received.recv() => {
-                let queued = std::iter::from_fn(|| received.try_recv().ok()).take(BATCH_MAX);
-                let commands = [command].into_iter().chain(queued);
-                let commands = commands.filter_map(|command| grants.end_or_pass(&file, command));
-                pending.extend(commands.map(|command| execute(&file, &grants, Some(command))));
+                let command = grants.end_or_pass(&file, command);
+                pending.extend(command.map(|command| execute(&file, &grants, Some(command))));
             }
         }
     };
