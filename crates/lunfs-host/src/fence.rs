@@ -33,7 +33,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::clock::boottime;
 use crate::duplicates::duplicate_in_use;
-use crate::heartbeats::superblock;
+use crate::heartbeats::{Heartbeats, superblock};
 use crate::identity::process_start;
 use crate::lun::{Source, SourceKind};
 use crate::ofd;
@@ -47,6 +47,8 @@ const BACKOFF_UNIT: Duration = Duration::from_millis(2);
 const POLL: Duration = Duration::from_millis(2);
 /// How long a killed process may take to exit and drain its I/O.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a mount waits for the kernel to close the io_urings of a process that has exited.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The fence by liveness locks and pidfds.
 pub struct ImageFence {
@@ -100,6 +102,13 @@ impl ImageFence {
     pub fn for_copy(source: Arc<Source>, identity: Identity, copied: &[Heartbeat]) -> ImageFence {
         let copied = copied.iter().map(|heartbeat| heartbeat.run).collect();
         ImageFence { inner: Rc::new(FenceState { copied, ..FenceState::new(source, identity) }) }
+    }
+
+    /// Waits briefly for the liveness locks of processes that have exited. The kernel closes their
+    /// io_urings in the background, and until then a mount would take them for live hosts.
+    pub async fn wait_for_exited_hosts(&self) {
+        let heartbeats = Heartbeats::of(&self.inner.source).map(|all| all.read_used());
+        self.inner.wait_for_exited(heartbeats.unwrap_or_default()).await;
     }
 }
 
@@ -321,6 +330,17 @@ impl FenceState {
             return Ok(());
         };
         Err(refuse(victim, differs))
+    }
+
+    async fn wait_for_exited(&self, mut hosts: Vec<Heartbeat>) {
+        let is_locked = |host: &Heartbeat| self.is_liveness_locked(host.slot).unwrap_or(false);
+        hosts.retain(|host| {
+            self.ensure_verifiable(host).is_ok() && is_locked(host) && !may_be_running(host)
+        });
+        let deadline = boottime() + TEARDOWN_TIMEOUT;
+        while hosts.iter().any(is_locked) && boottime() < deadline {
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     async fn wait_for_liveness_lock(&self, victim: &Heartbeat) -> Result<(), FenceError> {

@@ -1,8 +1,10 @@
 //! Fencing of real processes: only the verified victim is killed.
 
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path;
 use std::process::Child;
 
+use futures_util::FutureExt as _;
 use lunfs_format::Incarnation;
 
 use super::*;
@@ -64,6 +66,29 @@ fn a_silent_host_holds_its_liveness_lock_until_killed() {
     let status = host.wait().unwrap();
     assert_eq!(std::os::unix::process::ExitStatusExt::signal(&status), Some(libc::SIGKILL));
     assert!(fence.acquire_liveness_lock(SLOT).unwrap());
+}
+
+#[test]
+fn a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process() {
+    if let Some(path) = child_argument() {
+        let (fence, ring) = (fence_on(Path::new(&path)), io_uring::IoUring::new(1).unwrap());
+        assert!(fence.acquire_liveness_lock(SLOT).unwrap());
+        ring.submitter().register_files(&[fence.inner.source.as_fd().as_raw_fd()]).unwrap();
+        signal_parent("locked");
+        loop {
+            std::thread::park();
+        }
+    }
+    let scratch = Scratch::image("teardown", 1 << 20);
+    let name = "fence::tests::a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process";
+    let mut host = spawn_child(name, scratch.path().to_str().unwrap());
+    wait_for_child(&mut host, "locked");
+    let (fence, hosts) = (fence_on(scratch.path()), vec![heartbeat_of(host.id())]);
+    assert!(fence.inner.wait_for_exited(hosts.clone()).now_or_never().is_some(), "it is alive");
+    host.kill().unwrap();
+    host.wait().unwrap();
+    block_on(fence.inner.wait_for_exited(hosts));
+    assert_eq!(fence.process_state(SLOT), ProcessState::Gone);
 }
 
 /// A host was stopped while ringing another host's doorbell, and held the write lock of that slot.

@@ -1,8 +1,8 @@
 //! Open file description (OFD) locks, which coordinate the processes of one machine on a source.
 //!
 //! The kernel releases such a lock with the last reference to its description, and each request in
-//! flight holds a reference. A lock on the description that carries all I/O therefore outlives
-//! every write, even after SIGKILL.
+//! flight holds a reference, itself or through its io_uring. A lock on the description that carries
+//! all I/O therefore outlives every write, even after SIGKILL.
 //!
 //! ```text
 //! byte  0 .. size              data; never locked

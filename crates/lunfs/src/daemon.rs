@@ -147,6 +147,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
         let array = Array::of_volume(&opened).await?;
         array.iter().try_for_each(Array::ensure_sole_key_manager)?;
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
+        fence.wait_for_exited_hosts().await;
         (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
     };
     let read_only = options.read_only || options.copy;

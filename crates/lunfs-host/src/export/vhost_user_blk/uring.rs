@@ -4,6 +4,8 @@
 //! - R1: the clock is read immediately before each batch is submitted. The pages of a write are
 //!   faulted in before that, and entries that the kernel did not accept are never resubmitted.
 //! - Guest memory and LUN ranges are in use until the kernel completes the I/O; `drop` waits.
+//! - Guest memory is not a registered buffer. A balloon discards pages without notifying the back
+//!   end, and the ring would keep using the old ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,6 +30,8 @@ pub const RUN_MAX: u64 = 512 << 10;
 const BUFFERS_MAX: usize = 128;
 /// `IORING_ENTER_GETEVENTS`.
 const GET_EVENTS: u32 = 1;
+/// The ring's only registered file.
+const LUN: types::Fixed = types::Fixed(0);
 
 /// A contiguous LUN range of at most `RUN_MAX` bytes, and guest memory of the same length.
 #[derive(Debug)]
@@ -76,6 +80,7 @@ impl GuestUring {
         // Since Linux 5.19 a completion need not interrupt a thread that polls for it.
         let ring = IoUring::builder().setup_coop_taskrun().setup_taskrun_flag().build(entries);
         let ring = ring.or_else(|_| IoUring::new(entries))?;
+        ring.submitter().register_files(&[source.as_fd().as_raw_fd()])?;
         let (queued, submissions, ended, requests) = Default::default();
         Ok(GuestUring { ring, source, queued, submissions, next: 0, ended, requests })
     }
@@ -143,7 +148,7 @@ impl GuestUring {
     }
 
     fn push(&mut self, submission: Submission) {
-        let entry = self.entry(&submission).user_data(self.next);
+        let entry = Self::entry(&submission).user_data(self.next);
         // SAFETY: the entry points into a submission that lives until its completion is reaped.
         // Moving the submission does not move its vectors.
         let pushed = unsafe { self.ring.submission().push(&entry) };
@@ -152,13 +157,12 @@ impl GuestUring {
         self.next += 1;
     }
 
-    fn entry(&self, submission: &Submission) -> Entry {
-        let file = types::Fd(self.source.as_fd().as_raw_fd());
+    fn entry(submission: &Submission) -> Entry {
         let (vectors, at) = (submission.vectors.as_ptr(), submission.run.at);
         let count = u32::try_from(submission.vectors.len()).expect("few buffers");
         match submission.is_write {
-            true => opcode::Writev::new(file, vectors, count).offset(at).build(),
-            false => opcode::Readv::new(file, vectors, count).offset(at).build(),
+            true => opcode::Writev::new(LUN, vectors, count).offset(at).build(),
+            false => opcode::Readv::new(LUN, vectors, count).offset(at).build(),
         }
     }
 
@@ -220,6 +224,8 @@ impl Drop for GuestUring {
         while self.wait() {
             self.reap();
         }
+        // The kernel closes a ring in the background, and would keep the liveness lock until then.
+        let _ = self.ring.submitter().unregister_files();
     }
 }
 
@@ -253,7 +259,7 @@ mod tests {
     use std::fs::File;
     use std::os::unix::fs::FileExt as _;
 
-    use rustix::fs::MemfdFlags;
+    use rustix::fs::{FallocateFlags, MemfdFlags};
 
     use super::*;
     use crate::lun::Access;
@@ -348,6 +354,21 @@ mod tests {
         uring.ring.submit_and_wait(1).unwrap();
         assert_eq!(uring.ring.completion().next().unwrap().result(), -libc::EFAULT);
         assert_eq!(bytes_at(&image.open(), 0), [5; 4096]);
+    }
+
+    #[test]
+    fn io_follows_memory_that_a_balloon_has_discarded() {
+        let image = Scratch::image("mover-balloon", 1 << 20);
+        let (span, file) = memory();
+        let mut uring = uring(&image, Access::ReadWrite);
+        for byte in [1, 2] {
+            file.write_all_at(&[byte; 4096], 0).unwrap();
+            assert!(submit(&mut uring, 1, true, vec![run(0, &span, &[(0, 4096)])], FAR).unwrap());
+            assert_eq!(reap_all(&mut uring), [(1, IoStatus::Complete)]);
+            assert_eq!(bytes_at(&image.open(), 0), [byte; 4096]);
+            let discard = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            rustix::fs::fallocate(&file, discard, 0, 4096).unwrap();
+        }
     }
 
     #[test]
