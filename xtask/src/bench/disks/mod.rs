@@ -11,11 +11,13 @@ mod target;
 mod workload;
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use rustix::fs::{major, minor};
 
 use self::report::Report;
 use self::target::{Protocol, Side, Target};
@@ -28,6 +30,9 @@ use crate::{shell, tools};
 const VOLUME_SIZE: &str = "4G";
 /// The length of each point's first run on a connection, which is not recorded.
 const WARM_UP: Duration = Duration::from_millis(30);
+/// A device is idle if its counters stand still for this long.
+const IDLE_TIME: Duration = Duration::from_millis(30);
+const IDLE_CHECKS_MAX: u32 = 100;
 const SNAPSHOTS: u32 = 100;
 /// Random 4 KiB writes before each snapshot.
 const WRITES_PER_SNAPSHOT: usize = 16;
@@ -50,6 +55,9 @@ pub struct Options {
     /// Leave out the disks with snapshots
     #[arg(long)]
     no_snapshots: bool,
+    /// Give qemu-storage-daemon an I/O thread, which polls
+    #[arg(long)]
+    iothread: bool,
     #[command(flatten)]
     binary: Binary,
 }
@@ -114,7 +122,7 @@ impl Bench<'_> {
         Ok(self.report)
     }
 
-    /// The sides that `points` need, in the order of even rounds.
+    /// The sides that `points` need.
     fn sides(&self, points: &[Point]) -> Vec<Side> {
         let mut sides = vec![Side::Bare, Side::Qemu, Side::Lunfs];
         if !self.options.no_snapshots {
@@ -153,6 +161,7 @@ impl Bench<'_> {
             // The first request acquires a lunfs disk.
             target.load.run_count(Point::random(Operation::Read, 1), 1)?;
         }
+        wait_for_idle_device(&self.path(Side::Bare, "fresh"))?;
         self.measure_all(protocol, point, round, &mut targets)?;
         drop(targets);
         sides.iter().try_for_each(|side| self.delete(*side, &self.path(*side, "fresh")))
@@ -166,7 +175,9 @@ impl Bench<'_> {
         targets: &mut [Target],
     ) -> Result<()> {
         let mut targets = Vec::from_iter(targets.iter_mut().filter(|it| applies(point, it.side)));
-        // Alternate the order to cancel drift in the machine's speed.
+        // Vary the order, to cancel drift in the machine's speed and effects of the previous side.
+        let first = round as usize / 2 % targets.len();
+        targets.rotate_left(first);
         if round % 2 == 1 {
             targets.reverse();
         }
@@ -185,7 +196,7 @@ impl Bench<'_> {
             .retain(|side| self.qemu_has_fuse || (*side, protocol) != (Side::Qemu, Protocol::File));
         let connect = |side| match (side, self.path(side, name)) {
             (Side::Bare, file) => Target::bare(&file),
-            (Side::Qemu, file) => Target::of_qemu(&file, protocol),
+            (Side::Qemu, file) => Target::of_qemu(&file, protocol, self.options.iothread),
             (_, disk) => Target::of_lunfs((self.world, self.host), side, &disk, protocol),
         };
         sides.into_iter().map(connect).collect()
@@ -239,6 +250,21 @@ impl Bench<'_> {
         }
         Ok(())
     }
+}
+
+/// Waits a bounded time for the block device under a file. It discards the blocks of deleted files
+/// in the background, which would slow the side that runs first.
+fn wait_for_idle_device(file: &Path) -> Result<()> {
+    let device = fs::metadata(file)?.dev();
+    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
+    let mut counters = fs::read(&path).ok();
+    for _ in 0..IDLE_CHECKS_MAX {
+        std::thread::sleep(IDLE_TIME);
+        if std::mem::replace(&mut counters, fs::read(&path).ok()) == counters {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Loads the maps of the whole disk, and starts the threads that the points need.

@@ -10,6 +10,14 @@ const HEAD: &str = "bare file, IOPS | lunfs, IOPS | qsd, IOPS | lunfs / bare | l
                     | lunfs, CPU us | qsd, CPU us |";
 const LEGEND: &str = "Medians. qsd is qemu-storage-daemon; CPU is the server's time per I/O.";
 
+/// A name, a side and its baseline.
+type Comparison = (&'static str, Side, Side);
+const COMPARISONS: [Comparison; 3] = [
+    ("lunfs / qsd", Side::Lunfs, Side::Qemu),
+    ("snapshots / none", Side::DataOnTop, Side::Lunfs),
+    ("snapshots with the data below / none", Side::DataBelow, Side::Lunfs),
+];
+
 /// Rows in the order of their first samples.
 #[derive(Default)]
 pub struct Report(Vec<Row>);
@@ -30,22 +38,25 @@ impl Report {
     }
 
     pub fn markdown(&self) -> String {
-        let section = |rows| table(rows) + &summary(rows).unwrap_or_default();
+        let section = |rows| {
+            let summaries = COMPARISONS.iter().filter_map(|it| summary(rows, it));
+            table(rows) + &summaries.collect::<String>()
+        };
         let sections: String =
             self.0.chunk_by(|a, b| a.protocol == b.protocol).map(section).collect();
         format!("{LEGEND}\n\n{sections}")
     }
 }
 
-/// `None` if qemu-storage-daemon was not measured.
-fn summary(rows: &[Row]) -> Option<String> {
-    let rows = rows.iter().filter_map(|row| Some((row, row.ratio(Side::Lunfs, Side::Qemu)?)));
+/// `None` if one of the sides was not measured.
+fn summary(rows: &[Row], &(name, side, baseline): &Comparison) -> Option<String> {
+    let rows = rows.iter().filter_map(|row| Some((row, row.ratio(side, baseline)?)));
     let (lowest, ratio) = rows.clone().min_by(|a, b| a.1.total_cmp(&b.1))?;
-    let points: Vec<Pairs> = rows.map(|(row, _)| row.pairs()).collect();
+    let points: Vec<Pairs> = rows.map(|(row, _)| row.pairs(side, baseline)).collect();
     let (mean, (low, high)) = (statistics::mean_ratio(&points), statistics::interval(&points));
     Some(format!(
-        "lunfs / qsd, geometric mean of {} points: {mean:.2} (95 % interval {low:.2} to \
-         {high:.2}); lowest: {ratio:.2}, {}\n\n",
+        "{name}, geometric mean of {} points: {mean:.2} (95 % interval {low:.2} to {high:.2}); \
+         lowest: {ratio:.2}, {}\n\n",
         points.len(),
         lowest.point.name()
     ))
@@ -99,9 +110,9 @@ impl Row {
         Some(self.iops(side)? / self.iops(baseline)?)
     }
 
-    fn pairs(&self) -> Pairs {
+    fn pairs(&self, side: Side, baseline: Side) -> Pairs {
         let rates = |side| self.samples(side).map(|sample| sample.iops);
-        rates(Side::Lunfs).zip(rates(Side::Qemu)).collect()
+        rates(side).zip(rates(baseline)).collect()
     }
 }
 
@@ -109,6 +120,17 @@ impl Row {
 mod tests {
     use super::super::workload::POINTS;
     use super::*;
+
+    #[test]
+    fn disks_with_snapshots_are_compared_with_the_one_without() {
+        let mut report = Report::default();
+        for (side, iops) in [(Side::Lunfs, 10.0), (Side::DataOnTop, 9.0), (Side::DataBelow, 8.0)] {
+            report.add(Protocol::Nbd, POINTS[0], side, Sample { iops, cpu_micros: 3.0 });
+        }
+        let text = report.markdown();
+        assert!(text.contains("snapshots / none, geometric mean of 1 points: 0.90"), "{text}");
+        assert!(text.contains("below / none, geometric mean of 1 points: 0.80"), "{text}");
+    }
 
     #[test]
     fn the_summary_covers_only_points_with_both_servers() {

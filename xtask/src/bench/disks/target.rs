@@ -97,13 +97,13 @@ impl Target {
     }
 
     /// Exports a raw file with a new qemu-storage-daemon.
-    pub fn of_qemu(file: &Path, protocol: Protocol) -> Result<Target> {
+    pub fn of_qemu(file: &Path, protocol: Protocol, has_iothread: bool) -> Result<Target> {
         let (address, pid_file) =
             (file.with_extension(protocol.name()), file.with_extension("pid"));
         if protocol == Protocol::File {
             fs::File::create(&address)?;
         }
-        let mut command = qemu_command(file, protocol, &address);
+        let mut command = qemu_command(file, protocol, &address, has_iothread);
         let daemon = command.arg("--pidfile").arg(&pid_file).stdin(Stdio::null()).spawn();
         let daemon = daemon.with_context(|| format!("cannot start {QEMU}"))?;
         let process = Some(Pid::from_child(&daemon));
@@ -171,12 +171,12 @@ fn socket_of(world: &World, disk: &Path) -> PathBuf {
     world.path(&disk.file_name().unwrap_or_default().to_string_lossy()).with_extension("sock")
 }
 
-fn qemu_command(file: &Path, protocol: Protocol, address: &Path) -> Command {
+fn qemu_command(file: &Path, protocol: Protocol, address: &Path, has_iothread: bool) -> Command {
     let (file, address) = (file.display(), address.display());
     let node = format!("driver=file,node-name=disk,cache.direct=on,aio=io_uring,filename={file}");
     let socket = format!("addr.type=unix,addr.path={address}");
     let mut command = shell::command(QEMU, ["--blockdev", &node]);
-    let export = match protocol {
+    let mut export = match protocol {
         Protocol::VhostUserBlk => format!("type=vhost-user-blk,{socket}"),
         Protocol::Nbd => {
             command.args(["--nbd-server", &socket]);
@@ -184,6 +184,10 @@ fn qemu_command(file: &Path, protocol: Protocol, address: &Path) -> Command {
         }
         Protocol::File => format!("type=fuse,allow-other=off,mountpoint={address}"),
     };
+    if has_iothread {
+        command.args(["--object", "iothread,id=io"]);
+        export += ",iothread=io";
+    }
     command.arg("--export").arg(format!("{export},id=export,node-name=disk,writable=on"));
     command
 }
