@@ -206,6 +206,25 @@ fn a_raw_disk_stays_raw_whatever_its_guest_writes() {
     }
 }
 
+#[test]
+fn the_last_sector_of_a_shrunk_file_is_inspected_although_it_was_cached() {
+    let Some(fixture) = Fixture::new("image-shrunk") else { return };
+    let a = fixture.mount("a");
+    let file = image(&a, "vm.raw");
+    file.write_all_at(&vec![1; 2 << 20], 0).expect("a write");
+    let export = ["export", "nbd", "a/vm.raw", "--socket", "vm.sock"];
+    run_ok(&fixture, &export);
+    let mut early = Client::connect(&fixture.0.join("vm.sock"));
+    file.set_len(MIB).and_then(|()| file.sync_all()).expect("a truncation");
+    early.write(0, MIB / 2, &[2; 4096]).expect("an overwrite, which fills the cache");
+    let mut late = Client::connect(&fixture.0.join("vm.sock"));
+    late.write(0, MIB / 2, &[3; 4096]).expect("an overwrite, which opens the cache again");
+    late.write(0, MIB - 4096, &[&[0; 3584][..], &vhd_footer()].concat()).expect("a write");
+    drop((early, late, file));
+    run_ok(&fixture, &["unexport", "a/vm.raw"]);
+    run_ok(&fixture, &export);
+}
+
 fn copy_volume(fixture: &Fixture) {
     let mut copy = Command::new("cp");
     copy.args(["--sparse=always", "volume.img", "copy.img"]).current_dir(&fixture.0);

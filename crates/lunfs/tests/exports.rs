@@ -78,6 +78,63 @@ fn client_writes_reach_the_file() {
     assert!(!socket.exists());
 }
 
+/// Writes and reads often enough that the last of each uses the map cache.
+fn overwrite(client: &mut Client, byte: u8) {
+    for byte in [0xee, 0xdd, byte] {
+        client.write(0, MIB, &[byte; 8192]).expect("a write");
+        assert!(client.read(MIB, 8192) == Ok(vec![byte; 8192]));
+    }
+}
+
+#[test]
+fn the_cached_map_follows_snapshots_trims_and_writes_through_the_mount() {
+    let Some(fixture) = Fixture::new("nbd-cache") else { return };
+    let a = fixture.mount("a");
+    run_ok(&fixture, &["disk", "create", "a/vm", "--size", "8M"]);
+    run_ok(&fixture, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
+    let mut client = Client::connect(&fixture.0.join("vm.sock"));
+    for byte in 1..=2 {
+        client.write(FUA, MIB, &[0xff; 8192]).expect("a first write");
+        overwrite(&mut client, byte);
+        run_ok(&fixture, &["snapshot", "create", &format!("a/vm@s{byte}")]);
+    }
+    overwrite(&mut client, 3);
+    client.execute(TRIM, 0, MIB, 1 << 20, b"").expect("a trim");
+    assert!(client.read(MIB, 8192) == Ok(vec![0; 8192]));
+    let file = support::open(&fixture, "a/vm");
+    file.write_all_at(&[4; 8192], MIB).expect("a write through the mount");
+    assert!(client.read(MIB, 8192) == Ok(vec![4; 8192]));
+    for byte in 1..=2 {
+        let (snapshot, socket) = (format!("a/vm@s{byte}"), format!("s{byte}.sock"));
+        run_ok(&fixture, &["export", "nbd", &snapshot, "--socket", &socket]);
+        assert!(Client::connect(&fixture.0.join(socket)).read(MIB, 8192) == Ok(vec![byte; 8192]));
+    }
+    drop((client, file, a));
+}
+
+#[test]
+fn cached_and_logged_writes_survive_the_daemon_in_their_order() {
+    let Some(fixture) = Fixture::new("nbd-restart") else { return };
+    let mut a = fixture.mount("a");
+    let socket = export(&fixture, &a, 8 * MIB, &[]);
+    let mut client = Client::connect(&socket);
+    client.write(FUA, MIB, &[1; 8192]).expect("a first write");
+    overwrite(&mut client, 2);
+    // A partial block is logged. Its replay must not undo the overwrites that follow.
+    client.write(0, MIB + 5, b"logged").expect("a write");
+    overwrite(&mut client, 3);
+    let first_writes =
+        [4, 5, 6].map(|n| client.request(WRITE, 0, n * MIB, 1 << 20, &bytes(1 << 20)));
+    first_writes.iter().for_each(|_| drop(client.reply()));
+    support::guest::kill_daemon(&fixture, &mut a);
+    drop(a);
+    let _a = fixture.mount("a");
+    run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "vm.sock"]);
+    let mut client = Client::connect(&socket);
+    assert!(client.read(MIB, 8192) == Ok(vec![3; 8192]));
+    assert!(client.read(4 * MIB, 3 << 20) == Ok(bytes(1 << 20).repeat(3)));
+}
+
 #[test]
 fn trim_and_write_zeroes_change_the_allocation() {
     let Some(fixture) = Fixture::new("nbd-holes") else { return };

@@ -1,8 +1,8 @@
 //! A file or snapshot as a block device: the operations that all export protocols share.
 //!
 //! A write takes one of two paths. An overwrite of committed blocks goes straight to the LUN
-//! (`direct`). Every other write is appended to the redo log and passed to the volume. `sync` is
-//! the flush for both.
+//! (`direct`). Every other write goes to both the volume and the redo log (`logged`). `sync` is
+//! the flush for both paths.
 //!
 //! Invariants:
 //! - No call of the volume copies more than a FUSE request does (`PIECE`). A longer read or write
@@ -17,16 +17,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use lunfs_core::env::Bytes;
 use lunfs_core::{
-    Access, DiskVersion, Error, Fallocate, FileId, Kind, Result, Seek, SnapshotStatus, Volume,
+    Access, DiskVersion, Error, Fallocate, FileId, Kind, MapCache, Result, Seek, SnapshotStatus,
+    Volume,
 };
 
 use super::connections::Connections;
-use super::redo_log::{Change, RedoLog};
+use super::redo_log::RedoLog;
 use crate::lun::{Buffer, Source, UringLun};
 
 mod admission;
 mod direct;
 mod flush;
+mod logged;
 mod served;
 
 pub use admission::is_restored;
@@ -65,6 +67,8 @@ pub struct ExportedFile {
     pub lun: Option<Arc<Source>>,
     /// The same for direct I/O from the daemon's own buffers.
     pub direct: Option<UringLun>,
+    /// The map for that I/O. A guest thread has a cache of its own.
+    cache: Arc<MapCache>,
     full_flushes: FullFlushes,
     first_writes: FirstWrites,
     /// Present if the export is writable.
@@ -155,6 +159,7 @@ impl ExportedFile {
             counts: Rc::default(),
             lun: None,
             direct: None,
+            cache: Arc::default(),
             full_flushes: FullFlushes::default(),
             first_writes: FirstWrites::default(),
             redo_log: None,
@@ -190,7 +195,10 @@ impl ExportedFile {
             Some(snapshot) => snapshot.size,
             None => self.volume.files.getattr(self.id).await?.size,
         };
-        self.end.set(size);
+        if self.end.replace(size) != size {
+            // Another extent now has the last sector, whose writes may be inspected.
+            self.cache.clear();
+        }
         Ok(size)
     }
 
@@ -207,67 +215,6 @@ impl ExportedFile {
             at += len;
         }
         Ok(are_overwrites)
-    }
-
-    async fn write_logged(&self, at: u64, bytes: Bytes) -> Result<()> {
-        self.keep_raw(at, &bytes).await?;
-        let entry = self.log_change(Change::Write { at, bytes: bytes.clone() }).await;
-        let range = (at, bytes.len() as u64);
-        self.apply_logged(entry, range, self.volume.data.write_within_size(self.id, at, bytes))
-            .await
-    }
-
-    /// Logs a change before it starts. `None`: logging is unavailable, and the change must be
-    /// flushed before it is acknowledged.
-    async fn log_change(&self, change: Change) -> Result<Option<u64>> {
-        let Some(log) = &self.redo_log else { return Ok(None) };
-        loop {
-            let ended = log.ended.notified();
-            // The replay of a dead daemon's log may be running, and must come first.
-            let admission = if log.owns_file() { None } else { Some(log.admission.lock().await) };
-            let begun = log.begin(&change).await;
-            drop(admission);
-            match begun {
-                Ok(Some(sequence)) => return Ok(Some(sequence)),
-                Ok(None) if log.has_unflushed() => self.flush().await?,
-                // The log is full of changes in flight.
-                Ok(None) => ended.await,
-                Err(error) => {
-                    log.warn(&error);
-                    return Ok(None);
-                }
-            }
-        }
-    }
-
-    /// Applies a change. Either it was logged before it starts, or it is durable when this returns.
-    async fn apply_logged(
-        &self,
-        entry: Result<Option<u64>>,
-        (at, len): (u64, u64),
-        change: impl Future<Output = Result<()>>,
-    ) -> Result<()> {
-        let sequence = entry?;
-        let changed = change.await;
-        let Some(log) = &self.redo_log else { return changed };
-        if let Some(sequence) = sequence {
-            log.end(sequence, changed.is_ok());
-        }
-        changed?;
-        if sequence.is_some() {
-            return if log.is_flush_due() { self.flush().await } else { Ok(()) };
-        }
-        // Older entries for the range must be durable too, or their replay would overwrite this
-        // change.
-        let last = log.last_of(at, len);
-        loop {
-            let ended = log.ended.notified();
-            self.flush().await?;
-            if log.is_durable(last) {
-                return Ok(());
-            }
-            ended.await;
-        }
     }
 
     /// Reads a whole range, in pieces.
@@ -311,18 +258,6 @@ impl ExportedFile {
             Some(found) if found.origin == ours.origin => Ok(()),
             _ => Err(Error::new(Kind::Stale, format!("the snapshot \"{}\" is gone", self.name))),
         }
-    }
-
-    /// Zeroes a range and frees its space where possible.
-    pub async fn punch(&self, at: u64, len: u64) -> Result<()> {
-        let entry = self.log_change(Change::Zero { at, len, allocate: false }).await;
-        self.apply_logged(entry, (at, len), self.zero(at, len, false)).await
-    }
-
-    /// Zeroes a range and allocates it, so that a later write there cannot run out of space.
-    pub async fn zero_allocated(&self, at: u64, len: u64) -> Result<()> {
-        let entry = self.log_change(Change::Zero { at, len, allocate: true }).await;
-        self.apply_logged(entry, (at, len), self.zero(at, len, true)).await
     }
 
     async fn zero(&self, at: u64, len: u64, allocate: bool) -> Result<()> {

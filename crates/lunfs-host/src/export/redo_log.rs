@@ -11,8 +11,8 @@
 //! ```
 //!
 //! Invariants:
-//! - A change is logged before it is acknowledged. A half is reused, and its memory freed, once all
-//!   its entries are durable.
+//! - A change is logged before it is acknowledged, or flushed if its entry cannot be written. A
+//!   half is reused, and its memory freed, once all its entries are durable.
 //! - A failed change was never acknowledged and is not replayed.
 //! - Sequence numbers are sealed with the boot ID, so logs of another boot are invalid and guest
 //!   data cannot pass for an entry.
@@ -29,7 +29,7 @@
 //!   where a replay would overwrite them.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
@@ -51,6 +51,7 @@ mod paths;
 mod recovery;
 mod waiting;
 
+use append::QueuedEntry;
 pub use header::Client;
 use header::{HEADER_LEN, Header};
 pub use paths::LogPaths;
@@ -128,8 +129,8 @@ pub struct RedoLog {
     state: RefCell<State>,
     /// Held during admission, so that another connection of the client cannot overtake the replay.
     pub admission: tokio::sync::Mutex<()>,
-    /// Held from choosing an entry's position until it is written and counted.
-    appending: Arc<tokio::sync::Mutex<()>>,
+    /// Notified when a batch of entries is written, or has failed.
+    appended: Notify,
     /// Notified when a change completes or fails.
     pub ended: Notify,
 }
@@ -148,6 +149,12 @@ struct State {
     durable: u64,
     /// The log offsets of the entries whose change is in flight.
     in_flight: BTreeMap<u64, u64>,
+    /// Those of them that are not written yet.
+    queued: VecDeque<QueuedEntry>,
+    /// A task runs `append_queued`, or is about to.
+    is_appending: bool,
+    /// All entries before this one are written, or have failed.
+    appended_before: u64,
     half: usize,
     halves: [Half; 2],
     seal: u64,
@@ -177,14 +184,16 @@ struct Half {
     at: u64,
     /// The sequence number of its last entry.
     last: u64,
+    /// The entries from this one on could not be written.
+    failed_from: Option<u64>,
 }
 
 impl RedoLog {
     /// `path` must be on a memory file system.
     pub fn new(path: PathBuf) -> RedoLog {
         let state = State { next: 1, durable: 1, is_changed: true, ..State::default() };
-        let (admission, appending, ended) = Default::default();
-        RedoLog { path, state: RefCell::new(state), admission, appending, ended }
+        let (admission, appended, ended) = Default::default();
+        RedoLog { path, state: RefCell::new(state), admission, appended, ended }
     }
 
     pub fn path(&self) -> &Path {
@@ -381,8 +390,7 @@ impl RedoLog {
         if covers || !is_known {
             state.write_header_or_warn(&self.path);
         }
-        let is_appending = self.appending.try_lock().is_err();
-        if covers && let Err(error) = state.empty_halves(is_appending) {
+        if covers && let Err(error) = state.empty_halves() {
             warn(&self.path, &error);
         }
     }
@@ -418,7 +426,7 @@ impl State {
         }
         self.header.refused.retain(Client::is_alive);
         let is_unused = self.header.clients.is_empty() && self.header.refused.is_empty();
-        if self.durable == self.next && is_unused {
+        if self.durable == self.next && is_unused && self.in_flight.is_empty() {
             // Remove before unlocking, after which another mount may own a log at this path.
             remove(path);
             (self.file, self.halves) = (None, Default::default());
@@ -427,15 +435,15 @@ impl State {
         }
     }
 
-    /// Rewinds each half whose entries are all durable, unless an entry is being appended to it.
-    fn empty_halves(&mut self, is_appending: bool) -> io::Result<()> {
+    /// Rewinds each half whose entries are all durable.
+    fn empty_halves(&mut self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
         let mut emptied = Ok(());
         for (n, half) in (0..).zip(&mut self.halves) {
-            if half.last >= self.durable || (is_appending && n == self.half as u64) {
+            if half.last >= self.durable {
                 continue;
             }
-            let used = std::mem::take(&mut half.at);
+            let used = std::mem::take(half).at;
             if used > SMALL {
                 let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
                 emptied = emptied.and(fallocate(file, mode, HEADER_LEN + n * HALF, used));

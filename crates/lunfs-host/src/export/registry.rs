@@ -314,6 +314,9 @@ impl Exports {
         }
         file.serial = self.serials.of_export(&file).await?;
         (file.lun, file.direct) = (Some(Arc::clone(&self.lun)), self.direct.clone());
+        if let Some(lun) = &self.direct {
+            lun.register_arena().await;
+        }
         if !file.read_only {
             // Another mount, of an older version, may have served the file and died since.
             self.log_paths

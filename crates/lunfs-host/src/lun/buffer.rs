@@ -1,13 +1,18 @@
 //! Pooled buffers aligned for direct I/O.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use lunfs_core::env::Bytes;
 
+use super::arena;
+
 /// Alignment of every buffer, sufficient for all supported storage.
 pub const ALIGNMENT: usize = 4096;
-/// Most bytes cached in the pool.
+/// Most bytes of the heap that are cached in the pool.
 const CACHED_MAX: usize = 32 << 20;
+/// The largest buffer that the arena serves: that of a guest's request.
+const ARENA_BUFFER_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy)]
 #[repr(C, align(4096))]
@@ -49,11 +54,38 @@ impl AlignedBuffer {
 pub struct Buffer(Memory);
 
 enum Memory {
-    /// A buffer that returns to the pool, and its used length.
-    Pooled(AlignedBuffer, usize),
+    /// Memory that returns to the pool, and its used length.
+    Pooled(Pooled, usize),
     Plain(Vec<u8>),
     /// Copied before a change.
     Shared(Bytes),
+}
+
+/// Aligned memory whose size is a power of two.
+enum Pooled {
+    Arena(&'static mut [u8]),
+    Heap(AlignedBuffer),
+}
+
+impl Pooled {
+    fn new(size: usize) -> Pooled {
+        let in_arena = (size <= ARENA_BUFFER_MAX).then(|| arena::take(size)).flatten();
+        in_arena.map_or_else(|| Pooled::Heap(AlignedBuffer::new(size)), Pooled::Arena)
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Pooled::Arena(bytes) => bytes,
+            Pooled::Heap(buffer) => buffer.bytes(),
+        }
+    }
+
+    fn bytes_mut(&mut self) -> &mut [u8] {
+        match self {
+            Pooled::Arena(bytes) => bytes,
+            Pooled::Heap(buffer) => buffer.bytes_mut(),
+        }
+    }
 }
 
 static POOL: Mutex<BufferPool> = Mutex::new(BufferPool { free: Vec::new(), cached: 0 });
@@ -68,7 +100,7 @@ impl Buffer {
         let size = len.max(ALIGNMENT).next_power_of_two();
         // Allocated without the pool's lock, for which the core thread may be waiting.
         let pooled = pool().take(size);
-        Buffer(Memory::Pooled(pooled.unwrap_or_else(|| AlignedBuffer::new(size)), len))
+        Buffer(Memory::Pooled(pooled.unwrap_or_else(|| Pooled::new(size)), len))
     }
 
     /// An aligned copy.
@@ -150,32 +182,38 @@ impl std::fmt::Debug for Buffer {
     }
 }
 
-/// Buffers in sizes of powers of two.
+/// Free buffers by size. Those of the arena are reused first.
 #[derive(Default)]
 struct BufferPool {
-    free: Vec<Vec<AlignedBuffer>>,
+    free: Vec<VecDeque<Pooled>>,
+    /// The bytes of those on the heap.
     cached: usize,
 }
 
 impl BufferPool {
-    fn take(&mut self, size: usize) -> Option<AlignedBuffer> {
-        let buffer = self.free.get_mut(class(size))?.pop()?;
-        self.cached -= size;
+    fn take(&mut self, size: usize) -> Option<Pooled> {
+        let buffer = self.free.get_mut(class(size))?.pop_back()?;
+        if let Pooled::Heap(_) = buffer {
+            self.cached -= size;
+        }
         Some(buffer)
     }
 
     /// Keeps a buffer, or returns it if the pool is full.
-    fn put(&mut self, buffer: AlignedBuffer) -> Option<AlignedBuffer> {
-        let size = buffer.capacity();
-        if self.cached + size > CACHED_MAX {
-            return Some(buffer);
-        }
+    fn put(&mut self, buffer: Pooled) -> Option<Pooled> {
+        let size = buffer.bytes().len();
         let class = class(size);
         if self.free.len() <= class {
-            self.free.resize_with(class + 1, Vec::new);
+            self.free.resize_with(class + 1, VecDeque::new);
         }
-        self.cached += size;
-        self.free[class].push(buffer);
+        match buffer {
+            Pooled::Arena(_) => self.free[class].push_back(buffer),
+            Pooled::Heap(_) if self.cached + size > CACHED_MAX => return Some(buffer),
+            Pooled::Heap(_) => {
+                self.cached += size;
+                self.free[class].push_front(buffer);
+            }
+        }
         None
     }
 }
@@ -198,10 +236,22 @@ mod tests {
     }
 
     #[test]
+    fn buffers_never_overlap_even_if_the_arena_is_used_up() {
+        let filled = |byte| Buffer::copy_of(&vec![byte; 1 << 20]);
+        let buffers: Vec<Buffer> = (0..40).map(filled).collect();
+        assert!(buffers.iter().any(|buffer| !arena::contains(buffer)));
+        assert!(buffers.iter().zip(0..).all(|(buffer, byte)| **buffer == vec![byte; 1 << 20]));
+    }
+
+    fn on_heap(size: usize) -> Pooled {
+        Pooled::Heap(AlignedBuffer::new(size))
+    }
+
+    #[test]
     fn the_pool_returns_the_same_memory_again() {
         let mut pool = BufferPool::default();
         for size in [4096, 8192, 1 << 20] {
-            let buffer = AlignedBuffer::new(size);
+            let buffer = on_heap(size);
             let address = buffer.bytes().as_ptr();
             assert!(pool.put(buffer).is_none());
             assert_eq!(pool.take(size).expect("pooled").bytes().as_ptr(), address);
@@ -211,9 +261,20 @@ mod tests {
     #[test]
     fn the_pool_reuses_a_bounded_amount() {
         let mut pool = BufferPool::default();
-        let surplus = (0..9).filter_map(|_| pool.put(AlignedBuffer::new(8 << 20))).count();
+        let surplus = (0..9).filter_map(|_| pool.put(on_heap(8 << 20))).count();
         assert_eq!((pool.cached, surplus), (CACHED_MAX, 5));
         assert!(pool.take(4096).is_none() && pool.take(8 << 20).is_some());
         assert_eq!(pool.cached, CACHED_MAX - (8 << 20));
+    }
+
+    #[test]
+    fn a_full_pool_keeps_buffers_of_the_arena_and_reuses_them_first() {
+        let mut pool = BufferPool { cached: CACHED_MAX - 8192, ..BufferPool::default() };
+        let of_arena = || Pooled::Arena(vec![0; 4096].leak());
+        for buffer in [on_heap(4096), of_arena(), on_heap(4096), of_arena()] {
+            assert!(pool.put(buffer).is_none());
+        }
+        let order = [(); 4].map(|()| matches!(pool.take(4096), Some(Pooled::Arena(_))));
+        assert_eq!((order, pool.cached), ([true, true, false, false], CACHED_MAX - 8192));
     }
 }

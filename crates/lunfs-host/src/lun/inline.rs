@@ -4,7 +4,7 @@
 //! The task runs after the others that are ready, so their requests share one system call. Polling
 //! keeps the whole runtime awake, and so also finds the next request of an NBD client.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
+use super::arena;
 use super::driver::AbortOnPanic;
 use super::request::Request;
 use super::ring::Ring;
@@ -25,6 +26,7 @@ pub struct InlineRing {
     ring: RefCell<Ring>,
     completions: AsyncFd<OwnedFd>,
     queued: Notify,
+    has_tried_arena: Cell<bool>,
 }
 
 impl InlineRing {
@@ -36,12 +38,32 @@ impl InlineRing {
         // SAFETY: the `OwnedFd` keeps its descriptor open and unchanged.
         let completions =
             unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) }?;
-        Ok(InlineRing { ring: RefCell::new(ring), completions, queued: Notify::new() })
+        let (queued, has_tried_arena) = Default::default();
+        Ok(InlineRing { ring: RefCell::new(ring), completions, queued, has_tried_arena })
     }
 
     pub fn push(&self, request: Request) {
         self.ring.borrow_mut().push(request);
         self.queued.notify_one();
+    }
+
+    /// Registers the arena. Only the first call does anything.
+    pub async fn register_arena(&self) -> io::Result<()> {
+        if self.has_tried_arena.replace(true) {
+            return Ok(());
+        }
+        // The kernel may compact memory for huge pages, which must not delay the heartbeat.
+        let region = tokio::task::spawn_blocking(arena::prepare_for_pinning).await??;
+        self.ring.borrow_mut().register_arena(region)
+    }
+
+    /// Submits without waiting for the task, which `push` has woken to reap.
+    pub fn submit(&self) {
+        let _guard = AbortOnPanic;
+        let mut ring = self.ring.borrow_mut();
+        if ring.can_submit() {
+            ring.submit(0);
+        }
     }
 
     /// Runs for as long as the thread's tasks do.
@@ -50,8 +72,7 @@ impl InlineRing {
         let mut io_polling = IoPolling::default();
         loop {
             let (polling, time) = io_polling.select(!self.ring.borrow().is_idle());
-            // A flush may need this processor.
-            if !self.ring.borrow().is_flushing() && polling.is_worthwhile() {
+            if polling.is_worthwhile() {
                 if self.poll(time).await {
                     polling.note_hit();
                     continue;
@@ -70,8 +91,12 @@ impl InlineRing {
     async fn poll(&self, time: std::time::Duration) -> bool {
         let deadline = boottime() + time;
         while boottime() < deadline {
-            // The runtime enters the kernel here, which posts the completions.
-            tokio::task::yield_now().await;
+            tokio::select! {
+                biased;
+                () = self.queued.notified() => {}
+                // The runtime enters the kernel here, which posts the completions.
+                () = tokio::task::yield_now() => {}
+            }
             if self.advance() {
                 return true;
             }

@@ -20,6 +20,7 @@
 //!
 //! The rules: docs/protocol.md#fencing.
 
+mod arena;
 mod buffer;
 mod caw;
 mod direct;

@@ -60,10 +60,6 @@ impl Request {
         &mut self.buffer[self.done..]
     }
 
-    pub fn flushes(&self) -> bool {
-        matches!(self.op, Op::Flush | Op::Write { fua: true, .. })
-    }
-
     /// Sends the reply.
     pub fn complete(self, source: &Source, outcome: Result<(), IoError>) {
         let outcome = match self.op {

@@ -13,6 +13,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use io_uring::squeue::Entry;
 use io_uring::{IoUring, Probe, opcode, types};
 use lunfs_core::env::Instant;
 
+use super::arena;
 use super::request::{Op, Request};
 use super::source::Source;
 use crate::clock::boottime;
@@ -38,7 +40,8 @@ pub struct Ring {
     vacant: Vec<usize>,
     /// The earliest deadline of the writes that the kernel has not accepted yet.
     until: Instant,
-    flushes: usize,
+    /// The arena is the registered buffer.
+    has_arena: bool,
 }
 
 /// What `reap` has found.
@@ -57,7 +60,7 @@ impl Ring {
             in_flight: (0..DEPTH).map(|_| None).collect(),
             vacant: (0..DEPTH).rev().collect(),
             until: Instant::FAR,
-            flushes: 0,
+            has_arena: false,
         })
     }
 
@@ -70,9 +73,15 @@ impl Ring {
         self.vacant.len() == DEPTH && self.waiting.is_empty()
     }
 
-    /// Whether a flush or a write with FUA is in flight. Threads of the kernel execute those.
-    pub fn is_flushing(&self) -> bool {
-        self.flushes > 0
+    /// Registers the region of `arena::prepare_for_pinning`. Fails if the process may not pin that
+    /// much memory.
+    pub fn register_arena(&mut self, region: Range<usize>) -> io::Result<()> {
+        let iov_base = std::ptr::with_exposed_provenance_mut(region.start);
+        let region = libc::iovec { iov_base, iov_len: region.len() };
+        // SAFETY: the arena is never unmapped.
+        unsafe { self.ring.submitter().register_buffers(&[region]) }?;
+        self.has_arena = true;
+        Ok(())
     }
 
     /// Whether `submit` has something to do.
@@ -103,11 +112,10 @@ impl Ring {
 
     fn start(&mut self, mut request: Request) {
         let index = self.vacant.pop().expect("the caller has checked");
-        let entry = entry(&mut request, &self.source).user_data(index as u64);
+        let entry = entry(&mut request, &self.source, self.has_arena).user_data(index as u64);
         if let (Op::Write { until, .. }, ..) = request.rest() {
             self.until = self.until.min(until);
         }
-        self.flushes += usize::from(request.flushes());
         self.in_flight[index] = Some(request);
         self.push_entry(&entry);
     }
@@ -138,7 +146,6 @@ impl Ring {
             let index = usize::try_from(completion.user_data()).expect("user_data is an index");
             let mut request = self.in_flight[index].take().expect("each request completes once");
             self.vacant.push(index);
-            self.flushes -= usize::from(request.flushes());
             match request.advance(completion.result(), unit as usize) {
                 Some(outcome) => request.complete(&self.source, outcome),
                 None => self.waiting.push_front(request),
@@ -163,18 +170,28 @@ impl AsRawFd for Ring {
     }
 }
 
-fn entry(request: &mut Request, source: &Source) -> Entry {
+fn entry(request: &mut Request, source: &Source, has_arena: bool) -> Entry {
     let file = types::Fd(source.as_fd().as_raw_fd());
     let (op, at, rest) = request.rest();
+    let is_registered = has_arena && arena::contains(rest);
     let (memory, len) = (rest.as_ptr(), u32::try_from(rest.len()));
     let len = len.expect("no request is as large as 4 GiB");
     match op {
         Op::Read => {
-            opcode::Read::new(file, request.unfilled().as_mut_ptr(), len).offset(at).build()
+            let memory = request.unfilled().as_mut_ptr();
+            match is_registered {
+                true => opcode::ReadFixed::new(file, memory, len, 0).offset(at).build(),
+                false => opcode::Read::new(file, memory, len).offset(at).build(),
+            }
         }
         Op::Write { fua, .. } => {
             let flags = if fua { libc::RWF_DSYNC } else { 0 };
-            opcode::Write::new(file, memory, len).offset(at).rw_flags(flags).build()
+            match is_registered {
+                true => {
+                    opcode::WriteFixed::new(file, memory, len, 0).offset(at).rw_flags(flags).build()
+                }
+                false => opcode::Write::new(file, memory, len).offset(at).rw_flags(flags).build(),
+            }
         }
         Op::Flush => opcode::Fsync::new(file).flags(types::FsyncFlags::DATASYNC).build(),
     }

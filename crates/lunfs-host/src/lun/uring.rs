@@ -138,6 +138,22 @@ impl UringLun {
         }
     }
 
+    /// Registers the arena with this thread's ring, which keeps it resident. Returns `false` if the
+    /// kernel refuses.
+    pub(crate) async fn register_arena(&self) -> bool {
+        let Some(ring) = self.channels.inline.get() else { return false };
+        let what = "cannot register the I/O buffers, which is slightly slower";
+        let registered = ring.register_arena().await;
+        registered
+            .inspect_err(|error| tracing::info!(event = "no_io_uring", %error, "{what}"))
+            .is_ok()
+    }
+
+    /// Submits the requests that wait for their batch, before other work on this thread.
+    pub(crate) fn submit_queued(&self) {
+        self.channels.inline.get().inspect(|ring| ring.submit());
+    }
+
     /// The I/O engine in use.
     pub fn engine(&self) -> IoEngine {
         self.carrier

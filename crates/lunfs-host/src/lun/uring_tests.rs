@@ -76,6 +76,23 @@ fn a_thousand_concurrent_requests_complete() {
 }
 
 #[test]
+fn registered_and_other_buffers_carry_the_same_data() {
+    let scratch = Scratch::image("registered", SIZE);
+    block_on(async {
+        let lun = open(scratch.path());
+        lun.drive_on_this_thread();
+        // Others may not pin that much memory.
+        assert!(lun.register_arena().await || !rustix::process::geteuid().is_root());
+        // The last is too large for the arena.
+        for (at, len) in [(4096, 4096), (1 << 20, 1 << 20), (8 << 20, 3 << 20)] {
+            lun.write(at, pattern(at, len), len == 4096, Instant::FAR).await.unwrap();
+            assert!(lun.read(at, len).await.unwrap() == pattern(at, len), "{len} bytes at {at}");
+            assert!(open(scratch.path()).read(at, len).await.unwrap() == pattern(at, len));
+        }
+    });
+}
+
+#[test]
 fn a_write_after_its_deadline_never_lands() {
     for open in ENGINES {
         let scratch = Scratch::image("late", SIZE);

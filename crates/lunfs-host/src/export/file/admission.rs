@@ -163,6 +163,8 @@ impl ExportedFile {
     /// the next writer on any host.
     pub async fn leave(&self, client: Option<Client>) {
         let Some(log) = &self.redo_log else { return };
+        // The next client's first write must recheck the ownership of the log.
+        self.cache.clear();
         let leaving = async {
             self.flush().await?;
             self.unlist_and_leave(log, client).await

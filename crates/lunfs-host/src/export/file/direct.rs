@@ -10,6 +10,8 @@ use std::sync::Arc;
 use lunfs_core::{DirectIo, MapCache, Result};
 
 use super::ExportedFile;
+use crate::clock::boottime;
+use crate::export::redo_log::RedoLog;
 use crate::lun::{Buffer, UringLun};
 
 /// After this many logged writes in a row, only one in `LOOKUP_INTERVAL` tries the direct path.
@@ -17,8 +19,8 @@ const STREAK_MIN: u32 = 16;
 /// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
 const LOOKUP_INTERVAL: u32 = 7;
 
-/// Counts the writes since the last overwrite or flush. It spares a client that fills its disk one
-/// of two lookups. An overwrite among them may be logged, which is merely slower.
+/// Counts the writes since the last flush or uncached overwrite. It spares a client that fills its
+/// disk one of two lookups. An overwrite among them may be logged, which is merely slower.
 #[derive(Default)]
 pub(super) struct FirstWrites(Cell<u32>);
 
@@ -36,19 +38,20 @@ impl FirstWrites {
 
 impl ExportedFile {
     /// Maps a range for direct I/O. `None`: the caller must use `read` or `write`.
-    pub async fn map_direct(&self, at: u64, len: u32, is_write: bool) -> Result<Option<DirectIo>> {
+    pub async fn map_direct(&self, range: Range<u64>, is_write: bool) -> Result<Option<DirectIo>> {
+        let (at, len) = (range.start, range.end - range.start);
         let log = self.redo_log.as_ref().filter(|_| is_write);
-        let needs_log = || log.is_some_and(|log| log.divert_direct_write(at, len.into()));
-        if needs_log() || (is_write && self.touches_probed_sector(at, len.into())) {
+        let needs_log = || log.is_some_and(|log| log.divert_direct_write(at, len));
+        if needs_log() || (is_write && self.touches_probed_sector(at, len)) {
             return Ok(None);
         }
         let Some(lun) = self.lun.as_ref().filter(|_| self.snapshot.is_none()) else {
             return Ok(None);
         };
-        self.write_back_mappings(at, len.into()).await;
+        self.write_back_mappings(at, len).await;
         let direct = match is_write {
-            true => self.volume.data.map_direct_write(self.id, at, len.into()).await?,
-            false => self.volume.data.map_direct_read(self.id, at, len.into()).await?,
+            true => self.volume.data.map_direct_write(self.id, at, len).await?,
+            false => self.volume.data.map_direct_read(self.id, at, len).await?,
         };
         // The range may have been logged during the lookup. Replaying that entry would overwrite an
         // unlogged direct write.
@@ -80,40 +83,59 @@ impl ExportedFile {
         }
     }
 
-    /// Maps whole blocks for I/O from the daemon's own buffers.
-    async fn map_blocks(
-        &self,
-        (at, len): (u64, usize),
-        is_write: bool,
-    ) -> Result<Option<(&UringLun, DirectIo)>> {
-        let lun = self.direct.as_ref().filter(|_| UringLun::is_direct_range(at, len));
-        let Some((lun, len)) = lun.zip(u32::try_from(len).ok()) else { return Ok(None) };
-        Ok(self.map_direct(at, len, is_write).await?.map(|direct| (lun, direct)))
+    /// The LUN, if a range qualifies for direct I/O from the daemon's own buffers.
+    fn lun_for(&self, at: u64, len: usize) -> Option<&UringLun> {
+        self.direct.as_ref().filter(|_| UringLun::is_direct_range(at, len))
     }
 
     /// `None`: the caller must read through the volume.
     pub(super) async fn try_read_direct(&self, at: u64, len: usize) -> Result<Option<Vec<Buffer>>> {
-        match self.map_blocks((at, len), false).await? {
-            Some((lun, direct)) => lun.read_direct(direct).await,
-            None => Ok(None),
+        let Some(lun) = self.lun_for(at, len) else { return Ok(None) };
+        let range = at..at.saturating_add(len as u64);
+        match self.cache.begin(range.clone(), false, boottime()) {
+            Some(cached) => Ok(lun.read_cached(cached).await),
+            // Boxed, since it would bloat the future of every read.
+            None => Box::pin(self.map_and_read(lun, range)).await,
         }
+    }
+
+    async fn map_and_read(&self, lun: &UringLun, range: Range<u64>) -> Result<Option<Vec<Buffer>>> {
+        let Some(direct) = self.map_direct(range.clone(), false).await? else { return Ok(None) };
+        let read = lun.read_direct(direct).await?;
+        self.fill_cache(&self.cache, (range, false)).await;
+        Ok(read)
     }
 
     /// Returns the data if the caller must write it through the volume.
     pub(super) async fn try_overwrite(&self, at: u64, data: Buffer) -> Result<Option<Buffer>> {
-        match self.first_writes.count() {
-            // Boxed, since it would bloat the future of every first write.
-            true => Box::pin(self.overwrite_if_mapped(at, data)).await,
-            false => Ok(Some(data)),
+        let Some(lun) = self.lun_for(at, data.len()) else { return Ok(Some(data)) };
+        let range = at..at.saturating_add(data.len() as u64);
+        // The cache drops an extent only when a logged write to it completes.
+        let is_unlogged = |log: &RedoLog| log.is_durable(log.last_of(at, data.len() as u64));
+        let cached = self.cache.begin(range.clone(), true, boottime());
+        // Boxed, since they would bloat the future of every first write.
+        match cached.filter(|_| self.redo_log.as_deref().is_some_and(is_unlogged)) {
+            Some(cached) => Box::pin(lun.write_cached((&self.volume, cached), data)).await,
+            None if self.first_writes.count() => {
+                Box::pin(self.map_and_write(lun, range, data)).await
+            }
+            None => Ok(Some(data)),
         }
     }
 
-    async fn overwrite_if_mapped(&self, at: u64, data: Buffer) -> Result<Option<Buffer>> {
-        let Some((lun, direct)) = self.map_blocks((at, data.len()), true).await? else {
+    async fn map_and_write(
+        &self,
+        lun: &UringLun,
+        range: Range<u64>,
+        data: Buffer,
+    ) -> Result<Option<Buffer>> {
+        let Some(direct) = self.map_direct(range.clone(), true).await? else {
             return Ok(Some(data));
         };
         self.first_writes.reset();
-        lun.write_direct(direct, data).await
+        let unwritten = lun.write_direct(direct, data).await?;
+        self.fill_cache(&self.cache, (range, true)).await;
+        Ok(unwritten)
     }
 }
 

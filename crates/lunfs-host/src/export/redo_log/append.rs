@@ -1,8 +1,11 @@
-//! Appends entries to a redo log, one at a time.
+//! Appends entries to a redo log while the LUN executes their changes.
 //!
-//! An entry counts only once it is written, and its change starts after that. So a torn entry is
-//! always the last of its half. The kernel needs about as long to store a large entry as a fast LUN
-//! to write it, so another thread does that while the core thread serves other requests.
+//! ```text
+//!  begin: position and sequence number --> queue --> append_queued --> wait_until_appended
+//! ```
+//!
+//! One task writes the queue in order, so an entry is readable only if all before it in its half
+//! are. A half with a torn entry takes no further one until it is rewound.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -12,31 +15,51 @@ use lunfs_core::env::Bytes;
 use rustix::fs::fstatvfs;
 
 use super::header::HEADER_LEN;
-use super::{Change, ENTRY_HEADER, ENTRY_TRAILER, HALF, RedoLog, SMALL, State, chunks};
+use super::{Change, ENTRY_HEADER, ENTRY_TRAILER, HALF, Half, RedoLog, SMALL, State, chunks};
 
-/// Data of this size is stored by another thread. For less, waking it costs too much.
-const OFFLOAD_MIN: usize = 256 << 10;
+/// The kernel needs about as long to store data as a fast LUN to write it. So another thread writes
+/// a batch of this size. For less, waking it costs too much.
+const OFFLOAD_MIN: u64 = 256 << 10;
+/// A batch ends at this size or number of entries. `pwritev` takes 1,024 buffers, three per entry.
+const BATCH_BYTES: u64 = 1 << 20;
+const BATCH_ENTRIES: usize = 256;
 /// A change of more chunks counts as covering the file: a guest may discard its whole disk.
 pub(super) const CHUNKS_MAX: u64 = 1024;
 /// The same limit for the whole index.
 pub(super) const INDEX_MAX: usize = 100_000;
 
-/// An entry and its position in the log.
-struct NewEntry {
-    file: Arc<File>,
+/// An entry that waits to be written.
+#[derive(Debug)]
+pub(super) struct QueuedEntry {
+    sequence: u64,
+    half: usize,
     offset: u64,
     /// Sealed sequence number, kind, offset and length.
-    fields: [u64; 4],
+    fields: [[u8; 8]; 4],
     data: Bytes,
 }
 
-impl NewEntry {
+/// Consecutive entries of one half; at least one.
+struct Batch {
+    file: Arc<File>,
+    entries: Vec<QueuedEntry>,
+    size: u64,
+}
+
+impl Batch {
     fn write(&self) -> io::Result<()> {
-        let header = self.fields.map(u64::to_le_bytes);
-        let parts = [header.as_flattened(), &self.data, &header[0]].map(IoSlice::new);
-        match rustix::io::pwritev(&self.file, &parts, self.offset)? as u64 == size(&self.data) {
-            true => Ok(()),
-            false => Err(io::ErrorKind::StorageFull.into()),
+        let parts = self.entries.iter().flat_map(|QueuedEntry { fields, data, .. }| {
+            [fields.as_flattened(), data, &fields[0]].map(IoSlice::new)
+        });
+        let written =
+            rustix::io::pwritev(&self.file, &Vec::from_iter(parts), self.entries[0].offset)?;
+        if written as u64 == self.size { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+    }
+
+    async fn write_or_offload(self) -> io::Result<()> {
+        match self.size < OFFLOAD_MIN {
+            true => self.write(),
+            false => tokio::task::spawn_blocking(move || self.write()).await?,
         }
     }
 }
@@ -47,21 +70,9 @@ fn size(data: &[u8]) -> u64 {
 }
 
 impl RedoLog {
-    /// Logs a change before it starts. `None`: the log is full until the next flush.
-    pub async fn begin(&self, change: &Change) -> io::Result<Option<u64>> {
-        let appending = Arc::clone(&self.appending).lock_owned().await;
-        let Some(entry) = self.prepare(change)? else { return Ok(None) };
-        let size = size(&entry.data);
-        let (written, _appending) = match entry.data.len() < OFFLOAD_MIN {
-            true => (entry.write(), appending),
-            // The thread has the guard, in case this future is dropped.
-            false => tokio::task::spawn_blocking(move || (entry.write(), appending)).await?,
-        };
-        written?;
-        Ok(Some(self.state.borrow_mut().add(change.range(), size)))
-    }
-
-    fn prepare(&self, change: &Change) -> io::Result<Option<NewEntry>> {
+    /// Queues the entry of a change that is about to start, and returns its sequence number.
+    /// `None`: the log is full until the next flush.
+    pub fn begin(&self, change: &Change) -> io::Result<Option<u64>> {
         let mut state = self.state.borrow_mut();
         state.is_changed = true;
         // First, so that a dead daemon's log is never replayed over this change, logged or not.
@@ -72,43 +83,86 @@ impl RedoLog {
             return Err(io::Error::other(why));
         }
         made?;
-        state.place(change)
+        state.queue(change)
+    }
+
+    /// Returns `true` if no task appends entries. The caller must then run `append_queued`.
+    pub fn try_start_appending(&self) -> bool {
+        !std::mem::replace(&mut self.state.borrow_mut().is_appending, true)
+    }
+
+    /// Writes entries until the queue is empty.
+    pub async fn append_queued(&self) {
+        while let Some(batch) = self.take_batch() {
+            let QueuedEntry { sequence, half, .. } = batch.entries[0];
+            let end = sequence + batch.entries.len() as u64;
+            let has_failed = self.state.borrow().halves[half].failed_from.is_some();
+            if !has_failed && let Err(error) = batch.write_or_offload().await {
+                self.warn(&error);
+                self.state.borrow_mut().halves[half].failed_from = Some(sequence);
+            }
+            self.state.borrow_mut().appended_before = end;
+            self.appended.notify_waiters();
+        }
+        self.state.borrow_mut().is_appending = false;
+    }
+
+    fn take_batch(&self) -> Option<Batch> {
+        let mut state = self.state.borrow_mut();
+        let half = state.queued.front()?.half;
+        let file = Arc::clone(state.file.as_ref().expect("a log with changes in flight is open"));
+        let mut batch = Batch { file, entries: Vec::new(), size: 0 };
+        while batch.size < BATCH_BYTES
+            && batch.entries.len() < BATCH_ENTRIES
+            && let Some(entry) = state.queued.pop_front_if(|entry| entry.half == half)
+        {
+            batch.size += size(&entry.data);
+            batch.entries.push(entry);
+        }
+        Some(batch)
+    }
+
+    /// Must precede `end`. Returns `false` if the entry could not be written, so that the change
+    /// must be flushed before it is acknowledged.
+    pub async fn wait_until_appended(&self, sequence: u64) -> bool {
+        while self.state.borrow().appended_before <= sequence {
+            self.appended.notified().await;
+        }
+        let state = self.state.borrow();
+        let is_lost =
+            |half: &Half| half.failed_from.is_some_and(|it| (it..=half.last).contains(&sequence));
+        !state.halves.iter().any(is_lost)
     }
 }
 
 impl State {
     /// Finds room for the next entry, in the other half if need be.
-    fn place(&mut self, change: &Change) -> io::Result<Option<NewEntry>> {
+    fn queue(&mut self, change: &Change) -> io::Result<Option<u64>> {
         let (kind, data) = match change {
             Change::Write { bytes, .. } => (0, bytes.clone()),
             Change::Zero { allocate, .. } => (1 + u64::from(*allocate), Bytes::new()),
         };
-        if self.is_full(size(&data))? {
+        let size = size(&data);
+        if self.is_full(size)? {
             let other = 1 - self.half;
             if self.halves[other].at > 0 {
                 return Ok(None);
             }
             self.half = other;
         }
-        let (at, len) = change.range();
-        let file = Arc::clone(self.file.as_ref().expect("`prepare` has opened the log"));
-        let fields = [self.next ^ self.seal, kind, at, len];
-        Ok(Some(NewEntry { file, offset: self.next_offset(), fields, data }))
-    }
-
-    fn next_offset(&self) -> u64 {
-        HEADER_LEN + self.half as u64 * HALF + self.halves[self.half].at
-    }
-
-    /// Accounts for the entry that was just written, and returns its sequence number.
-    fn add(&mut self, (at, len): (u64, u64), size: u64) -> u64 {
-        let sequence = self.next;
-        // A flush may have started since `prepare`.
-        self.is_changed = true;
-        self.in_flight.insert(sequence, self.next_offset());
-        self.next += 1;
-        let half = &mut self.halves[self.half];
+        let (sequence, (at, len), half) = (self.next, change.range(), &mut self.halves[self.half]);
+        let offset = HEADER_LEN + self.half as u64 * HALF + half.at;
         (half.at, half.last) = (half.at + size, sequence);
+        let fields = [sequence ^ self.seal, kind, at, len].map(u64::to_le_bytes);
+        self.queued.push_back(QueuedEntry { sequence, half: self.half, offset, fields, data });
+        self.in_flight.insert(sequence, offset);
+        self.index(sequence, at, len);
+        self.next += 1;
+        Ok(Some(sequence))
+    }
+
+    /// Makes an entry the latest of its range.
+    fn index(&mut self, sequence: u64, at: u64, len: u64) {
         let chunks = chunks(at, len);
         let is_short = chunks.end() - chunks.start() < CHUNKS_MAX;
         if is_short && self.chunks.len() < INDEX_MAX {
@@ -117,13 +171,12 @@ impl State {
             self.chunks.clear();
             self.whole_file = sequence;
         }
-        sequence
     }
 
     /// Whether the current half lacks room for `more` bytes.
     fn is_full(&self, more: u64) -> io::Result<bool> {
-        let at = self.halves[self.half].at;
-        if at + more > HALF {
+        let Half { at, failed_from, .. } = self.halves[self.half];
+        if at + more > HALF || failed_from.is_some() {
             return Ok(true);
         }
         let grows = at >= SMALL && at / SMALL < (at + more) / SMALL;

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
+use futures_util::FutureExt as _;
 use lunfs_format::{Incarnation, SlotNo};
 
 use super::append::{CHUNKS_MAX, INDEX_MAX};
@@ -50,8 +51,14 @@ fn change(at: u64, bytes: &[u8]) -> Change {
     Change::Write { at, bytes: Bytes::copy_from_slice(bytes) }
 }
 
+/// Writes the queued entries.
+fn append(log: &RedoLog) {
+    assert!(log.try_start_appending() && !log.try_start_appending());
+    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(log.append_queued());
+}
+
 fn begin(log: &RedoLog, change: &Change) -> io::Result<Option<u64>> {
-    tokio::runtime::Builder::new_current_thread().build()?.block_on(log.begin(change))
+    log.begin(change).inspect(|_| append(log))
 }
 
 fn write(log: &RedoLog, at: u64, bytes: &[u8]) {
@@ -186,26 +193,64 @@ fn guest_data_cannot_forge_an_entry() {
     assert_eq!(replayed_offsets(&dir, GUEST), [8192]);
 }
 
+fn queue(log: &RedoLog, at: u64, bytes: &[u8]) -> u64 {
+    log.begin(&change(at, bytes)).unwrap().expect("there is room")
+}
+
 #[test]
-fn a_flush_does_not_rewind_the_half_under_an_entry_that_another_thread_writes() {
+fn a_change_waits_for_its_entry_and_a_flush_keeps_its_place() {
     let dir = LogDir::new();
     let log = dir.serving();
     write(&log, 0, &[1; 2 << 20]);
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.max_blocking_threads(1).build().unwrap();
-    // Keeps the only thread busy until the flush is done.
-    let (flushed, wait) = std::sync::mpsc::channel::<()>();
-    runtime.spawn_blocking(move || wait.recv());
-    let (large, small) = (change(1, &[2; 1 << 20]), change(2, b"small"));
-    let flushing = async {
-        flush(&log);
-        drop(flushed);
-    };
-    let (large, small, ()) = runtime
-        .block_on(async { tokio::join!(biased; log.begin(&large), log.begin(&small), flushing) });
-    assert_eq!((large.unwrap(), small.unwrap()), (Some(2), Some(3)));
+    let queued = [queue(&log, 1, &[2; 1 << 20]), queue(&log, 2, b"small")];
+    let outcomes = || queued.map(|sequence| log.wait_until_appended(sequence).now_or_never());
+    assert!(log.divert_direct_write(0, 4096));
+    flush(&log);
+    assert_eq!(outcomes(), [None; 2]);
+    append(&log);
+    assert_eq!(outcomes(), [Some(true); 2]);
     drop(log);
     assert_eq!(replayed_offsets(&dir, GUEST), [1, 2]);
+}
+
+#[test]
+fn a_long_queue_is_appended_in_order_across_both_halves() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    for n in 0..1000 {
+        queue(&log, n, &vec![3; if n < 900 { 10 } else { 700_000 }]);
+    }
+    append(&log);
+    drop(log);
+    assert_eq!(replayed_offsets(&dir, GUEST), Vec::from_iter(0..1000));
+}
+
+/// Recovery stops at a torn entry, so later entries of its half would be acknowledged and lost.
+#[test]
+fn no_entry_counts_as_logged_behind_one_that_could_not_be_written() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    let is_logged = |sequence| log.wait_until_appended(sequence).now_or_never().unwrap();
+    let before = begin(&log, &change(0, b"accepted")).unwrap().unwrap();
+    let failed = [queue(&log, 1, &[1; 1 << 20]), queue(&log, 2, b"next batch")];
+    let read_only = Arc::new(File::open(log.path()).unwrap());
+    let writable = log.state.borrow_mut().file.replace(read_only);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    // The first batch has the read-only file by then.
+    let repair = async { log.state.borrow_mut().file = writable };
+    runtime.block_on(async { tokio::join!(biased; log.append_queued(), repair) });
+    let after = begin(&log, &change(3, b"other half")).unwrap().unwrap();
+    assert_eq!([before, failed[0], failed[1], after].map(is_logged), [true, false, false, true]);
+    let offsets = |log: &RedoLog| {
+        fs::copy(log.path(), dir.0.join("copy")).unwrap();
+        let dead = read(&dir.0.join("copy"), GUEST).unwrap().unwrap();
+        Vec::from_iter(dead.entries.iter().map(|entry| entry.at))
+    };
+    assert_eq!(offsets(&log), [0, 3]);
+    (before..=after).for_each(|sequence| log.end(sequence, true));
+    flush(&log);
+    (0..70).for_each(|n| write(&log, n, &[4; 1 << 20]));
+    assert_eq!(offsets(&log), Vec::from_iter(0..70), "a flush makes the half usable again");
 }
 
 #[test]
@@ -431,6 +476,19 @@ fn clean_shutdown_leaves_no_log() {
     log.close();
     write(&log, 0, b"for the next client");
     log.forget();
+    drop(log);
+    assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none());
+}
+
+/// The requests of an export that was ended by force may outlast the unmount.
+#[test]
+fn a_discarded_log_stays_open_for_changes_in_flight() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    let sequence = queue(&log, 0, b"late");
+    log.forget();
+    append(&log);
+    log.end(sequence, false);
     drop(log);
     assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none());
 }

@@ -290,7 +290,9 @@ impl Grants {
         tag: usize,
         (at, len, is_write): (u64, u32, bool),
     ) -> lunfs_core::Result<Option<Grant>> {
-        let Some(direct) = file.map_direct(at, len, is_write).await? else { return Ok(None) };
+        let Some(direct) = file.map_direct(at..at + u64::from(len), is_write).await? else {
+            return Ok(None);
+        };
         let (segments, until) = (direct.segments.clone(), direct.until);
         self.0.borrow_mut().insert(tag, direct);
         Ok(Some(Grant::FromCore { segments, until }))
