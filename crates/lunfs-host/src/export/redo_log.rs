@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - A change is logged before it is acknowledged, or flushed if its entry cannot be written. A
-//!   half is reused, and its memory freed, once all its entries are durable.
+//!   half is reused once all its entries are durable.
 //! - A failed change was never acknowledged and is not replayed.
 //! - Sequence numbers are sealed with the boot ID, so logs of another boot are invalid and guest
 //!   data cannot pass for an entry.
@@ -51,7 +51,7 @@ mod paths;
 mod recovery;
 mod waiting;
 
-use append::QueuedEntry;
+use append::{QueuedEntry, is_short_of_space};
 pub use header::Client;
 use header::{HEADER_LEN, Header};
 pub use paths::LogPaths;
@@ -155,6 +155,8 @@ struct State {
     is_appending: bool,
     /// All entries before this one are written, or have failed.
     appended_before: u64,
+    /// The last change found both halves full.
+    lacks_room: bool,
     half: usize,
     halves: [Half; 2],
     seal: u64,
@@ -176,6 +178,8 @@ pub struct Flush {
     upto: u64,
     /// The file's change time may differ from that at the last flush.
     pub is_changed: bool,
+    /// The log is full and about to be filled again. New pages would take twice as long to write.
+    keeps_memory: bool,
 }
 
 #[derive(Debug, Default)]
@@ -186,6 +190,8 @@ struct Half {
     last: u64,
     /// The entries from this one on could not be written.
     failed_from: Option<u64>,
+    /// The bytes that have memory from before it was rewound.
+    kept: u64,
 }
 
 impl RedoLog {
@@ -373,12 +379,12 @@ impl RedoLog {
     pub fn start_data_flush(&self) -> Flush {
         let mut state = self.state.borrow_mut();
         (state.flushed, state.blocks_direct_io) = (Some(Instant::now()), false);
-        Flush { upto: state.ended_before(), is_changed: false }
+        Flush { upto: state.ended_before(), is_changed: false, keeps_memory: state.lacks_room }
     }
 
     /// Drops the entries that a successful flush covers. `change`: the file's change time before
     /// it.
-    pub fn flushed(&self, Flush { upto, .. }: Flush, change: Option<u64>) {
+    pub fn flushed(&self, Flush { upto, keeps_memory, .. }: Flush, change: Option<u64>) {
         let mut state = self.state.borrow_mut();
         let change = change.unwrap_or(state.header.durable_ctime);
         let is_known = std::mem::replace(&mut state.header.durable_ctime, change) == change;
@@ -390,7 +396,7 @@ impl RedoLog {
         if covers || !is_known {
             state.write_header_or_warn(&self.path);
         }
-        if covers && let Err(error) = state.empty_halves() {
+        if let Err(error) = state.empty_halves(keeps_memory) {
             warn(&self.path, &error);
         }
     }
@@ -435,16 +441,18 @@ impl State {
         }
     }
 
-    /// Rewinds each half whose entries are all durable.
-    fn empty_halves(&mut self) -> io::Result<()> {
+    /// Rewinds each half whose entries are all durable, and usually frees its memory.
+    fn empty_halves(&mut self, keeps_memory: bool) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
+        let keeps_memory = keeps_memory && matches!(is_short_of_space(file), Ok(false));
         let mut emptied = Ok(());
         for (n, half) in (0..).zip(&mut self.halves) {
             if half.last >= self.durable {
                 continue;
             }
-            let used = std::mem::take(half).at;
-            if used > SMALL {
+            let used = half.at.max(half.kept);
+            *half = Half { kept: if keeps_memory { used } else { 0 }, ..Half::default() };
+            if used > SMALL && !keeps_memory {
                 let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
                 emptied = emptied.and(fallocate(file, mode, HEADER_LEN + n * HALF, used));
             }

@@ -3,7 +3,7 @@
 //! The futures must not be dropped early: the blocks could then move with I/O in flight.
 
 use futures_util::future::join_all;
-use lunfs_core::env::{Instant, IoError};
+use lunfs_core::env::{Bytes, Instant, IoError};
 use lunfs_core::{CachedIo, DirectIo, Error, Kind, Result, Segment, Volume};
 use lunfs_format::BLOCK;
 
@@ -84,13 +84,13 @@ impl UringLun {
                 (data, Vec::from_iter(outcome.err()))
             }
             several => {
-                let mut rest = &data[..];
+                let data = Bytes::from_owner(data);
+                let mut rest = data.clone();
                 let writes = several.iter().map(|segment| {
-                    let part = rest.split_off(..segment.len as usize).expect("the mapped length");
-                    self.transfer(op, address(segment), Buffer::copy_of(part))
+                    self.transfer(op, address(segment), rest.split_to(segment.len as usize).into())
                 });
                 let done = join_all(writes).await;
-                (data, done.into_iter().filter_map(|(_, outcome)| outcome.err()).collect())
+                (data.into(), done.into_iter().filter_map(|(_, outcome)| outcome.err()).collect())
             }
         };
         match errors.iter().find(|error| may_still_land(error)) {

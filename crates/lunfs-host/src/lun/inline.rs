@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -20,6 +21,10 @@ use super::ring::Ring;
 use super::source::Source;
 use crate::clock::boottime;
 use crate::polling::IoPolling;
+
+/// How long the registration of the arena waits for an idle ring.
+const IDLE_CHECKS_MAX: u32 = 100;
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A ring that a task of this thread drives.
 pub struct InlineRing {
@@ -54,7 +59,14 @@ impl InlineRing {
         }
         // The kernel may compact memory for huge pages, which must not delay the heartbeat.
         let region = tokio::task::spawn_blocking(arena::prepare_for_pinning).await??;
-        self.ring.borrow_mut().register_arena(region)
+        for _ in 0..IDLE_CHECKS_MAX {
+            // Before Linux 5.13, a registration blocks until all requests have completed.
+            if self.ring.borrow().is_idle() {
+                return self.ring.borrow_mut().register_arena(region);
+            }
+            tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+        }
+        Err(io::ErrorKind::ResourceBusy.into())
     }
 
     /// Submits without waiting for the task, which `push` has woken to reap.
@@ -88,7 +100,7 @@ impl InlineRing {
     }
 
     /// Returns `true` if there was something to submit or to reap within `time`.
-    async fn poll(&self, time: std::time::Duration) -> bool {
+    async fn poll(&self, time: Duration) -> bool {
         let deadline = boottime() + time;
         while boottime() < deadline {
             tokio::select! {

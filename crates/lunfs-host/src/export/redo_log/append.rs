@@ -9,16 +9,18 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::sync::Arc;
 
 use lunfs_core::env::Bytes;
 use rustix::fs::fstatvfs;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::header::HEADER_LEN;
 use super::{Change, ENTRY_HEADER, ENTRY_TRAILER, HALF, Half, RedoLog, SMALL, State, chunks};
 
 /// The kernel needs about as long to store data as a fast LUN to write it. So another thread writes
-/// a batch of this size. For less, waking it costs too much.
+/// a queue of this size. For less, waking it costs too much.
 const OFFLOAD_MIN: u64 = 256 << 10;
 /// A batch ends at this size or number of entries. `pwritev` takes 1,024 buffers, three per entry.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -39,29 +41,45 @@ pub(super) struct QueuedEntry {
     data: Bytes,
 }
 
-/// Consecutive entries of one half; at least one.
+/// Consecutive entries for one system call; at least one.
+#[derive(Default)]
 struct Batch {
-    file: Arc<File>,
     entries: Vec<QueuedEntry>,
     size: u64,
 }
 
 impl Batch {
-    fn write(&self) -> io::Result<()> {
+    fn is_full(&self) -> bool {
+        self.size >= BATCH_BYTES || self.entries.len() >= BATCH_ENTRIES
+    }
+
+    fn sequences(&self) -> Range<u64> {
+        let first = self.entries[0].sequence;
+        first..first + self.entries.len() as u64
+    }
+
+    fn write(&self, file: &File) -> io::Result<()> {
         let parts = self.entries.iter().flat_map(|QueuedEntry { fields, data, .. }| {
             [fields.as_flattened(), data, &fields[0]].map(IoSlice::new)
         });
-        let written =
-            rustix::io::pwritev(&self.file, &Vec::from_iter(parts), self.entries[0].offset)?;
+        let written = rustix::io::pwritev(file, &Vec::from_iter(parts), self.entries[0].offset)?;
         if written as u64 == self.size { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
+}
 
-    async fn write_or_offload(self) -> io::Result<()> {
-        match self.size < OFFLOAD_MIN {
-            true => self.write(),
-            false => tokio::task::spawn_blocking(move || self.write()).await?,
+/// Writes batches in order until one fails, and sends the result of each.
+fn write_batches(file: Arc<File>, batches: Vec<Batch>, results: UnboundedSender<io::Result<()>>) {
+    let is_small = batches.iter().map(|batch| batch.size).sum::<u64>() < OFFLOAD_MIN;
+    let write = move || {
+        for batch in batches {
+            let written = batch.write(&file);
+            let has_failed = written.is_err();
+            if results.send(written).is_err() || has_failed {
+                return;
+            }
         }
-    }
+    };
+    if is_small { write() } else { drop(tokio::task::spawn_blocking(write)) }
 }
 
 /// The size of an entry with this data.
@@ -83,7 +101,7 @@ impl RedoLog {
             return Err(io::Error::other(why));
         }
         made?;
-        state.queue(change)
+        state.queue(change).inspect(|sequence| state.lacks_room = sequence.is_none())
     }
 
     /// Returns `true` if no task appends entries. The caller must then run `append_queued`.
@@ -93,33 +111,45 @@ impl RedoLog {
 
     /// Writes entries until the queue is empty.
     pub async fn append_queued(&self) {
-        while let Some(batch) = self.take_batch() {
-            let QueuedEntry { sequence, half, .. } = batch.entries[0];
-            let end = sequence + batch.entries.len() as u64;
-            let has_failed = self.state.borrow().halves[half].failed_from.is_some();
-            if !has_failed && let Err(error) = batch.write_or_offload().await {
-                self.warn(&error);
-                self.state.borrow_mut().halves[half].failed_from = Some(sequence);
+        while let Some((half, batches)) = self.take_batches() {
+            let ranges = Vec::from_iter(batches.iter().map(Batch::sequences));
+            let mut results = self.start_writing(half, batches);
+            for sequences in ranges {
+                let written = results.recv().await.map(|it| it.inspect_err(|e| self.warn(e)));
+                let mut state = self.state.borrow_mut();
+                if !matches!(written, Some(Ok(()))) {
+                    state.halves[half].failed_from.get_or_insert(sequences.start);
+                }
+                state.appended_before = sequences.end;
+                self.appended.notify_waiters();
             }
-            self.state.borrow_mut().appended_before = end;
-            self.appended.notify_waiters();
         }
         self.state.borrow_mut().is_appending = false;
     }
 
-    fn take_batch(&self) -> Option<Batch> {
-        let mut state = self.state.borrow_mut();
-        let half = state.queued.front()?.half;
-        let file = Arc::clone(state.file.as_ref().expect("a log with changes in flight is open"));
-        let mut batch = Batch { file, entries: Vec::new(), size: 0 };
-        while batch.size < BATCH_BYTES
-            && batch.entries.len() < BATCH_ENTRIES
-            && let Some(entry) = state.queued.pop_front_if(|entry| entry.half == half)
-        {
+    /// Takes the oldest entries of the queue that are in one half.
+    fn take_batches(&self) -> Option<(usize, Vec<Batch>)> {
+        let queued = &mut self.state.borrow_mut().queued;
+        let (half, mut batches) = (queued.front()?.half, Vec::<Batch>::new());
+        while let Some(entry) = queued.pop_front_if(|entry| entry.half == half) {
+            if batches.last().is_none_or(Batch::is_full) {
+                batches.push(Batch::default());
+            }
+            let batch = batches.last_mut().expect("there is one");
             batch.size += size(&entry.data);
             batch.entries.push(entry);
         }
-        Some(batch)
+        Some((half, batches))
+    }
+
+    /// The results end before the first batch that is not attempted.
+    fn start_writing(&self, half: usize, batches: Vec<Batch>) -> UnboundedReceiver<io::Result<()>> {
+        let ((sender, results), state) = (unbounded_channel(), self.state.borrow());
+        if state.halves[half].failed_from.is_none() {
+            let file = state.file.clone().expect("a log with changes in flight is open");
+            write_batches(file, batches, sender);
+        }
+        results
     }
 
     /// Must precede `end`. Returns `false` if the entry could not be written, so that the change
@@ -181,7 +211,12 @@ impl State {
         }
         let grows = at >= SMALL && at / SMALL < (at + more) / SMALL;
         let Some(file) = self.file.as_ref().filter(|_| grows) else { return Ok(false) };
-        let room = fstatvfs(file)?;
-        Ok(room.f_bavail < room.f_blocks / 4)
+        is_short_of_space(file)
     }
+}
+
+/// Whether the log's file system, which other programs need too, is three quarters full.
+pub(super) fn is_short_of_space(log: &File) -> io::Result<bool> {
+    let room = fstatvfs(log)?;
+    Ok(room.f_bavail < room.f_blocks / 4)
 }

@@ -82,6 +82,13 @@ fn replayed_offsets(dir: &LogDir, client: Client) -> Vec<u64> {
     dead.iter().flat_map(|dead| &dead.entries).map(|entry| entry.at).collect()
 }
 
+/// The same if the guest's daemon died now.
+fn offsets_now(dir: &LogDir) -> Vec<u64> {
+    fs::copy(dir.0.join("f"), dir.0.join("copy")).unwrap();
+    let dead = read(&dir.0.join("copy"), GUEST).unwrap().expect("the guest has a log");
+    dead.entries.iter().map(|entry| entry.at).collect()
+}
+
 #[test]
 fn unflushed_changes_are_replayed_only_for_their_client() {
     let dir = LogDir::new();
@@ -232,25 +239,27 @@ fn no_entry_counts_as_logged_behind_one_that_could_not_be_written() {
     let log = dir.serving();
     let is_logged = |sequence| log.wait_until_appended(sequence).now_or_never().unwrap();
     let before = begin(&log, &change(0, b"accepted")).unwrap().unwrap();
-    let failed = [queue(&log, 1, &[1; 1 << 20]), queue(&log, 2, b"next batch")];
+    let mut failed = vec![queue(&log, 1, &[1; 1 << 20]), queue(&log, 2, b"next batch")];
     let read_only = Arc::new(File::open(log.path()).unwrap());
     let writable = log.state.borrow_mut().file.replace(read_only);
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    // The first batch has the read-only file by then.
-    let repair = async { log.state.borrow_mut().file = writable };
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.max_blocking_threads(1).build().unwrap();
+    // Keeps the only thread busy until another entry is queued, and the file is writable again.
+    let (repaired, wait) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || wait.recv());
+    let repair = async {
+        log.state.borrow_mut().file = writable;
+        failed.push(queue(&log, 2, b"queued meanwhile"));
+        drop(repaired);
+    };
     runtime.block_on(async { tokio::join!(biased; log.append_queued(), repair) });
     let after = begin(&log, &change(3, b"other half")).unwrap().unwrap();
-    assert_eq!([before, failed[0], failed[1], after].map(is_logged), [true, false, false, true]);
-    let offsets = |log: &RedoLog| {
-        fs::copy(log.path(), dir.0.join("copy")).unwrap();
-        let dead = read(&dir.0.join("copy"), GUEST).unwrap().unwrap();
-        Vec::from_iter(dead.entries.iter().map(|entry| entry.at))
-    };
-    assert_eq!(offsets(&log), [0, 3]);
+    assert!(is_logged(before) && !failed.into_iter().any(is_logged) && is_logged(after));
+    assert_eq!(offsets_now(&dir), [0, 3]);
     (before..=after).for_each(|sequence| log.end(sequence, true));
     flush(&log);
     (0..70).for_each(|n| write(&log, n, &[4; 1 << 20]));
-    assert_eq!(offsets(&log), Vec::from_iter(0..70), "a flush makes the half usable again");
+    assert_eq!(offsets_now(&dir), Vec::from_iter(0..70), "a flush makes the half usable again");
 }
 
 #[test]
@@ -267,6 +276,23 @@ fn flush_frees_log_memory() {
     write(&log, 4096, b"accepted");
     drop(log);
     assert_eq!(replayed_offsets(&dir, GUEST), [4096]);
+}
+
+#[test]
+fn the_flush_of_a_full_log_keeps_its_memory_until_the_next_one() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    let used = || dir.file().metadata().unwrap().blocks() * 512;
+    let large = change(0, &[1; 1 << 20]);
+    while let Some(sequence) = begin(&log, &large).unwrap() {
+        log.end(sequence, true);
+    }
+    flush(&log);
+    write(&log, 4096, &[2; 1 << 20]);
+    assert!(used() > 120 << 20);
+    assert_eq!(offsets_now(&dir), [4096], "the old entries behind it do not count");
+    flush(&log);
+    assert!(used() <= 3 * 4096, "the header, and the last page of each half");
 }
 
 /// When a half was exactly full, the next entry overlapped the first of the other half, and all
