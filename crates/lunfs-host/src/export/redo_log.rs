@@ -358,6 +358,11 @@ impl RedoLog {
         sequence < self.state.borrow().durable
     }
 
+    /// Whether a flush has covered every entry that may overlap a range.
+    pub fn is_range_durable(&self, at: u64, len: u64) -> bool {
+        self.is_durable(self.last_of(at, len))
+    }
+
     /// Whether to flush so that writes can return to the direct path.
     pub fn is_flush_due(&self) -> bool {
         let state = self.state.borrow();

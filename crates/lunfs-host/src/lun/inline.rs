@@ -69,13 +69,15 @@ impl InlineRing {
         Err(io::ErrorKind::ResourceBusy.into())
     }
 
-    /// Submits without waiting for the task, which `push` has woken to reap.
-    pub fn submit(&self) {
+    /// Submits the queued requests, and returns whether there were any. The task reaps them.
+    pub fn submit(&self) -> bool {
         let _guard = AbortOnPanic;
         let mut ring = self.ring.borrow_mut();
-        if ring.can_submit() {
+        let can_submit = ring.can_submit();
+        if can_submit {
             ring.submit(0);
         }
+        can_submit
     }
 
     /// Runs for as long as the thread's tasks do.
@@ -118,12 +120,8 @@ impl InlineRing {
 
     /// Submits and reaps. Returns whether there was anything to do.
     fn advance(&self) -> bool {
-        let mut ring = self.ring.borrow_mut();
-        let can_submit = ring.can_submit();
-        if can_submit {
-            ring.submit(0);
-        }
-        ring.reap().has_completions || can_submit
+        let has_submitted = self.submit();
+        self.ring.borrow_mut().reap().has_completions || has_submitted
     }
 
     async fn sleep(&self) {

@@ -151,7 +151,9 @@ impl UringLun {
 
     /// Submits the requests that wait for their batch, before other work on this thread.
     pub(crate) fn submit_queued(&self) {
-        self.channels.inline.get().inspect(|ring| ring.submit());
+        if let Some(ring) = self.channels.inline.get() {
+            ring.submit();
+        }
     }
 
     /// The I/O engine in use.

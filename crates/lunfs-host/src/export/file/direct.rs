@@ -72,7 +72,7 @@ impl ExportedFile {
         let Some(log) = &self.redo_log else { return };
         let may_write = |Range { start, end }| {
             log.owns_file()
-                && log.is_durable(log.last_of(start, end - start))
+                && log.is_range_durable(start, end - start)
                 && !self.touches_probed_sector(start, end - start)
         };
         let is_write = access.1;
@@ -111,7 +111,7 @@ impl ExportedFile {
         let Some(lun) = self.lun_for(at, data.len()) else { return Ok(Some(data)) };
         let range = at..at.saturating_add(data.len() as u64);
         // The cache drops an extent only when a logged write to it completes.
-        let is_unlogged = |log: &RedoLog| log.is_durable(log.last_of(at, data.len() as u64));
+        let is_unlogged = |log: &RedoLog| log.is_range_durable(at, data.len() as u64);
         let cached = self.cache.begin(range.clone(), true, boottime());
         // Boxed, since they would bloat the future of every first write.
         match cached.filter(|_| self.redo_log.as_deref().is_some_and(is_unlogged)) {

@@ -21,16 +21,11 @@ impl ExportedFile {
             .await
     }
 
-    /// Zeroes a range and frees its space where possible.
-    pub async fn punch(&self, at: u64, len: u64) -> Result<()> {
-        let entry = self.log_change(Change::Zero { at, len, allocate: false }).await?;
-        self.apply_logged(entry, (at, len), self.zero(at, len, false)).await
-    }
-
-    /// Zeroes a range and allocates it, so that a later write there cannot run out of space.
-    pub async fn zero_allocated(&self, at: u64, len: u64) -> Result<()> {
-        let entry = self.log_change(Change::Zero { at, len, allocate: true }).await?;
-        self.apply_logged(entry, (at, len), self.zero(at, len, true)).await
+    /// Zeroes a range and frees its space where possible. With `allocate` it is allocated instead,
+    /// so that a later write there cannot run out of space.
+    pub async fn zero_logged(&self, at: u64, len: u64, allocate: bool) -> Result<()> {
+        let entry = self.log_change(Change::Zero { at, len, allocate }).await?;
+        self.apply_logged(entry, (at, len), self.zero(at, len, allocate)).await
     }
 
     /// Begins the entry of a change that is about to start. `None`: logging is unavailable.

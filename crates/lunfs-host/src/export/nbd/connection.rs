@@ -271,14 +271,11 @@ async fn execute(
             is_durable
         }
         Action::Trim { at, len, is_durable } => {
-            file.punch(at, len.into()).await?;
+            file.zero_logged(at, len.into(), false).await?;
             is_durable
         }
         Action::Zero { at, len, allocate, is_durable } => {
-            match allocate {
-                true => file.zero_allocated(at, len.into()).await?,
-                false => file.punch(at, len.into()).await?,
-            }
+            file.zero_logged(at, len.into(), allocate).await?;
             is_durable
         }
         Action::Flush => true,

@@ -8,6 +8,7 @@ use lunfs_format::{Incarnation, SlotNo};
 use super::append::{CHUNKS_MAX, INDEX_MAX};
 use super::*;
 use crate::identity::process_start;
+use crate::scratch::block_on;
 
 const GUEST: Client = client(7, 700);
 const OTHER: Client = client(7, 701);
@@ -54,7 +55,7 @@ fn change(at: u64, bytes: &[u8]) -> Change {
 /// Writes the queued entries.
 fn append(log: &RedoLog) {
     assert!(log.try_start_appending() && !log.try_start_appending());
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(log.append_queued());
+    block_on(log.append_queued());
 }
 
 fn begin(log: &RedoLog, change: &Change) -> io::Result<Option<u64>> {

@@ -249,10 +249,7 @@ async fn execute_forwarded(
             is_durable
         }
         Op::Zero { at, len, allocate, is_durable } => {
-            match allocate {
-                true => Box::pin(file.zero_allocated(at, len)).await?,
-                false => Box::pin(file.punch(at, len)).await?,
-            }
+            Box::pin(file.zero_logged(at, len, allocate)).await?;
             is_durable
         }
         Op::Flush => true,
