@@ -58,6 +58,10 @@ pub enum IoError {
     /// a write that was split, some parts may have landed before.
     #[error("refused by a persistent reservation: {0}")]
     Refused(String),
+    /// The array's thin pool is full. The write will not take effect later; parts of it may have
+    /// landed.
+    #[error("the array's pool is full: {0}")]
+    PoolFull(String),
     /// The lease expired before submission. The request had no effect.
     #[error("not submitted: the lease has expired")]
     LeaseExpired,
@@ -142,8 +146,8 @@ pub trait Lun {
     ) -> IoFuture<Result<Compared, IoError>> {
         self.compare_and_write(at, expect, new, until)
     }
-    /// Reads one logical block by the route of `compare_and_write`, which may work while `read`
-    /// waits for a path to fail over.
+    /// Reads up to 64 KiB by the route of `compare_and_write`, which may work while `read` waits
+    /// for a path to fail over. It ends within a bounded time.
     fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         self.read(at, len)
     }
@@ -187,14 +191,26 @@ pub struct ReservationStatus {
     pub reservation: Option<Reservation>,
 }
 
-/// SCSI persistent reservations. Every command ends within a bounded time; a reservation conflict
-/// is `Refused`.
+/// What this machine has noticed of its paths.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Fabric {
+    /// Rises when a path fails, stops answering or enters a failover, not while it stays so.
+    pub outages: u64,
+    /// Rises at each sign that keys or reservation may have changed: a unit attention, also one
+    /// that the kernel consumed, or a new session.
+    pub attentions: u64,
+    /// Every path has answered that the LUN no longer exists.
+    pub is_gone: bool,
+}
+
+/// The reservations of a SCSI LUN or an NVMe namespace. Every command ends within a bounded time; a
+/// reservation conflict is `Refused`.
 ///
 /// `registered_key`, `register` and `unregister` are sent only after all earlier commands of that
-/// path have left the kernel. Once one of them is answered, no earlier command of the path can take
-/// effect any more, even one in doubt: the array has aborted it or ended its session.
+/// path have left the kernel. If one of them is executed, no earlier command of the path can take
+/// effect after it, even one in doubt: the array has aborted it or ended its session.
 pub trait Reservations {
-    /// The SCSI identifier of the LUN, which is the same on every machine.
+    /// The identifier of the LUN, which is the same on every machine.
     fn device_identity(&self) -> String;
     /// Reserves the paths of this machine for this process, until it has exited and its last
     /// request has completed. `false`: another process has them.
@@ -203,6 +219,33 @@ pub trait Reservations {
     fn paths(&self) -> Vec<PathId>;
     /// Reads the keys and the reservation, over any path.
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>>;
+    /// Like `status`, over this path: the controllers of an array may disagree for a while.
+    fn status_on(&self, _path: PathId) -> IoFuture<Result<ReservationStatus, IoError>> {
+        self.status()
+    }
+    /// Sends a command that changes nothing, but that a reservation refuses as it does a write.
+    fn test_write(&self, _path: PathId) -> IoFuture<Result<(), IoError>> {
+        Box::pin(async { Err(IoError::Failed("not supported".into())) })
+    }
+    /// The path among `usable` that is most likely to answer at once.
+    fn best_path(&self, usable: &[PathId]) -> Option<PathId> {
+        usable.first().copied()
+    }
+    /// Writes one logical block of the volume durably, by one command that nothing repeats unless
+    /// the array has rejected it. It is a command of `path` from this call on, polled or not.
+    fn write_once(
+        &self,
+        _path: PathId,
+        _at: u64,
+        _data: Vec<u8>,
+        _until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        Box::pin(async { Err(IoError::Failed("not supported".into())) })
+    }
+    /// What has happened to the paths so far. Sends no command.
+    fn fabric(&self) -> Fabric {
+        Fabric::default()
+    }
     /// The key under which a path is registered.
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>>;
     /// Registers a path, replacing its key if it has one.

@@ -157,6 +157,7 @@ impl From<IoError> for Error {
             | IoError::Stray(_)
             | IoError::StrayUnit(_)
             | IoError::Held(_)
+            | IoError::PoolFull(_)
             | IoError::Failed(_)
             | IoError::Refused(_)
             | IoError::Unflushed(_) => Error::new(Kind::Io, e.to_string()),

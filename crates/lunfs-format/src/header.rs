@@ -40,6 +40,8 @@ pub mod kind {
     pub const JOURNAL_HEADER: u16 = 8;
     /// A head block of a journal record.
     pub const JOURNAL_RECORD: u16 = 9;
+    /// An intent record.
+    pub const INTENT_RECORD: u16 = 10;
 }
 
 raw! {
@@ -99,7 +101,7 @@ pub fn kind_of(bytes: &[u8]) -> Option<u16> {
 /// Decodes the header of any structure without verifying its kind, volume or address.
 pub fn peek_header(bytes: &[u8]) -> Result<Header, DecodeError> {
     let size = match kind_of(bytes) {
-        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK) => SECTOR,
+        Some(kind::HEARTBEAT | kind::DOORBELL | kind::LOCK | kind::INTENT_RECORD) => SECTOR,
         _ => BLOCK,
     };
     let header = checked_header(bytes.get(..size).ok_or(DecodeError::BadLength)?)?;

@@ -19,6 +19,7 @@ mod group;
 mod header;
 mod heartbeat;
 mod inode;
+mod intent;
 mod journal;
 mod layer;
 mod lock;
@@ -50,6 +51,7 @@ pub use group::{Bitmap, Group};
 pub use header::{Header, kind, kind_of, peek_header};
 pub use heartbeat::{ClaimFailure, Heartbeat, HeartbeatState};
 pub use inode::{EntryValue, FileKind, INLINE_AREA, Inode};
+pub use intent::{INTENT_COPIES, INTENT_SECTORS, INTENTS_START, IntentRecord, POSITIONS, Position};
 pub use journal::{ENTRIES_PER_HEAD, JournalHeader, RecordEntry, RecordHead, chain};
 pub use layer::{Layer, LayerRef, Snapshot};
 pub use lock::{Lock, LockMode, LockObject, Lvb};
@@ -58,7 +60,9 @@ pub use node::{Entry, INLINE_HEADER, NODE_CAPACITY, Node, NodeBlock};
 pub use opener::{Access, Opener};
 pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
 pub use signature::SIGNATURE;
-pub use superblock::{COMPAT_SERIALS, DEVICE_IDENTITY_MAX, SUPERBLOCK_COPIES, Superblock, Timing};
+pub use superblock::{
+    COMPAT_SERIALS, DEVICE_IDENTITY_MAX, Locking, SUPERBLOCK_COPIES, Superblock, Timing,
+};
 pub use units::{
     BLOCK, Block, BlockNo, Holder, Incarnation, ReservationKey, SECTOR, SIZE_MAX, Sector, SlotNo,
     Timestamp, Version, VolumeId,
@@ -70,11 +74,12 @@ pub mod layout {
     pub use crate::schema::{Field, Layout};
 
     /// All structures, in the order of docs/format.md.
-    pub const ALL: [Layout; 17] = [
+    pub const ALL: [Layout; 18] = [
         crate::header::LAYOUT,
         crate::superblock::LAYOUT,
         crate::heartbeat::LAYOUT,
         crate::doorbell::LAYOUT,
+        crate::intent::LAYOUT,
         crate::lock::LAYOUT,
         crate::group::LAYOUT,
         crate::inode::LAYOUT,

@@ -18,12 +18,14 @@ pub const SUPERBLOCK_COPIES: [BlockNo; 2] = [BlockNo(0), BlockNo(256)];
 /// serials that repeat between volumes, and files on its volumes keep them.
 pub const COMPAT_SERIALS: u64 = 1;
 /// The supported `incompat` bits.
-const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY | INCOMPAT_RESERVATION;
+const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS;
 /// The volume is a resignatured copy: its identity differs from the id in its block headers.
 const INCOMPAT_IDENTITY: u64 = 1;
 /// Hosts are fenced by persistent reservations on the LUN that `device_identity` names. An older
 /// version would emulate compare-and-write, which excludes no other machine.
 const INCOMPAT_RESERVATION: u64 = 2;
+/// Hosts exclude each other by intent records, which a host that sends COMPARE AND WRITE ignores.
+const INCOMPAT_INTENTS: u64 = 4;
 /// Maximum length of a device identity in bytes.
 pub const DEVICE_IDENTITY_MAX: usize = 128;
 
@@ -95,6 +97,16 @@ impl Timing {
         require(self.lease_ms > self.heartbeat_ms, "lease_ms", self.lease_ms)?;
         require(self.claim_ms > self.lease_ms, "claim_ms", self.claim_ms)
     }
+}
+
+/// How the hosts of a volume change locks and slots atomically.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Locking {
+    /// By the array's command, or its emulation on one machine.
+    #[default]
+    CompareAndWrite,
+    /// By intent records and the reservation.
+    Intents,
 }
 
 /// A decoded superblock.
@@ -233,9 +245,26 @@ impl Superblock {
 
     /// Returns the superblock of a volume that is fenced by reservations on this LUN, or by none.
     pub fn with_device_identity(&self, device_identity: Option<String>) -> Superblock {
-        let feature = if device_identity.is_some() { INCOMPAT_RESERVATION } else { 0 };
-        let incompat = self.incompat & !INCOMPAT_RESERVATION | feature;
+        let incompat = match device_identity {
+            Some(_) => self.incompat | INCOMPAT_RESERVATION,
+            None => self.incompat & !(INCOMPAT_RESERVATION | INCOMPAT_INTENTS),
+        };
         Superblock { device_identity, incompat, ..self.clone() }
+    }
+
+    /// How its hosts change locks and slots.
+    pub fn locking(&self) -> Locking {
+        match self.incompat & INCOMPAT_INTENTS {
+            0 => Locking::CompareAndWrite,
+            _ => Locking::Intents,
+        }
+    }
+
+    /// Returns the superblock with this method. A volume for one machine has no intent records.
+    pub fn with_locking(&self, locking: Locking) -> Superblock {
+        let has_intents = locking == Locking::Intents && self.device_identity.is_some();
+        let feature = if has_intents { INCOMPAT_INTENTS } else { 0 };
+        Superblock { incompat: self.incompat & !INCOMPAT_INTENTS | feature, ..self.clone() }
     }
 
     /// The layout of the volume.
@@ -260,6 +289,7 @@ impl Superblock {
         check_text_of("device_identity", device, DEVICE_IDENTITY_MAX)?;
         let has_feature = self.incompat & INCOMPAT_RESERVATION != 0;
         require(device.is_empty() != has_feature, "incompat", self.incompat)?;
+        require(has_feature || self.locking() != Locking::Intents, "incompat", self.incompat)?;
         let expected = Geometry::of(
             self.volume_blocks,
             self.logical_block,
@@ -339,7 +369,7 @@ mod tests {
 
     #[test]
     fn unknown_incompat_features_are_refused() {
-        assert_eq!(refused("incompat", 12), DecodeError::UnknownFeatures { incompat: 12 });
+        assert_eq!(refused("incompat", 24), DecodeError::UnknownFeatures { incompat: 24 });
         assert_eq!(refused("incompat", 1), DecodeError::BadField { field: "incompat", value: 1 });
         let other = refused("identity", 7);
         assert_eq!(other, DecodeError::BadField { field: "incompat", value: 0 });

@@ -44,7 +44,7 @@ pub fn classify_completion(result: &Result<Compared, IoError>) -> Completion {
         Ok(Compared::Written) => Completion::Done,
         Ok(Compared::Miscompare) => Completion::Miscompare,
         Err(IoError::Failed(_) | IoError::Held(_) | IoError::Refused(_)) => Completion::NotWritten,
-        Err(IoError::InDoubt(_)) => Completion::InDoubt,
+        Err(IoError::InDoubt(_) | IoError::PoolFull(_)) => Completion::InDoubt,
         Err(IoError::Stray(_) | IoError::StrayUnit(_)) => Completion::Stray,
         Err(IoError::LeaseExpired) => Completion::NotSubmitted,
         Err(IoError::Unflushed(_)) => Completion::Unflushed,

@@ -1,0 +1,136 @@
+//! An intent record: the sectors that one host is about to change, on a volume whose locks do not
+//! use the array's compare-and-write.
+//!
+//! Layout: docs/format.md#intent-record.
+
+use zerocopy::little_endian::{U32, U64};
+
+use crate::error::{DecodeError, assert_valid, require};
+use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
+use crate::schema::{Layout, raw};
+use crate::units::{BlockNo, ReservationKey, SECTOR, Sector, Version, VolumeId};
+
+/// The first block of the intent area.
+pub const INTENTS_START: BlockNo = BlockNo(512);
+/// Positions in the intent area, and so the most hosts of such a volume.
+pub const POSITIONS: u32 = 128;
+/// Logical blocks of one position. Its record is the one with the highest sequence number.
+pub const INTENT_COPIES: u32 = 4;
+/// Maximum number of sectors that one record names.
+pub const INTENT_SECTORS: usize = 54;
+
+const _: () = assert!(
+    INTENTS_START.0 + (POSITIONS * INTENT_COPIES) as u64 <= crate::geometry::HEARTBEAT_START.0
+);
+
+raw! {
+    RawIntentRecord, LAYOUT, "Intent record" {
+        header: RawHeader,
+        key: U64,
+        sector_count: U32,
+        reserved1: U32 = zero,
+        sectors: [U64; INTENT_SECTORS],
+    }
+}
+
+const _: () = assert!(size_of::<RawIntentRecord>() == SECTOR);
+
+impl Structure for RawIntentRecord {
+    const KIND: u16 = kind::INTENT_RECORD;
+    const FIELDS: Layout = LAYOUT;
+}
+
+/// A host's place in the intent area. It follows from the host's reservation key, so the array's
+/// list of keys shows which positions are in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position(pub u32);
+
+impl Position {
+    /// The position of the host with this key.
+    pub fn of(key: ReservationKey) -> Position {
+        Position((key.0.get() % u64::from(POSITIONS)) as u32)
+    }
+
+    /// A key for this position.
+    pub fn key(self, random: u64) -> ReservationKey {
+        let base = (random - random % u64::from(POSITIONS)).max(u64::from(POSITIONS));
+        ReservationKey::new(base + u64::from(self.0)).expect("the base is not zero")
+    }
+
+    /// Byte offset of one copy of its record.
+    pub fn offset(self, copy: u32, logical_block: u32) -> u64 {
+        INTENTS_START.offset() + self.address(copy) * u64::from(logical_block)
+    }
+
+    fn address(self, copy: u32) -> u64 {
+        u64::from(self.0) * u64::from(INTENT_COPIES) + u64::from(copy)
+    }
+}
+
+/// The sectors that a host is changing, or is about to change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IntentRecord {
+    /// The host's reservation key.
+    pub key: ReservationKey,
+    /// Rises with each write at this position, also from one host to the next.
+    pub sequence: u64,
+    /// Byte offsets, ascending.
+    pub sectors: Vec<u64>,
+}
+
+impl IntentRecord {
+    /// Decodes one copy of the record at `position`.
+    pub fn decode(
+        bytes: &[u8],
+        volume: VolumeId,
+        position: Position,
+        copy: u32,
+    ) -> Result<IntentRecord, DecodeError> {
+        let raw = decode_raw::<RawIntentRecord>(bytes, Some(volume), position.address(copy))?;
+        raw.header.require_no_owner()?;
+        require(raw.header.birth == 0, "birth", raw.header.birth)?;
+        let count = raw.sector_count.get() as usize;
+        let Some((sectors, unused)) = raw.sectors.split_at_checked(count) else {
+            return Err(DecodeError::field("sector_count", raw.sector_count));
+        };
+        unused.iter().try_for_each(|sector| require(*sector == 0, "sectors", *sector))?;
+        let key = ReservationKey::new(raw.key.get()).filter(|key| Position::of(*key) == position);
+        let record = IntentRecord {
+            key: key.ok_or(DecodeError::field("key", raw.key))?,
+            sequence: raw.header.version.get(),
+            sectors: sectors.iter().map(|sector| sector.get()).collect(),
+        };
+        record.check()?;
+        Ok(record)
+    }
+
+    /// Encodes one copy of the record, for the position of its key.
+    ///
+    /// # Panics
+    /// If `decode` would reject the result.
+    pub fn encode(&self, volume: VolumeId, copy: u32) -> Box<Sector> {
+        assert_valid("intent record", self.check());
+        assert!(copy < INTENT_COPIES, "there is no copy {copy}");
+        let address = Position::of(self.key).address(copy);
+        let version = Version { birth: 0, count: self.sequence };
+        let fields = HeaderFields { volume, address, version, owner: BlockNo(0) };
+        encode_with(fields, |raw: &mut RawIntentRecord| {
+            raw.key = self.key.0.get().into();
+            raw.sector_count = (self.sectors.len() as u32).into();
+            for (field, sector) in raw.sectors.iter_mut().zip(&self.sectors) {
+                *field = (*sector).into();
+            }
+        })
+    }
+
+    fn check(&self) -> Result<(), DecodeError> {
+        let count = self.sectors.len();
+        require(count <= INTENT_SECTORS, "sector_count", count as u64)?;
+        let mut before = 0;
+        for sector in self.sectors.iter().copied() {
+            require(sector > before && sector.is_multiple_of(SECTOR as u64), "sectors", sector)?;
+            before = sector;
+        }
+        Ok(())
+    }
+}
