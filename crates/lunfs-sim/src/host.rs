@@ -308,7 +308,7 @@ async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process
             ) => {
                 clock.sleep(std::time::Duration::from_millis(50)).await;
             }
-            Err(IoError::LeaseExpired | IoError::Refused(_)) => return,
+            Err(IoError::LeaseExpired | IoError::Refused(_) | IoError::PoolFull(_)) => return,
         }
     }
 }
