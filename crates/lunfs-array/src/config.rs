@@ -2,6 +2,9 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::Deserialize;
 
 /// What the logical unit supports. The default is an array with every feature and no write cache.
 #[derive(Clone, Debug)]
@@ -25,8 +28,25 @@ pub struct Config {
     /// Reports every unit attention before a reservation conflict, as LIO does. SAM-5 puts only
     /// those for resets and nexus loss (ASC 29h) first.
     pub attention_before_conflict: bool,
+    /// Reports asymmetric access (ALUA). Odd portals belong to controller 1, even ones to 2.
+    pub alua: bool,
+    /// How much later the other controller learns of a preemption. Until then it lists the
+    /// victim's key, admits its writes and aborts nothing.
+    pub late_preempt: Option<Duration>,
+    /// How long PERSISTENT RESERVE IN blocks the unit, with the deadlock that SCST has there.
+    pub scst_deadlock: Option<Duration>,
+    /// Makes the unit thin, with UNMAP and a pool of this many bytes.
+    pub thin_pool: Option<u64>,
+    /// The size of the table of registrations.
+    pub registrations_max: usize,
+    /// Where the unit does not behave as it says.
+    pub lies: Vec<Lie>,
     /// T10 VENDOR IDENTIFICATION, at most 8 ASCII characters.
     pub vendor: String,
+    /// PRODUCT IDENTIFICATION, at most 16 ASCII characters.
+    pub product: String,
+    /// The first hexadecimal digits of the NAA designator, at most 16.
+    pub naa_prefix: String,
     /// The source of the unit serial number and the NAA designator.
     pub serial: u64,
     /// A file to which the log is appended as JSON lines.
@@ -44,6 +64,38 @@ pub enum Persistence {
     Forgotten,
 }
 
+/// A difference between what the unit announces or answers, and what it does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Lie {
+    /// COMPARE AND WRITE is announced but unknown, as in tgt.
+    CompareAndWriteMissing,
+    /// It writes without comparing.
+    CompareAndWriteBlind,
+    /// Other commands run between its comparison and its write.
+    CompareAndWriteRaces,
+    /// The same from the first one that meets a conflict or a unit attention until the next power
+    /// on, as in LIO.
+    CompareAndWriteRacesAfterRefusal,
+    /// A preemption succeeds and changes nothing.
+    PreemptKeepsKey,
+    /// PREEMPT AND ABORT only preempts.
+    PreemptDoesNotAbort,
+    /// No reservation refuses a write.
+    UnregisteredWrites,
+    /// No reservation refuses UNMAP, as in tgt.
+    UnregisteredUnmap,
+    /// APTPL is announced and accepted, but never becomes active.
+    PersistenceInactive,
+    /// DPOFUA is set, but FUA is refused.
+    FuaRejected,
+    /// LBPRZ is set, but unmapped blocks keep their data.
+    UnmapKeepsData,
+    /// Transfers above 32 KiB and COMPARE AND WRITE of several blocks are refused, whatever the
+    /// block limits page says.
+    LimitsNotKept,
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {
@@ -55,7 +107,15 @@ impl Default for Config {
             persistence: Persistence::Kept,
             task_aborted_status: true,
             attention_before_conflict: false,
+            alua: false,
+            late_preempt: None,
+            scst_deadlock: None,
+            thin_pool: None,
+            registrations_max: 1024,
+            lies: Vec::new(),
             vendor: "LUNFS".into(),
+            product: "TEST ARRAY".into(),
+            naa_prefix: "6".into(),
             serial: 1,
             log_file: None,
         }
@@ -63,11 +123,26 @@ impl Default for Config {
 }
 
 impl Config {
+    pub(crate) fn tells(&self, lie: Lie) -> bool {
+        self.lies.contains(&lie)
+    }
+
+    /// The first half of the NAA designator.
+    pub(crate) fn naa(&self) -> Option<u64> {
+        let digits = format!("{:0<16}", self.naa_prefix);
+        let is_valid = digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+        u64::from_str_radix(&digits, 16).ok().filter(|_| is_valid)
+    }
+
     pub(crate) fn check(&self) -> io::Result<()> {
         let problem = if ![512, 4096].contains(&self.block_size) {
             "the block size must be 512 or 4096"
         } else if self.vendor.len() > 8 || !self.vendor.is_ascii() {
             "the vendor must be at most 8 ASCII characters"
+        } else if self.product.len() > 16 || !self.product.is_ascii() {
+            "the product must be at most 16 ASCII characters"
+        } else if self.naa().is_none() {
+            "the NAA prefix must be at most 16 hexadecimal digits"
         } else {
             return Ok(());
         };

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Nexus, Paths, Record, Rule, State, Target};
+use crate::{AccessState, Failover, Nexus, Paths, Record, Rule, State, Target};
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 /// How long either side waits for the other, beyond a wait that the request asks for.
@@ -38,6 +38,14 @@ pub enum Request {
     Cut(Paths),
     Restore(Paths),
     Disconnect(Paths),
+    Failover(Failover),
+    EndFailover,
+    SetAccess { controller: u8, state: AccessState },
+    SyncControllers,
+    SetPoolFree(u64),
+    LimitRegistrations(usize),
+    UnmapLun(Paths),
+    MapLun(Paths),
 }
 
 /// A bound control socket.
@@ -90,6 +98,14 @@ fn apply(request: Request, target: &Target) -> io::Result<Value> {
         Request::Cut(paths) => target.cut(paths),
         Request::Restore(paths) => target.restore(&paths),
         Request::Disconnect(paths) => target.disconnect(&paths),
+        Request::Failover(failover) => unit.failover(failover)?,
+        Request::EndFailover => unit.end_failover(),
+        Request::SetAccess { controller, state } => unit.set_access(controller, state)?,
+        Request::SyncControllers => unit.sync_controllers(),
+        Request::SetPoolFree(bytes) => unit.set_pool_free(bytes)?,
+        Request::LimitRegistrations(count) => unit.limit_registrations(count),
+        Request::UnmapLun(paths) => unit.unmap_lun(paths),
+        Request::MapLun(paths) => unit.map_lun(&paths),
     }
     Ok(Value::Null)
 }
@@ -186,5 +202,45 @@ impl Client {
     /// See [`Target::disconnect`].
     pub fn disconnect(&self, paths: &Paths) -> io::Result<()> {
         self.call(&Request::Disconnect(paths.clone()))
+    }
+
+    /// See [`crate::Unit::failover`].
+    pub fn failover(&self, failover: Failover) -> io::Result<()> {
+        self.call(&Request::Failover(failover))
+    }
+
+    /// See [`crate::Unit::end_failover`].
+    pub fn end_failover(&self) -> io::Result<()> {
+        self.call(&Request::EndFailover)
+    }
+
+    /// See [`crate::Unit::set_access`].
+    pub fn set_access(&self, controller: u8, state: AccessState) -> io::Result<()> {
+        self.call(&Request::SetAccess { controller, state })
+    }
+
+    /// See [`crate::Unit::sync_controllers`].
+    pub fn sync_controllers(&self) -> io::Result<()> {
+        self.call(&Request::SyncControllers)
+    }
+
+    /// See [`crate::Unit::set_pool_free`].
+    pub fn set_pool_free(&self, bytes: u64) -> io::Result<()> {
+        self.call(&Request::SetPoolFree(bytes))
+    }
+
+    /// See [`crate::Unit::limit_registrations`].
+    pub fn limit_registrations(&self, count: usize) -> io::Result<()> {
+        self.call(&Request::LimitRegistrations(count))
+    }
+
+    /// See [`crate::Unit::unmap_lun`].
+    pub fn unmap_lun(&self, paths: Paths) -> io::Result<()> {
+        self.call(&Request::UnmapLun(paths))
+    }
+
+    /// See [`crate::Unit::map_lun`].
+    pub fn map_lun(&self, paths: &Paths) -> io::Result<()> {
+        self.call(&Request::MapLun(paths.clone()))
     }
 }

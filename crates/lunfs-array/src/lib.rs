@@ -8,7 +8,7 @@
 //! control   the control socket and its client
 //! iscsi     Target: portals, login, data transfer, task management, cut paths
 //! unit      Unit: the task set, fault rules, the log; usable without a network
-//! server    the device server: medium, reservations, unit attentions, parameter pages
+//! server    the device server: medium, thin pool, controllers, reservations, parameter pages
 //! scsi      nexus, status, sense, CDB decoding
 //! ```
 
@@ -21,8 +21,10 @@ mod scsi;
 mod server;
 mod unit;
 
-pub use config::{Config, Persistence};
+pub use config::{Config, Lie, Persistence};
 pub use iscsi::{Portal, Target, TargetConfig};
 pub use scsi::{Completion, Nexus, Operation, Paths, Sense, Status};
-pub use server::{Registration, Reservation, ReservationType};
+pub use server::{
+    AccessState, Failover, PoolUsage, Registration, Reservation, ReservationType, Statistics,
+};
 pub use unit::{Fault, Lost, Record, Rule, State, Task, Unit};

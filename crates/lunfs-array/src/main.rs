@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lunfs_array::control::{Client, Server};
 use lunfs_array::{Config, Persistence, Portal, Target, TargetConfig, Unit};
@@ -32,13 +33,29 @@ serve: serves IMAGE as LUN 0 on 127.0.0.1 until it is killed. When it is ready, 
                                what a power loss does to reservations with APTPL (kept)
   --no-task-aborted-status     does not answer commands that another initiator aborts
   --attention-before-conflict  reports every unit attention before a conflict, as LIO does
+  --alua                       two controllers: 1 has the odd portals, 2 the even ones
+  --late-preempt MS            the other controller learns of a preemption this much later
+  --scst-deadlock MS           PERSISTENT RESERVE IN takes this long and parks READs; a COMPARE AND
+                               WRITE that overlaps a parked READ hangs its blocks until power_loss
+  --thin-pool BYTES[K|M|G]     a thin LUN with UNMAP, in a pool of this size
+  --registrations COUNT        the size of the table of registrations (1024)
+  --lie NAME                   does not behave as it says; may be repeated. NAME is one of
+      compare_and_write_missing  compare_and_write_blind  compare_and_write_races
+      compare_and_write_races_after_refusal  preempt_keeps_key  preempt_does_not_abort
+      unregistered_writes  unregistered_unmap  persistence_inactive  fua_rejected
+      unmap_keeps_data  limits_not_kept
   --vendor TEXT                (LUNFS)
+  --product TEXT               (TEST ARRAY)
+  --naa DIGITS                 the start of the NAA designator (6)
   --serial NUMBER              makes the serial number and the NAA designator (1)
 
 control: sends one request and prints the response. Examples of REQUEST:
 
   state  sessions  clear_faults  release_held  power_loss  forget_reservations
   {"log_since":0}  {"cut":{"portal":1}}  {"restore":{}}  {"disconnect":{"initiator":"NAME"}}
+  {"failover":{"to":2,"milliseconds":10000,"initiators":{"NAME":45000},"silent":true}}
+  end_failover  {"set_access":{"controller":2,"state":"standby"}}  sync_controllers
+  {"set_pool_free":0}  {"limit_registrations":2}  {"unmap_lun":{"portal":1}}  {"map_lun":{}}
   {"inject":{"fault":"lose_answer","operations":["compare_and_write"],"probability":0.05}}
   {"inject":{"fault":{"delay":{"milliseconds":500}},"paths":{"portal":2},"count":1}}"#;
 
@@ -153,6 +170,14 @@ impl Options {
             "--no-task-aborted-status" => self.unit.task_aborted_status = false,
             "--attention-before-conflict" => self.unit.attention_before_conflict = true,
             "--vendor" => self.unit.vendor = value()?.into(),
+            "--product" => self.unit.product = value()?.into(),
+            "--naa" => self.unit.naa_prefix = value()?.into(),
+            "--alua" => self.unit.alua = true,
+            "--late-preempt" => self.unit.late_preempt = Some(milliseconds(value()?)?),
+            "--scst-deadlock" => self.unit.scst_deadlock = Some(milliseconds(value()?)?),
+            "--thin-pool" => self.unit.thin_pool = Some(size(value()?)?),
+            "--registrations" => self.unit.registrations_max = value()?.parse()?,
+            "--lie" => self.unit.lies.push(serde_json::from_value(json!(value()?))?),
             "--serial" => self.unit.serial = value()?.parse()?,
             _ => return Err("unknown option; see --help".into()),
         }
@@ -166,6 +191,10 @@ fn size(text: &str) -> Result<u64> {
         .find_map(|(suffix, shift)| Some((text.strip_suffix(suffix)?, shift)))
         .unwrap_or((text, 0));
     Ok(u64::from_str(digits)?.checked_mul(1 << shift).ok_or("too large")?)
+}
+
+fn milliseconds(text: &str) -> Result<Duration> {
+    Ok(Duration::from_millis(text.parse()?))
 }
 
 fn portal(text: &str) -> Result<Portal> {

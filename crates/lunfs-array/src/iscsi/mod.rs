@@ -17,12 +17,10 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use crate::scsi::{Nexus, Paths};
+use crate::server::PORTALS_MAX;
 use crate::unit::Unit;
 use connection::Connection;
 use network::Network;
-
-/// With more, the answer to SendTargets could exceed one PDU.
-const PORTALS_MAX: usize = 16;
 
 /// The name and the portals of a target.
 #[derive(Clone, Debug)]
@@ -78,7 +76,7 @@ impl Target {
     /// Serves `unit`. The portals accept connections on return.
     pub fn start(unit: Unit, config: TargetConfig) -> io::Result<Self> {
         let TargetConfig { name, mut portals } = config;
-        if !(1..=PORTALS_MAX).contains(&portals.len()) {
+        if !(1..=PORTALS_MAX.into()).contains(&portals.len()) {
             let problem = format!("a target has 1 to {PORTALS_MAX} portals");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
         }

@@ -145,10 +145,7 @@ impl Network {
 
     /// Removes the cuts that lie wholly within `paths`.
     pub fn restore(&self, paths: &Paths) {
-        self.lock().cuts.retain(|cut| {
-            (paths.initiator.is_some() && paths.initiator != cut.initiator)
-                || (paths.portal.is_some() && paths.portal != cut.portal)
-        });
+        self.lock().cuts.retain(|cut| !paths.covers(cut));
         self.changed.notify_all();
     }
 

@@ -1,7 +1,7 @@
 //! The full feature phase of a session: SCSI commands, task management, NOP, SendTargets, logout.
 //!
 //! Commands enter the task set in the order of arrival, before their data is solicited. They run on
-//! the connection's thread, except those that a fault delays: each of these gets its own.
+//! the connection's thread, except those that may wait: each of these gets its own.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

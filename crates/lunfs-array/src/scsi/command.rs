@@ -17,11 +17,13 @@ pub enum Operation {
     Inquiry,
     ModeSense,
     ReportLuns,
+    ReportTargetPortGroups,
     ReadCapacity,
     Read,
     Write,
     SynchronizeCache,
     CompareAndWrite,
+    Unmap,
     ReadKeys,
     ReadReservation,
     ReportCapabilities,
@@ -58,6 +60,7 @@ impl Operation {
             (0x28 | 0x88, _) => Self::Read,
             (0x2a | 0x8a, _) => Self::Write,
             (0x35 | 0x91, _) => Self::SynchronizeCache,
+            (0x42, _) => Self::Unmap,
             (0x5e, 0) => Self::ReadKeys,
             (0x5e, 1) => Self::ReadReservation,
             (0x5e, 2) => Self::ReportCapabilities,
@@ -71,6 +74,7 @@ impl Operation {
             (0x5f, 6) => Self::RegisterAndIgnoreExistingKey,
             (0x89, _) => Self::CompareAndWrite,
             (0xa0, _) => Self::ReportLuns,
+            (0xa3, 0x0a) => Self::ReportTargetPortGroups,
             _ => Self::Unsupported,
         }
     }
@@ -78,7 +82,9 @@ impl Operation {
     pub(crate) fn access(self) -> Access {
         match self {
             Self::Read | Self::ModeSense => Access::Read,
-            Self::Write | Self::CompareAndWrite | Self::SynchronizeCache => Access::Write,
+            Self::Write | Self::CompareAndWrite | Self::Unmap | Self::SynchronizeCache => {
+                Access::Write
+            }
             Self::Reserve | Self::Release | Self::Clear | Self::Preempt | Self::PreemptAndAbort => {
                 Access::Registrant
             }
@@ -151,7 +157,7 @@ impl Command {
             0x12 => 3..5,
             0x5a | 0x5e => 7..9,
             0x9e => 10..14,
-            0xa0 => 6..10,
+            0xa0 | 0xa3 => 6..10,
             _ => return None,
         };
         Some(self.field(bytes) as usize)
@@ -163,6 +169,7 @@ impl Command {
         match self.operation {
             Operation::Write => bytes,
             Operation::CompareAndWrite => 2 * bytes,
+            Operation::Unmap => self.field(7..9),
             _ if self.is_persistent_reserve_out() => self.field(5..9),
             _ => 0,
         }

@@ -25,6 +25,11 @@ impl Nexus {
     pub fn new(initiator: &str, isid: u64, portal: u16) -> Self {
         Self { initiator: initiator.into(), isid, portal }
     }
+
+    /// The controller of its portal: 1 or 2.
+    pub fn controller(&self) -> u8 {
+        2 - (self.portal % 2) as u8
+    }
 }
 
 /// A set of I_T nexuses. A field that is `None` matches every value.
@@ -56,6 +61,12 @@ impl Paths {
     /// The path of one initiator through one portal.
     pub fn one(name: &str, portal: u16) -> Self {
         Self { initiator: Some(name.into()), portal: Some(portal) }
+    }
+
+    /// Whether every path of `other` is in the set.
+    pub(crate) fn covers(&self, other: &Paths) -> bool {
+        (self.initiator.is_none() || self.initiator == other.initiator)
+            && (self.portal.is_none() || self.portal == other.portal)
     }
 
     /// Whether `nexus` is in the set.

@@ -20,6 +20,9 @@ pub struct Sense {
 #[expect(missing_docs, reason = "the names are those of SPC-4")]
 impl Sense {
     pub const NO_SENSE: Self = Self::new(0x00, 0x00, 0x00);
+    pub const ACCESS_STATE_TRANSITION: Self = Self::new(0x02, 0x04, 0x0a);
+    pub const TARGET_PORT_IN_STANDBY: Self = Self::new(0x02, 0x04, 0x0b);
+    pub const TARGET_PORT_UNAVAILABLE: Self = Self::new(0x02, 0x04, 0x0c);
     pub const WRITE_ERROR: Self = Self::new(0x03, 0x0c, 0x00);
     pub const UNRECOVERED_READ_ERROR: Self = Self::new(0x03, 0x11, 0x00);
     pub const INTERNAL_TARGET_FAILURE: Self = Self::new(0x04, 0x44, 0x00);
@@ -39,7 +42,9 @@ impl Sense {
     pub const RESERVATIONS_PREEMPTED: Self = Self::unit_attention(0x2a, 0x03);
     pub const RESERVATIONS_RELEASED: Self = Self::unit_attention(0x2a, 0x04);
     pub const REGISTRATIONS_PREEMPTED: Self = Self::unit_attention(0x2a, 0x05);
+    pub const ACCESS_STATE_CHANGED: Self = Self::unit_attention(0x2a, 0x06);
     pub const COMMANDS_CLEARED_BY_ANOTHER_INITIATOR: Self = Self::unit_attention(0x2f, 0x00);
+    pub const SPACE_ALLOCATION_FAILED: Self = Self::new(0x07, 0x27, 0x07);
     pub const ABORTED_COMMAND: Self = Self::new(0x0b, 0x00, 0x00);
     pub const MISCOMPARE_DURING_VERIFY: Self = Self::new(0x0e, 0x1d, 0x00);
 }

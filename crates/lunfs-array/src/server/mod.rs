@@ -1,4 +1,4 @@
-//! The device server: checks and executes one command at a time. No threads, no time, no faults.
+//! The device server: checks and executes one command at a time. No threads, no clock, no faults.
 //!
 //! A command passes two steps. [`DeviceServer::admit`] reports unit attentions and reservation
 //! conflicts; [`DeviceServer::execute`] does not check again. Other commands may run between the
@@ -6,21 +6,32 @@
 
 mod attention;
 mod block;
+mod controllers;
 mod medium;
 mod pages;
+mod pool;
 mod reservations;
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::time::Instant;
 
-use crate::scsi::{Command, Completion, Nexus, Operation, Sense, Status};
-use crate::{Config, Persistence};
+use serde::{Deserialize, Serialize};
+
+use crate::scsi::{Command, Completion, Nexus, Operation, Paths, Sense, Status};
+use crate::{Config, Lie, Persistence};
 use attention::Attentions;
+pub(crate) use controllers::PORTALS_MAX;
+pub use controllers::{AccessState, Failover};
+use controllers::{Controllers, Stale};
 use medium::Medium;
+pub(crate) use pool::Pool;
+pub use pool::PoolUsage;
 pub(crate) use reservations::ReserveOut;
+use reservations::{Effects, Reservations, StateFile};
 pub use reservations::{Registration, Reservation, ReservationType};
-use reservations::{Reservations, StateFile};
 
 /// MAXIMUM TRANSFER LENGTH, in bytes.
 pub(crate) const TRANSFER_BYTES_MAX: u32 = 16 << 20;
@@ -28,11 +39,31 @@ pub(crate) const TRANSFER_BYTES_MAX: u32 = 16 << 20;
 /// The data-in buffer of a command that ends with GOOD, or else its completion.
 type Outcome = Result<Vec<u8>, Completion>;
 
+/// Counts since the unit was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Statistics {
+    /// PERSISTENT RESERVE IN commands that arrived.
+    pub reserve_in: u64,
+    /// READs that one of them parked, under [`Config::scst_deadlock`].
+    pub parked_reads: u64,
+    /// COMPARE AND WRITEs that met a parked READ and hung.
+    pub deadlocks: u64,
+    /// Writes that the full pool refused.
+    pub pool_refusals: u64,
+}
+
 pub(crate) struct DeviceServer {
     pub config: Config,
     pub reservations: Reservations,
     pub attentions: Attentions,
     pub medium: Medium,
+    pub pool: Option<Pool>,
+    pub controllers: Controllers,
+    /// The paths to which the LUN is not mapped.
+    pub unmapped: Vec<Paths>,
+    pub statistics: Statistics,
+    /// A COMPARE AND WRITE has met a conflict or a unit attention since the power on.
+    has_refused: bool,
     state_file: StateFile,
 }
 
@@ -50,10 +81,15 @@ impl DeviceServer {
         File::create(image)?.set_len(bytes)
     }
 
-    pub fn open(image: &Path, config: Config) -> io::Result<Self> {
+    pub fn open(image: &Path, config: Config, now: Instant) -> io::Result<Self> {
         config.check()?;
         let file = File::options().read(true).write(true).open(image)?;
         let mut server = Self {
+            pool: config.thin_pool.map(|bytes| Pool::open(&file, bytes)).transpose()?,
+            controllers: Controllers::new(now),
+            unmapped: Vec::new(),
+            statistics: Statistics::default(),
+            has_refused: false,
             medium: Medium::new(file, &config)?,
             config,
             reservations: Reservations::default(),
@@ -67,6 +103,8 @@ impl DeviceServer {
     /// Drops all volatile state and loads the reservations that persist.
     pub fn power_on(&mut self) -> io::Result<()> {
         self.medium.lose_cache();
+        self.controllers.stale.clear();
+        self.has_refused = false;
         self.attentions = Attentions::default();
         if !self.config.reservations || self.config.persistence != Persistence::Kept {
             return self.forget_reservations();
@@ -77,6 +115,7 @@ impl DeviceServer {
 
     pub fn forget_reservations(&mut self) -> io::Result<()> {
         self.state_file.remove()?;
+        self.controllers.stale.clear();
         self.reservations = Reservations::default();
         Ok(())
     }
@@ -84,18 +123,65 @@ impl DeviceServer {
     /// Checks a command in the order of status precedence (SAM-5). Clears the unit attention that
     /// it reports.
     pub fn admit(&mut self, nexus: &Nexus, command: &Command) -> Result<(), Completion> {
+        if self.unmapped.iter().any(|paths| paths.contains(nexus)) {
+            return Err(self.execute_for_absent_unit(nexus, command));
+        }
+        self.controllers.check(nexus, command)?;
+        if self.controllers.failover_left(nexus).is_some() {
+            // The unit attention for the new states must wait until they hold.
+            return Ok(());
+        }
         let is_known = self.knows(command);
-        let conflicts = is_known && !self.reservations.allows(nexus, command.operation.access());
+        let conflicts = is_known && !self.allows(nexus, command.operation);
         let reports_any = !conflicts || self.config.attention_before_conflict;
         let is_due = |sense: Sense| {
             command.operation.reports_unit_attention() && (reports_any || sense.is_reset())
         };
-        match self.attentions.take_if(nexus, is_due) {
+        let attention = self.attentions.take_if(nexus, is_due);
+        self.has_refused |=
+            command.operation == Operation::CompareAndWrite && (conflicts || attention.is_some());
+        match attention {
             Some(sense) => Err(sense.into()),
             None if conflicts => Err(Status::ReservationConflict.into()),
             None if !is_known => Err(Sense::INVALID_COMMAND_OPERATION_CODE.into()),
             None => check_cdb(command).map_err(Completion::from),
         }
+    }
+
+    fn allows(&self, nexus: &Nexus, operation: Operation) -> bool {
+        let is_unchecked = match operation {
+            Operation::Write | Operation::CompareAndWrite => {
+                self.config.tells(Lie::UnregisteredWrites)
+            }
+            Operation::Unmap => self.config.tells(Lie::UnregisteredUnmap),
+            _ => false,
+        };
+        is_unchecked || self.seen_by(nexus).allows(nexus, operation.access())
+    }
+
+    /// The reservations as the controller of `nexus` knows them.
+    fn seen_by(&self, nexus: &Nexus) -> Cow<'_, Reservations> {
+        let mut seen = Cow::Borrowed(&self.reservations);
+        for Stale { registration, controller, .. } in &self.controllers.stale {
+            if *controller == nexus.controller() && seen.key_of(&registration.nexus).is_none() {
+                seen.to_mut().registrations.push(registration.clone());
+            }
+        }
+        seen
+    }
+
+    /// Lets the controllers learn the preemptions that are due, or all. Returns the nexuses whose
+    /// commands must now be aborted, each with the sender of its preemption.
+    pub fn learn_preemptions(&mut self, all: bool) -> Vec<(Nexus, Nexus)> {
+        let (now, mut aborts) = (self.controllers.now, Vec::new());
+        for stale in self.controllers.stale.extract_if(.., |stale| all || stale.until <= now) {
+            let victim = stale.registration.nexus;
+            if victim.controller() == stale.controller {
+                self.attentions.establish(&victim, Sense::REGISTRATIONS_PREEMPTED);
+                aborts.extend(stale.aborted_by.map(|sender| (victim, sender)));
+            }
+        }
+        aborts
     }
 
     /// Whether the operation code is implemented and switched on.
@@ -105,7 +191,12 @@ impl DeviceServer {
             return self.config.reservations;
         }
         match command.operation {
-            Operation::CompareAndWrite => self.config.compare_and_write_blocks > 0,
+            Operation::CompareAndWrite => {
+                self.config.compare_and_write_blocks > 0
+                    && !self.config.tells(Lie::CompareAndWriteMissing)
+            }
+            Operation::Unmap => self.pool.is_some(),
+            Operation::ReportTargetPortGroups => self.config.alua,
             Operation::Unsupported => command.opcode() == SERVICE_ACTION_IN,
             _ => true,
         }
@@ -123,25 +214,35 @@ impl DeviceServer {
         Executed { completion: complete(command, outcome), abort: Vec::new() }
     }
 
+    /// Executes the rest of a COMPARE AND WRITE whose comparison has succeeded earlier.
+    pub fn execute_compared(&mut self, command: &Command, data_out: &[u8]) -> Completion {
+        complete(command, self.write_compared(command, data_out))
+    }
+
     fn dispatch(&mut self, nexus: &Nexus, command: &Command, data_out: &[u8]) -> Outcome {
         let config = &self.config;
         match command.operation {
             Operation::TestUnitReady => Ok(Vec::new()),
             Operation::RequestSense => self.request_sense(nexus, command),
-            Operation::Inquiry => Ok(pages::inquiry(config, nexus.portal, command)?),
+            Operation::Inquiry => Ok(pages::inquiry(config, nexus, command)?),
             Operation::ModeSense => Ok(pages::mode_sense(config, command)?),
             Operation::ReportLuns => Ok(pages::report_luns(command)?),
+            Operation::ReportTargetPortGroups => Ok(self.controllers.report(nexus, command)),
             Operation::ReadCapacity => {
                 Ok(pages::read_capacity(config, self.medium.blocks(), command))
             }
             Operation::Read => self.read(command),
             Operation::Write => self.write(command, data_out),
             Operation::SynchronizeCache => self.synchronize_cache(command),
-            Operation::CompareAndWrite => self.compare_and_write(command, data_out),
-            Operation::ReadKeys => Ok(self.reservations.read_keys()),
+            Operation::CompareAndWrite => {
+                self.compare(command, data_out)?;
+                self.write_compared(command, data_out)
+            }
+            Operation::Unmap => self.unmap(command, data_out),
+            Operation::ReadKeys => Ok(self.seen_by(nexus).read_keys()),
             Operation::ReadReservation => Ok(self.reservations.read_reservation()),
             Operation::ReportCapabilities => Ok(self.reservations.capabilities(config.persistence)),
-            Operation::ReadFullStatus => Ok(self.reservations.full_status()),
+            Operation::ReadFullStatus => Ok(self.seen_by(nexus).full_status()),
             other => unreachable!("{other:?} is refused or executed earlier"),
         }
     }
@@ -163,25 +264,50 @@ impl DeviceServer {
         let request = ReserveOut::decode(command, data_out)?;
         request.check_options(self.config.persistence)?;
         let mut next = self.reservations.clone();
-        let effects = next.apply(nexus, &request)?;
+        let mut effects = next.apply(nexus, &request)?;
+        let (count, before) = (next.registrations.len(), self.reservations.registrations.len());
+        if count > before.max(self.config.registrations_max) {
+            return Err(Sense::INSUFFICIENT_REGISTRATION_RESOURCES.into());
+        }
+        if self.config.tells(Lie::PreemptKeepsKey) && !effects.preempted.is_empty() {
+            return Ok(Vec::new());
+        }
+        next.aptpl &= !self.config.tells(Lie::PersistenceInactive);
         // The file changes first: a crash after GOOD must not bring a preempted key back.
         let persists = next.aptpl || self.reservations.aptpl;
         if persists && self.config.persistence == Persistence::Kept {
             self.state_file.save(&next).map_err(|_| Sense::INTERNAL_TARGET_FAILURE)?;
         }
+        let aborts = command.operation == Operation::PreemptAndAbort
+            && !self.config.tells(Lie::PreemptDoesNotAbort);
+        self.delay_preemption(nexus, aborts, &mut effects);
         self.reservations = next;
         for (nexus, sense) in &effects.attentions {
             self.attentions.establish(nexus, *sense);
         }
-        let aborts = command.operation == Operation::PreemptAndAbort;
         Ok(if aborts { effects.preempted } else { Vec::new() })
     }
 
-    /// Answers a command that is addressed to a LUN other than 0.
-    pub fn execute_for_absent_unit(&self, portal: u16, command: &Command) -> Completion {
+    /// Keeps a preemption from the other controller for a while, and takes that controller's
+    /// nexuses out of `effects`.
+    fn delay_preemption(&mut self, sender: &Nexus, aborts: bool, effects: &mut Effects) {
+        let Some(delay) = self.config.late_preempt else { return };
+        let (controller, until) = (3 - sender.controller(), self.controllers.now + delay);
+        let registered = self.reservations.registrations.iter();
+        for registration in registered.filter(|it| effects.preempted.contains(&it.nexus)).cloned() {
+            let aborted_by = aborts.then(|| sender.clone());
+            self.controllers.stale.push(Stale { registration, controller, until, aborted_by });
+        }
+        let is_late = |nexus: &mut Nexus| nexus.controller() == controller;
+        let late: Vec<Nexus> = effects.preempted.extract_if(.., is_late).collect();
+        effects.attentions.retain(|(nexus, _)| !late.contains(nexus));
+    }
+
+    /// Answers a command to a LUN other than 0, or to one that is not mapped.
+    pub fn execute_for_absent_unit(&self, nexus: &Nexus, command: &Command) -> Completion {
         const NO_DEVICE: u8 = 0x7f;
         let outcome = match command.operation {
-            Operation::Inquiry => pages::inquiry(&self.config, portal, command)
+            Operation::Inquiry => pages::inquiry(&self.config, nexus, command)
                 .map(|data| [&[NO_DEVICE], &data[1..]].concat()),
             Operation::ReportLuns => pages::report_luns(command),
             Operation::RequestSense => Ok(Sense::LOGICAL_UNIT_NOT_SUPPORTED.fixed_format(None)),

@@ -2,10 +2,10 @@
 //! CAPACITY and REPORT LUNS. Pure functions; the caller cuts the data to the allocation length.
 
 use super::TRANSFER_BYTES_MAX;
+use super::pool::PAGE_BYTES;
 use crate::Config;
-use crate::scsi::{Command, Sense};
+use crate::scsi::{Command, Nexus, Sense};
 
-const PRODUCT: &str = "TEST ARRAY";
 const REVISION: &str = "0001";
 /// SAM-5, iSCSI, SPC-4 and SBC-3, each with no version claimed.
 const VERSION_DESCRIPTORS: [u16; 4] = [0x00a0, 0x0960, 0x0460, 0x04c0];
@@ -14,15 +14,18 @@ const CACHING_PAGE: u8 = 0x08;
 const CONTROL_PAGE: u8 = 0x0a;
 const ALL_PAGES: u8 = 0x3f;
 
-pub fn inquiry(config: &Config, portal: u16, command: &Command) -> Result<Vec<u8>, Sense> {
+pub fn inquiry(config: &Config, nexus: &Nexus, command: &Command) -> Result<Vec<u8>, Sense> {
     let page = command.cdb[2];
     let body = match (command.cdb[1] & 0x03, page) {
         (0, 0x00) => return Ok(standard_inquiry(config)),
+        (1, 0x00) if config.thin_pool.is_some() => vec![0x00, 0x80, 0x83, 0xb0, 0xb1, 0xb2],
         (1, 0x00) => vec![0x00, 0x80, 0x83, 0xb0, 0xb1],
         (1, 0x80) => format!("{:016x}", config.serial).into_bytes(),
-        (1, 0x83) => device_identification(config, portal),
+        (1, 0x83) => device_identification(config, nexus),
         (1, 0xb0) => block_limits(config),
         (1, 0xb1) => block_device_characteristics(),
+        // LBPU and LBPRZ; thin provisioned.
+        (1, 0xb2) if config.thin_pool.is_some() => vec![0, 0x84, 2, 0],
         _ => return Err(Sense::INVALID_FIELD_IN_CDB),
     };
     Ok([&[0, page][..], &(body.len() as u16).to_be_bytes(), &body].concat())
@@ -34,26 +37,40 @@ fn standard_inquiry(config: &Config) -> Vec<u8> {
     const HISUP_AND_FORMAT_2: u8 = 0x12;
     const MULTIP: u8 = 0x10;
     const CMDQUE: u8 = 0x02;
-    let mut data = vec![0, 0, SPC_4, HISUP_AND_FORMAT_2, LEN - 5, 0, MULTIP, CMDQUE];
-    data.extend(format!("{:8}{PRODUCT:16}{REVISION}", config.vendor).bytes());
+    const IMPLICIT_ALUA: u8 = 0x10;
+    let tpgs = if config.alua { IMPLICIT_ALUA } else { 0 };
+    let mut data = vec![0, 0, SPC_4, HISUP_AND_FORMAT_2, LEN - 5, tpgs, MULTIP, CMDQUE];
+    data.extend(format!("{:8}{:16}{REVISION}", config.vendor, config.product).bytes());
     data.resize(58, 0);
     data.extend(VERSION_DESCRIPTORS.iter().flat_map(|version| version.to_be_bytes()));
     data.resize(LEN.into(), 0);
     data
 }
 
-fn device_identification(config: &Config, portal: u16) -> Vec<u8> {
-    // Binary; of the logical unit; NAA 6 with a company identifier of zero.
-    let naa = [0x01, 0x03, 0, 16, 0x60, 0, 0, 0, 0, 0, 0, 0];
+fn device_identification(config: &Config, nexus: &Nexus) -> Vec<u8> {
+    // Binary; of the logical unit; NAA.
+    let mut body = vec![0x01, 0x03, 0, 16];
+    body.extend(config.naa().expect("the configuration was checked").to_be_bytes());
+    body.extend(config.serial.to_be_bytes());
     // iSCSI, binary; of the target port; relative target port identifier.
-    let port = [0x51, 0x94, 0, 4, 0, 0];
-    [&naa[..], &config.serial.to_be_bytes(), &port, &portal.to_be_bytes()].concat()
+    body.extend([0x51, 0x94, 0, 4, 0, 0]);
+    body.extend(nexus.portal.to_be_bytes());
+    if config.alua {
+        // The same, for its target port group.
+        body.extend([0x51, 0x95, 0, 4, 0, 0, 0, nexus.controller()]);
+    }
+    body
 }
 
 fn block_limits(config: &Config) -> Vec<u8> {
     let mut body = vec![0; 60];
     body[1] = config.compare_and_write_blocks;
     body[4..8].copy_from_slice(&(TRANSFER_BYTES_MAX / config.block_size).to_be_bytes());
+    if config.thin_pool.is_some() {
+        // UNMAP: the most blocks, the most descriptors, the granularity.
+        let limits = [(1 << 30) / config.block_size, 1, PAGE_BYTES as u32 / config.block_size];
+        body[16..28].copy_from_slice(&limits.map(u32::to_be_bytes).concat());
+    }
     body
 }
 
@@ -110,7 +127,9 @@ pub fn read_capacity(config: &Config, blocks: u64, command: &Command) -> Vec<u8>
     if command.cdb_len() == 10 {
         return [u32::try_from(last).unwrap_or(u32::MAX).to_be_bytes(), block_size].concat();
     }
-    [&last.to_be_bytes()[..], &block_size, &[0; 20]].concat()
+    const LBPME_AND_LBPRZ: u8 = 0xc0;
+    let thin = if config.thin_pool.is_some() { LBPME_AND_LBPRZ } else { 0 };
+    [&last.to_be_bytes()[..], &block_size, &[0, 0, thin], &[0; 17]].concat()
 }
 
 /// The logical unit is LUN 0, and there are no well known logical units.

@@ -3,20 +3,22 @@
 //! One lock covers the task set and the device server. A command that waits does so on its caller's
 //! thread and without the lock, so it delays no other command.
 
+mod administration;
 mod faults;
 mod log;
+mod serializer;
 mod task_set;
 
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use crate::Config;
 use crate::scsi::{Command, Completion, Nexus, Sense};
-use crate::server::{DeviceServer, Registration, Reservation};
+use crate::server::{DeviceServer, Pool, PoolUsage, Registration, Reservation, Statistics};
 pub use faults::{Fault, Rule};
 use log::Log;
 pub use log::Record;
@@ -55,6 +57,12 @@ pub struct State {
     pub dirty_blocks: usize,
     /// The sequence number that the next log record will have.
     pub next_sequence: u64,
+    /// Whether a failover still lasts for any initiator.
+    pub failing_over: bool,
+    /// The pool of a thin unit.
+    pub pool: Option<PoolUsage>,
+    /// The counters.
+    pub statistics: Statistics,
 }
 
 /// A logical unit. Clones refer to the same unit.
@@ -82,7 +90,8 @@ impl Unit {
     /// Opens an existing image. Reservations that persist are kept in `IMAGE.reservations`.
     pub fn open(image: &Path, config: Config) -> io::Result<Self> {
         let log = Log::open(config.log_file.as_deref())?;
-        let tasks = Mutex::new(TaskSet::new(DeviceServer::open(image, config)?, log));
+        let server = DeviceServer::open(image, config, Instant::now())?;
+        let tasks = Mutex::new(TaskSet::new(server, log));
         Ok(Self { shared: Arc::new(Shared { tasks, changed: Condvar::new() }) })
     }
 
@@ -100,8 +109,7 @@ impl Unit {
     pub fn submit(&self, nexus: &Nexus, cdb: &[u8]) -> Task {
         let mut tasks = self.lock();
         let id = tasks.enter(nexus, Command::decode(cdb));
-        let entry = &tasks.entries[&id];
-        Task { unit: self.clone(), id, fault: entry.fault, is_refused: entry.is_refused() }
+        Task { unit: self.clone(), id, is_refused: tasks.entries[&id].is_refused() }
     }
 
     /// I_T nexus loss: aborts the commands of `nexus` and establishes the unit attention 29h/07h.
@@ -133,6 +141,7 @@ impl Unit {
     pub fn power_loss(&self) -> io::Result<()> {
         self.change(|tasks| {
             tasks.abort_silently(|_| true);
+            tasks.deadlocked.clear();
             tasks.server.power_on()
         })
     }
@@ -169,8 +178,10 @@ impl Unit {
         for id in &held {
             tasks.entries.entry(*id).and_modify(|entry| entry.is_held = false);
             self.shared.changed.notify_all();
-            let is_running =
-                |tasks: &mut TaskSet| tasks.entries.get(id).is_some_and(|entry| entry.is_running);
+            let is_running = |tasks: &mut TaskSet| {
+                tasks.entries.get(id).is_some_and(|entry| entry.is_running)
+                    && tasks.obstacle(*id).is_none()
+            };
             tasks = self.shared.changed.wait_while(tasks, is_running).expect(POISONED);
         }
         held.len()
@@ -189,6 +200,9 @@ impl Unit {
             held: tasks.select(|entry| entry.is_held).len(),
             dirty_blocks: tasks.server.medium.dirty_blocks(),
             next_sequence: tasks.log.next_sequence(),
+            failing_over: tasks.server.controllers.is_failing_over(),
+            pool: tasks.server.pool.as_ref().map(Pool::usage),
+            statistics: tasks.server.statistics,
         }
     }
 
@@ -209,7 +223,7 @@ impl Unit {
     }
 
     pub(crate) fn execute_for_absent_unit(&self, nexus: &Nexus, cdb: &[u8]) -> Completion {
-        self.lock().server.execute_for_absent_unit(nexus.portal, &Command::decode(cdb))
+        self.lock().server.execute_for_absent_unit(nexus, &Command::decode(cdb))
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut TaskSet) -> T) -> T {
@@ -219,7 +233,9 @@ impl Unit {
     }
 
     fn lock(&self) -> MutexGuard<'_, TaskSet> {
-        self.shared.tasks.lock().expect(POISONED)
+        let mut tasks = self.shared.tasks.lock().expect(POISONED);
+        tasks.advance(Instant::now());
+        tasks
     }
 }
 
@@ -227,29 +243,35 @@ impl Unit {
 pub struct Task {
     unit: Unit,
     id: TaskId,
-    fault: Option<Fault>,
     is_refused: bool,
 }
 
 impl Task {
-    /// Whether a fault delays or holds the command, so that [`Task::run`] may block.
+    /// Whether [`Task::run`] may block.
     pub fn may_block(&self) -> bool {
-        matches!(self.fault, Some(Fault::Delay { .. } | Fault::Hold | Fault::HoldInTransit))
+        let tasks = self.unit.lock();
+        // A deadlock can form at any moment.
+        let may_hang = tasks.server.config.scst_deadlock.is_some();
+        may_hang || !tasks.duration(self.id).is_zero() || tasks.obstacle(self.id).is_some()
     }
 
-    /// Waits as long as a fault demands, then executes the command unless it was refused or has
-    /// been aborted.
+    /// Waits as long as a fault or the state of the array demands, then executes the command unless
+    /// it was refused or has been aborted.
     pub fn run(self, data_out: &[u8]) -> Result<Completion, Lost> {
         let changed = &self.unit.shared.changed;
         let mut tasks = self.unit.lock();
-        tasks.entries.entry(self.id).and_modify(|entry| entry.is_running = true);
+        tasks.start(self.id, data_out);
         changed.notify_all();
-        if let Some(Fault::Delay { milliseconds }) = self.fault {
+        let duration = tasks.duration(self.id);
+        if !duration.is_zero() {
             let is_live = |tasks: &mut TaskSet| !tasks.entries[&self.id].is_aborted();
-            let delay = Duration::from_millis(milliseconds);
-            tasks = changed.wait_timeout_while(tasks, delay, is_live).expect(POISONED).0;
+            tasks = changed.wait_timeout_while(tasks, duration, is_live).expect(POISONED).0;
+            tasks.advance(Instant::now());
         }
-        tasks = changed.wait_while(tasks, |tasks| tasks.entries[&self.id].is_held).expect(POISONED);
+        while let Some(left) = tasks.obstacle(self.id) {
+            tasks = changed.wait_timeout(tasks, left).expect(POISONED).0;
+            tasks.advance(Instant::now());
+        }
         let result = tasks.finish(self.id, data_out);
         changed.notify_all();
         result
@@ -268,7 +290,9 @@ impl Drop for Task {
     fn drop(&mut self) {
         if let Ok(mut tasks) = self.unit.shared.tasks.lock() {
             tasks.abort(self.id, false);
-            tasks.entries.remove(&self.id);
+            if tasks.entries.remove(&self.id).is_some() {
+                self.unit.shared.changed.notify_all();
+            }
         }
     }
 }

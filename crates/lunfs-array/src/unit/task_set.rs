@@ -4,13 +4,18 @@
 //! or not started, and an aborted command never executes. Each command is logged exactly once.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use super::log::{self, Log, Record};
 use super::{Fault, Lost, Rule, faults};
-use crate::scsi::{Command, Completion, Nexus, Sense, Status};
-use crate::server::{DeviceServer, ReserveOut};
+use crate::scsi::{Command, Completion, Nexus, Operation, Sense, Status};
+use crate::server::{DeviceServer, Executed, ReserveOut};
 
 pub type TaskId = u64;
+
+/// The time between the two halves of a COMPARE AND WRITE that is not atomic.
+const RACE_WINDOW: Duration = Duration::from_millis(2);
 
 /// ```text
 ///             ┌─→ InTransit ─┐ released
@@ -36,7 +41,11 @@ pub struct Entry {
     pub is_held: bool,
     /// Set once the command has its data and a thread that finishes it.
     pub is_running: bool,
-    command: Command,
+    pub command: Command,
+    /// The commands that must end before this one goes on.
+    parked_by: Vec<TaskId>,
+    /// The first half of a COMPARE AND WRITE has succeeded.
+    has_compared: bool,
     arrival_us: u64,
     stage: Stage,
 }
@@ -44,6 +53,10 @@ pub struct Entry {
 impl Entry {
     pub fn is_aborted(&self) -> bool {
         matches!(self.stage, Stage::Aborted { .. })
+    }
+
+    pub fn is_admitted(&self) -> bool {
+        matches!(self.stage, Stage::Admitted)
     }
 
     pub fn is_refused(&self) -> bool {
@@ -56,12 +69,27 @@ pub struct TaskSet {
     pub rules: Vec<Rule>,
     pub log: Log,
     pub entries: BTreeMap<TaskId, Entry>,
+    /// The blocks on which commands hang until the next power on.
+    pub deadlocked: Vec<Range<u64>>,
     next_id: TaskId,
 }
 
 impl TaskSet {
     pub fn new(server: DeviceServer, log: Log) -> Self {
-        Self { server, rules: Vec::new(), log, entries: BTreeMap::new(), next_id: 0 }
+        let (rules, entries, deadlocked) = Default::default();
+        Self { server, rules, log, entries, deadlocked, next_id: 0 }
+    }
+
+    /// Sets the time, and does what has become due.
+    pub fn advance(&mut self, now: Instant) {
+        self.server.controllers.now = now;
+        self.learn_preemptions(false);
+    }
+
+    pub fn learn_preemptions(&mut self, all: bool) {
+        for (victim, sender) in self.server.learn_preemptions(all) {
+            self.abort_for(&sender, |nexus| *nexus == victim);
+        }
     }
 
     pub fn enter(&mut self, nexus: &Nexus, command: Command) -> TaskId {
@@ -73,13 +101,18 @@ impl TaskSet {
             Some(Fault::UnitAttention { asc, ascq }) => {
                 Stage::Refused(Sense::unit_attention(asc, ascq).into())
             }
+            _ if self.server.controllers.silence_left(nexus).is_some() => Stage::InTransit,
             _ => self.admit(nexus, &command),
         };
+        self.server.statistics.reserve_in += u64::from(command.is_persistent_reserve_in());
+        let is_admitted = matches!(stage, Stage::Admitted);
         let entry = Entry {
             nexus: nexus.clone(),
             fault,
             is_held: matches!(fault, Some(Fault::Hold | Fault::HoldInTransit)),
             is_running: false,
+            parked_by: if is_admitted { self.serialize(&command) } else { Vec::new() },
+            has_compared: false,
             command,
             arrival_us: log::now_us(),
             stage,
@@ -91,6 +124,47 @@ impl TaskSet {
 
     fn admit(&mut self, nexus: &Nexus, command: &Command) -> Stage {
         self.server.admit(nexus, command).map_or_else(Stage::Refused, |()| Stage::Admitted)
+    }
+
+    /// How long the command takes once it has its data.
+    pub fn duration(&self, id: TaskId) -> Duration {
+        let entry = &self.entries[&id];
+        match entry.fault {
+            Some(Fault::Delay { milliseconds }) => Duration::from_millis(milliseconds),
+            _ if self.races(entry) => RACE_WINDOW,
+            _ if entry.command.is_persistent_reserve_in() => {
+                self.server.config.scst_deadlock.unwrap_or_default()
+            }
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// How long the command must still wait, unless something changes.
+    pub fn obstacle(&self, id: TaskId) -> Option<Duration> {
+        let entry = self.entries.get(&id).filter(|entry| !entry.is_aborted())?;
+        let hangs = entry.is_admitted() && self.is_deadlocked(&entry.command);
+        if entry.is_held || hangs || self.is_parked(entry) {
+            return Some(Duration::MAX);
+        }
+        let is_in_transit = matches!(entry.stage, Stage::InTransit);
+        self.server.controllers.silence_left(&entry.nexus).filter(|_| is_in_transit)
+    }
+
+    pub fn is_parked(&self, entry: &Entry) -> bool {
+        entry.parked_by.iter().any(|id| self.entries.get(id).is_some_and(Entry::is_admitted))
+    }
+
+    fn races(&self, entry: &Entry) -> bool {
+        entry.command.operation == Operation::CompareAndWrite
+            && entry.is_admitted()
+            && self.server.compare_and_write_races()
+    }
+
+    /// Notes that the command has its data. A COMPARE AND WRITE that is not atomic compares now.
+    pub fn start(&mut self, id: TaskId, data_out: &[u8]) {
+        let entry = &self.entries[&id];
+        let compared = self.races(entry) && self.server.compare(&entry.command, data_out).is_ok();
+        self.entries.entry(id).and_modify(|it| (it.is_running, it.has_compared) = (true, compared));
     }
 
     /// Executes the command unless it was refused or aborted, and removes it.
@@ -105,10 +179,14 @@ impl TaskSet {
             Stage::Aborted { answered: true } => return Ok(Status::TaskAborted.into()),
             Stage::Aborted { answered: false } => return Err(Lost::Aborted),
             Stage::Refused(completion) => completion,
+            Stage::Admitted if entry.has_compared => {
+                self.server.execute_compared(&entry.command, data_out)
+            }
             Stage::Admitted => {
-                let executed = self.server.execute(&entry.nexus, &entry.command, data_out);
-                self.abort_for(&entry.nexus, |victim| executed.abort.contains(victim));
-                executed.completion
+                let Executed { completion, abort } =
+                    self.server.execute(&entry.nexus, &entry.command, data_out);
+                self.abort_for(&entry.nexus, |victim| abort.contains(victim));
+                completion
             }
         };
         self.append(record, &completion);

@@ -9,9 +9,7 @@ use crate::fixture::*;
 
 /// Submits a write of sevens to block 0 and returns the function that lets it continue.
 fn delayed_write(host: &Host) -> impl FnOnce() -> Result<Code, Lost> {
-    let write = fill(0, 7);
-    let task = host.unit.submit(&host.nexus, &write.cdb);
-    move || task.run(&write.data).map(|completion| code(&completion))
+    host.delayed(fill(0, 7))
 }
 
 #[test]

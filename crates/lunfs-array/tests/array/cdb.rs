@@ -73,6 +73,12 @@ pub fn compare_and_write(lba: u64, expected: &[u8], new: &[u8]) -> Command {
     Command { data: [expected, new].concat(), ..with_extent(0x89, lba, new.len() / 512) }
 }
 
+pub fn unmap(lba: u64, blocks: u32) -> Command {
+    let header = [0, 22, 0, 16, 0, 0, 0, 0];
+    let data = [&header[..], &lba.to_be_bytes(), &blocks.to_be_bytes(), &[0; 4]].concat();
+    Command { data, ..plain(&[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0]) }
+}
+
 pub fn reserve_in(action: u8) -> Command {
     plain(&[0x5e, action, 0, 0, 0, 0, 0, 0x10, 0, 0])
 }

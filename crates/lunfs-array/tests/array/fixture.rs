@@ -118,6 +118,12 @@ impl Host {
         code(&self.execute(command).unwrap())
     }
 
+    /// Lets a command arrive, and returns the function that lets it continue.
+    pub fn delayed(&self, command: Command) -> impl FnOnce() -> Result<Code, Lost> + use<> {
+        let task = self.unit.submit(&self.nexus, &command.cdb);
+        move || task.run(&command.data).map(|completion| code(&completion))
+    }
+
     #[track_caller]
     pub fn ok(&self, command: &Command) -> Vec<u8> {
         let completion = self.execute(command).unwrap();

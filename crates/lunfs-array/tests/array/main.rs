@@ -6,11 +6,15 @@
 mod aborts;
 mod block;
 mod cdb;
+mod controllers;
+mod deadlock;
 mod faults;
 mod fixture;
 mod identity;
 mod initiator;
 mod iscsi;
+mod lies;
+mod limits;
 mod persistence;
 mod program;
 mod reservations;

@@ -10,7 +10,8 @@ use crate::cdb::*;
 use crate::fixture::*;
 use crate::initiator::Initiator;
 
-const SERVE: &str = "serve lun --size 1M --portal 0 --portal 0 --control socket --write-cache";
+const SERVE: &str = "serve lun --size 1M --portal 0 --portal 0 --control socket --write-cache \
+                     --alua --thin-pool 1M --lie unmap_keeps_data";
 
 fn command(directory: &Directory, arguments: &str) -> process::Command {
     let mut command = process::Command::new(env!("CARGO_BIN_EXE_lunfs-array"));

@@ -13,8 +13,6 @@ use crate::scsi::{Access, Completion, Nexus, Operation, Sense, Status};
 pub use request::{ReservationType, ReserveOut};
 pub use state_file::StateFile;
 
-const REGISTRATIONS_MAX: usize = 1024;
-
 /// The reservation key of an I_T nexus.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
@@ -122,9 +120,6 @@ impl Reservations {
         let index = self.registrations.iter().position(|entry| entry.nexus == *nexus);
         match (index, request.service_action_key) {
             (None, 0) => return Ok(effects),
-            (None, _) if self.registrations.len() == REGISTRATIONS_MAX => {
-                return Err(Sense::INSUFFICIENT_REGISTRATION_RESOURCES.into());
-            }
             (None, key) => self.registrations.push(Registration { nexus: nexus.clone(), key }),
             (Some(_), 0) => effects = self.unregister(nexus),
             (Some(index), key) => self.registrations[index].key = key,
