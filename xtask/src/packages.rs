@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result};
 
@@ -13,6 +14,46 @@ use crate::{root, shell};
 
 /// Where packages keep shared libraries.
 const LIBRARY_DIRS: [&str; 3] = ["lib", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"];
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
+/// The options of apt that select its package lists. The default is the lists of this machine.
+#[derive(Default)]
+pub struct Lists(Vec<String>);
+
+impl Lists {
+    /// Fetches the lists of `suite` from this machine's mirror, without changing its sources.
+    fn of_suite(suite: &str) -> Result<Lists> {
+        let dir = dir(&format!("apt-{suite}"));
+        fs::create_dir_all(dir.join("lists/partial"))?;
+        let mirror = mirror().or_else(|_| update_lists().and_then(|()| mirror()))?;
+        let source = format!("deb [signed-by={KEYRING}] {mirror} {suite} main\n");
+        fs::write(dir.join("sources.list"), source)?;
+        let dir = dir.display();
+        let lists = Lists(vec![
+            format!("-oDir::Etc::SourceList={dir}/sources.list"),
+            "-oDir::Etc::SourceParts=-".into(),
+            format!("-oDir::State::Lists={dir}/lists"),
+            format!("-oDir::Cache={dir}"),
+        ]);
+        shell::output(lists.apt("apt-get").args(["update", "-qq"]))?;
+        Ok(lists)
+    }
+
+    /// The direct dependencies of `package` whose names begin with one of `prefixes`.
+    pub fn dependencies(&self, package: &str, prefixes: &[&str]) -> Result<Vec<String>> {
+        let depends = shell::output(self.apt("apt-cache").args(["depends", package]))?;
+        let names = depends.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
+        let wanted = names.filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)));
+        Ok(wanted.map(Into::into).collect())
+    }
+
+    fn apt(&self, program: &str) -> Command {
+        let mut apt = shell::command(program, &self.0);
+        // By default apt downloads as an unprivileged user, which cannot write here.
+        apt.arg("-oAPT::Sandbox::User=root");
+        apt
+    }
+}
 
 /// The directory of the set `name`. It exists only if the set is complete.
 pub fn dir(name: &str) -> PathBuf {
@@ -23,11 +64,33 @@ pub fn dir(name: &str) -> PathBuf {
 pub fn unpack(name: &str, select: impl Fn() -> Result<Vec<String>>) -> Result<PathBuf> {
     let dir = dir(name);
     if !dir.exists() {
-        let attempt = || download(&dir, &select()?);
+        let attempt = || download(&Lists::default(), &dir, &select()?);
         // The package lists may be missing, or name versions that have been replaced.
         attempt().or_else(|_| update_lists().and_then(|()| attempt()))?;
     }
     Ok(dir)
+}
+
+/// Like [`unpack`], for packages of a `suite` that this machine does not use.
+pub fn unpack_from(
+    suite: &str,
+    name: &str,
+    select: impl Fn(&Lists) -> Result<Vec<String>>,
+) -> Result<PathBuf> {
+    let dir = dir(name);
+    if !dir.exists() {
+        let lists = Lists::of_suite(suite)?;
+        download(&lists, &dir, &select(&lists)?)?;
+    }
+    Ok(dir)
+}
+
+/// The mirror from which this machine gets its packages.
+pub fn mirror() -> Result<String> {
+    let line =
+        shell::output(&mut shell::command("apt-get", ["download", "--print-uris", "hello"]))?;
+    let (mirror, _) = line.trim_start_matches('\'').split_once("/pool/").context("no mirror")?;
+    Ok(mirror.to_owned())
 }
 
 /// Refreshes apt's package lists.
@@ -67,14 +130,13 @@ fn newly_installed(simulation: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn download(dir: &Path, packages: &[String]) -> Result<()> {
+fn download(lists: &Lists, dir: &Path, packages: &[String]) -> Result<()> {
     println!("unpacking into {}: {}", dir.display(), packages.join(" "));
     let new = dir.with_extension(format!("new-{}", std::process::id()));
     let archives = new.join("archives");
     fs::create_dir_all(&archives)?;
-    // By default apt downloads as an unprivileged user, which cannot write here.
-    let options = ["download", "-q", "-o", "APT::Sandbox::User=root"];
-    shell::output(shell::command("apt-get", options).args(packages).current_dir(&archives))?;
+    let mut apt = lists.apt("apt-get");
+    shell::output(apt.args(["download", "-q"]).args(packages).current_dir(&archives))?;
     for archive in fs::read_dir(&archives)? {
         shell::output(shell::command("dpkg-deb", ["-x"]).arg(archive?.path()).arg(&new))?;
     }

@@ -47,6 +47,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 
 use crate::TaskResult;
+use crate::vm::kernel;
 
 /// Which scenario to run, and how often.
 #[derive(Args)]
@@ -509,7 +510,9 @@ fn provide(need: Prerequisite) -> Option<String> {
             return crate::tools::install_fio().err().map(|why| format!("{why:#}"));
         }
         Prerequisite::Guest => {
-            return crate::vm::kernel::get().err().map(|why| format!("no kernel: {why:#}"));
+            return kernel::get(kernel::Release::Stable)
+                .err()
+                .map(|why| format!("no kernel: {why:#}"));
         }
     };
     (!condition).then(|| why.to_owned())

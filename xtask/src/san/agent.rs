@@ -102,7 +102,8 @@ fn init() -> Result<TaskResult> {
          xtask san-guest agent {PORT}; exit"
     );
     let mut shell = Command::new("/bin/sh");
-    Err(shell.args(["-c", &script]).env("PATH", "/bin:/sbin:/usr/bin").exec()).context("/bin/sh")
+    Err(shell.args(["-c", &script]).env("PATH", "/bin:/sbin:/usr/bin:/usr/sbin").exec())
+        .context("/bin/sh")
 }
 
 fn listen(port: u16) -> Result<TaskResult> {

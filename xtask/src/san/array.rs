@@ -1,6 +1,7 @@
-//! The array of a bed: `lunfs-array` on this machine, or LIO in a guest.
+//! The array of a bed: `lunfs-array` on this machine, or a target in a guest.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -9,10 +10,11 @@ use serde_json::{Value, json};
 
 use super::guests::{ARRAY, Guest};
 use super::job::Shell;
-use super::{Bed, LUN_IMAGE, Layout, PATHS, Settings, build, processes, setup};
+use super::{Bed, LUN_IMAGE, Layout, PATHS, Settings, build, iscsi, nvme, processes, setup};
 use crate::prove::{wait_until, wait_within};
 use crate::shell;
 
+const PROGRAM: &str = "lunfs-array";
 const CONTROL_SOCKET: &str = "array.sock";
 const COMMAND_LOG: &str = "array.jsonl";
 const DUMP_LIMIT: Duration = Duration::from_secs(30);
@@ -28,22 +30,22 @@ const WATCH_LIO: &str = "dmesg -n 5
     echo 1 > events/kprobes/overlap/enable";
 
 impl Bed {
-    /// Injects faults into `lunfs-array` and reads its state. `None` if the array is LIO.
+    /// Injects faults into `lunfs-array` and reads its state. `None` for other arrays.
     pub fn own_array(&self) -> Option<Client> {
         (self.layout == Layout::Own).then(|| Client::new(self.path(CONTROL_SOCKET)))
     }
 
-    /// Runs commands in the guest that has LIO.
-    pub fn lio_guest(&self) -> Result<Shell<'_>> {
+    /// Runs commands in the array's guest.
+    pub fn array_guest(&self) -> Result<Shell<'_>> {
         ensure!(self.layout != Layout::Own, "this bed's array is not a guest");
         Ok(Shell { bed: self, name: ARRAY.into() })
     }
 
-    /// The command log of `lunfs-array`, or the kernel log of LIO.
+    /// The command log of `lunfs-array`, or the kernel log of the array's guest.
     pub fn array_log(&self) -> Result<String> {
         match self.layout {
             Layout::Own => fs::read_to_string(self.path(COMMAND_LOG)).context(COMMAND_LOG),
-            Layout::Lio | Layout::Solo => self.lio_guest()?.check("dmesg"),
+            _ => self.array_guest()?.check("dmesg"),
         }
     }
 
@@ -57,7 +59,7 @@ impl Bed {
         if self.layout != Layout::Lio {
             return Ok(None);
         }
-        let trace = self.lio_guest()?.check("head -n 50 /sys/kernel/tracing/trace")?;
+        let trace = self.array_guest()?.check("head -n 50 /sys/kernel/tracing/trace")?;
         let count = trace.lines().find_map(|line| line.split_once(" count="));
         let has_warned = self.lio_console().contains("compare_and_write_callback");
         Ok(match (has_warned, count) {
@@ -71,7 +73,7 @@ impl Bed {
     /// guest panics at the end, which prints the stack of the running thread.
     pub fn dump_lio_stacks(&self) {
         let script = "dmesg -n 7; echo t > /proc/sysrq-trigger";
-        let _ = self.lio_guest().and_then(|guest| guest.run(script, DUMP_LIMIT));
+        let _ = self.array_guest().and_then(|guest| guest.run(script, DUMP_LIMIT));
         let guest = Guest::new(self, ARRAY);
         let _ = guest.qmp("inject-nmi", json!({}));
         let _ = wait_within("the panic of LIO's guest", DUMP_LIMIT, || Ok(!guest.exists()));
@@ -81,35 +83,40 @@ impl Bed {
     pub(super) fn start_array(&self, settings: &Settings) -> Result<()> {
         match self.layout {
             Layout::Own => self.start_own_array(settings),
-            Layout::Lio => Guest::new(self, ARRAY).start_lio(),
-            Layout::Solo => Guest::new(self, ARRAY).start_solo(),
+            Layout::Lio | Layout::Nvme | Layout::Tgt => Guest::new(self, ARRAY).start_array(),
+            Layout::Solo | Layout::NvmeSolo => Guest::new(self, ARRAY).start_solo(),
         }
     }
 
-    /// Waits for LIO's guest, if any, and exports the LUN. Machines can connect afterwards.
-    pub(super) fn configure_lio(&self, settings: &Settings) -> Result<()> {
-        if self.layout == Layout::Own {
-            return Ok(());
-        }
-        Guest::new(self, ARRAY).wait_for_agent()?;
-        let guest = self.lio_guest()?;
-        guest.check(&setup::lio(settings))?;
-        if self.layout == Layout::Lio {
-            guest.check(WATCH_LIO)?;
-        } else {
-            guest.check(&setup::solo_common())?;
+    /// Waits for the array's guest, if any, and exports the LUN. Machines can connect afterwards.
+    pub(super) fn configure_target(&self, settings: &Settings) -> Result<()> {
+        let (layout, machines) = (self.layout, 1..=self.machines);
+        let scripts = match layout {
+            Layout::Own => return Ok(()),
+            Layout::Lio => vec![iscsi::lio(settings), WATCH_LIO.into()],
+            Layout::Tgt => vec![iscsi::tgt()],
+            Layout::Nvme => vec![nvme::target(settings)],
             // One at a time: concurrent runs of iscsiadm race for their database.
-            for number in 1..=self.machines {
-                guest.check(&setup::solo_login(number))?;
+            Layout::Solo => [iscsi::lio(settings), iscsi::iscsid(0)]
+                .into_iter()
+                .chain(machines.map(iscsi::solo_login))
+                .collect(),
+            Layout::NvmeSolo => {
+                let paths = if self.machines == 1 { &PATHS[..] } else { &PATHS[..1] };
+                let hosts = machines.map(|number| nvme::connect(layout, number, paths));
+                [nvme::target(settings)].into_iter().chain(hosts).collect()
             }
-        }
-        Ok(())
+        };
+        Guest::new(self, ARRAY).wait_for_agent()?;
+        let guest = self.array_guest()?;
+        guest.check(&setup::array(layout, self.machines))?;
+        scripts.iter().try_for_each(|script| guest.check(script).map(drop))
     }
 
     /// The array's TCP port on each path.
     pub(super) fn portal_ports(&self) -> Result<[u16; 2]> {
         if self.layout != Layout::Own {
-            return Ok([setup::ISCSI_PORT; 2]);
+            return Ok([iscsi::ISCSI_PORT; 2]);
         }
         let output = processes::output(&self.dir, ARRAY);
         let mut ready: Value = serde_json::from_str(output.lines().next().unwrap_or_default())?;
@@ -117,9 +124,12 @@ impl Bed {
     }
 
     fn start_own_array(&self, settings: &Settings) -> Result<()> {
-        let mut array = shell::command(build("lunfs-array")?, ["serve", LUN_IMAGE]);
+        let beside = |lunfs: &PathBuf| lunfs.with_file_name(PROGRAM).canonicalize().ok();
+        let given = settings.lunfs.as_ref().and_then(beside);
+        let program = given.map_or_else(|| build(PROGRAM), Ok)?;
+        let mut array = shell::command(program, ["serve", LUN_IMAGE]);
         array
-            .args(["--name", setup::TARGET, "--control", CONTROL_SOCKET, "--log", COMMAND_LOG])
+            .args(["--name", iscsi::TARGET, "--control", CONTROL_SOCKET, "--log", COMMAND_LOG])
             .args(PATHS.iter().flat_map(|_| ["--portal", "0"]))
             .args((!settings.has_reservations).then_some("--no-reservations"))
             .args(&settings.array_options);

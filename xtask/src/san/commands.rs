@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::guests::ARRAY;
 use super::job::Shell;
 use super::processes::Watchdog;
-use super::{Bed, Layout, Machine, PATHS, Settings, setup};
+use super::{Bed, Layout, Machine, PATHS, Settings};
+use crate::vm::kernel::Release;
 use crate::{TaskResult, root};
 
 /// What to do with which bed.
@@ -26,7 +27,7 @@ pub struct Options {
 
 #[derive(Subcommand)]
 enum Action {
-    /// Start a new bed with an empty LUN, /dev/mapper/mpatha on the machines m1, m2, ...
+    /// Start a new bed with an empty LUN and the machines m1, m2, ...
     Up(Up),
     /// End the bed and delete its files
     Down,
@@ -65,7 +66,7 @@ enum Action {
     Boot { machine: String },
     /// Replace a machine's multipath.conf with a file, or restore the default
     MultipathConf { machine: String, file: Option<PathBuf> },
-    /// Print the command log of lunfs-array, or the kernel log of LIO
+    /// Print the command log of lunfs-array, or the kernel log of the array's guest
     Log,
     /// Send a request to lunfs-array, as `lunfs-array control` does
     Control { request: String },
@@ -82,7 +83,13 @@ struct Up {
     /// Short for `--array solo`
     #[arg(long, conflicts_with = "array")]
     solo: bool,
-    /// Number of machines [default: 2, or 3 in the solo layout]
+    /// The kernel of the guests; NVMe always has that of the backports
+    #[arg(long, default_value = "stable")]
+    kernel: Release,
+    /// Give LIO the vendor, product and WWID of another array
+    #[arg(long)]
+    disguised: bool,
+    /// Number of machines [default: 2, or 3 in a solo layout]
     #[arg(long)]
     machines: Option<u8>,
     /// Size of the LUN in GiB
@@ -127,14 +134,18 @@ fn start(dir: &Path, up: &Up) -> Result<()> {
     let layout = if up.solo { Layout::Solo } else { up.array };
     let settings = Settings {
         layout,
-        machines: up.machines.unwrap_or(if layout == Layout::Solo { 3 } else { 2 }),
+        machines: up.machines.unwrap_or(if layout.is_solo() { 3 } else { 2 }),
+        kernel: up.kernel,
+        is_disguised: up.disguised,
         lun_bytes: up.gib << 30,
         has_reservations: !up.no_reservations,
         lunfs: up.lunfs.clone(),
         array_options: up.array_options.clone(),
     };
-    Bed::start(dir, &settings)?.detach()?;
-    println!("target {}; consoles and logs are in {}", setup::TARGET, dir.display());
+    let bed = Bed::start(dir, &settings)?;
+    bed.machines().for_each(|machine| println!("{}: {}", machine.name(), machine.lun()));
+    bed.detach()?;
+    println!("consoles and logs are in {}", dir.display());
     Ok(())
 }
 
@@ -191,5 +202,5 @@ fn named<'a>(bed: &'a Bed, name: &str) -> Result<Machine<'a>> {
 }
 
 fn shell<'a>(bed: &'a Bed, name: &str) -> Result<Shell<'a>> {
-    if name == ARRAY { bed.lio_guest() } else { named(bed, name).map(Machine::shell) }
+    if name == ARRAY { bed.array_guest() } else { named(bed, name).map(Machine::shell) }
 }

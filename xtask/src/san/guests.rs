@@ -9,13 +9,13 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::image::{self, Role};
-use super::setup::{path_network, product_uuid};
-use super::{Bed, LUN_IMAGE, Layout, Machine, PATHS, agent, free_port, processes};
+use super::setup::{links, path_network, product_uuid};
+use super::{Bed, LUN_IMAGE, Layout, Machine, PATHS, agent, free_port, nvme, processes};
 use crate::prove::{wait_until, wait_within};
 use crate::vm::qmp::Qmp;
 use crate::vm::{BOOT_LIMIT, GUEST_PREFIX, NO_TRACING};
 
-/// The name of the array's process, and of the agent in LIO's guest.
+/// The name of the array's process, and of the agent in its guest.
 pub const ARRAY: &str = "array";
 
 /// On the default board, routing the interrupt of each device takes half a second.
@@ -51,10 +51,10 @@ impl<'a> Guest<'a> {
         self.start(Role::Machine, &devices)
     }
 
-    /// Starts this guest as LIO, with a link for each path of each machine.
-    pub fn start_lio(&self) -> Result<()> {
+    /// Starts this guest as the array, with a link for each path of each machine.
+    pub fn start_array(&self) -> Result<()> {
         let mut devices = vec![lun_device(), self.agent_network(&[ARRAY])?];
-        let links = (1..=self.bed.machines).flat_map(|number| PATHS.map(|path| (number, path)));
+        let links = links(self.bed.machines);
         for (number, path) in links.clone() {
             let id = format!("link{number}{path}");
             devices.push(interface(&id, &link(number, path, "on"), [2, number, path]));
@@ -67,7 +67,7 @@ impl<'a> Guest<'a> {
         self.qmp("query-status", json!({})).map(drop)
     }
 
-    /// Starts this guest as LIO and all machines.
+    /// Starts this guest as the array and all machines.
     pub fn start_solo(&self) -> Result<()> {
         let machines: Vec<_> = self.bed.machines().map(Machine::name).collect();
         let agents: Vec<_> =
@@ -116,8 +116,13 @@ impl<'a> Guest<'a> {
         fs::write(self.bed.path(&console), "")?;
         let _ = fs::remove_file(self.bed.path(&socket));
         let memory = if role == Role::Solo { "2G" } else { "1G" };
-        let options = if role == Role::Array { "" } else { NO_TRACING };
-        let mut qemu = image::boot(self.bed, role)?.qemu(memory, options, "san-guest init");
+        let layout = self.bed.layout;
+        let is_traced = role == Role::Array && layout == Layout::Lio;
+        let mut options = String::from(if is_traced { "" } else { NO_TRACING });
+        if layout == Layout::NvmeSolo && self.bed.machines > 1 {
+            options += &format!(" {}", nvme::NO_MULTIPATH);
+        }
+        let mut qemu = image::boot(self.bed, role)?.qemu(memory, &options, "san-guest init");
         qemu.args(["-machine", BOARD, "-cpu", CPU])
             .args(["-serial", &format!("file:{console}")])
             .args(Qmp::arguments(socket.as_ref()))
@@ -163,7 +168,7 @@ fn link_socket(number: u8, path: u8) -> String {
     format!("link-{number}-{path}")
 }
 
-/// LIO's guest is never killed, so flushes need not reach this machine's disk.
+/// The array's guest is never killed, so flushes need not reach this machine's disk.
 fn lun_device() -> String {
     format!("-drive if=virtio,format=raw,cache=unsafe,discard=unmap,file={LUN_IMAGE}")
 }

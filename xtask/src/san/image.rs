@@ -18,13 +18,21 @@ use crate::{packages, shell};
 /// The stripped `lunfs` in the bed's directory, and its name in the guests.
 pub const LUNFS: &str = "lunfs";
 
-const PACKAGE_SET: &str = "san-guest";
-const PACKAGES: &[&str] =
-    &["busybox-static", "dmsetup", "multipath-tools", "open-iscsi", "sg3-utils", "udev"];
+/// Packages that are unpacked together: the name of their directory, and their own.
+type Set = (&'static str, &'static [&'static str]);
+
+const BASE: Set = (
+    "san-guest",
+    &["busybox-static", "dmsetup", "multipath-tools", "open-iscsi", "sg3-utils", "udev"],
+);
+const NVME_CLI: Set = ("san-nvme", &["nvme-cli"]);
+const TGT: Set = ("san-tgt", &["tgt"]);
 
 const COMMON_MODULES: &[&str] = &["crc32c_generic", "virtio_pci", "virtio_net"];
-const TARGET_MODULES: &[&str] = &["virtio_blk", "target_core_iblock", "iscsi_target_mod"];
-const INITIATOR_MODULES: &[&str] = &["sd_mod", "iscsi_tcp", "dm_service_time", "fuse"];
+const ARRAY_MODULES: &[&str] = &["virtio_blk", "configfs"];
+const LIO_MODULES: &[&str] = &["target_core_iblock", "iscsi_target_mod"];
+/// The cloud kernel has no ALUA handler.
+const INITIATOR_MODULES: &[&str] = &["scsi_dh_alua", "sd_mod", "iscsi_tcp", "dm_service_time"];
 
 const INITIATOR_PROGRAMS: &[&str] = &[
     "sbin/dmsetup",
@@ -67,31 +75,76 @@ const FILES: &[(&str, &str)] = &[
 /// What a guest is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// An initiator with udevd and multipathd.
+    /// A machine; with iSCSI, it has udevd and multipathd.
     Machine,
-    /// LIO.
+    /// The target.
     Array,
-    /// LIO and initiators.
+    /// The target and the machines.
     Solo,
 }
 
-/// Unpacks the kernel and the guests' programs.
+/// The modules and packaged programs of a guest.
+#[derive(Default)]
+struct Contents {
+    modules: Vec<&'static str>,
+    programs: Vec<(Set, &'static str)>,
+}
+
+impl Contents {
+    fn of(layout: Layout, role: Role) -> Contents {
+        let mut all = Contents::default();
+        all.add(COMMON_MODULES, BASE, &[]);
+        if role != Role::Machine {
+            all.add(ARRAY_MODULES, BASE, &[]);
+            match layout {
+                Layout::Tgt => all.add(&[], TGT, &["usr/sbin/tgtd", "usr/sbin/tgtadm"]),
+                Layout::Nvme | Layout::NvmeSolo => all.add(&["nvmet_tcp"], BASE, &[]),
+                Layout::Own | Layout::Lio | Layout::Solo => all.add(LIO_MODULES, BASE, &[]),
+            }
+        }
+        if role != Role::Array {
+            all.add(&["fuse"], BASE, &[]);
+            match layout.is_nvme() {
+                true => all.add(&["nvme_tcp"], NVME_CLI, &["usr/sbin/nvme"]),
+                false => all.add(INITIATOR_MODULES, BASE, INITIATOR_PROGRAMS),
+            }
+        }
+        if has_multipathd(layout, role) {
+            all.add(&[], BASE, MULTIPATH_PROGRAMS);
+        }
+        all
+    }
+
+    fn add(&mut self, modules: &[&'static str], set: Set, programs: &[&'static str]) {
+        self.modules.extend(modules);
+        self.programs.extend(programs.iter().map(|program| (set, *program)));
+    }
+}
+
+fn has_multipathd(layout: Layout, role: Role) -> bool {
+    role == Role::Machine && !layout.is_nvme()
+}
+
+/// Unpacks the programs that all guests have.
 pub fn install() -> Result<()> {
-    kernel::get()?;
-    packages::unpack(PACKAGE_SET, || packages::with_dependencies(PACKAGES)).map(drop)
+    unpack(BASE).map(drop)
+}
+
+fn unpack((name, wanted): Set) -> Result<PathBuf> {
+    packages::unpack(name, || packages::with_dependencies(wanted))
 }
 
 /// The images that [`make`] wrote for `role`.
 pub fn boot(bed: &Bed, role: Role) -> Result<Boot> {
-    Ok(Boot { kernel: kernel::get()?.image, initramfs: initramfs(bed, role) })
+    Ok(Boot { kernel: kernel::get(bed.kernel)?.image, initramfs: initramfs(bed, role) })
 }
 
 /// Writes the initramfs of each role in `bed`.
 pub fn make(bed: &Bed, lunfs: &Path) -> Result<()> {
     let roles: &[Role] = match bed.layout {
         Layout::Own => &[Role::Machine],
-        Layout::Lio => &[Role::Machine, Role::Array],
-        Layout::Solo => &[Role::Solo],
+        Layout::Lio | Layout::Nvme | Layout::Tgt => &[Role::Machine, Role::Array],
+        Layout::Solo | Layout::NvmeSolo => &[Role::Solo],
     };
     let mut programs = Archive::default();
     programs.program("init", &strip(&own_program(), bed.path("xtask"))?)?;
@@ -102,7 +155,7 @@ pub fn make(bed: &Bed, lunfs: &Path) -> Result<()> {
         let path = initramfs(bed, *role);
         // QEMU maps the file: a guest that boots must keep the old one.
         let new = path.with_extension("new");
-        fs::copy(cached_base(*role)?, &new)?;
+        fs::copy(cached_base(bed, *role)?, &new)?;
         File::options().append(true).open(&new)?.write_all(&programs)?;
         fs::rename(new, path)?;
     }
@@ -118,26 +171,22 @@ fn strip(program: &Path, stripped: PathBuf) -> Result<PathBuf> {
     Ok(stripped)
 }
 
-/// The archive of `role`. Its name changes with this file and with the kernel.
-fn cached_base(role: Role) -> Result<PathBuf> {
+/// The archive of `role`. Its name changes with this file, the kernel and the layout.
+fn cached_base(bed: &Bed, role: Role) -> Result<PathBuf> {
     let mut hasher = DefaultHasher::new();
-    (include_str!("image.rs"), kernel::get()?.image).hash(&mut hasher);
-    let path = packages::dir(PACKAGE_SET).join(format!("{role:?}-{:x}.cpio", hasher.finish()));
+    (include_str!("image.rs"), kernel::get(bed.kernel)?.image, bed.layout as u8).hash(&mut hasher);
+    let path = unpack(BASE)?.join(format!("{role:?}-{:x}.cpio", hasher.finish()));
     if !path.exists() {
         let new = path.with_extension(std::process::id().to_string());
-        fs::write(&new, base(role, &new)?.bytes())?;
+        fs::write(&new, base(bed, role, &new)?.bytes())?;
         fs::rename(new, &path)?;
     }
     Ok(path)
 }
 
-fn base(role: Role, scratch: &Path) -> Result<Archive> {
-    let (modules, programs): (&[&[&str]], &[&[&str]]) = match role {
-        Role::Machine => (&[INITIATOR_MODULES], &[INITIATOR_PROGRAMS, MULTIPATH_PROGRAMS]),
-        Role::Array => (&[TARGET_MODULES], &[]),
-        Role::Solo => (&[TARGET_MODULES, INITIATOR_MODULES], &[INITIATOR_PROGRAMS]),
-    };
-    let mut modules = kernel::get()?.modules(&[COMMON_MODULES, &modules.concat()].concat())?;
+fn base(bed: &Bed, role: Role, scratch: &Path) -> Result<Archive> {
+    let contents = Contents::of(bed.layout, role);
+    let mut modules = kernel::get(bed.kernel)?.modules(&contents.modules)?;
     for module in &mut modules {
         // Verifying type information and signatures takes seconds under emulation.
         fs::write(scratch, &module.bytes)?;
@@ -145,10 +194,12 @@ fn base(role: Role, scratch: &Path) -> Result<Archive> {
         module.bytes = fs::read(scratch)?;
     }
     let mut archive = Archive::bootable(modules);
-    let packages = packages::dir(PACKAGE_SET);
+    let packages = unpack(BASE)?;
     add_busybox(&mut archive, &packages)?;
-    programs.concat().iter().try_for_each(|name| archive.packaged_program(&packages, name))?;
-    if role == Role::Machine {
+    for (set, name) in contents.programs {
+        archive.packaged_program(&unpack(set)?, name)?;
+    }
+    if has_multipathd(bed.layout, role) {
         archive.symlink("sbin/systemd-udevd", "/bin/udevadm");
         for name in UDEV_RULES.iter().map(|name| format!("lib/udev/rules.d/{name}.rules")) {
             archive.copy(&name, &packaged_file(&packages, &name))?;

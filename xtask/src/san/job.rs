@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use super::agent::{FRAME_MAX, Frame};
 use super::{Bed, COMMAND_LIMIT};
 
-/// The agent of a machine or of the guest with LIO.
+/// The agent of a machine or of the array's guest.
 pub struct Shell<'a> {
     pub(super) bed: &'a Bed,
     pub(super) name: String,

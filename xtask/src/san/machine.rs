@@ -2,7 +2,7 @@
 //!
 //! | fault | guest of its own | solo layout |
 //! |---|---|---|
-//! | stop | the CPU and the clocks halt | its processes freeze; clocks and iSCSI go on |
+//! | stop | the CPU and the clocks halt | its processes freeze; clocks and sessions go on |
 //! | kill | QEMU is killed | its processes are killed; its sessions stay |
 //! | cut | the link goes down | packets to the portal are dropped |
 
@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::guests::Guest;
 use super::job::Shell;
-use super::{Bed, Layout, setup};
+use super::{Bed, PATHS, iscsi, nvme, setup};
 
 const MULTIPATH_CONF: &str = "/etc/multipath.conf";
 
@@ -36,7 +36,13 @@ impl<'a> Machine<'a> {
 
     /// Its iSCSI name.
     pub fn initiator(self) -> String {
-        setup::initiator(self.number)
+        iscsi::initiator(self.number)
+    }
+
+    /// The device of the LUN on it.
+    pub fn lun(self) -> String {
+        let layout = self.bed.layout;
+        if layout.is_nvme() { nvme::lun(layout, self.number) } else { iscsi::LUN.into() }
     }
 
     /// Runs commands on it and copies files.
@@ -82,7 +88,11 @@ impl<'a> Machine<'a> {
 
     /// Waits until both paths work again.
     pub fn wait_for_paths(self) -> Result<()> {
-        self.shell().check(setup::WAIT_FOR_PATHS).map(drop)
+        let script = match self.bed.layout.is_nvme() {
+            true => nvme::wait_for_paths(self.number),
+            false => iscsi::WAIT_FOR_PATHS.into(),
+        };
+        self.shell().check(&script).map(drop)
     }
 
     /// Turns it off at once.
@@ -100,7 +110,7 @@ impl<'a> Machine<'a> {
         if self.is_solo() {
             let is_off = self.in_cgroup("cat cgroup.events")?.contains("populated 0");
             ensure!(is_off, "{} is already on", self.name());
-            return self.bed.lio_guest()?.check(&setup::solo_boot(self.number)).map(drop);
+            return self.bed.array_guest()?.check(&setup::solo_boot(self.number)).map(drop);
         }
         self.power_on()?;
         self.connect()
@@ -108,8 +118,8 @@ impl<'a> Machine<'a> {
 
     /// Replaces multipath.conf, also for later boots. `None` restores the bed's own.
     pub fn set_multipath_conf(self, text: Option<&str>) -> Result<()> {
-        ensure!(!self.is_solo(), "the solo layout has no multipathd");
-        let text = text.unwrap_or(setup::MULTIPATH_CONF);
+        ensure!(!self.is_solo() && !self.bed.layout.is_nvme(), "this layout has no multipathd");
+        let text = text.unwrap_or(iscsi::MULTIPATH_CONF);
         fs::write(self.saved_multipath_conf(), text)?;
         self.shell().write(MULTIPATH_CONF, text.as_bytes())?;
         // multipathd reconfigures in the background and answers no query meanwhile.
@@ -131,26 +141,29 @@ impl<'a> Machine<'a> {
             return self.boot();
         }
         self.guest().wait_for_agent()?;
-        let saved = fs::read_to_string(self.saved_multipath_conf());
-        let conf = saved.as_deref().unwrap_or(setup::MULTIPATH_CONF);
-        self.shell().write(MULTIPATH_CONF, conf.as_bytes())?;
         self.shell().check(&setup::machine(layout, number))?;
+        if layout.is_nvme() {
+            return self.shell().check(&nvme::connect(layout, number, &PATHS)).map(drop);
+        }
+        let saved = fs::read_to_string(self.saved_multipath_conf());
+        let conf = saved.as_deref().unwrap_or(iscsi::MULTIPATH_CONF);
+        self.shell().write(MULTIPATH_CONF, conf.as_bytes())?;
         self.shell()
-            .check(&setup::multipath_login(layout, number, self.bed.portal_ports()?))
+            .check(&iscsi::multipath_login(layout, number, self.bed.portal_ports()?))
             .map(drop)
     }
 
     fn set_link(self, path: u8, is_up: bool) -> Result<()> {
         if self.is_solo() {
             let script = setup::solo_link(self.number, path, is_up);
-            return self.bed.lio_guest()?.check(&script).map(drop);
+            return self.bed.array_guest()?.check(&script).map(drop);
         }
         let link = json!({ "name": format!("path{path}"), "up": is_up });
         self.guest().qmp("set_link", link).map(drop)
     }
 
     fn in_cgroup(self, script: &str) -> Result<String> {
-        self.bed.lio_guest()?.check(&format!("cd {}; {script}", setup::cgroup(self.number)))
+        self.bed.array_guest()?.check(&format!("cd {}; {script}", setup::cgroup(self.number)))
     }
 
     fn saved_multipath_conf(self) -> std::path::PathBuf {
@@ -162,6 +175,6 @@ impl<'a> Machine<'a> {
     }
 
     fn is_solo(self) -> bool {
-        self.bed.layout == Layout::Solo
+        self.bed.layout.is_solo()
     }
 }

@@ -1,10 +1,4 @@
-//! The SAN test bed: virtual machines that share a LUN over iSCSI and dm-multipath.
-//!
-//! | layout | array | machines |
-//! |---|---|---|
-//! | `Own` | `lunfs-array` on this machine's loopback | a guest each |
-//! | `Lio` | the kernel's target in a guest | a guest each, linked by sockets |
-//! | `Solo` | the kernel's target in the only guest | namespaces of that guest |
+//! The SAN test bed: virtual machines that share a LUN over iSCSI or NVMe/TCP, on two paths.
 //!
 //! All state of a bed is in its directory, so any process can attach to it. No guest has a default
 //! route. A bed that was started ends when it is dropped or its process dies, unless detached.
@@ -14,8 +8,11 @@ mod array;
 pub mod commands;
 mod guests;
 mod image;
+mod iscsi;
 mod job;
+mod layout;
 mod machine;
+mod nvme;
 mod processes;
 mod setup;
 
@@ -28,15 +25,15 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
+pub use iscsi::MULTIPATH_CONF;
 pub use job::{Job, Output};
+pub use layout::Layout;
 pub use machine::Machine;
 use processes::Watchdog;
-pub use setup::MULTIPATH_CONF;
 
+use crate::vm::kernel::Release;
 use crate::{shell, tools};
 
-/// The LUN on every machine.
-pub const LUN: &str = "/dev/mapper/mpatha";
 /// The paths of each machine to the array.
 pub const PATHS: [u8; 2] = [1, 2];
 /// A command that takes longer in a guest is considered hung.
@@ -47,28 +44,22 @@ const SETTINGS: &str = "bed.json";
 /// The contents of the LUN.
 const LUN_IMAGE: &str = "lun.img";
 
-/// Where the array and the machines run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Layout {
-    /// lunfs-array on the loopback, and a guest for each machine
-    Own,
-    /// LIO in a guest, and a guest for each machine
-    Lio,
-    /// One guest that is LIO and all machines
-    Solo,
-}
-
 /// What a new bed consists of.
 pub struct Settings {
     /// Where the array and the machines run.
     pub layout: Layout,
+    /// The kernel of all guests. NVMe always has that of the backports.
+    pub kernel: Release,
     /// The number of machines.
     pub machines: u8,
     /// The size of the LUN.
     pub lun_bytes: u64,
     /// Whether the array offers persistent reservations.
     pub has_reservations: bool,
-    /// The `lunfs` binary for the guests; by default it is built.
+    /// Whether LIO has the vendor, product and WWID of another array.
+    pub is_disguised: bool,
+    /// The `lunfs` binary for the guests; by default it is built. A `lunfs-array` beside it is used,
+    /// too.
     pub lunfs: Option<PathBuf>,
     /// Further options of `lunfs-array serve`.
     pub array_options: Vec<String>,
@@ -78,12 +69,13 @@ pub struct Settings {
 pub struct Bed {
     dir: PathBuf,
     layout: Layout,
+    kernel: Release,
     machines: u8,
     /// Present if this process owns the bed.
     watchdog: Option<Watchdog>,
 }
 
-/// Installs or unpacks what a bed needs.
+/// Installs or unpacks what every bed needs.
 pub fn install() -> Result<()> {
     tools::install_emulator()?;
     image::install()
@@ -101,8 +93,10 @@ impl Bed {
         remove(dir)?;
         fs::create_dir_all(dir)?;
         let watchdog = Some(Watchdog::start(dir)?);
-        let bed = Bed { dir: dir.to_owned(), layout, machines, watchdog };
-        let recorded = json!({ "layout": format!("{layout:?}"), "machines": machines });
+        let kernel = if layout.is_nvme() { Release::Backports } else { settings.kernel };
+        let bed = Bed { dir: dir.to_owned(), layout, kernel, machines, watchdog };
+        let recorded =
+            json!({ "layout": name(&layout), "kernel": name(&kernel), "machines": machines });
         fs::write(bed.path(SETTINGS), recorded.to_string())?;
         fs::File::create(bed.path(LUN_IMAGE))?.set_len(settings.lun_bytes)?;
         image::make(&bed, &lunfs)?;
@@ -115,10 +109,9 @@ impl Bed {
         let text = fs::read_to_string(dir.join(SETTINGS))
             .with_context(|| format!("no bed in {}: run `cargo xtask san up`", dir.display()))?;
         let recorded: Value = serde_json::from_str(&text)?;
-        let layout = recorded["layout"].as_str().unwrap_or_default();
-        let layout = Layout::from_str(layout, true).map_err(|why| anyhow!(why))?;
+        let (layout, kernel) = (named(&recorded["layout"])?, named(&recorded["kernel"])?);
         let machines = recorded["machines"].as_u64().context(SETTINGS)?.try_into()?;
-        Ok(Bed { dir: dir.to_owned(), layout, machines, watchdog: None })
+        Ok(Bed { dir: dir.to_owned(), layout, kernel, machines, watchdog: None })
     }
 
     /// Lets the bed outlive this process.
@@ -168,8 +161,8 @@ impl Bed {
         image::make(self, &lunfs_binary(lunfs)?)?;
         let stripped = self.path(image::LUNFS);
         let target = format!("/bin/{}", image::LUNFS);
-        if self.layout == Layout::Solo {
-            return self.lio_guest()?.copy_in(&stripped, &target);
+        if self.layout.is_solo() {
+            return self.array_guest()?.copy_in(&stripped, &target);
         }
         let push = |machine: Machine| match machine.is_running()? {
             true => machine.shell().copy_in(&stripped, &target),
@@ -182,10 +175,10 @@ impl Bed {
         self.start_array(settings)?;
         let started = Instant::now();
         self.machines().try_for_each(Machine::power_on)?;
-        self.configure_lio(settings)?;
+        self.configure_target(settings)?;
         self.on_all(Machine::connect)?;
         let seconds = started.elapsed().as_secs_f64();
-        println!("{} machines have {LUN} after {seconds:.1} s", self.machines);
+        println!("{} machines have the LUN after {seconds:.1} s", self.machines);
         Ok(())
     }
 }
@@ -197,6 +190,15 @@ pub fn remove(dir: &Path) -> Result<()> {
     }
     processes::kill_all(dir)?;
     fs::remove_dir_all(dir).with_context(|| format!("cannot clear {}", dir.display()))
+}
+
+/// The spelling of `value` on the command line.
+pub fn name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+fn named<T: ValueEnum>(name: &Value) -> Result<T> {
+    T::from_str(name.as_str().unwrap_or_default(), true).map_err(|why| anyhow!(why))
 }
 
 fn lunfs_binary(given: Option<&Path>) -> Result<PathBuf> {

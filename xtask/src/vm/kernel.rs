@@ -1,14 +1,24 @@
-//! The guest kernel: Debian's cloud kernel, unpacked from its package without installing it.
+//! The guests' kernels: Debian's, unpacked from their packages without installing them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 
-use crate::{packages, shell};
+use crate::packages::{self, Lists};
+use crate::shell;
 
-/// Depends on the newest kernel of its kind.
-const META_PACKAGE: &str = "linux-image-cloud-amd64";
+const BACKPORTS: &str = "trixie-backports";
+
+/// Which kernel a guest runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum Release {
+    /// The cloud kernel of this machine's Debian release
+    Stable,
+    /// The kernel of trixie-backports, with ALUA and with reservations in its NVMe target
+    Backports,
+}
 
 /// A kernel and the modules for it.
 pub struct Kernel {
@@ -26,20 +36,29 @@ pub struct Module {
 }
 
 /// The kernel, downloaded once.
-pub fn get() -> Result<Kernel> {
+pub fn get(release: Release) -> Result<Kernel> {
     ensure!(std::env::consts::ARCH == "x86_64", "the guest runs on x86_64 only");
-    let dir = packages::unpack("guest-kernel", || Ok(vec![newest_package()?]))?;
+    let dir = match release {
+        Release::Stable => packages::unpack("guest-kernel", || {
+            newest_packages(&Lists::default(), "linux-image-cloud-amd64")
+        }),
+        Release::Backports => packages::unpack_from(BACKPORTS, "backports-kernel", |lists| {
+            newest_packages(lists, "linux-image-amd64")
+        }),
+    }?;
     let found = shell::output(shell::command("find", [&dir]).args(["-type", "f"]))?;
     let files: Vec<_> = found.lines().map(PathBuf::from).collect();
-    let image = files.iter().find(|path| file_name(path).starts_with("vmlinuz-"));
+    let image = files.iter().find(|path| file_name(path).starts_with("vmlinuz"));
     let image = image.with_context(|| format!("no kernel in {}", dir.display()))?.clone();
     Ok(Kernel { image, module_files: files })
 }
 
-fn newest_package() -> Result<String> {
-    let depends = shell::output(&mut shell::command("apt-cache", ["depends", META_PACKAGE]))?;
-    let mut names = depends.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
-    Ok(names.find(|name| name.starts_with("linux-image-")).context(META_PACKAGE)?.to_owned())
+/// The packages of the kernel on which `meta_package` depends. Newer ones are split.
+fn newest_packages(lists: &Lists, meta_package: &str) -> Result<Vec<String>> {
+    let image = lists.dependencies(meta_package, &["linux-image-"])?.pop();
+    let image = image.with_context(|| format!("{meta_package} names no kernel"))?;
+    let parts = lists.dependencies(&image, &["linux-binary-", "linux-modules-"])?;
+    Ok(if parts.is_empty() { vec![image] } else { parts })
 }
 
 impl Kernel {

@@ -28,7 +28,7 @@ const SETTINGS: &str = "/etc/mke2fs.conf";
 
 /// Builds an initramfs in `world` that includes the extra `programs`.
 pub fn boot_images(world: &World, programs: &[&str]) -> Result<Boot> {
-    let kernel = kernel::get()?;
+    let kernel = kernel::get(kernel::Release::Stable)?;
     println!("guest kernel {}", kernel.image.display());
     let mut archive = Archive::bootable(kernel.modules(MODULES)?);
     archive.program("init", &own_program())?;

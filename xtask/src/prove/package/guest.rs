@@ -31,7 +31,7 @@ kill "$(cat /run/vm-$1.pid)"
 
 /// Puts the guests' kernel and programs into the shared directory.
 pub fn prepare(shared: &Path) -> Result<()> {
-    let kernel = kernel::get()?;
+    let kernel = kernel::get(kernel::Release::Stable)?;
     let mut archive = Archive::bootable(kernel.modules(&["virtio_pci", "virtio_blk"])?);
     let init = shared.join("init");
     shell::output(shell::command("strip", ["-o"]).arg(&init).arg(own_program()))?;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::{packages, shell};
 
@@ -51,14 +51,6 @@ fn bootstrap(release: &str, dir: &Path) -> Result<()> {
         .arg(format!("--keyring={}", keyring.display()))
         .arg(release)
         .arg(dir)
-        .arg(mirror()?);
+        .arg(packages::mirror()?);
     shell::output(&mut debootstrap).map(drop)
-}
-
-/// The mirror from which this machine gets its packages.
-fn mirror() -> Result<String> {
-    let line =
-        shell::output(&mut shell::command("apt-get", ["download", "--print-uris", "hello"]))?;
-    let (mirror, _) = line.trim_start_matches('\'').split_once("/pool/").context("no mirror")?;
-    Ok(mirror.to_owned())
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::cluster::{self, DIR};
 use super::{Options, lio};
 use crate::prove::{Measurement, Params};
-use crate::san::{Bed, COMMAND_LIMIT, LUN, Machine, PATHS};
+use crate::san::{Bed, COMMAND_LIMIT, Machine, PATHS};
 
 /// One step, which begins and ends with both machines mounted.
 type Step = fn(&Bed, [Machine; 2], u64) -> Result<()>;
@@ -46,7 +46,7 @@ fn json(machine: Machine, command: &str) -> Result<Value> {
 }
 
 fn show(_: &Bed, [a, _]: [Machine; 2], _: u64) -> Result<()> {
-    for target in [DIR, LUN] {
+    for target in [DIR, &a.lun()] {
         let (hosts, info) =
             (json(a, &format!("hosts {target}"))?, json(a, &format!("info {target}"))?);
         for host in hosts["hosts"].as_array().context("no hosts")? {
@@ -91,7 +91,7 @@ fn log_in_again(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
 
 fn clear(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let key = json(a, &format!("info {DIR}"))?["key"].as_str().context("no key")?.to_owned();
-    let clear = format!("sg_persist --out --clear --param-rk={key} {LUN}");
+    let clear = format!("sg_persist --out --clear --param-rk={key} {}", a.lun());
     // The first command may only collect a unit attention.
     a.shell().check(&format!("{clear} || {clear}"))?;
     cluster::poll("the renewal of all keys", || {
@@ -106,7 +106,7 @@ fn clear(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
 
 fn repair(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::unmount(b)?;
-    let repair = format!("lunfs check --repair {LUN}");
+    let repair = format!("lunfs check --repair {}", b.lun());
     let refused = b.shell().run(&repair, COMMAND_LIMIT)?;
     ensure!(refused.code == 2 && refused.stderr.contains("has a host"), "{}", refused.stderr);
     let writer = cluster::hold(a, seed)?;
@@ -122,13 +122,13 @@ fn repair(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
 
 fn tune(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     [a, b].into_iter().try_for_each(cluster::unmount)?;
-    a.shell().check(&format!("lunfs tune --fence local {LUN}"))?;
+    a.shell().check(&format!("lunfs tune --fence local {}", a.lun()))?;
     cluster::mount(b)?;
     cluster::tree(b, "write", seed, 1)?;
-    let refused = cluster::try_mount(a, LUN)?;
+    let refused = cluster::try_mount(a)?;
     ensure!(refused.stderr.contains("tune --fence reservation"), "{}", refused.stderr);
     cluster::unmount(b)?;
-    a.shell().check(&format!("lunfs tune --fence reservation {LUN}"))?;
+    a.shell().check(&format!("lunfs tune --fence reservation {}", a.lun()))?;
     [b, a].into_iter().try_for_each(cluster::mount)?;
     cluster::tree(a, "verify", seed, 1)
 }

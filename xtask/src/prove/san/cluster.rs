@@ -13,7 +13,7 @@ use super::Options;
 use super::workload::{FIRST_WRITE, RUNNING};
 use crate::prove::wait_within;
 use crate::root;
-use crate::san::{self, Bed, COMMAND_LIMIT, Job, LUN, Machine, Output, Settings};
+use crate::san::{self, Bed, COMMAND_LIMIT, Job, Machine, Output, Settings};
 
 /// The mount point on every machine.
 pub const DIR: &str = "/mnt/san";
@@ -39,9 +39,11 @@ pub struct Cluster {
 pub fn settings(options: &Options, machines: u8) -> Settings {
     Settings {
         layout: options.array,
+        kernel: options.kernel,
         machines,
         lun_bytes: (2 << 30) * (1 + options.tree_mb / 500),
         has_reservations: true,
+        is_disguised: false,
         lunfs: options.lunfs.clone(),
         array_options: Vec::new(),
     }
@@ -60,7 +62,8 @@ impl Cluster {
         let bed = Bed::start(&root().join("target/prove").join(scenario), settings)?;
         let cluster = Cluster { bed, is_done: false };
         let timing = options.timing.as_ref().map(|timing| format!("--timing {timing}"));
-        let format = format!("lunfs format --label san {} {LUN}", timing.unwrap_or_default());
+        let lun = cluster.bed.machine(1).lun();
+        let format = format!("lunfs format --label san {} {lun}", timing.unwrap_or_default());
         print!("{}", cluster.bed.machine(1).shell().check(&format)?);
         Ok(cluster)
     }
@@ -69,7 +72,8 @@ impl Cluster {
     pub fn finish(self) -> Result<()> {
         let unmount = format!("if grep -q ' {DIR} ' /proc/mounts; then lunfs unmount {DIR}; fi");
         self.bed.on_all(|machine| machine.shell().check(&unmount))?;
-        let report = self.bed.machine(1).shell().check(&format!("lunfs check --offline {LUN}"))?;
+        let first = self.bed.machine(1);
+        let report = first.shell().check(&format!("lunfs check --offline {}", first.lun()))?;
         println!("check: {}", report.trim().lines().last().unwrap_or("clean"));
         self.discard()
     }
@@ -98,16 +102,17 @@ impl Drop for Cluster {
 
 /// Mounts the volume under the machine's name, with a new log.
 pub fn mount(machine: Machine) -> Result<()> {
-    let Output { code, stderr, .. } = try_mount(machine, LUN)?;
+    let Output { code, stderr, .. } = try_mount(machine)?;
     ensure!(code == 0, "{} did not mount: {}", machine.name(), stderr.trim());
     Ok(())
 }
 
-/// Runs `lunfs mount` for `source`, which may be refused.
-pub fn try_mount(machine: Machine, source: &str) -> Result<Output> {
+/// Runs `lunfs mount`, which may be refused.
+pub fn try_mount(machine: Machine) -> Result<Output> {
     let command = format!(
         "mkdir -p {DIR}; [ ! -e {LOG} ] || mv {LOG} {LOG}.old
-        lunfs mount {source} {DIR} --host {} --log {LOG}",
+        lunfs mount {} {DIR} --host {} --log {LOG}",
+        machine.lun(),
         machine.name()
     );
     machine.shell().run(&command, COMMAND_LIMIT)

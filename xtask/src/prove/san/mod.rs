@@ -22,6 +22,7 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::san::Layout;
+use crate::vm::kernel::Release;
 
 /// Options of the SAN scenarios.
 #[derive(Args, Clone)]
@@ -31,6 +32,9 @@ pub struct Options {
     /// Where the array and the machines run
     #[arg(long, default_value = "own")]
     array: Layout,
+    /// The kernel of the guests; NVMe and failovers always have that of the backports
+    #[arg(long, default_value = "stable")]
+    kernel: Release,
     /// The binary for the machines [default: a release build of the workspace]
     #[arg(long)]
     lunfs: Option<PathBuf>,

@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::cluster::{self, Cluster, DIR};
 use crate::prove::{Measurement, Params};
-use crate::san::{COMMAND_LIMIT, LUN, MULTIPATH_CONF, Output, Settings};
+use crate::san::{COMMAND_LIMIT, MULTIPATH_CONF, Output, Settings};
 
 /// A refusal. Its message must contain one of the phrases for the reason and one for the remedy.
 struct Refusal {
@@ -13,8 +13,11 @@ struct Refusal {
     remedy: &'static [&'static str],
 }
 
-const PATH_DEVICE: Refusal =
-    Refusal { what: "a path below the map", reason: &["multipath", "path of"], remedy: &[LUN] };
+const PATH_DEVICE: Refusal = Refusal {
+    what: "a path below the map",
+    reason: &["multipath", "path of"],
+    remedy: &["/dev/mapper/"],
+};
 const RESERVATION_KEY: Refusal = Refusal {
     what: "reservation_key in multipath.conf",
     reason: &["reservation_key"],
@@ -59,11 +62,11 @@ fn with_reservations(params: &Params) -> Result<Vec<bool>> {
 
     let with_key = MULTIPATH_CONF.replacen('{', "{\n    reservation_key 0x1234", 1);
     machine.set_multipath_conf(Some(&with_key))?;
-    verdicts.push(RESERVATION_KEY.judge(&attempt(LUN)?));
+    verdicts.push(RESERVATION_KEY.judge(&attempt(&machine.lun())?));
     machine.set_multipath_conf(None)?;
 
     cluster::mount(machine)?;
-    verdicts.push(SECOND_MOUNT.judge(&attempt(LUN)?));
+    verdicts.push(SECOND_MOUNT.judge(&attempt(&machine.lun())?));
     // The refused mount must not have taken the registration of the first.
     cluster::tree(machine, "write", params.seed, 1)?;
     cluster.finish()?;
@@ -74,7 +77,7 @@ fn without_reservations(params: &Params) -> Result<bool> {
     let settings = Settings { has_reservations: false, ..cluster::settings(&params.san, 2) };
     let cluster = Cluster::formatted("san-refusals", &params.san, &settings)?;
     cluster::mount(cluster.bed.machine(1))?;
-    let verdict = NO_RESERVATIONS.judge(&cluster::try_mount(cluster.bed.machine(2), LUN)?);
+    let verdict = NO_RESERVATIONS.judge(&cluster::try_mount(cluster.bed.machine(2))?);
     cluster::tree(cluster.bed.machine(1), "write", params.seed, 1)?;
     cluster.finish()?;
     Ok(verdict)
