@@ -56,6 +56,10 @@ counters! {
     keys_preempted,
     /// Times the registration was checked and completed after a refusal, a new path or its loss.
     registrations_restored,
+    /// Writes that the array refused because its pool was full.
+    pool_refusals,
+    /// Pauses of merging and freeing because the LUN was slow.
+    background_yields,
     /// Heartbeats that succeeded.
     pulses,
     /// Locks taken by compare-and-write.

@@ -226,6 +226,16 @@ pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
     })
 }
 
+/// Fails if the volume has features that this version may only read.
+pub fn ensure_may_write(superblock: &Superblock) -> Result<()> {
+    let features = superblock.ro_compat;
+    let why = format!(
+        "the volume has features ({features:#x}) that only a newer lunfs may write; nothing was \
+         changed. Upgrade, or read it with `lunfs mount --copy` while no host has it mounted"
+    );
+    if features == 0 { Ok(()) } else { Err(Error::new(Kind::Unsupported, why)) }
+}
+
 fn ensure_fits_lun(env: &Env, sb: Superblock) -> Result<Superblock> {
     let device = env.lun.capabilities();
     if device.size / (BLOCK as u64) < sb.volume_blocks {

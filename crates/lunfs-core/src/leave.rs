@@ -8,6 +8,7 @@ use crate::map_cache::Recall;
 use crate::membership::claim::{Leaving, leaving};
 use crate::types::Boxed;
 use crate::volume::Volume;
+use crate::waits::waiting_for;
 
 impl Volume {
     /// Unmounts cleanly. Freeing the slot raises its incarnation, which makes all locks that this
@@ -17,6 +18,7 @@ impl Volume {
             // Refuse new operations and drain those in flight: nothing may be acknowledged that the
             // final checkpoint does not include.
             self.lifecycle.advance_to(Phase::Closing);
+            let wait = waiting_for("operations in flight to end before the unmount");
             loop {
                 let done = self.lifecycle.tasks_done.notified();
                 if self.lifecycle.tasks.get() == 0 && self.lifecycle.operations.get() == 0 {
@@ -28,6 +30,8 @@ impl Volume {
             }
             let recalled = Box::pin(self.device.map_caches.recall(Recall::DropMap));
             select(recalled, Box::pin(self.device.until_stopped())).await;
+            drop(wait);
+            let _wait = waiting_for("the last changes to be written before the unmount");
             self.lifecycle.advance_to(Phase::Drained);
             // Exclude the write-back task: it would retry a failed write-back, and might find space
             // while the slot is being freed.

@@ -23,7 +23,7 @@ use lunfs_format::{BLOCK, BlockNo, SUPERBLOCK_COPIES, Superblock, Timing, Volume
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
-use crate::format::{random16, read_superblock};
+use crate::format::{ensure_may_write, random16, read_superblock};
 use crate::membership::{exclude_hosts, exclude_hosts_without_fence, mark_slots_dead};
 use crate::types::{Boxed, Identity};
 
@@ -40,6 +40,7 @@ pub fn resignature<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Superblock>> {
     Box::pin(async move {
+        ensure_may_write(&read_superblock(env).await?)?;
         let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
         let work = async {
             let before = read_superblock(env).await?;
@@ -75,6 +76,7 @@ pub fn tune<'a>(
         if tuning.uses_reservations == Some(true) && env.lun.reservations().is_none() {
             return Err(Error::new(Kind::Unsupported, "the LUN has no persistent reservations"));
         }
+        ensure_may_write(&read_superblock(env).await?)?;
         let exclusion = match tuning.uses_reservations {
             Some(false) => exclude_hosts_without_fence(env, identity, others_are_gone).await?,
             _ => exclude_hosts(env, identity, others_are_gone).await?,

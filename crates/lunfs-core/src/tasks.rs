@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use lunfs_format::{BellState, Doorbell, Request, SlotNo};
 
-use crate::device::Service;
+use crate::device::{Poller, Service};
 use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::lifecycle::{Phase, Task};
@@ -95,20 +95,22 @@ impl Volume {
         let mut rung = Instant(0);
         // The last image of the slot that had no request.
         let mut quiet: Option<Vec<u8>> = None;
+        let geometry = self.members.geometry();
+        let at = geometry.slot_offset(self.members.slot());
+        let mut poller = Poller::new(&self.device, at, geometry.slot_len());
         loop {
             if !self.device.is_working(Service::Doorbell) {
                 self.device.begin_work(Service::Doorbell);
             }
-            let whole =
-                match self.members.region.read_whole(&self.device, self.members.slot()).await {
-                    Ok(whole) => whole,
-                    Err(e) if e.kind == Kind::Io => {
-                        // The error may be transient; otherwise the watchdog self-fences.
-                        self.device.sleep(IDLE_POLL).await;
-                        continue;
-                    }
-                    Err(e) => return Err(e),
-                };
+            let whole = match poller.read().await {
+                Ok(whole) => whole,
+                Err(e) if e.kind == Kind::Io => {
+                    // The error may be transient; otherwise the watchdog self-fences.
+                    self.device.sleep(IDLE_POLL).await;
+                    continue;
+                }
+                Err(e) => return Err(e),
+            };
             let bells = self.pending_requests(&whole, quiet.as_deref());
             if bells.is_empty() {
                 quiet = Some(whole);
@@ -144,7 +146,9 @@ impl Volume {
                     }
                 });
             }
-            self.members.end_work(Service::Doorbell);
+            if !poller.is_stalled() {
+                self.members.end_work(Service::Doorbell);
+            }
             let since_request = (rung != Instant(0)).then(|| self.device.now().since(rung));
             self.device.sleep(poll_interval(since_request)).await;
         }

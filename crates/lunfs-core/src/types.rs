@@ -325,6 +325,8 @@ pub struct HostStatus {
     pub is_self: bool,
     /// Its silence, counting only the time in which this host could observe it.
     pub silence_ms: Option<u64>,
+    /// The silence after which this host would take it over. It is longer after an outage.
+    pub timeout_ms: Option<u64>,
 }
 
 /// A lock this host holds.

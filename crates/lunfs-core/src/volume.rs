@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, ReservationKey, SlotNo, Superblock};
@@ -158,6 +159,11 @@ impl Volume {
         !self.device.has_lease()
     }
 
+    /// Whether writes wait for space in the array's pool.
+    pub fn is_pool_full(&self) -> bool {
+        self.device.is_pool_full()
+    }
+
     /// The statistics of this mount.
     pub fn counters(&self) -> Counters {
         self.device.counters.get()
@@ -200,11 +206,12 @@ impl Volume {
 
     /// The host in a slot that was just read, unless the slot is free.
     pub(crate) fn host_in(&self, slot: SlotNo, heartbeat: Option<Heartbeat>) -> Option<HostStatus> {
-        let silence = self.members.silence_of(slot);
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         heartbeat.as_ref().is_none_or(|it| it.state != HeartbeatState::Free).then(|| HostStatus {
             slot,
             is_self: slot == self.members.slot(),
-            silence_ms: silence.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
+            silence_ms: self.members.silence_of(slot).map(ms),
+            timeout_ms: self.members.silence_timeout_of(slot).map(ms),
             heartbeat,
         })
     }

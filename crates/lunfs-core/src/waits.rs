@@ -1,4 +1,5 @@
-//! Statistics of the waits for locks that other hosts hold. No decision depends on them.
+//! Names the waits that may be long, and counts those for locks of other hosts. No decision depends
+//! on them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -7,6 +8,21 @@ use std::time::Duration;
 use lunfs_format::{BlockNo, Holder};
 
 use crate::env::{Clock, Instant};
+
+/// The name of the `tracing` span that exists during a wait, with the field `what`. It is never
+/// entered. The subscriber has the clock and the thread to report one that lasts.
+pub const WAIT_SPAN: &str = "waiting";
+
+/// Ends a wait on drop.
+#[must_use]
+pub struct Wait {
+    _span: tracing::Span,
+}
+
+/// Begins a wait. `what` completes the sentence "waiting for".
+pub fn waiting_for(what: impl std::fmt::Display) -> Wait {
+    Wait { _span: tracing::info_span!(WAIT_SPAN, %what) }
+}
 
 /// The waits of a mount for other hosts' locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,8 +55,9 @@ pub struct Waits {
     now: RefCell<BTreeMap<u64, (BlockNo, Holder, Instant)>>,
 }
 
-/// Ends a wait on drop.
+/// Ends a wait for a lock on drop.
 pub struct Waiting<'a> {
+    _wait: Wait,
     waits: &'a Waits,
     clock: &'a dyn Clock,
     number: u64,
@@ -51,7 +68,11 @@ impl Waits {
     pub fn begin<'a>(&'a self, clock: &'a dyn Clock, addr: BlockNo, holder: Holder) -> Waiting<'a> {
         let number = self.count.replace(self.count.get() + 1);
         self.now.borrow_mut().insert(number, (addr, holder, clock.now()));
-        Waiting { waits: self, clock, number }
+        let slot = holder.slot;
+        let _wait = waiting_for(format_args!(
+            "the host in slot {slot} to release a lock, or to be taken over; see `lunfs hosts`"
+        ));
+        Waiting { _wait, waits: self, clock, number }
     }
 
     /// The statistics at time `at`.

@@ -17,6 +17,7 @@ use lunfs_core::Counters;
 
 use crate::checkers::CrashPoint;
 use crate::checkers::offline::check_offline;
+use crate::checkers::progress::AFTER_OUTAGE;
 use crate::executor::{Ended, Owner};
 use crate::finding::Finding;
 use crate::host::{Supervision, session, supervise};
@@ -449,7 +450,7 @@ impl Run<'_> {
         for owner in world.alive() {
             world.host_process(owner).leave.raise();
         }
-        let limit = world.executor.now() + QUIET_BOUND;
+        let limit = world.executor.now() + self.grace() + QUIET_BOUND;
         while !world.alive().is_empty() && world.executor.now() < limit && !self.is_over() {
             self.watch_until(world.executor.now() + SECOND, begin);
             // A mount may have completed in the meantime.
@@ -490,25 +491,31 @@ impl Run<'_> {
     fn work_without_faults(&self, begin: u64) {
         let (world, pace) = (&self.world, self.parameters.pace);
         world.pace.set(Pace { think: pace.think.max(SECOND), ..pace });
-        self.watch_until(begin + SETTLED, begin);
+        let settled = begin + self.grace() + SETTLED;
+        self.watch_until(settled, begin);
         world.is_quiet.set(true);
-        self.watch_until(begin + SETTLED + 45 * SECOND, begin);
+        self.watch_until(settled + 45 * SECOND, begin);
         world.pace.set(pace);
-        self.watch_until(begin + SETTLED + 60 * SECOND, begin);
+        self.watch_until(settled + 60 * SECOND, begin);
         if let Some(key) = world.lun.stray_key().filter(|_| !self.is_over()) {
             world.findings.add(Owner::WORLD, format!("R17: the stray key {key} is not removed"));
         }
     }
 
+    /// How long takeovers may be delayed after the last fault.
+    fn grace(&self) -> u64 {
+        if self.world.lun.is_array() { AFTER_OUTAGE } else { 0 }
+    }
+
     fn watch_until(&self, end: u64, quiet_since: u64) {
-        let world = &self.world;
+        let (world, quiet_since) = (&self.world, quiet_since + self.grace());
         while world.executor.now() < end && !self.is_over() {
             if world.run((world.executor.now() + SECOND).min(end), || false) == Ended::Idle {
                 world.findings.add(Owner::WORLD, "deadlock: no task runs and no timer is set");
                 return;
             }
             self.end_kept_claims();
-            if let Some((owner, what)) = world.progress.overdue() {
+            if let Some((owner, what)) = world.progress.overdue(self.grace()) {
                 let all = world.progress.list();
                 world.findings.add(owner, format!("{what}; in flight: {all:?}"));
             }

@@ -37,6 +37,7 @@ use super::walk::Walk;
 use crate::device::Device;
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
+use crate::format::ensure_may_write;
 use crate::journal::headers::{Headers, UNREADABLE};
 use crate::journal::replay::{ReplayError, ReplaySet, apply};
 use crate::journal::salvage::Ring;
@@ -104,6 +105,7 @@ pub fn give_up_journals<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Vec<GivenUp>>> {
     Box::pin(async move {
+        ensure_may_write(&Media::open(&*env.lun, &mut Suspects::default()).await?.superblock)?;
         let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
         exclusion.end(give_up(env, identity).await).await
     })

@@ -17,6 +17,7 @@ use super::run::check;
 use super::suspects::Suspects;
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
+use crate::format::ensure_may_write;
 use crate::membership::exclude_hosts;
 use crate::types::{Boxed, Identity};
 
@@ -35,6 +36,7 @@ pub fn repair<'a>(
 ) -> Boxed<'a, Result<Vec<Repair>>> {
     Box::pin(async move {
         let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
+        ensure_may_write(&media.superblock)?;
         let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
         let work = async {
             let repairs = check(&*env.lun, &Options::default()).await?.repairs;

@@ -8,6 +8,7 @@ use lunfs_format::{BLOCK, BlockNo, Inode, MapEntry};
 
 use super::{DataPath, to_usize};
 use crate::chain::lookup::Chain;
+use crate::device::policy::Origin;
 use crate::env::Bytes;
 use crate::error::Result;
 use crate::inode::extent_guards::ExtentGuard;
@@ -248,7 +249,7 @@ impl DataPath {
         self.read_blocks(old, valid, 0, &mut bytes).await?;
         if !bytes.is_empty() {
             // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
-            self.device.write(at, bytes, false).await?;
+            self.device.write_for(Origin::Guest, at, bytes, false).await?;
         }
         let flush_epoch = self.device.flushes_begun();
         // Equivalent mutation (delete): the pending extent carries the same epoch to write-back.
@@ -283,7 +284,7 @@ impl DataPath {
         for block in missing {
             let wanted = block..block + 1;
             for run in below.iter().flat_map(|run| run.without(0, &wanted)) {
-                let data = self.device.read(run.block, 1).await?;
+                let data = self.device.read_for(Origin::Guest, run.block, 1).await?;
                 let whole = ExtentRange {
                     index: part.index,
                     from: block * BLOCK_SIZE,
@@ -306,7 +307,7 @@ impl DataPath {
         buffer: &mut [u8],
     ) -> Result<()> {
         let Some(start) = entry.block else { return Ok(()) };
-        let reads = wanted.iter().map(|b| self.device.read(start.plus(*b), 1));
+        let reads = wanted.iter().map(|b| self.device.read_for(Origin::Guest, start.plus(*b), 1));
         for (data, block) in join_all(reads).await.into_iter().zip(&wanted) {
             let at = to_usize((block - first) * BLOCK_SIZE);
             buffer[at..at + BLOCK].copy_from_slice(&data?);

@@ -7,6 +7,7 @@ use lunfs_format::{Content, MapEntry, Tree};
 
 use super::{DataPath, ensure_has_data, to_usize};
 use crate::chain::lookup::{BlockRun, Chain};
+use crate::device::policy::Origin;
 use crate::error::Result;
 use crate::inode::ensure_file;
 use crate::inode::map::{
@@ -122,8 +123,9 @@ impl DataPath {
         at: u64,
         out: &mut [u8],
     ) -> Result<()> {
-        let reads =
-            pieces.iter().map(|(_, run)| self.device.read(run.block, to_usize(run.blocks())));
+        let reads = pieces
+            .iter()
+            .map(|(_, run)| self.device.read_for(Origin::Guest, run.block, to_usize(run.blocks())));
         for (data, (part, run)) in join_all(reads).await.into_iter().zip(pieces) {
             let data = data?;
             let (from, to) = run.bytes_in(part);

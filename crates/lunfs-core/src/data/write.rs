@@ -14,6 +14,7 @@ use lunfs_format::{BlockNo, Content, FileKind, Tree};
 use super::plan::take_writes;
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
 use crate::chain::SharedContents;
+use crate::device::policy::Origin;
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, extent_ranges};
@@ -308,7 +309,7 @@ impl DataPath {
 
     /// Writes concurrently, and returns only when none of the writes is in flight.
     async fn write_all(&self, writes: Vec<(BlockNo, Bytes)>) -> Result<()> {
-        let write = |(at, bytes)| self.device.write(at, bytes, false);
+        let write = |(at, bytes)| self.device.write_for(Origin::Guest, at, bytes, false);
         match <[_; 1]>::try_from(writes) {
             Ok([only]) => write(only).await,
             Err(writes) => join_all(writes.into_iter().map(write)).await.into_iter().collect(),

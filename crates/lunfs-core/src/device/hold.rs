@@ -16,16 +16,8 @@ use std::rc::Rc;
 use tokio::sync::Notify;
 
 use super::Device;
-use crate::env::{IoError, IoFuture};
+use crate::env::IoFuture;
 use crate::error::Result;
-
-/// Refusals of one request after which it fails. Each is followed by a verified registration, so
-/// writes then take a path that cannot be registered.
-const REFUSALS_MAX: u32 = 40;
-
-/// The refusals of one request.
-#[derive(Default)]
-pub(super) struct Refusals(u32);
 
 /// The state of the hold.
 #[derive(Default)]
@@ -76,16 +68,6 @@ impl Device {
         let result = write.await;
         in_flight.is_pending = false;
         result
-    }
-
-    /// Closes the gate if a reservation refused the request. `true`: repeat it through the gate.
-    pub(super) fn hold_if_refused(&self, error: &IoError, refusals: &mut Refusals) -> bool {
-        if !matches!(error, IoError::Refused(_)) || self.env.lun.reservations().is_none() {
-            return false;
-        }
-        self.hold();
-        refusals.0 += 1;
-        refusals.0 < REFUSALS_MAX
     }
 
     /// Closes the gate until `end_hold`, whatever the lease.

@@ -14,11 +14,20 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `policy` | what follows a failed request: pure decisions |
+//! | `retry` | repeating and holding failed requests; a full pool |
+//! | `outage` | stalls and lost paths, after which other hosts get more time |
+//! | `pace`, `doorbell` | pauses of background work; the reads that measure the latency for them |
 //! | `hold` | holding writes back while this host's registration is in question (R15) |
 //! | `settle` | the outcome of a compare-and-write (R2): pure decisions |
 //! | `watchdog` | self-fence when a service hangs |
 
+mod doorbell;
 mod hold;
+mod outage;
+mod pace;
+pub mod policy;
+mod retry;
 pub mod settle;
 mod watchdog;
 
@@ -32,14 +41,19 @@ use crate::counters::Counters;
 use crate::env::{Bytes, Env, Instant, IoError, IoFuture};
 use crate::error::{Error, Kind, Result};
 use crate::map_cache::MapCaches;
+pub use doorbell::Poller;
+use hold::Hold;
 pub use hold::InFlight;
-use hold::{Hold, Refusals};
+use outage::Outages;
+pub use outage::{OUTAGE_SILENCE, silence_timeout, wait_end};
+use pace::Pace;
+use policy::{Action, Origin, Request};
+pub use retry::Attempts;
+use retry::Pool;
 use settle::{Completion, ReadBack, classify_completion, classify_read_back, is_unreadable_fatal};
 use watchdog::Watchdog;
 pub use watchdog::{HANG_MAX, Service};
 
-/// Attempts before a read fails.
-const READ_ATTEMPTS: u32 = 5;
 /// Pause before a read or an unsettled compare-and-write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -117,6 +131,9 @@ pub struct Device {
     flushes_begun: Cell<u64>,
     flushes_ended: Cell<u64>,
     watchdog: Watchdog,
+    outages: Outages,
+    pool: Pool,
+    pace: Pace,
     /// Event counters.
     pub counters: Cell<Counters>,
 }
@@ -136,6 +153,9 @@ impl Device {
             flushes_begun: Cell::new(0),
             flushes_ended: Cell::new(0),
             watchdog: Watchdog::default(),
+            outages: Outages::default(),
+            pool: Pool::default(),
+            pace: Pace::default(),
             counters: Cell::new(Counters::default()),
         }
     }
@@ -262,25 +282,41 @@ impl Device {
         }
     }
 
-    /// Reads bytes at a byte offset.
-    pub async fn read_at(&self, at: u64, len: usize) -> Result<Vec<u8>> {
-        let mut attempt = 0;
+    /// Reads metadata at a byte offset.
+    pub fn read_at(&self, at: u64, len: usize) -> impl Future<Output = Result<Vec<u8>>> {
+        self.read_bytes(Origin::Metadata, at, len)
+    }
+
+    async fn read_bytes(&self, origin: Origin, at: u64, len: usize) -> Result<Vec<u8>> {
+        let mut attempts = Attempts::new(origin, Request::Read);
         let data = loop {
-            match self.env.lun.read(at, len).await {
+            let error = match self.env.lun.read(at, len).await {
                 Ok(data) => break data,
-                Err(e) if attempt + 1 >= READ_ATTEMPTS => return Err(e.into()),
-                Err(_) => attempt += 1,
+                Err(error) => error,
+            };
+            // Boxed, since it would bloat the future of every request.
+            if Box::pin(self.handle_failure(&error, &mut attempts)).await? != Action::Repeat {
+                return Err(error.into());
             }
-            self.sleep(RETRY_PAUSE).await;
         };
         // R1: the data may be stale if the lease expired during the read.
         self.wait_for_lease().await?;
         Ok(data)
     }
 
+    /// Reads whole blocks of metadata.
+    pub fn read(&self, at: BlockNo, blocks: usize) -> impl Future<Output = Result<Vec<u8>>> {
+        self.read_for(Origin::Metadata, at, blocks)
+    }
+
     /// Reads whole blocks.
-    pub async fn read(&self, at: BlockNo, blocks: usize) -> Result<Vec<u8>> {
-        self.read_at(at.offset(), blocks * BLOCK).await
+    pub fn read_for(
+        &self,
+        origin: Origin,
+        at: BlockNo,
+        blocks: usize,
+    ) -> impl Future<Output = Result<Vec<u8>>> {
+        self.read_bytes(origin, at.offset(), blocks * BLOCK)
     }
 
     /// Reads one logical block, which starts with a heartbeat, doorbell or lock sector.
@@ -288,46 +324,39 @@ impl Device {
         self.read_at(at, self.logical_block).await
     }
 
-    /// Writes blocks. A failure self-fences this host.
+    /// Writes blocks of metadata. A failure self-fences this host.
     pub async fn write(&self, at: BlockNo, data: impl Into<Bytes>, fua: bool) -> Result<()> {
-        match self.write_without_self_fence(at, data, fua).await {
-            Err(e) if e.kind == Kind::Io => {
-                // The write may still land at any time. The recovering host must fence this one
-                // first, and this one cannot assume either outcome.
-                Err(self.self_fence(e.what))
-            }
-            done => done,
-        }
+        self.write_for(Origin::Metadata, at, data, fua).await
     }
 
-    /// Writes blocks on behalf of a dead host. The caller handles a failure: the write may still
-    /// land for as long as this host lives.
-    pub async fn write_without_self_fence(
+    /// Writes blocks. After `Kind::Io`, a write of a replay may still land for as long as this host
+    /// lives.
+    pub async fn write_for(
         &self,
+        origin: Origin,
         at: BlockNo,
         data: impl Into<Bytes>,
         fua: bool,
     ) -> Result<()> {
-        let (data, mut refusals) = (data.into(), Refusals::default());
+        let (data, mut attempts) = (data.into(), Attempts::new(origin, Request::Write));
         loop {
             let until = self.wait_for_lease().await?;
             let write = self.env.lun.write_shared(at.offset(), data.clone(), fua, until);
-            match self.track(write).await {
-                Ok(()) => return Ok(()),
-                Err(e) if self.hold_if_refused(&e, &mut refusals) => {}
-                Err(IoError::LeaseExpired) => {}
-                Err(e @ IoError::Unflushed(_)) => return Err(self.flush_failed(&e)),
-                Err(e) => {
-                    let why = format!("a write of block {at} failed: {e}");
-                    return Err(Error::new(Kind::Io, why));
-                }
+            let Err(e) = self.track(write).await else { return Ok(()) };
+            let why = || format!("a write of block {at} failed: {e}");
+            match Box::pin(self.handle_failure(&e, &mut attempts)).await? {
+                Action::Repeat => {}
+                Action::Fail => return Err(Error::new(Kind::Io, why())),
+                // The write may still land at any time. The recovering host must fence this one
+                // first, and this one cannot assume either outcome.
+                _ => return Err(self.self_fence(why())),
             }
         }
     }
 
     /// Makes all completed writes durable.
     pub async fn flush(&self) -> Result<()> {
-        let mut refusals = Refusals::default();
+        let mut attempts = Attempts::new(Origin::Metadata, Request::Flush);
         loop {
             self.wait_for_lease().await?;
             let number = self.flushes_begun.get() + 1;
@@ -337,8 +366,10 @@ impl Device {
                     self.flushes_ended.set(self.flushes_ended.get().max(number));
                     return Ok(());
                 }
-                Err(e) if self.hold_if_refused(&e, &mut refusals) => {}
-                Err(e) => return Err(self.flush_failed(&e)),
+                Err(e) => {
+                    let action = Box::pin(self.handle_failure(&e, &mut attempts)).await?;
+                    assert_eq!(action, Action::Repeat, "a flush is repeated or self-fences");
+                }
             }
         }
     }
@@ -401,16 +432,22 @@ impl Device {
         (expect, new): (&Sector, &Sector),
         end: Instant,
     ) -> Result<Exchanged> {
-        let (mut doubt, mut refusals) = (false, Refusals::default());
+        let (mut doubt, mut attempts) = (false, Attempts::new(Origin::Metadata, Request::Compare));
         loop {
             let until = self.wait_for_lease().await?;
             let (old, image) = (self.padded(expect), self.padded(new));
             let result = self.track(self.env.lun.compare_and_write(at, old, image, until)).await;
-            if result.as_ref().is_err_and(|e| self.hold_if_refused(e, &mut refusals)) {
-                continue;
-            }
-            if let Err(e @ IoError::Refused(_)) = &result {
-                return Err(self.self_fence(format!("a compare-and-write at byte {at}: {e}")));
+            if let Err(e) = &result {
+                match Box::pin(self.handle_failure(e, &mut attempts)).await? {
+                    // The block may have been written.
+                    Action::Repeat if matches!(e, IoError::PoolFull(_)) => {}
+                    Action::Repeat => continue,
+                    Action::SelfFence => {
+                        let why = format!("a compare-and-write at byte {at}: {e}");
+                        return Err(self.self_fence(why));
+                    }
+                    _ => {}
+                }
             }
             let last = classify_completion(&result);
             match last {
@@ -420,7 +457,6 @@ impl Device {
                     }
                     return Ok(Exchanged::Settled(Settled::Won));
                 }
-                Completion::NotSubmitted => continue,
                 Completion::Stray => {
                     let error = result.expect_err("classified as an error");
                     tracing::error!(event = "write_failed", at, %error);
@@ -431,10 +467,7 @@ impl Device {
                 }
                 Completion::InDoubt => doubt = true,
                 Completion::Miscompare | Completion::NotWritten => {}
-                Completion::Unflushed => {
-                    let e = result.expect_err("classified as an error");
-                    return Err(self.flush_failed(&e));
-                }
+                Completion::NotSubmitted | Completion::Unflushed => unreachable!("handled above"),
             }
             let found = match self.read_sector(at).await {
                 Ok(found) => found,

@@ -9,6 +9,9 @@ use crate::env::Instant;
 
 /// A service that hangs for longer makes the host fence itself.
 pub const HANG_MAX: Duration = Duration::from_secs(30);
+/// The same on an array. Linux repeats a lost command only after 30 s, a flush after 60 s, and its
+/// error recovery may take as long again, while heartbeats succeed on other paths.
+const ARRAY_HANG_MAX: Duration = Duration::from_secs(180);
 
 /// Services that other hosts depend on.
 #[derive(Clone, Copy)]
@@ -41,14 +44,18 @@ impl Device {
         self.watchdog.0[service as usize].get().is_some()
     }
 
-    /// Fences this host if one of its services hangs. Time without a lease does not count.
+    /// Fences this host if one of its services hangs. Time in which it cannot make
+    /// progress does not count.
     pub fn self_fence_if_hung(&self) {
-        let now = self.now();
+        let (now, limit) = (self.now(), if self.is_array() { ARRAY_HANG_MAX } else { HANG_MAX });
         for since in &self.watchdog.0 {
             match since.get() {
-                Some(_) if !self.has_lease() => since.set(Some(now)),
-                Some(began) if now.since(began) > HANG_MAX => {
-                    self.self_fence("a service of this host has been hanging for 30 s");
+                Some(_) if !self.can_progress() => since.set(Some(now)),
+                Some(began) if now.since(began) > limit => {
+                    let seconds = limit.as_secs();
+                    self.self_fence(format!(
+                        "a service of this host has been hanging for {seconds} s"
+                    ));
                 }
                 Some(_) | None => {}
             }

@@ -220,10 +220,13 @@ impl Files {
             // Discard pending changes only now that the file is known to be unreferenced.
             state.discard_changes();
         }
+        let mut began = self.device.now();
         while self.free_batch(id).await? {
             if self.lifecycle.is_closing() {
                 return Ok(());
             }
+            self.device.pace_freeing(began).await;
+            began = self.device.now();
         }
         self.mark_deleted(&guard, id).await?;
         drop(guard);

@@ -22,6 +22,7 @@ use lunfs_format::{
 use super::headers::{Headers, JournalLocation, UNREADABLE, read_ring};
 use super::salvage::{self, Ring};
 use crate::device::Device;
+use crate::device::policy::Origin;
 use crate::error::{Error, Kind, Result};
 
 /// Concurrent reads and writes.
@@ -483,7 +484,7 @@ async fn apply_one(
         .map(|h| h.version);
     let decision = decide(dead, image, lock.as_ref(), version);
     if decision == Decision::Apply {
-        let done = device.write_without_self_fence(at, image.bytes.clone(), false).await;
+        let done = device.write_for(Origin::Replay, at, image.bytes.clone(), false).await;
         done.map_err(if on_disk.is_some() { ReplayError::Write } else { ReplayError::BadBlock })?;
     }
     Ok(decision)

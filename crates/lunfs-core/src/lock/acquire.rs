@@ -228,7 +228,7 @@ impl Locks {
         let is_group = entry.object == LockObject::Group;
         let may_fail = is_group || entry.addr == INIT_LIMIT_LOCK || self.lifecycle.is_closing();
         let is_dead = self.members.is_unrecovered(holder) && may_fail;
-        if is_dead || (is_group && self.device.now().since(began) > GROUP_WAIT) {
+        if is_dead || (is_group && self.device.is_wait_over(began, GROUP_WAIT)) {
             let state =
                 if is_dead { "died and cannot be recovered" } else { "does not release it" };
             let why = format!("lock {} is held by slot {}, which {state}", entry.addr, holder.slot);

@@ -53,7 +53,7 @@ impl Membership {
             }
             if self.device.now() >= due {
                 due = self.device.now() + interval(self.sb.timing);
-                self.device.self_fence_if_hung();
+                self.device.supervise(self.are_heartbeats_timely());
                 if in_flight.len() < HEARTBEATS_MAX && !is_leaving {
                     in_flight.push(self.send_heartbeat());
                 }
@@ -107,8 +107,8 @@ impl Membership {
             }
             self.fence_blocking_hosts().await;
         }
-        if matches!(result, Err(IoError::Refused(_))) && self.array.is_some() {
-            self.device.hold();
+        if let Err(error) = &result {
+            self.device.handle_failed_heartbeat(error);
         }
         let is_conclusive = matches!(
             classify_completion(&result),
@@ -135,19 +135,6 @@ impl Membership {
     }
 
     fn complete_heartbeat(&self, outcome: HeartbeatOutcome) {
-        if let (Completion::Unflushed, Err(e)) =
-            (classify_completion(&outcome.result), &outcome.result)
-        {
-            // Even if the heartbeat landed, earlier writes may be lost.
-            self.device.flush_failed(e);
-            return;
-        }
-        if let (Completion::Stray, Err(e)) = (classify_completion(&outcome.result), &outcome.result)
-        {
-            // It could land on the slot's next host, which would conclude that it was taken over.
-            self.device.self_fence(e.to_string());
-            return;
-        }
         let mut slot = self.live.borrow_mut();
         let Some(live) = slot.as_mut() else { return };
         if outcome.result == Ok(Compared::Written) {

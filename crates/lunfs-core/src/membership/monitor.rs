@@ -10,8 +10,9 @@ use super::Membership;
 use super::claim::{
     CLAIM_DEADLINE, EXIT_RECORD_GRACE, Evidence, Retry, holder_of, is_claimer_over, is_due,
 };
-use super::liveness::{Observation, claim_wait};
+use super::liveness::{Observation, claim_wait, lease};
 use super::slots::is_running;
+use crate::device::{silence_timeout, wait_end};
 use crate::env::{Instant, ProcessState};
 use crate::error::{Error, Kind};
 use crate::types::Identity;
@@ -50,6 +51,32 @@ impl Membership {
     /// Good time for which a watched slot has been silent.
     pub(crate) fn silence_of(&self, slot: SlotNo) -> Option<Duration> {
         self.monitored.borrow().get(&slot).map(|w| w.observation.silence())
+    }
+
+    /// The silence after which the host in a watched slot is taken over, as things stand.
+    pub(crate) fn silence_timeout_of(&self, slot: SlotNo) -> Option<Duration> {
+        self.monitored.borrow().get(&slot).map(|peer| self.timeout_of(peer))
+    }
+
+    fn timeout_of(&self, peer: &MonitoredSlot) -> Duration {
+        // Its last heartbeat is younger than the read that showed the one before.
+        let times = (self.device.last_outage(), peer.images[1].0);
+        silence_timeout(claim_wait(peer.observation.seen().timing), self.device.now(), times)
+    }
+
+    /// Logs that a host has been silent for the usual timeout, if it gets a longer one.
+    fn log_delayed_takeover(&self, peer: &MonitoredSlot) {
+        let (host, timeout) = (peer.observation.seen(), self.timeout_of(peer));
+        if is_running(host) && timeout > peer.observation.silence() {
+            tracing::warn!(
+                event = "takeover_delayed",
+                slot = host.slot.0,
+                name = host.name,
+                seconds = timeout.as_secs(),
+                "this host has seen a stall or lost a path, so the silent host may be in a \
+                 failover and gets more time; `lunfs fence` takes it over now"
+            );
+        }
     }
 
     /// The slots that were overdue at their last read. They need frequent reads, since silence only
@@ -235,6 +262,9 @@ impl Membership {
         }
         let now = self.device.now();
         let timely = self.are_heartbeats_timely();
+        if !timely || now.since(submitted) > lease(self.sb.timing) / 2 {
+            self.device.note_outage();
+        }
         let gone = self.is_proven_gone(heartbeat);
         let image = (submitted, heartbeat.counter);
         let first_images = [Default::default(), Default::default(), image];
@@ -255,7 +285,12 @@ impl Membership {
                 } else if heartbeat.counter > peer.images[2].1 {
                     peer.images = [peer.images[1], peer.images[2], image];
                 }
+                let was_silent = peer.observation.is_silent();
                 peer.observation.observe(heartbeat, submitted, now, timely);
+                if !was_silent && peer.observation.is_silent() {
+                    self.device.poll_fabric();
+                    self.log_delayed_takeover(peer);
+                }
                 if peer.is_overdue() && self.is_blocked(heartbeat) {
                     // The host may be healthy, and needs time for a heartbeat once it is unblocked.
                     peer.observation.restart_tail();
@@ -288,8 +323,10 @@ impl Membership {
         let peer = monitored.get(&heartbeat.slot);
         Evidence {
             gone: peer.and_then(|w| w.gone_since).map(|since| self.device.now().since(since)),
-            silent: peer
-                .is_some_and(|w| w.observation.is_claimable() && w.observation.seen() == heartbeat),
+            silent: peer.is_some_and(|w| {
+                let is_due = w.observation.is_claimable() && w.observation.seen() == heartbeat;
+                is_due && w.observation.silence() >= self.timeout_of(w)
+            }),
             claimer_over: heartbeat
                 .claimer
                 .is_some_and(|c| is_claimer_over(c, self.me(), self.known_incarnation(c.slot))),
@@ -403,7 +440,8 @@ impl Membership {
     /// keep waiting, the holder is alive or may still be recovered.
     pub(crate) fn obstacle(&self, holder: Holder, began: Instant) -> Option<Error> {
         if let Some(failed) = self.unrecovered.borrow_mut().get_mut(&holder) {
-            return failed.recovery_error(began, self.device.now(), claim_wait(self.sb.timing));
+            let end = wait_end(failed.since, claim_wait(self.sb.timing), self.device.last_outage());
+            return failed.recovery_error(began, self.device.now(), end.since(failed.since));
         }
         // Allow two deadlines: the other host's takeover may have restarted.
         self.is_claimed_for(holder, 2 * CLAIM_DEADLINE).then(|| {

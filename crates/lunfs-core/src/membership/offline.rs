@@ -15,7 +15,7 @@
 
 use lunfs_format::{
     BLOCK, ClaimFailure, Heartbeat, HeartbeatState, SECTOR, SLOT_COUNT_MAX, SUPERBLOCK_COPIES,
-    SlotNo, Superblock,
+    SlotNo, Superblock, Timing,
 };
 
 use super::array::exclusive::ExclusiveReservation;
@@ -27,6 +27,7 @@ use crate::env::{Env, Fence, FenceError, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::read_superblock;
 use crate::types::{Boxed, Identity};
+use crate::waits::waiting_for;
 
 /// All liveness locks of a volume. While they are held, no local process can have it mounted.
 pub struct LivenessLocks<'e> {
@@ -152,6 +153,7 @@ fn exclude<'a>(
         if let Some(why) = reservation.objection(has_hosts).filter(|_| !evidence.others_are_gone) {
             return Err(busy(why));
         }
+        let _wait = waiting_for("the array to reserve the LUN for this machine");
         reservation.acquire().await.map_err(still_reserved)?;
         if let Some((superblock, seen)) = &before
             && heartbeats(seen).any(is_in_use)
@@ -194,7 +196,7 @@ impl Exclusion<'_> {
             }
         }
         if seen.iter().any(|slot| may_heartbeat(slot, identity)) {
-            self.env.clock.sleep(claim_wait(superblock.timing)).await;
+            wait_for_silence(self.env, superblock.timing).await;
             let now = scan(self.env, superblock).await?;
             if let Some((SlotReading { slot, .. }, _)) = seen.iter().zip(&now).find(|(a, b)| a != b)
             {
@@ -211,6 +213,13 @@ impl Exclusion<'_> {
             _ => Ok(()),
         }
     }
+}
+
+/// Sleeps for the silence timeout, in which a live host would change its slot.
+pub(super) async fn wait_for_silence(env: &Env, timing: Timing) {
+    let seconds = claim_wait(timing).as_secs();
+    let _wait = waiting_for(format_args!("{seconds} s of silence from the hosts of the volume"));
+    env.clock.sleep(claim_wait(timing)).await;
 }
 
 /// Marks every used slot dead. The caller guarantees that those hosts cannot write to this LUN:

@@ -19,7 +19,7 @@ use lunfs_format::{Heartbeat, HeartbeatState};
 use super::Membership;
 use super::claim::freed;
 use super::claim_end::Failure;
-use super::liveness::claim_wait;
+use super::offline::wait_for_silence;
 use super::offline::{LivenessLocks, exclude_hosts};
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
@@ -57,7 +57,7 @@ impl Membership {
             }
         }
         // A host whose liveness lock and process are invisible from here still sends heartbeats.
-        self.device.sleep(claim_wait(self.sb.timing)).await;
+        wait_for_silence(&self.device.env, self.sb.timing).await;
         if self.all_heartbeats().await?.as_ref() != Some(&dead) {
             return Ok(false);
         }

@@ -28,6 +28,7 @@ use crate::error::{Error, Kind, Result};
 use crate::journal::headers::JournalLocation;
 use crate::journal::replay::{self, ReplayError, ReplayStats};
 use crate::membership::liveness::{claim_wait, interval, lease};
+use crate::waits::waiting_for;
 
 /// Pause after a fence that was not confirmed.
 pub(super) const FENCE_PAUSE: Duration = Duration::from_secs(2);
@@ -83,14 +84,16 @@ impl Membership {
         Ok(())
     }
 
-    /// Recovers dead hosts until `done`, for at most two silence timeouts.
+    /// Recovers dead hosts until `done`, for at most two silence timeouts, and longer after an
+    /// outage.
     pub(crate) async fn recover_until(&self, done: impl AsyncFn() -> Result<bool>) -> Result<bool> {
-        let end = self.device.now() + 2 * claim_wait(self.sb.timing);
+        let (began, limit) = (self.device.now(), 2 * claim_wait(self.sb.timing));
+        let _wait = waiting_for("silent hosts to be taken over; see `lunfs hosts`");
         loop {
             if done().await? {
                 return Ok(true);
             }
-            if self.device.now() >= end {
+            if self.device.is_wait_over(began, limit) {
                 return Ok(false);
             }
             self.scan_and_recover(SlotNo(0), self.sb.slot_count).await?;
@@ -102,14 +105,17 @@ impl Membership {
     /// lost power appears alive, so while its slot is silent this waits a bounded time for a
     /// heartbeat or its recovery.
     pub(crate) async fn confirm_alive_or_recover(&self, host: Holder) -> Result<bool> {
-        let end = self.device.now() + 2 * claim_wait(self.sb.timing);
+        let (began, limit) = (self.device.now(), 2 * claim_wait(self.sb.timing));
+        let slot = host.slot;
+        let _wait =
+            waiting_for(format_args!("a heartbeat or the takeover of the host in slot {slot}"));
         while !self.has_ended(host) {
             self.recover_if_dead(host.slot).await?;
             if self.has_ended(host) {
                 break;
             }
             let is_known = self.is_unrecovered(host) || !self.may_be_dead(host.slot);
-            if is_known || self.device.now() >= end {
+            if is_known || self.device.is_wait_over(began, limit) {
                 return Ok(true);
             }
             self.device.sleep(POLL_INTERVAL).await;
@@ -238,6 +244,7 @@ impl Membership {
             last_word = victim.state == HeartbeatState::Dead,
             "dead host claimed"
         );
+        let _wait = waiting_for(format_args!("the fence and the replay of host {:?}", victim.name));
         // A crash in any step: the slot is still claimed, and the next claimer repeats all of them.
         let work = self.run_steps(&claim, async || self.fence(&claim, may_have_lease).await);
         let done = match select(pin!(work), pin!(self.deadline())).await {
@@ -267,8 +274,8 @@ impl Membership {
     }
 
     /// Completes when the takeover has made no progress for `CLAIM_DEADLINE`; a slow LUN may need
-    /// minutes in total. Time without a lease does not count, since the storage is then stalled for
-    /// other hosts too.
+    /// minutes in total. Time without a lease or with a full pool does not count, since the storage
+    /// is then stalled for other hosts too.
     pub(crate) async fn deadline(&self) {
         let step = Duration::from_secs(1);
         let (mut left, mut seen) = (CLAIM_DEADLINE, self.replay_progress.get());
@@ -277,7 +284,7 @@ impl Membership {
             let now = self.replay_progress.get();
             if std::mem::replace(&mut seen, now) != now {
                 left = CLAIM_DEADLINE;
-            } else if self.device.has_lease() {
+            } else if self.device.can_progress() {
                 left = left.saturating_sub(step);
             }
         }

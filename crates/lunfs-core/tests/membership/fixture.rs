@@ -94,7 +94,7 @@ pub fn with_slots(slots: u32, scenario: impl AsyncFnOnce(&Rig)) {
     let region = start..start + u64::from(slots) * sb.geometry().slot_len() as u64;
     let fence = Rc::new(ScriptedFence { region, ..ScriptedFence::default() });
     let rig = Rig { env: Env { fence: fence.clone(), ..env }, lun, fence, sb };
-    let limits = Limits { seconds: 400, polls: 200_000, polls_at_once: 10_000 };
+    let limits = Limits { seconds: 1000, polls: 500_000, polls_at_once: 10_000 };
     time.run(limits, scenario(&rig)).expect("the scenario ends");
     rig.lun.clear_rules();
 }

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 pub use lunfs_core::env::ReservationType::{AllRegistrants, Other, RegistrantsOnly};
 use lunfs_core::env::{
-    Capabilities, Compared, Env, Fence, FenceError, Instant, IoError, IoFuture, Lun, PathId,
-    ProcessState, ReservationStatus, ReservationType, Reservations,
+    Capabilities, Compared, Env, Fabric, Fence, FenceError, Instant, IoError, IoFuture, Lun,
+    PathId, ProcessState, ReservationStatus, ReservationType, Reservations,
 };
 use lunfs_core::{FileId, Identity, MountOptions, StopReason, Tuning, Volume, tune};
 pub use lunfs_format::HeartbeatState::{Claimed, Dead, Free, Live};
@@ -40,6 +40,8 @@ pub enum Mishap {
     TimeOut,
     /// It is refused, whatever the registration.
     Refuse,
+    /// The array's pool has no space for it.
+    PoolFull,
     /// It succeeds without effect.
     Ignore,
     /// It waits in the kernel for this long first.
@@ -108,6 +110,8 @@ impl San {
             first_listed: Cell::new(0),
             device: Cell::new(Some("naa.1")),
             user: Cell::new(None),
+            fabric: Cell::default(),
+            away_until: Cell::default(),
             rule: RefCell::new(Rc::new(|_| None)),
             log: RefCell::default(),
         })
@@ -183,6 +187,9 @@ pub struct Machine {
     pub device: Cell<Option<&'static str>>,
     /// The process that has locked the paths.
     pub user: Cell<Option<u64>>,
+    pub fabric: Cell<Fabric>,
+    /// Until then all paths are down: commands fail, and other requests are queued.
+    away_until: Cell<Instant>,
     rule: RefCell<Rule>,
     /// The commands and writes that were submitted.
     pub log: RefCell<Vec<&'static str>>,
@@ -201,6 +208,39 @@ impl Machine {
 
     pub fn always(&self, name: &'static str, mishap: Mishap) {
         self.set_rule(move |found| (found == name).then_some(mishap));
+    }
+
+    /// Takes all paths down for this long.
+    pub fn cut_off(&self, ms: u64) {
+        self.away_until.set(self.san.env.clock.now() + std::time::Duration::from_millis(ms));
+    }
+
+    /// Waits for a path if the request `is_queued`, or else fails without one.
+    async fn find_path(&self, is_queued: bool) -> Result<(), IoError> {
+        while self.san.env.clock.now() < self.away_until.get() {
+            self.san.sleep(500).await;
+            if !is_queued {
+                return Err(IoError::InDoubt("no path".into()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a read once it has a path.
+    fn read(
+        self: &Rc<Self>,
+        is_queued: bool,
+        at: u64,
+        len: usize,
+    ) -> IoFuture<Result<Vec<u8>, IoError>> {
+        let machine = self.clone();
+        if self.san.env.clock.now() >= self.away_until.get() {
+            return self.san.lun.read(at, len);
+        }
+        Box::pin(async move {
+            machine.find_path(is_queued).await?;
+            machine.san.lun.read(at, len).await
+        })
     }
 
     /// How often a command is in the log.
@@ -273,12 +313,14 @@ impl Machine {
     fn send(self: &Rc<Self>, name: &'static str) -> IoFuture<Result<Option<()>, IoError>> {
         self.log.borrow_mut().push(name);
         let (rule, san) = (self.rule.borrow().clone(), self.san.clone());
-        let mishap = rule(name);
+        let (mishap, machine) = (rule(name), self.clone());
         Box::pin(async move {
+            machine.find_path(matches!(name, "write" | "flush")).await?;
             match mishap {
                 Some(Mishap::Fail) => return Err(IoError::Failed("busy".into())),
                 Some(Mishap::TimeOut) => return Err(IoError::InDoubt("timeout".into())),
                 Some(Mishap::Refuse) => return Err(IoError::Refused("conflict".into())),
+                Some(Mishap::PoolFull) => return Err(IoError::PoolFull("no space".into())),
                 Some(Mishap::Ignore) => return Ok(None),
                 Some(Mishap::Wait(ms)) => san.sleep(ms).await,
                 None => {}
@@ -395,7 +437,10 @@ impl Lun for Process {
         self.machine.san.lun.capabilities()
     }
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
-        self.machine.san.lun.read(at, len)
+        self.machine.read(true, at, len)
+    }
+    fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
+        self.machine.read(false, at, len)
     }
     fn write(
         &self,
@@ -439,6 +484,9 @@ impl Reservations for Process {
         (self.machine.first_listed.get()..self.machine.paths.borrow().len() as u32)
             .map(PathId)
             .collect()
+    }
+    fn fabric(&self) -> Fabric {
+        self.machine.fabric.get()
     }
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
         self.command(("status", None, None), |array, _| Ok(array.status()))

@@ -4,5 +4,6 @@ mod admission;
 mod fencing;
 mod fixture;
 mod offline;
+mod outages;
 mod registration;
 mod waits;

@@ -143,7 +143,8 @@ mod tests {
             let free = Heartbeat::free(SlotNo(slot), Incarnation(1), 0);
             let (state, name) = (HeartbeatState::Live, name.into());
             let heartbeat = Some(Heartbeat { state, name, counter, ..free });
-            HostStatus { slot: SlotNo(slot), heartbeat, is_self: slot == 0, silence_ms: None }
+            let (silence_ms, timeout_ms) = (None, None);
+            HostStatus { slot: SlotNo(slot), heartbeat, is_self: slot == 0, silence_ms, timeout_ms }
         };
         let all = [Some(host(0, "a", second)), b.map(|counter| host(1, "b", counter))];
         let (at, time_ms) = (Instant(second * 1_000_000_000), second * 1000);

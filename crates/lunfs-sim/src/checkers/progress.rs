@@ -9,6 +9,8 @@ use crate::lun::faults::SECOND;
 
 /// Virtual time within which every operation must complete in the absence of faults.
 pub const BOUND: u64 = 120 * SECOND;
+/// What the last outage adds to that on an array, where silent hosts then get more time.
+pub const AFTER_OUTAGE: u64 = lunfs_core::OUTAGE_SILENCE.as_secs() * SECOND;
 
 #[derive(Clone, Debug)]
 struct Running {
@@ -67,9 +69,9 @@ impl Progress {
         self.quiet_since.get().is_some()
     }
 
-    /// An operation that has exceeded the bound.
-    pub fn overdue(&self) -> Option<(Owner, String)> {
-        let quiet = self.quiet_since.get()?;
+    /// An operation that has exceeded the bound. `grace`: how long past faults may still delay it.
+    pub fn overdue(&self, grace: u64) -> Option<(Owner, String)> {
+        let quiet = self.quiet_since.get()? + grace;
         let now = self.executor.now();
         let running = self.running.borrow();
         let late = running.values().find(|step| now > step.since.max(quiet) + BOUND)?;

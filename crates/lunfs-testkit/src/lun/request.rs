@@ -68,6 +68,8 @@ pub enum Fault {
     LandAndHang,
     /// Does not land and returns `Failed`.
     Fail,
+    /// Does not land and returns `PoolFull`.
+    PoolFull,
     /// Does not land and returns `Stray`.
     Stray,
     /// Does not land and returns `StrayUnit`.

@@ -260,9 +260,12 @@ fn schedule(fault: Fault, latency: Duration) -> (bool, Duration) {
             (false, delay)
         }
         Fault::InDoubt { lands, after } => (lands, after),
-        Fault::Hold | Fault::Hang | Fault::Fail | Fault::Stray | Fault::StrayUnit => {
-            (false, Duration::ZERO)
-        }
+        Fault::Hold
+        | Fault::Hang
+        | Fault::Fail
+        | Fault::PoolFull
+        | Fault::Stray
+        | Fault::StrayUnit => (false, Duration::ZERO),
         Fault::HoldCompletion | Fault::LandAndHang | Fault::Torn(_) => (true, Duration::ZERO),
         Fault::Unflushed | Fault::Retried | Fault::FlipBit(_) | Fault::ZeroSector(_) => {
             (true, latency)
@@ -273,6 +276,7 @@ fn schedule(fault: Fault, latency: Duration) -> (bool, Duration) {
 fn error(fault: Fault) -> Option<IoError> {
     let error = match fault {
         Fault::Fail => IoError::Failed,
+        Fault::PoolFull => IoError::PoolFull,
         Fault::Stray | Fault::StrayAfter(_) => IoError::Stray,
         Fault::StrayUnit => IoError::StrayUnit,
         Fault::InDoubt { .. } | Fault::Late { .. } | Fault::Torn(_) => IoError::InDoubt,

@@ -3,6 +3,7 @@
 pub(crate) mod manual;
 
 use self::manual::{DONE, FAILED, LEASE, Op, Reply, Task, leased_device};
+use super::policy::READ_ATTEMPTS;
 use super::*;
 
 const OLD: Sector = [1; SECTOR];

@@ -122,6 +122,7 @@ impl Store {
         if !self.may_have_orphans() {
             return Freeing::Nothing;
         }
+        self.device.hurry_freeing();
         let before = self.alloc.borrow().free_seen();
         let (ended, end) = oneshot::channel::<()>();
         let is_idle = self.reaping.try_lock().is_ok();
@@ -163,6 +164,7 @@ impl Store {
 
     /// Frees orphans and checkpoints the group headers, where other hosts see the free space.
     pub(crate) async fn publish_free_space(&self) -> Result<()> {
+        self.device.hurry_freeing();
         upcall(&self.reaper).reap_orphans().await?;
         self.drain_quarantine().await
     }

@@ -27,7 +27,6 @@ mod step;
 mod trigger;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use lunfs_format::BlockNo;
 
@@ -41,9 +40,6 @@ use crate::types::FileId;
 
 /// Scans of one disk per round. A concurrent change to its layers forces a rescan.
 const SCANS_MAX: u32 = 4;
-/// Ratio of pause to work while the volume is in use on this host.
-const PAUSE_FACTOR: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_millis(200);
 const EXTENT_BLOCKS: u64 = 64;
 
 /// A merge of two adjacent layers in progress.
@@ -198,10 +194,6 @@ impl Disks {
     /// Pauses in proportion to the last step, in favour of foreground I/O.
     async fn throttle(&self, disk: FileId, began: Instant) {
         let is_used = self.inodes.is_open(disk) || self.lifecycle.operations.get() > 0;
-        if is_used {
-            self.device
-                .sleep_with_jitter((self.device.now().since(began) * PAUSE_FACTOR).min(PAUSE_MAX))
-                .await;
-        }
+        self.device.pace(began, is_used).await;
     }
 }

@@ -17,6 +17,7 @@ use lunfs_format::{Content, Inode, MapEntry};
 use super::join::{BlockCopy, Joined, allocated, joined};
 use super::{Merge, Step};
 use crate::chain::lookup::BlockRun;
+use crate::device::policy::Origin;
 use crate::error::{Error, Result};
 use crate::inode::map::{MAP_INLINE, decode_entry, lookup_entry};
 use crate::lock::table::WriteGuard;
@@ -128,8 +129,8 @@ impl Disks {
         self.store.journal().commit(&self.device).await?;
         let copies = BlockRun::runs(mask, from, u64::MAX).map(async |run| {
             let blocks = usize::try_from(run.blocks()).expect("at most 64");
-            let data = self.device.read(run.block, blocks).await?;
-            self.device.write(to.plus(run.from), data, false).await
+            let data = self.device.read_for(Origin::Background, run.block, blocks).await?;
+            self.device.write_for(Origin::Background, to.plus(run.from), data, false).await
         });
         for copied in join_all(copies).await {
             copied?;
