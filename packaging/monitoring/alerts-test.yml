@@ -91,6 +91,19 @@ tests:
         eval_time: 20m
         exp_samples: []
 
+  - name: the array's pool is full
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_pool_full{mountpoint="/m",volume="v"}', values: 0 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LunfsPoolFull"}', value: 1}
+
   - name: the volume fills
     interval: 1m
     input_series:
@@ -172,7 +185,7 @@ tests:
   - name: a silent host cannot be fenced
     interval: 1m
     input_series:
-      - {series: 'lunfs_heartbeat_age_seconds{mountpoint="/m",volume="v",peer="a"}', values: 15 75}
+      - {series: 'lunfs_heartbeat_age_seconds{mountpoint="/m",volume="v",peer="a"}', values: 75 135}
     promql_expr_test:
       - expr: *firing
         eval_time: 0m

@@ -34,6 +34,13 @@ groups:
           summary: "{{ $labels.instance }} cannot write its heartbeat to {{ $labels.volume }}"
           description: "All its I/O waits, and other hosts will take it over. Check the storage and its paths."
 
+      - alert: LunfsPoolFull
+        expr: lunfs_pool_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The array's thin pool below {{ $labels.volume }} is full"
+          description: "Virtual machines on {{ $labels.instance }} that need space wait, and nothing is lost. Extend the pool on the array."
+
       - alert: LunfsStorageStalled
         expr: increase(lunfs_lease_resumes_total[15m]) > 0
         labels: {severity: warning}
@@ -82,8 +89,9 @@ groups:
           summary: "A dead host of {{ $labels.volume }} is not recovered"
           description: "Its files are unavailable. Look for `claim_handed_back`, `claim_kept` and `fence_failed` in the logs."
 
+      # After an outage, a silent host gets 75 s.
       - alert: LunfsHostSilent
-        expr: lunfs_heartbeat_age_seconds > 30
+        expr: lunfs_heartbeat_age_seconds > 90
         labels: {severity: critical}
         annotations:
           summary: "Host {{ $labels.peer }} of {{ $labels.volume }} sends no heartbeats, and is not taken over"

@@ -1,6 +1,6 @@
 //! Counts and latency histograms of this process's requests to the LUN.
 //!
-//! Recording costs two clock reads and three relaxed additions, and never waits. Threads add to
+//! Recording costs two clock reads and five relaxed additions, and never waits. Threads add to
 //! different shards, so that they rarely share a cache line.
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -37,6 +37,8 @@ struct Cells {
     nanos: AtomicU64,
     bytes: AtomicU64,
     errors: AtomicU64,
+    /// Requests that began on this shard, less those that ended on it. It may wrap.
+    in_flight: AtomicU64,
 }
 
 static CELLS: [[Cells; NAMES.len()]; SHARDS] =
@@ -54,6 +56,7 @@ impl Cells {
             nanos: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             errors: AtomicU64::new(0),
+            in_flight: AtomicU64::new(0),
         }
     }
 }
@@ -61,8 +64,19 @@ impl Cells {
 /// A request in flight.
 pub(crate) struct Timer(Op, Instant);
 
+fn cells(op: Op) -> &'static Cells {
+    &CELLS[SHARD.with(|shard| *shard)][op as usize]
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        cells(self.0).in_flight.fetch_sub(1, Relaxed);
+    }
+}
+
 impl Timer {
     pub fn start(op: Op) -> Timer {
+        cells(op).in_flight.fetch_add(1, Relaxed);
         Timer(op, Instant::now())
     }
 
@@ -74,7 +88,7 @@ impl Timer {
     /// Records the request with the bytes that it moved; `None` if it failed.
     pub fn finish(&self, bytes: Option<u64>) {
         let nanos = u64::try_from(self.1.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let cells = &CELLS[SHARD.with(|shard| *shard)][self.0 as usize];
+        let cells = cells(self.0);
         cells.buckets[bucket_of(nanos)].fetch_add(1, Relaxed);
         cells.nanos.fetch_add(nanos, Relaxed);
         match bytes {
@@ -127,6 +141,16 @@ pub(crate) fn histograms() -> Vec<Histogram> {
         sum
     };
     NAMES.iter().enumerate().map(histogram).collect()
+}
+
+/// The kinds of request of which some are in flight, each with its number of completions.
+pub(crate) fn in_flight() -> Vec<(&'static str, u64)> {
+    let is_busy = |op: usize| {
+        let counts = CELLS.iter().map(|shard| shard[op].in_flight.load(Relaxed));
+        counts.fold(0, u64::wrapping_add) != 0
+    };
+    let completed = NAMES.into_iter().zip(histograms().into_iter().map(|it| it.count()));
+    completed.enumerate().filter(|(op, _)| is_busy(*op)).map(|(_, kind)| kind).collect()
 }
 
 impl Histogram {

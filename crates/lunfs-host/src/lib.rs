@@ -17,6 +17,7 @@
 //! | `busy`, `users`, `propagation` | the processes and mounts that keep a mount busy |
 //! | `fullness` | low-space warnings |
 //! | `watch`, `latency`, `hooks` | state for monitoring; I/O histograms; programs run on events |
+//! | `waits` | what this process waits for, once that takes long |
 //! | `duplicates`, `copy` | detecting aliases and copies of a LUN; mounting a copy |
 //! | `heartbeats`, `presence` | slots and host liveness, read without joining |
 //! | `format_guard` | checks for data on a source, and for its users |
@@ -79,6 +80,7 @@ mod socket;
 pub mod text;
 pub mod trusted_path;
 mod users;
+pub mod waits;
 mod wakeup;
 pub mod watch;
 

@@ -18,7 +18,7 @@ use crate::location::{self, Location};
 use crate::out::{self, outln};
 use crate::reader::Reader;
 use crate::size::Size;
-use crate::{runtime, sharing};
+use crate::{logging, runtime, sharing};
 
 /// Maximum number of findings in the text output.
 const PRINTED_MAX: usize = 100;
@@ -62,6 +62,7 @@ impl Changes {
 
 /// Exit code 0: clean. 1: errors found. 2: could not run.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    logging::waits::show_with_core();
     let (changes, report) = match repair_and_check(options) {
         Ok(both) => both,
         Err(error) => return could_not_run(options, &error),

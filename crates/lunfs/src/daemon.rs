@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_core::{MountOptions, Volume};
+use lunfs_core::{MountOptions, Volume, ensure_may_write, read_superblock};
 use lunfs_format::Holder;
 use lunfs_host::control::MountConfig;
 use lunfs_host::fuse::FuseOptions;
@@ -20,7 +20,7 @@ use lunfs_host::parent::{Announcement, announce};
 use lunfs_host::scsi::{self, Array};
 use lunfs_host::text::encode;
 use lunfs_host::{
-    ImageFence, MountExit, Succession, identity, open_copy, serve_in_succession, signature,
+    ImageFence, MountExit, Succession, identity, open_copy, serve_in_succession, signature, waits,
 };
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
@@ -33,6 +33,9 @@ use crate::{logging, mount, name, runtime, sharing, version};
 
 /// Time allowed for reporting a panic before the process aborts.
 const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const JOINING: &str = "this host to join the volume. That takes until each host in its slots has \
+     sent a heartbeat or has been silent for the timeout; `lunfs hosts SOURCE` lists them";
 
 static IS_PARENT_GONE: AtomicBool = AtomicBool::new(false);
 
@@ -69,6 +72,7 @@ pub struct Options {
 /// Serves the mount until it ends. Exit code 0 reports a clean unmount to the parent.
 pub fn run(options: &Options) -> Result<ExitCode> {
     logging::start(&options.log, Keep::Open, !options.detached)?;
+    logging::waits::log(options.detached);
     runtime::on_reload(logging::reopen)?;
     abort_on_panic();
     watch_parent();
@@ -144,8 +148,10 @@ async fn serve(options: &Options) -> Result<MountExit> {
         let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
         direct.insert(lun.clone()).drive_on_this_thread();
         let (opened, engine) = (lun.source(), lun.engine());
+        let wait = waits::begin("the array to describe the LUN, or multipathd its map");
         let array = Array::of_volume(&opened).await?;
         array.iter().try_for_each(Array::ensure_sole_key_manager)?;
+        drop(wait);
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
         fence.wait_for_exited_hosts().await;
         (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
@@ -155,7 +161,13 @@ async fn serve(options: &Options) -> Result<MountExit> {
     let mount_options =
         MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
     let lun = Rc::clone(&env.lun);
-    let volume = match Volume::mount(env, mount_options).await {
+    if !options.copy {
+        ensure_may_write(&read_superblock(&env).await?)?;
+    }
+    let wait = waits::begin(JOINING);
+    let joined = Volume::mount(env, mount_options).await;
+    drop(wait);
+    let volume = match joined {
         Ok(volume) => volume,
         Err(error) if array.is_none() && error.what.contains("another machine") => {
             bail!("{error}{}", sharing::why_one_machine(&opened).await)

@@ -34,7 +34,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let (mut hosts, info) = match Location::of(&options.path)? {
         Location::Source(source) => of_source(&source)?,
         Location::Mount(mount) => {
-            (location::call(&mount, &Request::Hosts)?, location::call(&mount, &Request::Info)?)
+            let mut hosts = location::call(&mount, &Request::Hosts)?;
+            // An older daemon does not know this request.
+            let watch = location::call(&mount, &Request::Watch { since: None }).unwrap_or_default();
+            hosts.as_array_mut().into_iter().flatten().for_each(|host| add_timeout(host, &watch));
+            (hosts, location::call(&mount, &Request::Info)?)
         }
     };
     let report = sharing::report_in(&info);
@@ -52,7 +56,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     outln!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");
     for host in hosts.as_array().into_iter().flatten() {
-        print(host);
+        print(host, &info);
     }
     if let Some(report) = report {
         outln!("");
@@ -62,8 +66,16 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Adds the silence timeout of a host from the reply to `Request::Watch`.
+pub fn add_timeout(host: &mut Value, watch: &Value) {
+    let is_same = |it: &&Value| ["slot", "incarnation"].iter().all(|key| it[key] == host[key]);
+    let watched = watch["hosts"].as_array().into_iter().flatten().find(is_same);
+    host["timeout_ms"] = watched.map(|it| it["timeout_ms"].clone()).unwrap_or_default();
+}
+
 /// The hosts, and the fence as `lunfs info` has it.
 fn of_source(source: &Path) -> Result<(Value, Value)> {
+    crate::logging::waits::show();
     let reader = Reader::open(source)?;
     let heartbeats = reader.heartbeats()?;
     let known = presence(source, &heartbeats)?;
@@ -110,7 +122,7 @@ fn row(
     }
 }
 
-fn print(host: &Value) {
+fn print(host: &Value, info: &Value) {
     let text = |key: &str| match &host[key] {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -119,6 +131,9 @@ fn print(host: &Value) {
     let silent = match (&host["is_self"], &host["silence_ms"]) {
         (Value::Bool(true), _) => "this mount".into(),
         (_, Value::Null) => text("known_by"),
+        (_, silence) if host["timeout_ms"].as_u64() > info["claim_ms"].as_u64() => {
+            format!("{silence} ms, of {} ms allowed after an outage", host["timeout_ms"])
+        }
         (_, silence) => format!("{silence} ms"),
     };
     outln!(

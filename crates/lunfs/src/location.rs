@@ -12,6 +12,7 @@ use lunfs_host::{HostError, Mount, device_name};
 use serde_json::Value;
 
 use crate::CouldNotRun;
+use crate::logging::waits;
 
 /// A source that may or may not be mounted, or a mount.
 pub enum Location {
@@ -42,7 +43,7 @@ impl Location {
 
 /// Sends a request to the mount's daemon. A timeout yields exit code 2: the outcome is unknown.
 pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
-    control::call(mount, request).map_err(map_timeout)
+    waits::show_during(mount, || control::call(mount, request)).map_err(map_timeout)
 }
 
 fn map_timeout(error: HostError) -> anyhow::Error {

@@ -9,6 +9,7 @@ mod events;
 mod file;
 mod journal;
 mod sink;
+pub mod waits;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -62,7 +63,8 @@ pub fn start(path: &Path, keep: Keep, to_stderr: bool) -> Result<()> {
     let text = stderr.map(|stderr| {
         fmt::layer().compact().with_target(false).with_writer(stderr).with_filter(filter())
     });
-    tracing_subscriber::registry().with(json).with(text).with(journal).with(events::layer()).init();
+    let logs = tracing_subscriber::registry().with(json).with(text).with(journal);
+    logs.with(events::layer()).with(waits::layer()).init();
     // Logging starts once.
     let _ = SINKS.set(sinks);
     Ok(())

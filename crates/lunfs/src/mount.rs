@@ -22,7 +22,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -200,6 +200,7 @@ fn start_detached(options: &Options) -> Result<Result<String, ExitCode>> {
 fn run_parent(options: &Options) -> Result<ExitCode> {
     // Now, while the name still refers to this version.
     let program = succession::program_name()?;
+    logging::waits::show();
     let source = location::source(&options.source)?;
     let opened = Arc::new(Source::open(&source, Access::ReadOnly)?);
     let copied = original_in_use(&opened, options.copy)?;
@@ -293,7 +294,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         tracing::warn!(event = "restart", ?ended, "the service manager starts another daemon");
         return Ok(ExitCode::from(succession::CRASHED));
     }
-    report_exit(&ended?, was_mounted, &host)
+    report_exit((&ended?, status), was_mounted, &host)
 }
 
 /// The line that reports a new mount.
@@ -399,7 +400,12 @@ fn start_daemon(
     daemon.spawn().context("cannot start the daemon")
 }
 
-fn report_exit(ended: &DaemonExit, was_mounted: bool, host: &str) -> Result<ExitCode> {
+fn report_exit(
+    (ended, status): (&DaemonExit, ExitStatus),
+    was_mounted: bool,
+    host: &str,
+) -> Result<ExitCode> {
+    let how = if status.signal().is_some() { "died" } else { "stopped, and its log says why" };
     match ended {
         DaemonExit::Clean if was_mounted => Ok(ExitCode::SUCCESS),
         // The daemon has already printed the error.
@@ -410,7 +416,7 @@ fn report_exit(ended: &DaemonExit, was_mounted: bool, host: &str) -> Result<Exit
              data is safe; unmount the dead mount and mount again"
         ),
         DaemonExit::ExitRecord => bail!(
-            "the daemon of {host} died; its exit record lets other hosts take over. Synced data is \
+            "the daemon of {host} {how}; its exit record lets other hosts take over. Synced data is \
              safe; unmount the dead mount and mount again"
         ),
         DaemonExit::SlotLost(why) => bail!(

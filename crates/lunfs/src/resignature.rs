@@ -31,6 +31,7 @@ pub struct Options {
 
 /// Assigns a new identity. Each run, also after an interruption, assigns a different one.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    crate::logging::waits::show_with_core();
     let source = location::source_to_change(&options.copy)?;
     let shown = source.display();
     let opened = Arc::new(Source::open(&source, Access::ReadWrite)?);

@@ -15,6 +15,7 @@ use lunfs_host::text::encode;
 use rustix::mount::UnmountFlags;
 use serde_json::json;
 
+use crate::logging::waits;
 use crate::out::{self, errln, outln};
 
 /// Command-line arguments.
@@ -45,7 +46,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if options.force {
         return force_unmount(&mount, options);
     }
-    control::call(&mount, &Request::Unmount { force: false, deadline_ms: 0 })?;
+    let request = Request::Unmount { force: false, deadline_ms: 0 };
+    waits::show_during(&mount, || control::call(&mount, &request))?;
     report_unmounted(&mount, &[], options)
 }
 
@@ -124,7 +126,7 @@ fn report_detached(below: &[String]) {
 fn force_unmount(mount: &Mount, options: &Options) -> Result<ExitCode> {
     let point = mount.point.display();
     let below = lunfs_host::mounted_below(mount);
-    let daemon = match force::unmount(mount, options.deadline)? {
+    let daemon = match waits::show_during(mount, || force::unmount(mount, options.deadline))? {
         ForcedUnmount::Clean(taken_from) => return report_unmounted(mount, &taken_from, options),
         ForcedUnmount::WasDead => return report_removed(mount, &below, options),
         ForcedUnmount::Unclean(why) => bail!(why),

@@ -3,7 +3,8 @@
 //! The futures must not be dropped early: the blocks could then move with I/O in flight.
 
 use futures_util::future::join_all;
-use lunfs_core::env::{Bytes, Instant, IoError};
+use lunfs_core::env::{Bytes, Instant};
+use lunfs_core::policy::{Request, may_repeat_direct};
 use lunfs_core::{CachedIo, DirectIo, Error, Kind, Result, Segment, Volume};
 use lunfs_format::BLOCK;
 
@@ -93,15 +94,11 @@ impl UringLun {
                 (data.into(), done.into_iter().filter_map(|(_, outcome)| outcome.err()).collect())
             }
         };
-        match errors.iter().find(|error| may_still_land(error)) {
+        match errors.iter().find(|error| !may_repeat_direct(error, Request::Write)) {
             Some(error) => {
                 Err(Error::new(Kind::Stopped, format!("a write of file data failed: {error}")))
             }
             None => Ok((!errors.is_empty()).then_some(data)),
         }
     }
-}
-
-fn may_still_land(error: &IoError) -> bool {
-    !matches!(error, IoError::LeaseExpired | IoError::Refused(_) | IoError::Failed(_))
 }

@@ -25,6 +25,7 @@ mod buffer;
 mod caw;
 mod direct;
 mod driver;
+mod errno;
 mod exclusive;
 mod inline;
 mod request;
@@ -37,7 +38,9 @@ mod uring;
 
 pub(crate) use buffer::Buffer;
 pub use caw::{Exchange, compare_and_write_blocking};
+pub(crate) use errno::{Storage, translate};
 pub use exclusive::ExclusiveOpen;
+pub(crate) use request::Op;
 pub use source::{Access, FileKey, Source, SourceKind};
 pub(crate) use unit::Window;
 pub use uring::{IoEngine, UringLun};

@@ -9,12 +9,11 @@
 //!
 //! Invariant: the deadline is checked before each submission, also of a remainder (R1).
 
-use std::io;
-
 use lunfs_core::env::{Instant, IoError};
 use tokio::sync::oneshot;
 
 use super::buffer::Buffer;
+use super::errno::{Storage, translate};
 use super::source::Source;
 use crate::clock::boottime;
 
@@ -91,24 +90,19 @@ impl Request {
     }
 
     /// Applies the kernel's result. `None` means that the remainder must be resubmitted.
-    pub fn advance(&mut self, result: i32, unit: usize) -> Option<Result<(), IoError>> {
+    pub fn advance(
+        &mut self,
+        result: i32,
+        unit: usize,
+        storage: impl FnOnce() -> Storage,
+    ) -> Option<Result<(), IoError>> {
         if result < 0 {
             let again = matches!(-result, libc::EAGAIN | libc::EINTR);
             if again && self.attempts < ATTEMPTS_MAX {
                 self.attempts += 1;
                 return None;
             }
-            // The block layer's code for a reservation conflict. It tries no other path.
-            if -result == libc::EBADE {
-                let (at, len) = (self.at, self.len);
-                return Some(Err(IoError::Refused(format!("a request of {len} bytes at {at}"))));
-            }
-            let error = self.error(&io::Error::from_raw_os_error(-result).to_string());
-            return Some(Err(match (&self.op, error) {
-                // The kernel writes, then flushes, and does not report which step failed.
-                (Op::Write { fua: true, .. }, IoError::InDoubt(why)) => IoError::Unflushed(why),
-                (_, error) => error,
-            }));
+            return Some(Err(translate(-result, (self.op, &self.name()), storage())));
         }
         // Direct I/O must resume at a unit boundary, so a partial unit is repeated.
         let count = usize::try_from(result).expect("not negative");
@@ -124,13 +118,22 @@ impl Request {
         None
     }
 
-    /// A failed read has no effect. A failed write may have landed, or may still land.
+    /// The error of a request that ended early. A read has no effect; a write may have landed.
     fn error(&self, why: &str) -> IoError {
+        let why = format!("{}: {why}", self.name());
+        match self.op {
+            Op::Read => IoError::Failed(why),
+            Op::Write { .. } => IoError::InDoubt(why),
+            Op::Flush => IoError::Unflushed(why),
+        }
+    }
+
+    fn name(&self) -> String {
         let Request { at, len, .. } = self;
         match self.op {
-            Op::Read => IoError::Failed(format!("read of {len} bytes at {at}: {why}")),
-            Op::Write { .. } => IoError::InDoubt(format!("write of {len} bytes at {at}: {why}")),
-            Op::Flush => IoError::Unflushed(why.to_owned()),
+            Op::Read => format!("read of {len} bytes at {at}"),
+            Op::Write { .. } => format!("write of {len} bytes at {at}"),
+            Op::Flush => "flush".into(),
         }
     }
 }

@@ -22,6 +22,7 @@ use io_uring::{IoUring, Probe, opcode, types};
 use lunfs_core::env::Instant;
 
 use super::arena;
+use super::errno::Storage;
 use super::request::{Op, Request};
 use super::source::Source;
 use crate::clock::boottime;
@@ -146,7 +147,8 @@ impl Ring {
             let index = usize::try_from(completion.user_data()).expect("user_data is an index");
             let mut request = self.in_flight[index].take().expect("each request completes once");
             self.vacant.push(index);
-            match request.advance(completion.result(), unit as usize) {
+            match request.advance(completion.result(), unit as usize, || Storage::of(&self.source))
+            {
                 Some(outcome) => request.complete(&self.source, outcome),
                 None => self.waiting.push_front(request),
             }

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::buffer::AlignedBuffer;
 use super::unit::{self, Units, Window};
 use crate::error::{HostError, Result};
-use crate::{device_name, mount_table, ofd};
+use crate::{device_name, mount_table, ofd, waits};
 
 /// The access mode of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +173,7 @@ impl Source {
     pub fn read_blocking(&self, at: u64, len: usize) -> io::Result<Vec<u8>> {
         let window = self.window(at, len);
         let mut buffer = AlignedBuffer::new(window.len);
+        let _wait = waits::begin(format!("{} to answer a read", self.path.display()));
         self.fill(window.start, &mut buffer.bytes_mut()[..window.len])?;
         Ok(buffer.bytes()[window.inner(at, len)].to_vec())
     }

@@ -12,6 +12,7 @@ use lunfs_core::env::IoError;
 use rustix::io::ReadWriteFlags;
 
 use super::driver::AbortOnPanic;
+use super::errno::Storage;
 use super::request::{Op, Request};
 use super::source::Source;
 use super::uring::spawn;
@@ -48,7 +49,7 @@ fn execute(source: &Source, request: &mut Request) -> Result<(), IoError> {
             return Err(late);
         }
         let result = submit(source, request);
-        if let Some(outcome) = request.advance(result, unit) {
+        if let Some(outcome) = request.advance(result, unit, || Storage::of(source)) {
             return outcome;
         }
     }

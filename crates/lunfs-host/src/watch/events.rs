@@ -23,14 +23,19 @@ const NAMELESS: &[&str] = &[
     "joining",
     "kill",
     "live",
+    "lun_gone",
     "mounted",
     "path",
+    "pool_full",
+    "pool_resumed",
     "recovered",
     "registered",
     "reservation_lost",
     "resumed",
     "space",
     "suspended",
+    "takeover_delayed",
+    "waiting",
 ];
 
 static EVENTS: Mutex<Ring<Event, EVENTS_MAX>> = Mutex::new(Ring::new());

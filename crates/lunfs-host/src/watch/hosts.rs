@@ -116,7 +116,8 @@ impl Hosts {
 }
 
 fn describe(status: &HostStatus, all: &[HostStatus]) -> Host {
-    let host = Host { slot: status.slot.0, is_self: status.is_self, ..Host::default() };
+    let HostStatus { is_self, timeout_ms, .. } = *status;
+    let host = Host { slot: status.slot.0, is_self, timeout_ms, ..Host::default() };
     let Some(heartbeat) = &status.heartbeat else {
         return Host { state: "corrupt".into(), ..host };
     };

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use lunfs_core::{SurveyedDirectory, Volume};
-use lunfs_format::BLOCK;
+use lunfs_format::{BLOCK, Heartbeat};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
@@ -41,7 +41,7 @@ use self::status::{Cursor, Export, Host, Locks, Space, Status, Updates};
 use crate::control::MountConfig;
 use crate::fullness::{self, Polled};
 use crate::scsi::Sysfs;
-use crate::{boottime, hooks, latency};
+use crate::{boottime, hooks, latency, waits};
 
 /// Intervals at which the slots and the paths are read.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
@@ -133,6 +133,14 @@ impl Watch {
         let (takeovers, at) = (self.volume.counters().takeovers, boottime());
         self.takeovers_seen.set(Some(takeovers));
         let Ok(hosts) = self.volume.survey_hosts().await else { return };
+        // A machine that was paused may have been taken over without knowing it yet. What changed
+        // meanwhile is then no news about the others.
+        let is_ours = |host: &Heartbeat| {
+            host.incarnation == self.volume.me().incarnation && host.claimer.is_none()
+        };
+        if !hosts.iter().any(|host| host.is_self && host.heartbeat.as_ref().is_none_or(is_ours)) {
+            return;
+        }
         let reading = Reading { hosts, at, time_ms: now_ms() };
         let changes = self.hosts.borrow_mut().update(&reading, events::has_claimed);
         for (change, host) in changes.iter().filter(|(_, host)| !host.is_self) {
@@ -145,7 +153,7 @@ impl Watch {
             Change::Joined => "host joined",
             Change::Silent => "host sends no heartbeats",
             Change::Resumed => "host sends heartbeats again",
-            Change::Left => "host unmounted or taken over",
+            Change::Left => "host has left: its slot is free or has a new host",
             // That was logged as `recovered`.
             Change::Recovered if claimed_by.as_ref() == Some(&self.name) => return,
             Change::Recovered => "host taken over",
@@ -167,7 +175,8 @@ impl Watch {
                     is_up,
                     state,
                     up,
-                    "a path to the LUN is lost; without any, I/O waits and other hosts take over"
+                    "a path to the LUN is lost; without any, I/O waits and other hosts take over. \
+                     If paths keep returning, the array may be leaving commands unanswered"
                 ),
             }
         }
@@ -190,7 +199,7 @@ impl Watch {
     fn status(&self) -> Status {
         let (volume, bytes) = (&self.volume, |blocks: u64| blocks.saturating_mul(BLOCK as u64));
         let counters = volume.counters().list().into_iter();
-        let waits = volume.lock_waits();
+        let (long, waits) = (waits::long(), volume.lock_waits());
         Status {
             label: volume.superblock().label.clone(),
             name: self.name.clone(),
@@ -199,6 +208,8 @@ impl Watch {
             now_ms: now_ms(),
             heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),
             lease_expired: Some(volume.is_lease_expired()),
+            pool_full: Some(volume.is_pool_full()),
+            waits: long,
             space: self.space.get().map(|(space, fullness)| Space {
                 total: bytes(space.total),
                 free: bytes(space.free),

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::latency::Histogram;
+use crate::waits::LongWait;
 
 /// The state of a mount.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -26,6 +27,10 @@ pub struct Status {
     pub heartbeat_ms: u64,
     /// Whether I/O waits for a heartbeat to succeed.
     pub lease_expired: Option<bool>,
+    /// Whether writes wait for space in the array's pool.
+    pub pool_full: Option<bool>,
+    /// What the daemon has been waiting for for longer than 5 s.
+    pub waits: Vec<LongWait>,
     /// The space as last polled.
     pub space: Option<Space>,
     /// The hosts as last read, then those that have left recently.
@@ -81,6 +86,8 @@ pub struct Host {
     pub counter: u64,
     /// How long that number has been unchanged.
     pub silence_ms: Option<u64>,
+    /// The silence after which this mount would take it over.
+    pub timeout_ms: Option<u64>,
     /// Whether several heartbeats are missing.
     pub is_silent: bool,
     /// The host that has claimed it, if known.

@@ -95,6 +95,15 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_lease_resumes", Counter, "Times that an expired lease was renewed.", |it| {
         sum(it, &["resumes"])
     }),
+    ("lunfs_pool_full", Gauge, "1 while writes wait for space in the array's thin pool.", |it| {
+        it.pool_full.map(Sample::of).into_iter().collect()
+    }),
+    ("lunfs_pool_refusals", Counter, "Writes that a full thin pool refused.", |it| {
+        sum(it, &["pool_refusals"])
+    }),
+    ("lunfs_background_yields", Counter, "Pauses of merging and freeing on a slow LUN.", |it| {
+        sum(it, &["background_yields"])
+    }),
     ("lunfs_hosts", Gauge, "Hosts of the volume by the state of their slot.", |it| {
         let count = |state| it.hosts.iter().filter(|host| host.state == state).count() as u64;
         HOST_STATES.map(|state| Sample::count(count(state)).with("state", state)).into()

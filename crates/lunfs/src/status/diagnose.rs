@@ -4,14 +4,15 @@
 
 use std::cmp::Reverse;
 
+use lunfs_host::waits::LongWait;
 use serde_json::Value;
 
 use super::observe::{Facts, Observation};
 
 /// Heartbeats that a host may miss before it counts as silent.
 const MISSED_HEARTBEATS_MAX: u64 = 3;
-/// Silence, in claim timeouts, after which a takeover is overdue.
-const OVERDUE: u64 = 3;
+/// Silence beyond its timeout, in usual timeouts, after which a takeover is overdue.
+const OVERDUE: u64 = 2;
 
 const LOG: &str = "the log (in the journal or /run/lunfs/log)";
 const CHECK_STORAGE: &str = "check the storage and its network (`multipath -ll`, `dmesg`)";
@@ -101,19 +102,58 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
 fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     let info = &facts.info;
     let mut problems = Vec::new();
+    problems.extend(of_pool(&facts.watch));
     problems.extend(of_daemon(point, facts));
     problems.extend(of_reservation(info));
     problems.extend(of_paths(facts));
     problems.extend(of_kept_claims(point, info));
     problems.extend(facts.hosts.iter().filter_map(|host| of_host(host, info)));
     problems.extend(of_exports(point, &facts.exports));
+    if problems.is_empty() {
+        problems.extend(of_waits(&facts.watch));
+    }
     problems.extend(of_space(point, info));
     problems.extend(of_version(point, info));
     problems.sort_by_key(|problem| Reverse(problem.level));
     problems
 }
 
-fn of_daemon(point: &str, Facts { info, failure, .. }: &Facts) -> Option<Problem> {
+fn of_pool(watch: &Value) -> Option<Problem> {
+    (watch["pool_full"] == true).then(|| {
+        Level::Critical.problem(
+            "pool_full",
+            "the array's thin pool is full, so writes that need space wait; nothing is lost",
+            "extend the pool on the array: the VMs resume by themselves. Deleting files of this \
+             volume frees no space there",
+        )
+    })
+}
+
+/// A long wait that no other problem explains.
+fn of_waits(watch: &Value) -> Option<Problem> {
+    let wait: LongWait = serde_json::from_value(watch["waits"][0].clone()).ok()?;
+    Some(Level::Warning.problem("waiting", format!("its daemon is {wait}"), format!("read {LOG}")))
+}
+
+/// A clause about the cause of a stall, and where to look for it.
+fn cause_of_stall(paths: &[(String, String)]) -> (&'static str, &'static str) {
+    match !paths.is_empty() && paths.iter().all(|(_, state)| is_working(state)) {
+        true => (
+            "; all paths run, so the array leaves commands unanswered or refuses them",
+            "look for a failover, an overload or a hung command in the array's log, and for \
+             timeouts in `dmesg`",
+        ),
+        false => ("", CHECK_STORAGE),
+    }
+}
+
+/// SCSI calls a working path running, or quiesce during a short pause; NVMe calls it live.
+fn is_working(state: &str) -> bool {
+    matches!(state, "running" | "quiesce" | "live")
+}
+
+fn of_daemon(point: &str, Facts { info, failure, paths, .. }: &Facts) -> Option<Problem> {
+    let (cause, check) = cause_of_stall(paths);
     if let Some(why) = info["stopped"].as_str() {
         return Some(Level::Critical.problem(
             "stopped",
@@ -124,15 +164,15 @@ fn of_daemon(point: &str, Facts { info, failure, .. }: &Facts) -> Option<Problem
     if info["lease_expired"] == true {
         return Some(Level::Critical.problem(
             "lease_expired",
-            "this host cannot write its heartbeat, so all its I/O waits",
-            format!("{CHECK_STORAGE}; the host resumes unless another has taken it over"),
+            format!("this host cannot write its heartbeat, so all its I/O waits{cause}"),
+            format!("{check}; the host resumes unless another has taken it over"),
         ));
     }
     match failure {
         Some(e) if e.is_timeout() => Some(Level::Critical.problem(
             "storage_stalled",
-            "its daemon runs, but waits for the storage or for another host",
-            format!("{CHECK_STORAGE}, and {LOG}"),
+            format!("its daemon runs, but waits for the storage{cause}"),
+            format!("{check}; `waiting` in {LOG} says for what"),
         )),
         Some(e) => {
             Some(Level::Unknown.problem("query_failed", e.full_message(), format!("read {LOG}")))
@@ -140,7 +180,7 @@ fn of_daemon(point: &str, Facts { info, failure, .. }: &Facts) -> Option<Problem
         None if info["fullness"].is_null() => Some(Level::Unknown.problem(
             "space_unknown",
             "the free space could not be read within a second",
-            format!("try again; if it stays so, {CHECK_STORAGE}"),
+            format!("try again; if it stays so, {check}"),
         )),
         None => None,
     }
@@ -166,9 +206,7 @@ fn of_reservation(info: &Value) -> Option<Problem> {
 }
 
 fn of_paths(Facts { info, paths, .. }: &Facts) -> Option<Problem> {
-    // SCSI calls a working path running, or quiesce during a short pause; NVMe calls it live.
-    let failed =
-        paths.iter().filter(|(_, state)| !matches!(state.as_str(), "running" | "quiesce" | "live"));
+    let failed = paths.iter().filter(|(_, state)| !is_working(state));
     let mut lost: Vec<String> = failed.map(|(name, state)| format!("{name} is {state}")).collect();
     let working = paths.len() - lost.len();
     let most = info["reservation"]["devices_max"].as_u64().unwrap_or(0);
@@ -218,13 +256,14 @@ fn of_host(host: &Value, info: &Value) -> Option<Problem> {
         return Some(Level::Critical.problem("takeover_failed", what, advice));
     }
     let (seconds, claim_ms) = (silence / 1000, number(&info["claim_ms"]));
+    let timeout_ms = number(&host["timeout_ms"]).max(claim_ms);
     let find_cause =
         "wait a few seconds; then find the cause in that host's log, and mount it again";
     Some(match state {
         "claimed" => {
             Level::Warning.problem("takeover", format!("{name} is being taken over"), find_cause)
         }
-        _ if silence > OVERDUE * claim_ms => Level::Critical.problem(
+        _ if silence > timeout_ms + OVERDUE * claim_ms => Level::Critical.problem(
             "takeover_overdue",
             format!("{name} has been silent for {seconds} s, but was not taken over"),
             format!("`fence_refused` or `fence_failed` in {LOG} says why, and what to do"),
@@ -233,6 +272,15 @@ fn of_host(host: &Value, info: &Value) -> Option<Problem> {
             "host_dead",
             format!("{name} has died and awaits its takeover"),
             find_cause,
+        ),
+        _ if timeout_ms > claim_ms => Level::Warning.problem(
+            "host_silent",
+            format!("{name} has sent no heartbeat for {seconds} s, and may be in a failover"),
+            format!(
+                "this host has seen a stall or lost a path too, so it fences only after {} s; if \
+                 that machine is dead, `lunfs fence` takes it over now",
+                timeout_ms / 1000
+            ),
         ),
         _ => Level::Warning.problem(
             "host_silent",

@@ -14,6 +14,8 @@ use lunfs_host::text::decode;
 use lunfs_host::{HostError, Mount, force, scsi};
 use serde_json::Value;
 
+use crate::hosts;
+
 /// The state of a mount point.
 pub enum Observation {
     /// A volume should be mounted there, but is not.
@@ -33,6 +35,8 @@ pub enum Observation {
 pub struct Facts {
     /// As `lunfs info --json` prints it.
     pub info: Value,
+    /// The reply to `Request::Watch`.
+    pub watch: Value,
     pub hosts: Vec<Value>,
     pub exports: Vec<Value>,
     /// The kernel's name and state of each path to the LUN.
@@ -97,10 +101,13 @@ fn ask(
     call: impl Fn(Request) -> lunfs_host::Result<Value>,
 ) -> lunfs_host::Result<()> {
     let list = |reply: Value| reply.as_array().cloned().unwrap_or_default();
+    // An older daemon does not know this request.
+    facts.watch = call(Request::Watch { since: None }).unwrap_or_default();
     facts.info = call(Request::Info)?;
     // The request would wait for the storage, and keep one of the daemon's connections meanwhile.
     if facts.info["lease_expired"] != true {
         facts.hosts = list(call(Request::Hosts)?);
+        facts.hosts.iter_mut().for_each(|host| hosts::add_timeout(host, &facts.watch));
     }
     facts.exports = list(call(Request::Exports)?);
     Ok(())

@@ -20,6 +20,7 @@ fn healthy() -> Facts {
                 "machines": [{ "key": "a1" }, { "key": "b2" }],
             },
         }),
+        watch: json!({ "pool_full": false, "waits": [] }),
         hosts: vec![
             json!({ "slot": 0, "name": "a", "state": "live", "is_self": true }),
             json!({ "slot": 1, "name": "b", "state": "live", "claim_failure": "none" }),
@@ -76,7 +77,18 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
     let offline = |count| {
         changed(|it| it.paths.iter_mut().take(count).for_each(|path| path.1 = "offline".into()))
     };
+    let delayed = |ms: u64| {
+        changed(|it| {
+            (it.hosts[1]["silence_ms"], it.hosts[1]["timeout_ms"]) = (ms.into(), 75_000.into());
+        })
+    };
+    let wait = json!([{ "what": "a lock", "seconds": 7 }]);
     let table = [
+        (changed(|it| it.watch["pool_full"] = true.into()), Critical, "pool_full", "extend"),
+        (changed(|it| it.watch["waits"] = wait), Warning, "waiting", "(7 s) for a lock"),
+        (info("/lease_expired", true), Critical, "lease_expired", "all paths run"),
+        (delayed(87_000), Warning, "host_silent", "only after 75 s"),
+        (delayed(87_001), Critical, "takeover_overdue", "87 s"),
         (Observation::NotMounted, Critical, "not_mounted", "mount /m"),
         (Observation::Dead, Critical, "dead_mount", "lunfs unmount /m"),
         (Observation::Hung, Critical, "daemon_hung", "--force /m"),

@@ -23,6 +23,7 @@ function present(status, holder) {
 export function problems({ status, failure }) {
   if (failure) return [["bad", el("b", "", `${failure.title}. `), failure.why]];
   const all = [];
+  if (status.pool_full) all.push(["bad", "The array's thin pool is full: writes that need space wait. Extend the pool."]);
   if (status.lease_expired) all.push(["bad", "This host cannot write its heartbeat: all I/O waits. Check the storage and its paths."]);
   for (const host of status.hosts) {
     const who = el("b", "", "Host ", hostName(host));

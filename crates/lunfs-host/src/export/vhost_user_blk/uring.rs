@@ -15,12 +15,13 @@ use std::sync::Arc;
 use io_uring::squeue::Entry;
 use io_uring::{IoUring, opcode, types};
 use lunfs_core::env::Instant;
+use lunfs_core::policy::{Request, may_repeat_direct};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::memory::Span;
 use crate::clock::boottime;
 use crate::latency::Timer;
-use crate::lun::Source;
+use crate::lun::{Op, Source, Storage, translate};
 
 /// Submissions in flight.
 const SUBMISSIONS_MAX: usize = 256;
@@ -188,7 +189,7 @@ impl GuestUring {
             let submission = self.submissions.remove(&completion.user_data());
             let submission = submission.expect("each submission completes once");
             submission.timer.finish(u64::try_from(completion.result()).ok());
-            self.end(submission.tag, submission.outcome(completion.result()));
+            self.end(submission.tag, submission.outcome(completion.result(), &self.source));
         }
         std::mem::take(&mut self.ended)
     }
@@ -238,19 +239,26 @@ impl AsFd for GuestUring {
 }
 
 impl Submission {
-    fn outcome(&self, result: i32) -> IoStatus {
+    fn outcome(&self, result: i32, source: &Source) -> IoStatus {
         let len = self.run.memory.iter().map(Span::len).sum();
         if usize::try_from(result) == Ok(len) {
             return IoStatus::Complete;
         }
-        // Short I/O, lost memory, transient errors and a reservation conflict leave nothing in
-        // flight, and a read can always be repeated.
-        let retryable = [libc::EAGAIN, libc::EINTR, libc::EFAULT, libc::EINVAL, libc::EBADE];
-        if result >= 0 || !self.is_write || retryable.contains(&-result) {
+        // Short I/O, lost or unsuitable memory and transient errors do not come from the LUN.
+        if result >= 0 || [libc::EAGAIN, libc::EINTR, libc::EFAULT, libc::EINVAL].contains(&-result)
+        {
             return IoStatus::Partial;
         }
-        let error = io::Error::from_raw_os_error(-result);
-        IoStatus::InDoubt(format!("a guest's write of {len} bytes at {}: {error}", self.run.at))
+        let (op, request, name) = match self.is_write {
+            true => (Op::Write { fua: false, until: self.until }, Request::Write, "write"),
+            false => (Op::Read, Request::Read, "read"),
+        };
+        let what = format!("a guest's {name} of {len} bytes at {}", self.run.at);
+        let error = translate(-result, (op, &what), Storage::of(source));
+        match may_repeat_direct(&error, request) {
+            true => IoStatus::Partial,
+            false => IoStatus::InDoubt(error.to_string()),
+        }
     }
 }
 

@@ -1,0 +1,74 @@
+//! Translates the kernel's errors of reads, writes and flushes. The core decides what follows.
+
+use std::{fs, io};
+
+use lunfs_core::env::IoError;
+
+use super::request::Op;
+use super::source::{Source, SourceKind};
+
+/// What is known about the storage below a failed request.
+#[derive(Clone, Copy, Debug)]
+pub struct Storage {
+    /// `ENOSPC` means a full thin pool. For an image it comes from a local file system, whose state
+    /// after a failed allocation is unknown.
+    pub is_device: bool,
+    /// A FUA write is one command. Otherwise the kernel flushes after it, and does not report which
+    /// step failed.
+    pub has_plain_fua: bool,
+}
+
+impl Storage {
+    /// Reads sysfs, so it is for failures only.
+    pub fn of(source: &Source) -> Storage {
+        let is_device = source.kind() == SourceKind::BlockDevice;
+        let number = rustix::fs::fstat(source).map_or(0, |stat| stat.st_rdev);
+        let device = format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number));
+        let is = |name: &str, value: &str| {
+            let read = |queue: &str| fs::read_to_string(format!("{device}/{queue}/{name}"));
+            // A partition uses the queue of its parent device.
+            read("queue").or_else(|_| read("../queue")).is_ok_and(|text| text.trim() == value)
+        };
+        let has_plain_fua = is_device && (is("fua", "1") || is("write_cache", "write through"));
+        Storage { is_device, has_plain_fua }
+    }
+}
+
+/// The meaning of `errno` for the request that `what` describes.
+pub fn translate(errno: i32, (op, what): (Op, &str), storage: Storage) -> IoError {
+    let why = format!("{what}: {}", io::Error::from_raw_os_error(errno));
+    match (op, errno) {
+        // The block layer tries no other path after either of these two.
+        (_, libc::EBADE) => IoError::Refused(what.into()),
+        (Op::Write { fua, .. }, libc::ENOSPC)
+            if storage.is_device && (!fua || storage.has_plain_fua) =>
+        {
+            IoError::PoolFull(why)
+        }
+        (Op::Read, _) => IoError::Failed(why),
+        (Op::Write { fua: false, .. }, _) => IoError::InDoubt(why),
+        (Op::Write { fua: true, .. } | Op::Flush, _) => IoError::Unflushed(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_core::env::Instant;
+
+    use super::*;
+
+    #[test]
+    fn no_space_is_a_full_pool_only_on_a_device_and_where_no_flush_can_have_failed() {
+        let write = |fua| Op::Write { fua, until: Instant::FAR };
+        for (is_device, has_plain_fua, expected) in [
+            (true, true, ["PoolFull", "PoolFull", "Unflushed"]),
+            (true, false, ["PoolFull", "Unflushed", "Unflushed"]),
+            (false, false, ["InDoubt", "Unflushed", "Unflushed"]),
+        ] {
+            for (op, name) in [write(false), write(true), Op::Flush].into_iter().zip(expected) {
+                let error = translate(libc::ENOSPC, (op, ""), Storage { is_device, has_plain_fua });
+                assert!(format!("{error:?}").starts_with(name), "{error:?} is not {name}");
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Says what a command waits for, once that takes longer than 5 s.
+
+use std::sync::Once;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use lunfs_core::WAIT_SPAN;
+use lunfs_host::Mount;
+use lunfs_host::control::{self, Request};
+use lunfs_host::waits::{self, LONG, LongWait, Reported};
+use tracing::Subscriber;
+use tracing::field::Field;
+use tracing::span::{Attributes, Id};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::{LevelFilter, filter_fn};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+use crate::out::errln;
+
+/// How long a daemon may take to name its waits.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The layer that lists the waits of the core.
+pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
+    let filter = filter_fn(|it| it.is_span() && it.name() == WAIT_SPAN);
+    CoreWaits.with_filter(filter.with_max_level_hint(LevelFilter::INFO))
+}
+
+struct CoreWaits;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for CoreWaits {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        let mut what = String::new();
+        attributes
+            .record(&mut |_: &Field, value: &dyn std::fmt::Debug| what = format!("{value:?}"));
+        if let Some(span) = context.span(id) {
+            span.extensions_mut().insert(waits::begin(what));
+        }
+    }
+}
+
+/// Prints the long waits of this process to stderr.
+pub fn show() {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| waits::watch(|wait| errln!("{wait}")));
+}
+
+/// Like `show`, for a command that runs the core and has no log.
+pub fn show_with_core() {
+    // An error means that the layer is there.
+    drop(tracing_subscriber::registry().with(layer()).try_init());
+    show();
+}
+
+/// Logs the long waits of a daemon. `is_log_hidden`: the log does not go to stderr, which is the
+/// terminal of `lunfs mount` until the mount is ready.
+pub fn log(is_log_hidden: bool) {
+    waits::watch(move |wait| {
+        tracing::warn!(event = "waiting", seconds = wait.seconds, "{wait}");
+        if is_log_hidden {
+            errln!("{wait}");
+        }
+    });
+}
+
+/// Runs `call`, a request to the daemon of `mount`, and prints that daemon's long waits meanwhile.
+pub fn show_during<T>(mount: &Mount, call: impl FnOnce() -> T) -> T {
+    let (began, (calling, ended)) = (Instant::now(), channel::<()>());
+    let report = move || {
+        let mut reported = Reported::default();
+        // A little longer, so that a wait that began with the request is long too.
+        while ended.recv_timeout(LONG + LONG / 10) == Err(RecvTimeoutError::Timeout) {
+            let long = of_daemon(mount, began.elapsed());
+            reported.due(long, Instant::now()).iter().for_each(|wait| errln!("{wait}"));
+        }
+    };
+    std::thread::scope(|scope| {
+        // Without the thread, the wait is merely silent.
+        drop(std::thread::Builder::new().spawn_scoped(scope, report));
+        let _calling = calling;
+        call()
+    })
+}
+
+fn of_daemon(mount: &Mount, waited: Duration) -> Vec<LongWait> {
+    let reply = control::call_within(mount, &Request::Watch { since: None }, QUERY_TIMEOUT);
+    let state = match &reply {
+        Err(e) if e.is_timeout() => "which does not respond",
+        _ => "which works on the request",
+    };
+    let long = reply.ok().and_then(|mut it| serde_json::from_value(it["waits"].take()).ok());
+    long.filter(|long: &Vec<_>| !long.is_empty()).unwrap_or_else(|| {
+        let what = format!("the daemon of {}, {state}", mount.point.display());
+        vec![LongWait { what, seconds: waited.as_secs() }]
+    })
+}
