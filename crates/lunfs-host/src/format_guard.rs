@@ -18,10 +18,10 @@ use lunfs_format::{BLOCK, BlockNo, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
+use crate::array::multipath_name;
 use crate::error::{HostError, Result};
 use crate::loop_devices::loop_devices;
 use crate::lun::{Access, Source, SourceKind};
-use crate::scsi::multipath_name;
 use crate::{mount_table, ofd};
 
 /// Bytes read at each end of a source. They are searched for signatures, and must be zero.

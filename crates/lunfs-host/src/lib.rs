@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `lun` | image files and block devices through io_uring or threads; compare-and-write |
-//! | `scsi` | compare-and-write and persistent reservations on a LUN of several machines |
+//! | `array` | reservations, locks and heartbeats on a SCSI or NVMe LUN of several machines |
 //! | `ofd` | liveness and write locks between the processes of one machine |
 //! | `fence`, `identity` | identifying, checking and killing the process in a slot |
 //! | `clock`, `rng` | clocks and random numbers |
@@ -41,6 +41,7 @@
 //! It ends with `std::process::exit`: after a self-fence nothing may wait for a hung device.
 
 mod allocator;
+pub mod array;
 mod busy;
 mod child;
 mod clock;
@@ -72,7 +73,6 @@ mod propagation;
 mod rng;
 #[cfg(test)]
 mod scratch;
-pub mod scsi;
 mod session;
 mod signals;
 pub mod signature;

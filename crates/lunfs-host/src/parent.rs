@@ -9,7 +9,8 @@
 //!
 //! The exit record replaces the wait for silence, never the fence. It is written without a lease,
 //! as an exception to R1. That is sound only because it replaces exactly the image just read: a
-//! heartbeat still in flight then miscompares, and a claim makes the exit record miscompare.
+//! heartbeat still in flight then miscompares, and a claim makes the exit record miscompare. A
+//! volume with intent records has no such write, and gets no exit record.
 //!
 //! This is blocking code with its own open file description, so it cannot hang with the daemon's.
 
@@ -24,11 +25,12 @@ use std::time::Duration;
 use lunfs_core::env::{Compared, Instant, IoError};
 use lunfs_core::exit_record::{ExitRecord, ExitStep, SkipReason};
 use lunfs_format::{
-    Heartbeat, Incarnation, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
+    Heartbeat, Incarnation, Locking, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
 };
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
+use crate::array::Array;
 use crate::clock::boottime;
 use crate::error::{HostError, Result};
 use crate::fence::liveness_byte;
@@ -37,7 +39,6 @@ use crate::lun::{Access, Exchange, FileKey, Source, SourceKind, compare_and_writ
 use crate::mount_table::mounted_at;
 use crate::ofd;
 use crate::rng::random_bytes;
-use crate::scsi::Array;
 
 /// How long the I/O of a dead daemon may take to land.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -74,6 +75,8 @@ pub enum DaemonExit {
     SlotLost(SkipReason),
     /// It died, and the array refuses the writes of this machine.
     Fenced,
+    /// It died, on a volume that locks by intent records. Other hosts wait for its silence.
+    NoExitRecords,
 }
 
 /// Sends the announcement. Called once, by the daemon.
@@ -101,20 +104,23 @@ pub fn supervise(
     }
     let Announcement { slot, incarnation, .. } = announcement;
     let pid = daemon.id();
-    tracing::error!(event = "daemon_died", %status, pid, slot, incarnation, "the daemon died");
+    let what = match status.code() {
+        Some(_) => "the daemon has stopped, for the reason logged above",
+        None => "the daemon died",
+    };
+    tracing::error!(event = "daemon_died", %status, pid, slot, incarnation, "{what}");
     // The path may now refer to a restored copy, whose slot names the same run.
     let source = Source::open_same(source, file, Access::ReadWrite)?;
     let ended = write_exit_record(&Arc::new(source), &announcement)?;
-    match &ended {
-        DaemonExit::SlotLost(why) => tracing::warn!(event = "no_last_word", %why, "no exit record"),
-        DaemonExit::Fenced => {
-            tracing::warn!(
-                event = "no_last_word",
-                why = "this machine has no key",
-                "no exit record"
-            );
-        }
-        _ => tracing::info!(event = "last_word", slot = announcement.slot, "exit record written"),
+    let skipped = match &ended {
+        DaemonExit::SlotLost(why) => Some(why.to_string()),
+        DaemonExit::Fenced => Some("this machine has no key".into()),
+        DaemonExit::NoExitRecords => Some("the volume locks by intent records".into()),
+        _ => None,
+    };
+    match skipped {
+        Some(why) => tracing::warn!(event = "no_last_word", why, "no exit record"),
+        None => tracing::info!(event = "last_word", slot, "exit record written"),
     }
     Ok(ended)
 }
@@ -145,6 +151,9 @@ pub fn write_exit_record(source: &Arc<Source>, of: &Announcement) -> Result<Daem
     let slot = SlotNo(of.slot);
     wait_until_drained(source, slot)?;
     let superblock = read_superblock(source, VolumeId(of.volume))?;
+    if superblock.locking() == Locking::Intents {
+        return Ok(DaemonExit::NoExitRecords);
+    }
     let geometry = superblock.geometry();
     if of.slot >= geometry.slot_count {
         return Err(HostError::new(format!(

@@ -13,11 +13,11 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_core::{MountOptions, Volume, ensure_may_write, read_superblock};
 use lunfs_format::Holder;
+use lunfs_host::array::{self, Array};
 use lunfs_host::control::MountConfig;
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::lun::{Access, FileKey, Source, UringLun};
 use lunfs_host::parent::{Announcement, announce};
-use lunfs_host::scsi::{self, Array};
 use lunfs_host::text::encode;
 use lunfs_host::{
     ImageFence, MountExit, Succession, identity, open_copy, serve_in_succession, signature, waits,
@@ -157,7 +157,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
         (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
     };
     let read_only = options.read_only || options.copy;
-    let fence = if array.is_some() { scsi::FENCE } else { env.fence.method() };
+    let fence = if array.is_some() { array::FENCE } else { env.fence.method() };
     let mount_options =
         MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
     let lun = Rc::clone(&env.lun);

@@ -12,8 +12,8 @@ use clap::Args;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
 use lunfs_format::{Geometry, PlanError, Sizes, Superblock};
+use lunfs_host::array::{self, Array};
 use lunfs_host::lun::{Access, Source, UringLun};
-use lunfs_host::scsi::{self, Array};
 use lunfs_host::trusted_path::{PinnedPath, Target};
 use lunfs_host::{device_name, format_guard, identity, signature};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
@@ -238,7 +238,7 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
         };
         let exclusion = exclude(&guard_env, &identity, options.others_are_gone).await?;
         // A failed self-test must not end the reservation that fences the old volume's hosts.
-        let is_fencing = array.is_ok() && scsi::has_shared_volume(&opened);
+        let is_fencing = array.is_ok() && array::has_shared_volume(&opened);
         let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
         let array = match sharing::self_test(array, wanted).await {
             Ok(array) => array,

@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::Request;
-use lunfs_host::{Presence, presences, scsi};
+use lunfs_host::{Presence, array, presences};
 use serde_json::{Value, json};
 
 use crate::location::{self, Location};
@@ -48,7 +48,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         host["paths"] = json!(paths.unwrap_or_default());
     }
     if options.json {
-        out::json(match info["fence"] == scsi::FENCE {
+        out::json(match info["fence"] == array::FENCE {
             true => json!({ "hosts": hosts, "fence": info["fence"], "reservation": report }),
             false => json!({ "hosts": hosts }),
         });
@@ -60,7 +60,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     if let Some(report) = report {
         outln!("");
-        outln!("{:14}{}", "fence", scsi::FENCE);
+        outln!("{:14}{}", "fence", array::FENCE);
         sharing::print_report(&report);
     }
     Ok(ExitCode::SUCCESS)

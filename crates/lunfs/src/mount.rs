@@ -410,9 +410,17 @@ fn report_exit(
         DaemonExit::Clean if was_mounted => Ok(ExitCode::SUCCESS),
         // The daemon has already printed the error.
         DaemonExit::Clean | DaemonExit::NeverJoined(_) => Ok(ExitCode::FAILURE),
-        DaemonExit::SlotLost(_) | DaemonExit::Fenced if !was_mounted => Ok(ExitCode::FAILURE),
+        DaemonExit::SlotLost(_) | DaemonExit::Fenced | DaemonExit::NoExitRecords
+            if !was_mounted =>
+        {
+            Ok(ExitCode::FAILURE)
+        }
         DaemonExit::Fenced => bail!(
             "the daemon of {host} exited, and the array refuses the writes of this machine. Synced \
+             data is safe; unmount the dead mount and mount again"
+        ),
+        DaemonExit::NoExitRecords => bail!(
+            "the daemon of {host} exited; other hosts take over after the silence timeout. Synced \
              data is safe; unmount the dead mount and mount again"
         ),
         DaemonExit::ExitRecord => bail!(

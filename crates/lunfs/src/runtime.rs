@@ -7,16 +7,20 @@ use std::sync::mpsc::Sender;
 use anyhow::{Context, Result};
 use lunfs_core::Identity;
 use lunfs_core::env::Env;
+use lunfs_host::array::{Array, ArrayLun};
 use lunfs_host::lun::UringLun;
-use lunfs_host::scsi::{Array, ScsiLun};
 use lunfs_host::{HostClock, HostRng, ImageFence, Reload, Signals};
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
+/// Enough for all commands that 32 dead paths can hold, so that none delays a live one.
+const BLOCKING_THREADS_MAX: usize = 8192;
+
 /// Runs a task of the core on this thread until it ends.
 pub fn block_on<T>(task: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime =
-        Builder::new_current_thread().enable_all().build().context("cannot start a runtime")?;
+    let mut builder = Builder::new_current_thread();
+    let runtime = builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
+    let runtime = runtime.context("cannot start a runtime")?;
     let done = LocalSet::new().block_on(&runtime, task);
     // A worker thread may be stuck in the kernel, and its result is no longer needed.
     runtime.shutdown_background();
@@ -63,7 +67,7 @@ fn spawn_listener<T: Future<Output = Result<()>>>(
 pub fn env(lun: UringLun, fence: ImageFence, array: Option<&Array>) -> Env {
     Env {
         lun: match array {
-            Some(array) => Rc::new(ScsiLun::new(lun, array.clone())),
+            Some(array) => Rc::new(ArrayLun::new(lun, array.clone())),
             None => Rc::new(lun),
         },
         fence: Rc::new(fence),

@@ -7,8 +7,8 @@ use anyhow::{Result, bail};
 use clap::ValueEnum;
 use lunfs_format::{Superblock, Timing};
 use lunfs_host::ImageFence;
+use lunfs_host::array::{self, Array, Report, Support};
 use lunfs_host::lun::{Source, SourceKind};
-use lunfs_host::scsi::{self, Array, Report, Support};
 use lunfs_host::trusted_path::PinnedPath;
 use serde_json::Value;
 
@@ -64,7 +64,7 @@ impl TimingPreset {
 pub async fn array_for(source: &Arc<Source>, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     let support = match wanted {
         None => Array::of_volume(source).await?.map(Support::Array),
-        Some(FenceMethod::Local) if !scsi::has_shared_volume(source) => {
+        Some(FenceMethod::Local) if !array::has_shared_volume(source) => {
             // An interrupted command may have left its reservation.
             match Array::open(source).await {
                 Ok(Support::Array(array)) if array.is_reserved().await => {
@@ -91,7 +91,10 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
 pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
-        Ok(array) => array.self_test().await?.map_or(Ok(array), Err),
+        Ok(array) => match array.test_compare_and_write().await? {
+            None => array.test_preempt().await?.map_or(Ok(array), Err),
+            Some(why) => Err(why),
+        },
         lacking => lacking,
     };
     required(array, wanted)
@@ -124,7 +127,9 @@ pub async fn why_one_machine(source: &Arc<Source>) -> String {
 /// Prints who may mount a volume that was just formatted or tuned.
 pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
     match (&superblock.device_identity, array) {
-        (Some(lun), _) => outln!("fence: {} on {lun}; each machine may mount it once", scsi::FENCE),
+        (Some(lun), _) => {
+            outln!("fence: {} on {lun}; each machine may mount it once", array::FENCE)
+        }
         (None, Err(why)) if why != LOCAL => {
             outln!("fence: local; only one machine may mount it, because {why}");
         }
@@ -135,7 +140,7 @@ pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
 
 fn unproven(superblock: &Superblock, array: &MaybeArray) -> Vec<String> {
     match (&superblock.device_identity, array) {
-        (Some(_), Ok(array)) => array.unproven(),
+        (Some(_), Ok(array)) => array.unproven(superblock.locking()),
         _ => Vec::new(),
     }
 }
@@ -155,14 +160,14 @@ pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Report
     if reader.superblock().device_identity.is_none() || source.kind() == SourceKind::Image {
         return (ImageFence::method_on(source.kind()), None);
     }
-    let hosts: Vec<_> = slots.iter().filter_map(|(_, host)| host.clone().ok()).collect();
+    let hosts: Vec<_> = slots.iter().map(|(_, host)| host.clone().ok()).collect();
     let report = runtime::block_on(async {
         match Array::open(source).await? {
-            Support::Array(array) => Ok(array.report(&hosts).await),
+            Support::Array(array) => Ok(array.report(&hosts, reader.superblock().locking()).await),
             Support::Lacking(why) => bail!(why),
         }
     });
-    (scsi::FENCE, report.inspect_err(|why| errln!("cannot read the keys: {why:#}")).ok())
+    (array::FENCE, report.inspect_err(|why| errln!("cannot read the keys: {why:#}")).ok())
 }
 
 /// The state of the array in the JSON of `lunfs info`.
@@ -175,7 +180,9 @@ pub fn print_report(report: &Report) {
     outln!("{:14}{} of {}, here {}", "LUN", report.lun, report.array, report.devices.join(", "));
     outln!("{:14}{}", "reservation", report.state);
     for machine in &report.machines {
-        let host = machine.host.as_deref().unwrap_or("no host");
+        let nameless =
+            if report.has_unread_slots { "unknown: a slot is unread" } else { "no host" };
+        let host = machine.host.as_deref().unwrap_or(nameless);
         outln!("{:14}{}: {host}", "key", machine.key);
         machine.paths.iter().for_each(|path| outln!("{:16}path {path}", ""));
     }

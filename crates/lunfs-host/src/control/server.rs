@@ -16,12 +16,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
 use super::{Request, Response, group, socket_path};
+use crate::array::{Array, Report};
 use crate::error::{HostError, Result};
 use crate::export::{ExportOptions, ExportSelector, Exports};
 use crate::fullness::Fullness;
 use crate::lun::{IoEngine, Source, UringLun};
 use crate::mount_table::{self, Mount};
-use crate::scsi::{Array, Report};
 use crate::socket::{Bound, Owner, Socket};
 use crate::text::{decode, encode, hex};
 use crate::watch::{Viewer, Watch};
@@ -403,13 +403,15 @@ impl Server {
         }))
     }
 
-    /// The state of the array. Its keys have no names while the slots cannot be read.
+    /// The state of the array.
     async fn reservation(&self) -> Option<Report> {
         let array = self.config.array.as_ref()?;
         let hosts = tokio::time::timeout(Duration::from_secs(3), self.volume.hosts()).await;
-        let hosts = hosts.ok().and_then(Result::ok).unwrap_or_default();
-        let hosts: Vec<_> = hosts.into_iter().filter_map(|host| host.heartbeat).collect();
-        Some(array.report(&hosts).await)
+        let slots = match hosts {
+            Ok(Ok(hosts)) => hosts.into_iter().map(|host| host.heartbeat).collect(),
+            Ok(Err(_)) | Err(_) => vec![None],
+        };
+        Some(array.report(&slots, self.volume.superblock().locking()).await)
     }
 
     async fn fence(&self, host: &str) -> lunfs_core::Result<Value> {

@@ -38,9 +38,9 @@ use self::history::History;
 use self::hosts::{Change, Hosts, Reading};
 use self::paths::Paths;
 use self::status::{Cursor, Export, Host, Locks, Space, Status, Updates};
+use crate::array::Sysfs;
 use crate::control::MountConfig;
 use crate::fullness::{self, Polled};
-use crate::scsi::Sysfs;
 use crate::{boottime, hooks, latency, waits};
 
 /// Intervals at which the slots and the paths are read.

@@ -1,23 +1,22 @@
-//! Follows the SCSI paths of the LUN by the kernel's state of their disks.
+//! Follows the paths of the LUN by the kernel's state of their disks or controllers.
 //!
 //! No command is sent: on a dead path it would block its thread, and with it the daemon's exit,
 //! until the transport gives up. The transport blocks a disk once it has noticed the loss.
 
-use std::fs;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
 
 use super::status::Path;
+use crate::array::{Port, Sysfs};
 use crate::lun::{Source, SourceKind};
-use crate::scsi::{Sysfs, Topology as _};
 
 /// How long a removed path counts as lost, unless a new one replaces it.
 const REMOVED_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 const REMOVED: &str = "removed";
 
-/// The device of a source, if that is a SCSI LUN.
+/// The device of a source, if that is a whole LUN.
 pub(super) fn device_of(source: &Source) -> Option<Sysfs> {
     let stat = rustix::fs::fstat(source.as_fd()).ok();
     Sysfs::of(stat.filter(|_| source.kind() == SourceKind::BlockDevice)?.st_rdev).ok()
@@ -25,20 +24,8 @@ pub(super) fn device_of(source: &Source) -> Option<Sysfs> {
 
 /// Reads the present paths from sysfs.
 pub(super) fn read(device: &Sysfs) -> Vec<Path> {
-    let path = |device: String| {
-        let read = |name| fs::read_to_string(format!("/sys/block/{device}/device/{name}")).ok();
-        let (state, access) = (read("state")?, read("access_state").unwrap_or_default());
-        Some(classify(device, state.trim(), access.trim()))
-    };
-    device.list().into_iter().filter_map(|name| path(name.device)).collect()
-}
-
-/// `access` is the ALUA state of the target port, if the kernel knows one.
-fn classify(device: String, state: &str, access: &str) -> Path {
-    let is_running = matches!(state, "running" | "quiesce");
-    let is_closed = matches!(access, "unavailable" | "offline");
-    let state = if is_running && is_closed { access } else { state };
-    Path { device, state: state.into(), is_up: is_running && !is_closed }
+    let path = |port: Port| Path { is_up: port.is_up(), device: port.name, state: port.state };
+    device.ports().into_iter().map(path).collect()
 }
 
 /// The paths, each with the time at which it was last present.
@@ -81,6 +68,11 @@ mod tests {
     #[test]
     fn each_loss_and_return_is_reported_once() {
         let mut paths = Paths::default();
+        let path = |(name, state): (&str, &str)| Path {
+            device: name.into(),
+            state: state.into(),
+            is_up: state == "running",
+        };
         for (hour, present, changed, count) in [
             (0, "a:running b:blocked", "b:blocked", 2),
             (0, "a:running b:transport-offline", "", 2),
@@ -92,17 +84,11 @@ mod tests {
             (25, "a:running c:running", "", 2),
         ] {
             let present = present.split(' ').filter_map(|path| path.split_once(':'));
-            let present = present.map(|(name, state)| classify(name.into(), state, "")).collect();
+            let present = present.map(path).collect();
             let found = paths.update(present, Instant(hour * 3600 * 1_000_000_000));
             let found: Vec<_> =
                 found.iter().map(|it| format!("{}:{}", it.device, it.state)).collect();
             assert_eq!((found.join(" "), paths.list().len()), (changed.into(), count));
         }
-    }
-
-    #[test]
-    fn a_standby_port_is_up_and_an_unavailable_one_is_not() {
-        let is_up = |access| classify("a".into(), "running", access).is_up;
-        assert_eq!(["active/optimized", "standby", "unavailable"].map(is_up), [true, true, false]);
     }
 }

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use lunfs_host::array::Sysfs;
 use lunfs_host::control::{self, Request};
 use lunfs_host::text::decode;
-use lunfs_host::{HostError, Mount, force, scsi};
+use lunfs_host::{HostError, Mount, force};
 use serde_json::Value;
 
 use crate::hosts;
@@ -116,24 +117,8 @@ fn ask(
 /// The paths of a multipath map, or the disk itself. Images and virtio disks have none.
 pub fn paths_of(sysfs: &Path, source: &Path) -> Vec<(String, String)> {
     let Ok(device) = source.strip_prefix("/dev") else { return Vec::new() };
-    let dir = sysfs.join(device);
-    let mut disks = vec![dir.clone()];
-    if scsi::multipath_name(&dir).is_some() {
-        let slaves = fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten();
-        disks = slaves.map(|slave| slave.path()).collect();
-    }
-    disks.sort();
-    let path = |disk: PathBuf| {
-        let state = fs::read_to_string(disk.join("device/state")).ok()?;
-        // The ALUA state of the target port: a disk behind a closed port is still `running`.
-        let access = fs::read_to_string(disk.join("device/access_state")).unwrap_or_default();
-        let state = match (state.trim_end(), access.trim_end()) {
-            ("running", closed @ ("unavailable" | "offline")) => closed,
-            (state, _) => state,
-        };
-        Some((disk.file_name()?.to_str()?.to_owned(), state.to_owned()))
-    };
-    disks.into_iter().filter_map(path).collect()
+    let ports = Sysfs::at(sysfs.join(device)).ports();
+    ports.into_iter().map(|port| (port.name, port.state)).collect()
 }
 
 fn missing_from_fstab() -> Result<Vec<PathBuf>> {

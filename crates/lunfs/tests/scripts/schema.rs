@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use lunfs_format::SUPERBLOCK_COPIES;
-use lunfs_host::scsi::{Machine, Report};
+use lunfs_host::array::{Machine, Report};
 use serde_json::{Value, json};
 
 use crate::namespace::isolated;
@@ -125,6 +125,7 @@ impl Comparison<'_> {
             devices_max: 1,
             state: text(),
             machines: vec![Machine { key: text(), host: Some(text()), paths: list() }],
+            has_unread_slots: false,
             unproven: list(),
         };
         for name in ["info", "hosts"] {

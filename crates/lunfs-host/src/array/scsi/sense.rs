@@ -1,9 +1,6 @@
-//! Sorts the result of a command into done, never done and in doubt. No I/O.
-//!
-//! Only a status with which the array rejects a command before executing it counts as never done.
-//! Everything unknown is in doubt.
+//! Sorts SCSI's status and sense data into outcomes. No I/O.
 
-use lunfs_core::env::IoError;
+use crate::array::outcome::Outcome;
 
 const GOOD: u8 = 0x00;
 const CHECK_CONDITION: u8 = 0x02;
@@ -23,6 +20,9 @@ const MISCOMPARE: u8 = 0xe;
 /// Additional sense codes.
 const UNIT_NOT_READY: u8 = 0x04;
 const NO_SUCH_UNIT: u8 = 0x25;
+/// The same with their qualifiers.
+const POOL_FULL: [u8; 2] = [0x27, 0x07];
+const NO_ROOM_TO_REGISTER: [u8; 2] = [0x55, 0x04];
 
 /// What the kernel reports for a command that it has accepted.
 #[derive(Clone, Debug, Default)]
@@ -35,37 +35,16 @@ pub struct Response {
     pub data: Vec<u8>,
 }
 
-/// The result of a command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Done, with the data returned.
-    Good(Vec<u8>),
-    /// Done: the comparison failed, and nothing was written.
-    Miscompare,
-    /// Never done: a reservation conflict.
-    Conflict,
-    /// Never done, but worth repeating at once: a unit attention, or the array is busy.
-    Again(String),
-    /// Never done: the array does not know the command or one of its fields.
-    Unsupported(String),
-    /// Never done on this path.
-    Rejected(String),
-    /// In doubt: the array reports an error of its storage, perhaps after a partial execution.
-    StorageError(String),
-    /// It may have been executed, or may still be.
-    InDoubt(String),
-}
-
 impl Outcome {
-    /// Classifies a response.
-    pub fn of(response: Response) -> Outcome {
+    /// Classifies a SCSI response.
+    pub(crate) fn of(response: Response) -> Outcome {
         let Response { status, host_status, sense, data } = response;
         let sense = sense_code(&sense);
         let text = |what: &str| match sense {
             Some([key, asc, ascq]) => format!("{what} (sense {key:x}/{asc:02x}/{ascq:02x})"),
             None => format!("{what} (status {status:#04x}, host status {host_status:#04x})"),
         };
-        let asc = sense.map_or(0, |[_, asc, _]| asc);
+        let code @ [asc, _] = sense.map_or([0, 0], |[_, asc, ascq]| [asc, ascq]);
         // Before Linux 6.1, a conflict and some sense keys also set the host status.
         match (status, sense.map(|[key, ..]| key)) {
             (GOOD, None) if host_status == 0 => Outcome::Good(data),
@@ -73,9 +52,18 @@ impl Outcome {
             (RESERVATION_CONFLICT, _) => Outcome::Conflict,
             (BUSY | TASK_SET_FULL, _) => Outcome::Again(text("the array is busy")),
             (CHECK_CONDITION, Some(MISCOMPARE)) => Outcome::Miscompare,
-            (CHECK_CONDITION, Some(UNIT_ATTENTION)) => Outcome::Again(text("unit attention")),
+            (CHECK_CONDITION, Some(UNIT_ATTENTION)) => Outcome::Attention(code),
             (CHECK_CONDITION, Some(ILLEGAL_REQUEST)) if asc == NO_SUCH_UNIT => {
-                Outcome::Rejected(text("the LUN is not mapped to this port"))
+                Outcome::Gone(text("the LUN is not mapped to this port"))
+            }
+            (CHECK_CONDITION, Some(ILLEGAL_REQUEST)) if code == NO_ROOM_TO_REGISTER => {
+                let full = text("the array's table of registrations is full");
+                Outcome::Unsupported(format!(
+                    "{full}; use fewer paths, as with `multipathd del path` for this one"
+                ))
+            }
+            (CHECK_CONDITION, Some(DATA_PROTECT)) if code == POOL_FULL => {
+                Outcome::PoolFull(text("no space for a thin LUN"))
             }
             (CHECK_CONDITION, Some(ILLEGAL_REQUEST)) => Outcome::Unsupported(text("not supported")),
             (CHECK_CONDITION, Some(NOT_READY)) if asc == UNIT_NOT_READY => {
@@ -88,21 +76,6 @@ impl Outcome {
             (CHECK_CONDITION, Some(DATA_PROTECT)) => Outcome::Rejected(text("write-protected")),
             _ if host_status != 0 => Outcome::InDoubt(text("timeout or transport error")),
             _ => Outcome::InDoubt(text("failed")),
-        }
-    }
-
-    /// The data of a successful command. `what` names the command and its path.
-    pub fn data(self, what: &str) -> Result<Vec<u8>, IoError> {
-        match self {
-            Outcome::Good(data) => Ok(data),
-            Outcome::Conflict => Err(IoError::Refused(what.into())),
-            Outcome::Miscompare => Err(IoError::Failed(format!("{what}: miscompare"))),
-            Outcome::Again(why) | Outcome::Unsupported(why) | Outcome::Rejected(why) => {
-                Err(IoError::Failed(format!("{what}: {why}")))
-            }
-            Outcome::StorageError(why) | Outcome::InDoubt(why) => {
-                Err(IoError::InDoubt(format!("{what}: {why}")))
-            }
         }
     }
 }
@@ -128,8 +101,10 @@ mod tests {
             Outcome::Miscompare => "miscompare",
             Outcome::StorageError(_) | Outcome::InDoubt(_) => "in doubt",
             Outcome::Conflict => "refused",
-            Outcome::Again(_) => "again",
+            Outcome::Again(_) | Outcome::Attention(_) => "again",
             Outcome::Unsupported(_) | Outcome::Rejected(_) => "never done",
+            Outcome::Gone(_) => "gone",
+            Outcome::PoolFull(_) => "pool full",
         }
     }
 
@@ -168,5 +143,7 @@ mod tests {
             assert_eq!(class(CHECK_CONDITION, 0, &[0x71, 0, key]), "in doubt", "deferred {key}");
         }
         assert_eq!(class(CHECK_CONDITION, 0, &[0x72, NOT_READY, UNIT_NOT_READY]), "never done");
+        assert_eq!(class(CHECK_CONDITION, 0, &[0x72, ILLEGAL_REQUEST, NO_SUCH_UNIT]), "gone");
+        assert_eq!(class(CHECK_CONDITION, 0, &[0x72, DATA_PROTECT, 0x27, 7]), "pool full");
     }
 }

@@ -1,15 +1,14 @@
 //! Sends one command to one path device with the `SG_IO` ioctl.
 
 use std::ffi::{c_int, c_uint, c_void};
-use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
-use std::sync::OnceLock;
 
-use super::command::{Command, Transfer};
-use super::outcome::{Outcome, Response};
+use super::sense::Response;
+use crate::array::node::Node;
+use crate::array::outcome::Outcome;
+use crate::array::protocol::{Command, Transfer, Transport};
 
 const SG_IO: libc::Ioctl = 0x2285;
 const SG_DXFER_NONE: c_int = -1;
@@ -17,12 +16,6 @@ const SG_DXFER_TO_DEV: c_int = -2;
 const SG_DXFER_FROM_DEV: c_int = -3;
 /// The bits of `driver_status` that report an error rather than the presence of sense data.
 const DRIVER_ERRORS: u16 = 0x07;
-
-/// Carries commands over one path.
-pub trait Transport: Send + Sync {
-    /// Blocks until the command has left the kernel, which may take longer than its timeout.
-    fn execute(&self, command: &Command) -> Outcome;
-}
 
 /// `struct sg_io_hdr` of `<scsi/sg.h>`.
 #[repr(C)]
@@ -51,32 +44,18 @@ struct SgIoHeader {
     info: c_uint,
 }
 
-/// A SCSI disk, such as /dev/sda. It is opened by its first command, on that command's thread:
-/// opening waits while the adapter recovers from an error.
-pub struct SgDevice {
-    node: PathBuf,
-    file: OnceLock<File>,
-}
+/// A SCSI disk, such as /dev/sda.
+pub struct SgDevice(Node);
 
 impl SgDevice {
     pub fn new(node: PathBuf) -> SgDevice {
-        SgDevice { node, file: OnceLock::new() }
-    }
-
-    /// Opens it for reading, which suffices with `CAP_SYS_RAWIO`. Closing a device that was open
-    /// for writing would make udev probe it.
-    fn file(&self) -> io::Result<&File> {
-        if let Some(file) = self.file.get() {
-            return Ok(file);
-        }
-        let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&self.node)?;
-        Ok(self.file.get_or_init(|| file))
+        SgDevice(Node::new(node))
     }
 }
 
 impl Transport for SgDevice {
     fn execute(&self, command: &Command) -> Outcome {
-        let file = match self.file() {
+        let file = match self.0.file() {
             Ok(file) => file,
             Err(e) => return Outcome::Rejected(format!("cannot open it: {e}")),
         };
@@ -89,11 +68,11 @@ impl Transport for SgDevice {
         let mut header = SgIoHeader {
             interface_id: c_int::from(b'S'),
             dxfer_direction: direction,
-            cmd_len: u8::try_from(command.cdb.len()).expect("at most 16 bytes"),
+            cmd_len: u8::try_from(command.bytes.len()).expect("at most 16 bytes"),
             mx_sb_len: u8::try_from(sense.len()).expect("64 bytes"),
             dxfer_len: c_uint::try_from(data.len()).expect("at most 64 KiB"),
             dxferp: data.as_mut_ptr().cast(),
-            cmdp: command.cdb.as_ptr(),
+            cmdp: command.bytes.as_ptr(),
             sbp: sense.as_mut_ptr(),
             timeout: c_uint::try_from(command.timeout.as_millis()).expect("less than a minute"),
             // SAFETY: zero is a valid value of integers and raw pointers.

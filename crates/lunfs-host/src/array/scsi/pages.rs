@@ -4,6 +4,7 @@ use lunfs_core::env::{Reservation, ReservationType};
 use lunfs_format::{DEVICE_IDENTITY_MAX, ReservationKey};
 
 use super::command::type_code;
+use crate::array::protocol::Registrant;
 use crate::text::hex;
 
 /// What REPORT CAPABILITIES says.
@@ -15,16 +16,6 @@ pub struct Capabilities {
     pub has_types: bool,
 }
 
-/// One registered path, from READ FULL STATUS.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Registrant {
-    pub key: ReservationKey,
-    /// The initiator port: an iSCSI name with its session id, or a port address.
-    pub initiator: String,
-    /// The relative target port.
-    pub target_port: u16,
-}
-
 fn bytes<const N: usize>(data: &[u8], at: usize) -> Option<[u8; N]> {
     data.get(at..)?.first_chunk().copied()
 }
@@ -33,7 +24,7 @@ fn key_at(data: &[u8], at: usize) -> Option<ReservationKey> {
     ReservationKey::new(u64::from_be_bytes(bytes(data, at)?))
 }
 
-fn printable(text: &[u8]) -> String {
+pub fn printable(text: &[u8]) -> String {
     let text = text.iter().take_while(|byte| **byte != 0);
     let text: String = text.map(|c| if c.is_ascii_graphic() { *c as char } else { ' ' }).collect();
     text.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -44,17 +35,26 @@ pub fn model(data: &[u8]) -> Option<String> {
     Some(format!("{} {}", printable(data.get(8..16)?), printable(data.get(16..32)?)))
 }
 
-/// The best designator of the logical unit: NAA, EUI-64, UUID or T10 vendor id, the longest first.
-pub fn device_identity(page: &[u8]) -> Option<String> {
-    let len = usize::from(u16::from_be_bytes(bytes(page, 2)?));
-    let mut rest = page.get(4..page.len().min(4 + len))?;
-    let mut best = None;
+/// The designators of the device identification page, each with its association and type.
+pub fn designators(page: &[u8]) -> Vec<(u8, &[u8])> {
+    let len = bytes(page, 2).map_or(0, |len| usize::from(u16::from_be_bytes(len)));
+    let (mut rest, mut all) = (page.get(4..page.len().min(4 + len)).unwrap_or_default(), vec![]);
     while let Some([_, kind, _, len]) = bytes(rest, 0)
         && let Some((designator, next)) = rest[4..].split_at_checked(len.into())
     {
+        all.push((kind & 0x3f, designator));
         rest = next;
+    }
+    all
+}
+
+/// The best designator of the logical unit: NAA, EUI-64, UUID or T10 vendor id, the longest first.
+pub fn device_identity(page: &[u8]) -> Option<String> {
+    let mut best = None;
+    for (kind, designator) in designators(page) {
+        let len = designator.len();
         // Bits 4 and 5 are zero for the logical unit; the others name ports.
-        let (rank, text) = match kind & 0x3f {
+        let (rank, text) = match kind {
             0x3 => (4, format!("naa.{}", hex(designator))),
             0x2 => (3, format!("eui.{}", hex(designator))),
             0xa => (2, format!("uuid.{}", hex(designator))),
@@ -73,6 +73,18 @@ pub fn has_compare_and_write(page: &[u8]) -> bool {
     page.get(5).is_some_and(|blocks| *blocks > 0)
 }
 
+/// MAXIMUM TRANSFER LENGTH of the block limits page, if there is a limit.
+pub fn blocks_max(page: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(bytes(page, 8)?)).filter(|blocks| *blocks > 0)
+}
+
+/// The WCE bit of the caching page that follows a MODE SENSE (10) header, if it does.
+pub fn has_write_cache(data: &[u8]) -> Option<bool> {
+    let descriptors = usize::from(u16::from_be_bytes(bytes(data, 6)?));
+    let [code, _, flags] = bytes(data, 8 + descriptors)?;
+    (code & 0x7f == 0x08).then_some(flags & 0x04 != 0)
+}
+
 /// The DPOFUA bit of a MODE SENSE (10) header.
 pub fn has_fua(header: &[u8]) -> bool {
     header.get(3).is_some_and(|flags| flags & 0x10 != 0)
@@ -87,10 +99,19 @@ pub fn capabilities(data: &[u8]) -> Option<Capabilities> {
     })
 }
 
+/// The length that a result of PERSISTENT RESERVE IN claims, with its header.
+pub fn full_len(data: &[u8]) -> Option<usize> {
+    usize::try_from(u32::from_be_bytes(bytes(data, 4)?)).ok()?.checked_add(8)
+}
+
+/// The counter of changes to the registrations.
+pub fn generation(data: &[u8]) -> Option<u32> {
+    bytes(data, 0).map(u32::from_be_bytes)
+}
+
 /// The list that follows generation and length. `None`: it is incomplete.
 fn list(data: &[u8]) -> Option<&[u8]> {
-    let len = usize::try_from(u32::from_be_bytes(bytes(data, 4)?)).ok()?;
-    data.get(8..)?.get(..len)
+    data.get(8..full_len(data)?)
 }
 
 /// The result of READ KEYS. `None`: incomplete, so that a key may be missing.
@@ -118,9 +139,9 @@ pub fn registrants(data: &[u8]) -> Option<Vec<Registrant>> {
     while !rest.is_empty() {
         let len = usize::try_from(u32::from_be_bytes(bytes(rest, 20)?)).ok()?;
         let (transport_id, next) = rest.get(24..)?.split_at_checked(len)?;
-        let (initiator, target_port) =
-            (initiator(transport_id), u16::from_be_bytes(bytes(rest, 18)?));
-        found.extend(key_at(rest, 0).map(|key| Registrant { key, initiator, target_port }));
+        let target_port = u16::from_be_bytes(bytes(rest, 18)?);
+        let name = format!("{} to port {target_port}", initiator(transport_id));
+        found.extend(key_at(rest, 0).map(|key| Registrant { key, name }));
         rest = next;
     }
     Some(found)
@@ -139,10 +160,10 @@ fn initiator(transport_id: &[u8]) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn page(designators: &[(u8, &[u8])]) -> Vec<u8> {
+    pub fn page(designators: &[(u8, &[u8])]) -> Vec<u8> {
         let mut page = vec![0, 0x83, 0, 0];
         for (kind, value) in designators {
             page.extend([1, *kind, 0, value.len() as u8]);
@@ -179,6 +200,7 @@ mod tests {
             for data in (0..=data.len()).map(|len| &data[..len]) {
                 let _ = (model(data), device_identity(data), capabilities(data));
                 let _ = (keys(data), reservation(data), registrants(data));
+                let _ = (blocks_max(data), has_write_cache(data));
                 assert!(data.len() >= 8 || keys(data).is_none());
             }
         }

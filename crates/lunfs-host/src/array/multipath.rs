@@ -1,4 +1,4 @@
-//! Detects that multipathd manages the reservation keys of a map.
+//! Checks the settings of a multipath map: who manages its keys, and whether it queues I/O.
 //!
 //! With `reservation_key`, multipathd registers a path when it returns. It does not wait for queued
 //! writes or look at the slot, so it could readmit a fenced machine.
@@ -60,13 +60,33 @@ fn has_key(config: &str, names: [&str; 2]) -> bool {
 
 /// The daemon may still use settings that the files no longer have.
 fn daemon_has_key(name: &str) -> bool {
-    let Some(daemon) = DAEMON.into_iter().find(|path| Path::new(path).exists()) else {
-        return false;
-    };
-    let mut query = Command::new(daemon);
-    query.args(["getprkey", "map", name]).stdin(Stdio::null());
-    let answer = with_timeout(DAEMON_TIMEOUT, move || query.output().ok());
-    answer.is_some_and(|answer| answer.stdout.starts_with(b"0x"))
+    ask_daemon(&["getprkey", "map", name]).is_some_and(|answer| answer.starts_with("0x"))
+}
+
+/// For how long the map queues I/O, and the remedy. `None`: for ever, or multipathd does not say.
+pub fn queueing_limit(name: &str) -> Option<(String, &'static str)> {
+    let limit = limit_in(&ask_daemon(&["show", "maps", "raw", "format", "%n %Q"])?, name)?;
+    let remedy = "Set `no_path_retry queue` for the map in /etc/multipath.conf, and run \
+                  `multipathd reconfigure`";
+    Some((format!("the multipath map {name} {limit}"), remedy))
+}
+
+/// Finds a map among lines of name and queueing.
+fn limit_in(maps: &str, name: &str) -> Option<String> {
+    let queueing = maps.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+    match queueing.split_whitespace().collect::<Vec<_>>()[..] {
+        ["off" | "-"] => Some("does not queue I/O".into()),
+        [checks, "chk"] => Some(format!("queues I/O for only {checks} path checks")),
+        [seconds, "sec"] => Some(format!("queues I/O for only {seconds} s more")),
+        _ => None,
+    }
+}
+
+fn ask_daemon(arguments: &[&str]) -> Option<String> {
+    let mut query = Command::new(DAEMON.into_iter().find(|path| Path::new(path).exists())?);
+    query.args(arguments).stdin(Stdio::null());
+    let answer = with_timeout(DAEMON_TIMEOUT, move || query.output().ok())?;
+    Some(String::from_utf8_lossy(&answer.stdout).into_owned())
 }
 
 #[cfg(test)]
@@ -88,5 +108,14 @@ mod tests {
         ] {
             assert_eq!(has_key(&config, ["ds1", "3600"]), is_set, "{config}");
         }
+    }
+
+    #[test]
+    fn only_a_map_that_queues_for_ever_has_no_limit() {
+        let maps = "ds10 off\nds1 on\nds2 3 chk\nds3 -\nds4 12 sec\n";
+        let limit = |name| limit_in(maps, name).unwrap_or_default();
+        assert_eq!([limit("ds1"), limit("absent")], ["", ""]);
+        assert_eq!([limit("ds10"), limit("ds3")], ["does not queue I/O"; 2]);
+        assert!(limit("ds2").contains("3 path checks") && limit("ds4").contains("12 s"));
     }
 }

@@ -1,4 +1,7 @@
-//! The SCSI layer against the logical unit of `lunfs-array`, without a kernel in between.
+//! The array against the logical unit of `lunfs-array`, without a kernel in between.
+
+mod fabric;
+mod quirks;
 
 use std::cell::RefCell;
 use std::os::unix::fs::FileExt as _;
@@ -12,13 +15,13 @@ use lunfs_array::{Config, Fault, Nexus, Operation, Persistence, Record, Rule, St
 use lunfs_core::env::ReservationType::{AllRegistrants, RegistrantsOnly};
 use lunfs_core::env::{Compared, Env, Instant, IoError, Lun as _, PathId, Reservations as _};
 use lunfs_core::{FormatOptions, MountOptions, Volume, exclude_hosts, format_volume};
-use lunfs_format::{ReservationKey, Sizes, Timing};
+use lunfs_format::{Locking, ReservationKey, Sizes, Timing};
 
-use super::command::{Command, Transfer};
-use super::outcome::{Outcome, Response};
-use super::sg::Transport;
-use super::topology::{PathName, Topology};
-use super::{Array, ScsiLun, Support};
+use super::outcome::Outcome;
+use super::protocol::{Command, Transfer, Transport};
+use super::scsi::{self, sense::Response};
+use super::topology::{PathName, Port, Topology};
+use super::{Array, ArrayLun, Support};
 use crate::lun::{Access, Source, UringLun};
 use crate::scratch::{LoopDevice, Scratch, block_on};
 use crate::{HostClock, HostRng, ImageFence, boottime, identity};
@@ -36,12 +39,13 @@ fn instance(cable: &Cable) -> u64 {
 
 impl Transport for Cable {
     fn execute(&self, command: &Command) -> Outcome {
-        if let Some((_, [key, asc])) = self.2.filter(|(start, _)| command.cdb.starts_with(start)) {
+        if let Some((_, [key, asc])) = self.2.filter(|(start, _)| command.bytes.starts_with(start))
+        {
             let sense = vec![0x72, key, asc, 0];
             return Outcome::of(Response { status: 2, sense, ..Response::default() });
         }
         let out = if let Transfer::Out(data) = &command.transfer { &data[..] } else { &[] };
-        Outcome::of(match self.0.execute(&self.1, &command.cdb, out) {
+        Outcome::of(match self.0.execute(&self.1, &command.bytes, out) {
             Ok(done) => Response {
                 status: done.status as u8,
                 host_status: 0,
@@ -66,6 +70,14 @@ impl Topology for Cables {
         let cables = self.0.borrow();
         Box::new(cables.iter().find(|cable| instance(cable) == path.instance).unwrap().clone())
     }
+
+    fn ports(&self, path: &PathName) -> Vec<Port> {
+        vec![Port::new(path.device.clone(), "running", "")]
+    }
+
+    fn is_removed(&self) -> bool {
+        false
+    }
 }
 
 /// A logical unit on an image, which also stands in for the block device.
@@ -89,7 +101,7 @@ impl San {
 
     async fn probe(&self, cables: &Cables) -> crate::Result<Support> {
         let source = Arc::new(Source::open(self.image.path(), Access::ReadWrite).unwrap());
-        Array::over(Box::new(cables.clone()), &source).await
+        Array::over(Box::new(cables.clone()), &source, scsi::probe).await
     }
 
     /// A machine whose paths fail some commands with this sense key and code.
@@ -108,10 +120,12 @@ impl San {
         join(self.machine(name).await, number).await
     }
 
-    /// The operations that the unit has seen during `work`.
+    /// The operations that the unit has seen during `work`, except pings.
     async fn log<T>(&self, work: impl Future<Output = T>) -> (T, Vec<Record>) {
         let first = self.unit.state().next_sequence;
-        (work.await, self.unit.log_since(first))
+        let (result, mut log) = (work.await, self.unit.log_since(first));
+        log.retain(|record| record.operation != Operation::TestUnitReady);
+        (result, log)
     }
 
     fn once(&self, fault: Fault) {
@@ -154,15 +168,10 @@ fn operations(log: &[Record]) -> Vec<Operation> {
 }
 
 #[test]
-fn a_lun_that_lacks_a_feature_is_reported_with_the_reason() {
-    for (config, reason) in [
-        (Config { compare_and_write_blocks: 0, ..Config::default() }, "COMPARE AND WRITE"),
-        (Config { reservations: false, ..Config::default() }, "persistent reservations"),
-    ] {
-        let san = San::new(config);
-        let found = block_on(san.probe(&san.cables("a"))).unwrap();
-        assert!(matches!(found, Support::Lacking(why) if why.contains(reason)), "{reason}");
-    }
+fn a_lun_without_reservations_is_reported_with_the_reason() {
+    let san = San::new(Config { reservations: false, ..Config::default() });
+    let found = block_on(san.probe(&san.cables("a"))).unwrap();
+    assert!(matches!(found, Support::Lacking(why) if why.contains("persistent reservations")));
 }
 
 #[test]
@@ -181,23 +190,25 @@ fn a_path_to_another_lun_is_refused_at_the_start_and_never_registered_later() {
 }
 
 #[test]
-fn a_compare_and_write_is_durable_with_or_without_fua() {
+fn locks_and_single_writes_are_durable_with_or_without_fua() {
     for fua in [true, false] {
         let san = San::new(Config { fua, write_cache: true, ..Config::default() });
         block_on(async {
             let a = san.host("a", 1).await;
             assert_eq!(swap(&a, 0, 1).await, Ok(Compared::Written));
             assert_eq!(swap(&a, 0, 2).await, Ok(Compared::Miscompare));
+            san.unit.power_loss().unwrap();
+            a.write_once(PathId(1), AT + 512, vec![3; 4096], Instant::FAR).await.unwrap();
         });
         san.unit.power_loss().unwrap();
-        assert_eq!(san.byte(AT), 1, "FUA {fua}");
+        assert_eq!([san.byte(AT), san.byte(AT + 4607)], [1, 3], "FUA {fua}");
     }
 }
 
 /// Heartbeats swallowed the error, and a guest's next flush succeeded for data that was lost.
 #[test]
 fn a_flush_that_fails_after_a_compare_and_write_fails_all_later_flushes() {
-    let san = San::new(Config { fua: false, ..Config::default() });
+    let san = San::new(Config { fua: false, write_cache: true, ..Config::default() });
     block_on(async {
         let a = join(san.failing(&[0x35], [3, 0x0c]).await, 1).await;
         assert!(matches!(swap(&a, 0, 1).await, Err(IoError::Unflushed(_))));
@@ -225,7 +236,7 @@ fn reads_continue_when_all_paths_have_been_replaced() {
         let a = array(san.probe(&cables).await.unwrap());
         cables.0.borrow_mut().iter_mut().for_each(|cable| cable.1.isid = 2);
         assert_eq!(a.paths(), [PathId(2), PathId(3)]);
-        assert_eq!(a.read_block(AT, 512).await, Ok(vec![0; 512]));
+        assert_eq!(a.read(AT, 512).await, Ok(vec![0; 512]));
     });
 }
 
@@ -235,7 +246,7 @@ fn a_heartbeat_passes_locks_that_wait_for_the_array() {
     let san = San::new(Config::default());
     block_on(async {
         let array = san.host("a", 1).await;
-        let lun = ScsiLun::new(UringLun::start(Arc::clone(&array.source)).unwrap(), array);
+        let lun = ArrayLun::new(UringLun::start(Arc::clone(&array.source)).unwrap(), array);
         let (lease, sector) = (boottime() + Duration::from_secs(600), |byte| vec![byte; 512]);
         san.unit.inject(Rule::new(Fault::Hold).lbas(0..1));
         join_all((0..100).map(|_| lun.compare_and_write(0, sector(1), sector(2), lease))).await;
@@ -262,7 +273,7 @@ fn a_compare_and_write_is_repeated_only_if_the_array_has_not_executed_it() {
             let (result, log) = san.log(swap(&a, from, from + 1)).await;
             assert!(matches!(result, Err(IoError::InDoubt(_))), "{fault:?}: {result:?}");
             assert_eq!(operations(&log), [Operation::CompareAndWrite], "{fault:?}");
-            assert_eq!(a.read_block(AT, 512).await, Ok(vec![from + 1; 512]));
+            assert_eq!(a.read(AT, 512).await, Ok(vec![from + 1; 512]));
         }
     });
 }
@@ -310,7 +321,8 @@ fn lio_gets_no_compare_and_write_from_a_preempted_machine() {
         let (result, log) = san.log(swap(&a, 1, 2)).await;
         assert!(matches!(result, Err(IoError::Refused(_))));
         assert!(!operations(&log).contains(&Operation::CompareAndWrite), "{log:?}");
-        assert!(a.unproven().iter().any(|caveat| caveat.contains("LIO")));
+        let warns = |locking| a.unproven(locking).iter().any(|caveat| caveat.contains("LIO"));
+        assert_eq!([Locking::CompareAndWrite, Locking::Intents].map(warns), [true, false]);
     });
 }
 
@@ -326,12 +338,16 @@ fn a_path_that_hangs_delays_no_other_and_is_registered_only_after_its_command() 
         assert!(san.unit.wait_for_held(1, Duration::from_secs(60)));
         assert_eq!(swap(&a, 0, 1).await, Ok(Compared::Written));
         let paths = a.paths.refresh();
-        let hung = paths.iter().find(|path| path.jobs() == 1).unwrap().id;
+        let hung = paths.iter().max_by_key(|path| path.health().rank(boottime())).unwrap().id;
         let (_, log) = san
             .log(async {
                 let mut register = a.register(hung, key(3));
                 assert!((&mut register).now_or_never().is_none());
-                assert_eq!(a.paths.get(hung).unwrap().jobs(), 1, "REGISTER is not sent yet");
+                assert_eq!(
+                    a.paths.get(hung).unwrap().health().jobs(),
+                    1,
+                    "REGISTER is not sent yet"
+                );
                 san.unit.release_held();
                 register.await.unwrap();
             })
@@ -364,7 +380,7 @@ fn more_keys_than_the_usual_buffer_holds_are_all_read() {
         for number in 1..=130 {
             san.host(&format!("m{number}"), number).await;
         }
-        let report = san.machine("a").await.report(&[]).await;
+        let report = san.machine("a").await.report(&[], Locking::CompareAndWrite).await;
         assert_eq!(report.machines.len(), 130);
         assert_eq!(report.state, "write exclusive, all registrants");
         let paths = &report.machines[0].paths;
@@ -379,19 +395,22 @@ fn logical_blocks_of_either_size_work_on_luns_of_either_size() {
         let (a, mut new) = (san.host("a", 1).await, vec![0; 4096]);
         new[..512].fill(7);
         let written = a.compare_and_write(AT, vec![0; 4096], new.clone(), Instant::FAR).await;
-        assert_eq!((written, a.read_block(AT, 4096).await), (Ok(Compared::Written), Ok(new)));
+        assert_eq!((written, a.read(AT, 4096).await), (Ok(Compared::Written), Ok(new)));
     });
     let san = San::new(Config { block_size: 4096, ..Config::default() });
     let Some(device) = LoopDevice::attach(san.image.path(), 4096) else { return };
     block_on(async {
         let source = Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
-        let a =
-            join(array(Array::over(Box::new(san.cables("a")), &source).await.unwrap()), 1).await;
+        let a = join(
+            array(Array::over(Box::new(san.cables("a")), &source, scsi::probe).await.unwrap()),
+            1,
+        )
+        .await;
         let neighbour = a.compare_and_write(AT + 512, vec![0; 512], vec![9; 512], Instant::FAR);
         let both = tokio::join!(neighbour, swap(&a, 0, 1));
         assert_eq!(both, (Ok(Compared::Written), Ok(Compared::Written)));
         assert_eq!(swap(&a, 0, 2).await, Ok(Compared::Miscompare));
-        assert_eq!(a.read_block(AT + 512, 512).await, Ok(vec![9; 512]));
+        assert_eq!(a.read(AT + 512, 512).await, Ok(vec![9; 512]));
     });
     assert_eq!([0, 512, 1024].map(|offset| san.byte(AT + offset)), [1, 9, 0]);
 }
@@ -406,7 +425,7 @@ fn the_self_test_finds_a_command_that_the_array_only_announces() {
             let a = san.failing(missing, [5, 0x20]).await;
             a.register(PathId(0), key(1)).await.unwrap();
             a.reserve(key(1), RegistrantsOnly).await.unwrap();
-            a.self_test().await.unwrap()
+            a.test_compare_and_write().await.unwrap().or(a.test_preempt().await.unwrap())
         });
         assert_eq!(found.is_some(), name.is_some(), "{found:?}");
         assert!(found.unwrap_or_default().contains(name.unwrap_or_default()));
@@ -420,7 +439,7 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
         let (array, identity) = (san.machine("a").await, identity(false).unwrap());
         let source = Arc::clone(&array.source);
         let fence = ImageFence::new(Arc::clone(&source), identity.clone(), Vec::new());
-        let lun = Rc::new(ScsiLun::new(UringLun::start(source).unwrap(), array));
+        let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array));
         let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
         (Env { lun, fence: Rc::new(fence), clock, rng }, identity)
     };

@@ -1,0 +1,202 @@
+//! NVMe namespaces over a fabric, with NVMe reservations.
+//!
+//! A registration belongs to the host ID, and covers all controllers of the machine. Commands go to
+//! the namespace: the kernel picks a controller, and does not repeat them on another.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `command`, `status`, `pages` | commands, their results and the returned data: no I/O |
+//! | `sysfs` | the controllers of a namespace, and their settings |
+//! | `ioctl` | the passthrough |
+
+mod command;
+mod ioctl;
+mod pages;
+mod status;
+pub mod sysfs;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use lunfs_core::env::ReservationType::{AllRegistrants, RegistrantsOnly};
+use lunfs_core::env::{IoError, Reservation, ReservationStatus, ReservationType};
+use lunfs_format::ReservationKey;
+
+use super::path::Path;
+use super::protocol::{
+    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant,
+};
+use command::{Commands, Identify, Register};
+pub use ioctl::Namespace;
+use pages::{HostId, ReservationReport};
+
+/// The first size of the buffer for a reservation report, and attempts with a larger one.
+const REPORT_SIZE: usize = 4096;
+const REPORT_ATTEMPTS: u32 = 3;
+
+/// How this machine is connected to a namespace.
+#[derive(Clone, Debug)]
+pub struct Connection {
+    /// The namespace in sysfs.
+    dir: PathBuf,
+    nsid: u32,
+    host_id: HostId,
+    /// The longest keep-alive timeout of its controllers.
+    keep_alive: Duration,
+}
+
+struct Nvme {
+    connection: Connection,
+    commands: Commands,
+    block_size: usize,
+    can_persist: bool,
+}
+
+impl Connection {
+    /// Asks a namespace what it is and what it supports.
+    pub fn probe(&self, path: &Path) -> Result<Probed, IoError> {
+        let commands = Commands { nsid: self.nsid };
+        let namespace = pages::namespace(&path.call(&commands.identify(Identify::Namespace))?);
+        let controller = pages::controller(&path.call(&commands.identify(Identify::Controller))?);
+        let Some((namespace, controller)) = namespace.zip(controller) else {
+            return Err(IoError::Failed(format!("{} does not identify itself", path.name.device)));
+        };
+        if !namespace.has_reservations {
+            return Ok(Err("the namespace has no NVMe reservations (on a Linux target, since \
+                           6.13: set `resv_enable` before `enable`)"
+                .into()));
+        }
+        if namespace.has_metadata {
+            return Ok(Err("the blocks of the namespace carry metadata".into()));
+        }
+        let pages::Namespace { block_size, can_persist, .. } = namespace;
+        let nvme = Nvme { connection: self.clone(), commands, block_size, can_persist };
+        let Some(identity) = nvme.identify(path)? else {
+            return Ok(Err("the namespace reports no identifier".into()));
+        };
+        // Only for the health of the path.
+        path.send(&nvme.ping());
+        Ok(Ok(Properties {
+            protocol: Box::new(nvme),
+            identity,
+            firmware: Firmware::Nvme,
+            has_compare_and_write: false,
+            has_fua: true,
+            has_cache: true,
+            can_persist,
+            // The kernel's limit includes that of the controller.
+            blocks_max: None,
+            linger: controller.linger(self.keep_alive),
+            // The kernel may send its next Keep Alive one timeout later, and waits one more for it.
+            detection: 2 * self.keep_alive,
+            model: controller.model,
+        }))
+    }
+}
+
+impl Nvme {
+    fn report(&self, path: &Path) -> Result<ReservationReport, IoError> {
+        let mut size = REPORT_SIZE;
+        for _ in 0..REPORT_ATTEMPTS {
+            let data = path.call(&self.commands.report(size))?;
+            if let Some(report) = pages::reservation_report(&data) {
+                return Ok(report);
+            }
+            size = pages::report_len(&data).unwrap_or(size).next_multiple_of(REPORT_SIZE);
+        }
+        Err(IoError::Failed(format!("{} returns an incomplete list of keys", path.name.device)))
+    }
+}
+
+impl Protocol for Nvme {
+    fn identify(&self, path: &Path) -> Result<Option<String>, IoError> {
+        let namespace = path.call(&self.commands.identify(Identify::Namespace))?;
+        match pages::identity(&namespace) {
+            None => Ok(pages::uuid(&path.call(&self.commands.identify(Identify::Descriptors))?)),
+            found => Ok(found),
+        }
+    }
+
+    fn ping(&self) -> Command {
+        self.read(Blocks::of(0, self.block_size, self.block_size))
+    }
+
+    fn read(&self, blocks: Blocks) -> Command {
+        self.commands.read(blocks)
+    }
+
+    fn write(&self, blocks: Blocks, data: Vec<u8>, fua: bool) -> Command {
+        self.commands.write(blocks, data, fua)
+    }
+
+    fn flush(&self) -> Command {
+        self.commands.flush()
+    }
+
+    /// NVMe has no write of no blocks, but counts Flush among the writes.
+    fn test_write(&self) -> Command {
+        self.commands.flush()
+    }
+
+    fn status(&self, path: &Path) -> Result<ReservationStatus, IoError> {
+        let ReservationReport { hosts, reservation } = self.report(path)?;
+        Ok(ReservationStatus { keys: hosts.iter().map(|(_, key)| *key).collect(), reservation })
+    }
+
+    fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError> {
+        let registrant = |(id, key)| Registrant { key, name: format!("host ID {id}") };
+        Ok(self.report(path)?.hosts.into_iter().map(registrant).collect())
+    }
+
+    fn find_key(
+        &self,
+        path: &Path,
+        _likely: &[ReservationKey],
+    ) -> Result<Option<ReservationKey>, IoError> {
+        let Connection { dir, host_id, .. } = &self.connection;
+        sysfs::ensure_host_id(dir, *host_id).map_err(IoError::Failed)?;
+        Ok(self.report(path)?.hosts.iter().find(|(id, _)| id == host_id).map(|(_, key)| *key))
+    }
+
+    /// Register conflicts with another key of this host, and Replace may conflict without one.
+    fn register(&self, path: &Path, key: ReservationKey) -> Result<(), IoError> {
+        let command = |action| self.commands.register(action, key, self.can_persist);
+        if !path.is_accepted(&command(Register::New))? {
+            path.call(&command(Register::Replace))?;
+        }
+        Ok(())
+    }
+
+    fn unregister(&self, key: ReservationKey) -> Command {
+        self.commands.register(Register::Remove, key, self.can_persist)
+    }
+
+    fn reserve(&self, key: ReservationKey, kind: ReservationType) -> Command {
+        self.commands.acquire(key, kind)
+    }
+
+    fn preempt(&self, preemption: Preemption) -> Command {
+        self.commands.preempt_and_abort(preemption)
+    }
+
+    /// Linux's target takes any preemption by the sole holder for a change of type, and removes no
+    /// key. As one of all registrants, we can remove all others and become the sole holder in one
+    /// command. Both types refuse the same writes, so there is no gap.
+    fn complete_preempt(&self, path: &Path, preemption: Preemption) -> Result<(), IoError> {
+        let Preemption { key, victim: Some(victim), kind: RegistrantsOnly } = preemption else {
+            return Ok(());
+        };
+        let status = self.status(path)?;
+        let ours = Reservation { kind: RegistrantsOnly, holder: Some(key) };
+        if victim == key || status.reservation != Some(ours) || !status.keys.contains(&victim) {
+            return Ok(());
+        }
+        // A crash between the two leaves the reservation of hosts, as before the caller began.
+        path.call(&self.preempt(Preemption { key, victim: Some(key), kind: AllRegistrants }))?;
+        let all_others = self.preempt(Preemption { key, victim: None, kind: RegistrantsOnly });
+        // Whatever its error, the first command has had an effect.
+        path.call(&all_others).map(drop).map_err(|e| IoError::InDoubt(e.to_string()))
+    }
+}

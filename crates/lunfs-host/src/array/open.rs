@@ -1,0 +1,209 @@
+//! Finds out whether a device is a LUN that several machines can share.
+
+use std::os::fd::AsFd as _;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lunfs_core::env::{IoError, PathId, Reservations as _};
+
+use super::outcome::Outcome;
+use super::path::Path;
+use super::paths::{Paths, TIMEOUT};
+use super::protocol::{Command, Firmware, Probed, Properties};
+use super::topology::{Sysfs, Topology};
+use super::{Array, multipath, nvme, scsi};
+use crate::clock::boottime;
+use crate::error::{HostError, Result};
+use crate::heartbeats::superblock;
+use crate::lun::{Source, SourceKind};
+
+/// Attempts to reach the LUN.
+const ATTEMPTS: u32 = 3;
+/// From the last heartbeat before a stall to its start, and from its end to the next heartbeat.
+const HEARTBEAT_MARGIN: Duration = Duration::from_secs(2);
+
+/// Whether a device can fence machines.
+pub enum Support {
+    /// It has reservations.
+    Array(Array),
+    /// It cannot, for this reason.
+    Lacking(String),
+}
+
+impl Array {
+    /// Probes the device of `source`, without changing anything. Needs a tokio runtime.
+    ///
+    /// # Errors
+    /// The LUN does not answer, or its paths or multipath settings are wrong.
+    pub async fn open(source: &Arc<Source>) -> Result<Support> {
+        if source.kind() == SourceKind::Image {
+            return Ok(Support::Lacking("it is an image file".into()));
+        }
+        let stat = rustix::fs::fstat(source.as_fd())
+            .map_err(|e| HostError::io(format!("cannot stat {}", source.path().display()), e))?;
+        let device = match Sysfs::of(stat.st_rdev) {
+            Ok(device) => device,
+            Err(why) => return Ok(Support::Lacking(why)),
+        };
+        let topology = Box::new(device.clone());
+        let mut support = match device.nvme_dir().map(nvme::sysfs::connection) {
+            None => Array::over(topology, source, scsi::probe).await?,
+            Some(Ok(it)) => Array::over(topology, source, move |path| it.probe(path)).await?,
+            Some(Err(why)) => Support::Lacking(why),
+        };
+        if let Support::Array(array) = &mut support {
+            array.device = Some(device);
+        }
+        Ok(support)
+    }
+
+    /// The array that fences the volume on `source`. `None`: the volume is for one machine, or on
+    /// an image file, which no other machine can reach.
+    pub async fn of_volume(source: &Arc<Source>) -> Result<Option<Array>> {
+        if source.kind() == SourceKind::Image || !has_shared_volume(source) {
+            return Ok(None);
+        }
+        match Array::open(source).await? {
+            Support::Array(array) => Ok(Some(array)),
+            Support::Lacking(why) => Err(HostError::new(format!(
+                "the volume on {} is fenced by persistent reservations, but {why}; nothing was \
+                 changed. Name the LUN itself. If the volume was copied or moved here, `lunfs tune \
+                 --fence local` makes it a volume for one machine",
+                source.path().display()
+            ))),
+        }
+    }
+
+    pub(super) async fn over(
+        topology: Box<dyn Topology>,
+        source: &Arc<Source>,
+        probe: impl Fn(&Path) -> std::result::Result<Probed, IoError> + Clone + Send + 'static,
+    ) -> Result<Support> {
+        let (paths, shown) = (Rc::new(Paths::new(topology)), source.path().display());
+        let mut error = String::from("it has no path");
+        for _ in 0..ATTEMPTS {
+            let (all, end) = (paths.refresh(), boottime() + TIMEOUT);
+            let answers = join_all(all.iter().map(|path| path.run(end, probe.clone()))).await;
+            let (mut found, mut lacking): (Option<Properties>, _) = (None, None);
+            for (path, answer) in all.iter().zip(answers) {
+                match answer {
+                    Err(e) => error = e.to_string(),
+                    Ok(Err(why)) => lacking = Some(why),
+                    Ok(Ok(properties)) => {
+                        let identity = properties.identity.clone();
+                        let first = &found.get_or_insert(properties).identity;
+                        if *first != identity {
+                            return Err(HostError::new(format!(
+                                "the paths of {shown} lead to different LUNs, {first} and \
+                                 {identity}; nothing was written: check `multipath -ll` and the \
+                                 array's mapping"
+                            )));
+                        }
+                        path.set_verified(true);
+                    }
+                }
+            }
+            if let Some(properties) = found.map(Arc::new) {
+                let (source, seen) = (Arc::clone(source), Rc::default());
+                return Ok(Support::Array(Array { paths, properties, source, device: None, seen }));
+            }
+            if let Some(why) = lacking {
+                return Ok(Support::Lacking(why));
+            }
+        }
+        Err(HostError::new(format!("{shown} does not answer: {error}")))
+    }
+
+    /// Vendor and product.
+    pub fn model(&self) -> &str {
+        &self.properties.model
+    }
+
+    /// The software of the array.
+    pub fn firmware(&self) -> Firmware {
+        self.properties.firmware
+    }
+
+    /// Whether the LUN announces COMPARE AND WRITE.
+    pub fn has_compare_and_write(&self) -> bool {
+        self.properties.has_compare_and_write
+    }
+
+    /// Why locks should not depend on the array's COMPARE AND WRITE. `None`: it is known as sound.
+    pub fn doubt_about_compare_and_write(&self) -> Option<String> {
+        let doubt = match self.firmware() {
+            Firmware::Nvme => "Linux cannot send NVMe's compare-and-write",
+            _ if !self.has_compare_and_write() => "the LUN has no COMPARE AND WRITE",
+            Firmware::Lio => "the array runs LIO, whose COMPARE AND WRITE can lose its atomicity",
+            Firmware::Scst => "the array runs SCST, which can deadlock on a COMPARE AND WRITE",
+            Firmware::Known => return None,
+            Firmware::Unknown => {
+                let model = self.model();
+                return Some(format!("the COMPARE AND WRITE of {model} is not known to be sound"));
+            }
+        };
+        Some(doubt.into())
+    }
+
+    /// The shortest silence timeout at which the loss of one connection cannot get a host fenced.
+    /// On NVMe the kernel must notice the loss, and the heartbeat in flight must expire.
+    pub fn least_silence(&self) -> Duration {
+        match self.properties.detection + self.properties.linger {
+            Duration::ZERO => Duration::ZERO,
+            stall => stall + HEARTBEAT_MARGIN,
+        }
+    }
+
+    /// Whether the LUN has a reservation. `false` if that cannot be read.
+    pub async fn is_reserved(&self) -> bool {
+        self.status().await.is_ok_and(|status| status.reservation.is_some())
+    }
+
+    /// Fails if other software on this machine would register keys for this LUN.
+    pub fn ensure_sole_key_manager(&self) -> Result<()> {
+        let map = self.device.as_ref().and_then(Sysfs::map);
+        let objection = map.and_then(|(name, wwid)| multipath::objection(&name, &wwid));
+        objection.map_or(Ok(()), |why| Err(HostError::new(format!("{why}; nothing was changed"))))
+    }
+
+    /// See [`Sysfs::queueing_warning`].
+    pub fn queueing_warning(&self) -> Option<String> {
+        self.device.as_ref()?.queueing_warning()
+    }
+
+    /// Sends any command over a path, once.
+    pub async fn send(&self, path: PathId, command: Command) -> Outcome {
+        let (path, end) = match self.paths.get(path) {
+            Ok(path) => (path, boottime() + command.timeout),
+            Err(e) => return Outcome::Rejected(e.to_string()),
+        };
+        let sent = path.run(end, move |path| Ok(path.send_once(&command))).await;
+        sent.unwrap_or_else(|e| Outcome::InDoubt(e.to_string()))
+    }
+}
+
+/// Whether the source holds a volume that is fenced by reservations.
+pub fn has_shared_volume(source: &Source) -> bool {
+    superblock(source).is_some_and(|superblock| superblock.device_identity.is_some())
+}
+
+impl Properties {
+    /// Checks that a path leads to our LUN. It may be new, or the array may have remapped it.
+    pub fn verify(&self, path: &Path) -> std::result::Result<(), IoError> {
+        let found = self.protocol.identify(path)?;
+        let is_ours = found.as_ref() == Some(&self.identity);
+        path.set_verified(is_ours);
+        if is_ours {
+            return Ok(());
+        }
+        let (device, found) = (&path.name.device, found.unwrap_or_default());
+        tracing::error!(event = "array_fault", path = device, found, "a path leads to another LUN");
+        Err(IoError::Failed(format!("{device} leads to another LUN: {found}")))
+    }
+
+    pub fn verify_if_new(&self, path: &Path) -> std::result::Result<(), IoError> {
+        if path.is_verified() { Ok(()) } else { self.verify(path) }
+    }
+}

@@ -1,0 +1,166 @@
+//! The interface behind which SCSI and NVMe stand.
+
+use std::time::Duration;
+
+use lunfs_core::env::{IoError, ReservationStatus, ReservationType};
+use lunfs_format::ReservationKey;
+
+use super::outcome::Outcome;
+use super::path::Path;
+
+/// When the kernel aborts a command: the same as for data. An abort can escalate to resets of the
+/// whole adapter, so callers that cannot wait have timeouts of their own.
+pub const KERNEL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a preemption, which waits for the victim's commands.
+pub const PREEMPT_TIMEOUT: Duration = Duration::from_secs(45);
+/// The most bytes that one command reads.
+pub const TRANSFER_MAX: usize = 64 << 10;
+
+/// The data transfer of a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Transfer {
+    /// No data.
+    None,
+    /// From the array, at most this many bytes.
+    In(usize),
+    /// To the array.
+    Out(Vec<u8>),
+}
+
+/// A command with its data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Command {
+    /// The name in the standard, for messages.
+    pub name: &'static str,
+    /// SCSI's command descriptor block, or NVMe's submission queue entry.
+    pub bytes: Vec<u8>,
+    /// Its data.
+    pub transfer: Transfer,
+    /// When the kernel aborts it.
+    pub timeout: Duration,
+    /// A standby port rejects it, so its success shows that the path carries data.
+    pub needs_medium: bool,
+}
+
+impl Command {
+    /// A command with the usual timeout.
+    pub fn new(name: &'static str, bytes: &[u8], transfer: Transfer) -> Command {
+        let bytes = bytes.to_vec();
+        Command { name, bytes, transfer, timeout: KERNEL_TIMEOUT, needs_medium: false }
+    }
+
+    pub(super) fn on_medium(self) -> Command {
+        Command { needs_medium: true, ..self }
+    }
+}
+
+/// Carries commands over one path.
+pub trait Transport: Send + Sync {
+    /// Blocks until the command has left the kernel, which may take longer than its timeout.
+    fn execute(&self, command: &Command) -> Outcome;
+}
+
+/// Consecutive blocks of the LUN, at least one.
+#[derive(Clone, Copy, Debug)]
+pub struct Blocks {
+    pub lba: u64,
+    pub count: u16,
+    /// Their length in bytes.
+    pub len: usize,
+}
+
+impl Blocks {
+    /// The blocks of `size` bytes that make up an aligned range of at most `TRANSFER_MAX`.
+    pub fn of(at: u64, len: usize, size: usize) -> Blocks {
+        assert!(at.is_multiple_of(size as u64) && len.is_multiple_of(size), "whole blocks");
+        assert!((1..=TRANSFER_MAX).contains(&len), "one command");
+        Blocks { lba: at / size as u64, count: (len / size) as u16, len }
+    }
+}
+
+/// One registration, for display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registrant {
+    pub key: ReservationKey,
+    /// Initiator and target port, or the host ID.
+    pub name: String,
+}
+
+/// A preemption that also aborts the victim's commands.
+#[derive(Clone, Copy, Debug)]
+pub struct Preemption {
+    pub key: ReservationKey,
+    pub victim: Option<ReservationKey>,
+    pub kind: ReservationType,
+}
+
+/// The commands of one LUN. Methods that take a path block.
+pub trait Protocol: Send + Sync {
+    /// The identifier of the LUN behind a path, if it has one.
+    fn identify(&self, path: &Path) -> Result<Option<String>, IoError>;
+    /// The cheapest command that shows whether a path carries data.
+    fn ping(&self) -> Command;
+    fn read(&self, blocks: Blocks) -> Command;
+    fn write(&self, blocks: Blocks, data: Vec<u8>, fua: bool) -> Command;
+    fn flush(&self) -> Command;
+    /// Changes no data, but a reservation refuses it as it does a write.
+    fn test_write(&self) -> Command;
+    fn status(&self, path: &Path) -> Result<ReservationStatus, IoError>;
+    fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError>;
+    /// The key of a path. `likely`: keys that this machine is known to have.
+    fn find_key(
+        &self,
+        path: &Path,
+        likely: &[ReservationKey],
+    ) -> Result<Option<ReservationKey>, IoError>;
+    /// Sets the key of a path, whatever it had.
+    fn register(&self, path: &Path, key: ReservationKey) -> Result<(), IoError>;
+    /// Gets a conflict unless the path has this key.
+    fn unregister(&self, key: ReservationKey) -> Command;
+    fn reserve(&self, key: ReservationKey, kind: ReservationType) -> Command;
+    fn preempt(&self, preemption: Preemption) -> Command;
+    /// Completes a successful preemption on arrays that have not removed the victim.
+    fn complete_preempt(&self, _path: &Path, _preemption: Preemption) -> Result<(), IoError> {
+        Ok(())
+    }
+}
+
+/// The software of an array, as far as its answers show it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Firmware {
+    /// Linux's SCSI target, which many small arrays run under their own name. After one refused
+    /// COMPARE AND WRITE it executes later ones concurrently.
+    Lio,
+    /// SCST, which can deadlock on a COMPARE AND WRITE.
+    Scst,
+    /// An array on whose COMPARE AND WRITE VMFS depends, or `lunfs-array`.
+    Known,
+    /// Another SCSI array.
+    Unknown,
+    /// Any NVMe target.
+    Nvme,
+}
+
+/// What a LUN says about itself.
+pub struct Properties {
+    pub protocol: Box<dyn Protocol>,
+    pub identity: String,
+    /// Vendor and product.
+    pub model: String,
+    pub firmware: Firmware,
+    pub has_compare_and_write: bool,
+    pub has_fua: bool,
+    /// It has a volatile write cache, or does not say.
+    pub has_cache: bool,
+    /// It offers to keep keys through a power loss.
+    pub can_persist: bool,
+    /// Its own limit for one command, in blocks.
+    pub blocks_max: Option<u32>,
+    /// How long it may still execute a command after the kernel has given up its connection.
+    pub linger: Duration,
+    /// How long a dead connection may hold up all commands. Zero if lunfs chooses among them.
+    pub detection: Duration,
+}
+
+/// The properties of a LUN, or what it lacks.
+pub type Probed = Result<Properties, String>;

@@ -1,0 +1,203 @@
+//! Describes the fence for `lunfs info` and `lunfs hosts`: keys, paths, and what is not proven.
+//!
+//! Monitoring asks every few seconds, and reading the keys stalls all I/O on some arrays. So a
+//! report repeats the keys that were last read, until there is a sign of a change.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lunfs_core::env::{IoError, ReservationStatus, ReservationType, Reservations as _};
+use lunfs_format::{Heartbeat, HeartbeatState, Locking, ReservationKey};
+use serde::{Deserialize, Serialize};
+
+use super::Array;
+use super::protocol::{Firmware, Registrant};
+
+/// The name of this fencing method.
+pub const FENCE: &str = "persistent reservation";
+
+/// The state of a shared LUN. Its fields are JSON keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Report {
+    /// The identifier of the LUN.
+    pub lun: String,
+    /// Vendor and product.
+    pub array: String,
+    /// The path devices of this machine.
+    pub devices: Vec<String>,
+    /// The most of them that this process has seen at once.
+    #[serde(default)]
+    pub devices_max: usize,
+    /// The type of the reservation, `none`, or why it is unknown.
+    pub state: String,
+    /// The registered keys.
+    pub machines: Vec<Machine>,
+    /// A slot could not be read, so a key without a host may have one.
+    #[serde(default)]
+    pub has_unread_slots: bool,
+    /// What the safety of the volume depends on, but lunfs cannot verify.
+    pub unproven: Vec<String>,
+}
+
+/// A registered key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Machine {
+    /// The key, in hexadecimal.
+    pub key: String,
+    /// The host whose slot names it, if any.
+    pub host: Option<String>,
+    /// Its paths, each as initiator and target port if the array tells them.
+    pub paths: Vec<String>,
+}
+
+/// What was last read from the array and from the slots.
+#[derive(Default)]
+pub(super) struct Seen {
+    /// The status, and the count of attentions before it was read.
+    status: RefCell<Option<(u64, ReservationStatus)>>,
+    /// The registrants, and the keys that were listed then.
+    registrants: RefCell<(Vec<ReservationKey>, Vec<Registrant>)>,
+    names: RefCell<BTreeMap<ReservationKey, String>>,
+}
+
+impl Seen {
+    /// Remembers a status. `None`: it is unknown.
+    pub fn note(&self, attentions: u64, status: Option<&ReservationStatus>) {
+        self.status.replace(status.map(|status| (attentions, status.clone())));
+    }
+}
+
+impl Array {
+    /// Makes the next report ask the array.
+    pub fn forget_keys(&self) {
+        self.seen.status.take();
+        self.seen.registrants.take();
+    }
+
+    /// Describes the LUN. `slots` gives the keys their names; `None` is an unreadable slot.
+    pub async fn report(&self, slots: &[Option<Heartbeat>], locking: Locking) -> Report {
+        let has_unread_slots = slots.contains(&None);
+        let hosts = slots.iter().flatten().filter(|host| host.state != HeartbeatState::Free);
+        let mut names: BTreeMap<_, _> =
+            hosts.filter_map(|host| Some((host.fence_key?, host.name.clone()))).collect();
+        let expected = (!has_unread_slots).then(|| names.keys().copied().collect());
+        let (state, keys) = match self.current_status(expected).await {
+            Ok(status) => (type_name(status.reservation.map(|held| held.kind)), status.keys),
+            Err(e) => (format!("unknown: {e}"), Vec::new()),
+        };
+        if has_unread_slots {
+            // A key never changes its host.
+            names.extend(self.seen.names.take());
+        }
+        self.seen.names.replace(names.clone());
+        let registrants = self.registrants(&keys).await;
+        let machine = |key: &ReservationKey| Machine {
+            key: key.to_string(),
+            host: names.get(key).cloned(),
+            paths: paths_of(*key, &keys, &registrants),
+        };
+        let mut machines: Vec<Machine> = distinct(&keys).iter().map(machine).collect();
+        machines.sort_by(|a, b| a.host.cmp(&b.host));
+        Report {
+            lun: self.properties.identity.clone(),
+            array: self.properties.model.clone(),
+            devices: self.paths.port_names(),
+            devices_max: self.paths.count_max.get(),
+            state,
+            machines,
+            has_unread_slots,
+            unproven: self.unproven(locking),
+        }
+    }
+
+    /// The last status, unless there was an attention since, or it lists other keys than `expected`.
+    /// NVMe has no attentions.
+    async fn current_status(
+        &self,
+        expected: Option<BTreeSet<ReservationKey>>,
+    ) -> Result<ReservationStatus, IoError> {
+        let attentions = self.fabric().attentions;
+        let last = self.seen.status.borrow().clone().filter(|(before, status)| {
+            self.firmware() != Firmware::Nvme
+                && *before == attentions
+                && expected.is_none_or(|expected| expected == distinct(&status.keys))
+        });
+        match last {
+            Some((_, status)) => Ok(status),
+            None => self.status().await,
+        }
+    }
+
+    /// Optional in the standard, and only for display.
+    async fn registrants(&self, keys: &[ReservationKey]) -> Vec<Registrant> {
+        if !keys.is_empty() && self.seen.registrants.borrow().0 != keys {
+            let properties = Arc::clone(&self.properties);
+            let found = self.query(move |path| properties.protocol.registrants(path)).await;
+            self.seen.registrants.replace((keys.to_vec(), found.unwrap_or_default()));
+        }
+        self.seen.registrants.borrow().1.clone()
+    }
+
+    /// The weaknesses of this array that an administrator should know.
+    pub fn unproven(&self, locking: Locking) -> Vec<String> {
+        let persistence = match self.properties.can_persist {
+            true => {
+                "the array says that it keeps reservations through its own restart, which \
+                     lunfs cannot test. If it does not"
+            }
+            false => "the array drops reservations when it restarts. After that",
+        };
+        let mut unproven = vec![format!(
+            "{persistence}, a fenced machine can write until a host renews them: power fenced \
+             machines off before you restart the array"
+        )];
+        if self.firmware() == Firmware::Lio && locking == Locking::CompareAndWrite {
+            unproven.push(
+                "this is Linux's LIO target. After it has refused or aborted one COMPARE AND \
+                 WRITE, as it may when a machine is fenced, it can grant a lock to two hosts until \
+                 the target is restarted. Unmount everywhere, and convert the volume to intent \
+                 records with `lunfs tune`"
+                    .into(),
+            );
+        }
+        if self.firmware() == Firmware::Scst && locking == Locking::CompareAndWrite {
+            unproven.push(
+                "this is the SCST target, which can deadlock on a COMPARE AND WRITE until it is \
+                 restarted. Unmount everywhere, and convert the volume to intent records with \
+                 `lunfs tune`"
+                    .into(),
+            );
+        }
+        if self.firmware() == Firmware::Nvme {
+            unproven.push(
+                "when an NVMe controller fails, Linux repeats its data writes on another at once. \
+                 An array that still executes the originals later can undo newer writes, as under \
+                 any file system"
+                    .into(),
+            );
+        }
+        unproven
+    }
+}
+
+fn type_name(kind: Option<ReservationType>) -> String {
+    match kind {
+        None => "none".into(),
+        Some(ReservationType::AllRegistrants) => "write exclusive, all registrants".into(),
+        Some(ReservationType::RegistrantsOnly) => "write exclusive, registrants only".into(),
+        Some(ReservationType::Other(code)) => format!("type {code}"),
+    }
+}
+
+fn distinct(keys: &[ReservationKey]) -> BTreeSet<ReservationKey> {
+    keys.iter().copied().collect()
+}
+
+fn paths_of(key: ReservationKey, keys: &[ReservationKey], known: &[Registrant]) -> Vec<String> {
+    let known = known.iter().filter(|registrant| registrant.key == key);
+    let mut paths: Vec<String> = known.map(|registrant| registrant.name.clone()).collect();
+    let count = keys.iter().filter(|listed| **listed == key).count();
+    paths.resize(count.max(paths.len()), "unnamed".into());
+    paths
+}
