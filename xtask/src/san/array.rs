@@ -19,15 +19,8 @@ const CONTROL_SOCKET: &str = "array.sock";
 const COMMAND_LOG: &str = "array.jsonl";
 const DUMP_LIMIT: Duration = Duration::from_secs(30);
 
-/// LIO serialises compare-and-writes with a semaphore. The probe records each one that finds its
-/// count, the second word, above 1. No other semaphore of this guest gets that high.
-const WATCH_LIO: &str = "dmesg -n 5
-    echo 1 > /proc/sys/kernel/unknown_nmi_panic
-    mount -t tracefs tracefs /sys/kernel/tracing
-    cd /sys/kernel/tracing
-    echo 'p:overlap down_interruptible count=+4(%di):u32' > kprobe_events
-    echo 'count > 1' > events/kprobes/overlap/filter
-    echo 1 > events/kprobes/overlap/enable";
+/// Lets the console show warnings, and the stack of a thread that holds the only CPU.
+const WATCH_LIO: &str = "dmesg -n 5; echo 1 > /proc/sys/kernel/unknown_nmi_panic";
 
 impl Bed {
     /// Injects faults into `lunfs-array` and reads its state. `None` for other arrays.
@@ -54,19 +47,13 @@ impl Bed {
         Guest::new(self, ARRAY).console()
     }
 
-    /// The evidence that LIO lets compare-and-writes overlap, if it does.
-    pub fn lio_overlap(&self) -> Result<Option<String>> {
-        if self.layout != Layout::Lio {
-            return Ok(None);
-        }
-        let trace = self.array_guest()?.check("head -n 50 /sys/kernel/tracing/trace")?;
-        let count = trace.lines().find_map(|line| line.split_once(" count="));
-        let has_warned = self.lio_console().contains("compare_and_write_callback");
-        Ok(match (has_warned, count) {
-            (true, _) => Some("it has refused one".into()),
-            (false, Some((_, count))) => Some(format!("its semaphore admits {count}")),
-            (false, None) => None,
-        })
+    /// Lets the disk of the array's guest take this many writes a second; 0 lifts the limit.
+    pub fn limit_writes(&self, per_second: u32) -> Result<()> {
+        let limits = json!({
+            "device": "virtio0", "iops_wr": per_second,
+            "iops": 0, "iops_rd": 0, "bps": 0, "bps_rd": 0, "bps_wr": 0,
+        });
+        Guest::new(self, ARRAY).qmp("block_set_io_throttle", limits).map(drop)
     }
 
     /// Prints the stacks of LIO's threads on its console, as far as its guest still reacts. The

@@ -116,10 +116,8 @@ impl<'a> Guest<'a> {
         fs::write(self.bed.path(&console), "")?;
         let _ = fs::remove_file(self.bed.path(&socket));
         let memory = if role == Role::Solo { "2G" } else { "1G" };
-        let layout = self.bed.layout;
-        let is_traced = role == Role::Array && layout == Layout::Lio;
-        let mut options = String::from(if is_traced { "" } else { NO_TRACING });
-        if layout == Layout::NvmeSolo && self.bed.machines > 1 {
+        let mut options = String::from(NO_TRACING);
+        if self.bed.layout == Layout::NvmeSolo && self.bed.machines > 1 {
             options += &format!(" {}", nvme::NO_MULTIPATH);
         }
         let mut qemu = image::boot(self.bed, role)?.qemu(memory, &options, "san-guest init");

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::agent::{FRAME_MAX, Frame};
 use super::{Bed, COMMAND_LIMIT};
+use crate::vm::initramfs::Archive;
 
 /// The agent of a machine or of the array's guest.
 pub struct Shell<'a> {
@@ -66,6 +67,15 @@ impl Shell<'_> {
     /// Copies a file into the guest.
     pub fn copy_in(&self, from: &Path, to: &str) -> Result<()> {
         self.write(to, &fs::read(from).with_context(|| from.display().to_string())?)
+    }
+
+    /// Copies a program of this machine, and the libraries that the guest lacks.
+    pub fn install(&self, program: &str) -> Result<()> {
+        let mut archive = Archive::default();
+        archive.program(&program[1..], Path::new(program))?;
+        // cpio keeps the files that exist, since those of the archive are not newer.
+        let mut unpack = self.spawn_with_input("cd /; cpio -id 2> /dev/null", &archive.bytes())?;
+        unpack.succeed(COMMAND_LIMIT).map(drop)
     }
 
     /// Copies a file out of the guest.
@@ -125,10 +135,17 @@ impl Job {
 
     /// Fails if the command has ended.
     pub fn ensure_running(&mut self) -> Result<()> {
-        // The time limit is the expected outcome, and leaves `code` unset.
-        let _ = self.receive_until(Duration::ZERO, |_| false);
+        self.last_line();
         ensure!(self.code.is_none(), "{} has ended: {}", self.what, self.last_output());
         Ok(())
+    }
+
+    /// The last complete line of the standard output so far.
+    pub fn last_line(&mut self) -> String {
+        // The time limit and a lost machine are expected outcomes, and leave `code` unset.
+        let _ = self.receive_until(Duration::ZERO, |_| false);
+        let line = self.stdout.rsplit(|byte| *byte == b'\n').nth(1);
+        String::from_utf8_lossy(line.unwrap_or_default()).into_owned()
     }
 
     /// Passes the output through until the command ends, and returns its exit code.

@@ -95,6 +95,15 @@ impl<'a> Machine<'a> {
         self.shell().check(&script).map(drop)
     }
 
+    /// Waits until its kernel has given up a path.
+    pub fn wait_for_lost_path(self) -> Result<()> {
+        let is_lost = match self.bed.layout.is_nvme() {
+            true => "grep -qv live /sys/class/nvme/*/state",
+            false => "dmsetup status | grep -q ':[0-9]* F'",
+        };
+        self.shell().check(&format!("until {is_lost}; do sleep 0.5; done")).map(drop)
+    }
+
     /// Turns it off at once.
     pub fn kill(self) -> Result<()> {
         if self.is_solo() {

@@ -58,8 +58,8 @@ pub struct Settings {
     pub has_reservations: bool,
     /// Whether LIO has the vendor, product and WWID of another array.
     pub is_disguised: bool,
-    /// The `lunfs` binary for the guests; by default it is built. A `lunfs-array` beside it is used,
-    /// too.
+    /// The `lunfs` binary for the guests; by default it is built. A `lunfs-array` beside it is
+    /// used, too.
     pub lunfs: Option<PathBuf>,
     /// Further options of `lunfs-array serve`.
     pub array_options: Vec<String>,

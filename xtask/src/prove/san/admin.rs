@@ -5,15 +5,14 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
-use super::cluster::{self, DIR};
+use super::cluster::{self, DIR, json};
 use super::{Options, lio};
 use crate::prove::{Measurement, Params};
-use crate::san::{Bed, COMMAND_LIMIT, Machine, PATHS};
+use crate::san::{COMMAND_LIMIT, Machine, PATHS};
 
 /// One step, which begins and ends with both machines mounted.
-type Step = fn(&Bed, [Machine; 2], u64) -> Result<()>;
+type Step = fn([Machine; 2], u64) -> Result<()>;
 
 const STEPS: [(&str, Step); 6] = [
     ("hosts and info", show),
@@ -29,23 +28,19 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some("calm".into()));
     let options = Options { timing, ..params.san.clone() };
     let count = u32::try_from(STEPS.len())?;
-    let faults = lio::rounds(("san-admin", &options, 2), count, |bed, number| {
+    let hangs = lio::rounds(("san-admin", &options, 2), count, |bed, number| {
         let (name, step) = STEPS[number as usize - 1];
         let started = Instant::now();
-        step(bed, [bed.machine(1), bed.machine(2)], params.seed + 2 * u64::from(number))
+        step([bed.machine(1), bed.machine(2)], params.seed + 2 * u64::from(number))
             .context(name)?;
         println!("{name}: {:.1} s", started.elapsed().as_secs_f64());
         Ok(())
     })?;
-    let measured = format!("{count} steps{faults}");
+    let measured = format!("{count} steps{hangs}");
     Ok(Measurement { measured, bound: "all as documented, clean".into(), passed: true })
 }
 
-fn json(machine: Machine, command: &str) -> Result<Value> {
-    Ok(serde_json::from_str(&machine.shell().check(&format!("lunfs {command} --json"))?)?)
-}
-
-fn show(_: &Bed, [a, _]: [Machine; 2], _: u64) -> Result<()> {
+fn show([a, _]: [Machine; 2], _: u64) -> Result<()> {
     for target in [DIR, &a.lun()] {
         let (hosts, info) =
             (json(a, &format!("hosts {target}"))?, json(a, &format!("info {target}"))?);
@@ -65,20 +60,17 @@ fn show(_: &Bed, [a, _]: [Machine; 2], _: u64) -> Result<()> {
     Ok(())
 }
 
-fn fence(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn fence([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let writer = cluster::hold(a, seed)?;
     print!("{}", b.shell().check(&format!("lunfs fence {}", a.name()))?);
     cluster::take_over(b, seed + 1, Instant::now())?;
     cluster::unmount_when_fenced(a, writer)?;
-    if bed.lio_overlap()?.is_some() {
-        return cluster::ensure_no_stale_bytes(b, seed + 1);
-    }
     cluster::mount(a)?;
     cluster::ensure_no_stale_bytes(a, seed + 1)
 }
 
 /// New sessions are new paths without a key, on which the queued writes are refused at first.
-fn log_in_again(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn log_in_again([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let mut writer = cluster::hold(a, seed)?;
     a.shell().check("iscsiadm -m node --logout && iscsiadm -m node --login")?;
     a.wait_for_paths()?;
@@ -89,7 +81,7 @@ fn log_in_again(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::tree(b, "verify", seed, 1)
 }
 
-fn clear(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn clear([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     let key = json(a, &format!("info {DIR}"))?["key"].as_str().context("no key")?.to_owned();
     let clear = format!("sg_persist --out --clear --param-rk={key} {}", a.lun());
     // The first command may only collect a unit attention.
@@ -104,7 +96,7 @@ fn clear(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::tree(b, "verify", seed, 1)
 }
 
-fn repair(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn repair([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     cluster::unmount(b)?;
     let repair = format!("lunfs check --repair {}", b.lun());
     let refused = b.shell().run(&repair, COMMAND_LIMIT)?;
@@ -114,13 +106,10 @@ fn repair(bed: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
     b.shell().check(&repair)?;
     a.wake()?;
     cluster::unmount_when_fenced(a, writer)?;
-    if bed.lio_overlap()?.is_some() {
-        return Ok(());
-    }
     [a, b].into_iter().try_for_each(cluster::mount)
 }
 
-fn tune(_: &Bed, [a, b]: [Machine; 2], seed: u64) -> Result<()> {
+fn tune([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     [a, b].into_iter().try_for_each(cluster::unmount)?;
     a.shell().check(&format!("lunfs tune --fence local {}", a.lun()))?;
     cluster::mount(b)?;

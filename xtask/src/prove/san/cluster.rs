@@ -7,13 +7,14 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use lunfs_array::control::Client;
 use serde_json::Value;
 
 use super::Options;
 use super::workload::{FIRST_WRITE, RUNNING};
 use crate::prove::wait_within;
 use crate::root;
-use crate::san::{self, Bed, COMMAND_LIMIT, Job, Machine, Output, Settings};
+use crate::san::{self, Bed, COMMAND_LIMIT, Job, Layout, Machine, Output, Settings};
 
 /// The mount point on every machine.
 pub const DIR: &str = "/mnt/san";
@@ -49,23 +50,52 @@ pub fn settings(options: &Options, machines: u8) -> Settings {
     }
 }
 
+/// A bed of two machines on `lunfs-array`, which is started with `flags`.
+pub fn own_settings(options: &Options, flags: &[&str]) -> Result<Settings> {
+    ensure!(options.array == Layout::Own, "this scenario needs lunfs-array: omit --array");
+    let array_options = flags.iter().map(|&flag| flag.into()).collect();
+    Ok(Settings { array_options, ..settings(options, 2) })
+}
+
 impl Cluster {
+    /// The control socket of a bed of [`own_settings`].
+    pub fn array(&self) -> Result<Client> {
+        self.bed.own_array().context("this bed has no lunfs-array")
+    }
+
     /// Starts a bed, formats its LUN and mounts it on all machines.
     pub fn mounted(scenario: &str, options: &Options, machines: u8) -> Result<Cluster> {
-        let cluster = Cluster::formatted(scenario, options, &settings(options, machines))?;
+        Cluster::mounted_on(scenario, options, &settings(options, machines))
+    }
+
+    /// Like [`Cluster::mounted`], on a bed with other `settings`.
+    pub fn mounted_on(scenario: &str, options: &Options, settings: &Settings) -> Result<Cluster> {
+        let cluster = Cluster::formatted(scenario, options, settings)?;
         cluster.bed.machines().try_for_each(mount)?;
         Ok(cluster)
     }
 
     /// Starts a bed and formats its LUN.
     pub fn formatted(scenario: &str, options: &Options, settings: &Settings) -> Result<Cluster> {
-        let bed = Bed::start(&root().join("target/prove").join(scenario), settings)?;
-        let cluster = Cluster { bed, is_done: false };
-        let timing = options.timing.as_ref().map(|timing| format!("--timing {timing}"));
-        let lun = cluster.bed.machine(1).lun();
-        let format = format!("lunfs format --label san {} {lun}", timing.unwrap_or_default());
-        print!("{}", cluster.bed.machine(1).shell().check(&format)?);
+        let cluster = Cluster::blank(scenario, settings)?;
+        cluster.format(options)?;
         Ok(cluster)
+    }
+
+    /// Starts a bed.
+    pub fn blank(scenario: &str, settings: &Settings) -> Result<Cluster> {
+        let bed = Bed::start(&root().join("target/prove").join(scenario), settings)?;
+        Ok(Cluster { bed, is_done: false })
+    }
+
+    /// Formats the LUN.
+    pub fn format(&self, options: &Options) -> Result<()> {
+        let first = self.bed.machine(1);
+        let mut format = format!("lunfs format --label san {}", first.lun());
+        format.extend(options.timing.iter().map(|timing| format!(" --timing {timing}")));
+        format.extend(options.locking.iter().map(|it| format!(" --locking {}", san::name(it))));
+        print!("{}", first.shell().check(&format)?);
+        Ok(())
     }
 
     /// Unmounts everywhere, checks the volume, and removes the bed if it is clean.
@@ -123,7 +153,7 @@ pub fn unmount(machine: Machine) -> Result<()> {
     machine.shell().check(&format!("lunfs unmount {DIR}")).map(drop)
 }
 
-/// Kills the daemon. Its parent survives and writes the exit record.
+/// Kills the daemon. Its parent survives.
 pub fn kill_daemon(machine: Machine) -> Result<()> {
     machine.shell().check(&format!("kill -KILL $({DAEMON})")).map(drop)
 }
@@ -159,6 +189,35 @@ pub fn events(machine: Machine, event: &str) -> Result<Vec<Value>> {
     let lines = machine.shell().check(&format!("grep '\"{event}\"' {LOG} || [ $? = 1 ]"))?;
     let parsed = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     Ok(parsed.map(|mut line| line["fields"].take()).filter(|of| of["event"] == event).collect())
+}
+
+/// Fails if a machine has logged a takeover or a self-fence since it mounted.
+pub fn ensure_nobody_fenced(bed: &Bed) -> Result<()> {
+    let search = format!(r#"grep -E '"event": ?"(claim|fenced|stop)"' {LOG} || [ $? = 1 ]"#);
+    let quiet = |machine: Machine| {
+        let found = machine.shell().check(&search)?;
+        ensure!(found.is_empty(), "{} logged {found}", machine.name());
+        Ok(())
+    };
+    bed.on_all(quiet).map(drop)
+}
+
+/// The output of `lunfs COMMAND --json`.
+pub fn json(machine: Machine, command: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&machine.shell().check(&format!("lunfs {command} --json"))?)?)
+}
+
+/// How often a mount has changed locks on the LUN, and how many it passed to a waiting host.
+pub fn lock_changes(machine: Machine) -> Result<(u64, u64)> {
+    let info = json(machine, &format!("info {DIR}"))?;
+    let counter = |name: &'static str| info["counters"][name].as_u64().context(name);
+    Ok((counter("locks_acquired")? + counter("locks_released")?, counter("handovers")?))
+}
+
+/// The slot that the machine has claimed last.
+pub fn claimed_slot(machine: Machine) -> Result<u64> {
+    let slot = events(machine, "claim")?.pop().and_then(|claim| claim["slot"].as_u64());
+    slot.with_context(|| format!("{} logged no `claim`", machine.name()))
 }
 
 /// Waits for a `condition` that asks a machine.

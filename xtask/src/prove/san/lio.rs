@@ -1,8 +1,7 @@
-//! Runs the rounds of a scenario, and tells the known faults of LIO from those of lunfs.
+//! Runs the rounds of a scenario, and tells a hang of LIO from one of lunfs.
 //!
-//! Both faults are recognised without lunfs: lost atomicity in the target's kernel, a hang by the
-//! iSCSI sessions of the machines. After either the bed is replaced, as docs/san.md tells
-//! administrators to restart the target. Any other failure ends the scenario.
+//! The hang is recognised without lunfs, by the iSCSI sessions of the machines. The bed is then
+//! replaced and the round repeated. Any other failure ends the scenario.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -20,21 +19,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// A round that hangs the target more often fails.
 const ATTEMPTS: u32 = 3;
 
-/// How often each fault of LIO occurred.
-#[derive(Default)]
-pub struct Faults {
-    overlaps: u32,
-    hangs: u32,
-}
+/// How often LIO hung.
+pub struct Hangs(u32);
 
-impl std::fmt::Display for Faults {
+impl std::fmt::Display for Hangs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match *self {
-            Faults { overlaps: 0, hangs: 0 } => Ok(()),
-            Faults { overlaps, hangs } => write!(
-                f,
-                "; LIO was restarted {overlaps} times for lost atomicity, {hangs} for a hang"
-            ),
+        match self.0 {
+            0 => Ok(()),
+            hangs => write!(f, "; LIO hung {hangs} times and was restarted"),
         }
     }
 }
@@ -44,8 +36,8 @@ pub fn rounds(
     (scenario, options, machines): (&str, &Options, u8),
     count: u32,
     mut round: impl FnMut(&Bed, u32) -> Result<()>,
-) -> Result<Faults> {
-    let mut faults = Faults::default();
+) -> Result<Hangs> {
+    let mut hangs = 0;
     let mut running = None;
     let (mut number, mut attempts) = (1, 0);
     while number <= count {
@@ -55,8 +47,8 @@ pub fn rounds(
         };
         let (result, is_hung) = watched(&cluster.bed, || round(&cluster.bed, number));
         if is_hung {
-            (faults.hangs, attempts) = (faults.hangs + 1, attempts + 1);
-            let saved = root().join(format!("target/prove/{scenario}-hang-{}.log", faults.hangs));
+            (hangs, attempts) = (hangs + 1, attempts + 1);
+            let saved = root().join(format!("target/prove/{scenario}-hang-{hangs}.log"));
             std::fs::write(&saved, cluster.bed.lio_console())?;
             println!("round {number}: LIO has hung; its stacks: {}", saved.display());
             ensure!(attempts < ATTEMPTS, "round {number} has hung LIO {attempts} times");
@@ -65,16 +57,10 @@ pub fn rounds(
         }
         result.with_context(|| format!("round {number}"))?;
         (number, attempts) = (number + 1, 0);
-        if let Some(evidence) = cluster.bed.lio_overlap()? {
-            println!("LIO lets compare-and-writes overlap ({evidence}); restarting the target");
-            faults.overlaps += 1;
-            cluster.finish()?;
-        } else {
-            running = Some(cluster);
-        }
+        running = Some(cluster);
     }
     running.map_or(Ok(()), Cluster::finish)?;
-    Ok(faults)
+    Ok(Hangs(hangs))
 }
 
 /// Runs `work`, and tells whether LIO stopped answering meanwhile.

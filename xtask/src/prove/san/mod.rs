@@ -6,20 +6,30 @@
 pub mod admin;
 pub mod claimers;
 mod cluster;
+mod contention;
+pub mod disk;
+pub mod fabric;
+mod guest;
 pub mod kill;
 mod lio;
+pub mod locks;
 pub mod lost_answers;
 mod order;
 pub mod paths;
+pub mod price;
+pub mod probe;
+mod qemu_io;
 pub mod refusals;
 pub mod solo;
+pub mod steady;
+pub mod thin;
 pub mod wake;
 pub mod workload;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::san::Layout;
 use crate::vm::kernel::Release;
@@ -41,9 +51,24 @@ pub struct Options {
     /// Passed to `lunfs format`; a slower timing avoids takeovers by stalls of a loaded machine
     #[arg(long)]
     timing: Option<String>,
+    /// Passed to `lunfs format` [default: its choice for the array]
+    #[arg(long)]
+    locking: Option<Locking>,
+    /// Length of `san-steady` [default: 60] or of the outage of `san-outage` [default: 10]
+    #[arg(long)]
+    minutes: Option<u64>,
     /// Size of the tree of `san-kill` in MB
     #[arg(long, default_value_t = 300)]
     tree_mb: u64,
+}
+
+/// How the hosts of a volume exclude each other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Locking {
+    /// Records that only their host writes
+    Intents,
+    /// The array's command
+    CompareAndWrite,
 }
 
 /// The median and the maximum of `durations`, for a measurement.

@@ -3,15 +3,22 @@
 //! The survivor claims the victim's slot, then preempts its key, then replays. From the preempt on,
 //! no write of the victim's machine succeeds, under its old key or any other. The survivor must
 //! have nothing of its own to write while it waits, or that would count as an early replay.
+//!
+//! Under either locking method, heartbeats, intent records and locks change in single sectors, and
+//! replay writes whole blocks.
 
 use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_array::{Operation, Record, Status};
 
+use super::cluster;
+use crate::san::Machine;
+
 /// The heartbeat of slot 0 on a LUN with 512-byte blocks, and the size of a slot (docs/format.md).
 const HEARTBEAT_LBA: u64 = 1024 * 8;
 const SLOT_BLOCKS: u64 = 8;
+const WRITES: [Operation; 2] = [Operation::Write, Operation::CompareAndWrite];
 
 /// The parties of a takeover.
 pub struct Takeover {
@@ -24,10 +31,23 @@ pub struct Takeover {
 }
 
 impl Takeover {
+    /// The latest takeover by `survivor`.
+    pub fn between(victim: Machine, survivor: Machine) -> Result<Takeover> {
+        let slot = cluster::claimed_slot(survivor)?;
+        Ok(Takeover { victim: victim.initiator(), survivor: survivor.initiator(), slot })
+    }
+
+    /// The survivor's changes of the victim's slot: the first claims it, the last frees it.
+    pub fn slot_changes<'a>(&self, log: &'a [Record]) -> Vec<&'a Record> {
+        let heartbeat = Some(HEARTBEAT_LBA + self.slot * SLOT_BLOCKS);
+        let mut writes = successful(log, &self.survivor, &WRITES);
+        writes.retain(|write| write.lba == heartbeat);
+        writes
+    }
+
     /// `log` starts while the victim still writes and ends before it mounts again.
     pub fn judge(&self, log: &[Record]) -> Result<()> {
-        let of_victim =
-            successful(log, &self.victim, &[Operation::Write, Operation::CompareAndWrite]);
+        let of_victim = successful(log, &self.victim, &WRITES);
         let key = of_victim.first().and_then(|write| write.registered_key);
         let key = key.context("the victim did not write under a key")?;
         let preempts = successful(log, &self.survivor, &[Operation::PreemptAndAbort]);
@@ -37,9 +57,7 @@ impl Takeover {
         let late = of_victim.iter().find(|write| write.sequence > preempt);
         ensure!(late.is_none(), "the victim wrote after the preempt at {preempt}: {late:?}");
 
-        let heartbeat = Some(HEARTBEAT_LBA + self.slot * SLOT_BLOCKS);
-        let swaps = successful(log, &self.survivor, &[Operation::CompareAndWrite]);
-        let claim = swaps.iter().find(|swap| swap.lba == heartbeat).context("no claim")?.sequence;
+        let claim = self.slot_changes(log).first().context("no claim")?.sequence;
         ensure!(claim < preempt, "the preempt at {preempt} precedes the claim at {claim}");
 
         let is_replay = |write: &&Record| {
@@ -47,7 +65,11 @@ impl Takeover {
                 || of_victim.iter().any(|old| old.sequence < write.sequence && overlap(old, write))
         };
         let writes = successful(log, &self.survivor, &[Operation::Write]);
-        let replay = writes.into_iter().find(is_replay).context("no replay")?;
+        let replay = writes
+            .into_iter()
+            .filter(|write| write.blocks > Some(1))
+            .find(is_replay)
+            .context("no replay")?;
         ensure!(preempt < replay.sequence, "a write precedes the preempt at {preempt}: {replay:?}");
         Ok(())
     }
@@ -76,12 +98,14 @@ mod tests {
     use super::*;
 
     /// One letter a command: victim's `w`rite and refused write `x`; survivor's `c`laim, `p`reempt,
-    /// `r`eplay of the victim's block, and write `o` to another block.
+    /// `r`eplay of the victim's block, and write `o` to another block; its plain claim `C`, and
+    /// write of another `s`ector.
     fn judge(commands: &str) -> Result<()> {
         let record = |(letter, sequence)| {
             let (initiator, operation, lba) = match letter {
                 'w' | 'x' => ("a", Operation::Write, 20_000),
                 'c' => ("b", Operation::CompareAndWrite, HEARTBEAT_LBA + SLOT_BLOCKS),
+                'C' => ("b", Operation::Write, HEARTBEAT_LBA + SLOT_BLOCKS),
                 'p' => ("b", Operation::PreemptAndAbort, 0),
                 'r' => ("b", Operation::Write, 20_000),
                 _ => ("b", Operation::Write, 30_000),
@@ -94,7 +118,7 @@ mod tests {
                 operation,
                 opcode: 0,
                 lba: Some(lba),
-                blocks: Some(1),
+                blocks: Some(if "cCs".contains(letter) { 1 } else { 8 }),
                 fua: false,
                 key: None,
                 service_action_key: Some(7),
@@ -111,10 +135,13 @@ mod tests {
 
     #[test]
     fn only_claim_then_preempt_then_replay_passes() {
-        for right in ["wcpr", "wcwprx", "wocpr"] {
+        for right in ["wcpr", "wcwprx", "wocpr", "wsCspr"] {
             assert!(judge(right).is_ok(), "{right}");
         }
-        for wrong in ["wcprw", "wpcr", "wcrp", "wcopr", "wrcpr", "wcr", "wpr", "wcp", "cpr"] {
+        for wrong in [
+            "wcprw", "wpcr", "wcrp", "wcopr", "wrcpr", "wcr", "wpr", "wcp", "cpr", "wpCr", "wCrp",
+            "wCps",
+        ] {
             assert!(judge(wrong).is_err(), "{wrong}");
         }
     }

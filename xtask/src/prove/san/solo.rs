@@ -1,8 +1,7 @@
 //! `san-solo`: a short pass over the SAN scenarios in one guest, for CI.
 //!
 //! Three machines share files. One is killed and taken over, another is paused, taken over and
-//! woken. The order matters on LIO, whose compare-and-write is no longer atomic once it has refused
-//! one: the woken machine comes last.
+//! woken.
 
 use anyhow::Result;
 
@@ -23,7 +22,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     // A release build would take longer than the whole slice.
     let debug = params.is_slice.then(|| world::build("lunfs", true)).transpose()?;
     let lunfs = params.san.lunfs.clone().or(debug);
-    let options = Options { array: Layout::Solo, timing, lunfs, ..params.san.clone() };
+    let array = if params.san.array.is_nvme() { Layout::NvmeSolo } else { Layout::Solo };
+    let options = Options { array, timing, lunfs, ..params.san.clone() };
     let cluster = Cluster::mounted("san-solo", &options, 3)?;
     let [a, b, c] = [1, 2, 3].map(|number| cluster.bed.machine(number));
     let seed = params.seed;

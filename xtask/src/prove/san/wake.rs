@@ -10,7 +10,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lunfs_array::control::Client;
 use lunfs_array::{Fault, Operation, Rule};
 
@@ -21,7 +21,7 @@ use crate::prove::{Measurement, Params, TIMEOUT};
 use crate::san::{Bed, Layout, Machine, PATHS};
 
 const ROUNDS_OWN: u32 = 50;
-const ROUNDS_LIO: u32 = 20;
+const ROUNDS_OTHER: u32 = 20;
 const CUT: Duration = Duration::from_secs(30);
 /// The fault comes at a random point of the writer's pass.
 const DELAY_MS_MAX: u64 = 1000;
@@ -58,10 +58,10 @@ pub fn cut(params: &Params) -> Result<Measurement> {
 }
 
 fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
-    let default = if params.san.array == Layout::Own { ROUNDS_OWN } else { ROUNDS_LIO };
+    let default = if params.san.array == Layout::Own { ROUNDS_OWN } else { ROUNDS_OTHER };
     let rounds = params.rounds.unwrap_or(default);
     let mut takeovers = Vec::new();
-    let faults = lio::rounds((scenario, &params.san, 2), rounds, |bed, number| {
+    let hangs = lio::rounds((scenario, &params.san, 2), rounds, |bed, number| {
         let hold = HOLDS[(number as usize - 1) % HOLDS.len()];
         let round = Round { outage, hold, seed: params.seed + 2 * u64::from(number) };
         let pair = if number % 2 == 1 { [1, 2] } else { [2, 1] }.map(|n| bed.machine(n));
@@ -72,7 +72,7 @@ fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
     })?;
     Ok(Measurement {
         measured: format!(
-            "{rounds} rounds, 0 stale bytes, every victim self-fenced; takeover {}{faults}",
+            "{rounds} rounds, 0 stale bytes, every victim self-fenced; takeover {}{hangs}",
             median_and_maximum(&takeovers)
         ),
         bound: "0 stale bytes, claim before preempt before replay, clean".into(),
@@ -94,13 +94,11 @@ impl Round {
 
         cluster::unmount_when_fenced(a, writer)?;
         if let Some((array, first_record)) = array.zip(first_record) {
-            takeover([a, b])?.judge(&array.log_since(first_record)?)?;
+            Takeover::between(a, b)?.judge(&array.log_since(first_record)?)?;
         }
         cluster::ensure_no_stale_bytes(b, self.seed + 1)?;
-        if bed.lio_overlap()?.is_none() {
-            cluster::mount(a)?;
-            cluster::ensure_no_stale_bytes(a, self.seed + 1)?;
-        }
+        cluster::mount(a)?;
+        cluster::ensure_no_stale_bytes(a, self.seed + 1)?;
         Ok(took)
     }
 
@@ -127,11 +125,4 @@ impl Round {
         std::thread::sleep(CUT.saturating_sub(silent_since.elapsed()));
         victim.restore(&PATHS)
     }
-}
-
-fn takeover([victim, survivor]: [Machine; 2]) -> Result<Takeover> {
-    let claim = cluster::events(survivor, "claim")?.pop();
-    let slot = claim.and_then(|claim| claim["slot"].as_u64());
-    let slot = slot.with_context(|| format!("{} logged no `claim`", survivor.name()))?;
-    Ok(Takeover { victim: victim.initiator(), survivor: survivor.initiator(), slot })
 }

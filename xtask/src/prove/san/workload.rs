@@ -5,14 +5,16 @@
 //! copying, which is fast also in a debug build under emulation.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::{Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use rustix::fs::OFlags;
 
+use super::qemu_io;
 use crate::TaskResult;
 use crate::prove::writer::Rng;
 
@@ -20,10 +22,12 @@ use crate::prove::writer::Rng;
 pub const FIRST_WRITE: &str = "first write";
 /// Printed by `overwrite` after its first pass, and by `contend` after its first record.
 pub const RUNNING: &str = "running";
-/// `contend` ends when this file of its machine exists.
+/// `contend` and `write-image` end when this file of its machine exists.
 pub const STOP_FILE: &str = "/tmp/stop";
 /// The file that `overwrite` writes with O_DIRECT.
 pub const BLOCKS_FILE: &str = "blocks";
+/// How many files or blocks the workloads from `create` on handle. Each prints its seconds.
+pub const OPERATIONS: u64 = 200;
 
 const BLOCK: usize = 4096;
 const BLOCKS: u64 = 64;
@@ -38,7 +42,7 @@ pub struct Options {
     dir: PathBuf,
     /// Determines the contents
     seed: u64,
-    /// Size of a tree in MB
+    /// Size of a tree or an image in MB
     #[arg(default_value_t = 1)]
     mb: u64,
 }
@@ -57,6 +61,20 @@ enum Workload {
     CountStale,
     /// Append numbered records to shared files, and create and rename a file for each
     Contend,
+    /// Write to the image DIR through qemu-io, and print the number of flushed writes
+    WriteImage,
+    /// Fail unless the image DIR has the first SEED writes
+    VerifyImage,
+    /// Create small files, and sync their directory
+    Create,
+    /// Open those files, and read them
+    Open,
+    /// Change their times, which takes the lock of each
+    Touch,
+    /// Overwrite the blocks of the file of `overwrite` with O_DIRECT
+    WriteBlocks,
+    /// Read them likewise
+    ReadBlocks,
 }
 
 /// Runs the workload.
@@ -69,6 +87,13 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Workload::OverwriteOnce => overwrite(dir, seed, 1)?,
         Workload::CountStale => println!("{}", count_stale(dir, seed)?),
         Workload::Contend => println!("{}", contend(dir, seed)?),
+        Workload::WriteImage => qemu_io::write(dir, mb)?,
+        Workload::VerifyImage => qemu_io::verify(dir, mb, seed)?,
+        Workload::Create => create(dir)?,
+        Workload::Open => on_each_file(dir, |path| fs::read(path).map(drop))?,
+        Workload::Touch => on_each_file(dir, |path| File::open(path)?.set_modified(UNIX_EPOCH))?,
+        Workload::WriteBlocks => on_blocks(dir, |file, block, at| file.write_all_at(block, at))?,
+        Workload::ReadBlocks => on_blocks(dir, |file, block, at| file.read_exact_at(block, at))?,
     }
     Ok(TaskResult::Passed)
 }
@@ -181,6 +206,29 @@ fn contend(dir: &Path, seed: u64) -> Result<u64> {
         }
     }
     Ok(count)
+}
+
+fn create(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir)?;
+    on_each_file(dir, |path| fs::write(path, "small"))?;
+    sync_with_parent(dir)
+}
+
+fn on_each_file(dir: &Path, act: impl Fn(&Path) -> io::Result<()>) -> Result<()> {
+    timed(|number| act(&dir.join(number.to_string())))
+}
+
+fn on_blocks(dir: &Path, act: impl Fn(&File, &mut [u8], u64) -> io::Result<()>) -> Result<()> {
+    let blocks = direct().write(true).open(dir.join(BLOCKS_FILE))?;
+    let mut memory = vec![1; 2 * BLOCK];
+    timed(|number| act(&blocks, aligned_block(&mut memory), number % BLOCKS * BLOCK as u64))
+}
+
+fn timed(operation: impl FnMut(u64) -> io::Result<()>) -> Result<()> {
+    let started = Instant::now();
+    (0..OPERATIONS).try_for_each(operation)?;
+    println!("{}", started.elapsed().as_secs_f64());
+    Ok(())
 }
 
 fn small_file(dir: &Path, seed: u64, number: u64) -> (PathBuf, Vec<u8>) {
