@@ -60,6 +60,10 @@ counters! {
     pool_refusals,
     /// Pauses of merging and freeing because the LUN was slow.
     background_yields,
+    /// Hosts that were preempted because their intent record blocked this one.
+    intents_preempted,
+    /// Writes of intent records, and of the sectors they name, that ended in doubt.
+    intent_writes_in_doubt,
     /// Heartbeats that succeeded.
     pulses,
     /// Locks taken by compare-and-write.

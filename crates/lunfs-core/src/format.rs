@@ -2,9 +2,9 @@
 
 use lunfs_format::{
     BLOCK, Block, BlockNo, COMPAT_SERIALS, Content, DOORBELLS, Doorbell, FileKind, Geometry, Group,
-    HEARTBEAT_START, Heartbeat, INIT_LIMIT_LOCK, Incarnation, Inode, Lock, LockMode, LockObject,
-    Lvb, RENAME_LOCK, SECTOR, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock, Timing, Tree, Version,
-    VolumeId, stored_checksum,
+    HEARTBEAT_START, Heartbeat, INIT_LIMIT_LOCK, INTENTS_START, Incarnation, Inode, Lock, LockMode,
+    LockObject, Locking, Lvb, RENAME_LOCK, SECTOR, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock,
+    Timing, Tree, Version, VolumeId, stored_checksum,
 };
 
 use crate::env::{Env, Instant};
@@ -23,6 +23,8 @@ pub struct FormatOptions {
     pub timing: Timing,
     /// Requested sizes.
     pub sizes: Sizes,
+    /// How hosts change locks, if the LUN has reservations.
+    pub locking: Locking,
 }
 
 fn lock(object: LockObject, birth: u64, lvb: Lvb, payload: u64, nonce: u64) -> Lock {
@@ -138,7 +140,46 @@ fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
         geometry_epoch: 1,
         device_identity: None,
     };
-    Ok(superblock.with_device_identity(env.lun.reservations().map(|array| array.device_identity())))
+    let lun = env.lun.reservations().map(|array| array.device_identity());
+    let superblock = superblock.with_device_identity(lun).with_locking(options.locking);
+    ensure_locking_fits(env, &superblock)?;
+    Ok(superblock)
+}
+
+/// Intent records are written one logical block at a time, without reading their neighbours.
+pub(crate) fn ensure_locking_fits(env: &Env, sb: &Superblock) -> Result<()> {
+    let (device, volume) = (env.lun.capabilities().logical_block, sb.logical_block);
+    if sb.locking() == Locking::Intents && volume < device && env.lun.reservations().is_some() {
+        let why = format!(
+            "locking by intent records needs a logical block of at least the device's {device} \
+             bytes, but the volume's has {volume}; nothing was changed. Format with \
+             --logical-block {device}"
+        );
+        return Err(Error::new(Kind::Invalid, why));
+    }
+    Ok(())
+}
+
+/// Fails if a copy of the superblock names another method than `sb`. Hosts that use different ones
+/// do not exclude each other, and a later mount may be able to read only that copy.
+pub(crate) async fn ensure_same_locking(env: &Env, sb: &Superblock) -> Result<()> {
+    let mut methods = vec![read_superblock(env).await?.locking()];
+    let [_, second] = SUPERBLOCK_COPIES;
+    let bytes = env.lun.read(second.offset(), BLOCK).await.unwrap_or_default();
+    methods.extend(Superblock::decode(&bytes, second).map(|copy| copy.locking()));
+    if methods.iter().all(|method| *method == sb.locking()) {
+        return Ok(());
+    }
+    let why = "`lunfs tune --locking` has just run, or was interrupted; nothing was changed. Mount \
+               again, and if this stays, repeat that command";
+    Err(Error::new(Kind::Busy, why))
+}
+
+/// Zeroes the intent area durably. It may hold anything before its first use. All hosts are
+/// excluded.
+pub(crate) async fn erase_intents(env: &Env) -> Result<()> {
+    let len = (HEARTBEAT_START.0 - INTENTS_START.0) as usize * BLOCK;
+    Ok(env.lun.write(INTENTS_START.offset(), vec![0; len], true, Instant::FAR).await?)
 }
 
 /// Overwrites the LUN with an empty volume, which admits several machines if the LUN has
@@ -161,6 +202,9 @@ pub fn format_volume<'a>(
         }
         env.lun.flush().await?;
         write(HEARTBEAT_START, empty_slots(env, &sb)).await?;
+        if sb.locking() == Locking::Intents {
+            erase_intents(env).await?;
+        }
         let groups = sb.group_count.min(INITIAL_GROUPS);
         let init_limit = lock(LockObject::System, 0, Lvb::default(), groups, env.rng.next());
         write(INIT_LIMIT_LOCK, lock_block(sb.volume, INIT_LIMIT_LOCK, &init_limit)).await?;

@@ -24,14 +24,18 @@ use lunfs_format::{
 use crate::device::{Device, HANG_MAX, Settled};
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
-use crate::format::{empty_directory, lock_block, read_superblock};
+use crate::format::{empty_directory, ensure_locking_fits, lock_block, read_superblock};
 use crate::journal::replay::newest_header;
 use crate::lock::state::{acquired, prepared};
 use crate::lock::table::LockId;
 use crate::membership::{Intent, UnusableSlots, ensure_same_fence};
+use crate::reservation::RETRY_PAUSE;
 use crate::store::journal::Journal;
 use crate::types::{Boxed, FileId, MountOptions};
 use crate::volume::Volume;
+
+/// How often a mount starts again after it has lost its position to another joining host.
+const RACES_MAX: u32 = 10;
 
 impl Volume {
     /// Mounts the volume as a new host. The caller must poll `serve` from now on.
@@ -40,39 +44,56 @@ impl Volume {
             if options.name.is_empty() || options.name.len() > 64 {
                 return Err(Error::new(Kind::Invalid, "a host name has 1 to 64 bytes"));
             }
-            let mut unfit = UnusableSlots::new();
+            let (mut unfit, mut races) = (UnusableSlots::new(), 0);
             loop {
-                let joined = Volume::join(env.clone(), options.clone(), &mut unfit).await?;
-                if let Some(volume) = joined {
-                    return Ok(volume);
+                let volume = Volume::open(env.clone(), options.clone()).await?;
+                let join = pin!(volume.join(&mut unfit));
+                let joined = match select(join, pin!(volume.members.run_intents())).await {
+                    Either::Left((joined, _)) => joined,
+                    Either::Right(_) => unreachable!("it never returns"),
+                };
+                match joined {
+                    Ok(true) => return Ok(volume.clone()),
+                    Ok(false) => {}
+                    Err(_) if volume.has_lost_position() && races < RACES_MAX => {
+                        races += 1;
+                        volume.device.sleep_with_jitter(RETRY_PAUSE * races).await;
+                    }
+                    Err(e) => return Err(e),
                 }
             }
         })
     }
 
-    /// One attempt to join. Returns `None` if a retry may succeed: either there was no space for a
-    /// journal and a recovery has since freed a slot that has one, or the slot's journal is
-    /// unusable and the slot was added to `unfit`.
-    async fn join(
-        env: Env,
-        options: MountOptions,
-        unfit: &mut UnusableSlots,
-    ) -> Result<Option<Rc<Volume>>> {
+    /// A host without a slot.
+    async fn open(env: Env, options: MountOptions) -> Result<Rc<Volume>> {
         let sb = read_superblock(&env).await?;
         ensure_same_fence(&env, &sb)?;
+        ensure_locking_fits(&env, &sb)?;
         let device = Device::new(env, sb.logical_block);
         // There is no lease without a slot; the only write until then acquires the slot.
         device.set_lease(Instant::FAR);
-        let volume = Volume::new(sb, device, options);
-        let joined = volume.acquire_slot(unfit).await?;
-        volume.store.set_slot(joined.slot);
+        Ok(Volume::new(sb, device, options))
+    }
+
+    /// Whether another joining host may have taken our position in the intent area.
+    fn has_lost_position(&self) -> bool {
+        self.device.intents.get().is_some() && self.device.is_held() && !self.members.has_slot()
+    }
+
+    /// One attempt to join. Returns `false` if a retry may succeed: either there was no space for a
+    /// journal and a recovery has since freed a slot that has one, or the slot's journal is
+    /// unusable and the slot was added to `unfit`.
+    async fn join(&self, unfit: &mut UnusableSlots) -> Result<bool> {
+        let joined = self.acquire_slot(unfit).await?;
+        self.store.set_slot(joined.slot);
         tracing::info!(event = "joining", slot = joined.slot.0, incarnation = joined.incarnation.0);
         let setup = Box::pin(async {
-            let done = volume.set_up(joined.journal).await;
-            if matches!(done, Ok(true)) || volume.device.stop_reason().is_some() {
+            let done = self.set_up(joined.journal).await;
+            if matches!(done, Ok(true)) || self.device.stop_reason().is_some() {
                 return done;
             }
-            volume.members.abort_join().await?;
+            self.members.abort_join().await?;
             match done {
                 Err(e)
                     if joined.journal.is_some() && matches!(e.kind, Kind::Corrupt | Kind::Io) =>
@@ -90,15 +111,15 @@ impl Volume {
             }
         });
         let is_set_up = Cell::new(false);
-        let heartbeats = Box::pin(volume.members.heartbeat_loop(|| is_set_up.get()));
+        let heartbeats = Box::pin(self.members.heartbeat_loop(|| is_set_up.get()));
         let done = match select(setup, heartbeats).await {
             Either::Left((Ok(true), heartbeats)) => {
                 is_set_up.set(true);
-                volume.members.heartbeat_now.notify_one();
-                volume.drain_heartbeats(heartbeats).await.map(|()| true)
+                self.members.heartbeat_now.notify_one();
+                self.drain_heartbeats(heartbeats).await.map(|()| true)
             }
             Either::Left((done, _)) => done,
-            Either::Right(((), setup)) => match volume.device.stop_reason() {
+            Either::Right(((), setup)) => match self.device.stop_reason() {
                 Some(why) => Err(Error::new(Kind::Stopped, why)),
                 None => setup.await,
             },
@@ -106,16 +127,16 @@ impl Volume {
         if !done? {
             // Queued tasks would keep this volume in memory. Their work stays on the orphan list of
             // the recovered slot, for its next host.
-            drop(volume.lifecycle.task_queue.borrow_mut().take());
-            return Ok(None);
+            drop(self.lifecycle.task_queue.borrow_mut().take());
+            return Ok(false);
         }
         tracing::info!(event = "live", slot = joined.slot.0, incarnation = joined.incarnation.0);
-        volume.lifecycle.spawn(&volume.weak, |volume| async move {
+        self.lifecycle.spawn(&self.weak, |volume| async move {
             if let Err(e) = volume.files.reap_orphans().await {
                 tracing::warn!(event = "reap", error = %e, "cannot free all deleted files yet");
             }
         });
-        Ok(Some(volume))
+        Ok(true)
     }
 
     /// Without a slot, nothing shows whether a lost key was preempted by a takeover. So the mount

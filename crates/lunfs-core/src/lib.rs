@@ -8,8 +8,9 @@
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
 //! | `map_cache` | maps that other threads use for direct I/O, and their recall (R19) |
-//! | `device` | the lease gate (R1), compare-and-writes in doubt (R2) |
 //! | `reservation` | this process's key and its registration with the array |
+//! | `intent` | compare-and-write from plain writes and the reservation (R20, R21) |
+//! | `device` | the lease gate (R1), compare-and-writes in doubt (R2) |
 //! | `journal` | replay of a dead host's journal |
 //! | `membership` | slots, heartbeats, monitoring, takeover |
 //! | `lock` | on-disk locks (R5), their caching and transfer (R6) |
@@ -28,7 +29,7 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R19 and write ordering: docs/protocol.md.
+//! Rules R1..R22 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -43,6 +44,7 @@ mod error;
 mod file;
 mod format;
 mod inode;
+pub mod intent;
 mod interrupt;
 mod join;
 pub mod journal;

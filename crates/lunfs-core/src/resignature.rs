@@ -1,4 +1,4 @@
-//! Changes the superblock of an unmounted volume: its fence and timing (`tune`), or its identity.
+//! Changes the superblock of an unmounted volume: its fence, locking and timing (`tune`), or its identity.
 //!
 //! `resignature` gives a copy of a volume its own identity, so that it can be used alongside the
 //! original. The hosts in the copy's slots belong to the original.
@@ -19,11 +19,11 @@
 //! any of these states. With reservations `exclude_hosts` marks the slots first; `device_identity`
 //! then identifies the copy.
 
-use lunfs_format::{BLOCK, BlockNo, SUPERBLOCK_COPIES, Superblock, Timing, VolumeId};
+use lunfs_format::{BLOCK, BlockNo, Locking, SUPERBLOCK_COPIES, Superblock, Timing, VolumeId};
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
-use crate::format::{ensure_may_write, random16, read_superblock};
+use crate::format::{ensure_locking_fits, ensure_may_write, erase_intents, random16, read_superblock};
 use crate::membership::{exclude_hosts, exclude_hosts_without_fence, mark_slots_dead};
 use crate::types::{Boxed, Identity};
 
@@ -63,6 +63,8 @@ pub struct Tuning {
     pub uses_reservations: Option<bool>,
     /// The timing of heartbeats.
     pub timing: Option<Timing>,
+    /// How hosts change locks, if the array fences them.
+    pub locking: Option<Locking>,
 }
 
 /// Changes the settings of an unmounted volume. Arguments and errors: as for [`resignature`].
@@ -88,10 +90,17 @@ pub fn tune<'a>(
                 None => before.device_identity.clone(),
             };
             let timing = tuning.timing.unwrap_or(before.timing);
-            let after = Superblock { timing, ..before.with_device_identity(lun) };
+            let locking = tuning.locking.unwrap_or(before.locking());
+            let after =
+                Superblock { timing, ..before.with_device_identity(lun).with_locking(locking) };
+            ensure_locking_fits(env, &after)?;
             // First, so that after a crash no slot needs a fence that the volume no longer has.
             // Equivalent mutation (before the statement above): that writes nothing.
             mark_slots_dead(env, identity).await?;
+            if (before.locking(), after.locking()) == (Locking::CompareAndWrite, Locking::Intents) {
+                // Durable before a superblock names the area: a crash between leaves it unused.
+                erase_intents(env).await?;
+            }
             replace_superblock(env, &before, &after).await?;
             Ok(after)
         };
@@ -112,9 +121,9 @@ async fn replace_superblock(env: &Env, before: &Superblock, after: &Superblock) 
         env.lun.flush().await
     };
     let [mut late, mut early] = SUPERBLOCK_COPIES;
-    if before.device_identity.is_some() && after.device_identity.is_none() {
+    if before.incompat & !after.incompat != 0 {
         // Older versions use the second copy if they cannot decode the first. After a crash they
-        // must not find a volume for one machine there while newer ones still see a shared one.
+        // must not find a volume without a feature there while newer ones still use that feature.
         std::mem::swap(&mut early, &mut late);
     }
     let bytes = env.lun.read(late.offset(), BLOCK).await.unwrap_or_default();

@@ -68,6 +68,11 @@ impl Volume {
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.write_back_loop().await)));
             // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.store.evict_loop().await)));
+            // Equivalent mutation (before the statement above): likewise.
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| {
+                v.members.run_intents().await;
+                Ok(())
+            })));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
                 let ended = self.lifecycle.ending.notified();

@@ -134,3 +134,32 @@ impl IntentRecord {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::{self, VOLUME};
+    use crate::testing::with;
+
+    fn decode(bytes: &[u8]) -> Result<IntentRecord, DecodeError> {
+        IntentRecord::decode(bytes, VOLUME, Position(5), 2)
+    }
+
+    #[test]
+    fn a_record_is_valid_only_in_its_own_copy_and_with_a_key_of_its_position() {
+        let bytes = samples::intent_record().encode(VOLUME, 2);
+        assert_eq!(decode(&bytes[..]), Ok(samples::intent_record()));
+        let elsewhere = IntentRecord::decode(&bytes[..], VOLUME, Position(5), 3);
+        assert_eq!(elsewhere, Err(DecodeError::Misdirected { found: 22 }));
+        for (field, value) in [("key", 0), ("key", 6), ("sector_count", 55), ("sectors", 1 << 40)] {
+            assert!(decode(&with(&bytes[..], &LAYOUT, field, value)).is_err(), "{field} {value}");
+        }
+    }
+
+    #[test]
+    fn a_key_names_its_position_whatever_the_random_number() {
+        for (position, random) in [(0, 0), (127, u64::MAX), (5, 127), (5, 1 << 63)] {
+            assert_eq!(Position::of(Position(position).key(random)), Position(position));
+        }
+    }
+}

@@ -46,6 +46,14 @@ fn a_doorbell_is_golden() {
 }
 
 #[test]
+fn an_intent_record_is_golden() {
+    assert_golden("intent_record", samples::intent_record().encode(VOLUME, 2).as_slice());
+    let shared = samples::superblock().with_device_identity(Some("naa.6001405".into()));
+    let superblock = shared.with_locking(Locking::Intents).encode(BlockNo(0));
+    assert_golden("superblock_intents", superblock.as_slice());
+}
+
+#[test]
 fn a_lock_is_golden() {
     assert_golden("lock", samples::lock().encode(VOLUME, AT).as_slice());
 }

@@ -6,9 +6,9 @@
 //! No input may make a decoder panic, and an accepted input must re-encode to the same bytes.
 
 use lunfs_format::{
-    Acl, BLOCK, BlockNo, Doorbell, EntryValue, Group, Heartbeat, Inode, JournalHeader, LayerRef,
-    Lock, MapEntry, NodeBlock, Opener, RangeLock, RecordHead, SECTOR, SlotNo, Snapshot, Superblock,
-    VolumeId, kind, kind_of, peek_header,
+    Acl, BLOCK, BlockNo, Doorbell, EntryValue, Group, Heartbeat, Inode, IntentRecord,
+    JournalHeader, LayerRef, Lock, MapEntry, NodeBlock, Opener, Position, RangeLock, RecordHead,
+    SECTOR, SlotNo, Snapshot, Superblock, VolumeId, kind, kind_of, peek_header,
 };
 
 use crate::seal::add_header;
@@ -99,6 +99,17 @@ pub fn doorbell(input: &[u8]) {
 
 pub fn doorbell_seeds() -> Vec<Vec<u8>> {
     golden!("doorbell", "doorbell_space", "doorbell_empty")
+}
+
+pub fn intent_record(input: &[u8]) {
+    let bytes = prepared(input, SECTOR, kind::INTENT_RECORD, 5 * 4 + 2);
+    if let Ok(value) = IntentRecord::decode(&bytes, VOLUME, Position(5), 2) {
+        assert_round_trip(&bytes, &value.encode(VOLUME, 2)[..]);
+    }
+}
+
+pub fn intent_record_seeds() -> Vec<Vec<u8>> {
+    golden!("intent_record")
 }
 
 pub fn lock(input: &[u8]) {

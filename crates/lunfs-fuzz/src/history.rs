@@ -162,6 +162,7 @@ fn structures(last: &Image) -> Vec<Region> {
 
 async fn scenario(world: &World) -> (Superblock, Vec<Image>) {
     let options = FormatOptions {
+        locking: lunfs_format::Locking::CompareAndWrite,
         label: "fuzz".into(),
         timing: Timing::FAST,
         sizes: Sizes {

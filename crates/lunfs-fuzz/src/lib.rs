@@ -38,11 +38,16 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 21] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
     Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
     Target { name: "doorbell", run: decode::doorbell, seeds: decode::doorbell_seeds },
+    Target {
+        name: "intent_record",
+        run: decode::intent_record,
+        seeds: decode::intent_record_seeds,
+    },
     Target { name: "lock", run: decode::lock, seeds: decode::lock_seeds },
     Target { name: "group", run: decode::group, seeds: decode::group_seeds },
     Target { name: "inode", run: decode::inode, seeds: decode::inode_seeds },

@@ -5,6 +5,7 @@ use std::time::Instant;
 use crate::explore::{Finding, Goals, Report, goals, safety};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
+use crate::intents::{self, Positions, Sector};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
 
@@ -26,6 +27,10 @@ pub enum Protocol {
     Timing(Timing),
     /// Keys and paths, without clocks.
     Reservations(Reservations),
+    /// Changes of a sector under intent records.
+    Sector(Sector),
+    /// The choice of positions in the intent area.
+    Positions(Positions),
     /// Checks that single and merged steps reach the same states.
     Merging(Hosts),
 }
@@ -50,6 +55,8 @@ impl Case {
             Protocol::Hosts(model) => safety_and_goals(model),
             Protocol::Timing(model) => safety_and_goals(model),
             Protocol::Reservations(model) => safety_and_goals(model),
+            Protocol::Sector(model) => safety_and_goals(model),
+            Protocol::Positions(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
     }
@@ -124,6 +131,7 @@ pub fn cases() -> Vec<Case> {
     let mut cases = host_cases();
     cases.extend(timing_cases());
     cases.extend(reservations::cases::cases());
+    cases.extend(intents::cases());
     cases
 }
 
@@ -251,7 +259,7 @@ fn timing_cases() -> Vec<Case> {
         slow_reads: false,
         ..match timing(Fence::LivenessLock, 3, None, None) {
             Protocol::Timing(timing) => timing,
-            Protocol::Hosts(_) | Protocol::Reservations(_) | Protocol::Merging(_) => {
+            _ => {
                 unreachable!("it is timing")
             }
         }

@@ -7,6 +7,7 @@
 //! | `hosts` | locks, takeovers, replay, exit records, kept claims; untimed |
 //! | `timing` | leases, silence, and the assumptions of each fencing method |
 //! | `reservations` | keys, paths, preemption and registering again; untimed |
+//! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `cases` | the configurations and their expected results |
 //!
 //! The guards are the shipped decision functions of lunfs-core. Each model documents its
@@ -17,5 +18,6 @@ pub mod cases;
 pub mod explore;
 pub mod hosts;
 pub mod image;
+pub mod intents;
 pub mod reservations;
 pub mod timing;

@@ -317,6 +317,7 @@ impl Timing {
             None => claimed(self.heartbeat(0)),
         };
         match liveness.found(&image) {
+            Found::Overtaken => unreachable!("of the attempts on one image, one lands"),
             Found::Ours(until) => self.good_heartbeat(state, seen.expect("ours"), until),
             Found::Unchanged if state.rolled_back => {
                 state.violation = Some(Violation::MissedRollback);

@@ -55,9 +55,14 @@ fn a_write_lands_late_if_an_assumption_of_reservations_is_broken() {
     explore(|case| has_all_rules(case) && case.expect != Expect::Holds);
 }
 
+#[test]
+fn intent_records_make_a_change_atomic_and_each_of_their_rules_is_necessary() {
+    explore(|case| case.name.starts_with("intents") && case.is_slice);
+}
+
 fn with_keys(case: &Case) -> Option<&Reservations> {
     match &case.protocol {
         Protocol::Reservations(model) => Some(model),
-        Protocol::Hosts(_) | Protocol::Timing(_) | Protocol::Merging(_) => None,
+        _ => None,
     }
 }

@@ -6,6 +6,7 @@
 //! | `one_writer` | R5: lock transitions are legal, and only the holder writes under a lock |
 //! | `order` | R4, R6, R7, R9 to R11: no request depends on a write that is not durable |
 //! | `reservations` | R15 to R17: a fenced machine cannot write, and no other is fenced |
+//! | `intents` | R20 to R22: under intent records, no write lands over another host's |
 //! | `grants` | R18: a lock stays until its cache grants are revoked |
 //! | `progress` | R14: every operation completes |
 //! | `offline` | R6, R8, R12: the unmounted volume is consistent |
@@ -13,6 +14,7 @@
 //! They decode the bytes on the LUN and never consult a host's memory.
 
 mod grants;
+mod intents;
 mod lease;
 pub mod offline;
 mod one_writer;
@@ -24,8 +26,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{
-    BLOCK, BlockNo, Geometry, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, SECTOR, SlotNo,
-    Superblock, VolumeId,
+    BLOCK, BlockNo, Geometry, Heartbeat, HeartbeatState, Holder, INTENTS_START, Incarnation, Lock,
+    SECTOR, SlotNo, Superblock, VolumeId,
 };
 
 use crate::executor::Owner;
@@ -54,6 +56,8 @@ pub(crate) struct Layout {
 pub(crate) enum Region {
     /// A superblock or nothing.
     Outside,
+    /// An intent record.
+    Intents,
     /// The heartbeat of a slot.
     Heartbeat(SlotNo),
     /// A doorbell entry of a slot.
@@ -75,6 +79,7 @@ pub struct Checkers {
     lun: RefCell<Weak<SharedLun>>,
     layout: Cell<Option<Layout>>,
     leases: Leases,
+    intents: intents::Intents,
     /// What the kernels have cached.
     pub(crate) grants: grants::Grants,
     order: RefCell<order::Order>,
@@ -96,6 +101,7 @@ impl Checkers {
             lun: RefCell::default(),
             layout: Cell::default(),
             leases: Leases::default(),
+            intents: intents::Intents::default(),
             grants: grants::Grants::default(),
             order: RefCell::default(),
             awaited: Cell::default(),
@@ -169,6 +175,7 @@ impl Checkers {
     /// Forgets cached state after a power loss: the LUN may have reverted to older contents.
     pub fn power_lost(&self) {
         self.writer.forget();
+        self.intents.forget();
     }
 
     /// Drops the state of a process that has exited.
@@ -222,6 +229,9 @@ impl Layout {
             let slot = SlotNo(u32::try_from((at - start) / len).unwrap_or(u32::MAX));
             let is_heartbeat = (at - start).is_multiple_of(len);
             return if is_heartbeat { Region::Heartbeat(slot) } else { Region::Doorbell(slot) };
+        }
+        if (INTENTS_START.offset()..start).contains(&at) {
+            return Region::Intents;
         }
         let block = BlockNo(at / BLOCK as u64);
         if block.0 == 0 || block.0 == 256 { Region::Outside } else { Region::Block(block) }
@@ -307,6 +317,7 @@ impl Observer for Checkers {
         if let Err(what) = self.leases.submitted(submission, &layout, is_alone) {
             self.add(submission.owner, what);
         }
+        self.intents.submitted(submission, &layout);
         self.ask_fencing(submission.owner, |fencing, layout| fencing.submitted(submission, layout));
         if submission.request != Request::Read
             && let Some(me) = self.leases.holder(submission.owner)
@@ -360,7 +371,7 @@ impl Checkers {
             Region::Block(_) => {
                 self.trace.story.block((time, owner), landing.at, landing.after, layout.volume);
             }
-            Region::Doorbell(_) | Region::Outside => {}
+            Region::Doorbell(_) | Region::Intents | Region::Outside => {}
         }
     }
 
@@ -368,6 +379,9 @@ impl Checkers {
         let layout = &view.layout;
         if self.trace.story.is_enabled() {
             self.add_to_story(landing, layout);
+        }
+        if let Err(what) = self.intents.landed(landing, layout) {
+            self.add(landing.owner, what);
         }
         if landing.request == Request::Compare
             && let Region::Heartbeat(slot) = layout.region(landing.at)

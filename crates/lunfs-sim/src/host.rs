@@ -267,7 +267,7 @@ pub fn session<T: 'static, F: Future<Output = T>>(
 
 /// The parent of a dead process writes its exit record, once its I/O is drained.
 async fn write_exit_record(world: &Rc<World>, host: usize, owner: Owner, process: &Process) {
-    let Some(me) = process.me.get() else { return };
+    let Some(me) = process.me.get().filter(|_| !world.uses_intents.get()) else { return };
     let end = world.executor.now() + PARENT_PATIENCE;
     while !world.lun.is_drained(owner) {
         if world.executor.now() > end {

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - `until` is compared with the host's clock only at submission (R1). A host may be paused
 //!   between that check and the device; the request is then *held* until the pause ends.
-//! - A compare-and-write is atomic.
+//! - A compare-and-write is atomic. A plain write in its place is not repeated.
 //! - A flush covers only the writes that completed before it was submitted.
 //! - A request outlives its process by at most the drain time, and lands fully, partly or not.
 //!   On an [`mod@array`] it takes its course.
@@ -274,7 +274,9 @@ impl SharedLun {
         let observer = self.observer.borrow().clone();
         if let Some(observer) = observer {
             let number = self.inner.borrow().next_op;
+            let replaced = command.path.map(|_| self.peek(at, index(len)));
             observer.submitted(&Submission {
+                is_plain_sector: command.path.is_some(),
                 number,
                 fua: command.fua,
                 is_scsi: command.is_scsi,
@@ -284,7 +286,7 @@ impl SharedLun {
                 at,
                 len,
                 data: &command.data,
-                expect: command.expect.as_deref(),
+                expect: command.expect.as_deref().or(replaced.as_deref()),
                 until: command.until,
                 host_now,
             });
@@ -417,6 +419,9 @@ impl SharedLun {
                 if !equal || current == &op.command.data[from..from + size] {
                     continue;
                 }
+                before = Some(current.to_vec());
+            } else if op.command.path.is_some() {
+                op.compared = Some(Compared::Written);
                 before = Some(current.to_vec());
             } else if op.command.data[from..].starts_with(b"LNFS") {
                 before = Some(current[..SECTOR].to_vec());

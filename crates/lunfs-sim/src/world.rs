@@ -130,6 +130,8 @@ pub struct World {
     processes: RefCell<BTreeMap<Owner, Rc<Process>>>,
     /// By machine, if hosts have their own, and slot.
     liveness_locks: RefCell<BTreeMap<(Option<usize>, SlotNo), Owner>>,
+    /// The volume is formatted with intent records.
+    pub uses_intents: Cell<bool>,
     /// Incarnations on an array that other hosts have recovered.
     recovered: RefCell<BTreeSet<Holder>>,
     stats: RefCell<Stats>,
@@ -171,6 +173,7 @@ impl World {
         lun.set_observer(Rc::clone(&checkers) as Rc<_>);
         let world = Rc::new(World {
             clocks: clocks.collect(),
+            uses_intents: Cell::new(false),
             executor,
             trace,
             lun,
@@ -201,7 +204,8 @@ impl World {
     }
 
     /// Makes the LUN an array, and gives each host a machine with this number of paths.
-    pub fn use_array(self: &Rc<Self>, paths: &[usize]) {
+    pub fn use_array(self: &Rc<Self>, paths: &[usize], uses_intents: bool) {
+        self.uses_intents.set(uses_intents);
         self.lun.become_array(paths);
         self.checkers.check_fencing(self);
     }

@@ -251,6 +251,7 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
             lun = UringLun::start(Arc::new(opened.with_current_size()?))?;
         }
         let format = FormatOptions {
+            locking: lunfs_format::Locking::CompareAndWrite,
             label: options.label.clone(),
             timing: options.timing.unwrap_or(TimingPreset::default_for(array.is_ok())).timing(),
             sizes: sizes(&opened, options),

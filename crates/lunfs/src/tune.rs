@@ -72,7 +72,7 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         before.timing == TimingPreset::default_for(before.device_identity.is_some()).timing();
     let default = uses_reservations.filter(|_| is_default).map(TimingPreset::default_for);
     let timing = options.timing.or(default).map(TimingPreset::timing);
-    let tuning = Tuning { uses_reservations, timing };
+    let tuning = Tuning { uses_reservations, timing, locking: None };
     let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
     Ok((after, array))
 }

@@ -11,7 +11,9 @@ const CORE: &str = "crates/lunfs-core/src/";
 const LAYERS: &[&[&str]] = &[
     &["env", "error", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
     &["map_cache"],
-    &["device", "format", "reservation"],
+    &["reservation"],
+    &["intent"],
+    &["device", "format"],
     &["journal"],
     &["membership", "resignature", "base"],
     &["lock"],

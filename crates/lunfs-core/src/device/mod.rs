@@ -31,15 +31,17 @@ mod retry;
 pub mod settle;
 mod watchdog;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{BLOCK, BlockNo, SECTOR, Sector, Timestamp};
 use tokio::sync::Notify;
 
 use crate::counters::Counters;
-use crate::env::{Bytes, Env, Instant, IoError, IoFuture};
+use crate::env::{Bytes, Compared, Env, Instant, IoError, IoFuture};
 use crate::error::{Error, Kind, Result};
+use crate::intent::{Change, Intents};
 use crate::map_cache::MapCaches;
 pub use doorbell::Poller;
 use hold::Hold;
@@ -135,7 +137,9 @@ pub struct Device {
     pool: Pool,
     pace: Pace,
     /// Event counters.
-    pub counters: Cell<Counters>,
+    pub counters: Rc<Cell<Counters>>,
+    /// Set if the volume does not use the LUN's compare-and-write.
+    pub(crate) intents: OnceCell<Rc<Intents>>,
 }
 
 impl Device {
@@ -156,7 +160,8 @@ impl Device {
             outages: Outages::default(),
             pool: Pool::default(),
             pace: Pace::default(),
-            counters: Cell::new(Counters::default()),
+            counters: Rc::default(),
+            intents: OnceCell::new(),
         }
     }
 
@@ -237,13 +242,14 @@ impl Device {
             *stopped = Some(why.clone());
         }
         drop(stopped);
-        self.set_lease(Instant(0));
+        self.close();
         Error::new(Kind::Stopped, why)
     }
 
     /// Closes the gate permanently after a clean unmount.
     pub fn close(&self) {
         self.stopped.borrow_mut().get_or_insert_with(|| "unmounted".into());
+        self.intents.get().inspect(|intents| intents.stop());
         self.set_lease(Instant(0));
     }
 
@@ -408,6 +414,23 @@ impl Device {
         bytes
     }
 
+    /// One compare-and-write, by the method of the volume.
+    async fn swap_once(
+        &self,
+        at: u64,
+        (expect, new): (&Sector, &Sector),
+        until: Instant,
+    ) -> std::result::Result<Compared, IoError> {
+        let (expect, new) = (self.padded(expect), self.padded(new));
+        match self.intents.get() {
+            // Not counted for R15: these writes end with the registration (R21).
+            Some(intents) => {
+                intents.compare_and_write(Change { at, expect, new, until, heartbeat: None }).await
+            }
+            None => self.track(self.env.lun.compare_and_write(at, expect, new, until)).await,
+        }
+    }
+
     /// Replaces `expect` by `new` at byte offset `at` and settles any doubt. Tries at least once,
     /// and retries until `end`.
     ///
@@ -435,8 +458,7 @@ impl Device {
         let (mut doubt, mut attempts) = (false, Attempts::new(Origin::Metadata, Request::Compare));
         loop {
             let until = self.wait_for_lease().await?;
-            let (old, image) = (self.padded(expect), self.padded(new));
-            let result = self.track(self.env.lun.compare_and_write(at, old, image, until)).await;
+            let result = self.swap_once(at, (expect, new), until).await;
             if let Err(e) = &result {
                 match Box::pin(self.handle_failure(e, &mut attempts)).await? {
                     // The block may have been written.

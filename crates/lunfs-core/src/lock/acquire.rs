@@ -9,7 +9,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_format::{BlockNo, Holder, INIT_LIMIT_LOCK, Lock, LockObject, Request, SECTOR, Version};
+use lunfs_format::{
+    BlockNo, Holder, INIT_LIMIT_LOCK, Inode, Lock, LockObject, Request, SECTOR, Version,
+};
 
 use super::state::{LockState, acquired, classify, deleted, follows_release, restored};
 use super::table::{Entry, LockId, LockKind, ReadGuard, WriteGuard};
@@ -311,6 +313,7 @@ impl Locks {
                 self.swap_and_load(entry, &lock, block).await
             }
             LockState::Stale(_) => {
+                self.ensure_committed(entry, block).await?;
                 let taken = self.swap_and_load(entry, &lock, None).await?;
                 self.device.count(|c| c.locks_stale += u64::from(matches!(taken, Attempt::Done)));
                 Ok(taken)
@@ -326,6 +329,22 @@ impl Locks {
                 format!("lock {} is in mode {:?}; a newer lunfs is needed", entry.addr, lock.mode),
             )),
         }
+    }
+
+    /// Fails if a recovered host wrote this lock for an inode that it never committed. It lies in
+    /// free space, which the holder of the group may overwrite at any time. Intent records do not
+    /// exclude that write, so ours could land on top of it.
+    async fn ensure_committed(&self, entry: &Entry, block: &[u8]) -> Result<()> {
+        let at = entry.addr.plus(1);
+        let is_its_inode = |block: &[u8]| {
+            Inode::decode(block, self.sb.volume, at).is_ok_and(|it| it.version.birth == entry.birth)
+        };
+        let is_safe = self.device.intents.get().is_none() || entry.object != LockObject::Inode;
+        // Twice, since the first read may have preceded the replay.
+        if is_safe || is_its_inode(block) || is_its_inode(&self.device.read(at, 1).await?) {
+            return Ok(());
+        }
+        Err(Error::damaged(at, "it is not the inode that its lock protects"))
     }
 
     async fn swap_and_load(

@@ -13,8 +13,9 @@ use crate::device::settle::{Completion, classify_completion};
 use crate::device::{Service, lease_is_open};
 use crate::env::{Compared, Instant, IoError};
 use crate::error::Result;
+use crate::intent::Change;
 use crate::lifecycle::Phase;
-use crate::membership::liveness::{Found, heartbeats_timely, interval};
+use crate::membership::liveness::{Found, heartbeats_timely, interval, without_count};
 use crate::membership::{Intent, Membership};
 
 /// Heartbeats in flight at once.
@@ -99,8 +100,16 @@ impl Membership {
             bytes[..SECTOR].copy_from_slice(&p.encode(self.sb.volume)[..]);
             bytes
         };
-        let lun = &self.device.env.lun;
-        let result = lun.write_heartbeat(offset, pad(&expect), pad(&image), until).await;
+        let (expect, new) = (pad(&expect), pad(&image));
+        let result = match self.device.intents.get() {
+            Some(intents) => {
+                let heartbeat = Some(without_count(&image));
+                intents
+                    .compare_and_write(Change { at: offset, expect, new, until, heartbeat })
+                    .await
+            }
+            None => self.device.env.lun.write_heartbeat(offset, expect, new, until).await,
+        };
         if let Err(IoError::Held(why)) = &result {
             if self.device.has_lease() {
                 tracing::warn!(event = "pulse_blocked", slot = self.slot().0, why);
@@ -167,6 +176,7 @@ impl Membership {
                 self.heartbeat_landed(until);
             }
             Found::Unchanged => {}
+            Found::Overtaken => self.heartbeat_now.notify_one(),
             Found::Foreign(why) => drop(self.device.self_fence(why)),
             Found::BackInTime => drop(self.device.self_fence(
                 "the device shows an older heartbeat of this host than one it had confirmed: it \

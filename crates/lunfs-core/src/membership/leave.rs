@@ -1,5 +1,8 @@
 //! Frees this host's slot, once all its writes are checkpointed and durable.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use futures_util::future::{Either, select};
 use lunfs_format::{BlockNo, Heartbeat, SlotNo};
 
@@ -11,6 +14,9 @@ use crate::membership::claim::{Leaving, freed, leaving};
 use crate::membership::liveness::Found;
 
 const TOO_LATE: &str = "the lease ended before the slot was free";
+/// Waits for this host's intent record to name no sector: before and after the slot is freed.
+const DOUBT_MAX: Duration = Duration::from_secs(45);
+const CLEAR_MAX: Duration = Duration::from_secs(1);
 
 impl Membership {
     /// Self-fences instead of leaving: a free slot would assert that none of our writes can still
@@ -25,14 +31,26 @@ impl Membership {
 
     /// Frees our slot. All writes must be complete and checkpointed.
     pub(crate) async fn leave_slot(&self) -> Result<()> {
+        // While heartbeats still renew the lease: one in doubt holds up the write that follows.
+        self.until_intents_idle(DOUBT_MAX).await;
         // If this is cancelled, the slot may already be free and in use by another host.
         let guard = CancelGuard::new(&self.device, "leaving was given up halfway");
         let left = match self.drain_heartbeats().await {
             Ok(()) => self.free_slot().await,
             Err(e) => Err(e),
         };
+        if left.is_ok() {
+            // Otherwise the slot's next host would have to wait for our record.
+            self.until_intents_idle(CLEAR_MAX).await;
+        }
         guard.disarm();
         left
+    }
+
+    async fn until_intents_idle(&self, limit: Duration) {
+        if let Some(intents) = self.device.intents.get() {
+            select(pin!(intents.until_idle(limit)), pin!(self.device.until_stopped())).await;
+        }
     }
 
     /// Drains the heartbeats in flight. A failed one could land on the slot's next host, so it must
@@ -41,7 +59,7 @@ impl Membership {
         self.lifecycle.advance_to(Phase::Leaving);
         self.heartbeat_now.notify_one();
         let expiry = self.device.sleep_until(self.device.lease_until());
-        match select(std::pin::pin!(self.heartbeat_running.lock()), expiry).await {
+        match select(pin!(self.heartbeat_running.lock()), expiry).await {
             Either::Left(_) => Ok(()),
             Either::Right(_) => Err(self.device.self_fence(TOO_LATE)),
         }
@@ -55,7 +73,7 @@ impl Membership {
                 None => return Ok(()),
             };
             let free = freed(&confirmed, self.device.nonce());
-            let swap = std::pin::pin!(self.region.swap(&self.device, &confirmed, &free));
+            let swap = pin!(self.region.swap(&self.device, &confirmed, &free));
             let expiry = self.device.sleep_until(self.device.lease_until());
             let settled = match select(swap, expiry).await {
                 Either::Left((settled, _)) => match settled? {
@@ -86,7 +104,7 @@ impl Membership {
                     })?;
                     let judged = self.live.borrow_mut().as_mut().map(|live| live.found(&seen));
                     match judged {
-                        Some(Found::Ours(_) | Found::Unchanged) => {}
+                        Some(Found::Ours(_) | Found::Unchanged | Found::Overtaken) => {}
                         other => {
                             let why = format!("the slot changed while leaving: {other:?}");
                             return Err(self.device.self_fence(why));

@@ -46,6 +46,14 @@ pub fn claim_wait(timing: Timing) -> Duration {
     Duration::from_millis(u64::from(timing.claim_ms))
 }
 
+/// What a takeover relies on in a heartbeat. Those that agree in it may land in any order.
+pub fn without_count(heartbeat: &Heartbeat) -> Heartbeat {
+    Heartbeat { counter: 0, nonce: 0, progress: heartbeat.progress.min(1), ..heartbeat.clone() }
+}
+
+/// Overtaken attempts that are remembered. If a forgotten one lands, the host self-fences.
+const OVERTAKEN_MAX: usize = 16;
+
 /// A heartbeat whose outcome is unknown.
 #[derive(Clone, Debug)]
 struct Attempt {
@@ -60,6 +68,8 @@ pub enum Found {
     Ours(Instant),
     /// Nothing new: the last confirmed image.
     Unchanged,
+    /// An attempt that a later one has overtaken, as plain writes can. It renews no lease.
+    Overtaken,
     /// Another host claimed or freed our slot: self-fence.
     Foreign(String),
     /// An older image of ours: the LUN was rolled back. Self-fence.
@@ -71,6 +81,8 @@ pub enum Found {
 pub struct Liveness {
     confirmed: Heartbeat,
     doubt: Vec<Attempt>,
+    /// Attempts that were in doubt when another was confirmed.
+    overtaken: Vec<Heartbeat>,
     counter: u64,
 }
 
@@ -78,7 +90,7 @@ impl Liveness {
     /// Starts with the image that joining left on disk.
     pub fn new(joined: Heartbeat) -> Liveness {
         let counter = joined.counter;
-        Liveness { confirmed: joined, doubt: Vec::new(), counter }
+        Liveness { confirmed: joined, doubt: Vec::new(), overtaken: Vec::new(), counter }
     }
 
     /// The image last known to be on disk.
@@ -117,13 +129,15 @@ impl Liveness {
     /// The compare-and-write of `image` will never land.
     pub fn discard_attempt(&mut self, image: &Heartbeat) {
         self.doubt.retain(|a| a.image != *image);
+        self.overtaken.retain(|overtaken| overtaken != image);
     }
 
     fn confirm(&mut self, image: &Heartbeat) -> Option<Instant> {
         let attempt = self.doubt.iter().find(|a| a.image == *image)?.clone();
         self.confirmed = attempt.image;
-        // The other attempts can no longer land: their compared image is gone.
-        self.doubt.clear();
+        // The array's compare-and-write no longer lets the others land, but intent records may.
+        self.overtaken.extend(self.doubt.drain(..).map(|a| a.image).filter(|other| other != image));
+        self.overtaken.drain(..self.overtaken.len().saturating_sub(OVERTAKEN_MAX));
         Some(attempt.submitted + lease(self.confirmed.timing))
     }
 
@@ -140,6 +154,11 @@ impl Liveness {
         }
         if let Some(until) = self.confirm(seen) {
             return Found::Ours(until);
+        }
+        // It stays listed: the completion of the one that it replaced may still arrive.
+        if self.overtaken.contains(seen) {
+            self.confirmed = seen.clone();
+            return Found::Overtaken;
         }
         let ours = seen.run == self.confirmed.run
             && seen.incarnation == self.confirmed.incarnation

@@ -143,7 +143,7 @@ impl Membership {
             options: options.clone(),
             listener,
             region: Region { volume: sb.volume, geometry: sb.geometry() },
-            array: ArrayFence::new(&device.env),
+            array: ArrayFence::new(device, sb),
             used_slots: Cell::new(0),
             me: Cell::new(Holder { slot: NO_SLOT, incarnation: Incarnation(0) }),
             live: RefCell::new(None),
@@ -173,6 +173,11 @@ impl Membership {
         self.me.get().slot
     }
 
+    /// Whether this mount has taken a slot.
+    pub fn has_slot(&self) -> bool {
+        self.slot() != NO_SLOT
+    }
+
     /// This mount's slot and incarnation.
     pub fn me(&self) -> Holder {
         self.me.get()
@@ -180,7 +185,7 @@ impl Membership {
 
     /// This mount's key, if the array fences the hosts.
     pub fn key(&self) -> Option<ReservationKey> {
-        self.array.as_ref().map(|array| array.registration.key)
+        self.array.as_ref().map(|array| array.registration.key())
     }
 
     pub(crate) fn geometry(&self) -> &Geometry {

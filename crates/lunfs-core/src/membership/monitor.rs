@@ -15,6 +15,7 @@ use super::slots::is_running;
 use crate::device::{silence_timeout, wait_end};
 use crate::env::{Instant, ProcessState};
 use crate::error::{Error, Kind};
+use crate::intent::OVERLAP_MAX;
 use crate::types::Identity;
 
 /// Poll interval for a slot that an operation is waiting for.
@@ -29,9 +30,9 @@ pub struct MonitoredSlot {
     joined: Instant,
     /// When a read first showed the slot claimed or dead after its last heartbeat.
     declared_dead: Option<Instant>,
-    /// Its last three heartbeats, oldest first: the start of the first read that showed each, and
+    /// Its last heartbeats, oldest first: the start of the first read that showed each, and
     /// its counter.
-    images: [(Instant, u64); 3],
+    images: [(Instant, u64); OVERLAP_MAX + 2],
 }
 
 impl MonitoredSlot {
@@ -148,7 +149,7 @@ impl Membership {
     }
 
     /// Whether `host` was alive after `other` had joined, and so cannot be its predecessor on one
-    /// machine. That takes two heartbeats: one may be a dead host's that landed late.
+    /// machine. That takes one heartbeat more than a dead host can have in flight.
     pub(super) fn was_alive_beside(&self, host: &Heartbeat, other: &Heartbeat) -> bool {
         let monitored = self.monitored.borrow();
         let of = |heartbeat: &Heartbeat| {
@@ -156,8 +157,10 @@ impl Membership {
             // Equivalent mutation (with true): the caller has just observed both slots.
             peer.filter(|peer| peer.observation.seen().incarnation == heartbeat.incarnation)
         };
+        let late = if self.device.intents.get().is_some() { OVERLAP_MAX } else { 1 };
+        let first = OVERLAP_MAX - late;
         // Equivalent mutation (> with >=): one nanosecond.
-        of(host).zip(of(other)).is_some_and(|(host, other)| host.images[0].0 > other.joined)
+        of(host).zip(of(other)).is_some_and(|(host, other)| host.images[first].0 > other.joined)
     }
 
     /// The host whose slot named `key` at the last read.
@@ -267,13 +270,20 @@ impl Membership {
         }
         let gone = self.is_proven_gone(heartbeat);
         let image = (submitted, heartbeat.counter);
-        let first_images = [Default::default(), Default::default(), image];
+        let mut first_images = [Default::default(); OVERLAP_MAX + 2];
+        first_images[OVERLAP_MAX + 1] = image;
         let declared_dead = is_declared_dead(heartbeat).then_some(now);
         let mut monitored = self.monitored.borrow_mut();
         match monitored.get_mut(&heartbeat.slot) {
             Some(peer) => {
                 let seen = peer.observation.seen();
                 let is_new_incarnation = seen.incarnation != heartbeat.incarnation;
+                if let (true, Some(array), Some(key)) =
+                    (is_new_incarnation, &self.array, seen.fence_key)
+                {
+                    // It has left, or the host that recovered it has confirmed the fence.
+                    array.registration.note_aborted(key);
+                }
                 // A claim that was only in the array's cache may be lost, and its host continue.
                 let earlier = peer.declared_dead.filter(|_| has_same_heartbeat(seen, heartbeat));
                 peer.declared_dead = earlier.or(declared_dead);
@@ -282,8 +292,9 @@ impl Membership {
                 }
                 if is_new_incarnation || seen.state == HeartbeatState::Free {
                     (peer.joined, peer.images) = (now, first_images);
-                } else if heartbeat.counter > peer.images[2].1 {
-                    peer.images = [peer.images[1], peer.images[2], image];
+                } else if heartbeat.counter > peer.images[OVERLAP_MAX + 1].1 {
+                    peer.images.rotate_left(1);
+                    peer.images[OVERLAP_MAX + 1] = image;
                 }
                 let was_silent = peer.observation.is_silent();
                 peer.observation.observe(heartbeat, submitted, now, timely);

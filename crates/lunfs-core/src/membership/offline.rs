@@ -14,7 +14,7 @@
 //! reservation.
 
 use lunfs_format::{
-    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, SECTOR, SLOT_COUNT_MAX, SUPERBLOCK_COPIES,
+    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, Locking, SLOT_COUNT_MAX, SUPERBLOCK_COPIES,
     SlotNo, Superblock, Timing,
 };
 
@@ -25,7 +25,7 @@ use super::slots::{Region, SlotReading, is_running};
 use crate::device::Device;
 use crate::env::{Env, Fence, FenceError, Instant};
 use crate::error::{Error, Kind, Result};
-use crate::format::read_superblock;
+use crate::format::{erase_intents, read_superblock};
 use crate::types::{Boxed, Identity};
 use crate::waits::waiting_for;
 
@@ -169,8 +169,12 @@ fn exclude<'a>(
         }
         // Before any change: a paused host that found its slot intact would register again, and
         // continue from its caches. A crash before this leaves the volume as it was.
-        if before.is_some() {
+        if let Some((superblock, _)) = &before {
             mark_slots_dead(env, identity).await?;
+            if superblock.locking() == Locking::Intents {
+                // No host that wrote them can continue. This also heals bad blocks there.
+                erase_intents(env).await?;
+            }
         }
         Ok(exclusion)
     })
@@ -247,11 +251,7 @@ pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Re
                 machine: identity.machine_on(superblock.volume),
                 ..heartbeat.clone()
             };
-            let mut block = vec![0; superblock.logical_block as usize];
-            block[..SECTOR].copy_from_slice(&dead.encode(superblock.volume)[..]);
-            let at = superblock.geometry().slot_offset(heartbeat.slot);
-            // Equivalent mutation (true with false): a flush follows.
-            env.lun.write(at, block, true, Instant::FAR).await?;
+            region_of(&superblock).overwrite(env, &dead).await?;
         }
         Ok(env.lun.flush().await?)
     })
@@ -270,11 +270,14 @@ async fn read_volume(env: &Env) -> Result<Option<(Superblock, Vec<SlotReading>)>
 }
 
 async fn scan(env: &Env, superblock: &Superblock) -> Result<Vec<SlotReading>> {
-    let region = Region { volume: superblock.volume, geometry: superblock.geometry() };
     let device = Device::new(env.clone(), superblock.logical_block);
     // Reads only, so no lease is needed.
     device.set_lease(Instant::FAR);
-    region.scan(&device).await
+    region_of(superblock).scan(&device).await
+}
+
+fn region_of(superblock: &Superblock) -> Region {
+    Region { volume: superblock.volume, geometry: superblock.geometry() }
 }
 
 fn still_reserved(mut error: Error) -> Error {

@@ -109,7 +109,14 @@ impl Membership {
     /// Frees the slot. If an exit record arrived in the meantime, the caller starts over.
     async fn free_unclaimed(&self, victim: &Heartbeat, done: ReplayStats) -> Result<()> {
         let free = freed(victim, self.device.nonce());
-        match self.region.swap(&self.device, victim, &free).await? {
+        let settled = match self.device.intents.get() {
+            // Intent records need a position. They are not needed either: no other process writes.
+            Some(_) => {
+                Some(self.region.overwrite(&self.device.env, &free).await.map(|()| Settled::Won)?)
+            }
+            None => self.region.swap(&self.device, victim, &free).await?,
+        };
+        match settled {
             Some(Settled::Won) => {
                 self.device.count(|c| c.takeovers_alone += 1);
                 self.note_recovered(victim, &free, done);

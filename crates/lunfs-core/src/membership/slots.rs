@@ -13,7 +13,7 @@ use lunfs_format::{
 };
 
 use crate::device::{Device, Exchanged, Settled};
-use crate::env::{Instant, ProcessState};
+use crate::env::{Env, Instant, ProcessState};
 use crate::error::{Error, Kind, Result};
 
 /// Slots read at once by a scan.
@@ -153,6 +153,13 @@ impl Region {
         new: &Heartbeat,
     ) -> Result<Option<Settled>> {
         self.swap_until(device, (expect, new), Instant::FAR).await
+    }
+
+    /// Writes a slot durably, whatever it holds. All hosts are excluded.
+    pub async fn overwrite(&self, env: &Env, new: &Heartbeat) -> Result<()> {
+        let mut block = new.encode(self.volume).to_vec();
+        block.resize(self.logical_block(), 0);
+        Ok(env.lun.write(self.geometry.slot_offset(new.slot), block, true, Instant::FAR).await?)
     }
 
     /// Like `swap`, with a time limit. `None`: the slot cannot be written now, but the change may

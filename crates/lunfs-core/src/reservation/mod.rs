@@ -9,10 +9,14 @@
 //! | module | contents |
 //! |---|---|
 //! | `rules` | the meaning of keys and reservation: pure decisions |
+//! | `removal` | preempting keys, also our own, and which aborts are confirmed (R16) |
+//! | `writes` | writes over single paths, which end with the registration (R21) |
 //!
 //! The rules: docs/protocol.md#reservations.
 
+mod removal;
 pub mod rules;
+mod writes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -24,10 +28,13 @@ use futures_util::future::join_all;
 use lunfs_format::ReservationKey;
 
 use crate::env::{
-    Clock, Env, IoError, PathId, Reservation, ReservationStatus, ReservationType, Reservations,
+    Clock, Env, Fabric, IoError, PathId, Reservation, ReservationStatus, ReservationType,
+    Reservations,
 };
 use crate::error::{Error, Kind, Result};
 use rules::{Need, decide_need, describe, registrations};
+pub use writes::Generation;
+use writes::Permit;
 
 /// Attempts at a sequence of reservation commands.
 pub const ATTEMPTS: u32 = 12;
@@ -42,13 +49,17 @@ pub struct Registration {
     array: Rc<dyn Reservations>,
     clock: Rc<dyn Clock>,
     /// Random, and used by no other process.
-    pub key: ReservationKey,
+    key: Cell<ReservationKey>,
     /// Paths that are known to be registered under `key`.
     registered: RefCell<BTreeSet<PathId>>,
     /// Paths with an unanswered REGISTER.
     in_doubt: RefCell<BTreeSet<PathId>>,
     /// How often the array listed `key` when the registration was last completed.
     listed: Cell<usize>,
+    /// Keys whose commands are known to have ended, and that were not listed since.
+    aborted: RefCell<BTreeSet<ReservationKey>>,
+    generation: Cell<Generation>,
+    permit: Cell<Permit>,
 }
 
 impl Registration {
@@ -57,11 +68,33 @@ impl Registration {
         Some(Registration {
             array: env.lun.reservations()?,
             clock: env.clock.clone(),
-            key: ReservationKey(NonZeroU64::new(env.rng.next()).unwrap_or(NonZeroU64::MAX)),
+            key: Cell::new(ReservationKey(
+                NonZeroU64::new(env.rng.next()).unwrap_or(NonZeroU64::MAX),
+            )),
             registered: RefCell::default(),
             in_doubt: RefCell::default(),
             listed: Cell::new(0),
+            aborted: RefCell::default(),
+            generation: Cell::default(),
+            permit: Cell::default(),
         })
+    }
+
+    /// The key of this process.
+    pub fn key(&self) -> ReservationKey {
+        self.key.get()
+    }
+
+    /// Changes the key that the next `establish` registers. No slot names the old one.
+    pub fn set_key(&self, key: ReservationKey) {
+        let _change = self.begin_key_change();
+        self.registered.take();
+        self.key.set(key);
+    }
+
+    /// What has happened to the paths so far.
+    pub fn fabric(&self) -> Fabric {
+        self.array.fabric()
     }
 
     /// Takes the paths of this machine. A key belongs to a path, not to a process, so the queued
@@ -82,12 +115,40 @@ impl Registration {
 
     /// Reads the keys and the reservation once.
     pub async fn status(&self) -> Result<ReservationStatus> {
-        Ok(self.array.status().await?)
+        let earlier = self.aborted.borrow().clone();
+        let status = self.array.status().await?;
+        let is_back = |key: &_| earlier.contains(key) && status.keys.contains(key);
+        self.aborted.borrow_mut().retain(|key| !is_back(key));
+        Ok(status)
+    }
+
+    /// Fails if the array admits a write on a path without a key, although the LUN is reserved. A
+    /// fence would not hold there. `paths`: as found by `survey`.
+    pub async fn ensure_enforced(&self, paths: &PathKeys) -> Result<()> {
+        let unregistered = paths.iter().filter(|(_, key)| key.is_none()).map(|(path, _)| *path);
+        for path in unregistered {
+            let is_admitted = async || {
+                let before = self.status().await.ok().filter(|it| it.reservation.is_some())?;
+                self.array.test_write(path).await.ok()?;
+                let has_no_key = self.array.registered_key(path).await == Ok(None);
+                (has_no_key && self.status().await.ok()? == before).then_some(())
+            };
+            // Twice: the reservation may have been missing for a moment.
+            if is_admitted().await.is_some() && is_admitted().await.is_some() {
+                return Err(Error::new(
+                    Kind::Unsupported,
+                    "the array admits writes of this machine before it has registered, so it \
+                     cannot fence a machine; nothing was changed. Run `lunfs probe` and send its \
+                     report to the vendor, or use `lunfs tune --fence local` for one machine",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The next step towards the reservation that hosts use.
     pub fn need(&self, status: &ReservationStatus) -> Need {
-        decide_need(status, (self.key, self.listed.get()), ReservationType::AllRegistrants)
+        decide_need(status, (self.key(), self.listed.get()), ReservationType::AllRegistrants)
     }
 
     /// Reads the status and the keys of this machine's paths, with retries.
@@ -177,10 +238,10 @@ impl Registration {
             self.establish((kind, preemptible), |key| ensure_known(key, local)).await?;
             let (status, _) = self.survey().await?;
             // Other keys count as absent only while we hold the reservation (R16).
-            if decide_need(&status, (self.key, 1), kind) != Need::Nothing {
+            if decide_need(&status, (self.key(), 1), kind) != Need::Nothing {
                 continue;
             }
-            let Some(other) = status.keys.iter().find(|key| **key != self.key) else {
+            let Some(other) = status.keys.iter().find(|key| **key != self.key()) else {
                 return Ok(());
             };
             error = self.preempt(*other, kind).await.err().unwrap_or(error);
@@ -196,41 +257,43 @@ impl Registration {
     ) -> Result<bool> {
         let paths = self.path_keys().await?;
         let found = paths.iter().filter_map(|(_, key)| *key);
-        found.filter(|key| *key != self.key).try_for_each(may_replace)?;
+        found.filter(|key| *key != self.key()).try_for_each(may_replace)?;
         self.register(&paths).await?;
         let status = self.status().await?;
-        match decide_need(&status, (self.key, 1), kind) {
+        match decide_need(&status, (self.key(), 1), kind) {
             Need::Nothing => {
-                self.listed.set(registrations(&status, self.key));
+                self.listed.set(registrations(&status, self.key()));
                 return Ok(true);
             }
             Need::Register => {}
             // A conflict means that another machine was faster.
-            Need::Reserve => self.array.reserve(self.key, kind).await?,
-            Need::Convert => self.array.preempt(self.key, Some(self.key), kind).await?,
+            Need::Reserve => self.array.reserve(self.key(), kind).await?,
+            Need::Convert => self.array.preempt(self.key(), Some(self.key()), kind).await?,
             Need::Wait(other) if Some(other) == preemptible => {
-                self.array.preempt(self.key, other.holder, kind).await?;
+                self.array.preempt(self.key(), other.holder, kind).await?;
             }
             Need::Wait(other) => return Err(Error::new(Kind::Busy, describe(other))),
         }
         Ok(false)
     }
 
+    /// Registers the paths that lack our key. One that fails does not keep the others from it.
     async fn register(&self, paths: &PathKeys) -> Result<()> {
-        self.registered.borrow_mut().clear();
+        let has_key = |(_, key): &&(PathId, Option<ReservationKey>)| *key == Some(self.key());
+        let (present, missing): (Vec<_>, Vec<_>) = paths.iter().partition(has_key);
+        let present: BTreeSet<PathId> = present.into_iter().map(|(path, _)| path).collect();
+        let is_gain = !missing.is_empty() || !present.is_subset(&self.registered.borrow());
+        let _change = is_gain.then(|| self.begin_key_change());
+        self.registered.replace(present);
+        let mut result = Ok(());
         // One at a time: arrays serialise these commands, and some reject concurrent ones.
-        for (path, key) in paths {
-            if *key != Some(self.key) {
-                self.in_doubt.borrow_mut().insert(*path);
-                let registered = self.array.register(*path, self.key).await;
-                if !matches!(registered, Err(IoError::InDoubt(_))) {
-                    self.in_doubt.borrow_mut().remove(path);
-                }
-                registered?;
+        for (path, _) in missing {
+            match self.register_path(path, self.key()).await {
+                Ok(()) => drop(self.registered.borrow_mut().insert(path)),
+                failed => result = result.and(failed),
             }
-            // Equivalent mutation (before the statement above): an error keeps the gate closed.
-            self.registered.borrow_mut().insert(*path);
         }
+        result?;
         if !self.is_in_doubt() {
             return Ok(());
         }
@@ -241,17 +304,26 @@ impl Registration {
         Err(Error::new(kind, "a path failed while it was being registered"))
     }
 
+    async fn register_path(&self, path: PathId, key: ReservationKey) -> Result<()> {
+        self.in_doubt.borrow_mut().insert(path);
+        let registered = self.array.register(path, key).await;
+        if !matches!(registered, Err(IoError::InDoubt(_))) {
+            self.in_doubt.borrow_mut().remove(&path);
+        }
+        Ok(registered?)
+    }
+
     /// Removes the registrations of `victim` and aborts its commands, under a reservation of type
     /// `kind`. An error leaves open whether that happened.
     pub async fn preempt(&self, victim: ReservationKey, kind: ReservationType) -> Result<()> {
-        Ok(self.array.preempt(self.key, Some(victim), kind).await?)
+        Ok(self.array.preempt(self.key(), Some(victim), kind).await?)
     }
 
     /// Removes our registrations, and with the last key the reservation. Tries every path.
     pub async fn unregister(&self) -> Result<()> {
         let mut result = Ok(());
         for path in self.registered.take() {
-            result = result.and(self.array.unregister(path, self.key).await);
+            result = result.and(self.array.unregister(path, self.key()).await);
         }
         Ok(result?)
     }

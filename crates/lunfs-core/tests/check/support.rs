@@ -15,8 +15,12 @@ pub fn blank(blocks: u64) -> MemoryLun {
 pub fn formatted(logical_block: u32) -> (Rc<MemoryLun>, Superblock) {
     let start = if logical_block == 512 { 2048 } else { 9216 };
     let lun = Rc::new(blank(start + 4 * 1024).with_logical_block(logical_block));
-    let options =
-        FormatOptions { label: "sample".into(), timing: Timing::FAST, sizes: Sizes::default() };
+    let options = FormatOptions {
+        locking: lunfs_format::Locking::CompareAndWrite,
+        label: "sample".into(),
+        timing: Timing::FAST,
+        sizes: Sizes::default(),
+    };
     let superblock = block_on(format_volume(&lun.env(), &options)).expect("format");
     lun.set_rule(|request| {
         assert_eq!(request.op, Op::Read, "the checker must only read");

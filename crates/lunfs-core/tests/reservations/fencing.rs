@@ -228,6 +228,8 @@ fn a_stray_key_is_removed_after_the_silence_timeout_but_not_that_of_a_new_host()
         san.until(6000..20_000, &|| san.listed(key(99)) == 0).await;
         san.sleep(7000).await;
         san.register(FOREIGN, key(99));
+        // The keys are read again only after a change, such as this one.
+        host.machine.add_path();
         san.until(6000..20_000, &|| san.listed(key(99)) == 0).await;
         let hosts = join(san.host(2), san.host(3)).await;
         san.sleep(30_000).await;

@@ -48,7 +48,8 @@ pub enum Mishap {
     Wait(u64),
 }
 
-/// Gets the name of a command, or "write", "flush", "lock", or "compare" for a slot.
+/// Gets the name of a command, or "write", "flush", "lock", or "compare" for a slot. With intent
+/// records: "record", "sector", or "slot".
 type Rule = Rc<dyn Fn(&str) -> Option<Mishap>>;
 
 /// A volume for several machines, with the `quick` timing.
@@ -56,6 +57,8 @@ pub struct San {
     rig: Rig,
     pub array: RefCell<Registrations>,
     hosts: RefCell<Vec<Rc<Host>>>,
+    /// Single-path writes that have failed, and are still in the array.
+    pub late: RefCell<Vec<(Nexus, u64, Vec<u8>)>>,
 }
 
 impl Deref for San {
@@ -77,9 +80,10 @@ pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
 /// Not generic, so that it is compiled once.
 fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
     with_slots(slots, async |rig| {
-        let (array, hosts) = Default::default();
-        let san = Rc::new(San { rig: rig.clone(), array, hosts });
-        let tuning = Tuning { uses_reservations: Some(true), timing: Some(Timing::QUICK) };
+        let (array, hosts, late) = Default::default();
+        let san = Rc::new(San { rig: rig.clone(), array, hosts, late });
+        let tuning =
+            Tuning { uses_reservations: Some(true), timing: Some(Timing::QUICK), locking: None };
         san.machine(8).tune(tuning, false).await.expect("tune");
         san.array.take();
         let mut scenario = pin!(scenario(san.clone()));
@@ -114,12 +118,20 @@ impl San {
             away_until: Cell::default(),
             rule: RefCell::new(Rc::new(|_| None)),
             log: RefCell::default(),
+            noticed: RefCell::default(),
         })
     }
 
     /// Mounts on a new machine.
     pub async fn host(self: &Rc<Self>, number: u8) -> Rc<Host> {
         self.machine(number).mount().await.expect("mount")
+    }
+
+    /// Lands the writes that are still in the array.
+    pub async fn land_late_writes(&self) {
+        for (_, at, data) in self.late.take() {
+            self.lun.write(at, data, true, Instant::FAR).await.expect("write");
+        }
     }
 
     pub fn status(&self) -> ReservationStatus {
@@ -193,6 +205,8 @@ pub struct Machine {
     rule: RefCell<Rule>,
     /// The commands and writes that were submitted.
     pub log: RefCell<Vec<&'static str>>,
+    /// The keys of its paths and the reservation as last seen, and how often they had changed.
+    noticed: RefCell<(ReservationStatus, u64)>,
 }
 
 impl Machine {
@@ -427,7 +441,11 @@ impl Process {
             let usable =
                 machine.up().into_iter().filter(|up| wanted.is_none_or(|path| path == *up));
             let nexus = usable.min_by_key(|nexus| array.key_of(*nexus) != key);
-            execute(&mut array, nexus.ok_or(IoError::InDoubt("the path is down".into()))?)
+            let nexus = nexus.ok_or(IoError::InDoubt("the path is down".into()))?;
+            let result = execute(&mut array, nexus);
+            let is_left = |on: Nexus| array.admits(on) && Some(on) != wanted;
+            machine.san.late.borrow_mut().retain(|(on, ..)| is_left(*on));
+            result
         })
     }
 }
@@ -485,11 +503,59 @@ impl Reservations for Process {
             .map(PathId)
             .collect()
     }
-    fn fabric(&self) -> Fabric {
-        self.machine.fabric.get()
+    fn status_on(&self, path: PathId) -> IoFuture<Result<ReservationStatus, IoError>> {
+        self.command(("status on", Some(path), None), |array, _| Ok(array.status()))
     }
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
         self.command(("status", None, None), |array, _| Ok(array.status()))
+    }
+    fn test_write(&self, path: PathId) -> IoFuture<Result<(), IoError>> {
+        self.command(("test", Some(path), None), |array, nexus| {
+            array.admits(nexus).then_some(()).ok_or(IoError::Refused("conflict".into()))
+        })
+    }
+    fn best_path(&self, usable: &[PathId]) -> Option<PathId> {
+        let nexus = |path: &PathId| self.machine.paths.borrow()[path.0 as usize];
+        usable.iter().copied().max_by_key(|path| Some(nexus(path)) != self.machine.down.get())
+    }
+    fn write_once(
+        &self,
+        path: PathId,
+        at: u64,
+        data: Vec<u8>,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        let (machine, san) = (self.machine.clone(), self.machine.san.clone());
+        if san.env.clock.now() >= until {
+            return Box::pin(async { Err(IoError::LeaseExpired) });
+        }
+        let name = match at {
+            _ if at < san.offset(0) => "record",
+            _ if at <= san.offset(63) && (at - san.offset(0)).is_multiple_of(4096) => "slot",
+            _ => "sector",
+        };
+        let (sent, nexus) = (machine.send(name), machine.paths.borrow()[path.0 as usize]);
+        Box::pin(async move {
+            let sent = sent.await;
+            if !san.array.borrow().admits(nexus) {
+                return Err(IoError::Refused("conflict".into()));
+            }
+            if matches!(sent, Err(IoError::InDoubt(_))) || machine.down.get() == Some(nexus) {
+                machine.down.set(Some(nexus));
+                san.late.borrow_mut().push((nexus, at, data));
+                return Err(IoError::InDoubt("the path is down".into()));
+            }
+            sent?;
+            san.lun.write(at, data, true, Instant::FAR).await
+        })
+    }
+    fn fabric(&self) -> Fabric {
+        let (array, paths) = (self.machine.san.array.borrow(), self.machine.paths.borrow());
+        let keys = paths.iter().filter_map(|nexus| array.key_of(*nexus)).collect();
+        let now = ReservationStatus { keys, ..array.status() };
+        let (seen, attentions) = &mut *self.machine.noticed.borrow_mut();
+        *attentions += u64::from(std::mem::replace(seen, now) != *seen);
+        Fabric { attentions: *attentions, ..self.machine.fabric.get() }
     }
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
         self.command(("key", Some(path), None), |array, nexus| Ok(array.key_of(nexus)))

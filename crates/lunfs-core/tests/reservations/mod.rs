@@ -3,6 +3,7 @@
 mod admission;
 mod fencing;
 mod fixture;
+mod intents;
 mod offline;
 mod outages;
 mod registration;

@@ -15,13 +15,18 @@ use lunfs_testkit::Stage;
 
 use super::fixture::*;
 
-const LOCAL: Tuning = Tuning { uses_reservations: Some(false), timing: None };
-const SHARED: Tuning = Tuning { uses_reservations: Some(true), timing: None };
-const NOTHING: Tuning = Tuning { uses_reservations: None, timing: None };
+const LOCAL: Tuning = Tuning { uses_reservations: Some(false), timing: None, locking: None };
+const SHARED: Tuning = Tuning { uses_reservations: Some(true), timing: None, locking: None };
+const NOTHING: Tuning = Tuning { uses_reservations: None, timing: None, locking: None };
 
 async fn format(env: &Env, me: &Identity, others_are_gone: bool) -> Result<()> {
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
-    let options = FormatOptions { label: "t".into(), timing: Timing::QUICK, sizes };
+    let options = FormatOptions {
+        locking: lunfs_format::Locking::CompareAndWrite,
+        label: "t".into(),
+        timing: Timing::QUICK,
+        sizes,
+    };
     let exclusion = exclude_hosts(env, me, others_are_gone).await?;
     exclusion.end(format_volume(env, &options).await.map(drop)).await
 }

@@ -144,7 +144,12 @@ pub async fn mkfs(env: &Env) {
 }
 
 pub async fn mkfs_with(env: &Env, sizes: Sizes) {
-    let options = FormatOptions { label: "t".into(), timing: Timing::FAST, sizes };
+    let options = FormatOptions {
+        locking: lunfs_format::Locking::CompareAndWrite,
+        label: "t".into(),
+        timing: Timing::FAST,
+        sizes,
+    };
     format_volume(env, &options).await.expect("format_volume");
 }
 

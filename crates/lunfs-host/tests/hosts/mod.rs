@@ -45,6 +45,7 @@ impl TestVolume {
         on_core_thread(async move {
             let (env, ..) = open_env(&image);
             let options = FormatOptions {
+                locking: lunfs_format::Locking::CompareAndWrite,
                 label: "test".into(),
                 timing: Timing::FAST,
                 sizes: Sizes::default(),

@@ -85,6 +85,7 @@ impl State {
         let image =
             doubt.filter(|_| Some(seen) == process.doubt).unwrap_or_else(|| seen.heartbeat());
         match liveness.found(&image) {
+            Found::Overtaken => unreachable!("of the attempts on one image, one lands"),
             Found::Ours(_) => {
                 self.processes[at].confirmed = seen;
                 self.processes[at].doubt = None;

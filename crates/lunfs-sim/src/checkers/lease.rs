@@ -72,6 +72,9 @@ impl Leases {
         let mut leases = self.leases.borrow_mut();
         let Some(state) = leases.get_mut(&submission.owner) else { return Ok(()) };
         let region = layout.region(submission.at);
+        if region == Region::Intents {
+            return Ok(());
+        }
         if let (Region::Heartbeat(slot), Request::Compare) = (region, submission.request) {
             let image = &submission.data[..SECTOR];
             let heartbeat = Heartbeat::decode(image, layout.volume, slot);
@@ -141,6 +144,8 @@ pub(super) fn landed(
     let Some(me) = me else { return Ok(()) };
     match view.layout.region(landing.at) {
         Region::Heartbeat(slot) if slot == me.slot => return Ok(()),
+        // The `intents` checker covers these.
+        Region::Intents => return Ok(()),
         Region::Doorbell(_) if has_left => return Ok(()),
         Region::Heartbeat(_) | Region::Doorbell(_) | Region::Block(_) | Region::Outside => {}
     }

@@ -9,7 +9,7 @@
 //! | any write | no REGISTER may still execute, and the slot was read after the last one |
 //! | heartbeat without a lease | slot and keys were read within the last lease period |
 //! | claim of a running host | it has had a fault, or an administrator has ordered it |
-//! | PREEMPT AND ABORT | the key is not that of a host which has long been running |
+//! | PREEMPT AND ABORT | the key is not that of a host which has long been running, nor has stalled |
 //! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
 //! | a write lands | the recovery of its incarnation has not begun |
 //! | a write of an offline tool lands | its reservation still excludes all hosts |
@@ -107,6 +107,8 @@ impl Fencing {
                     }
                 }
             }
+            // It takes a path that is known to be registered.
+            _ if request.is_plain_sector => Ok(()),
             _ if world.lun.may_register(owner) => {
                 Err("R15: a write is submitted while a REGISTER may still execute".into())
             }
@@ -185,7 +187,7 @@ impl Fencing {
         }
         match layout.region(landing.at) {
             Region::Heartbeat(slot) => self.slot_changed(&world, landing, (slot, layout)),
-            Region::Doorbell(_) | Region::Block(_) | Region::Outside => Ok(()),
+            Region::Doorbell(_) | Region::Block(_) | Region::Intents | Region::Outside => Ok(()),
         }
     }
 
@@ -292,6 +294,10 @@ impl Fencing {
         let is_fencing =
             incarnations.values().any(|it| it.claimed_at.is_some() && !it.is_in_recovery);
         let is_spared = !is_fencing || is_healthy(world, victim, it.joined_at);
+        let recently = world.executor.now().saturating_sub(ESTABLISHED);
+        let may_block =
+            world.checkers.intents.is_busy(victim) || world.lun.is_troubled(victim, recently);
+        let is_spared = is_spared && !(world.uses_intents.get() && may_block);
         match is_known && is_current && is_spared && world.is_alive(victim) {
             true => Err(format!("R16: the key of {holder} is preempted without a claim")),
             false => Ok(()),

@@ -164,6 +164,7 @@ impl Fixture {
         let env = environment(lun.clone(), &time, 1);
         let (tree, superblock) = guarded(&time, async {
             let options = FormatOptions {
+                locking: lunfs_format::Locking::CompareAndWrite,
                 label: "enumerated".into(),
                 timing: Timing::FAST,
                 sizes: Sizes {

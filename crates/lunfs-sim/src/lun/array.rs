@@ -28,7 +28,7 @@ use std::cell::{Ref, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use lunfs_core::env::ReservationStatus;
+use lunfs_core::env::{Reservation, ReservationStatus};
 use lunfs_format::ReservationKey;
 use lunfs_testkit::{Nexus, Registrations};
 
@@ -63,6 +63,9 @@ struct Machine {
     locked_by: Option<Owner>,
     /// The end of its last fault.
     troubled_until: u64,
+    /// Its keys and the reservation when a process last looked, and how often they had changed.
+    noticed: (Vec<Option<ReservationKey>>, Option<Reservation>),
+    attentions: u64,
 }
 
 /// The state of the array and of all paths.

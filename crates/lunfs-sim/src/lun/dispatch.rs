@@ -44,6 +44,8 @@ impl SharedLun {
         };
         let now = self.executor.now();
         let fate = degraded.and_then(|path| path.fate(op, medium, now, &self.rng)).unwrap_or(fate);
+        let fate =
+            if op.command.path.is_some() && fate == Fate::Doubled { Fate::Usual } else { fate };
         let writes = if request == Request::Read { 0 } else { self.writes_stalled_until.get() };
         let is_node = !fua && kind_of(&op.command.data) == Some(kind::NODE);
         let is_late = is_node && self.rng.hits(rates.slow_node);

@@ -35,7 +35,19 @@ impl HostLun {
     fn command(&self, request: Request, at: u64, len: u64, until: Instant) -> Command {
         let data = Rc::clone(&self.empty);
         let is_scsi = request == Request::Compare;
-        Command { request, at, len, data, expect: None, fua: false, is_scsi, until }
+        Command { request, at, len, data, expect: None, fua: false, is_scsi, path: None, until }
+    }
+
+    /// Writes a sector over one path, without comparing.
+    pub(super) fn write_once(
+        &self,
+        path: usize,
+        (at, data): (u64, Vec<u8>),
+        until: Instant,
+    ) -> Completion<()> {
+        let command = self.command(Request::Compare, at, data.len() as u64, until);
+        let command = Command { data: Rc::new(data), fua: true, path: Some(path), ..command };
+        self.submit(command, |_| Some(()))
     }
 
     fn read_by(&self, is_scsi: bool, at: u64, len: usize) -> Completion<Vec<u8>> {

@@ -16,6 +16,8 @@ pub struct Submission<'a> {
     pub fua: bool,
     /// Whether it takes the route of compare-and-write.
     pub is_scsi: bool,
+    /// Whether it is a plain write in place of a compare-and-write.
+    pub is_plain_sector: bool,
     /// World time.
     pub time: u64,
     /// The submitting process.
@@ -28,7 +30,7 @@ pub struct Submission<'a> {
     pub len: u64,
     /// The data to write.
     pub data: &'a Bytes,
-    /// The compare buffer of a compare-and-write.
+    /// The compare buffer of a compare-and-write, or what a plain one replaces now.
     pub expect: Option<&'a [u8]>,
     /// The moment after which it must not be submitted.
     pub until: Instant,

@@ -32,6 +32,9 @@ pub(crate) struct Command {
     pub fua: bool,
     /// On an array it is a SCSI command to one path, so it fails instead of waiting for another.
     pub is_scsi: bool,
+    /// The only path that it may take. Such a `Compare` compares nothing: it is a plain write of a
+    /// sector under an intent record, or of that record.
+    pub path: Option<usize>,
     pub until: Instant,
 }
 

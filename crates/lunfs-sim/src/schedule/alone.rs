@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
-use lunfs_format::{Sizes, Timing};
+use lunfs_format::{Locking, Sizes, Timing};
 
 use super::QUIET_BOUND;
 use crate::host::{identity, session};
@@ -15,7 +15,12 @@ pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
     let (owner, process) = world.new_process(0);
     let (env, identity) = (world.env(owner), identity(&process, owner, false));
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
-    let options = FormatOptions { label: "simulated".to_owned(), timing, sizes };
+    let options = FormatOptions {
+        locking: if world.uses_intents.get() { Locking::Intents } else { Locking::CompareAndWrite },
+        label: "simulated".to_owned(),
+        timing,
+        sizes,
+    };
     let formatting = async move {
         if env.lun.reservations().is_none() {
             return format_volume(&env, &options).await;

@@ -28,6 +28,8 @@ pub struct ArrayParameters {
     pub events: Vec<ArrayEvent>,
     /// Percentage of claims that coincide with a fault of keys, paths or the claimer.
     pub disturb_fences: u32,
+    /// Locks use intent records.
+    pub uses_intents: bool,
 }
 
 /// An event that the schedule injects on an array.
@@ -126,6 +128,7 @@ impl Parameters {
             paths: (0..self.world.hosts).map(|_| 1 + rng.index(PATHS_MAX)).collect(),
             events: ArrayEvent::ALL.into_iter().flat_map(weighted).collect(),
             disturb_fences: *rng.pick(&[0, 0, 30, 60]),
+            uses_intents: rng.percent(50),
         });
         self
     }

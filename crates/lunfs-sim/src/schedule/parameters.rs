@@ -196,6 +196,9 @@ pub struct Reduction {
     /// Run every world on an array with persistent reservations.
     #[arg(long)]
     pub array: bool,
+    /// The same, with locking by intent records.
+    #[arg(long)]
+    pub intents: bool,
     /// Maximum number of hosts.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub hosts: Option<u64>,
@@ -221,6 +224,7 @@ impl Reduction {
     pub fn arguments(&self) -> String {
         let mut line = String::from(if self.short { " --short" } else { "" });
         line.push_str(if self.array { " --array" } else { "" });
+        line.push_str(if self.intents { " --intents" } else { "" });
         let numbers = [
             ("hosts", self.hosts),
             ("workers", self.workers),
@@ -255,8 +259,9 @@ impl Reduction {
         if self.short {
             *parameters = Parameters::draw_short(parameters.world.seed).sometimes_on_array();
         }
-        if self.array {
+        if self.array || self.intents {
             *parameters = parameters.clone().on_array();
+            parameters.array.iter_mut().for_each(|array| array.uses_intents |= self.intents);
         }
         let fewer = |drawn: usize, most: Option<u64>| {
             most.and_then(|most| usize::try_from(most).ok()).map_or(drawn, |most| drawn.min(most))

@@ -105,6 +105,8 @@ impl Totals {
             ("offline tools", stats.offline_tools),
             ("keys preempted", counters.keys_preempted),
             ("registrations restored", counters.registrations_restored),
+            ("stalled intent records ended", counters.intents_preempted),
+            ("plain writes of sectors in doubt", counters.intent_writes_in_doubt),
             ("audits with loss", stats.audits_with_loss),
             ("snapshots", stats.snapshots),
             ("rollbacks", stats.rollbacks),
@@ -131,7 +133,9 @@ impl Totals {
             println!("{number:>12}  {}", name.replace('_', " "));
         }
         let missing = self.missing();
-        let is_whole = !arguments.reduction.short && !arguments.reduction.array;
+        let is_whole = !arguments.reduction.short
+            && !arguments.reduction.array
+            && !arguments.reduction.intents;
         let is_poor = seeds >= SEEDS_FOR_ALL && is_whole && !missing.is_empty();
         if !self.broken.is_empty() {
             println!("{} seeds break a rule", self.broken.len());

@@ -16,6 +16,7 @@ use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey, SlotNo};
 use super::ArrayFence;
 use crate::env::ReservationType;
 use crate::error::{Error, Kind, Result};
+use crate::format::ensure_same_locking;
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::membership::join::{SILENCES_MAX, heartbeats};
@@ -74,7 +75,8 @@ fn decide_admission(relation: Relation, activity: Activity) -> Admission {
 }
 
 impl Membership {
-    /// Returns all slots. If one is free, this host is registered and may take it.
+    /// Returns all slots, or none if the intent area is full. If one is free, this host is
+    /// registered and may take it.
     pub(in crate::membership) async fn admit(
         &self,
         array: &ArrayFence,
@@ -86,6 +88,7 @@ impl Membership {
         if let Some(reservation) = obstacle(&status, &local) {
             return Err(refuse(&describe(reservation)));
         }
+        registration.ensure_enforced(&paths).await?;
         let (seen, hosts) = self.watch_hosts(&local).await?;
         let mut earlier = Vec::new();
         for (host, admission) in &hosts {
@@ -99,7 +102,7 @@ impl Membership {
                     self.ensure_exited(host).await?;
                     // Equivalent mutation (before the statement above): an error ends the mount.
                     array.predecessors.borrow_mut().insert(holder_of(host));
-                    array.aborted.borrow_mut().extend(host.fence_key);
+                    host.fence_key.inspect(|key| registration.note_aborted(*key));
                     earlier.extend(host.fence_key);
                 }
                 Admission::Preempt => earlier.extend(host.fence_key),
@@ -108,6 +111,13 @@ impl Membership {
         }
         if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
             return Ok(seen);
+        }
+        let intents = self.device.intents.get();
+        if let Some(intents) = intents {
+            match self.key_for_free_position((array, intents), &local).await? {
+                Some(key) => registration.set_key(key),
+                None => return Ok(Vec::new()),
+            }
         }
         if status.reservation.is_some_and(|found| found.kind == ReservationType::RegistrantsOnly) {
             // Before any host is admitted: a failed write of the interrupted repair may still wait
@@ -120,6 +130,11 @@ impl Membership {
         // writes would pass there after our own key was preempted.
         for key in earlier {
             self.remove_key(array, key).await?;
+        }
+        // After registering, before the first write: a later `lunfs tune` preempts us.
+        ensure_same_locking(&self.device.env, &self.sb).await?;
+        if let Some(intents) = intents {
+            self.secure_position(array, intents).await?;
         }
         Ok(seen)
     }

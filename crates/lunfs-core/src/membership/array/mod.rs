@@ -8,35 +8,50 @@
 //!   and every other key belongs to a host that was alive beside the victim.
 //! - R17: a key on a path is replaced only if its process has ended, and the last host to leave
 //!   stays registered.
+//! - R22: a position in the intent area has one writer.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `admission` | who may join, and the first registration (R17) |
+//! | `position` | a joining host's position in the intent area (R22) |
 //! | `registration` | checking, restoring and ending our registration (R15, R17) |
 //! | `preempt` | the fence, and the removal of stray keys (R16) |
 //! | `exclusive` | the reservation of format and repair |
 
 mod admission;
 pub(super) mod exclusive;
+mod position;
 mod preempt;
 mod registration;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
 
-use lunfs_format::{Holder, ReservationKey, Superblock};
+use lunfs_format::{Holder, Locking, ReservationKey, Superblock};
 
-use crate::env::{Env, Instant};
+use super::Membership;
+use crate::device::Device;
+use crate::env::{Env, Fabric, Instant, IoFuture};
 use crate::error::{Error, Kind, Result};
+use crate::intent::Intents;
 use crate::reservation::Registration;
 
 /// What a host knows about keys.
 pub(super) struct ArrayFence {
-    pub registration: Registration,
+    pub registration: Rc<Registration>,
+    /// The I/O of intent records.
+    intents_task: RefCell<Option<IoFuture<()>>>,
+    /// The state of the paths when keys and reservation were last found in place.
+    checked: Cell<Option<Fabric>>,
+    /// That state and the incarnation epoch when no stray key was last found.
+    swept: Cell<Option<(Fabric, u64)>>,
+    /// Until when a host that we have fenced is expected to leave a key behind.
+    sweep_until: Cell<Instant>,
     /// Earlier hosts of this machine whose processes have ended.
     pub predecessors: RefCell<BTreeSet<Holder>>,
-    /// Keys whose commands are known to have ended: this host preempted or replaced them.
-    aborted: RefCell<BTreeSet<ReservationKey>>,
     /// Keys of inactive hosts, each with its heartbeat counter, and when each was first missing.
     vanished: RefCell<BTreeMap<(ReservationKey, u64), Instant>>,
     /// Registered keys that no slot names, and when each was first seen.
@@ -47,15 +62,37 @@ pub(super) struct ArrayFence {
 
 impl ArrayFence {
     /// `None`: the LUN is used without reservations.
-    pub fn new(env: &Env) -> Option<ArrayFence> {
+    pub fn new(device: &Device, sb: &Superblock) -> Option<ArrayFence> {
+        let registration = Rc::new(Registration::new(&device.env)?);
+        let intents_task = (sb.locking() == Locking::Intents).then(|| {
+            let (intents, task) = Intents::new(&device.env, sb, &registration, &device.counters);
+            device.intents.get_or_init(|| intents);
+            task
+        });
         Some(ArrayFence {
-            registration: Registration::new(env)?,
+            registration,
+            intents_task: RefCell::new(intents_task),
+            checked: Cell::new(None),
+            swept: Cell::new(None),
+            sweep_until: Cell::default(),
             predecessors: RefCell::default(),
-            aborted: RefCell::default(),
             vanished: RefCell::default(),
             strays: RefCell::default(),
             failing_since: Cell::new(None),
         })
+    }
+}
+
+impl Membership {
+    /// Does the I/O of intent records, if the volume has them. Never returns. It may be cancelled
+    /// and resumed, but must be polled whenever a sector is changed.
+    pub(crate) async fn run_intents(&self) {
+        poll_fn(|context| {
+            let mut task = self.array.as_ref().map(|array| array.intents_task.borrow_mut());
+            let task = task.as_mut().and_then(|task| task.as_mut());
+            task.map_or(Poll::Pending, |task| task.as_mut().poll(context))
+        })
+        .await;
     }
 }
 

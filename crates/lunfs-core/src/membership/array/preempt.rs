@@ -6,6 +6,7 @@
 //! was alive beside the victim.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use lunfs_format::{Heartbeat, ReservationKey};
 
@@ -19,8 +20,8 @@ use crate::membership::liveness::{claim_wait, lease};
 use crate::membership::slots::is_running;
 use crate::reservation::{ATTEMPTS, RETRY_PAUSE};
 
-/// Keys that are remembered as aborted. Forgetting one only delays a takeover.
-const ABORTED_MAX: usize = 1024;
+/// A fenced host may still register, before it reads its slot. The array reports that to no host.
+const SWEEP_AFTER_FENCE: Duration = Duration::from_secs(120);
 
 impl Membership {
     /// Makes sure that no write of `victim` can land any more. Its slot is claimed or marked dead.
@@ -29,10 +30,11 @@ impl Membership {
         array: &ArrayFence,
         victim: &Heartbeat,
     ) -> Result<()> {
+        array.sweep_until.set(self.device.now() + SWEEP_AFTER_FENCE);
         // A slot with our key holds a first image that this process abandoned. No write followed.
-        if let Some(key) = victim.fence_key.filter(|key| *key != array.registration.key) {
+        if let Some(key) = victim.fence_key.filter(|key| *key != array.registration.key()) {
             self.remove_key(array, key).await?;
-            if !array.aborted.borrow().contains(&key) && !victim.io_clean {
+            if !array.registration.was_aborted(key) && !victim.io_clean {
                 // The key vanished without a confirmed abort. SCSI makes the command that removed
                 // it indivisible, but an array may list keys while that abort is still running.
                 let since = array.vanished.borrow().get(&(key, victim.counter)).copied();
@@ -48,24 +50,23 @@ impl Membership {
         Ok(())
     }
 
-    /// Preempts `key` until it is absent under an intact reservation.
+    /// Preempts `key` until it is absent under an intact reservation, on every path that answers.
     pub(super) async fn remove_key(&self, array: &ArrayFence, key: ReservationKey) -> Result<()> {
         let mut error = Error::new(Kind::Io, "it is registered again each time");
         for _ in 0..ATTEMPTS {
             if !self.intact_status(array).await?.keys.contains(&key) {
-                return Ok(());
+                if !array.registration.keys_on_any_path().await.contains(&key) {
+                    return Ok(());
+                }
+                error = Error::new(Kind::Io, "one controller of the array still lists it");
+                self.device.sleep(RETRY_PAUSE).await;
+                continue;
             }
             // A conflict means that either key is gone, which the next status shows.
             match array.registration.preempt(key, ReservationType::AllRegistrants).await {
                 Ok(()) => {
                     self.device.count(|c| c.keys_preempted += 1);
-                    let mut aborted = array.aborted.borrow_mut();
-                    // Equivalent mutation (replace): forgetting a key only delays a takeover.
-                    if aborted.len() >= ABORTED_MAX {
-                        // Equivalent mutation (delete): this only bounds the memory.
-                        aborted.clear();
-                    }
-                    aborted.insert(key);
+                    array.registration.note_aborted(key);
                 }
                 Err(e) => {
                     error = e;
@@ -122,7 +123,7 @@ impl Membership {
         let end = self.device.now() + lease(self.sb.timing);
         // A later key could reach a path of the victim only by a fault after this fence.
         let mut keys = distinct(&self.intact_status(array).await?);
-        keys.remove(&array.registration.key);
+        keys.remove(&array.registration.key());
         while !keys.is_empty() {
             let seen = self.scan_used().await?;
             if self.has_ended(holder_of(victim)) {
@@ -149,12 +150,18 @@ impl Membership {
     }
 
     /// Removes keys that no slot has named for the silence timeout: those of the last host to
-    /// leave, of format and repair, and of hosts that died while joining or leaving.
+    /// leave, of format and repair, and of hosts that died while joining or leaving. The keys are
+    /// read only after a change: that stalls the LUN on some arrays, and can hang it on SCST.
     pub(crate) async fn sweep_keys(&self) -> Result<()> {
         let Some(array) = &self.array else { return Ok(()) };
+        let state = Some((array.registration.fabric(), self.incarnation_epoch.get()));
+        if array.swept.get() == state && self.device.now() >= array.sweep_until.get() {
+            return Ok(());
+        }
         let mut keys = distinct(&self.intact_status(array).await?);
-        let is_stray =
-            |key: &ReservationKey| *key != array.registration.key && self.owner_of(*key).is_none();
+        let is_stray = |key: &ReservationKey| {
+            *key != array.registration.key() && self.owner_of(*key).is_none()
+        };
         // Equivalent mutation (with true): one more scan.
         if keys.iter().any(is_stray) {
             // Equivalent mutation (ignore the error): a host that loses its key registers again.
@@ -163,6 +170,7 @@ impl Membership {
         // Equivalent mutation (before the statement above): the next round drops such a key.
         keys.retain(is_stray);
         array.strays.borrow_mut().retain(|key, _| keys.contains(key));
+        array.swept.set(state.filter(|_| keys.is_empty()));
         for key in keys {
             let since = *array.strays.borrow_mut().entry(key).or_insert(self.device.now());
             // Equivalent mutation (>= with >): one nanosecond.

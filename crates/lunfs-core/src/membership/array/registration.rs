@@ -41,8 +41,8 @@ impl Membership {
                 select(pin!(self.device.until_held()), self.device.sleep(period)).await;
                 if self.device.is_held() {
                     self.try_to_restore(array).await;
-                } else if let Ok(status) = array.registration.status().await {
-                    self.hold_unless_intact(array, &status);
+                } else {
+                    self.check_after_change(array).await;
                 }
             }
         };
@@ -51,12 +51,29 @@ impl Membership {
             loop {
                 self.device.sleep(period).await;
                 // Equivalent mutation (is_held()` with true): the paths are asked once more.
-                if !self.device.is_held() && array.registration.has_new_path().await {
+                if !self.device.is_held()
+                    && (self.has_stuck_write() || array.registration.has_new_path().await)
+                {
                     self.device.hold();
                 }
             }
         };
         join(reservation, paths).await;
+    }
+
+    /// Reads keys and reservation, if the paths have shown a sign that they may have changed.
+    async fn check_after_change(&self, array: &ArrayFence) {
+        let fabric = Some(array.registration.fabric());
+        if array.checked.get() != fabric
+            && let Ok(status) = array.registration.status().await
+            && self.hold_unless_intact(array, &status)
+        {
+            array.checked.set(fabric);
+        }
+    }
+
+    fn has_stuck_write(&self) -> bool {
+        self.device.intents.get().is_some_and(|intents| !intents.stuck_paths().is_empty())
     }
 
     /// Holds the gate unless our key and the reservation are in place; `true` if they are.
@@ -78,7 +95,7 @@ impl Membership {
             Need::Wait(reservation) => describe(reservation),
         };
         if !self.device.is_held() {
-            tracing::warn!(event = "reservation_lost", key = %array.registration.key, why);
+            tracing::warn!(event = "reservation_lost", key = %array.registration.key(), why);
         }
         self.device.hold();
         false
@@ -96,7 +113,7 @@ impl Membership {
         self.confirm_slot().await.ok()?;
         let status = array.registration.status().await.ok()?;
         self.hold_unless_intact(array, &status);
-        (registrations(&status, array.registration.key) > 0).then_some(until)
+        (registrations(&status, array.registration.key()) > 0).then_some(until)
     }
 
     async fn try_to_restore(&self, array: &ArrayFence) {
@@ -119,7 +136,7 @@ impl Membership {
             // While the reservation was missing, the array accepted writes without a key.
             array.vanished.take();
             self.device.count(|c| c.registrations_restored += 1);
-            tracing::info!(event = "registered", key = %array.registration.key, "writes continue");
+            tracing::info!(event = "registered", key = %array.registration.key(), "writes continue");
             self.device.end_hold();
             self.heartbeat_now.notify_one();
         }
@@ -141,7 +158,16 @@ impl Membership {
         array.registration.establish(kind, |key| self.ensure_unowned(key)).await?;
         // After registering: a claim that this read misses is followed by a preemption of the new
         // registration.
-        self.confirm_slot().await
+        self.confirm_slot().await?;
+        if let Some(intents) = self.device.intents.get().filter(|_| self.has_stuck_write()) {
+            intents.abort_stuck_writes().await?;
+            // Heartbeats go on while the array's list of keys is checked.
+            self.confirm_slot().await?;
+            self.heartbeat_now.notify_one();
+            array.registration.establish(kind, |key| self.ensure_unowned(key)).await?;
+            self.confirm_slot().await?;
+        }
+        Ok(())
     }
 
     /// Refuses to replace the key of another host: that host could no longer be fenced.
@@ -156,11 +182,15 @@ impl Membership {
 
     /// Reads our slot, and self-fences if another host has claimed, freed or marked it.
     async fn confirm_slot(&self) -> Result<()> {
+        let registration = self.array.as_ref().map(|array| &array.registration);
+        let generation = registration.map(|registration| registration.generation());
         let Some(seen) = self.read_back_slot(self.slot()).await? else {
             self.self_fence_if_damaged();
             return Err(Error::new(Kind::Io, "the slot of this host is damaged"));
         };
         if is_running(&seen) && holder_of(&seen) == self.me() {
+            // While our slot names our key, no other host takes our position (R22).
+            registration.zip(generation).inspect(|(it, generation)| it.confirm(*generation));
             return Ok(());
         }
         Err(self.device.self_fence(foreign(&seen)))

@@ -446,8 +446,12 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
     block_on(async {
         let (env, identity) = process().await;
         let exclusion = exclude_hosts(&env, &identity, false).await.unwrap();
-        let options =
-            FormatOptions { label: "".into(), timing: Timing::QUICK, sizes: Sizes::default() };
+        let options = FormatOptions {
+            locking: lunfs_format::Locking::CompareAndWrite,
+            label: "".into(),
+            timing: Timing::QUICK,
+            sizes: Sizes::default(),
+        };
         let superblock = exclusion.end(format_volume(&env, &options).await).await.unwrap();
         assert!(superblock.device_identity.unwrap().starts_with("naa."));
         let options = MountOptions { name: "a".into(), read_only: false, identity };

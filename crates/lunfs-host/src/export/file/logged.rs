@@ -123,7 +123,17 @@ mod tests {
         let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
         let env = Env { lun: Rc::new(lun), fence, clock, rng };
         let (timing, sizes) = (Timing::FAST, Sizes::default());
-        format_volume(&env, &FormatOptions { label: "".into(), timing, sizes }).await.unwrap();
+        format_volume(
+            &env,
+            &FormatOptions {
+                locking: lunfs_format::Locking::CompareAndWrite,
+                label: "".into(),
+                timing,
+                sizes,
+            },
+        )
+        .await
+        .unwrap();
         let options = MountOptions { name: "a".into(), read_only: false, identity };
         let volume = Volume::mount(env, options).await.unwrap();
         let serving = Rc::clone(&volume);

@@ -4,8 +4,8 @@
 use std::rc::Rc;
 
 use lunfs_core::env::{
-    Clock, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus, ReservationType,
-    Reservations,
+    Clock, Fabric, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus,
+    ReservationType, Reservations,
 };
 use lunfs_format::ReservationKey;
 use lunfs_testkit::Nexus;
@@ -13,9 +13,9 @@ use lunfs_testkit::Nexus;
 use super::{PATH_CHECK, PROMPT};
 use crate::clock::HostClock;
 use crate::executor::Owner;
-use crate::lun::SharedLun;
 use crate::lun::faults::{Execution, Fate, MILLISECOND, SECOND};
 use crate::lun::reply::{Reply, reply};
+use crate::lun::{HostLun, SharedLun};
 
 /// How long after its failure a command may still execute.
 const LATE_MAX: u64 = 12 * SECOND;
@@ -188,6 +188,52 @@ impl Reservations for HostReservations {
         Box::pin(async { Ok(answer.await?.0) })
     }
 
+    /// The simulated array has one controller.
+    fn status_on(&self, _: PathId) -> IoFuture<Result<ReservationStatus, IoError>> {
+        self.status()
+    }
+
+    fn test_write(&self, path: PathId) -> IoFuture<Result<(), IoError>> {
+        let array = self.lun.array();
+        let is_admitted = array.admits(&array.machines[self.machine].paths[path.0 as usize]);
+        let result = is_admitted.then_some(()).ok_or(IoError::Refused("no key".into()));
+        Box::pin(async { result })
+    }
+
+    fn best_path(&self, usable: &[PathId]) -> Option<PathId> {
+        let (array, now) = (self.lun.array(), self.lun.executor.now());
+        let mut usable = usable.to_vec();
+        self.lun.rng.shuffle(&mut usable);
+        let down = |path: &PathId| &array.machines[self.machine].paths[path.0 as usize].down;
+        usable
+            .into_iter()
+            .min_by_key(|path| (down(path).start + PROMPT..down(path).end).contains(&now))
+    }
+
+    fn write_once(
+        &self,
+        path: PathId,
+        at: u64,
+        data: Vec<u8>,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        HostLun::new(&self.lun, self.owner, &self.clock).write_once(
+            path.0 as usize,
+            (at, data),
+            until,
+        )
+    }
+
+    fn fabric(&self) -> Fabric {
+        let super::Array { machines, registrations, .. } = &mut *self.lun.array_mut();
+        let machine = &mut machines[self.machine];
+        let keys = machine.paths.iter().map(|path| registrations.key_of(path.nexus)).collect();
+        let now = (keys, registrations.status().reservation);
+        machine.attentions +=
+            u64::from(std::mem::replace(&mut machine.noticed, now) != machine.noticed);
+        Fabric { attentions: machine.attentions, ..Fabric::default() }
+    }
+
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
         let answer = self.submit(ReservationCommand::ReadKey(path));
         Box::pin(async { Ok(answer.await?.1) })
@@ -289,7 +335,11 @@ impl Task {
                 .pending
                 .range(..self.number)
                 .any(|(_, other)| other.is_in_kernel && is_here(other))
-                || requests.any(|op| op.command.is_scsi && op.nexus == nexus && op.reply.is_some())
+                || requests.any(|op| {
+                    let is_local = array.machine_of.get(&op.owner) == Some(machine);
+                    let is_here = op.nexus == nexus || (is_local && op.command.path == Some(path));
+                    op.command.is_scsi && is_here && op.reply.is_some()
+                })
         };
         let mut pause = MILLISECOND;
         while is_busy() {

@@ -47,7 +47,8 @@ impl SharedLun {
         let Some(op) = inner.ops.get_mut(&number) else { return };
         let mut array = self.array_mut();
         let paths = &array.machines[array.machine_of[&op.owner]].paths;
-        let up: Vec<_> = paths.iter().filter(|path| !path.down.contains(&now)).collect();
+        let allowed = op.command.path.map_or(&paths[..], |path| &paths[path..=path]);
+        let up: Vec<_> = allowed.iter().filter(|path| !path.down.contains(&now)).collect();
         if up.is_empty() {
             let back = paths.iter().map(|path| path.down.end).min().unwrap_or(now);
             op.steps = vec![match op.command.is_scsi {
@@ -73,7 +74,11 @@ impl SharedLun {
         }
         let (machine, nexus) = (array.machine_of[&op.owner], path.nexus);
         let path = paths.iter().position(|path| path.nexus == nexus).unwrap_or(0);
-        let stuck = (op.command.request == Request::Write).then(|| array.stuck.remove(&op.owner));
+        let is_plain = match op.command.path {
+            Some(_) => array.stuck.contains_key(&op.owner) && self.rng.percent(40),
+            None => op.command.request == Request::Write,
+        };
+        let stuck = is_plain.then(|| array.stuck.remove(&op.owner));
         drop(array);
         let Some(stuck) = stuck.flatten().filter(|stuck| stuck.until > now) else {
             drop(inner);
@@ -126,10 +131,12 @@ impl SharedLun {
         }
     }
 
-    /// The addresses of the writes in the kernel of a machine.
+    /// The addresses of the writes in the kernel of a machine that may take any path.
     pub fn writes_in_kernel(&self, machine: usize) -> Vec<u64> {
         let is_local = |op: &Op| self.machine_of(op.owner) == Some(machine);
-        self.addresses(|op| op.may_change() && op.reply.is_some() && is_local(op))
+        self.addresses(|op| {
+            op.may_change() && op.reply.is_some() && op.command.path.is_none() && is_local(op)
+        })
     }
 
     /// The addresses of the admitted writes of a process that may still land.

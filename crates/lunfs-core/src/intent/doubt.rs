@@ -1,0 +1,80 @@
+//! Waits until a write in doubt can no longer land: its path has answered since, or this host has
+//! preempted its own key there.
+
+use std::time::Duration;
+
+use super::Intents;
+use crate::env::{Instant, PathId};
+use crate::error::Result;
+use crate::reservation::{PathKeys, RETRY_PAUSE};
+
+/// How long a path gets to answer. A failover of the transport takes less.
+const STUCK_AFTER: Duration = Duration::from_secs(20);
+/// The longest pause between two questions to a path.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+
+/// What a write in doubt may overwrite.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Subject {
+    /// A sector, which no host can change meanwhile.
+    Sector,
+    /// A copy of our record. Nothing waits for it while others are left.
+    Record,
+}
+
+/// A write that may still land.
+pub(super) struct Doubt {
+    path: PathId,
+    subject: Subject,
+    since: Instant,
+    /// When its path was seen without a key.
+    aborted: Option<Instant>,
+}
+
+impl Intents {
+    /// Returns once a write that has failed on `path` can no longer land.
+    pub(super) async fn until_ended(&self, path: PathId, subject: Subject) {
+        let (number, since) = (self.number(), self.now());
+        self.doubts.borrow_mut().insert(number, Doubt { path, subject, since, aborted: None });
+        self.count(|c| c.intent_writes_in_doubt += 1);
+        // One lease, as after any abort that may still be running (R16).
+        let is_aborted = || {
+            self.doubts.borrow()[&number].aborted.is_some_and(|at| at + self.lease <= self.now())
+        };
+        let mut pause = RETRY_PAUSE;
+        while !is_aborted() && !self.registration.answers(path).await {
+            self.env.clock.sleep(pause).await;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+        self.doubts.borrow_mut().remove(&number);
+    }
+
+    /// The paths with writes that have been in doubt for long, if those hold anything up.
+    pub fn stuck_paths(&self) -> Vec<PathId> {
+        let doubts = self.doubts.borrow();
+        let is_stuck = |it: &&Doubt| it.aborted.is_none() && it.since + STUCK_AFTER <= self.now();
+        let stuck: Vec<&Doubt> = doubts.values().filter(is_stuck).collect();
+        let is_harmless = matches!(stuck[..], [Doubt { subject: Subject::Record, .. }]);
+        stuck.iter().filter(|_| !is_harmless).map(|doubt| doubt.path).collect()
+    }
+
+    /// Aborts all writes in doubt, if one is stuck on a path that does not answer. The caller may
+    /// register (R15).
+    pub async fn abort_stuck_writes(&self) -> Result<()> {
+        if self.stuck_paths().is_empty() {
+            return Ok(());
+        }
+        let paths: PathKeys = self.registration.path_keys().await?;
+        if self.stuck_paths().iter().all(|stuck| paths.iter().any(|(path, _)| path == stuck)) {
+            return Ok(());
+        }
+        let (earlier, known) = (self.number(), self.known_keys());
+        let spare = self.position().key(self.env.rng.next());
+        self.registration.abort_own_commands(&paths, spare, |key| !known.contains(&key)).await?;
+        tracing::warn!(event = "writes_aborted", "a path with a write in doubt was unregistered");
+        for (_, doubt) in self.doubts.borrow_mut().range_mut(..earlier) {
+            doubt.aborted.get_or_insert(self.now());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! Announces all waiting changes in one record, reads the other records once, and starts the
+//! changes that no other host names (R20).
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::select;
+use lunfs_format::INTENT_SECTORS;
+
+use super::rules::{Step, decide_step};
+use super::{Intents, Request};
+use crate::env::IoError;
+use crate::reservation::{Generation, RETRY_PAUSE};
+
+/// When the next round begins, unless something changes earlier.
+enum Next {
+    Now,
+    After(Duration),
+    Never,
+}
+
+impl Intents {
+    pub(super) async fn run_rounds(self: Rc<Self>) {
+        loop {
+            let changed = self.changed.notified();
+            match self.round().await {
+                Ok(Next::Now) => {}
+                Ok(Next::After(pause)) => {
+                    select(pin!(changed), self.env.clock.sleep(pause)).await;
+                }
+                Ok(Next::Never) => changed.await,
+                Err(error) => {
+                    for request in self.waiting.take() {
+                        drop(request.reply.send(Err(error.clone())));
+                    }
+                    let changed = self.changed.notified();
+                    select(pin!(changed), self.env.clock.sleep(RETRY_PAUSE)).await;
+                }
+            }
+        }
+    }
+
+    /// An error means that no waiting change has had any effect.
+    async fn round(self: &Rc<Self>) -> Result<Next, IoError> {
+        self.waiting.borrow_mut().retain(|request| !request.reply.is_closed());
+        let sectors = self.sectors_to_name();
+        let is_waiting = !self.waiting.borrow().is_empty();
+        if !is_waiting && self.own.may_stay(&sectors) {
+            if sectors.is_empty() {
+                self.idle.notify_waiters();
+            }
+            return Ok(Next::Never);
+        }
+        let generation = self.registration.writable()?;
+        // Also if only the sequence number changes: it shows other hosts that this one is alive.
+        if self.has_new_request.take() || !self.own.is_published(generation, &sectors) {
+            // Before the read. Otherwise two hosts could both read before either has written.
+            self.publish(generation, &sectors).await?;
+        }
+        if !is_waiting {
+            return Ok(Next::Now);
+        }
+        let is_ready = |request: &Request| {
+            (request.is_withdrawn || sectors.contains(&request.change.at))
+                && self.has_room_for(&request.change)
+        };
+        if !self.waiting.borrow().iter().any(is_ready) {
+            return Ok(Next::Never);
+        }
+        let area = self.read_area().await?;
+        self.ensure_own_record(&area)?;
+        self.observe(area);
+        Ok(self.admit(generation, &sectors))
+    }
+
+    /// Those that are being changed, then those that wait. Heartbeats always find room.
+    fn sectors_to_name(&self) -> BTreeSet<u64> {
+        let mut sectors: BTreeSet<u64> = self.sections_sectors();
+        for Request { change, is_withdrawn, .. } in self.waiting.borrow().iter() {
+            let room = INTENT_SECTORS - usize::from(change.heartbeat.is_none());
+            if !is_withdrawn && sectors.len() < room {
+                sectors.insert(change.at);
+            }
+        }
+        sectors
+    }
+
+    /// Decides about each waiting change. Our record has named `announced` since before the read.
+    fn admit(self: &Rc<Self>, generation: Generation, announced: &BTreeSet<u64>) -> Next {
+        let (mut next, mut blocked) = (Next::Now, BTreeSet::new());
+        for mut request in self.waiting.take() {
+            let at = request.change.at;
+            let rivals = self.rivals_for(at);
+            let step =
+                decide_step(self.position(), announced.contains(&at), rivals.first().copied());
+            if step == Step::Enter && self.has_room_for(&request.change) {
+                self.enter(generation, request);
+                continue;
+            }
+            request.is_withdrawn = step == Step::Withdraw;
+            blocked.extend(rivals);
+            self.waiting.borrow_mut().push(request);
+        }
+        // A withdrawal must reach the LUN before the pause.
+        if let Some(pause) = self.wait_for(&blocked)
+            && self.sectors_to_name() == *announced
+        {
+            next = Next::After(pause);
+        }
+        next
+    }
+}

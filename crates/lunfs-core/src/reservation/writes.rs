@@ -1,0 +1,96 @@
+//! Writes over single paths, for intent records. Such a write must not outlast a preemption of
+//! this host by passing under its next registration (R21).
+
+use super::Registration;
+use crate::env::{Instant, IoError, IoFuture, PathId};
+
+/// Counts the occasions on which a path of this process may have gained its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Generation(u64);
+
+/// Whether single-path writes may be submitted.
+///
+/// ```text
+///  Unconfirmed --the caller has read its slot--> Confirmed --a path may gain the key--> Changing
+///       ^                                                                                  |
+///       +----------------------------------------------------------------------------------+
+///  any state --unmount, self-fence--> Ended
+/// ```
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Permit {
+    #[default]
+    Unconfirmed,
+    Confirmed,
+    Changing,
+    Ended,
+}
+
+/// Keeps writes back while keys change.
+pub(super) struct KeyChange<'r>(&'r Registration);
+
+impl Drop for KeyChange<'_> {
+    fn drop(&mut self) {
+        self.0.next_generation(Permit::Unconfirmed);
+    }
+}
+
+impl Registration {
+    /// The present generation, to be confirmed.
+    pub fn generation(&self) -> Generation {
+        self.generation.get()
+    }
+
+    /// Allows writes: a read that began in this generation has shown that no other host can have
+    /// our position.
+    pub fn confirm(&self, generation: Generation) {
+        if generation == self.generation() && self.permit.get() == Permit::Unconfirmed {
+            self.permit.set(Permit::Confirmed);
+        }
+    }
+
+    /// Allows no write any more.
+    pub fn end_writes(&self) {
+        self.permit.set(Permit::Ended);
+    }
+
+    /// The generation in which writes are allowed now.
+    pub fn writable(&self) -> Result<Generation, IoError> {
+        match self.permit.get() {
+            Permit::Confirmed => Ok(self.generation()),
+            _ => Err(IoError::Failed("this host's registration is in question".into())),
+        }
+    }
+
+    /// Submits a write of one logical block over a registered path, unless `generation` has ended.
+    pub fn write_once(
+        &self,
+        generation: Generation,
+        (at, data): (u64, Vec<u8>),
+        until: Instant,
+    ) -> Result<(PathId, IoFuture<Result<(), IoError>>), IoError> {
+        if self.writable()? != generation {
+            return Err(IoError::Failed("this host has registered again".into()));
+        }
+        let usable: Vec<PathId> = self.registered.borrow().iter().copied().collect();
+        let path = self.array.best_path(&usable);
+        let path = path.ok_or_else(|| IoError::Failed("no registered path is left".into()))?;
+        Ok((path, self.array.write_once(path, at, data, until)))
+    }
+
+    /// Whether a path answers. No earlier command of it can take effect after that.
+    pub async fn answers(&self, path: PathId) -> bool {
+        self.array.registered_key(path).await.is_ok()
+    }
+
+    pub(super) fn begin_key_change(&self) -> KeyChange<'_> {
+        self.next_generation(Permit::Changing);
+        KeyChange(self)
+    }
+
+    fn next_generation(&self, permit: Permit) {
+        self.generation.set(Generation(self.generation.get().0 + 1));
+        if self.permit.get() != Permit::Ended {
+            self.permit.set(permit);
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Locking by intent records (R20 to R22). A write that times out takes its path down, and stays in
+//! the array until the test lands it.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use futures_util::future::{join, join_all};
+use lunfs_core::env::{Instant, Lun};
+use lunfs_core::{FileId, Tuning, read_superblock};
+use lunfs_format::{INTENTS_START, Locking, Position};
+
+use super::fixture::*;
+
+fn locking(locking: Locking) -> Tuning {
+    Tuning { locking: Some(locking), ..Tuning::default() }
+}
+
+fn with_intents(scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
+    with_san(async |san| {
+        // The area may hold anything before its first use.
+        let old = vec![0xa5; 1 << 16];
+        san.lun.write(INTENTS_START.offset(), old, true, Instant::FAR).await.expect("write");
+        san.machine(8).tune(locking(Locking::Intents), false).await.expect("tune");
+        san.array.take();
+        scenario(san).await;
+    });
+}
+
+async fn first_byte(host: &Host, id: FileId) -> u8 {
+    host.data.read(id, 0, 1).await.expect("read")[0]
+}
+
+async fn write(host: &Host, id: FileId, byte: u8) {
+    host.data.write(id, 0, vec![byte; 4096]).await.expect("write");
+    host.data.fsync(id).await.expect("fsync");
+}
+
+/// A file whose lock is free, and two hosts. The next change of a lock by the first times out.
+async fn lock_in_doubt(san: &Rc<San>) -> (FileId, Rc<Host>, Rc<Host>) {
+    let creator = san.host(3).await;
+    let id = creator.create().await;
+    creator.leave().await;
+    let (a, b) = (san.host(1).await, san.host(2).await);
+    a.machine.once("sector", || Some(Mishap::TimeOut));
+    let attempt = Box::pin(write(&a, id, 2));
+    futures_util::future::select(attempt, std::pin::pin!(san.sleep(500))).await;
+    assert_eq!(san.late.borrow().len(), 1);
+    (id, a, b)
+}
+
+#[test]
+fn hosts_take_turns_at_a_file_without_the_arrays_compare_and_write() {
+    with_intents(async |san| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        let id = a.create().await;
+        for byte in 2..12 {
+            let (writer, reader) = if byte % 2 == 0 { (&b, &a) } else { (&a, &b) };
+            write(writer, id, byte).await;
+            assert_eq!(first_byte(reader, id).await, byte);
+        }
+        join(a.leave(), b.leave()).await;
+        for machine in [&a.machine, &b.machine] {
+            assert_eq!(machine.sent("compare") + machine.sent("lock"), 0);
+        }
+        check_clean(&san.env).await;
+    });
+}
+
+#[test]
+fn hosts_that_join_at_once_get_positions_of_their_own() {
+    with_intents(async |san| {
+        let hosts = join_all((1..8).map(|number| san.host(number))).await;
+        let positions: BTreeSet<_> = hosts.iter().map(|host| Position::of(host.key())).collect();
+        assert_eq!(positions.len(), hosts.len());
+        san.sleep(20_000).await;
+        assert!(hosts.iter().all(|host| host.stopped().is_none()));
+    });
+}
+
+#[test]
+fn a_lock_in_doubt_stays_out_of_reach_until_its_path_answers() {
+    with_intents(async |san| {
+        let (id, a, b) = lock_in_doubt(san).await;
+        let path_returns = async {
+            san.sleep(10_000).await;
+            assert_eq!(b.machine.sent("sector") + b.machine.sent("preempt"), 0);
+            a.machine.down.set(None);
+        };
+        b.machine.log.take();
+        san.takes(10_000..15_000, join(write(&b, id, 3), path_returns)).await;
+        assert!(san.late.borrow().is_empty());
+        assert_eq!(first_byte(&a, id).await, 3);
+    });
+}
+
+#[test]
+fn a_host_aborts_its_own_write_on_a_path_that_stays_down() {
+    with_intents(async |san| {
+        let (id, a, b) = lock_in_doubt(san).await;
+        san.takes(20_000..35_000, write(&b, id, 3)).await;
+        assert!(san.late.borrow().is_empty(), "it would land over the lock of the other host");
+        assert_eq!((san.listed(a.key()), a.stopped()), (1, None));
+        assert_eq!(first_byte(&a, id).await, 3);
+    });
+}
+
+#[test]
+fn a_stalled_host_is_preempted_before_its_record_is_ignored_and_continues_later() {
+    with_intents(async |san| {
+        let (id, a, b) = lock_in_doubt(san).await;
+        a.is_paused.set(true);
+        san.takes(2_000..3_000, write(&b, id, 3)).await;
+        assert!(san.late.borrow().is_empty());
+        assert_eq!((b.counters().intents_preempted, b.counters().takeovers), (1, 0));
+        a.is_paused.set(false);
+        write(&a, id, 4).await;
+        assert_eq!(first_byte(&b, id).await, 4);
+    });
+}
+
+#[test]
+fn a_heartbeat_on_a_dead_path_neither_holds_up_the_next_nor_ends_its_host_when_it_lands() {
+    with_intents(async |san| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        for write in ["slot", "record"] {
+            a.machine.once(write, || Some(Mishap::TimeOut));
+            san.sleep(10_000).await;
+            assert_eq!(san.late.borrow().len(), 1);
+            san.land_late_writes().await;
+            a.machine.down.set(None);
+            san.sleep(10_000).await;
+            assert_eq!((a.stopped(), a.counters().resumes, b.counters().takeovers), (None, 0, 0));
+        }
+    });
+}
+
+#[test]
+fn a_host_that_dies_in_a_heartbeat_is_taken_over_and_its_heartbeat_never_lands() {
+    with_intents(async |san| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        let id = a.create().await;
+        a.machine.once("slot", || Some(Mishap::TimeOut));
+        san.until(0..1_100, &|| !san.late.borrow().is_empty()).await;
+        a.kill();
+        b.recovers(1, 5_000..11_000).await;
+        assert!(san.late.borrow().is_empty());
+        assert_eq!(first_byte(&b, id).await, 1);
+    });
+}
+
+#[test]
+fn a_damaged_record_is_ignored_once_no_key_of_its_position_is_left() {
+    with_intents(async |san| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        let at = Position(2).offset(0, 512);
+        san.lun.write(at, vec![7; 512], true, Instant::FAR).await.expect("write");
+        san.register(FOREIGN, Position(2).key(1000));
+        let id = a.create().await;
+        assert_eq!(san.listed(Position(2).key(1000)), 0);
+        write(&b, id, 2).await;
+        san.sleep(30_000).await;
+        assert_eq!(first_byte(&a, id).await, 2);
+        assert_eq!(a.counters().registrations_restored + b.counters().registrations_restored, 0);
+    });
+}
+
+#[test]
+fn a_volume_converts_both_ways_and_loses_the_method_with_the_reservation() {
+    with_intents(async |san| {
+        let first = san.host(1).await;
+        let id = first.create().await;
+        first.kill();
+        let local = Tuning { uses_reservations: Some(false), ..Tuning::default() };
+        for (method, sent) in [(Locking::CompareAndWrite, "compare"), (Locking::Intents, "slot")] {
+            san.machine(8).tune(locking(method), false).await.expect("tune");
+            let host = san.host(2).await;
+            assert_eq!(first_byte(&host, id).await, 1);
+            assert!(host.machine.sent(sent) > 0);
+            host.leave().await;
+        }
+        san.machine(8).tune(local, false).await.expect("tune");
+        assert_eq!(read_superblock(&san.env).await.expect("superblock").incompat, 0);
+    });
+}
+
+#[test]
+fn idle_hosts_send_no_reservation_command() {
+    let scenario = async |san: &Rc<San>| {
+        let (a, b) = (san.host(1).await, san.host(2).await);
+        san.sleep(30_000).await;
+        let count = |machine: &Machine| machine.sent("status") + machine.sent("key");
+        let before = count(&a.machine) + count(&b.machine);
+        san.sleep(300_000).await;
+        assert_eq!(count(&a.machine) + count(&b.machine), before);
+    };
+    with_san(scenario);
+    with_intents(scenario);
+}
+
+#[test]
+fn a_machine_does_not_join_if_the_array_admits_its_write_without_a_key() {
+    with_san(async |san| {
+        let _first = san.host(1).await;
+        let second = san.machine(2);
+        second.always("test", Mishap::Ignore);
+        assert_outcome(second.mount().await.map(drop), Err("cannot fence a machine"));
+        assert_eq!(second.sent("register"), 0);
+    });
+}
