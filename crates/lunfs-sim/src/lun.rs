@@ -469,6 +469,9 @@ impl SharedLun {
             Verdict::Refused => {
                 (Err(IoError::Refused("the simulated path has no key".to_owned())), "refused")
             }
+            Verdict::PoolFull => {
+                (Err(IoError::PoolFull("the simulated pool".to_owned())), "pool full")
+            }
             Verdict::Unflushed if op.compared == Some(Compared::Written) => {
                 op.is_unflushed = true;
                 self.unflushed.set(self.unflushed.get() + 1);
@@ -515,7 +518,9 @@ impl SharedLun {
         self.trace(owner, "completes", at, len, status);
         match (&completion, self.observer.borrow().as_ref()) {
             (Ok(_), Some(observer)) => observer.completed(owner, number, request),
-            (Err(IoError::Refused(_)), Some(observer)) => observer.refused(owner, number),
+            (Err(IoError::Refused(_) | IoError::PoolFull(_)), Some(observer)) => {
+                observer.refused(owner, number);
+            }
             _ => {}
         }
         if let Some(reply) = reply {

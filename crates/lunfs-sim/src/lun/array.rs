@@ -84,6 +84,8 @@ pub(super) struct Array {
     stuck: BTreeMap<Owner, StuckWrite>,
     next_command: u64,
     next_nexus: u32,
+    /// Until then the thin pool has no space.
+    pool_full_until: u64,
     /// When keys were last changed by anything but lunfs.
     disturbed_at: u64,
     /// When the LUN last had a reservation with a single holder.

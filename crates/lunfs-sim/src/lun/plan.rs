@@ -29,6 +29,8 @@ pub enum Verdict {
     Failed,
     /// A reservation conflict.
     Refused,
+    /// The thin pool has no space for the write.
+    PoolFull,
     /// The write executed but will never be flushed.
     Unflushed,
 }

@@ -43,6 +43,8 @@ pub enum ArrayEvent {
     NewPath,
     /// All paths of a machine are down, so its writes wait in the kernel.
     CutOff,
+    /// The thin pool is full for a while.
+    PoolFull,
     /// A write stays inside the array for long; sometimes its machine then restarts.
     StuckWrite,
     /// A machine is paused at a write, and its clock stands still.
@@ -72,11 +74,12 @@ pub enum ArrayEvent {
 }
 
 impl ArrayEvent {
-    const ALL: [ArrayEvent; 17] = [
+    const ALL: [ArrayEvent; 18] = [
         ArrayEvent::PathDown,
         ArrayEvent::RestartWithoutPath,
         ArrayEvent::NewPath,
         ArrayEvent::CutOff,
+        ArrayEvent::PoolFull,
         ArrayEvent::StuckWrite,
         ArrayEvent::Freeze,
         ArrayEvent::Reboot,
@@ -153,6 +156,7 @@ impl Run<'_> {
             }
             ArrayEvent::NewPath => drop(world.lun.renew_path(machine)),
             ArrayEvent::CutOff => world.cut_off(machine, length),
+            ArrayEvent::PoolFull => world.fill_pool(length),
             ArrayEvent::StuckWrite => {
                 world.stick_write(victim, length);
                 if rng.percent(30) {

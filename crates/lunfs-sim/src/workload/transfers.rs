@@ -66,7 +66,9 @@ impl Worker {
             rest = remainder;
             match lun.write(piece.at.unwrap_or(u64::MAX), some.to_vec(), false, until).await {
                 Ok(()) => {}
-                Err(IoError::LeaseExpired | IoError::Refused(_)) => return Ok(false),
+                Err(IoError::LeaseExpired | IoError::Refused(_) | IoError::PoolFull(_)) => {
+                    return Ok(false);
+                }
                 Err(e) => {
                     return Err(Error::new(Kind::Stopped, format!("a guest's write failed: {e}")));
                 }

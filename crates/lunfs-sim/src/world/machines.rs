@@ -42,6 +42,13 @@ impl World {
         (0..self.lun.path_count(machine)).for_each(|path| self.fail_path((machine, path), length));
     }
 
+    /// Leaves the thin pool full for `length`.
+    pub fn fill_pool(&self, length: u64) {
+        let until = self.executor.now() + length;
+        self.delays_until.set(self.delays_until.get().max(until));
+        self.lun.fill_pool(until);
+    }
+
     /// Restarts a machine. Its keys stay registered.
     pub fn reboot(&self, machine: usize) {
         self.count(|stats| stats.reboots += 1);

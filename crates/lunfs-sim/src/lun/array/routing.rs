@@ -40,6 +40,11 @@ impl SharedLun {
         self.array_mut().stuck.insert(owner, stuck);
     }
 
+    /// Lets most plain writes find the thin pool full until then.
+    pub fn fill_pool(&self, until: u64) {
+        self.array_mut().pool_full_until = until;
+    }
+
     /// Sends a request over a path that is up. Without one, a SCSI command fails, and all other
     /// requests wait in the kernel.
     pub(in crate::lun) fn arrive(&self, number: u64) {
@@ -62,6 +67,12 @@ impl SharedLun {
         if !is_read && !array.admits(path) {
             array.refusals += 1;
             op.steps = vec![(now + self.rng.below(MILLISECOND), Step::Complete(Verdict::Refused))];
+            return;
+        }
+        // Some writes go to pages that are allocated.
+        let is_write = op.command.request == Request::Write && !op.command.is_scsi;
+        if is_write && now < array.pool_full_until && self.rng.percent(70) {
+            op.steps = vec![(now + self.rng.below(MILLISECOND), Step::Complete(Verdict::PoolFull))];
             return;
         }
         op.nexus = Some(path.nexus);
@@ -126,7 +137,8 @@ impl SharedLun {
     /// Records the completion of a request for `is_troubled`.
     pub(in crate::lun) fn note_completion(&self, op: &Op, verdict: Verdict) {
         let now = self.executor.now();
-        if now - op.began > PROMPT || !matches!(verdict, Verdict::Actual | Verdict::Refused) {
+        let is_harmless = matches!(verdict, Verdict::Actual | Verdict::Refused | Verdict::PoolFull);
+        if now - op.began > PROMPT || !is_harmless {
             self.note_trouble(op.owner, now);
         }
     }
