@@ -49,8 +49,9 @@ pub struct Options {
     /// ends a reservation: first power off machines that were fenced
     #[arg(long, value_enum)]
     fence: Option<FenceMethod>,
-    /// How soon a silent host is taken over [default: quick with reservations, else fast]
-    #[arg(long, value_enum)]
+    /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
+    /// [default: quick with reservations, else fast]
+    #[arg(long, value_name = "quick|fast|calm|SECONDS")]
     timing: Option<TimingPreset>,
     /// Overwrite existing data, unless the source is in use
     #[arg(long)]
@@ -75,6 +76,7 @@ struct Formatted {
 ///
 /// The source is resolved once: a user who owns its directory could replace it after the checks.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    crate::logging::waits::show_with_core();
     device_name::remember(&options.source);
     let (source, Formatted { superblock, array }) =
         match (Target::find(&options.source)?, options.size) {

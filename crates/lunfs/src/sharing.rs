@@ -1,6 +1,7 @@
 //! How the hosts of a volume are fenced and timed: the options, the choice of the array, and its
 //! description. Shared by `format`, `tune`, `check`, `resignature`, `info` and `hosts`.
 
+use std::str::FromStr;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
@@ -33,7 +34,7 @@ pub enum FenceMethod {
 }
 
 /// The timing of a volume.
-#[derive(Clone, Copy, ValueEnum)]
+#[derive(Clone, Copy)]
 pub enum TimingPreset {
     /// After 6 s
     Quick,
@@ -41,6 +42,23 @@ pub enum TimingPreset {
     Fast,
     /// After 16 s, for storage or networks that stall for seconds
     Calm,
+    /// After this many seconds
+    Seconds(u32),
+}
+
+impl FromStr for TimingPreset {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<TimingPreset, Self::Err> {
+        match (text, text.strip_suffix('s').unwrap_or(text).parse()) {
+            ("quick", _) => Ok(TimingPreset::Quick),
+            ("fast", _) => Ok(TimingPreset::Fast),
+            ("calm", _) => Ok(TimingPreset::Calm),
+            // Older versions accept no more.
+            (_, Ok(seconds @ 6..=3600)) => Ok(TimingPreset::Seconds(seconds)),
+            _ => Err("give `quick` (6 s), `fast` (12 s), `calm` (16 s), or 6 to 3600 seconds"),
+        }
+    }
 }
 
 impl TimingPreset {
@@ -55,6 +73,7 @@ impl TimingPreset {
             TimingPreset::Quick => Timing::QUICK,
             TimingPreset::Fast => Timing::FAST,
             TimingPreset::Calm => Timing::CALM,
+            TimingPreset::Seconds(seconds) => Timing { claim_ms: seconds * 1000, ..Timing::CALM },
         }
     }
 }
@@ -187,4 +206,19 @@ pub fn print_report(report: &Report) {
         machine.paths.iter().for_each(|path| outln!("{:16}path {path}", ""));
     }
     report.unproven.iter().for_each(|caveat| outln!("{:14}{caveat}", "not proven"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timing_is_a_name_or_a_number_of_seconds() {
+        let ms = |text: &str| text.parse().ok().map(|it: TimingPreset| it.timing().claim_ms);
+        assert_eq!(
+            ["calm", "6", "90s", "3600"].map(ms),
+            [16_000, 6000, 90_000, 3_600_000].map(Some)
+        );
+        assert_eq!(["5", "3601", "1m", "s", ""].map(ms), [None; 5]);
+    }
 }

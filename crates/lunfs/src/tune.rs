@@ -24,9 +24,10 @@ pub struct Options {
     /// Before `local`, power off machines that were fenced: it ends the reservation
     #[arg(long, value_enum)]
     fence: Option<FenceMethod>,
-    /// How soon a silent host is taken over [default: unchanged; with --fence, a default timing
+    /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
+    /// [default: unchanged; with --fence, a default timing
     /// becomes that of the new fence]
-    #[arg(long, value_enum)]
+    #[arg(long, value_name = "quick|fast|calm|SECONDS")]
     timing: Option<TimingPreset>,
     /// Confirm that the machines of silent hosts were powered off or rebooted. Also takes the LUN
     /// from any other software that has reserved it
@@ -39,6 +40,7 @@ pub struct Options {
 
 /// Changes the superblock and prints the settings. It can be repeated after an interruption.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    crate::logging::waits::show_with_core();
     let source = location::source_to_change(&options.source)?;
     let shown = source.display();
     if let Some(user) = format_guard::in_use(&source)? {
