@@ -220,32 +220,22 @@ pub trait Reservations {
     /// Reads the keys and the reservation, over any path.
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>>;
     /// Like `status`, over this path: the controllers of an array may disagree for a while.
-    fn status_on(&self, _path: PathId) -> IoFuture<Result<ReservationStatus, IoError>> {
-        self.status()
-    }
+    fn status_on(&self, path: PathId) -> IoFuture<Result<ReservationStatus, IoError>>;
     /// Sends a command that changes nothing, but that a reservation refuses as it does a write.
-    fn test_write(&self, _path: PathId) -> IoFuture<Result<(), IoError>> {
-        Box::pin(async { Err(IoError::Failed("not supported".into())) })
-    }
+    fn test_write(&self, path: PathId) -> IoFuture<Result<(), IoError>>;
     /// The path among `usable` that is most likely to answer at once.
-    fn best_path(&self, usable: &[PathId]) -> Option<PathId> {
-        usable.first().copied()
-    }
+    fn best_path(&self, usable: &[PathId]) -> Option<PathId>;
     /// Writes one logical block of the volume durably, by one command that nothing repeats unless
     /// the array has rejected it. It is a command of `path` from this call on, polled or not.
     fn write_once(
         &self,
-        _path: PathId,
-        _at: u64,
-        _data: Vec<u8>,
-        _until: Instant,
-    ) -> IoFuture<Result<(), IoError>> {
-        Box::pin(async { Err(IoError::Failed("not supported".into())) })
-    }
+        path: PathId,
+        at: u64,
+        data: Vec<u8>,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>>;
     /// What has happened to the paths so far. Sends no command.
-    fn fabric(&self) -> Fabric {
-        Fabric::default()
-    }
+    fn fabric(&self) -> Fabric;
     /// The key under which a path is registered.
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>>;
     /// Registers a path, replacing its key if it has one.

@@ -23,7 +23,9 @@ use lunfs_format::{BLOCK, BlockNo, Locking, SUPERBLOCK_COPIES, Superblock, Timin
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
-use crate::format::{ensure_locking_fits, ensure_may_write, erase_intents, random16, read_superblock};
+use crate::format::{
+    ensure_locking_fits, ensure_may_write, erase_intents, random16, read_superblock,
+};
 use crate::membership::{exclude_hosts, exclude_hosts_without_fence, mark_slots_dead};
 use crate::types::{Boxed, Identity};
 

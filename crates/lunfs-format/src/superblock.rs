@@ -109,6 +109,16 @@ pub enum Locking {
     Intents,
 }
 
+impl Locking {
+    /// The name in options and output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Locking::CompareAndWrite => "compare-and-write",
+            Locking::Intents => "intents",
+        }
+    }
+}
+
 /// A decoded superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {

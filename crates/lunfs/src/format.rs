@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
-use lunfs_format::{Geometry, PlanError, Sizes, Superblock};
+use lunfs_format::{Geometry, Locking, PlanError, Sizes, Superblock};
 use lunfs_host::array::{self, Array};
 use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::trusted_path::{PinnedPath, Target};
@@ -19,6 +19,7 @@ use lunfs_host::{device_name, format_guard, identity, signature};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 
 use crate::location::shown;
+use crate::locking::{self, LockingMethod};
 use crate::name;
 use crate::out::{self, errln, outln};
 use crate::runtime::{self, offline_env};
@@ -49,6 +50,10 @@ pub struct Options {
     /// ends a reservation: first power off machines that were fenced
     #[arg(long, value_enum)]
     fence: Option<FenceMethod>,
+    /// How hosts on several machines change locks [default: compare-and-write on arrays that are
+    /// known to execute it atomically, else intents]
+    #[arg(long, value_enum)]
+    locking: Option<LockingMethod>,
     /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
     /// [default: quick with reservations, else fast]
     #[arg(long, value_name = "quick|fast|calm|SECONDS")]
@@ -242,8 +247,17 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
         // A failed self-test must not end the reservation that fences the old volume's hosts.
         let is_fencing = array.is_ok() && array::has_shared_volume(&opened);
         let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
-        let array = match sharing::self_test(array, wanted).await {
-            Ok(array) => array,
+        let tested = async {
+            let array = sharing::self_test(array, wanted).await?;
+            let locking = locking::choose(&array, options.locking).await?;
+            let block = opened.capabilities().logical_block;
+            if locking == Locking::Intents && sizes(&opened, options).logical_block < Some(block) {
+                bail!("intent records need --logical-block {block} here; no data was changed");
+            }
+            Ok((array, locking))
+        };
+        let (array, locking) = match tested.await {
+            Ok(chosen) => chosen,
             Err(refused) => return exclusion.end(Ok(Err(refused))).await?,
         };
         let len = fs::metadata(source)?.len();
@@ -253,9 +267,12 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
             lun = UringLun::start(Arc::new(opened.with_current_size()?))?;
         }
         let format = FormatOptions {
-            locking: lunfs_format::Locking::CompareAndWrite,
+            locking,
             label: options.label.clone(),
-            timing: options.timing.unwrap_or(TimingPreset::default_for(array.is_ok())).timing(),
+            timing: options
+                .timing
+                .unwrap_or(TimingPreset::default_on(array.as_ref().ok()))
+                .timing(),
             sizes: sizes(&opened, options),
         };
         let env = offline_env(lun, &identity, array.as_ref().ok());

@@ -74,6 +74,7 @@ pub fn of_superblock(source: &Path, superblock: &Superblock) -> Value {
         "pulse_ms": superblock.timing.heartbeat_ms,
         "lease_ms": superblock.timing.lease_ms,
         "claim_ms": superblock.timing.claim_ms,
+        "locking": superblock.locking().name(),
     })
 }
 

@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 use lunfs_format::Locking;
-use lunfs_host::array::Array;
 
+use crate::out::errln;
 use crate::sharing::MaybeArray;
 
 /// The locking of a volume for several machines.
@@ -17,41 +17,30 @@ pub enum LockingMethod {
     Intents,
 }
 
-/// A method, and why the array's command is not used, unless the administrator has said so.
-#[derive(Default)]
-pub struct Choice {
-    /// The method.
-    pub locking: Locking,
-    /// The reason for intent records.
-    pub why: Option<String>,
-}
-
 /// Chooses intent records unless the array's COMPARE AND WRITE is known to be sound and passes its
 /// tests. All hosts are excluded.
-pub async fn choose(array: &MaybeArray, wanted: Option<LockingMethod>) -> Result<Choice> {
+pub async fn choose(array: &MaybeArray, wanted: Option<LockingMethod>) -> Result<Locking> {
     let array = match (array, wanted) {
         (Err(why), Some(LockingMethod::Intents)) => bail!(
             "intent records need a volume that is fenced by reservations, but {why}; no data was \
              changed"
         ),
-        (Err(_), _) => return Ok(Choice::default()),
+        (Err(_), _) => return Ok(Locking::CompareAndWrite),
+        (Ok(_), Some(LockingMethod::Intents)) => return Ok(Locking::Intents),
+        (Ok(array), None) if array.doubt_about_compare_and_write().is_some() => {
+            return Ok(Locking::Intents);
+        }
         (Ok(array), _) => array,
     };
-    let intents = |why| Ok(Choice { locking: Locking::Intents, why });
-    match (wanted, array.doubt_about_compare_and_write()) {
-        (Some(LockingMethod::Intents), _) => intents(None),
-        (None, Some(doubt)) => intents(Some(doubt)),
-        _ => match (fault_of(array).await?, wanted) {
-            (None, _) => Ok(Choice::default()),
-            (Some(fault), None) => intents(Some(fault)),
-            (Some(fault), Some(_)) => bail!(
-                "this array cannot lock by compare-and-write: {fault}; no data was changed. Use \
-                 `--locking intents`"
-            ),
-        },
+    let Some(fault) = array.test_compare_and_write().await? else {
+        return Ok(Locking::CompareAndWrite);
+    };
+    if wanted.is_some() {
+        bail!(
+            "this array cannot lock by compare-and-write: {fault}; no data was changed. Use \
+             `--locking intents`"
+        );
     }
-}
-
-async fn fault_of(array: &Array) -> Result<Option<String>> {
-    Ok(array.test_compare_and_write().await?)
+    errln!("the array has failed a test, so locks use intent records: {fault}");
+    Ok(Locking::Intents)
 }

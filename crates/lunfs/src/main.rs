@@ -25,6 +25,7 @@ mod http;
 mod info;
 mod inspect;
 mod location;
+mod locking;
 mod locks;
 mod logging;
 mod metrics;

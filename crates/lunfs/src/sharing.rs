@@ -27,7 +27,7 @@ pub type MaybeArray = Result<Array, String>;
 /// The fence of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum FenceMethod {
-    /// By SCSI persistent reservations: any number of machines, one mount on each
+    /// By SCSI or NVMe reservations: any number of machines, one mount on each
     Reservation,
     /// By killing the process: one machine, any number of mounts
     Local,
@@ -65,6 +65,18 @@ impl TimingPreset {
     /// The default with or without reservations.
     pub fn default_for(has_reservations: bool) -> TimingPreset {
         if has_reservations { TimingPreset::Quick } else { TimingPreset::Fast }
+    }
+
+    /// The default on this array, or without one.
+    pub fn default_on(array: Option<&Array>) -> TimingPreset {
+        let usual = TimingPreset::default_for(array.is_some());
+        let least = array.map_or(0, |array| array.least_silence().as_millis().div_ceil(1000));
+        match u32::try_from(least.min(3600)) {
+            Ok(seconds) if seconds * 1000 > usual.timing().claim_ms => {
+                TimingPreset::Seconds(seconds)
+            }
+            _ => usual,
+        }
     }
 
     /// The values for the superblock.
@@ -110,10 +122,7 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
 pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
-        Ok(array) => match array.test_compare_and_write().await? {
-            None => array.test_preempt().await?.map_or(Ok(array), Err),
-            Some(why) => Err(why),
-        },
+        Ok(array) => array.test_preempt().await?.map_or(Ok(array), Err),
         lacking => lacking,
     };
     required(array, wanted)
@@ -123,7 +132,7 @@ fn required(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray
     match array {
         Err(why) if wanted == Some(FenceMethod::Reservation) => bail!(
             "this device cannot fence machines: {why}; no data was changed. Several machines need \
-             a whole SCSI LUN with COMPARE AND WRITE and persistent reservations; for one \
+             a whole SCSI LUN or NVMe namespace with persistent reservations; for one \
              machine, use `--fence local`"
         ),
         array => Ok(array),
@@ -137,7 +146,7 @@ pub async fn why_one_machine(source: &Arc<Source>) -> String {
         Ok(Support::Array(_)) => format!(". To admit several machines, {TUNE}"),
         Ok(Support::Lacking(why)) if source.kind() == SourceKind::BlockDevice => format!(
             ". The volume admits one machine because {why}. For several, it needs a whole SCSI LUN \
-             with COMPARE AND WRITE and persistent reservations enabled; then {TUNE}"
+             or NVMe namespace with persistent reservations enabled; then {TUNE}"
         ),
         Ok(Support::Lacking(_)) | Err(_) => String::new(),
     }
@@ -153,6 +162,10 @@ pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
             outln!("fence: local; only one machine may mount it, because {why}");
         }
         (None, _) => outln!("fence: local; only one machine may mount it"),
+    }
+    if let (Some(_), Ok(array)) = (&superblock.device_identity, array) {
+        let locking = superblock.locking();
+        outln!("locking: {}; {}", locking.name(), array.why_locking(locking));
     }
     unproven(superblock, array).iter().for_each(|caveat| errln!("not proven: {caveat}"));
 }
@@ -198,6 +211,9 @@ pub fn report_in(info: &Value) -> Option<Report> {
 pub fn print_report(report: &Report) {
     outln!("{:14}{} of {}, here {}", "LUN", report.lun, report.array, report.devices.join(", "));
     outln!("{:14}{}", "reservation", report.state);
+    if !report.locking.is_empty() {
+        outln!("{:14}{}; {}", "locking", report.locking, report.why_locking);
+    }
     for machine in &report.machines {
         let nameless =
             if report.has_unread_slots { "unknown: a slot is unread" } else { "no host" };

@@ -1,4 +1,4 @@
-//! `lunfs tune`: changes the fence or the timing of an unmounted volume.
+//! `lunfs tune`: changes the fence, the locking or the timing of an unmounted volume.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,17 +6,18 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
-use lunfs_format::Superblock;
+use lunfs_format::{Locking, Superblock};
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::{format_guard, identity};
 
+use crate::locking::{self, LockingMethod};
 use crate::out::{self, outln};
 use crate::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 use crate::{location, runtime};
 
 /// Command-line arguments.
 #[derive(Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["fence", "timing"])))]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["fence", "locking", "timing"])))]
 pub struct Options {
     /// Image file or block device with a volume that is unmounted everywhere
     source: PathBuf,
@@ -24,6 +25,10 @@ pub struct Options {
     /// Before `local`, power off machines that were fenced: it ends the reservation
     #[arg(long, value_enum)]
     fence: Option<FenceMethod>,
+    /// How hosts on several machines change locks [default: unchanged; with --fence reservation,
+    /// intents unless the array is known to execute compare-and-write atomically]
+    #[arg(long, value_enum)]
+    locking: Option<LockingMethod>,
     /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
     /// [default: unchanged; with --fence, a default timing
     /// becomes that of the new fence]
@@ -64,17 +69,27 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
     let before = read_superblock(&env).await?;
     let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);
-    if uses_reservations == Some(true) {
+    if uses_reservations == Some(false) && options.locking == Some(LockingMethod::Intents) {
+        bail!("intent records need `--fence reservation`; nothing was changed");
+    }
+    let keeps_intents = before.locking() == Locking::Intents;
+    let wanted = options.locking.or(keeps_intents.then_some(LockingMethod::Intents));
+    let mut locking = None;
+    if uses_reservations.unwrap_or(options.locking.is_some()) {
         // Before the superblock changes: a failed test or a crash leaves the fence as it was.
         let exclusion = exclude_hosts(&env, &identity, options.others_are_gone).await?;
-        let tested = sharing::self_test(array.clone(), options.fence).await.map(drop);
-        exclusion.end(Ok(tested)).await??;
+        let tested = async {
+            locking::choose(&sharing::self_test(array.clone(), options.fence).await?, wanted).await
+        };
+        locking = Some(exclusion.end(Ok(tested.await)).await??);
     }
     let is_default =
         before.timing == TimingPreset::default_for(before.device_identity.is_some()).timing();
-    let default = uses_reservations.filter(|_| is_default).map(TimingPreset::default_for);
+    let default = uses_reservations
+        .filter(|_| is_default)
+        .map(|uses| TimingPreset::default_on(array.as_ref().ok().filter(|_| uses)));
     let timing = options.timing.or(default).map(TimingPreset::timing);
-    let tuning = Tuning { uses_reservations, timing, locking: None };
+    let tuning = Tuning { uses_reservations, timing, locking };
     let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
     Ok((after, array))
 }

@@ -31,6 +31,12 @@ pub struct Report {
     pub devices_max: usize,
     /// The type of the reservation, `none`, or why it is unknown.
     pub state: String,
+    /// How hosts change locks; empty from a daemon of an older version.
+    #[serde(default)]
+    pub locking: String,
+    /// What speaks for or against the array's COMPARE AND WRITE.
+    #[serde(default)]
+    pub why_locking: String,
     /// The registered keys.
     pub machines: Vec<Machine>,
     /// A slot could not be read, so a key without a host may have one.
@@ -105,6 +111,8 @@ impl Array {
             devices: self.paths.port_names(),
             devices_max: self.paths.count_max.get(),
             state,
+            locking: locking.name().into(),
+            why_locking: self.why_locking(locking),
             machines,
             has_unread_slots,
             unproven: self.unproven(locking),
@@ -137,6 +145,20 @@ impl Array {
             self.seen.registrants.replace((keys.to_vec(), found.unwrap_or_default()));
         }
         self.seen.registrants.borrow().1.clone()
+    }
+
+    /// The reason for a method on this array, as a clause.
+    pub fn why_locking(&self, locking: Locking) -> String {
+        match (locking, self.doubt_about_compare_and_write()) {
+            (Locking::Intents, Some(doubt)) => doubt,
+            (Locking::Intents, None) => {
+                "asked for, or the array's COMPARE AND WRITE failed a test".into()
+            }
+            (Locking::CompareAndWrite, None) => "the array's command is taken to be sound".into(),
+            (Locking::CompareAndWrite, Some(doubt)) => {
+                format!("but {doubt}: unmount everywhere and run `lunfs tune --locking intents`")
+            }
+        }
     }
 
     /// The weaknesses of this array that an administrator should know.

@@ -394,6 +394,7 @@ impl Server {
             "pulse_ms": superblock.timing.heartbeat_ms,
             "lease_ms": superblock.timing.lease_ms,
             "claim_ms": superblock.timing.claim_ms,
+            "locking": superblock.locking().name(),
             "blocks_total": space.map(|space| space.total),
             "blocks_free": space.map(|space| space.free),
             "blocks_available": space.map(|space| space.available),

@@ -119,6 +119,8 @@ impl Comparison<'_> {
     fn compare_report(&mut self) {
         let (text, list) = (String::new, || vec![String::new()]);
         let report = Report {
+            locking: "intents".into(),
+            why_locking: "the LUN has no COMPARE AND WRITE".into(),
             lun: text(),
             array: text(),
             devices: list(),
