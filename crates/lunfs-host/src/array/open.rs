@@ -148,9 +148,9 @@ impl Array {
     }
 
     /// The shortest silence timeout at which the loss of one connection cannot get a host fenced.
-    /// On NVMe the kernel must notice the loss, and the heartbeat in flight must expire.
+    /// On NVMe heartbeats wait until the kernel has noticed the loss.
     pub fn least_silence(&self) -> Duration {
-        match self.properties.detection + self.properties.linger {
+        match self.properties.detection {
             Duration::ZERO => Duration::ZERO,
             stall => stall + HEARTBEAT_MARGIN,
         }

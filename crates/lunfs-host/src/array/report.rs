@@ -179,7 +179,7 @@ impl Array {
                 "this is Linux's LIO target. After it has refused or aborted one COMPARE AND \
                  WRITE, as it may when a machine is fenced, it can grant a lock to two hosts until \
                  the target is restarted. Unmount everywhere, and convert the volume to intent \
-                 records with `lunfs tune`"
+                 records with `lunfs tune --locking intents`"
                     .into(),
             );
         }
@@ -187,7 +187,7 @@ impl Array {
             unproven.push(
                 "this is the SCST target, which can deadlock on a COMPARE AND WRITE until it is \
                  restarted. Unmount everywhere, and convert the volume to intent records with \
-                 `lunfs tune`"
+                 `lunfs tune --locking intents`"
                     .into(),
             );
         }

@@ -209,8 +209,8 @@ fn inseparable(host: &Heartbeat, local: &[ReservationKey]) -> String {
     match host.fence_key.filter(|key| local.contains(key)) {
         Some(key) => format!(
             "the array takes this machine for that of host {name:?} (slot {slot}, key {key}), so \
-             it could not fence one without the other. Give each machine its own initiator name, \
-             in /etc/iscsi/initiatorname.iscsi for iSCSI"
+             it could not fence one without the other. Give each machine its own initiator name: \
+             in /etc/iscsi/initiatorname.iscsi for iSCSI, in /etc/nvme/hostid and hostnqn for NVMe"
         ),
         None => format!(
             "host {name:?} (slot {slot}) has the volume mounted on this machine through another \

@@ -175,7 +175,7 @@ impl Membership {
         let Some(Heartbeat { name, slot, .. }) = self.owner_of(key) else { return Ok(()) };
         let why = format!(
             "a path of this machine has the key of host {name:?} (slot {slot}); give each machine \
-             its own initiator name"
+             its own initiator name or NVMe host ID"
         );
         Err(Error::new(Kind::Stopped, why))
     }
