@@ -1,8 +1,8 @@
 //! The `lunfs` command: one file per subcommand. File system rules live in the other crates.
 //!
 //! Exit codes: 0 success; 1 failed, refused, or errors found; 2 could not run: invalid arguments,
-//! `check` cannot read the volume, `demo` lacks a requirement, or stdout is closed. `status` has
-//! its own. `schema.txt` describes the output of each command.
+//! `check` cannot read the volume, `demo` lacks a requirement, or stdout is closed. `status` and
+//! `probe` have their own. `schema.txt` describes the output of each command.
 
 // The print macros panic on a closed pipe and do not escape names. Use `out` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -33,6 +33,7 @@ mod monitor;
 mod mount;
 mod name;
 mod out;
+mod probe;
 mod programs;
 mod progress;
 mod reader;
@@ -68,6 +69,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Test what an array really does, and say for how many machines it is fit
+    Probe(probe::Options),
     /// Create an empty volume on an image file or a block device
     Format(format::Options),
     /// Mount a volume; returns when the mount is ready
@@ -182,6 +185,7 @@ fn main() -> ExitCode {
         return code;
     }
     let result = match arguments().command {
+        Command::Probe(options) => probe::run(&options),
         Command::Format(options) => format::run(&options),
         Command::Mount(options) => mount::run(&options),
         Command::Unmount(options) => unmount::run(&options),

@@ -19,6 +19,7 @@
 //! | `path`, `health` | one path: its threads and its key; what is known of its condition |
 //! | `paths` | the choice of a path |
 //! | `open`, `self_test` | what a LUN supports |
+//! | `probe` | what it really does, for `lunfs probe` |
 //! | `lun`, `write`, `reservations` | the core's traits |
 //! | `report` | keys, paths and caveats for `lunfs info` and `hosts` |
 //!
@@ -33,6 +34,7 @@ mod open;
 mod outcome;
 mod path;
 mod paths;
+pub mod probe;
 mod protocol;
 mod report;
 mod reservations;

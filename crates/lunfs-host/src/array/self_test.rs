@@ -14,7 +14,7 @@ use super::protocol::Preemption;
 use crate::rng::random_bytes;
 
 /// A block that no volume uses.
-const SCRATCH_BLOCK: BlockNo = BlockNo(1);
+pub const SCRATCH_BLOCK: BlockNo = BlockNo(1);
 
 impl Array {
     /// Why COMPARE AND WRITE is unusable, if it is missing or does not compare.

@@ -192,6 +192,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
         "inspect volume.img lock 2050",
         "inspect volume.img block 60000",
     ]);
+    all.run_with_code("probe volume.img", 1);
     let a = fixture.mount("a");
     fs::create_dir(fixture.0.join("b")).unwrap();
     let _b = Detached(fixture, "b");

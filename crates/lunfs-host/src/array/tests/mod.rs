@@ -1,7 +1,9 @@
 //! The array against the logical unit of `lunfs-array`, without a kernel in between.
 
 mod fabric;
+mod probe;
 mod quirks;
+mod tgt;
 
 use std::cell::RefCell;
 use std::os::unix::fs::FileExt as _;

@@ -1,0 +1,201 @@
+//! Tests the fence: writes without a registration, preemption, its abort, and persistence.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use lunfs_core::env::ReservationType::AllRegistrants;
+use lunfs_core::env::Reservations as _;
+
+use super::Grade::{self, Failed, Skipped, Warning};
+use super::Subject::{Abort, Persistence, Preempt, UnregisteredUnmap, UnregisteredWrite};
+use super::scratch::{call, send};
+use super::trial::{Result, Trial};
+use crate::array::path::Path;
+use crate::array::scsi::command::{self, Query};
+use crate::array::{Command, Firmware, Outcome};
+use crate::clock::boottime;
+
+/// How long all paths get to learn of a preemption, and how often they are asked.
+const CONFIRM_TIME: Duration = Duration::from_secs(5);
+const CONFIRM_PAUSE: Duration = Duration::from_millis(100);
+/// Preemptions under load, the victim's concurrent writes, and their head start.
+const ABORT_ROUNDS: u32 = 5;
+const WRITERS: usize = 8;
+const HEAD_START: Duration = Duration::from_millis(30);
+
+impl Trial<'_> {
+    pub async fn test_strangers(&mut self, strangers: &[Arc<Path>]) -> Result {
+        if strangers.is_empty() {
+            let why = match self.array.firmware() {
+                Firmware::Nvme => "needs a second machine: all paths share one NVMe registration",
+                _ => "needs a second path that carries data: log in once more, under multipath",
+            };
+            for subject in [UnregisteredWrite, Preempt, Abort] {
+                self.findings.set(subject, Skipped, why);
+            }
+            return Ok(());
+        }
+        self.findings.set(UnregisteredWrite, Grade::Ok, "refused on every path");
+        for path in strangers {
+            self.expect_refusal(path).await?;
+        }
+        self.test_unmap_of(&strangers[0]).await
+    }
+
+    /// Judges by the effect, too: tgt executes an UNMAP and may still answer with an error.
+    async fn test_unmap_of(&mut self, stranger: &Arc<Path>) -> Result {
+        let Some(unmap) = self.harmless_unmap() else { return Ok(()) };
+        let (array, stamp) = (self.array, self.array.stamp());
+        call(self.holder(), array.scratch_write(stamp.clone(), false)).await?;
+        let answer = is_accepted(stranger, unmap).await;
+        if matches!(answer, Ok(true)) || array.read_scratch(self.holder()).await? != stamp {
+            let detail = "the reservation admits UNMAP from a path that has no key";
+            self.findings.set(UnregisteredUnmap, Warning, detail);
+        } else if let Err(e) = answer {
+            self.findings.set(UnregisteredUnmap, Skipped, e.to_string());
+        } else {
+            self.findings.set(UnregisteredUnmap, Grade::Ok, "refused");
+        }
+        Ok(())
+    }
+
+    /// Sends a real write over a path without a key, and the empty one with which hosts test the
+    /// fence.
+    async fn expect_refusal(&mut self, path: &Arc<Path>) -> Result {
+        let (array, device) = (self.array, &path.name.device);
+        if is_accepted(path, array.scratch_write(array.stamp(), false)).await? {
+            let detail = format!("the reservation admits a write from {device}, which has no key");
+            self.findings.set(UnregisteredWrite, Failed, detail);
+        } else if send(path, array.properties.protocol.test_write()).await != Outcome::Conflict {
+            let detail = "writes are refused, but not one of no blocks, with which hosts test that";
+            self.findings.set(UnregisteredWrite, Warning, detail);
+        }
+        Ok(())
+    }
+
+    /// The holder has registered with APTPL, if the array offers it.
+    pub async fn test_persistence(&mut self) {
+        if !self.array.properties.can_persist || self.array.firmware() == Firmware::Nvme {
+            return;
+        }
+        let capabilities = call(self.holder(), command::query(Query::Capabilities, 8)).await;
+        let (grade, detail) = match capabilities.ok().and_then(|data| Some(data.get(3)? & 1)) {
+            Some(0) => (Warning, "announced and accepted, but the array does not activate it"),
+            Some(_) => (Grade::Info, "active; only a restart of the array shows whether it holds"),
+            None => return,
+        };
+        self.findings.set(Persistence, grade, detail);
+    }
+
+    /// Changes to the reservation of hosts as `format` does, and preempts each path under it.
+    pub async fn test_preemptions(&mut self, victims: &[Arc<Path>]) -> Result {
+        let (array, [own, _]) = (self.array, self.keys);
+        if let Some(why) = array.test_preempt().await? {
+            self.findings.set(Preempt, Failed, why);
+            return Ok(());
+        }
+        array.preempt(own, Some(own), AllRegistrants).await?;
+        if array.status().await?.reservation.map(|it| it.kind) != Some(AllRegistrants) {
+            self.findings.set(Preempt, Failed, "a preemption succeeds, but changes nothing");
+            return Ok(());
+        }
+        let mut delay = Duration::ZERO;
+        for victim in victims {
+            array.register(victim.id, self.keys[1]).await?;
+            let Some(took) = self.preempt(victim).await? else {
+                let detail = "a preemption succeeds, but a path still lists the victim's key";
+                self.findings.set(Preempt, Failed, detail);
+                return Ok(());
+            };
+            delay = delay.max(took);
+            self.expect_refusal(victim).await?;
+        }
+        let Some(victim) = victims.last() else { return Ok(()) };
+        if delay.is_zero() {
+            self.findings.set(Preempt, Grade::Ok, "removes the key at once, on every path");
+        } else {
+            let detail = format!("some paths learn of it only {} ms later", delay.as_millis());
+            self.findings.set(Preempt, Warning, detail);
+        }
+        self.test_abort(victim).await
+    }
+
+    /// Preempts the victim's key, and returns how much longer some path listed it. `None`: it stays.
+    async fn preempt(&self, victim: &Path) -> Result<Option<Duration>> {
+        let [own, key] = self.keys;
+        self.array.preempt(own, Some(key), AllRegistrants).await?;
+        victim.set_key(None);
+        let (start, mut delay) = (boottime(), Duration::ZERO);
+        while delay < CONFIRM_TIME {
+            let mut is_listed = false;
+            for path in &self.paths {
+                is_listed |= self.array.status_on(path.id).await?.keys.contains(&key);
+            }
+            if !is_listed {
+                return Ok(Some(delay));
+            }
+            tokio::time::sleep(CONFIRM_PAUSE).await;
+            delay = boottime().since(start);
+        }
+        Ok(None)
+    }
+
+    async fn test_abort(&mut self, victim: &Arc<Path>) -> Result {
+        if self.findings.grade(UnregisteredWrite) == Some(Failed) {
+            return Ok(());
+        }
+        // Linux would wait 30 s for them, and may then reset the session with its other LUNs.
+        if !self.provisioning.answers_aborts && !self.options.provoke {
+            let detail = "the array does not answer aborted commands; --provoke tests it anyway";
+            self.findings.set(Abort, Skipped, detail);
+            return Ok(());
+        }
+        let rounds = if self.provisioning.answers_aborts { ABORT_ROUNDS } else { 1 };
+        for _ in 0..rounds {
+            self.step("preempting a path while it writes").await?;
+            if self.has_late_write(victim).await? {
+                let detail = "a write of the victim landed after PREEMPT AND ABORT had completed";
+                self.findings.set(Abort, Failed, detail);
+                return Ok(());
+            }
+        }
+        let detail = format!("no write landed after any of {rounds} preemptions under load");
+        self.findings.set(Abort, Grade::Ok, detail);
+        Ok(())
+    }
+
+    /// Whether the scratch block changes after the victim's preemption is confirmed.
+    async fn has_late_write(&self, victim: &Arc<Path>) -> Result<bool> {
+        let (array, is_over) = (self.array, Cell::new(false));
+        array.register(victim.id, self.keys[1]).await?;
+        let writer = async |_| {
+            while !is_over.get() {
+                let write = array.scratch_write(array.stamp(), false);
+                if !matches!(send(victim, write).await, Outcome::Good(_)) {
+                    break;
+                }
+            }
+        };
+        let fence = async {
+            tokio::time::sleep(HEAD_START).await;
+            let seen = match self.preempt(victim).await {
+                Ok(_) => array.read_scratch(self.holder()).await,
+                Err(e) => Err(e),
+            };
+            is_over.set(true);
+            seen
+        };
+        let (_, seen) = join(join_all((0..WRITERS).map(writer)), fence).await;
+        Ok(seen? != array.read_scratch(self.holder()).await?)
+    }
+}
+
+/// `false`: a reservation conflict.
+pub async fn is_accepted(path: &Arc<Path>, command: Command) -> Result<bool> {
+    match send(path, command.clone()).await {
+        Outcome::Conflict => Ok(false),
+        other => path.result(&command, other).map(|_| true),
+    }
+}
