@@ -28,6 +28,7 @@ use tokio::task::spawn_local;
 
 use crate::logging::Keep;
 use crate::mount::succession;
+use crate::out::errln;
 use crate::systemd::notify;
 use crate::{logging, mount, name, runtime, sharing, version};
 
@@ -151,6 +152,12 @@ async fn serve(options: &Options) -> Result<MountExit> {
         let wait = waits::begin("the array to describe the LUN, or multipathd its map");
         let array = Array::of_volume(&opened).await?;
         array.iter().try_for_each(Array::ensure_sole_key_manager)?;
+        if let Some(warning) = array.as_ref().and_then(Array::queueing_warning) {
+            tracing::warn!(event = "no_queueing", "{warning}");
+            if options.detached {
+                errln!("{warning}");
+            }
+        }
         drop(wait);
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
         fence.wait_for_exited_hosts().await;

@@ -424,8 +424,8 @@ fn report_exit(
              data is safe; unmount the dead mount and mount again"
         ),
         DaemonExit::ExitRecord => bail!(
-            "the daemon of {host} {how}; its exit record lets other hosts take over. Synced data is \
-             safe; unmount the dead mount and mount again"
+            "the daemon of {host} {how}; its exit record lets other hosts take over. Synced \
+             data is safe; unmount the dead mount and mount again"
         ),
         DaemonExit::SlotLost(why) => bail!(
             "the daemon of {host} exited, and no exit record was written: {why}. Synced data is \

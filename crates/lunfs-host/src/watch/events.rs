@@ -25,6 +25,7 @@ const NAMELESS: &[&str] = &[
     "live",
     "lun_gone",
     "mounted",
+    "no_queueing",
     "path",
     "pool_full",
     "pool_resumed",

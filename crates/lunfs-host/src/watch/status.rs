@@ -19,6 +19,8 @@ pub struct Status {
     pub name: String,
     /// The fencing method.
     pub fence: String,
+    /// Why the volume should lock by intent records, if it does not.
+    pub unsound_locking: Option<String>,
     /// When the mount began.
     pub started_ms: Option<u64>,
     /// When this was made.

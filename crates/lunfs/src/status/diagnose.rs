@@ -112,6 +112,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     if problems.is_empty() {
         problems.extend(of_waits(&facts.watch));
     }
+    problems.extend(of_settings(facts));
     problems.extend(of_space(point, info));
     problems.extend(of_version(point, info));
     problems.sort_by_key(|problem| Reverse(problem.level));
@@ -127,6 +128,21 @@ fn of_pool(watch: &Value) -> Option<Problem> {
              volume frees no space there",
         )
     })
+}
+
+/// Settings that work until the array or its paths fail.
+fn of_settings(Facts { watch, no_queueing, .. }: &Facts) -> impl Iterator<Item = Problem> {
+    let locking = watch["unsound_locking"].as_str().map(|why| {
+        Level::Warning.problem(
+            "locking_unsound",
+            format!("the volume locks by compare-and-write, but {why}"),
+            "upgrade all machines, unmount everywhere and run `lunfs tune --locking intents`",
+        )
+    });
+    let queueing = no_queueing.as_ref().map(|warning| {
+        Level::Warning.problem("no_queueing", "I/O does not outwait a loss of all paths", warning)
+    });
+    locking.into_iter().chain(queueing)
 }
 
 /// A long wait that no other problem explains.

@@ -42,6 +42,8 @@ pub struct Facts {
     pub exports: Vec<Value>,
     /// The kernel's name and state of each path to the LUN.
     pub paths: Vec<(String, String)>,
+    /// Why I/O would fail while all paths are down, and the remedy.
+    pub no_queueing: Option<String>,
     /// Why replies are missing.
     pub failure: Option<HostError>,
 }
@@ -88,9 +90,18 @@ fn observe(mount: &Mount, deadline: Instant) -> Observation {
     let source = mount.source_path();
     let mut facts = Facts { paths: paths_of(Path::new("/sys/block"), &source), ..Facts::default() };
     facts.failure = ask(&mut facts, call).err();
+    facts.no_queueing = queueing_warning(&source, deadline);
     facts.info["counters"] = counters;
     facts.info["source"] = mount.source.clone().into();
     Observation::Answered(facts)
+}
+
+/// Asks multipathd, which may hang, on a thread that is left behind at the deadline.
+fn queueing_warning(source: &Path, deadline: Instant) -> Option<String> {
+    let dir = Path::new("/sys/block").join(source.strip_prefix("/dev").ok()?);
+    let (sender, answer) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(Sysfs::at(dir).queueing_warning()));
+    answer.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?
 }
 
 fn is_gone(error: &HostError) -> bool {

@@ -27,6 +27,7 @@ fn healthy() -> Facts {
         ],
         exports: vec![json!({ "path": "vm.raw", "socket": "/s", "waits_for_space": false })],
         paths: ["sdb", "sdc"].map(|name| (name.into(), "running".into())).into(),
+        no_queueing: None,
         failure: None,
     }
 }
@@ -84,6 +85,13 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
     };
     let wait = json!([{ "what": "a lock", "seconds": 7 }]);
     let table = [
+        (
+            changed(|it| it.watch["unsound_locking"] = "LIO".into()),
+            Warning,
+            "locking_unsound",
+            "--locking intents",
+        ),
+        (changed(|it| it.no_queueing = Some("set it".into())), Warning, "no_queueing", "set it"),
         (changed(|it| it.watch["pool_full"] = true.into()), Critical, "pool_full", "extend"),
         (changed(|it| it.watch["waits"] = wait), Warning, "waiting", "(7 s) for a lock"),
         (info("/lease_expired", true), Critical, "lease_expired", "all paths run"),
