@@ -46,6 +46,14 @@ pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
     waits::show_during(mount, || control::call(mount, request)).map_err(map_timeout)
 }
 
+/// Runs a lookup, which may wait for a lock of another host.
+fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_host::Result<T>) -> Result<T> {
+    waits::show();
+    let what = format!("the mount of {} to find it; `lunfs status` says why", shown(path));
+    let _wait = lunfs_host::waits::begin(what);
+    lookup(path).map_err(map_timeout)
+}
+
 fn map_timeout(error: HostError) -> anyhow::Error {
     match error.is_timeout() {
         true => CouldNotRun(error.full_message()).into(),
@@ -65,13 +73,13 @@ pub fn source_shown(source: &str) -> String {
 
 /// Resolves a file to its mount and its path relative to the volume root.
 pub fn file(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = control::file_on_mount(path).map_err(map_timeout)?;
+    let (mount, inside) = look_up(path, control::file_on_mount)?;
     Ok((mount, below_root(&inside)))
 }
 
 /// Like `file`, but follows a user's symlink only to that user's own files.
 pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = control::file_to_change(path).map_err(map_timeout)?;
+    let (mount, inside) = look_up(path, control::file_to_change)?;
     Ok((mount, below_root(&inside)))
 }
 
@@ -118,7 +126,7 @@ pub fn free_name(path: &Path) -> Result<PathBuf> {
 
 /// The mount that contains a path.
 pub fn mount_around(path: &Path) -> Result<Mount> {
-    control::find_mount(path).map_err(map_timeout)
+    look_up(path, control::find_mount)
 }
 
 /// Opens a source that will be written, so that the checked file is the written one. A user's
