@@ -16,7 +16,7 @@ use strict;
 use warnings;
 
 use Errno qw(EBUSY ENOENT);
-use Fcntl qw(O_RDONLY O_WRONLY SEEK_SET);
+use Fcntl qw(O_RDONLY O_RDWR O_WRONLY SEEK_SET);
 use File::Basename qw(basename dirname);
 use File::Path qw(make_path);
 use File::Spec;
@@ -253,10 +253,11 @@ my sub locked_elsewhere {
     return "process $lock->{pid} on host '" . ($lock->{host} // '?') . "' has it open";
 }
 
-# The same for users without locks. Makes this host the disk's user for a moment.
+# The same for users without locks. A read through a writable handle makes this host the disk's
+# user for a moment.
 my sub read_refused {
     my ($disk) = @_;
-    sysopen(my $handle, $disk, O_RDONLY) or die "cannot open '$disk': $!\n";
+    sysopen(my $handle, $disk, O_RDWR) or die "cannot open '$disk': $!\n";
     return undef if defined(sysread($handle, my $sector, 512));
     return 'another host uses it' if $! == EBUSY;
     die "cannot read '$disk': $!\n";

@@ -73,7 +73,7 @@ pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
-pub use file::attributes::SERVED_XATTR;
+pub use file::attributes::{GUEST_XATTR, SERVED_XATTR};
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};

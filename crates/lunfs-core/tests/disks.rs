@@ -129,6 +129,74 @@ fn a_disk_in_use_is_refused_to_others_until_its_last_close() {
     });
 }
 
+/// A backup opened a disk that another host used, and its reads failed. One that came first kept
+/// the VM from starting.
+#[test]
+fn a_reader_neither_needs_nor_takes_the_use_of_a_disk() {
+    let (env, time) = env(512 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        on_two_hosts(&env, async |a, b| {
+            let d = disk(a, "d", MIB).await;
+            // An export without clients, and a process that reads.
+            b.files.open(d, Access::Write).await.expect("open");
+            b.files.set_idle(d, true);
+            b.files.open(d, Access::Read).await.expect("open");
+            assert_eq!(b.data.read(d, 0, 1).await, Ok(vec![0]));
+            a.files.open(d, Access::Write).await.expect("open");
+            for round in 1..=6_u8 {
+                let changes = b.inodes.remote_changes(d);
+                put(a, d, 0, &[round]).await;
+                match round {
+                    2 | 3 => a.disks.snapshot(d, &[b'0' + round]).await.expect("snapshot"),
+                    4 => a.disks.delete_snapshot(d, b"2").await.expect("delete_snapshot"),
+                    _ => sleep(&env, 20_000).await,
+                }
+                assert_eq!(b.data.read(d, 0, 1).await, Ok(vec![round]));
+                assert!(b.inodes.remote_changes(d) > changes, "cached pages are stale");
+                let written = b.data.write(d, 0, vec![9]).await;
+                assert_eq!(written.map_err(|e| e.kind), Err(Kind::Busy));
+            }
+            a.files.set_idle(d, true);
+            sleep(&env, 500).await;
+            b.files.set_idle(d, false);
+            assert_eq!(b.disks.acquire_disk(d, None).await, Ok(true), "a has no writer");
+        })
+        .await;
+    });
+}
+
+/// Another host read the disk through a writable handle while a guest reconnected. The guest was
+/// refused for good.
+#[test]
+fn a_returning_user_waits_for_a_user_that_has_only_read() {
+    let (env, time) = env(512 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let d = while_serving(a.serve(), async {
+            let d = disk(&a, "d", MIB).await;
+            a.files.open(d, Access::Write).await.expect("open");
+            assert_eq!(a.disks.acquire_disk(d, None).await, Ok(true));
+            d
+        })
+        .await;
+        env.fence.release_liveness_lock(a.slot());
+        on_two_hosts(&env, async |b, c| {
+            let last = [a.me()];
+            b.files.open(d, Access::Write).await.expect("open");
+            b.data.read(d, 0, 1).await.expect("read");
+            c.files.open(d, Access::Write).await.expect("open");
+            let early = c.disks.acquire_disk(d, Some(&last)).await;
+            assert_eq!(early.map_err(|e| e.kind), Err(Kind::Busy));
+            b.files.close(d, Access::Write);
+            sleep(&env, 1_000).await;
+            assert_eq!(c.disks.acquire_disk(d, Some(&last)).await, Ok(true));
+        })
+        .await;
+    });
+}
+
 /// A guest lost its daemon, and another host used its disk meanwhile. When the daemon returned, the
 /// guest resumed with memory older than its disk.
 #[test]
@@ -197,9 +265,9 @@ fn a_returning_user_detects_a_rollback() {
         .await;
         env.fence.release_liveness_lock(a.slot());
         on_two_hosts(&env, async |b, _| {
-            b.files.open(d, Access::Read).await.expect("open");
+            b.files.open(d, Access::Write).await.expect("open");
             b.data.read(d, 0, 10).await.expect("read");
-            b.files.close(d, Access::Read);
+            b.files.close(d, Access::Write);
             b.disks.rollback(d, b"s").await.expect("not in use");
             b.files.open(d, Access::Write).await.expect("open");
             assert!(!b.disks.acquire_disk(d, Some(&[a.me()])).await.expect("take_disk"));

@@ -79,7 +79,7 @@ fn a_locked_range_is_refused_on_every_host() {
 }
 
 fn using(export: u64) -> ImageUse {
-    ImageUse { export, pid: 9, writes: true, shared: false }
+    ImageUse { export, pid: 9, writes: true, shared: false, is_writer_lock: false }
 }
 
 /// Tries to lock an image for an export. An empty result means success.

@@ -2,6 +2,7 @@
 
 mod access;
 pub mod configured;
+mod words;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -139,6 +140,9 @@ impl Single {
         };
         let mut reply = location::call(&mount, &request)?;
         access.ensure_applied(&socket)?;
+        if let Some(warning) = reply["warning"].as_str() {
+            errln!("warning: {warning}");
+        }
         let same_serial = same_serial(&reply);
         if !same_serial.is_empty() {
             errln!(

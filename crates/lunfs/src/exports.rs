@@ -65,8 +65,10 @@ pub fn of_mount(mount: &Mount) -> Result<Vec<Value>> {
 fn print(export: &Value) {
     let text = |key: &str| export[key].as_str().unwrap_or("-").to_owned();
     let access = if export["read_only"] == true { "read-only" } else { "read-write" };
+    let state = export["state"].as_str().filter(|state| *state != "ok");
+    let state = state.map(|state| format!(" ({})", state.replace('_', " "))).unwrap_or_default();
     outln!(
-        "{:14} {access:10} {:>7}  {:40} {}",
+        "{:14} {access:10} {:>7}  {:40} {}{state}",
         text("protocol"),
         export["clients"].to_string(),
         text("socket"),

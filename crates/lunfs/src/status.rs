@@ -4,6 +4,7 @@
 //! line and the exit code follow the convention of Nagios plugins.
 
 mod diagnose;
+mod exports;
 mod observe;
 #[cfg(test)]
 mod tests;
@@ -90,7 +91,10 @@ fn verdict(reports: &[Report]) -> (Level, String) {
 impl Report {
     fn new((point, observation): (PathBuf, Observation)) -> Report {
         let point = encode(point);
-        Report { problems: diagnose(&point, &observation), point, observation }
+        let mut problems = diagnose(&point, &observation);
+        problems.extend(exports::examine(&point, &observation));
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+        Report { point, observation, problems }
     }
 
     fn level(&self) -> Level {

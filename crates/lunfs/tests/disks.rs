@@ -25,7 +25,7 @@ fn read(fixture: &Fixture, path: &str) -> Vec<u8> {
 
 /// Waits until the other host has released the disk, shortly after its last close.
 fn wait_until_released(fixture: &Fixture, path: &str) {
-    wait_until("the end of its use", || fs::read(fixture.0.join(path)).is_ok());
+    wait_until("the end of its use", || open(fixture, path).read_at(&mut [0], 0).is_ok());
 }
 
 #[test]

@@ -273,7 +273,7 @@ fn only_a_stale_socket_is_replaced() {
 #[test]
 fn probing_an_export_does_not_acquire_its_disk() {
     let Some(fixture) = Fixture::new("nbd-look") else { return };
-    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
+    let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/vm.raw", "--size", "1M"]);
     run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "vm.sock"]);
     let socket = fixture.0.join("vm.sock");
@@ -281,10 +281,12 @@ fn probing_an_export_does_not_acquire_its_disk() {
         drop(UnixStream::connect(&socket).expect("connect"));
     }
     wait_until("their end", || listed(&fixture).contains("\"clients\":0"));
-    fs::read(b.point.join("vm.raw")).expect("the other host may use it");
-    wait_until("the end of its use there", || fs::read(a.point.join("vm.raw")).is_ok());
-    let _client = Client::connect(&socket);
-    fs::read(b.point.join("vm.raw")).expect_err("a client uses it");
+    let write = || support::open(&fixture, "b/vm.raw").write_all_at(b"b", 0);
+    write().expect("the other host may use it");
+    let client = Client::connect(&socket);
+    write().expect_err("a client uses it");
+    drop(client);
+    wait_until("the end of its use", || write().is_ok());
 }
 
 #[test]
@@ -302,7 +304,8 @@ fn unexport_accepts_a_socket_or_a_file() {
     let message = fixture.refused(&["unexport", "a/vm.raw"]);
     assert!(message.contains("a client of the export of vm.raw over NBD at "), "{message}");
     client.read(0, 1).expect("nothing was done");
-    // An unlinked file stays usable and can still be unexported by its old name.
+    // A file that has lost this name stays usable and can still be unexported by it.
+    fs::hard_link(a.point.join("vm.raw"), a.point.join("other")).expect("another name");
     fs::remove_file(a.point.join("vm.raw")).expect("it is removed");
     client.write(FUA, 0, b"still here").expect("it is open");
     assert!(fixture.lunfs(&["unexport", "--force", "a/vm.raw"]).status.success());

@@ -118,6 +118,7 @@ fn nbd_dirty_bitmap_lists_changed_ranges() {
     run_ok(&fixture, &["snapshot", "delete", "a/d@monday"]);
     run_ok(&fixture, &["snapshot", "create", "a/d@monday"]);
     assert_eq!(client.status(0, 1 << 20), Err(5));
+    run_ok(&fixture, &["unexport", "--force", "a/d"]);
     fs::remove_file(fixture.0.join("a/d")).expect("it is removed");
 }
 

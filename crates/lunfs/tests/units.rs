@@ -114,6 +114,13 @@ fn listed_exports_start_despite_a_bad_line() {
         let message = fixture.refused(&["export", "all", "--config", "."]);
         assert!(message.contains("exports:1: ") && message.lines().count() == 1, "{message}");
     }
+    assert_eq!(support::problems(&fixture, "a"), ["export_missing"]);
+    fs::write(fixture.0.join("exports"), format!("{lines}nbd {dir}/a/none --socket {dir}/none"))
+        .expect("a file");
+    assert_eq!(support::problems(&fixture, "a"), ["export_missing"]);
+    create_disk(&fixture, "a/none");
+    run_ok(&fixture, &["export", "all", "--config", "."]);
+    assert_eq!(support::problems(&fixture, "a"), [""; 0]);
     assert_eq!(access(&fixture.0.join("vms/vm.sock")), (1234, 0, 0o600));
     assert_eq!(access(&fixture.0.join("vms/db.sock")), (0, 0, 0o660));
     let unknown = ["export", "nbd", "a/vm.raw", "--socket", "s", "--owner", "no such user"];
@@ -132,10 +139,11 @@ fn restart_keeps_exports_and_unflushed_writes() {
     create_disk(&fixture, "a/vm.raw");
     let socket = export(&fixture, "a/vm.raw", &["--group", "77"]);
     std::os::unix::fs::chown(&socket, Some(55), None).expect("by hand");
-    // The export follows its file, not its name.
-    fs::rename(a.point.join("vm.raw"), a.point.join("renamed.raw")).expect("a rename");
-    create_disk(&fixture, "a/vm.raw");
     let mut guest = Guest::connect(&socket);
+    // A running guest follows its file, not its name.
+    fs::hard_link(a.point.join("vm.raw"), a.point.join("renamed.raw")).expect("another name");
+    fs::remove_file(a.point.join("vm.raw")).expect("it is not the last");
+    create_disk(&fixture, "a/vm.raw");
     for round in 0..2 {
         let (old, data) = (daemon_of(&fixture, &a), bytes(8192 + round * 512));
         guest.execute(WRITE, 64 * round as u64, &data, 0).expect("a write");
@@ -165,8 +173,14 @@ fn restart_is_refused_while_it_would_take_a_disk_away() {
         "{message}"
     );
     drop(file);
-    fs::remove_file(a.point.join("vm.raw")).expect("it is deleted");
+    // A shared export of a locked file takes no locks, which would protect its name.
+    let locked = support::guest::disk(&a, "shared.raw", 4096);
+    locked.lock().expect("it is free");
+    run_ok(&fixture, &["export", "nbd", "a/shared.raw", "--shared", "--socket", "shared.sock"]);
+    drop(locked);
+    fs::remove_file(a.point.join("shared.raw")).expect("it is deleted");
     assert!(fixture.refused(&RESTART).contains("the file is deleted"));
+    assert_eq!(support::problems(&fixture, "a"), ["export_deleted"]);
     assert_eq!(daemon_of(&fixture, &a), old);
     guest.execute(WRITE, 0, &bytes(512), 0).expect("it still has its disk");
 }

@@ -257,26 +257,25 @@ fn reconnect_to_a_different_file_is_refused() {
         let mut guest = Guest::connect(&export(&fixture, path, &[]));
         guest.execute(WRITE, 0, &[1; 4096], 0).expect("a write");
         a = guest.restart_daemon(&fixture, a);
+        let other = if is_restored { "a/restored" } else { path };
         if is_restored {
-            run_ok(&fixture, &["clone", "a/d@s", "a/restored"]);
-            for (from, to) in [("d", "old"), ("restored", "d")] {
-                fs::rename(a.point.join(from), a.point.join(to)).expect("another name");
-            }
+            run_ok(&fixture, &["clone", "a/d@s", other]);
+            fs::rename(a.point.join("restored"), a.point.join("d")).expect_err("a guest waits");
         } else {
             run_ok(&fixture, &["disk", "adopt", path]);
         }
         for more in [&[][..], &["--read-only"]] {
-            guest.assert_refused(&export(&fixture, path, more));
-            run_ok(&fixture, &["unexport", path]);
+            guest.assert_refused(&export(&fixture, other, more));
+            run_ok(&fixture, &["unexport", other]);
         }
         if is_restored {
-            guest.reconnect(&export(&fixture, "a/old", &[]));
+            guest.reconnect(&export(&fixture, path, &[]));
             guest.execute(FLUSH, 0, b"", 0).expect("a flush");
             assert!(
                 guest.execute(READ, 0, b"", 4096).expect("a read") == [1; 4096],
                 "it is its own"
             );
-            run_ok(&fixture, &["unexport", "--force", "a/old"]);
+            run_ok(&fixture, &["unexport", "--force", path]);
         }
     }
 }

@@ -114,7 +114,9 @@ impl Fixture {
             attachment: Attachment::Export(protocol),
             log: world.path(&format!("logs/{protocol}.console")),
         });
-        nbd.export(&world)?;
+        // Otherwise its clients and the guest would exclude each other.
+        let exporting = &mut world.lunfs(["export", "nbd", "--shared", "--socket"]);
+        shell::output(exporting.arg(nbd.socket()).arg(&file))?;
         guest.export(&world)?;
         let rng = Rng(params.seed | 1);
         let (snapshots, clones, counts) = (Vec::new(), Vec::new(), Counts::default());

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
+use lunfs_format::{Access, BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
 
 use self::lookup::Chain;
 use self::schedule::MergeSchedule;
@@ -187,18 +187,20 @@ impl Chains {
         join_all(tops).await.into_iter().collect()
     }
 
-    /// Takes shared guards on a disk and its top.
+    /// Takes shared guards on a disk and its top, for reading.
     pub(crate) async fn lock_disk_shared(&self, disk: FileId) -> Result<SharedContents> {
-        if let Some(shared) = self.share_held(disk).await {
+        if let Some(shared) = self.share_held(disk, Access::Read).await {
             return Ok(shared);
         }
         let (guard, id, top) = self.lock_disk(disk).await?;
-        self.become_user(disk).await?;
+        if !self.may_access(disk, Access::Read) {
+            self.become_user(disk).await?;
+        }
         Ok(SharedContents { id, guard: top.downgrade(), disk: Some(guard.downgrade()) })
     }
 
     /// The fast path: this host holds both locks and may use the disk.
-    async fn share_held(&self, disk: FileId) -> Option<SharedContents> {
+    async fn share_held(&self, disk: FileId, access: Access) -> Option<SharedContents> {
         let entry = self.locks.table.find_exact(disk.into())?;
         entry.held()?;
         let top =
@@ -207,7 +209,7 @@ impl Chains {
         let first = self.locks.shared_if_held(LockId::from(lock_ids[0])).await?;
         let second = self.locks.shared_if_held(LockId::from(lock_ids[1])).await?;
         // The top may have changed during the wait for the guards.
-        if self.inodes.current_ref(disk).top != Some(top.into()) || !self.is_used_by_us(disk) {
+        if self.inodes.current_ref(disk).top != Some(top.into()) || !self.may_access(disk, access) {
             return None;
         }
         check_top(top, &self.inodes.current_ref(top)).ok()?;
@@ -217,7 +219,11 @@ impl Chains {
     }
 
     /// Takes shared guards on a file's data if this host already holds the locks.
-    pub(crate) async fn try_lock_contents_shared(&self, file: FileId) -> Option<SharedContents> {
+    pub(crate) async fn try_lock_contents_shared(
+        &self,
+        file: FileId,
+        access: Access,
+    ) -> Option<SharedContents> {
         let guard = self.locks.shared_if_held(file.into()).await?;
         let inode = self.inodes.current_ref(file);
         ensure_file(&inode).ok()?;
@@ -225,7 +231,7 @@ impl Chains {
             return Some(SharedContents { id: file, guard, disk: None });
         }
         drop(guard);
-        self.share_held(file).await
+        self.share_held(file, access).await
     }
 
     /// The top of a disk. The caller holds the disk's guard.

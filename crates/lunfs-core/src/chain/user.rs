@@ -1,11 +1,14 @@
-//! Exclusive use of a disk by one host, from its first I/O through an open handle to the last
-//! close.
+//! Exclusive use of a disk by one host, from its first I/O while it has a writer until its last
+//! writer is gone. A writer is a handle that is open for writing, or a client of a writable export.
+//!
+//! A host that has a read-only handle reads without being the user, under the locks of the disk and
+//! its top. So a reader excludes no writer, and no writer makes its reads fail.
 //!
 //! The user is stored in the disk's inode. Other hosts see it only under the disk's lock, so it
 //! needs no commit of its own. As with locks, an ended incarnation excludes no host; it only
-//! identifies the last user. A host that only reads restores the previous value on close.
+//! identifies the last user. A user that has not written restores the previous value.
 
-use lunfs_format::Inode;
+use lunfs_format::{Access, Inode};
 
 use super::Chains;
 use crate::error::{Error, Kind, Result};
@@ -16,8 +19,17 @@ const CLEAR_ATTEMPTS: u32 = 16;
 const CLEAR_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl Chains {
-    /// Whether this host may do I/O without updating the user field. The caller holds the guard.
-    pub(super) fn is_used_by_us(&self, disk: FileId) -> bool {
+    /// Whether this host may do such I/O without `become_user`. The caller holds the guard.
+    pub(super) fn may_access(&self, disk: FileId, access: Access) -> bool {
+        let has_reader = || self.inodes.state(disk).handles.has_reader();
+        self.is_used_by_us(disk) || (access == Access::Read && has_reader())
+    }
+
+    fn has_writer(&self, disk: FileId) -> bool {
+        self.inodes.state(disk).handles.has_writer()
+    }
+
+    fn is_used_by_us(&self, disk: FileId) -> bool {
         let user = self.inodes.current_ref(disk).user;
         user == Some(self.members.me()) || (user.is_none() && !self.inodes.is_open(disk))
     }
@@ -35,6 +47,8 @@ impl Chains {
             state.previous_user.set(inode.user);
             state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
             self.inodes.wake_write_back();
+            // No close follows a truncation by name.
+            self.clear_user(disk);
         }
         Ok(())
     }
@@ -54,10 +68,10 @@ impl Chains {
         Err(Error::new(Kind::Busy, format!("the disk is in use on {host}")))
     }
 
-    /// Ends this host's use of a disk after the last close.
+    /// Ends this host's use of a disk, unless it has a writer.
     pub(crate) fn clear_user(&self, disk: FileId) {
         let state = self.inodes.state(disk);
-        if state.handles.is_open() || state.top.get().is_none() {
+        if state.handles.has_writer() || state.top.get().is_none() {
             return;
         }
         self.lifecycle.spawn(&self.weak, move |chains| async move {
@@ -78,7 +92,7 @@ impl Chains {
 
     async fn try_clear_user(&self, disk: FileId) -> Result<()> {
         let _guard = self.locks.acquire(disk).await?;
-        if !self.inodes.is_open(disk) && self.inodes.current(disk).user == Some(self.members.me()) {
+        if !self.has_writer(disk) && self.inodes.current(disk).user == Some(self.members.me()) {
             let state = self.inodes.state(disk);
             let user = state.previous_user.take();
             state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);

@@ -10,6 +10,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use lunfs_format::Access;
+
 use super::direct::{add_visible, has_map};
 use super::{DataPath, ensure_mutable};
 use crate::chain::lookup::Chain;
@@ -44,7 +46,8 @@ impl DataPath {
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
-            let Some(contents) = self.chains.try_lock_contents_shared(file).await else {
+            let access = if is_write { Access::Write } else { Access::Read };
+            let Some(contents) = self.chains.try_lock_contents_shared(file, access).await else {
                 return Ok(());
             };
             let (id, inode) = (contents.id, self.inodes.current_ref(contents.id));

@@ -17,7 +17,7 @@
 
 use std::rc::Rc;
 
-use lunfs_format::{Content, Inode, MapEntry};
+use lunfs_format::{Access, Content, Inode, MapEntry};
 
 use super::DataPath;
 use super::read::own_runs;
@@ -95,7 +95,8 @@ impl DataPath {
     ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
             let (data, _operation) = self.pin()?;
-            let Some(contents) = self.chains.try_lock_contents_shared(file).await else {
+            let Some(contents) = self.chains.try_lock_contents_shared(file, Access::Read).await
+            else {
                 return Ok(None);
             };
             let inode = self.inodes.current_ref(contents.id);

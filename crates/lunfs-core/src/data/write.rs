@@ -9,7 +9,7 @@
 use std::rc::Rc;
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, Content, FileKind, Tree};
+use lunfs_format::{Access, BlockNo, Content, FileKind, Tree};
 
 use super::plan::take_writes;
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
@@ -137,7 +137,7 @@ impl DataPath {
         file: FileId,
         end: u64,
     ) -> Result<Option<(SharedContents, Rc<InodeState>, u64)>> {
-        while let Some(shared) = self.chains.try_lock_contents_shared(file).await {
+        while let Some(shared) = self.chains.try_lock_contents_shared(file, Access::Write).await {
             let (id, inode) = (shared.id, self.inodes.current_ref(shared.id));
             if end > inode.size || !matches!(inode.content, Content::Tree(_)) {
                 return Ok(None);

@@ -192,6 +192,11 @@ impl Directories {
         })
     }
 
+    /// Resolves a name without reading its file, which another host may be using.
+    pub fn resolve<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<Option<FileId>>> {
+        Box::pin(self.inodes.with_metadata(dir, async move |view| self.find(view, name).await))
+    }
+
     /// Returns up to `max` entries that follow cookie `after`, in cookie order.
     pub fn readdir(&self, dir: FileId, after: u64, max: usize) -> Boxed<'_, Result<Vec<DirEntry>>> {
         Box::pin(async move {
@@ -374,6 +379,9 @@ impl Directories {
                     self.inodes.write_back_all(&guards).await?;
                     if self.find_held(dir, name).await? == Some(id) {
                         self.chains.ensure_no_other_user(&self.inodes.current_ref(id)).await?;
+                        if removal != Removal::Directory {
+                            self.files.ensure_name_may_change(id).await?;
+                        }
                         return self.remove_entry(dir, name, id, removal).await;
                     }
                 }

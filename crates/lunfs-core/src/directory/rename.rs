@@ -130,6 +130,11 @@ impl Directories {
         if let Some(to) = op.to.filter(|_| op.mode.replaces()) {
             self.chains.ensure_no_other_user(&self.inodes.current(to)).await?;
         }
+        if op.to.is_none() || op.mode.replaces() || op.mode == RenameMode::Exchange {
+            for file in [op.from].into_iter().chain(op.to).filter(|_| op.to != Some(op.from)) {
+                self.files.ensure_name_may_change(file).await?;
+            }
+        }
         self.rename_held(op).await?;
         Ok(true)
     }

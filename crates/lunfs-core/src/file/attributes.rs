@@ -42,6 +42,8 @@ pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 /// Lists the clients of a file's exports. Changing it keeps the file's change time, by which a
 /// restored volume is recognised.
 pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
+/// Says whether a vhost-user-blk guest may have unflushed writes. It keeps the change time too.
+pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
 
 impl Files {
     pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {
@@ -276,7 +278,7 @@ impl Files {
                     _ => {}
                 }
                 let edits = replacement_edits(old, name, value);
-                if name != SERVED_XATTR {
+                if name != SERVED_XATTR && name != GUEST_XATTR {
                     inode.ctime = self.device.wall();
                 }
                 self.edit_attributes(file, inode, &edits, purpose).await?;

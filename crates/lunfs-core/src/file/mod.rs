@@ -9,6 +9,7 @@
 //! | `acl` | ACL rules, without I/O |
 //! | `privileges` | clearing set-id bits and capabilities before a write |
 //! | `openers` | open and close; tracking which hosts have a file open |
+//! | `exported` | protecting the name of an exported file |
 //! | `orphans` | freeing orphans and adopting those of other slots |
 //! | `backlog` | when deleted files are freed |
 //! | `by_handle` | lookup by persistent file handle |
@@ -22,6 +23,7 @@ mod acl;
 pub(crate) mod attributes;
 mod backlog;
 mod by_handle;
+pub(crate) mod exported;
 pub(crate) mod openers;
 mod orphans;
 pub(crate) mod privileges;

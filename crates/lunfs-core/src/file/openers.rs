@@ -183,6 +183,15 @@ impl Files {
         self.chains.clear_user(file);
     }
 
+    /// Marks the writing handle of an export as idle, or ends that before it is used or closed. An
+    /// idle handle does not keep this host the user of a disk.
+    pub fn set_idle(&self, file: FileId, is_idle: bool) {
+        let state = self.inodes.state(file);
+        let idle = state.handles.idle.get().checked_add_signed(if is_idle { 1 } else { -1 });
+        state.handles.idle.set(idle.expect("the handle was idle"));
+        self.chains.clear_user(file);
+    }
+
     /// Reports the current writers on other hosts. May read the inode.
     pub fn probe_sharing(&self, file: FileId) -> Boxed<'_, Result<Sharing>> {
         Box::pin(async move {

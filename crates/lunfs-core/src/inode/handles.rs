@@ -16,6 +16,8 @@ pub struct Handles {
     pub all: Cell<u32>,
     pub opening: Cell<u32>,
     pub writing: Cell<u32>,
+    /// Those of `writing` that belong to exports without clients.
+    pub idle: Cell<u32>,
     /// The access in this host's opener entry in the inode.
     pub recorded: Cell<Option<Access>>,
 }
@@ -28,6 +30,16 @@ impl Handles {
 
     pub fn is_open(&self) -> bool {
         self.all.get() > 0
+    }
+
+    /// Whether a process or an export client of this host can write.
+    pub fn has_writer(&self) -> bool {
+        self.writing.get() > self.idle.get()
+    }
+
+    /// Whether any handle cannot write.
+    pub fn has_reader(&self) -> bool {
+        self.all.get() + self.idle.get() > self.writing.get()
     }
 
     pub fn remove(&self, access: Access) {

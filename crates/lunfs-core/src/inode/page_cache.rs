@@ -122,7 +122,8 @@ impl Inodes {
     pub(crate) fn note_lock(&self, file: FileId, lock: &Lock, lvb_valid: bool) {
         if let Some(state) = self.states.borrow().get(&file) {
             let mut remote = state.remote.get();
-            remote.note(lock, lvb_valid);
+            // The value block of a disk does not cover its top layer, which has the data.
+            remote.note(lock, lvb_valid && state.top.get().is_none());
             state.remote.set(remote);
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
 
 use super::FileLocks;
-use super::image_rules::{EXPORT, ImageUse};
+use super::image_rules::{ImageUse, handle_of};
 use super::table::{ClosedOwner, RangeLocks};
 use crate::error::Result;
 use crate::types::{Boxed, FileId};
@@ -49,8 +49,11 @@ impl FileLocks {
         usage: &ImageUse,
         probed: &BTreeSet<Holder>,
     ) -> Attempt {
+        let id = handle_of(usage.export);
+        let lock_owner = LockOwner { host: self.members.me(), id };
         let is_active = |lock: &RangeLock| lock.state != RangeState::Waiting;
         let others = table.iter().map(|(_, lock)| *lock).filter(is_active);
+        let others = others.filter(|lock| (lock.lock_owner, lock.handle) != (lock_owner, id));
         let others: Vec<RangeLock> = others.filter(|lock| usage.conflicts_with(lock)).collect();
         let hosts: BTreeSet<Holder> = others.iter().map(|lock| lock.lock_owner.host).collect();
         if !hosts.is_subset(probed) {
@@ -59,12 +62,11 @@ impl FileLocks {
         if !others.is_empty() {
             return Attempt::Conflict(others);
         }
-        let id = usage.export | EXPORT;
         for (first, last) in usage.ranges() {
             table.lock(&RangeLock {
                 first,
                 last,
-                lock_owner: LockOwner { host: self.members.me(), id },
+                lock_owner,
                 handle: id,
                 pid: usage.pid,
                 call: LockCall::Fcntl,
@@ -77,12 +79,12 @@ impl FileLocks {
 
     /// Releases the locks of an export.
     pub fn unlock_image(&self, file: FileId, export: u64) -> Boxed<'_, ()> {
-        self.unlock_on_close(file, ClosedOwner::Handle(export | EXPORT))
+        self.unlock_on_close(file, ClosedOwner::Handle(handle_of(export)))
     }
 
     /// Releases the locks of an export in the background.
     pub fn spawn_unlock_image(&self, file: FileId, export: u64) {
-        if self.lock_owners.borrow_mut().close(file, ClosedOwner::Handle(export | EXPORT)) {
+        if self.lock_owners.borrow_mut().close(file, ClosedOwner::Handle(handle_of(export))) {
             self.spawn_clean_up(file);
         }
     }

@@ -9,15 +9,20 @@
 //! bytes, so QEMU refuses an exported image with its usual message.
 //!
 //! Invariants:
-//! - Exports never conflict with each other, on any host, so several may serve one file. Their
+//! - Exports never conflict with each other, on any host, so several may offer one file. Their
 //!   locks have `EXPORT` set in the handle.
+//! - One export at a time has the writer lock, which it takes for a client.
 //! - Locks outside the convention count too: a write lock conflicts with every export, a read lock
 //!   with writable ones.
 
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
-/// Set in the handle of an export's locks. Handles of open files count up from 1.
-pub(crate) const EXPORT: u64 = 1 << 63;
+pub(crate) use crate::file::exported::EXPORT;
+
+/// Also set in the handle by versions that know the writer lock.
+const KNOWS_WRITER: u64 = 1 << 62;
+/// The byte of the writer lock. QEMU has no permission with its number.
+const WRITER: u64 = 199;
 /// Bounds of the two byte ranges.
 const USED: u64 = 100;
 const UNSHARED: u64 = 200;
@@ -29,7 +34,7 @@ const WRITE: u64 = 1;
 /// How an export uses an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageUse {
-    /// Export ID, unique on this host and below 2^63.
+    /// Export ID, unique on this host and below 2^62.
     pub export: u64,
     /// The process that serves it.
     pub pid: u32,
@@ -37,11 +42,36 @@ pub struct ImageUse {
     pub writes: bool,
     /// Others may use the image at the same time.
     pub shared: bool,
+    /// Takes only the writer lock, under an ID of its own.
+    pub is_writer_lock: bool,
+}
+
+/// The handle and owner ID of an export's locks.
+pub(crate) fn handle_of(export: u64) -> u64 {
+    export | EXPORT | KNOWS_WRITER
+}
+
+/// If the lock is that of a writable export, the ID of that export on its host.
+pub fn writable_export(lock: &RangeLock) -> Option<u64> {
+    let is_writable = lock.handle & EXPORT != 0 && covers(lock, USED + WRITE);
+    is_writable.then_some(lock.handle & !(EXPORT | KNOWS_WRITER))
+}
+
+/// Whether the lock is that of a writable export whose version takes no writer lock.
+pub fn ignores_writer_lock(lock: &RangeLock) -> bool {
+    writable_export(lock).is_some() && lock.handle & KNOWS_WRITER == 0
+}
+
+fn covers(lock: &RangeLock, byte: u64) -> bool {
+    (lock.first..=lock.last).contains(&byte)
 }
 
 impl ImageUse {
     /// The ranges to lock: used permissions and unshared permissions.
     pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
+        if self.is_writer_lock {
+            return vec![(WRITER, WRITER)];
+        }
         let last = if self.writes { WRITE } else { READ };
         let mut ranges = vec![(USED + READ, USED + last)];
         if !self.shared {
@@ -52,8 +82,9 @@ impl ImageUse {
 
     /// Whether `lock` conflicts with this export, taken as unshared.
     pub(crate) fn conflicts_with(&self, lock: &RangeLock) -> bool {
-        if lock.handle & EXPORT != 0 {
-            return false;
+        let is_export = lock.handle & EXPORT != 0;
+        if is_export || self.is_writer_lock {
+            return is_export && self.is_writer_lock && covers(lock, WRITER);
         }
         if lock.mode == RangeMode::Write {
             return true;
@@ -61,7 +92,7 @@ impl ImageUse {
         if !is_qemu_lock(lock) {
             return self.writes;
         }
-        let covers = |byte: u64| (lock.first..=lock.last).contains(&byte);
+        let covers = |byte| covers(lock, byte);
         covers(USED + WRITE) || covers(UNSHARED + READ) || (self.writes && covers(UNSHARED + WRITE))
     }
 }
@@ -80,6 +111,27 @@ mod tests {
     fn lock(call: LockCall, (first, last): (u64, u64), mode: RangeMode, handle: u64) -> RangeLock {
         let lock_owner = LockOwner { host: Holder::default(), id: 7 };
         RangeLock { first, last, lock_owner, handle, pid: 1, call, mode, state: RangeState::Held }
+    }
+
+    #[test]
+    fn the_writer_lock_conflicts_only_with_itself() {
+        let writer =
+            ImageUse { export: 1, pid: 1, writes: true, shared: false, is_writer_lock: true };
+        let held = |range, handle| lock(LockCall::Fcntl, range, RangeMode::Read, handle);
+        assert!(writer.conflicts_with(&held((199, 199), handle_of(2))));
+        assert!(!writer.conflicts_with(&held((100, 101), handle_of(2))));
+        assert!(!writer.conflicts_with(&held((0, LOCK_LAST), 5)), "the lock of a process");
+        let export = ImageUse { is_writer_lock: false, ..writer };
+        assert!(!export.conflicts_with(&held((199, 199), handle_of(2))));
+        for (range, handle, id, is_older) in [
+            ((100, 101), handle_of(2), Some(2), false),
+            ((100, 101), EXPORT | 2, Some(2), true),
+            ((100, 100), EXPORT | 2, None, false),
+            ((100, 101), 2, None, false),
+        ] {
+            let lock = held(range, handle);
+            assert_eq!((writable_export(&lock), ignores_writer_lock(&lock)), (id, is_older));
+        }
     }
 
     /// Covers the locks of qemu-io, qemu-storage-daemon 10.0.2 and a virtio-blk device.
@@ -102,7 +154,8 @@ mod tests {
         ];
         for ((call, range, mode), writer, reader) in table {
             for (writes, expected) in [(true, writer), (false, reader)] {
-                let usage = ImageUse { export: 1, pid: 1, writes, shared: false };
+                let usage =
+                    ImageUse { export: 1, pid: 1, writes, shared: false, is_writer_lock: false };
                 let conflicts = |handle| usage.conflicts_with(&lock(call, range, mode, handle));
                 assert_eq!(conflicts(5), expected, "{call:?} {range:?} {mode:?}, writes: {writes}");
                 assert!(!conflicts(EXPORT | 5), "exports must not conflict");

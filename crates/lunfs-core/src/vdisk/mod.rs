@@ -135,6 +135,8 @@ impl Disks {
             }
             drop(guard);
             let guards = self.chains.lock_disk(disk).await?;
+            // First, since a live user may have only read, and then restores the previous one.
+            self.chains.ensure_no_other_user(&self.inodes.current(disk)).await?;
             let user = self.inodes.current(disk).user;
             // Valid only while this host is the user: a rollback clears the user field, which
             // invalidates both.

@@ -137,7 +137,7 @@ impl Disks {
             }
             None => {
                 let (guards, top) = self.chains.lock_disk_and(version.disk, disks[1]).await?;
-                self.chains.become_user(version.disk).await?;
+                self.chains.ensure_no_other_user(&self.inodes.current(version.disk)).await?;
                 for guard in guards.iter().filter(|guard| guard.entry.addr == top.addr) {
                     self.inodes.write_back(guard).await?;
                 }

@@ -375,12 +375,12 @@ fn the_user_of_a_disk_is_committed_within_two_seconds() {
     on_volume(async |env, _| {
         mounted(env, async |v| {
             let d = disk(v, "d", MIB).await;
-            v.files.open(d, Access::Read).await.expect("open");
+            v.files.open(d, Access::Write).await.expect("open");
             sleep(env, 1_000).await;
             for change in ["use", "close"] {
                 match change {
                     "use" => assert_eq!(first_byte(v, d, 0).await, Ok(0)),
-                    _ => v.files.close(d, Access::Read),
+                    _ => v.files.close(d, Access::Write),
                 }
                 sleep(env, 2_000).await;
                 let commits = v.counters().commits;

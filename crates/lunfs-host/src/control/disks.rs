@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::SnapshotName;
 use super::server::Server;
-use crate::export::{ensure_convertible, holders};
+use crate::export::{ensure_convertible, forget_guest, holders};
 use crate::socket::Owner;
 use crate::text::{decode, encode};
 
@@ -341,6 +341,10 @@ impl Server {
             ),
             _ => self.with_context(path, e),
         })?;
+        // After the rollback: a crash in between only refuses a guest that was saved with the
+        // snapshot.
+        forget_guest(&self.volume, disk).await.map_err(|e| self.with_context(path, e))?;
+        self.volume.data.fsync(disk).await?;
         self.disk(path).await
     }
 

@@ -239,7 +239,7 @@ impl Server {
 
     /// The exports, each with its path only if the caller can list all directories above it.
     async fn exports_for(&self, caller: &Caller) -> Value {
-        let mut exports = self.exports.list();
+        let mut exports = self.exports.check_and_list().await;
         for export in exports.as_array_mut().into_iter().flatten() {
             let path = export["path"].as_str().unwrap_or_default();
             let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);

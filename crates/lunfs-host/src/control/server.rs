@@ -231,7 +231,7 @@ impl Server {
                 Ok(self.watch.reply(since, self.exports.list(), Viewer::Root).await)
             }
             Request::Sync => self.volume.sync().await.map(|()| Value::Null),
-            Request::Exports => Ok(self.exports.list()),
+            Request::Exports => Ok(self.exports.check_and_list().await),
             Request::Disk { path } => self.disk(&path).await,
             Request::Disks { path, after } => self.disks(&path, after).await,
             Request::CreateDisk { path, size } => self.create_disk(&path, size, owner).await,

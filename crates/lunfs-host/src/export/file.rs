@@ -10,7 +10,7 @@
 //! - Reading beyond the end of a truncated file is an error, not zeroes.
 //! - A snapshot is identified by its origin, so a later snapshot of the same name is never read.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,18 +22,21 @@ use lunfs_core::{
 };
 
 use super::connections::Connections;
-use super::redo_log::RedoLog;
+use super::redo_log::{Client, RedoLog};
 use crate::lun::{Buffer, Source, UringLun};
 
 mod admission;
 mod direct;
 mod flush;
+mod guest;
 mod logged;
 mod served;
+mod writer;
 
 pub use admission::is_restored;
 use direct::FirstWrites;
 use flush::FullFlushes;
+pub use guest::{Admission, Guest, Origin, forget_guest};
 pub use served::unlist_all;
 
 /// Bytes per read or write of the volume, as with FUSE.
@@ -81,6 +84,16 @@ pub struct ExportedFile {
     pub(super) end: Cell<u64>,
     /// The export number that owns its image locks.
     pub locked: Cell<Option<u64>>,
+    pub is_disk: bool,
+    /// The export number that owns its writer lock. `None`: it is read-only or shared.
+    pub writer_lock: Option<u64>,
+    /// The connections that are admitted, and how many more are being admitted.
+    admitted: RefCell<Vec<Option<Client>>>,
+    entering: Cell<usize>,
+    /// Its handle is writable, and marked as idle.
+    is_idle: Cell<bool>,
+    /// The last answer to the connected guest.
+    pub guest: Cell<Option<Admission>>,
 }
 
 /// Counts client reads and writes by the path that they took.
@@ -135,7 +148,9 @@ impl ExportedFile {
         if !read_only {
             volume.inodes.begin_uncached_writes(id).await;
         }
-        Ok(ExportedFile::new(volume, id, name, read_only))
+        let file = ExportedFile::new(volume, id, name, read_only);
+        file.set_idle(true);
+        Ok(file)
     }
 
     /// Opens a snapshot without opening its disk. Other hosts may use the disk, or delete it
@@ -167,6 +182,12 @@ impl ExportedFile {
             is_probed: Cell::new(false),
             end: Cell::new(0),
             locked: Cell::new(None),
+            is_disk: false,
+            writer_lock: None,
+            admitted: RefCell::default(),
+            entering: Cell::new(0),
+            is_idle: Cell::new(false),
+            guest: Cell::new(None),
         }
     }
 
@@ -183,6 +204,15 @@ impl ExportedFile {
     /// The identities of the snapshot and of the base snapshot, as far as it has them.
     pub fn origins(&self) -> Vec<FileId> {
         self.snapshot.iter().chain(&self.since).map(|found| found.origin).collect()
+    }
+
+    /// Whether the snapshot or the base snapshot is gone, even if another has its name.
+    pub async fn has_lost_snapshot(&self) -> Result<bool> {
+        if self.origins().is_empty() {
+            return Ok(false);
+        }
+        let all = self.volume.disks.snapshots(self.id).await?;
+        Ok(self.origins().iter().any(|origin| all.iter().all(|it| it.origin != *origin)))
     }
 
     /// The name of the base snapshot.
@@ -347,7 +377,8 @@ impl ExportedFile {
 impl Drop for ExportedFile {
     fn drop(&mut self) {
         self.close_redo_log();
-        if let Some(export) = self.locked.get() {
+        self.set_idle(false);
+        for export in self.locked.get().into_iter().chain(self.writer_lock) {
             // The export failed to start, or ended with requests in flight.
             self.volume.file_locks.spawn_unlock_image(self.id, export);
         }

@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_core::range_lock::ImageUse;
 use lunfs_core::{FileId, Kind, Volume};
 use tokio::task;
 
 use super::file::is_restored;
-use super::locks::holders;
+use super::locks::{holders, image_use};
 use super::redo_log::{LogPaths, WaitingVm};
 
 /// How often to check whether a VM has reconnected or exited.
@@ -78,7 +77,7 @@ impl HeldFiles {
 
     async fn lock(self: &Rc<Self>, vm: Rc<WaitingVm>, export: u64) {
         let file = vm.file;
-        let using = ImageUse { export, pid: std::process::id(), writes: true, shared: false };
+        let using = image_use(export, true, false);
         let locked = Locked { export, vm: Rc::clone(&vm) };
         self.files.borrow_mut().insert(file, locked);
         match self.volume.file_locks.lock_image(file, &using).await {
@@ -114,6 +113,11 @@ impl HeldFiles {
     pub fn waiting_for(&self, file: FileId) -> Option<String> {
         let files = self.files.borrow();
         files.get(&file).map(|locked| locked.vm.label()).filter(|label| !label.is_empty())
+    }
+
+    /// The export number under which a file is held.
+    pub fn number_of(&self, file: FileId) -> Option<u64> {
+        self.files.borrow().get(&file).map(|locked| locked.export)
     }
 
     /// Unlocks a file that its VM no longer needs or must not get back.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use lunfs_core::range_lock::ImageUse;
+use lunfs_core::range_lock::{ImageUse, writable_export};
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use lunfs_format::RangeLock;
 
@@ -12,6 +12,25 @@ const CLOSE_MAX: Duration = Duration::from_secs(1);
 const CLOSE_PAUSE: Duration = Duration::from_millis(20);
 /// Processes named in one message.
 const NAMED_MAX: usize = 4;
+
+/// How an export of this process uses an image.
+pub fn image_use(export: u64, writes: bool, shared: bool) -> ImageUse {
+    ImageUse { export, pid: std::process::id(), writes, shared, is_writer_lock: false }
+}
+
+/// Names the daemons that export a file for writing, except this host's exports in `own`.
+pub async fn other_writable_exports(
+    volume: &Volume,
+    file: FileId,
+    own: &[Option<u64>],
+) -> Option<String> {
+    let mut locks = volume.file_locks.range_locks(file).await.ok()?;
+    locks.retain(|lock| {
+        let number = writable_export(lock);
+        number.is_some() && !(lock.lock_owner.host == volume.me() && own.contains(&number))
+    });
+    if locks.is_empty() { None } else { Some(holders(volume, &locks).await) }
+}
 
 /// Locks an image for an export, until `unlock_image`.
 pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()> {

@@ -15,6 +15,7 @@
 //! - Acknowledged writes survive a crash of the daemon even before a flush (`redo_log`).
 //! - An export holds the same image locks as QEMU, from before its socket exists until its last
 //!   request has completed (`locks`).
+//! - One export at a time writes a disk, and one guest any file (`file/writer.rs`).
 //! - A new protocol needs a module here and a variant of `Protocol`.
 //!
 //! Guarantees to clients: docs/guarantees.md#exports.
@@ -31,6 +32,7 @@ mod serials;
 mod sockets;
 mod vhost_user_blk;
 
+pub(crate) use file::forget_guest;
 pub(crate) use locks::holders;
 pub(crate) use raw::{IS_RAW, ensure_convertible, ensure_raw};
 pub use registry::Protocol;

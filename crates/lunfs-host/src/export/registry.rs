@@ -11,44 +11,44 @@
 //! Invariants:
 //! - A socket has one export. It has mode 0600 until it has its owner (socket.rs).
 //! - An export whose socket is unlinked gets no new clients.
-//! - Image locks are acquired before the socket exists and released after the last request.
+//! - Image locks are acquired before the first client and released after the last request.
+//! - A new client gets the file only if its name leads to no other (`state`).
 //! - Nothing is exported after `end_all`.
 //! - A file is exported again only once its previous export has drained, so that no old request
 //!   lands after the client has resubmitted it.
 
+mod accept;
 mod clients;
 mod saved;
+mod state;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::range_lock::ImageUse;
 use lunfs_core::{FileId, Kind, Volume, Writer};
 use rustix::fs::{OFlags, fcntl_getfl};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 use tokio::task;
 
 use super::file::{ExportedFile, IoCounts, unlist_all};
 use super::held::HeldFiles;
-use super::redo_log::{Client, LogPaths, REDO_LOGS, RedoLog, sweep};
+use super::redo_log::{LogPaths, REDO_LOGS, RedoLog, sweep};
 use super::serials::{Serials, legacy_serial};
-use super::sockets::{REMOVE_MAX, bind, remove, remove_now, wait_for_first_byte};
-use super::{ensure_raw, locks, nbd, vhost_user_blk};
+use super::sockets::{REMOVE_MAX, bind, remove, remove_now};
+use super::{ensure_raw, locks, vhost_user_blk};
 use crate::error::{HostError, Result};
 use crate::lun::{Source, UringLun};
 use crate::socket::{Owner, Socket};
 use crate::text::encode;
-use clients::Connected;
+use accept::accept;
 pub(crate) use saved::{SavedExport, SavedList};
+use state::State;
 
 /// Exports per mount, so that they and their clients cannot exhaust file descriptors.
 const EXPORTS_MAX: usize = 32;
@@ -60,8 +60,6 @@ const END_MAX: Duration = Duration::from_secs(5);
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// How long a new client waits for the previous one to drain and flush.
 const ROOM_MAX: Duration = Duration::from_secs(5);
-/// Pause after a failed `accept`.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// The protocol of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,6 +156,12 @@ struct Export {
     ending: watch::Sender<bool>,
     counts: Rc<IoCounts>,
     saved: SavedExport,
+    /// Gone once the export has ended and drained.
+    file: Weak<ExportedFile>,
+    /// It was restored beside a reader's locks, and has only those of a read-only export.
+    awaits_reader: Cell<bool>,
+    /// The result of the last check; `None` while one runs.
+    state: watch::Sender<Option<State>>,
 }
 
 impl Exports {
@@ -184,6 +188,15 @@ impl Exports {
 
     /// Exports a file and returns its entry in `list`.
     pub async fn start(&self, id: FileId, options: ExportOptions) -> Result<Value> {
+        self.start_or_restore(id, options, false).await
+    }
+
+    async fn start_or_restore(
+        &self,
+        id: FileId,
+        options: ExportOptions,
+        is_restored: bool,
+    ) -> Result<Value> {
         let queues = vhost_user_blk::queues(&options)?;
         self.ensure_drained(id)?;
         let cannot = |e| HostError::new(format!("cannot export it: {e}"));
@@ -195,7 +208,9 @@ impl Exports {
             )));
         }
         self.ensure_socket_free(&options.socket)?;
-        let number = self.lock(&file, options.shared).await.map_err(cannot)?;
+        let number = self.next_number();
+        let locking = self.lock(&file, number, (options.shared, is_restored));
+        let awaits_reader = !locking.await.map_err(cannot)?;
         let saved = SavedExport::of(&file, &options);
         let socket = match bind(options.socket, options.owner, options.mode).await {
             Ok(socket) => socket,
@@ -227,28 +242,67 @@ impl Exports {
             ending: watch::Sender::new(false),
             counts: Rc::clone(&file.counts),
             saved,
+            file: Rc::downgrade(&file),
+            awaits_reader: Cell::new(awaits_reader),
+            state: watch::Sender::new(Some(State::Ok)),
         });
         tracing::info!(event = "export", "{} is exported", export.label());
         self.list.borrow_mut().push(Rc::clone(&export));
         self.save();
         let mut entry = self.describe(&export);
-        if let Err(e) = self.volume.disks.ensure_no_other_user(id).await {
+        entry["state"] = json!(State::Ok);
+        if !file.read_only
+            && let Err(e) = self.volume.disks.ensure_no_other_user(id).await
+        {
             entry["not_yet"] = e.what.into();
         }
+        entry["warning"] = self.warn_of_other_writers(&export, &file).await.into();
         task::spawn_local(accept(export, file));
         Ok(entry)
     }
 
-    /// Acquires image locks, which exclude all users but other exports, and returns the export
-    /// number. A snapshot is immutable and needs none.
-    async fn lock(&self, file: &ExportedFile, shared: bool) -> lunfs_core::Result<u64> {
-        let (export, pid) = (self.next_number(), std::process::id());
-        if file.snapshot().is_none() {
-            file.locked.set(Some(export));
-            let using = ImageUse { export, pid, writes: !file.read_only, shared };
-            locks::lock(&self.volume, file.id, &using).await?;
+    /// Acquires image locks, which exclude all users but other exports. A snapshot is immutable and
+    /// needs none.
+    ///
+    /// A reader may have locked the file between two daemons, and must not cut the VM off for good.
+    /// A restored export then only excludes other writers, and returns `false`.
+    async fn lock(
+        &self,
+        file: &ExportedFile,
+        number: u64,
+        (shared, is_restored): (bool, bool),
+    ) -> lunfs_core::Result<bool> {
+        if file.snapshot().is_some() {
+            return Ok(true);
         }
-        Ok(export)
+        file.locked.set(Some(number));
+        let lock = async |writes| {
+            locks::lock(&self.volume, file.id, &locks::image_use(number, writes, shared)).await
+        };
+        match lock(!file.read_only).await {
+            Err(e) if e.kind == Kind::Locked && is_restored && !file.read_only => {
+                lock(false).await.map(|()| false)
+            }
+            locked => locked.map(|()| true),
+        }
+    }
+
+    /// Logs and returns a warning if another export, on any host, can write the same file.
+    async fn warn_of_other_writers(&self, export: &Export, file: &ExportedFile) -> Option<String> {
+        file.writer_lock?;
+        let own = [Some(export.number), self.held.number_of(file.id)];
+        let others = locks::other_writable_exports(&self.volume, file.id, &own).await?;
+        let effect = match file.is_disk {
+            true => "while one has a client, those of the others wait or are refused",
+            false => "nothing keeps two VMs from destroying it, unless both use vhost-user-blk",
+        };
+        let warning = format!(
+            "{} is also exported for writing by {others}: {effect}. Use --read-only for readers, \
+             and --shared for clients that are designed to share a disk",
+            export.path
+        );
+        tracing::warn!(event = "export", "{warning}");
+        Some(warning)
     }
 
     /// Locks the files of VMs whose daemon died. Runs before the mount serves requests.
@@ -307,11 +361,12 @@ impl Exports {
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
             self.volume.files.clear_privileges(id, client).await?;
         }
+        file.is_disk = self.volume.files.getattr(id).await?.is_disk;
         if options.snapshot.is_none() && !options.raw {
             ensure_raw(&self.volume, id).await?;
-            let is_disk = self.volume.files.getattr(id).await?.is_disk;
-            file.is_probed.set(!file.read_only && !is_disk);
+            file.is_probed.set(!file.read_only && !file.is_disk);
         }
+        file.writer_lock = (!file.read_only && !options.shared).then(|| self.next_number());
         file.serial = self.serials.of_export(&file).await?;
         (file.lun, file.direct) = (Some(Arc::clone(&self.lun)), self.direct.clone());
         if let Some(lun) = &self.direct {
@@ -521,78 +576,4 @@ impl Export {
             left.await;
         }
     }
-}
-
-/// Accepts clients until the export ends.
-async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
-    let mut ending = export.ending.subscribe();
-    let listener = Rc::clone(&export.socket.listener);
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            _ = ending.wait_for(|it| *it) => return,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, _)) if export.wait_for_room().await => {
-                serve(Rc::clone(&export), Rc::clone(&file), stream);
-            }
-            Ok(_) => tracing::warn!(
-                event = "export",
-                "{} has {} already: another was refused",
-                export.label(),
-                export.clients_label()
-            ),
-            Err(e) => {
-                // For example out of descriptors, which other clients may free soon.
-                tracing::warn!(event = "export", "cannot accept a client: {e}");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-}
-
-fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
-    let client = Connected::new(export, &stream);
-    task::spawn_local(async move {
-        let mut ending = client.0.ending.subscribe();
-        let mut ended = pin!(async move { drop(ending.wait_for(|it| *it).await) });
-        let is_client = tokio::select! {
-            biased;
-            () = &mut ended => false,
-            sent = wait_for_first_byte(&mut stream, client.0.protocol) => sent.unwrap_or(false),
-        };
-        if !is_client {
-            return;
-        }
-        let peer = Client::of(&stream);
-        match file.admit(peer).await {
-            Ok(()) => {}
-            // The client reconnects repeatedly, and its refusal was logged already.
-            Err(e) if e.kind == Kind::Stale => return,
-            Err(e) => {
-                tracing::error!(
-                    event = "export",
-                    "{}: a client was refused: {e}",
-                    client.0.label()
-                );
-                return;
-            }
-        }
-        let served = match client.0.protocol {
-            Protocol::Nbd => nbd::serve(stream, Rc::clone(&file), ended).await,
-            Protocol::VhostUserBlk => {
-                vhost_user_blk::serve(stream, Rc::clone(&file), client.0.queues, ended).await
-            }
-        };
-        file.leave(peer).await;
-        let label = client.0.label();
-        match served {
-            Ok(()) => tracing::debug!(event = "export", "{label}: a client left"),
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(event = "export", "{label}: a client was disconnected: {e}");
-            }
-            Err(e) => tracing::debug!(event = "export", "{label}: a client was lost: {e}"),
-        }
-    });
 }

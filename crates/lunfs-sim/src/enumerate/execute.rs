@@ -221,7 +221,13 @@ impl Host {
                 v.files.clear_privileges(self.find(path).await?, UNPRIVILEGED).await
             }
             Step::LockImage(path) => {
-                let using = ImageUse { export: EXPORT, pid: 1, writes: true, shared: false };
+                let using = ImageUse {
+                    export: EXPORT,
+                    pid: 1,
+                    writes: true,
+                    shared: false,
+                    is_writer_lock: false,
+                };
                 match v.file_locks.lock_image(self.find(path).await?, &using).await?.first() {
                     None => Ok(()),
                     Some(lock) => Err(Error::new(Kind::Busy, format!("{lock:?} is in the way"))),

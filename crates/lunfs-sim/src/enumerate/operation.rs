@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     /// Operations of `Volume` that change nothing, or that every case contains, as a takeover.
-    const OTHERS: [&str; 38] = [
+    const OTHERS: [&str; 39] = [
         "begin_uncached_writes",
         "changes",
         "disk_space",
@@ -404,6 +404,7 @@ mod tests {
         "readdir",
         "readlink",
         "ready",
+        "resolve",
         "revoke_grants",
         "seek",
         "seek_before",

@@ -80,6 +80,11 @@ pub fn kill_daemon(fixture: &Fixture, a: &mut Host) {
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
 }
 
+/// Memory for a guest.
+pub fn memory() -> File {
+    memfd_create("guest", MemfdFlags::CLOEXEC).expect("memory").into()
+}
+
 fn event() -> OwnedFd {
     eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC).expect("an event")
 }
@@ -95,12 +100,18 @@ fn halves(words: &[u32]) -> Vec<u8> {
 impl Guest {
     /// Connects, reads the configuration and starts the queue.
     pub fn connect(socket: &Path) -> Guest {
-        let memory = memfd_create("guest", MemfdFlags::CLOEXEC).expect("memory");
-        Guest::connect_with(socket, memory.into())
+        Guest::connect_with(socket, memory())
     }
 
     /// The same with this file for its memory.
     pub fn connect_with(socket: &Path, memory: File) -> Guest {
+        let mut guest = Guest::incoming(socket, memory);
+        guest.start(0);
+        guest
+    }
+
+    /// Connects without starting the queue, as the destination of a migration does.
+    pub fn incoming(socket: &Path, memory: File) -> Guest {
         memory.set_len(MEMORY).expect("its size");
         let (back_channel, _) = UnixStream::pair().expect("a pair");
         let mut guest = Guest {
@@ -116,15 +127,31 @@ impl Guest {
         };
         guest.negotiate();
         guest.sectors();
-        guest.start();
         guest
+    }
+
+    /// Stops the queue, and returns its next available index.
+    pub fn stop(&mut self) -> u16 {
+        let state = self.query(11, &halves(&[0, 0]));
+        u16::from_le_bytes([state[4], state[5]])
+    }
+
+    /// Takes the memory of `source`, whose queue has stopped at `base`, and starts.
+    pub fn resume_from(&mut self, source: &Guest, base: u16) {
+        for at in (0..=u64::from(SLOTS)).map(|slot| slot * BUFFER_LEN) {
+            let mut used = vec![0; 16 << 10];
+            source.memory.read_exact_at(&mut used, at).expect("a part of memory");
+            self.write_at(&used, at);
+        }
+        (self.submitted, self.completed) = (source.submitted, source.completed);
+        self.start(base);
     }
 
     /// Reconnects, keeping the requests in flight.
     pub fn reconnect(&mut self, socket: &Path) {
         self.stream = UnixStream::connect(socket).expect("connect");
         self.negotiate();
-        self.start();
+        self.start(self.completed);
     }
 
     /// Asserts an immediate disconnect. The timeout excludes the idle disconnect after a minute.
@@ -166,14 +193,15 @@ impl Guest {
 
     /// Stops the queue, and returns the marked pages as offsets into the guest's memory.
     pub fn stop_and_read(&mut self, log: &File) -> Vec<u64> {
-        self.query(11, &halves(&[0, 0]));
+        self.stop();
         let mut bitmap = vec![0; (MEMORY / 4096 / 8) as usize];
         log.read_exact_at(&mut bitmap, GUEST_BASE / 4096 / 8).expect("the log");
         let is_marked = |page: &u64| bitmap[(page / 8) as usize] >> (page % 8) & 1 == 1;
         (0..MEMORY / 4096).filter(is_marked).map(|page| page * 4096).collect()
     }
 
-    fn start(&mut self) {
+    /// Starts the queue at an available index.
+    pub fn start(&mut self, base: u16) {
         let (back, theirs) = UnixStream::pair().expect("a pair");
         self.back_channel = back;
         self.send(21, b"", &[theirs.as_fd()]);
@@ -190,7 +218,7 @@ impl Guest {
         let regions = [halves(&[1, 0]), words(&[GUEST_BASE, MEMORY, FRONT_END_BASE, 0])].concat();
         self.send(5, &regions, &[memory.as_fd()]);
         self.send(8, &halves(&[0, ENTRIES.into()]), &[]);
-        self.send(10, &halves(&[0, self.completed.into()]), &[]);
+        self.send(10, &halves(&[0, base.into()]), &[]);
         let addresses =
             [FRONT_END_BASE + DESCRIPTORS, FRONT_END_BASE + USED, FRONT_END_BASE + AVAILABLE, 0];
         self.send(9, &[halves(&[0, 0]), words(&addresses)].concat(), &[]);

@@ -242,6 +242,14 @@ pub fn json(fixture: &Fixture, arguments: &[&str]) -> Value {
     serde_json::from_str(&message).expect("JSON")
 }
 
+/// The codes of the problems that `lunfs status` finds on a mount.
+pub fn problems(fixture: &Fixture, mount: &str) -> Vec<String> {
+    let output = fixture.lunfs(&["status", "--json", mount]);
+    let status: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let problems = status["mounts"][0]["problems"].as_array().expect("a list").iter();
+    problems.map(|problem| problem["code"].as_str().expect("a code").to_owned()).collect()
+}
+
 /// Opens a file in the test's directory for reading and writing.
 pub fn open(fixture: &Fixture, path: &str) -> File {
     File::options().read(true).write(true).open(fixture.0.join(path)).expect("it can be opened")

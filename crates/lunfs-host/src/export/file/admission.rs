@@ -17,7 +17,7 @@ const DEATHS_MAX: u32 = 8;
 impl ExportedFile {
     /// Runs before a client's first request. On success the disk has every write that a dead daemon
     /// acknowledged to this client, and no other writer has changed it since.
-    pub async fn admit(&self, client: Option<Client>) -> Result<()> {
+    pub(super) async fn admit(&self, client: Option<Client>) -> Result<()> {
         self.ensure_same_file(client)?;
         let Some(log) = &self.redo_log else { return Ok(()) };
         let _admission = log.admission.lock().await;
@@ -161,7 +161,7 @@ impl ExportedFile {
 
     /// Flushes and unregisters a client, so that its entries are never replayed over the data of
     /// the next writer on any host.
-    pub async fn leave(&self, client: Option<Client>) {
+    pub(super) async fn leave(&self, client: Option<Client>) {
         let Some(log) = &self.redo_log else { return };
         // The next client's first write must recheck the ownership of the log.
         self.cache.clear();

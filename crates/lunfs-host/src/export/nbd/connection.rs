@@ -102,7 +102,9 @@ impl Window {
 
 /// An encoded reply, which holds its permit until it is sent.
 struct Reply {
-    buffers: Vec<Buffer>,
+    /// `None`: this host has stopped. QEMU would pass an error on to its guest, but repeats the
+    /// request after a lost connection.
+    buffers: Option<Vec<Buffer>>,
     _permit: Permit,
 }
 
@@ -209,7 +211,9 @@ async fn start_requests(
         let (transmission, replies) = (Rc::clone(&transmission), replies.clone());
         task::spawn_local(async move {
             let outcome = transmission.outcome(&request, payload).await;
-            let buffers = encode(request.cookie, transmission.negotiated.structured, outcome);
+            let is_stopped = outcome.as_ref().is_err_and(|it| it.code == Code::Shutdown);
+            let structured = transmission.negotiated.structured;
+            let buffers = (!is_stopped).then(|| encode(request.cookie, structured, outcome));
             // The connection may be gone.
             drop(replies.send(Reply { buffers, _permit: permit }));
         });
@@ -323,7 +327,10 @@ async fn send(
 ) -> io::Result<()> {
     let mut ready = Vec::new();
     while queue.recv_many(&mut ready, REPLIES_MAX).await > 0 {
-        write_all(&mut writer, ready.iter().flat_map(|reply| &reply.buffers)).await?;
+        write_all(&mut writer, ready.iter().flat_map(|it| it.buffers.iter().flatten())).await?;
+        if ready.iter().any(|reply| reply.buffers.is_none()) {
+            return Err(ErrorKind::ConnectionAborted.into());
+        }
         ready.clear();
     }
     writer.shutdown().await
@@ -342,4 +349,24 @@ async fn write_all(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// QEMU passed `ESHUTDOWN` on to its guest, which should have waited for the next daemon.
+    #[tokio::test]
+    async fn a_request_that_finds_the_host_stopped_ends_the_connection_without_a_reply() {
+        let (server, mut client) = UnixStream::pair().unwrap();
+        let (window, (replies, queue)) = (Window::new(), mpsc::unbounded_channel());
+        for buffers in [Some(vec![vec![1].into()]), None] {
+            assert!(replies.send(Reply { buffers, _permit: window.permit(0).await }).is_ok());
+        }
+        let sent = send(server.into_split().1, queue).await;
+        assert_eq!(sent.unwrap_err().kind(), ErrorKind::ConnectionAborted);
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, [1]);
+    }
 }

@@ -66,6 +66,7 @@ pub enum Code {
     Invalid = 22,
     NoSpace = 28,
     Unsupported = 95,
+    /// Never sent: the connection ends instead.
     Shutdown = 108,
 }
 

@@ -34,7 +34,7 @@ const DIRECTORY: &str = "/run/lunfs/saved";
 pub(crate) struct SavedExport {
     file: (u64, u64),
     protocol: Protocol,
-    path: String,
+    pub(super) path: String,
     snapshot: Option<String>,
     since: Option<String>,
     /// The origins of `snapshot` and `since`, in this order.
@@ -149,7 +149,7 @@ impl Exports {
                 return Err(HostError::new(format!("its snapshot {name:?} was deleted")));
             }
         }
-        self.start(file, options).await.map(drop)
+        self.start_or_restore(file, options, true).await.map(drop)
     }
 
     /// Keeps `list` current from now on, for the daemon that follows a crash.
@@ -208,6 +208,8 @@ impl Exports {
             return None;
         } else if export.saved.snapshot.is_some() {
             "a client reads this snapshot"
+        } else if export.read_only && export.is_replaced().await {
+            "its name leads to another file, so its client would be refused"
         } else if !attr.is_disk && !export.read_only && self.volume.key().is_some() {
             "a VM cannot resume on a plain file that other machines can write"
         } else if assume_reconnect {

@@ -28,7 +28,7 @@ use super::direct::Grant;
 use super::guest_thread::GuestThread;
 use super::uring::GuestUring;
 use super::virtio_blk::BlkDevice;
-use crate::export::file::{Counter, ExportedFile};
+use crate::export::file::{Admission, Counter, ExportedFile, Guest, Origin};
 use crate::lun::Buffer;
 use crate::wakeup::Wakeup;
 
@@ -69,6 +69,12 @@ pub enum Op {
         allocate: bool,
         is_durable: bool,
     },
+    /// The first ring has started.
+    StartGuest(Origin),
+    /// The last ring has drained.
+    StopGuest {
+        is_migrating: bool,
+    },
 }
 
 /// How a direct I/O ended. The kernel has completed all its submissions.
@@ -104,11 +110,14 @@ pub enum Reply {
     Done(usize, Outcome),
     /// The reply to `Op::Map`. `None`: the request must take the copying path.
     Grant(usize, Option<Grant>),
+    /// The reply to `Op::StartGuest` and `Op::StopGuest`: whether requests may start.
+    Gate(Result<bool, Failure>),
     /// The current size of the file, if it could be read.
     Size(Option<u64>),
 }
 
-/// How often the file's size is polled and a blocked guest thread is interrupted.
+/// How often the file's size is polled, a blocked guest thread is interrupted, and a guest that is
+/// not admitted asks again.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Cache fills at a time. Further misses leave the cache as it is.
@@ -142,7 +151,7 @@ pub async fn serve(
     let thread = std::thread::Builder::new().name("lunfs-guest".into()).spawn(body)?;
     let thread = Interruptible::new(thread);
 
-    let grants = Grants::default();
+    let (grants, guest) = (Grants::default(), Guest::new());
     let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ticks = tokio::time::interval(TICK);
     let (mut is_polling_size, mut size) = (false, size);
@@ -165,7 +174,7 @@ pub async fn serve(
                 // One at a time: none completes while the lease is expired.
                 if mailbox.is_running() && !is_polling_size {
                     is_polling_size = true;
-                    pending.push(execute(&file, &grants, None));
+                    pending.push(execute(&file, (&grants, &guest), None));
                 }
             }
             Some((reply, missed)) = pending.next() => {
@@ -181,7 +190,7 @@ pub async fn serve(
             Some(()) = fills.next() => {}
             Some(command) = received.recv() => {
                 let command = grants.end_or_pass(&file, command);
-                pending.extend(command.map(|command| execute(&file, &grants, Some(command))));
+                pending.extend(command.map(|it| execute(&file, (&grants, &guest), Some(it))));
             }
         }
     };
@@ -199,6 +208,7 @@ pub async fn serve(
         }
     };
     tokio::join!(finishing, fills.count());
+    file.end_guest(&guest).await;
     outcome.map_err(|_| io::Error::other("the guest thread panicked"))?
 }
 
@@ -210,7 +220,7 @@ fn warn_no_uring(error: io::Error) {
 /// map cache could have served it.
 async fn execute(
     file: &ExportedFile,
-    grants: &Grants,
+    (grants, guest): (&Grants, &Guest),
     command: Option<Command>,
 ) -> (Reply, Option<Access>) {
     let Some(Command { tag, op }) = command else {
@@ -227,12 +237,34 @@ async fn execute(
                 Err(error) => Err(error),
             }
         }
+        Op::StartGuest(origin) => return (Box::pin(start_guest(file, guest, origin)).await, None),
+        Op::StopGuest { is_migrating } => {
+            return (Box::pin(stop_guest(file, guest, is_migrating)).await, None);
+        }
         op => execute_forwarded(file, op, &mut missed).await,
     };
     if result.as_ref().is_err_and(|error| error.kind == Kind::NoSpace) {
         file.counts.note_no_space();
     }
     (Reply::Done(tag, to_outcome(result)), missed)
+}
+
+async fn start_guest(file: &ExportedFile, guest: &Guest, origin: Origin) -> Reply {
+    let admitted = file.start_guest(guest, origin).await.map(|it| it == Admission::Admitted);
+    if admitted == Ok(false) {
+        tokio::time::sleep(TICK).await;
+    }
+    Reply::Gate(admitted.map_err(|_| Failure::Stopped))
+}
+
+/// The ring stops even after a failure. The guest then keeps the disk, and cannot migrate.
+async fn stop_guest(file: &ExportedFile, guest: &Guest, is_migrating: bool) -> Reply {
+    match file.stop_guest(guest, is_migrating).await {
+        Err(e) if e.kind == Kind::Stopped => return Reply::Gate(Err(Failure::Stopped)),
+        Err(e) => tracing::error!(event = "export", "{}: a guest cannot migrate: {e}", file.name),
+        Ok(()) => {}
+    }
+    Reply::Gate(Ok(false))
 }
 
 async fn execute_forwarded(
@@ -253,7 +285,11 @@ async fn execute_forwarded(
             is_durable
         }
         Op::Flush => true,
-        Op::Map { .. } | Op::EndDirect(_) | Op::FailCached(..) => unreachable!("handled earlier"),
+        Op::Map { .. }
+        | Op::EndDirect(_)
+        | Op::FailCached(..)
+        | Op::StartGuest(_)
+        | Op::StopGuest { .. } => unreachable!("handled earlier"),
     };
     if is_durable {
         Box::pin(file.sync()).await?;

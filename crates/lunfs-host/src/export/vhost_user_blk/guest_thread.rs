@@ -32,6 +32,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::core_thread::{Command, Failure, Mailbox, Op, Outcome, Reply};
 use super::dirty_log::DirtyLog;
 use super::events::Waits;
+use super::gate::Gate;
 use super::in_flight::{ActiveRequest, COPIED_MAX, InFlight};
 use super::memory::{Lost, Memory};
 use super::setup::{Header, MessageSocket};
@@ -61,6 +62,7 @@ pub struct GuestThread {
     pub(super) back_channel: Option<File>,
     /// The capacity last reported to the client, if any.
     pub(super) reported_sectors: Option<u64>,
+    pub(super) gate: Gate,
     /// A queue that is draining, and the message to reply to afterwards.
     pub(super) stopping: Option<(usize, Header)>,
     /// The socket has an unread message.
@@ -101,6 +103,7 @@ impl GuestThread {
             protocol_features: 0,
             back_channel: None,
             reported_sectors: None,
+            gate: Gate::Closed,
             stopping: None,
             message_pending: false,
             in_flight: InFlight::default(),
@@ -135,6 +138,7 @@ impl GuestThread {
             self.start_requests()?;
             self.uring.as_mut().map_or(Ok(()), GuestUring::submit)?;
             self.finish_stopping()?;
+            self.ask_for_admission();
             self.mark_used_rings()?;
             self.notify_guest();
         }
@@ -154,6 +158,8 @@ impl GuestThread {
             match reply {
                 Reply::Done(tag, outcome) => self.finish(tag, outcome)?,
                 Reply::Grant(tag, grant) => self.queue_direct(tag, grant)?,
+                Reply::Gate(Ok(is_admitted)) => self.move_gate(is_admitted)?,
+                Reply::Gate(Err(_)) => return Err(ErrorKind::ConnectionAborted.into()),
                 Reply::Size(Some(size)) => self.resize(size),
                 Reply::Size(None) => {}
             }

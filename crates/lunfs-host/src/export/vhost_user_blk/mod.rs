@@ -5,11 +5,12 @@
 //! | `guest_thread` | the I/O path from request to completion; start reading here |
 //! | `direct` | the part of that path that bypasses the core |
 //! | `events` | polling and sleeping |
+//! | `gate` | admission when the rings start, and the flush when they stop |
 //! | `in_flight` | the requests in flight, and their limits |
 //! | `core_thread` | map lookups, copied I/O and flushes on behalf of the guest thread |
 //! | `uring` | direct I/O between guest memory and the LUN |
 //! | `virtio_blk` | request format, features and configuration space |
-//! | `virtqueue` | rings and the inflight log |
+//! | `virtqueue`, `inflight_log` | rings, and their requests for the next daemon |
 //! | `memory` | safe access to memory that the client can change or remove |
 //! | `dirty_log` | the pages written during a migration |
 //! | `setup` | the vhost-user messages |
@@ -26,8 +27,10 @@ mod core_thread;
 mod direct;
 mod dirty_log;
 mod events;
+mod gate;
 mod guest_thread;
 mod in_flight;
+mod inflight_log;
 mod memory;
 mod setup;
 #[cfg(test)]

@@ -15,13 +15,12 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
+use super::gate::Gate;
 use super::guest_thread::GuestThread;
+use super::inflight_log::{InflightLayout, create_inflight, open_inflight};
 use super::memory::{Memory, REGIONS_MAX, Region, Span};
 use super::virtio_blk::feature;
-use super::virtqueue::{
-    InflightLayout, ProtocolError, Queue, RingAddresses, create_inflight, ensure_eventfd,
-    open_inflight,
-};
+use super::virtqueue::{ProtocolError, Queue, RingAddresses, ensure_eventfd};
 
 /// The response to a message.
 enum Response {
@@ -139,6 +138,10 @@ impl GuestThread {
         queue.kick = Some(kick);
         queue.is_enabled |= starts_enabled;
         queue.run(&self.memory, has_event_index)?;
+        queue.is_held = true;
+        if self.gate == Gate::Open {
+            queue.release()?;
+        }
         self.queues_used = self.queues_used.max(index + 1);
         self.mailbox.set_running(true);
         // A reconnected client still has the size that the previous daemon reported.
@@ -158,6 +161,9 @@ impl GuestThread {
         }
         for head in self.queue(index)?.drain_parked() {
             self.fail_request(index, head)?;
+        }
+        if !self.close_gate_before(index) {
+            return Ok(());
         }
         self.mark_used_rings()?;
         let queue = self.queue(index)?;

@@ -14,12 +14,11 @@ use tokio::sync::mpsc;
 
 use super::core_thread::{Failure, Mailbox};
 use super::guest_thread::GuestThread;
+use super::inflight_log::{InflightLayout, InflightLog, create_inflight, open_inflight};
 use super::memory::{Lost, Memory, Region, Span};
 use super::setup::{HEADER, Header, Message};
 use super::virtio_blk::{Action, BlkDevice, Request, Status, feature};
-use super::virtqueue::{
-    InflightLog, ProtocolError, Queue, Ring, RingAddresses, create_inflight, open_inflight,
-};
+use super::virtqueue::{ProtocolError, Queue, Ring, RingAddresses};
 
 const ENTRIES: u16 = 8;
 const LEN: usize = 1 << 20;
@@ -328,7 +327,7 @@ const LOG_REGION: u64 = 192;
 fn an_inflight_log_fits_a_larger_ring_than_the_client_announced() {
     let (layout, file) = create_inflight(2, 128).unwrap();
     assert!(open_inflight(&layout, &file).unwrap().iter().all(|log| log.fits(1024)));
-    let of_older_version = super::virtqueue::InflightLayout { len: 2 * 2112, ..layout };
+    let of_older_version = InflightLayout { len: 2 * 2112, ..layout };
     let logs = open_inflight(&of_older_version, &file).unwrap();
     assert!(logs.iter().all(|log| log.fits(128) && !log.fits(129)));
 }

@@ -1,4 +1,4 @@
-//! Split virtqueues: a queue's state, its ring in guest memory, and its inflight log.
+//! Split virtqueues: a queue's state, and its ring in guest memory.
 //!
 //! ```text
 //!  stopped --kick fd--> running: popped -> in flight -> completed
@@ -10,16 +10,16 @@
 //! Invariant: whatever the guest writes to a ring, no access leaves its memory and every walk of a
 //! descriptor chain terminates.
 //!
-//! Layouts: Virtual I/O Device 1.2, section 2.7; vhost-user, "Inflight I/O tracking".
+//! Layout: Virtual I/O Device 1.2, section 2.7.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::sync::atomic::{Ordering, compiler_fence, fence};
+use std::sync::atomic::{Ordering, fence};
 
-use rustix::fs::MemfdFlags;
-
+use super::inflight_log::InflightLog;
 use super::memory::{Lost, Memory, Span};
+use crate::export::file::Origin;
 
 /// A virtqueue, running or stopped.
 #[derive(Debug, Default)]
@@ -34,6 +34,10 @@ pub struct Queue {
     /// It stops for a migration, which leaves the inflight log behind. So popped requests still
     /// start.
     pub is_migrating: bool,
+    /// No request starts, because the guest is not admitted (gate.rs).
+    pub is_held: bool,
+    /// What the ring showed when it started.
+    pub origin: Origin,
     pub kick: Option<File>,
     pub call: Option<File>,
     pub log: Option<InflightLog>,
@@ -53,20 +57,38 @@ impl Queue {
             return Ok(());
         }
         let mut ring = Ring::open(memory, &self.addresses, self.size, has_event_index)?;
-        match &mut self.log {
-            Some(log) if log.fits(self.size) => {
+        ring.set_next_available(self.start);
+        let origin = match &mut self.log {
+            Some(log) if !log.fits(self.size) => {
+                return Err(ProtocolError("inflight log smaller than its ring"));
+            }
+            Some(log) if log.is_new() && self.start == ring.next_used() => Origin::Migration,
+            Some(log) if log.is_new() => Origin::MigrationWithoutRequests,
+            Some(log) => {
                 self.resubmit = log.recover(ring.next_used())?.into();
                 // Every popped request is either in the used ring or in the log.
                 let taken = u16::try_from(self.resubmit.len())
                     .map_err(|_| ProtocolError("log too long"))?;
                 ring.set_next_available(ring.next_used().wrapping_add(taken));
+                Origin::SameProcess
             }
-            Some(_) => return Err(ProtocolError("inflight log smaller than its ring")),
-            None => ring.set_next_available(self.start),
-        }
+            None => Origin::SameProcess,
+        };
+        let is_unused = (ring.next_available(), ring.next_used()) == (0, 0);
+        self.origin = if is_unused { Origin::Boot } else { origin };
         self.ring = Some(ring);
         (self.is_stopping, self.is_migrating) = (false, false);
         Ok(())
+    }
+
+    /// Lets requests start. Until then a new log stays new, so that a refused guest does not look
+    /// like an admitted one when it reconnects.
+    pub fn release(&mut self) -> Result<(), Lost> {
+        self.is_held = false;
+        match (&self.ring, &mut self.log) {
+            (Some(ring), Some(log)) if log.is_new() => log.recover(ring.next_used()).map(drop),
+            _ => Ok(()),
+        }
     }
 
     pub fn is_running(&self) -> bool {
@@ -87,7 +109,7 @@ impl Queue {
     }
 
     fn is_active(&self) -> bool {
-        self.is_enabled && !self.is_stopping
+        self.is_enabled && !self.is_stopping && !self.is_held
     }
 
     /// The head of the next request to start.
@@ -175,7 +197,7 @@ impl Queue {
 
     /// Whether requests have to start before the queue stops.
     pub fn must_resubmit(&self) -> bool {
-        self.is_migrating && !self.resubmit.is_empty()
+        self.is_migrating && !self.is_held && !self.resubmit.is_empty()
     }
 
     /// The guest memory that the daemon writes to drive the ring.
@@ -417,160 +439,5 @@ impl Descriptor {
         });
         let [.., flags, next] = [0, 16, 32, 48].map(|shift| (rest >> shift & 0xffff) as u16);
         Ok(Descriptor { at, len: (rest & 0xffff_ffff) as u32, flags, next })
-    }
-}
-
-/// Inflight log: sizes of a ring's header and of an entry, and the alignment of a ring's region.
-const LOG_HEADER: usize = 16;
-const ENTRY: usize = 16;
-const ALIGNMENT: usize = 64;
-/// Offsets in the header.
-const VERSION: usize = 8;
-const ENTRIES: usize = 10;
-const LAST: usize = 12;
-const USED: usize = 14;
-/// Offsets in an entry.
-const IN_FLIGHT: usize = 0;
-const NEXT: usize = 6;
-const COUNTER: usize = 8;
-
-/// The dimensions of the inflight log, which the client passes back when it reconnects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InflightLayout {
-    pub len: u64,
-    pub offset: u64,
-    pub rings: u16,
-    pub entries: u16,
-}
-
-/// The inflight log of one ring. It lies in memory that the client keeps, so that the next daemon
-/// can resubmit the requests in flight.
-///
-/// ```text
-///  popped: counter, inflight = 1 ... done: last = head | used ring | inflight = 0 | used = index
-///                                                      a           b              c
-/// ```
-///
-/// After a crash up to `a` the request is still in flight and is resubmitted. At `b` and `c` the
-/// guest has the completion: the used ring is ahead of `used`, and `last` names the entry to clear.
-/// Each request is therefore completed exactly once, by one daemon or the next.
-#[derive(Debug)]
-pub struct InflightLog {
-    span: Span,
-    entries: u16,
-    counter: u64,
-}
-
-/// Orders stores against a crash of the process between any two instructions. A compiler fence
-/// suffices, because executed stores survive the process.
-fn crash_barrier() {
-    compiler_fence(Ordering::SeqCst);
-}
-
-fn inflight_region_len(entries: u16) -> usize {
-    (LOG_HEADER + ENTRY * usize::from(entries)).next_multiple_of(ALIGNMENT)
-}
-
-/// Creates an empty inflight log, with room for the largest rings: QEMU 10.0.13 lets a guest choose
-/// more `entries` than it has announced.
-pub fn create_inflight(rings: u16, entries: u16) -> io::Result<(InflightLayout, File)> {
-    if entries > SIZE_MAX {
-        return Err(io::ErrorKind::InvalidInput.into());
-    }
-    let len = (inflight_region_len(SIZE_MAX) * usize::from(rings)) as u64;
-    let file = File::from(rustix::fs::memfd_create("lunfs-inflight", MemfdFlags::CLOEXEC)?);
-    file.set_len(len)?;
-    Ok((InflightLayout { len, offset: 0, rings, entries }, file))
-}
-
-/// Maps the client's inflight log and splits it by ring.
-pub fn open_inflight(layout: &InflightLayout, file: &File) -> io::Result<Vec<InflightLog>> {
-    let rings = usize::from(layout.rings);
-    // The logs of older versions have only the announced entries.
-    let is_largest = layout.len == (inflight_region_len(SIZE_MAX) * rings) as u64;
-    let entries = if is_largest { SIZE_MAX } else { layout.entries };
-    let part = inflight_region_len(entries);
-    let is_valid = layout.entries <= SIZE_MAX && rings > 0 && layout.len >= (part * rings) as u64;
-    if !is_valid {
-        return Err(io::ErrorKind::InvalidInput.into());
-    }
-    let all = Span::map(file, layout.offset, part * rings)?;
-    let logs = (0..rings).map(|ring| {
-        let span = all.part(ring * part, part).expect("it was mapped for all rings");
-        InflightLog { span, entries, counter: 0 }
-    });
-    Ok(logs.collect())
-}
-
-impl InflightLog {
-    /// Returns the heads of uncompleted requests in submission order. `used` is the used ring's
-    /// index.
-    pub fn recover(&mut self, used: u16) -> Result<Vec<u16>, Lost> {
-        if self.span.load(VERSION) == 0 {
-            // A new log, zeroed by the client.
-            self.span.store(ENTRIES, self.entries);
-            self.span.store(USED, used);
-            self.span.store(VERSION, 1);
-        }
-        if self.span.load(USED) != used {
-            // The previous daemon died between updating the used ring and the log.
-            let last = self.span.load(LAST);
-            if last < self.entries {
-                self.set_in_flight(last, false)?;
-            }
-            self.span.store(USED, used);
-        }
-        let mut found = Vec::new();
-        for head in 0..self.entries {
-            let mut entry = [0; ENTRY];
-            self.span.read(LOG_HEADER + ENTRY * usize::from(head), &mut entry)?;
-            if entry[IN_FLIGHT] == 1 {
-                let counter =
-                    entry[COUNTER..].iter().rev().fold(0, |n, byte| n << 8 | u64::from(*byte));
-                found.push((counter, head));
-            }
-        }
-        found.sort_unstable();
-        self.counter = found.last().map_or(0, |(counter, _)| counter.wrapping_add(1));
-        Ok(found.into_iter().map(|(_, head)| head).collect())
-    }
-
-    /// Logs a request that was popped from the ring, before it starts.
-    pub fn log_start(&mut self, head: u16) -> Result<(), Lost> {
-        let offset = LOG_HEADER + ENTRY * usize::from(head);
-        self.span.write(offset + COUNTER, &self.counter.to_le_bytes())?;
-        self.counter = self.counter.wrapping_add(1);
-        crash_barrier();
-        self.set_in_flight(head, true)
-    }
-
-    /// Called before the request is pushed to the used ring.
-    pub fn begin_completion(&self, head: u16) {
-        let next = self.span.load(LAST);
-        self.span.store(LOG_HEADER + ENTRY * usize::from(head) + NEXT, next);
-        self.span.store(LAST, head);
-        crash_barrier();
-    }
-
-    /// Called after the push, with the used ring's new index.
-    pub fn end_completion(&self, head: u16, used: u16) -> Result<(), Lost> {
-        crash_barrier();
-        self.set_in_flight(head, false)?;
-        crash_barrier();
-        self.span.store(USED, used);
-        Ok(())
-    }
-
-    fn set_in_flight(&self, head: u16, value: bool) -> Result<(), Lost> {
-        self.span.write(LOG_HEADER + ENTRY * usize::from(head) + IN_FLIGHT, &[u8::from(value)])
-    }
-
-    pub fn is_direct(&self) -> bool {
-        self.span.is_direct()
-    }
-
-    /// Whether the log is large enough for a ring of this size.
-    pub fn fits(&self, entries: u16) -> bool {
-        entries <= self.entries
     }
 }

@@ -1,0 +1,174 @@
+//! Whether an export serves what its name says, and admits clients.
+//!
+//! The core refuses to remove, replace or rename a file that has one name and an export's locks.
+//! That leaves a renamed directory, a file with several names, a snapshot, a shared export without
+//! locks, and a change by an older host. So the name is resolved again for each new client and for
+//! each listing.
+
+use std::os::unix::ffi::OsStrExt as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use lunfs_core::{Error, FileId, Kind, Result, Volume};
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::task;
+
+use super::{Export, Exports};
+use crate::export::file::{Admission, ExportedFile};
+use crate::export::locks::{holders, image_use};
+use crate::export::redo_log::Client;
+use crate::text::decode;
+
+/// How long a listing waits for the checks.
+const CHECK_MAX: Duration = Duration::from_secs(2);
+
+/// The key `state` of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum State {
+    Ok,
+    /// The check failed, or has not ended.
+    Unknown,
+    /// Its name leads nowhere, and the file has another.
+    Moved,
+    /// Its name leads to another file.
+    Replaced,
+    /// The file has no name.
+    Deleted,
+    /// Its snapshot, or the base of its changes, was deleted.
+    SnapshotDeleted,
+    /// Clients are refused until a reader unlocks the file.
+    AwaitsReader,
+    /// Its guest waits for the writer lock.
+    GuestWaits,
+    /// Its guest's memory does not match the disk.
+    GuestRefused,
+}
+
+impl State {
+    /// Why a new client must not get the file. A moved file is still the only candidate.
+    fn refusal(self) -> Option<&'static str> {
+        match self {
+            State::Replaced => Some("the name now leads to another file"),
+            State::Deleted => Some("the file was deleted"),
+            _ => None,
+        }
+    }
+}
+
+impl Exports {
+    /// Like `list`, with the current state of each export. A slow LUN does not delay it for long.
+    pub async fn check_and_list(&self) -> Value {
+        let all = self.list.borrow().clone();
+        all.iter().for_each(Export::spawn_check);
+        let limit = if self.volume.is_lease_expired() { Duration::ZERO } else { CHECK_MAX };
+        let entries = all.iter().map(async |export| {
+            let mut state = export.state.subscribe();
+            let checked = tokio::time::timeout(limit, state.wait_for(Option::is_some)).await;
+            let state = checked.ok().and_then(|state| *state.ok()?).unwrap_or(State::Unknown);
+            let mut entry = self.describe(export);
+            entry["state"] = json!(state);
+            entry
+        });
+        join_all(entries).await.into()
+    }
+}
+
+impl Export {
+    /// In a task, since an operation on the volume must not be cancelled. One runs at a time.
+    fn spawn_check(self: &Rc<Self>) {
+        let Some(file) = self.file.upgrade() else { return };
+        if self.state.send_replace(None).is_none() {
+            return;
+        }
+        let export = Rc::clone(self);
+        task::spawn_local(async move {
+            let state = export.check(&file).await.unwrap_or(State::Unknown);
+            export.state.send_replace(Some(state));
+        });
+    }
+
+    async fn check(&self, file: &ExportedFile) -> Result<State> {
+        let of_name = self.state_of_name(&file.volume).await?;
+        Ok(match file.guest.get() {
+            _ if of_name.refusal().is_some() => of_name,
+            Some(Admission::Waits) => State::GuestWaits,
+            Some(Admission::Refused) => State::GuestRefused,
+            _ if file.has_lost_snapshot().await? => State::SnapshotDeleted,
+            _ if self.complete_locks(&file.volume).await?.is_some() => State::AwaitsReader,
+            _ => of_name,
+        })
+    }
+
+    async fn state_of_name(&self, volume: &Volume) -> Result<State> {
+        let found = resolve(volume, &self.saved.path).await?;
+        if found == Some(self.id) {
+            return Ok(State::Ok);
+        }
+        let names = match volume.files.getattr(self.id).await {
+            Err(e) if e.kind == Kind::Stale => 0,
+            attr => attr?.nlink,
+        };
+        Ok(match (names, found) {
+            (0, _) => State::Deleted,
+            (_, Some(_)) => State::Replaced,
+            (_, None) => State::Moved,
+        })
+    }
+
+    pub(super) async fn is_replaced(&self) -> bool {
+        let Some(file) = self.file.upgrade() else { return false };
+        self.state_of_name(&file.volume).await == Ok(State::Replaced)
+    }
+
+    /// Takes the locks that a restored export lacks. Returns the readers that still prevent it.
+    async fn complete_locks(&self, volume: &Volume) -> Result<Option<String>> {
+        if !self.awaits_reader.get() {
+            return Ok(None);
+        }
+        let using = image_use(self.number, true, false);
+        let readers = volume.file_locks.lock_image(self.id, &using).await?;
+        if !readers.is_empty() {
+            return Ok(Some(holders(volume, &readers).await));
+        }
+        self.awaits_reader.set(false);
+        Ok(None)
+    }
+
+    /// A process that has the file already keeps it, whatever became of its name.
+    pub(super) async fn ensure_admissible(
+        &self,
+        file: &ExportedFile,
+        client: Option<Client>,
+    ) -> Result<()> {
+        if let Some(readers) = self.complete_locks(&file.volume).await? {
+            return Err(Error::new(Kind::Locked, format!("the file is locked by {readers}")));
+        }
+        if file.has_served(client) {
+            return Ok(());
+        }
+        let why = match self.state_of_name(&file.volume).await?.refusal() {
+            None if file.snapshot().is_some() && file.has_lost_snapshot().await? => {
+                "the snapshot was deleted"
+            }
+            None => return Ok(()),
+            Some(why) => why,
+        };
+        Err(Error::new(Kind::Invalid, format!("{why}: `lunfs unexport` it, and export it again")))
+    }
+}
+
+/// The file at a path below the root, if any.
+async fn resolve(volume: &Volume, path: &str) -> Result<Option<FileId>> {
+    let mut file = volume.root();
+    for name in path.split('/').filter(|name| !name.is_empty() && *name != ".") {
+        file = match volume.dirs.resolve(file, decode(name).as_bytes()).await {
+            Ok(Some(next)) => next,
+            Err(e) if !matches!(e.kind, Kind::NotDirectory | Kind::Stale) => return Err(e),
+            Ok(None) | Err(_) => return Ok(None),
+        };
+    }
+    Ok(Some(file))
+}

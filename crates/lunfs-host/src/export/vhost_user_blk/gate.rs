@@ -1,0 +1,77 @@
+//! Holds a guest's requests until the core thread has admitted it (`file/guest.rs`), and the reply
+//! that stops its last ring until its writes are durable.
+//!
+//! ```text
+//!  closed --a ring runs--> asking --admitted--> open --the last ring has drained--> closing
+//!   ^  ^                    |  ^                                                      |
+//!   |  '--last ring stops-- denied                                                    |
+//!   '--------------------------------------flushed------------------------------------'
+//! ```
+//!
+//! A guest that is not admitted stays connected: QEMU's main loop waits for the replies to its
+//! messages, and would reconnect at once.
+
+use std::io;
+
+use super::core_thread::Op;
+use super::guest_thread::GuestThread;
+use super::virtqueue::Queue;
+use crate::export::file::Origin;
+
+/// See the module's diagram. The origin is kept, since rings stop one at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gate {
+    Closed,
+    Asking(Origin),
+    Denied(Origin),
+    Open,
+    Closing,
+}
+
+impl GuestThread {
+    /// Asks for admission if it is due. QEMU starts all rings before it enables the first.
+    pub(super) fn ask_for_admission(&mut self) {
+        let running = || self.queues[..self.queues_used].iter().filter(|it| it.is_running());
+        let origin = match self.gate {
+            _ if self.stopping.is_some() => return,
+            Gate::Closed if running().any(|queue| queue.is_enabled) => {
+                running().map(|queue| queue.origin).max().unwrap_or_default()
+            }
+            Gate::Denied(origin) => origin,
+            _ => return,
+        };
+        self.gate = Gate::Asking(origin);
+        self.send_to_core(0, Op::StartGuest(origin));
+    }
+
+    /// Takes the core thread's reply to `StartGuest` or `StopGuest`.
+    pub(super) fn move_gate(&mut self, is_admitted: bool) -> io::Result<()> {
+        self.gate = match self.gate {
+            Gate::Asking(_) if is_admitted => Gate::Open,
+            Gate::Asking(origin) => Gate::Denied(origin),
+            Gate::Closing => Gate::Closed,
+            other => unreachable!("{other:?} has asked nothing"),
+        };
+        if self.gate == Gate::Open {
+            self.queues.iter_mut().try_for_each(Queue::release)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a drained queue may stop. The last one closes the gate first.
+    pub(super) fn close_gate_before(&mut self, index: usize) -> bool {
+        let is_other = |(other, queue): (usize, &Queue)| other != index && queue.is_running();
+        if self.queues.iter().enumerate().any(is_other) {
+            return true;
+        }
+        self.gate = match self.gate {
+            Gate::Open => {
+                self.send_to_core(0, Op::StopGuest { is_migrating: self.dirty_log.is_enabled });
+                Gate::Closing
+            }
+            Gate::Denied(_) => Gate::Closed,
+            unchanged => unchanged,
+        };
+        self.gate == Gate::Closed
+    }
+}
