@@ -107,7 +107,7 @@ impl Array {
         if !self.has_compare_and_write() {
             return Err(IoError::Failed(
                 "the volume locks by COMPARE AND WRITE, which this LUN lacks; enable it on the \
-                 array (ATS, hardware-assisted locking), or convert the volume with `lunfs tune`"
+                 array (ATS, hardware-assisted locking), or convert the volume with `lunfs tune --locking intents`"
                     .into(),
             ));
         }
@@ -236,7 +236,7 @@ impl Exchange {
                 path = path.name.device,
                 "LIO has refused a COMPARE AND WRITE, after which it may grant a lock to two \
                  hosts; unmount everywhere, restart the target, and convert the volume to intent \
-                 records with `lunfs tune`"
+                 records with `lunfs tune --locking intents`"
             );
         }
         Ok(outcome)
