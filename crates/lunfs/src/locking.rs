@@ -32,9 +32,11 @@ pub async fn choose(array: &MaybeArray, wanted: Option<LockingMethod>) -> Result
         }
         (Ok(array), _) => array,
     };
-    let Some(fault) = array.test_compare_and_write().await? else {
-        return Ok(Locking::CompareAndWrite);
+    let fault = match array.test_compare_and_write().await? {
+        None => array.race_compare_and_write().await?,
+        fault => fault,
     };
+    let Some(fault) = fault else { return Ok(Locking::CompareAndWrite) };
     if wanted.is_some() {
         bail!(
             "this array cannot lock by compare-and-write: {fault}; no data was changed. Use \

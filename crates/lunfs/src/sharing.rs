@@ -156,7 +156,7 @@ pub async fn why_one_machine(source: &Arc<Source>) -> String {
 pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
     match (&superblock.device_identity, array) {
         (Some(lun), _) => {
-            outln!("fence: {} on {lun}; each machine may mount it once", array::FENCE)
+            outln!("fence: {} on {lun}; each machine may mount it once", array::FENCE);
         }
         (None, Err(why)) if why != LOCAL => {
             outln!("fence: local; only one machine may mount it, because {why}");

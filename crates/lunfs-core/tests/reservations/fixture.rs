@@ -1,5 +1,7 @@
 //! An array whose machines, paths and commands the test controls. Times are in milliseconds.
 
+mod process;
+
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -9,14 +11,14 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 pub use lunfs_core::env::ReservationType::{AllRegistrants, Other, RegistrantsOnly};
 use lunfs_core::env::{
-    Capabilities, Compared, Env, Fabric, Fence, FenceError, Instant, IoError, IoFuture, Lun,
-    PathId, ProcessState, ReservationStatus, ReservationType, Reservations,
+    Env, Fabric, Instant, IoError, IoFuture, Lun, ReservationStatus, ReservationType,
 };
 use lunfs_core::{FileId, Identity, MountOptions, StopReason, Tuning, Volume, tune};
 pub use lunfs_format::HeartbeatState::{Claimed, Dead, Free, Live};
-use lunfs_format::{Heartbeat, ReservationKey, SlotNo, Timing};
+use lunfs_format::{ReservationKey, Timing};
 pub use lunfs_testkit::Nexus;
-use lunfs_testkit::{MemoryFence, Registrations};
+use lunfs_testkit::Registrations;
+use process::Process;
 
 use crate::membership::fixture::with_slots;
 pub use crate::membership::fixture::{Rig, assert_outcome, claim_by, logged};
@@ -396,220 +398,5 @@ impl Host {
     /// Waits until this host has recovered `count` others, which must take a time within `ms`.
     pub async fn recovers(&self, count: u64, ms: std::ops::Range<u64>) {
         self.machine.san.until(ms, &|| self.counters().takeovers >= count).await;
-    }
-}
-
-#[derive(Clone)]
-struct Process {
-    machine: Rc<Machine>,
-    id: u64,
-    locks: Rc<MemoryFence>,
-}
-
-impl Process {
-    /// Starts `request` on the LUN if the array admits it.
-    fn write_by<T: 'static>(
-        &self,
-        (name, until): (&'static str, Instant),
-        request: impl FnOnce(&dyn Lun) -> IoFuture<Result<T, IoError>> + 'static,
-    ) -> IoFuture<Result<T, IoError>> {
-        if self.machine.san.env.clock.now() >= until {
-            return Box::pin(async { Err(IoError::LeaseExpired) });
-        }
-        let (sent, machine) = (self.machine.send(name), self.machine.clone());
-        Box::pin(async move {
-            sent.await?;
-            if !machine.san.array.borrow().admits(*machine.up().last().expect("a path")) {
-                return Err(IoError::Refused("conflict".into()));
-            }
-            request(&*machine.san.lun).await
-        })
-    }
-
-    /// Executes a command on `path`, or else on one that has `key`.
-    fn command<T: Default + 'static>(
-        &self,
-        (name, path, key): (&'static str, Option<PathId>, Option<ReservationKey>),
-        execute: impl FnOnce(&mut Registrations, Nexus) -> Result<T, IoError> + 'static,
-    ) -> IoFuture<Result<T, IoError>> {
-        let (sent, machine) = (self.machine.send(name), self.machine.clone());
-        Box::pin(async move {
-            let Some(()) = sent.await? else { return Ok(T::default()) };
-            machine.san.sleep(1).await;
-            let mut array = machine.san.array.borrow_mut();
-            let wanted = path.map(|path| machine.paths.borrow()[path.0 as usize]);
-            let usable =
-                machine.up().into_iter().filter(|up| wanted.is_none_or(|path| path == *up));
-            let nexus = usable.min_by_key(|nexus| array.key_of(*nexus) != key);
-            let nexus = nexus.ok_or(IoError::InDoubt("the path is down".into()))?;
-            let result = execute(&mut array, nexus);
-            let is_left = |on: Nexus| array.admits(on) && Some(on) != wanted;
-            machine.san.late.borrow_mut().retain(|(on, ..)| is_left(*on));
-            result
-        })
-    }
-}
-
-impl Lun for Process {
-    fn capabilities(&self) -> Capabilities {
-        self.machine.san.lun.capabilities()
-    }
-    fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
-        self.machine.read(true, at, len)
-    }
-    fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
-        self.machine.read(false, at, len)
-    }
-    fn write(
-        &self,
-        at: u64,
-        data: Vec<u8>,
-        fua: bool,
-        until: Instant,
-    ) -> IoFuture<Result<(), IoError>> {
-        self.write_by(("write", until), move |lun| lun.write(at, data, fua, until))
-    }
-    fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        self.write_by(("flush", Instant::FAR), |lun| lun.flush())
-    }
-    fn compare_and_write(
-        &self,
-        at: u64,
-        expect: Vec<u8>,
-        new: Vec<u8>,
-        until: Instant,
-    ) -> IoFuture<Result<Compared, IoError>> {
-        let name = if at <= self.machine.san.offset(63) { "compare" } else { "lock" };
-        self.write_by((name, until), move |lun| lun.compare_and_write(at, expect, new, until))
-    }
-    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
-        self.write_by(("write", until), move |lun| lun.unmap(at, len, until))
-    }
-    fn reservations(&self) -> Option<Rc<dyn Reservations>> {
-        self.machine.device.get().map(|_| Rc::new(self.clone()) as _)
-    }
-}
-
-impl Reservations for Process {
-    fn device_identity(&self) -> String {
-        self.machine.device.get().unwrap_or_default().into()
-    }
-    fn lock_paths(&self) -> Result<bool, FenceError> {
-        self.machine.user.set(self.machine.user.get().or(Some(self.id)));
-        Ok(self.machine.user.get() == Some(self.id))
-    }
-    fn paths(&self) -> Vec<PathId> {
-        (self.machine.first_listed.get()..self.machine.paths.borrow().len() as u32)
-            .map(PathId)
-            .collect()
-    }
-    fn status_on(&self, path: PathId) -> IoFuture<Result<ReservationStatus, IoError>> {
-        self.command(("status on", Some(path), None), |array, _| Ok(array.status()))
-    }
-    fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
-        self.command(("status", None, None), |array, _| Ok(array.status()))
-    }
-    fn test_write(&self, path: PathId) -> IoFuture<Result<(), IoError>> {
-        self.command(("test", Some(path), None), |array, nexus| {
-            array.admits(nexus).then_some(()).ok_or(IoError::Refused("conflict".into()))
-        })
-    }
-    fn best_path(&self, usable: &[PathId]) -> Option<PathId> {
-        let nexus = |path: &PathId| self.machine.paths.borrow()[path.0 as usize];
-        usable.iter().copied().max_by_key(|path| Some(nexus(path)) != self.machine.down.get())
-    }
-    fn write_once(
-        &self,
-        path: PathId,
-        at: u64,
-        data: Vec<u8>,
-        until: Instant,
-    ) -> IoFuture<Result<(), IoError>> {
-        let (machine, san) = (self.machine.clone(), self.machine.san.clone());
-        if san.env.clock.now() >= until {
-            return Box::pin(async { Err(IoError::LeaseExpired) });
-        }
-        let name = match at {
-            _ if at < san.offset(0) => "record",
-            _ if at <= san.offset(63) && (at - san.offset(0)).is_multiple_of(4096) => "slot",
-            _ => "sector",
-        };
-        let (sent, nexus) = (machine.send(name), machine.paths.borrow()[path.0 as usize]);
-        Box::pin(async move {
-            let sent = sent.await;
-            if !san.array.borrow().admits(nexus) {
-                return Err(IoError::Refused("conflict".into()));
-            }
-            if matches!(sent, Err(IoError::InDoubt(_))) || machine.down.get() == Some(nexus) {
-                machine.down.set(Some(nexus));
-                san.late.borrow_mut().push((nexus, at, data));
-                return Err(IoError::InDoubt("the path is down".into()));
-            }
-            sent?;
-            san.lun.write(at, data, true, Instant::FAR).await
-        })
-    }
-    fn fabric(&self) -> Fabric {
-        let (array, paths) = (self.machine.san.array.borrow(), self.machine.paths.borrow());
-        let keys = paths.iter().filter_map(|nexus| array.key_of(*nexus)).collect();
-        let now = ReservationStatus { keys, ..array.status() };
-        let (seen, attentions) = &mut *self.machine.noticed.borrow_mut();
-        *attentions += u64::from(std::mem::replace(seen, now) != *seen);
-        Fabric { attentions: *attentions, ..self.machine.fabric.get() }
-    }
-    fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
-        self.command(("key", Some(path), None), |array, nexus| Ok(array.key_of(nexus)))
-    }
-    fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
-        self.command(("register", Some(path), None), move |array, nexus| {
-            array.register(nexus, key);
-            Ok(())
-        })
-    }
-    fn unregister(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
-        self.command(("unregister", Some(path), None), move |array, nexus| {
-            array.unregister(nexus, key);
-            Ok(())
-        })
-    }
-    fn reserve(&self, key: ReservationKey, kind: ReservationType) -> IoFuture<Result<(), IoError>> {
-        self.command(("reserve", None, Some(key)), move |array, at| array.reserve((at, key), kind))
-    }
-    fn preempt(
-        &self,
-        key: ReservationKey,
-        victim: Option<ReservationKey>,
-        kind: ReservationType,
-    ) -> IoFuture<Result<(), IoError>> {
-        self.command(("preempt", None, Some(key)), move |array, nexus| {
-            array.preempt((nexus, key), victim, kind).map(drop)
-        })
-    }
-}
-
-impl Fence for Process {
-    fn acquire_liveness_lock(&self, slot: SlotNo) -> Result<bool, FenceError> {
-        self.locks.acquire_liveness_lock(slot)
-    }
-    fn release_liveness_lock(&self, slot: SlotNo) {
-        self.locks.release_liveness_lock(slot);
-    }
-    fn process_state(&self, slot: SlotNo) -> ProcessState {
-        self.locks.process_state(slot)
-    }
-    fn fence(&self, _: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
-        unreachable!("only the array fences")
-    }
-    fn wait_for_exit(&self, victim: &Heartbeat) -> IoFuture<Result<(), FenceError>> {
-        let machine = &self.machine;
-        let is_local = victim.machine == machine.identity().machine_on(machine.san.sb.volume);
-        let proven = is_local.then_some(()).ok_or(FenceError("it ran elsewhere".into()));
-        Box::pin(async { proven })
-    }
-    fn is_private(&self) -> bool {
-        false
-    }
-    fn method(&self) -> &'static str {
-        "scripted array"
     }
 }
