@@ -68,7 +68,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         holds("intents: two hosts, two faults", sector(2, 1, 2), true),
         holds("intents: three hosts", sector(3, 1, 0), true),
-        holds("intents: two changes each, three faults", sector(2, 2, 3), false),
+        holds("intents: two changes each", sector(2, 2, 2), false),
         holds("intents: three hosts, one fault", sector(3, 1, 1), false),
         lands_late("intents without announcing first", Rule::AnnounceFirst),
         lands_late("intents without comparing last", Rule::CompareLast),

@@ -102,7 +102,7 @@ impl Watch {
             volume: Rc::clone(volume),
             name: config.name.clone(),
             fence: config.fence,
-            unsound_locking: faulty.and_then(|array| array.doubt_about_compare_and_write()),
+            unsound_locking: faulty.and_then(crate::array::Array::doubt_about_compare_and_write),
             started_ms: now_ms(),
             space: Rc::default(),
             hosts: RefCell::new(Hosts::new(heartbeat)),

@@ -93,7 +93,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Workload::Open => on_each_file(dir, |path| fs::read(path).map(drop))?,
         Workload::Touch => on_each_file(dir, |path| File::open(path)?.set_modified(UNIX_EPOCH))?,
         Workload::WriteBlocks => on_blocks(dir, |file, block, at| file.write_all_at(block, at))?,
-        Workload::ReadBlocks => on_blocks(dir, |file, block, at| file.read_exact_at(block, at))?,
+        Workload::ReadBlocks => on_blocks(dir, File::read_exact_at)?,
     }
     Ok(TaskResult::Passed)
 }
