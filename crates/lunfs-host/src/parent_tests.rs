@@ -85,6 +85,16 @@ fn a_slot_that_the_daemon_lost_gets_no_exit_record() {
 }
 
 #[test]
+fn a_volume_with_intent_records_gets_no_exit_record() {
+    let (scratch, at) = (volume_with(&live()), SUPERBLOCK_COPIES[0]);
+    let local = read_superblock(&open(&scratch), VOLUME).unwrap();
+    let shared = local.with_device_identity(Some("naa.1".into())).with_locking(Locking::Intents);
+    scratch.open().write_all_at(shared.encode(at).as_slice(), at.offset()).unwrap();
+    let ended = write_exit_record(&open(&scratch).into(), &announcement()).unwrap();
+    assert_eq!((ended, heartbeat_in(&scratch)), (DaemonExit::NoExitRecords, live()));
+}
+
+#[test]
 fn a_killed_daemon_gets_its_exit_record_after_its_io_has_drained() {
     let name = "parent::tests::a_killed_daemon_gets_its_exit_record_after_its_io_has_drained";
     if let Some(path) = child_argument() {

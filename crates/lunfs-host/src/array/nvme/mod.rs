@@ -193,7 +193,8 @@ impl Protocol for Nvme {
         if victim == key || status.reservation != Some(ours) || !status.keys.contains(&victim) {
             return Ok(());
         }
-        // A crash between the two leaves the reservation of hosts, as before the caller began.
+        // A crash between the two leaves the reservation of hosts. The caller has written nothing
+        // yet, but that of an interrupted repair no longer keeps them out.
         path.call(&self.preempt(Preemption { key, victim: Some(key), kind: AllRegistrants }))?;
         let all_others = self.preempt(Preemption { key, victim: None, kind: RegistrantsOnly });
         // Whatever its error, the first command has had an effect.

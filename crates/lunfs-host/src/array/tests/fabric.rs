@@ -1,6 +1,7 @@
 //! Single writes, reads and the state of the paths, while paths hang or fail.
 
 use futures_util::future::join_all;
+use lunfs_array::{AccessState, Paths};
 use lunfs_format::{Heartbeat, HeartbeatState, Incarnation, SlotNo};
 
 use super::*;
@@ -142,20 +143,50 @@ fn a_preemption_is_an_attention_for_its_victim_and_an_outage_for_no_one() {
 #[test]
 fn the_lun_is_gone_only_while_every_path_says_so() {
     let san = San::new(Config::default());
+    let portal = |portal| Paths { portal: Some(portal), ..Paths::all() };
     block_on(async {
-        let cables = san.cables("a");
-        let a = array(san.probe(&cables).await.unwrap());
-        for (unmapped, is_gone) in
-            [([true, false], false), ([true; 2], true), ([false, true], false)]
-        {
-            for (cable, is_unmapped) in cables.0.borrow_mut().iter_mut().zip(unmapped) {
-                (cable.1.isid, cable.2) =
-                    (cable.1.isid + 1, is_unmapped.then_some((&[][..], [5, 0x25])));
-            }
-            a.paths();
+        let a = san.machine("a").await;
+        let is_gone = async || {
             ping(&a).await;
-            assert_eq!(a.fabric().is_gone, is_gone, "{unmapped:?}");
-        }
+            a.fabric().is_gone
+        };
+        san.unit.unmap_lun(portal(1));
+        assert!(!is_gone().await);
+        san.unit.unmap_lun(portal(2));
+        assert!(is_gone().await);
+        san.unit.map_lun(&portal(1));
+        assert!(!is_gone().await);
+    });
+}
+
+#[test]
+fn the_failure_of_an_idle_controller_is_one_outage() {
+    let san = San::new(Config { alua: true, ..Config::default() });
+    block_on(async {
+        let a = san.host("a", 1).await;
+        let before = a.fabric().outages;
+        san.unit.set_access(2, AccessState::Unavailable).unwrap();
+        ping(&a).await;
+        let after = a.fabric().outages;
+        ping(&a).await;
+        assert!(after > before && a.fabric().outages == after);
+        assert_eq!(a.best_path(&a.paths()), Some(PathId(0)));
+    });
+}
+
+#[test]
+fn each_controller_is_asked_for_its_own_list_of_keys() {
+    let san = San::new(Config { late_preempt: Some(PATIENCE), ..Config::default() });
+    block_on(async {
+        let (_, b) = (san.host("a", 1).await, san.host("b", 2).await);
+        b.preempt(key(2), Some(key(1)), AllRegistrants).await.unwrap();
+        let listing = async || {
+            let lists = join_all(b.paths().into_iter().map(|path| b.status_on(path))).await;
+            lists.into_iter().flatten().filter(|status| status.keys.contains(&key(1))).count()
+        };
+        assert_eq!(listing().await, 1);
+        san.unit.sync_controllers();
+        assert_eq!(listing().await, 0);
     });
 }
 

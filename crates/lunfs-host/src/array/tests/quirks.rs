@@ -122,14 +122,11 @@ fn a_read_is_split_at_the_limit_of_the_array() {
 
 #[test]
 fn a_full_pool_and_a_full_table_of_registrations_are_named() {
-    let san = San::new(Config::default());
+    let san = San::new(Config { thin_pool: Some(SIZE), ..Config::default() });
+    san.unit.set_pool_free(0).unwrap();
+    san.unit.limit_registrations(0);
     block_on(async {
-        let full: Quirk = |command, cable| match command.bytes[0] {
-            0x8a => sense([7, 0x27, 7]),
-            0x5f => sense([5, 0x55, 4]),
-            _ => cable.execute(command),
-        };
-        let a = san.quirky(full).await;
+        let a = san.machine("a").await;
         let outages = a.fabric().outages;
         let written = a.write_once(PathId(0), AT, vec![1; 512], Instant::FAR).await;
         assert!(matches!(written, Err(IoError::PoolFull(_))), "{written:?}");
