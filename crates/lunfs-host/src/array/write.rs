@@ -107,7 +107,7 @@ impl Array {
         if !self.has_compare_and_write() {
             return Err(IoError::Failed(
                 "the volume locks by COMPARE AND WRITE, which this LUN lacks; enable it on the \
-                 array (ATS, hardware-assisted locking), or convert the volume with `lunfs tune --locking intents`"
+                 array (ATS, hardware-assisted locking), or run `lunfs tune --locking intents`"
                     .into(),
             ));
         }
