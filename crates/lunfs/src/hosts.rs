@@ -38,7 +38,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             // An older daemon does not know this request.
             let watch = location::call(&mount, &Request::Watch { since: None }).unwrap_or_default();
             hosts.as_array_mut().into_iter().flatten().for_each(|host| add_timeout(host, &watch));
-            (hosts, location::call(&mount, &Request::Info)?)
+            (hosts, location::current_info(&mount)?)
         }
     };
     let report = sharing::report_in(&info);

@@ -45,7 +45,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn of_mount(mount: &Mount) -> Result<Value> {
-    let mut info = location::call(mount, &Request::Info)?;
+    let mut info = location::current_info(mount)?;
     info["counters"] = location::call(mount, &Request::Counters)?;
     Ok(info)
 }

@@ -68,6 +68,8 @@ impl Request {
             | Request::Map { .. }
             | Request::Sync => false,
             Request::Fence { .. }
+            // Reading the keys stalls some arrays.
+            | Request::ForgetKeys
             | Request::Unmount { .. }
             | Request::Restart { .. }
             | Request::Export { .. }

@@ -38,6 +38,8 @@ use crate::watch::status::Cursor;
 pub enum Request {
     /// Configuration and state of the mount.
     Info,
+    /// Make the next `Info` read the keys from the array, instead of repeating the last ones.
+    ForgetKeys,
     /// Slots that are in use.
     Hosts,
     /// Fence and recover another host, even if it is alive.
@@ -259,6 +261,7 @@ impl Request {
             | Request::Rollback { .. }
             | Request::DeleteSnapshot { .. } => true,
             Request::Info
+            | Request::ForgetKeys
             | Request::Hosts
             // Read-only mounts recover other hosts, too.
             | Request::Fence { .. }

@@ -222,6 +222,10 @@ impl Server {
         }
         let outcome = match request {
             Request::Info => self.info().await,
+            Request::ForgetKeys => {
+                self.config.array.iter().for_each(Array::forget_keys);
+                Ok(json!({}))
+            }
             Request::Hosts => self.hosts().await,
             Request::Fence { host } => self.fence(&host).await,
             Request::Locks { path } => self.locks(path.as_deref()).await,
