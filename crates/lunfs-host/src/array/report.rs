@@ -119,7 +119,7 @@ impl Array {
         }
     }
 
-    /// The last status, unless there was an attention since, or it lists other keys than `expected`.
+    /// The last status, unless there was an attention since, or its keys differ from `expected`.
     /// NVMe has no attentions.
     async fn current_status(
         &self,

@@ -173,7 +173,7 @@ fn read_list<T>(path: &Path, query: Query, decode: fn(&[u8]) -> Option<T>) -> Re
         size = match pages::full_len(&data) {
             // No more than needed: some arrays refuse large buffers.
             Some(len) if len > size => len.saturating_add(8),
-            // Some shorten the length to what fits, and a key that is cut off would count as fenced.
+            // Some shorten the length to what fits, and a missing key would count as fenced.
             Some(len) if len == size => size * 2,
             _ => match decode(&data) {
                 Some(list) => return Ok(list),
