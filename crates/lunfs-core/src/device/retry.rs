@@ -47,8 +47,9 @@ impl Device {
     pub async fn handle_failure(&self, error: &IoError, attempts: &mut Attempts) -> Result<Action> {
         let Attempts { origin, request, failures, .. } = *attempts;
         let action = self.decide_and_note(error, (origin, request), failures);
-        let is_free = matches!(error, IoError::LeaseExpired | IoError::PoolFull(_));
-        attempts.failures += u32::from(!is_free || request == Request::Read);
+        // A compare-and-write may fail many times before its first refusal.
+        let has_limit = request == Request::Read || matches!(error, IoError::Refused(_));
+        attempts.failures += u32::from(has_limit);
         match action {
             Action::Repeat if request == Request::Read => self.sleep(RETRY_PAUSE).await,
             Action::Hold(Until::Registered) => {}

@@ -49,7 +49,9 @@ fn execute(source: &Source, request: &mut Request) -> Result<(), IoError> {
             return Err(late);
         }
         let result = submit(source, request);
-        if let Some(outcome) = request.advance(result, unit, || Storage::of(source)) {
+        // The kernel flushes after every synchronous write with `RWF_DSYNC` (R11).
+        let storage = || Storage { has_plain_fua: false, ..Storage::of(source) };
+        if let Some(outcome) = request.advance(result, unit, storage) {
             return outcome;
         }
     }

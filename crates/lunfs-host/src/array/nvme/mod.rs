@@ -78,6 +78,9 @@ impl Connection {
         };
         // Only for the health of the path.
         path.send(&nvme.ping());
+        let linger = controller.linger(self.keep_alive);
+        // A dead controller can then get a write of every copy of the intent record.
+        let for_copies = if sysfs::spreads_commands(&self.dir) { linger } else { Duration::ZERO };
         Ok(Ok(Properties {
             protocol: Box::new(nvme),
             identity,
@@ -88,9 +91,9 @@ impl Connection {
             can_persist,
             // The kernel's limit includes that of the controller.
             blocks_max: None,
-            linger: controller.linger(self.keep_alive),
+            linger,
             // The kernel may send its next Keep Alive one timeout later, and waits one more for it.
-            detection: 2 * self.keep_alive,
+            detection: 2 * self.keep_alive + for_copies,
             model: controller.model,
         }))
     }
@@ -155,7 +158,8 @@ impl Protocol for Nvme {
         path: &Path,
         _likely: &[ReservationKey],
     ) -> Result<Option<ReservationKey>, IoError> {
-        let Connection { dir, host_id, .. } = &self.connection;
+        let Connection { dir, host_id, keep_alive, .. } = &self.connection;
+        sysfs::ensure_keep_alive(dir, *keep_alive).map_err(IoError::Failed)?;
         sysfs::ensure_host_id(dir, *host_id).map_err(IoError::Failed)?;
         Ok(self.report(path)?.hosts.iter().find(|(id, _)| id == host_id).map(|(_, key)| *key))
     }

@@ -106,6 +106,28 @@ pub fn ensure_host_id(namespace: &Path, host_id: HostId) -> Result<(), String> {
     }
 }
 
+/// Refuses a controller whose lost writes may land later than `keep_alive` allows for.
+pub fn ensure_keep_alive(namespace: &Path, keep_alive: Duration) -> Result<(), String> {
+    let is_longer = |controller: &Controller| {
+        let seconds = controller.get("kato").and_then(|seconds| seconds.parse().ok());
+        seconds.is_some_and(|seconds: u64| seconds == 0 || seconds > keep_alive.as_secs())
+    };
+    controllers(namespace).into_iter().find(is_longer).map_or(
+        Ok(()),
+        |Controller { name, .. }| {
+            let seconds = keep_alive.as_secs();
+            Err(format!(
+                "{name} has a longer keep-alive; reconnect it with --keep-alive-tmo={seconds}"
+            ))
+        },
+    )
+}
+
+/// Whether the kernel spreads commands over all controllers, instead of using one until it fails.
+pub fn spreads_commands(namespace: &Path) -> bool {
+    attribute(namespace, "device/iopolicy").is_some_and(|policy| policy != "numa")
+}
+
 /// For how long the namespace queues I/O, and the remedy. `None`: for ever.
 pub fn queueing_limit(namespace: &Path) -> Option<(String, &'static str)> {
     let limit = |controller: &Controller| {

@@ -103,7 +103,7 @@ impl Guest {
             (Phase::Migrated, ..) if record != Some(Record::Stopped(self.id)) => {
                 Some("it was migrated, and another guest has used the disk since")
             }
-            (Phase::New, Origin::Migration, Some(Record::Running(_))) => Some(
+            (Phase::New, Origin::Migration, Some(Record::Running(id))) if id != self.id => Some(
                 "it was migrated, but the source did not hand the disk over, or another guest has \
                  used it since, so acknowledged writes may be missing",
             ),
@@ -136,9 +136,8 @@ impl ExportedFile {
             return Ok(guest.mismatch(origin, None));
         }
         let locked = self.lock_writer().await;
-        // Only guests take the lock of a plain file, and one that is refused has it for a moment.
-        let has_rival = !self.is_disk
-            && self.guest.get() == Some(Admission::Waits)
+        // Only at the second attempt: a guest that is refused has the lock for a moment.
+        let has_rival = self.guest.get() == Some(Admission::Waits)
             && locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
         let rival = (has_rival && origin == Origin::SameProcess)
             .then_some("another guest has taken the disk while it was disconnected");
@@ -233,6 +232,7 @@ mod tests {
             (Phase::New, Migration, None, true),
             (Phase::New, Migration, Some(Stopped(2)), true),
             (Phase::New, Migration, Some(Running(2)), false),
+            (Phase::New, Migration, Some(Running(1)), true),
             (Phase::New, MigrationWithoutRequests, Some(Stopped(2)), false),
             (Phase::Writer, SameProcess, Some(Stopped(1)), true),
             (Phase::Migrated, SameProcess, Some(Stopped(1)), true),
