@@ -103,8 +103,6 @@ pub trait Protocol: Send + Sync {
     fn read(&self, blocks: Blocks) -> Command;
     fn write(&self, blocks: Blocks, data: Vec<u8>, fua: bool) -> Command;
     fn flush(&self) -> Command;
-    /// Changes no data, but a reservation refuses it as it does a write.
-    fn test_write(&self) -> Command;
     fn status(&self, path: &Path) -> Result<ReservationStatus, IoError>;
     fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError>;
     /// The key of a path. `likely`: keys that this machine is known to have.

@@ -11,11 +11,12 @@ use lunfs_core::env::{
 use lunfs_format::ReservationKey;
 
 use super::Array;
-use super::outcome::{Outcome, without_effect};
+use super::lun::read_blocks;
+use super::outcome::without_effect;
 use super::path::Path;
 use super::paths::{Needs, TIMEOUT};
-use super::protocol::{PREEMPT_TIMEOUT, Preemption, Properties, Protocol};
-use super::write::latch_storage_error;
+use super::protocol::{Blocks, PREEMPT_TIMEOUT, Preemption, Properties, Protocol};
+use super::self_test::SCRATCH_BLOCK;
 use crate::clock::boottime;
 use crate::{ofd, waits};
 
@@ -126,13 +127,13 @@ impl Reservations for Array {
         )
     }
 
+    /// A real write, of the unused block with its own contents: LIO admits one of no blocks.
     fn test_write(&self, path: PathId) -> IoFuture<Result<(), IoError>> {
-        let (array, source) = (self.clone(), Arc::clone(&self.source));
-        let protocol = &self.properties.protocol;
-        let (command, flush) = (protocol.test_write(), protocol.flush());
-        let job = move |path: &Path| match path.send(&command) {
-            Outcome::StorageError(why) if command == flush => latch_storage_error(&source, why),
-            outcome => path.result(&command, outcome).map(drop),
+        let (array, properties) = (self.clone(), Arc::clone(&self.properties));
+        let block = Blocks::of(SCRATCH_BLOCK.offset(), self.block_size(), self.block_size());
+        let job = move |path: &Path| {
+            let contents = read_blocks(path, &*properties.protocol, block)?;
+            path.call(&properties.protocol.write(block, contents, false)).map(drop)
         };
         Box::pin(async move { array.query_on(path, job).await })
     }

@@ -130,7 +130,7 @@ fn forget_key_if_refused<T>(path: &Path, result: Result<T, IoError>) -> Result<T
 }
 
 /// R11: after a flush has failed, any cached write may be lost, and the next flush may not say so.
-pub(super) fn latch_storage_error(source: &Source, why: String) -> Result<(), IoError> {
+fn latch_storage_error(source: &Source, why: String) -> Result<(), IoError> {
     source.latch_flush(Err(IoError::Unflushed(why)))
 }
 
@@ -226,8 +226,8 @@ impl Exchange {
     }
 
     fn submit_to_lio(&self, path: &Path, command: &Command) -> Result<Outcome, IoError> {
-        // Lets a conflict or unit attention hit a harmless command. A machine that was paused may
-        // have no other sign of it: its clock can have stopped, too.
+        // Lets a unit attention hit a harmless command. A machine that was paused may have no other
+        // sign of its preemption: its clock can have stopped, too.
         path.call(&command::empty_write(self.block().lba)).map_err(without_effect)?;
         let outcome = self.writer.submit(path, command)?;
         if outcome == Outcome::Conflict || outcome.is_transient() {

@@ -138,11 +138,6 @@ impl Protocol for Nvme {
         self.commands.flush()
     }
 
-    /// NVMe has no write of no blocks, but counts Flush among the writes.
-    fn test_write(&self) -> Command {
-        self.commands.flush()
-    }
-
     fn status(&self, path: &Path) -> Result<ReservationStatus, IoError> {
         let ReservationReport { hosts, reservation } = self.report(path)?;
         Ok(ReservationStatus { keys: hosts.iter().map(|(_, key)| *key).collect(), reservation })

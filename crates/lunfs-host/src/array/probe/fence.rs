@@ -61,16 +61,12 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Sends a real write over a path without a key, and the empty one with which hosts test the
-    /// fence.
+    /// Sends a write over a path without a key.
     async fn expect_refusal(&mut self, path: &Arc<Path>) -> Result {
         let (array, device) = (self.array, &path.name.device);
         if is_accepted(path, array.scratch_write(array.stamp(), false)).await? {
             let detail = format!("the reservation admits a write from {device}, which has no key");
             self.findings.set(UnregisteredWrite, Failed, detail);
-        } else if send(path, array.properties.protocol.test_write()).await != Outcome::Conflict {
-            let detail = "writes are refused, but not one of no blocks, with which hosts test that";
-            self.findings.set(UnregisteredWrite, Warning, detail);
         }
         Ok(())
     }

@@ -64,7 +64,7 @@ pub fn write(blocks: Blocks, data: Vec<u8>, fua: bool) -> Command {
     block_command("WRITE", start, (blocks.lba, blocks.count), Transfer::Out(data))
 }
 
-/// A write of no blocks. It changes nothing, but the array refuses it as it would a real one.
+/// A write of no blocks. It changes nothing, but gets a pending unit attention.
 pub fn empty_write(lba: u64) -> Command {
     block_command("WRITE", [0x8a, 0], (lba, 0), Transfer::None)
 }

@@ -101,10 +101,6 @@ impl Protocol for Scsi {
         command::synchronize_cache()
     }
 
-    fn test_write(&self) -> Command {
-        command::empty_write(0)
-    }
-
     fn status(&self, path: &Path) -> Result<ReservationStatus, IoError> {
         let keys = read_list(path, Query::Keys, pages::keys)?;
         let reservation = read_list(path, Query::Reservation, pages::reservation)?;

@@ -90,7 +90,8 @@ fn a_test_write_shows_the_fence_and_changes_nothing() {
         let (results, log) =
             san.log(async { (a.test_write(PathId(0)).await, b.test_write(PathId(1)).await) }).await;
         assert!(matches!(results, (Ok(()), Err(IoError::Refused(_)))), "{results:?}");
-        assert!(log.iter().all(|record| record.blocks == Some(0)), "{log:?}");
+        assert!(log.iter().any(|record| record.blocks == Some(1)), "LIO admits an empty write");
+        assert_eq!(san.byte(4096), 0);
         let (status, log) = san.log(b.status_on(PathId(1))).await;
         assert_eq!(status.unwrap().keys, [key(1); 2]);
         assert!(log.iter().all(|record| record.nexus.portal == 2), "{log:?}");
