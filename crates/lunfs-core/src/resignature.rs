@@ -1,4 +1,4 @@
-//! Changes the superblock of an unmounted volume: its fence, locking and timing (`tune`), or its identity.
+//! Changes the superblock of an unmounted volume: its settings (`tune`), or its identity.
 //!
 //! `resignature` gives a copy of a volume its own identity, so that it can be used alongside the
 //! original. The hosts in the copy's slots belong to the original.

@@ -317,12 +317,11 @@ impl Timing {
             None => claimed(self.heartbeat(0)),
         };
         match liveness.found(&image) {
-            Found::Overtaken => unreachable!("of the attempts on one image, one lands"),
             Found::Ours(until) => self.good_heartbeat(state, seen.expect("ours"), until),
             Found::Unchanged if state.rolled_back => {
                 state.violation = Some(Violation::MissedRollback);
             }
-            Found::Unchanged => {}
+            Found::Unchanged | Found::Overtaken => {}
             Found::Foreign(_) | Found::BackInTime => self.end(state),
         }
         Some(())

@@ -15,9 +15,11 @@ use crate::out::{self, outln};
 use crate::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 use crate::{location, runtime};
 
+const SETTINGS: [&str; 3] = ["fence", "locking", "timing"];
+
 /// Command-line arguments.
 #[derive(Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["fence", "locking", "timing"])))]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(SETTINGS)))]
 pub struct Options {
     /// Image file or block device with a volume that is unmounted everywhere
     source: PathBuf,

@@ -203,6 +203,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "ui --listen %/%",
         "metrics --listen %/%",
         "hooks %",
+        "probe %",
     ] {
         all.run_err(line);
     }

@@ -9,7 +9,7 @@
 //! | any write | no REGISTER may still execute, and the slot was read after the last one |
 //! | heartbeat without a lease | slot and keys were read within the last lease period |
 //! | claim of a running host | it has had a fault, or an administrator has ordered it |
-//! | PREEMPT AND ABORT | the key is not that of a host which has long been running, nor has stalled |
+//! | PREEMPT AND ABORT | the key is not that of a host which has long run without a stall |
 //! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
 //! | a write lands | the recovery of its incarnation has not begun |
 //! | a write of an offline tool lands | its reservation still excludes all hosts |

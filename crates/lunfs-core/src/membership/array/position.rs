@@ -24,7 +24,7 @@ use crate::reservation::RETRY_PAUSE;
 
 impl Membership {
     /// A key for a position that seems free. `local`: the keys on our paths, which it replaces.
-    /// Another joining host gets one lease to write its first record, which opens the next position.
+    /// Another joining host gets one lease for its first record, which opens the next position.
     pub(super) async fn key_for_free_position(
         &self,
         (array, intents): (&ArrayFence, &Intents),

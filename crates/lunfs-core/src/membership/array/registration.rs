@@ -136,7 +136,8 @@ impl Membership {
             // While the reservation was missing, the array accepted writes without a key.
             array.vanished.take();
             self.device.count(|c| c.registrations_restored += 1);
-            tracing::info!(event = "registered", key = %array.registration.key(), "writes continue");
+            let key = array.registration.key();
+            tracing::info!(event = "registered", %key, "writes continue");
             self.device.end_hold();
             self.heartbeat_now.notify_one();
         }

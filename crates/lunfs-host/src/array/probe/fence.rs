@@ -118,7 +118,7 @@ impl Trial<'_> {
         self.test_abort(victim).await
     }
 
-    /// Preempts the victim's key, and returns how much longer some path listed it. `None`: it stays.
+    /// Preempts the victim, and returns how much longer a path listed its key. `None`: it stays.
     async fn preempt(&self, victim: &Path) -> Result<Option<Duration>> {
         let [own, key] = self.keys;
         self.array.preempt(own, Some(key), AllRegistrants).await?;
