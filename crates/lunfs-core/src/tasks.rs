@@ -316,7 +316,11 @@ impl Volume {
             select(dirtied, self.device.sleep(TRIM_AGE)).await;
             self.device.sleep(WRITE_BACK_AGE).await;
             let writing_back = self.writing_back.lock().await;
-            let written = self.inodes.write_back_with_space().await;
+            // With its checkpoint held, the journal would fill with new times, and stop all guests.
+            let written = match self.device.is_metadata_held() {
+                true => Ok(()),
+                false => self.inodes.write_back_with_space().await,
+            };
             match &written {
                 Err(e) if e.kind == Kind::Stopped => return written,
                 Err(e) => {

@@ -8,6 +8,7 @@
 //! | `plan` | allocation, read-modify-write and copy-up for one extent |
 //! | `direct` | map lookup for direct I/O by the caller |
 //! | `cached` | filling the map cache of a caller that does direct I/O |
+//! | `sync` | `fsync` and `fdatasync` |
 //! | `truncate` | changing the size |
 //! | `holes` | `fallocate`, seeking data and holes |
 //!
@@ -27,6 +28,7 @@ pub(crate) mod direct;
 mod holes;
 mod plan;
 mod read;
+mod sync;
 mod truncate;
 mod write;
 
@@ -46,7 +48,7 @@ use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
 use crate::store::Store;
 use crate::store::load::HeldTree;
-use crate::types::{Boxed, FileId, MountOptions};
+use crate::types::{FileId, MountOptions};
 
 /// Maximum size of inline data.
 const INLINE_MAX: u64 = 2048;
@@ -133,39 +135,6 @@ impl DataPath {
                 assert!(old.is_none_or(|d| d.reserved.is_none() && d.replaced.is_empty()));
             },
         );
-    }
-
-    /// Makes all acknowledged changes to the file durable.
-    pub fn fsync(&self, file: FileId) -> Boxed<'_, Result<()>> {
-        self.sync(file, true)
-    }
-
-    /// Like `fsync`, but may omit the times. After overwrites that spares a journal record.
-    pub fn sync_data(&self, file: FileId) -> Boxed<'_, Result<()>> {
-        self.sync(file, false)
-    }
-
-    fn sync(&self, file: FileId, with_times: bool) -> Boxed<'_, Result<()>> {
-        Box::pin(async move {
-            // Write-back may need a map block from a group that another host holds.
-            self.store.with_space(async || self.fsync_once(file, with_times).await).await
-        })
-    }
-
-    async fn fsync_once(&self, file: FileId, with_times: bool) -> Result<()> {
-        // A disk's state remembers its top for as long as the top has unsynced changes.
-        let top = self.inodes.states.borrow().get(&file).and_then(|state| state.top.get());
-        for id in [Some(file), top].into_iter().flatten() {
-            // First, so that it does not count the writes that complete during the write-back.
-            let written = self.inodes.last_write_epoch(id);
-            if with_times || !self.inodes.has_only_new_times(id) {
-                self.inodes.write_back_earlier(id).await?;
-            }
-            if let Some(flush_epoch) = written {
-                self.inodes.flush_data(flush_epoch).await?;
-            }
-        }
-        self.store.journal().commit(&self.device).await
     }
 }
 

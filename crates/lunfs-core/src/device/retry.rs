@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use lunfs_format::{BLOCK, SUPERBLOCK_COPIES};
+use tokio::sync::Notify;
 
 use super::policy::{Action, Failed, Origin, Request, Until, decide};
 use super::{Device, RETRY_PAUSE};
@@ -39,6 +40,7 @@ pub(super) struct Pool {
     /// `None` once that is long ago.
     refused: Cell<Option<Instant>>,
     refused_metadata: Cell<Option<Instant>>,
+    has_refused_metadata: Notify,
 }
 
 impl Device {
@@ -123,6 +125,7 @@ impl Device {
         self.count(|c| c.pool_refusals += 1);
         if matches!(origin, Origin::Metadata | Origin::Replay) {
             self.pool.refused_metadata.set(now);
+            self.pool.has_refused_metadata.notify_waiters();
         }
         if self.pool.refused.replace(now).is_none() {
             tracing::error!(
@@ -142,8 +145,20 @@ impl Device {
     /// Whether this host's services can make progress: it has a lease, and no metadata waits for
     /// space. Other time counts towards no deadline.
     pub fn can_progress(&self) -> bool {
-        let refused = self.pool.refused_metadata.get();
-        self.has_lease() && refused.is_none_or(|at| self.now().since(at) >= POOL_FULL_TIME)
+        self.has_lease() && !self.is_metadata_held()
+    }
+
+    /// Whether the array's pool has refused metadata in the last seconds.
+    pub fn is_metadata_held(&self) -> bool {
+        self.pool.refused_metadata.get().is_some_and(|at| self.now().since(at) < POOL_FULL_TIME)
+    }
+
+    /// Waits until `is_metadata_held`.
+    pub async fn until_metadata_is_held(&self) {
+        let refused = self.pool.has_refused_metadata.notified();
+        if !self.is_metadata_held() {
+            refused.await;
+        }
     }
 
     /// Logs the end of a full pool.

@@ -49,13 +49,18 @@ impl Inodes {
     /// otherwise find the version that they know, and keep their cached pages.
     pub(crate) fn has_only_new_times(&self, id: FileId) -> bool {
         // Without the guard, a write-back may have taken extents that it has not logged yet.
-        let Some(guard) = self.locks.try_shared_if_held(id.into()) else { return false };
-        let version = self.store.cache.borrow().get(id.addr.plus(1)).map(|cached| cached.version);
-        if version <= guard.entry.held().map(|lock| lock.lvb.version) {
-            return false;
-        }
-        let state = self.state(id);
-        state.pending_extents() == 0 && self.is_logged_but_for_times(&state)
+        let Some(_guard) = self.locks.try_shared_if_held(id.into()) else { return false };
+        self.has_only_new_times_guarded(&self.state(id))
+    }
+
+    /// The same for a caller that has a guard of the file.
+    pub(super) fn has_only_new_times_guarded(&self, state: &InodeState) -> bool {
+        let at = state.id.addr;
+        let version = self.store.cache.borrow().get(at.plus(1)).map(|cached| cached.version);
+        let held = self.locks.table.get(at).and_then(|entry| entry.held());
+        held.is_some_and(|lock| version > Some(lock.lvb.version))
+            && state.pending_extents() == 0
+            && self.is_logged_but_for_times(state)
     }
 
     /// Whether the pending inode differs from the logged one in its times at most.

@@ -180,6 +180,9 @@ impl Inodes {
             Ok(tx) => tx,
             Err(e) => return Err((extents, e)),
         };
+        if extents.is_empty() && self.has_only_new_times_guarded(state) {
+            tx.set_only_times();
+        }
         let mut map = match state.pending.borrow().as_ref().map(|p| p.inode.content.clone()) {
             Some(Content::Tree(map)) => map,
             Some(Content::Empty | Content::Bytes(_)) | None => Tree::Empty,

@@ -14,6 +14,7 @@
 //! - Checkpoints are serialised, so an older image never overwrites a newer one. A freed block is
 //!   reused only when no checkpoint write is in flight.
 
+mod data_commit;
 mod new_locks;
 
 use std::cell::{Cell, RefCell};
@@ -27,6 +28,7 @@ use lunfs_format::{
 };
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
+use self::data_commit::NeededRecords;
 use self::new_locks::NewLocks;
 use super::allocate::Freed;
 use super::cache::Cache;
@@ -98,6 +100,7 @@ pub struct Journal {
     closed: Cell<u64>,
     durable: Cell<u64>,
     wanted: Cell<u64>,
+    needed: NeededRecords,
     starved: Cell<bool>,
     checkpointing: Mutex<()>,
     /// Locks that await a checkpoint; one flush serves them all.
@@ -167,6 +170,7 @@ impl Journal {
             closed: Cell::new(0),
             durable: Cell::new(0),
             wanted: Cell::new(0),
+            needed: NeededRecords::default(),
             starved: Cell::new(false),
             checkpointing: Mutex::new(()),
             to_checkpoint: RefCell::default(),
@@ -409,6 +413,7 @@ impl Journal {
             self.in_flight.take();
         }
         self.durable.set(sequence);
+        self.needed.forget_up_to(sequence);
         if !closed.freed.is_empty() {
             self.freed.borrow_mut().extend(closed.freed);
             self.has_freed.notify_one();

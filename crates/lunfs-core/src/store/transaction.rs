@@ -47,6 +47,7 @@ pub struct Transaction<'v> {
     orphan_guard: Option<WriteGuard>,
     admission: Admission,
     purpose: Purpose,
+    has_only_times: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +79,7 @@ impl Store {
             orphan_guard: None,
             admission,
             purpose,
+            has_only_times: false,
         })
     }
 }
@@ -87,6 +89,11 @@ impl<'v> Transaction<'v> {
     pub fn put_inode(&mut self, lock: BlockNo, inode: Inode) {
         let meta = Meta::Inode(Rc::new(inode));
         self.changes.insert(lock.plus(1), Change { meta, lock });
+    }
+
+    /// Declares that no data sync depends on this transaction.
+    pub fn set_only_times(&mut self) {
+        self.has_only_times = true;
     }
 
     /// Stages a new inode in reserved blocks.
@@ -199,6 +206,9 @@ impl<'v> Transaction<'v> {
             };
             freed_now.iter().map(freed).collect()
         };
+        if !self.has_only_times {
+            self.store.journal().note_needed(blocks.iter().map(|(_, lock, _)| *lock));
+        }
         self.store.journal().add(blocks, revokes, freed);
         if loses_set_ids {
             self.store.note_lost_privileges();

@@ -59,15 +59,16 @@ impl ExportedFile {
     }
 
     async fn flush_with_times(&self) -> Result<()> {
-        let Some(log) = &self.redo_log else { return self.volume.data.fsync(self.id).await };
+        let sync = || self.volume.data.sync_data_and_try_times(self.id);
+        let Some(log) = &self.redo_log else { return sync().await.map(drop) };
         let flush = log.start_flush();
         // Read before the flush, so that no crash can leave the file with an older change time.
         let change = match flush.is_changed {
             true => self.volume.files.getattr(self.id).await.ok().as_ref().map(change_time),
             false => None,
         };
-        self.volume.data.fsync(self.id).await?;
-        log.flushed(flush, change);
+        let has_times = sync().await?;
+        log.flushed(flush, change.filter(|_| has_times));
         Ok(())
     }
 

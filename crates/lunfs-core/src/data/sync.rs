@@ -1,0 +1,74 @@
+//! `fsync` and `fdatasync`.
+
+use super::DataPath;
+use crate::error::Result;
+use crate::store::cache::Meta;
+use crate::types::{Boxed, FileId};
+
+/// Whether a sync makes the file's times durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Times {
+    Always,
+    UnlessPoolIsFull,
+    Optional,
+}
+
+impl DataPath {
+    /// Makes all acknowledged changes to the file durable.
+    pub fn fsync(&self, file: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(async move { self.sync(file, Times::Always).await.map(drop) })
+    }
+
+    /// Like `fsync`, but may omit the times. After overwrites that spares a journal record.
+    pub fn sync_data(&self, file: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(async move { self.sync(file, Times::Optional).await.map(drop) })
+    }
+
+    /// Like `fsync`, but omits the times rather than wait for space in the array's pool. Returns
+    /// whether they are durable.
+    pub fn sync_data_and_try_times(&self, file: FileId) -> Boxed<'_, Result<bool>> {
+        Box::pin(async move {
+            match self.device.is_metadata_held() {
+                true => self.sync(file, Times::Optional).await.map(|_| false),
+                false => self.sync(file, Times::UnlessPoolIsFull).await,
+            }
+        })
+    }
+
+    /// Returns whether all that was logged is durable.
+    async fn sync(&self, file: FileId, times: Times) -> Result<bool> {
+        // Write-back may need a map block from a group that another host holds.
+        self.store.with_space(async || self.sync_once(file, times).await).await
+    }
+
+    async fn sync_once(&self, file: FileId, times: Times) -> Result<bool> {
+        // A disk's state remembers its top for as long as the top has unsynced changes.
+        let top = self.inodes.states.borrow().get(&file).and_then(|state| state.top.get());
+        for id in [Some(file), top].into_iter().flatten() {
+            // First, so that it does not count the writes that complete during the write-back.
+            let written = self.inodes.last_write_epoch(id);
+            if times != Times::Optional || !self.inodes.has_only_new_times(id) {
+                self.inodes.write_back_earlier(id).await?;
+            }
+            if let Some(flush_epoch) = written {
+                self.inodes.flush_data(flush_epoch).await?;
+            }
+        }
+        let journal = self.store.journal();
+        match self.logged_top(file).filter(|_| times != Times::Always) {
+            Some(logged) => {
+                let locks = [file, top.unwrap_or(file), logged].map(|id| id.addr);
+                journal.commit_for_data(&self.device, &locks).await
+            }
+            None => journal.commit(&self.device).await.map(|()| true),
+        }
+    }
+
+    /// The inode that maps the file's own data, if the file's inode is cached.
+    fn logged_top(&self, file: FileId) -> Option<FileId> {
+        match &self.store.cache.borrow().get(file.addr.plus(1))?.meta {
+            Meta::Inode(inode) => Some(inode.top.map_or(file, FileId::from)),
+            Meta::Group(_) | Meta::Node(_) => None,
+        }
+    }
+}
