@@ -91,6 +91,19 @@ tests:
         eval_time: 20m
         exp_samples: []
 
+  - name: the locking is unsound
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_locking_unsound{mountpoint="/m",volume="v"}', values: 0 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LunfsLockingUnsound"}', value: 1}
+
   - name: the array's pool is full
     interval: 1m
     input_series:

@@ -34,6 +34,13 @@ groups:
           summary: "{{ $labels.instance }} cannot write its heartbeat to {{ $labels.volume }}"
           description: "All its I/O waits, and other hosts will take it over. Check the storage and its paths."
 
+      - alert: LunfsLockingUnsound
+        expr: lunfs_locking_unsound == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} locks by compare-and-write on LIO or SCST"
+          description: "Two hosts can get one lock, or the array can hang. Unmount everywhere and run lunfs tune --locking intents."
+
       - alert: LunfsPoolFull
         expr: lunfs_pool_full == 1
         labels: {severity: critical}

@@ -151,9 +151,6 @@ pub fn write_exit_record(source: &Arc<Source>, of: &Announcement) -> Result<Daem
     let slot = SlotNo(of.slot);
     wait_until_drained(source, slot)?;
     let superblock = read_superblock(source, VolumeId(of.volume))?;
-    if superblock.locking() == Locking::Intents {
-        return Ok(DaemonExit::NoExitRecords);
-    }
     let geometry = superblock.geometry();
     if of.slot >= geometry.slot_count {
         return Err(HostError::new(format!(
@@ -165,6 +162,9 @@ pub fn write_exit_record(source: &Arc<Source>, of: &Announcement) -> Result<Daem
     for _ in 0..ATTEMPTS_MAX {
         let (image, found) = sector.read(source, superblock.logical_block)?;
         let exit_record = match parent.next_step(&found, u64::from_le_bytes(random_bytes())) {
+            ExitStep::Write(_) if superblock.locking() == Locking::Intents => {
+                return Ok(DaemonExit::NoExitRecords);
+            }
             ExitStep::Write(exit_record) => exit_record,
             ExitStep::Written => return Ok(DaemonExit::ExitRecord),
             ExitStep::Skip(why) => return Ok(DaemonExit::SlotLost(why)),

@@ -1,5 +1,6 @@
 //! `lunfs check`: checks a whole volume. It writes only with `--repair`.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -16,6 +17,7 @@ use crate::CouldNotRun;
 use crate::hosts;
 use crate::location::{self, Location};
 use crate::out::{self, outln};
+use crate::progress::Progress;
 use crate::reader::Reader;
 use crate::size::Size;
 use crate::{logging, runtime, sharing};
@@ -148,7 +150,9 @@ fn repair(source: &PinnedPath, options: &Options) -> Result<Changes> {
 
 fn read(source: &Path, offline: bool) -> Result<Report> {
     let lun = UringLun::open(source, Access::ReadOnly)?;
-    let options = check::Options { offline, progress: None };
+    let display = RefCell::new(Progress::new("checking", 100));
+    let progress = |done: u64, total: u64| display.borrow_mut().reach(done * 100 / total.max(1));
+    let options = check::Options { offline, progress: Some(&progress) };
     runtime::block_on(async { Ok(check::check(&lun, &options).await?) })
 }
 

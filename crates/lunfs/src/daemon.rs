@@ -13,6 +13,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_core::{MountOptions, Volume, ensure_may_write, read_superblock};
 use lunfs_format::Holder;
+use lunfs_format::{Locking, Superblock};
 use lunfs_host::array::{self, Array};
 use lunfs_host::control::MountConfig;
 use lunfs_host::fuse::FuseOptions;
@@ -138,6 +139,32 @@ fn watch_parent() {
     });
 }
 
+/// Refuses an array that cannot change the volume's locks, and warns of weak settings.
+fn examine_array(array: &Array, superblock: &Superblock, is_log_hidden: bool) -> Result<()> {
+    if superblock.locking() == Locking::CompareAndWrite && !array.has_compare_and_write() {
+        bail!(
+            "the volume locks by compare-and-write, which this LUN lacks; nothing was changed. \
+             Enable it on the array, or run `lunfs tune --locking intents`"
+        );
+    }
+    let least = array.least_silence().as_millis();
+    let timing = (least > superblock.timing.claim_ms.into()).then(|| {
+        format!(
+            "one lost NVMe controller can get this machine fenced: unmount everywhere and run \
+             `lunfs tune --timing {}`",
+            least.div_ceil(1000)
+        )
+    });
+    for (event, warning) in [("no_queueing", array.queueing_warning()), ("short_timing", timing)] {
+        let Some(warning) = warning else { continue };
+        tracing::warn!(event, "{warning}");
+        if is_log_hidden {
+            errln!("{warning}");
+        }
+    }
+    Ok(())
+}
+
 async fn serve(options: &Options) -> Result<MountExit> {
     let identity = identity(true)?;
     lunfs_host::keep_freed_buffers();
@@ -149,16 +176,8 @@ async fn serve(options: &Options) -> Result<MountExit> {
         let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
         direct.insert(lun.clone()).drive_on_this_thread();
         let (opened, engine) = (lun.source(), lun.engine());
-        let wait = waits::begin("the array to describe the LUN, or multipathd its map");
         let array = Array::of_volume(&opened).await?;
         array.iter().try_for_each(Array::ensure_sole_key_manager)?;
-        if let Some(warning) = array.as_ref().and_then(Array::queueing_warning) {
-            tracing::warn!(event = "no_queueing", "{warning}");
-            if options.detached {
-                errln!("{warning}");
-            }
-        }
-        drop(wait);
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
         fence.wait_for_exited_hosts().await;
         (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
@@ -169,7 +188,9 @@ async fn serve(options: &Options) -> Result<MountExit> {
         MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
     let lun = Rc::clone(&env.lun);
     if !options.copy {
-        ensure_may_write(&read_superblock(&env).await?)?;
+        let superblock = read_superblock(&env).await?;
+        ensure_may_write(&superblock)?;
+        array.iter().try_for_each(|array| examine_array(array, &superblock, options.detached))?;
     }
     let wait = waits::begin(JOINING);
     let joined = Volume::mount(env, mount_options).await;

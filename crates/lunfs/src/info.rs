@@ -52,6 +52,7 @@ fn of_mount(mount: &Mount) -> Result<Value> {
 
 /// The properties that can be read without mounting.
 fn of_source(source: &Path) -> Result<Value> {
+    crate::logging::waits::show();
     let reader = Reader::open(source)?;
     let (superblock, slots) = (reader.superblock(), reader.heartbeats()?);
     let (fence, reservation) = sharing::fence_of(&reader, &slots);

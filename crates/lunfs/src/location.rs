@@ -57,7 +57,7 @@ fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_host::Result<T>) -> Result
 /// The state of a mount, with the keys as the array lists them now.
 pub fn current_info(mount: &Mount) -> Result<Value> {
     // An older daemon does not know this request, and the group may not send it.
-    match control::call(mount, &Request::ForgetKeys) {
+    match waits::show_during(mount, || control::call(mount, &Request::ForgetKeys)) {
         Err(e) if e.is_timeout() => Err(map_timeout(e)),
         _ => call(mount, &Request::Info),
     }

@@ -32,6 +32,7 @@ pub async fn choose(array: &MaybeArray, wanted: Option<LockingMethod>) -> Result
         }
         (Ok(array), _) => array,
     };
+    let _wait = lunfs_host::waits::begin("the array to pass the test of its COMPARE AND WRITE");
     let fault = match array.test_compare_and_write().await? {
         None => array.race_compare_and_write().await?,
         fault => fault,

@@ -52,6 +52,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// The first signal ends the tests and lets the probe clean up; the second ends the process.
 fn examine(options: &Options) -> Result<Findings> {
+    crate::logging::waits::show();
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
     runtime::on_signals(Signals::listen, move || {

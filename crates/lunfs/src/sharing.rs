@@ -120,6 +120,7 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
 
 /// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
 pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    let _wait = lunfs_host::waits::begin("the array to pass the test of its reservations");
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
         Ok(array) => array.test_preempt().await?.map_or(Ok(array), Err),

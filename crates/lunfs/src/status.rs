@@ -125,7 +125,7 @@ impl Report {
     }
 }
 
-fn print_facts(Facts { info, hosts, exports, paths, .. }: &Facts) {
+fn print_facts(Facts { info, hosts, exports, paths, watch, .. }: &Facts) {
     let line = |title: &str, text: String| outln!("  {title:10}{text}");
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
     let source = location::source_shown(&text(&info["source"]));
@@ -149,6 +149,9 @@ fn print_facts(Facts { info, hosts, exports, paths, .. }: &Facts) {
     }
     if let Some(count @ 1..) = info["counters"]["takeovers"].as_u64() {
         line("takeovers", format!("{count} by this host since it mounted"));
+    }
+    if watch["fence"] == lunfs_host::array::FENCE && watch["locking"].is_string() {
+        line("locking", text(&watch["locking"]));
     }
     if !paths.is_empty() {
         let paths = paths.iter().map(|(device, state)| format!("{device} ({state})"));

@@ -70,6 +70,7 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let array = sharing::array_for(&lun.source(), options.fence).await?;
     let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
     let before = read_superblock(&env).await?;
+    lunfs_core::ensure_may_write(&before)?;
     let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);
     if uses_reservations == Some(false) && options.locking == Some(LockingMethod::Intents) {
         bail!("intent records need `--fence reservation`; nothing was changed");

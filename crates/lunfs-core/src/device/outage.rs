@@ -88,13 +88,17 @@ impl Device {
             tracing::error!(event = "lun_gone", "every path reports that the LUN does not exist");
             self.self_fence(
                 "the LUN is gone: the array has deleted it, or no longer maps it to this machine. \
-                 Map it again, or end the queued I/O with `multipathd disablequeueing map NAME`",
+                 Map it again, then unmount and mount. Under dm-multipath, `multipathd \
+                 disablequeueing map NAME` ends the queued I/O",
             );
         }
         if !are_heartbeats_timely {
             self.note_outage();
         }
-        let wait = || waiting_for("the storage to accept the heartbeats of this host");
+        let wait = || match self.is_held() {
+            true => waiting_for("the array to confirm the key of this machine"),
+            false => waiting_for("the storage to accept the heartbeats of this host"),
+        };
         let earlier = self.outages.closed.take();
         self.outages.closed.replace((!self.has_lease()).then(|| earlier.unwrap_or_else(wait)));
         self.watch_pool();

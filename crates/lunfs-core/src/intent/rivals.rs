@@ -107,6 +107,7 @@ impl Intents {
         // Other software may have put its key on a path of that host.
         let is_suspect = |key| is_writer(key) || !known.contains(&key);
         let removed = self.registration.remove_keys(is_suspect).await.map_err(failed)?;
+        self.count(|c| c.keys_preempted += removed.len() as u64);
         if let Some(key) = removed.into_iter().find(|key| is_writer(*key)) {
             self.count(|c| c.intents_preempted += 1);
             tracing::warn!(

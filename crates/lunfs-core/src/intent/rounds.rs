@@ -13,6 +13,7 @@ use super::rules::{Step, decide_step};
 use super::{Intents, Request};
 use crate::env::IoError;
 use crate::reservation::{Generation, RETRY_PAUSE};
+use crate::waits::waiting_for;
 
 /// When the next round begins, unless something changes earlier.
 enum Next {
@@ -23,9 +24,19 @@ enum Next {
 
 impl Intents {
     pub(super) async fn run_rounds(self: Rc<Self>) {
+        let mut failing = None;
         loop {
             let changed = self.changed.notified();
-            match self.round().await {
+            let round = self.round().await;
+            // A round without changes to make says nothing about the records.
+            match &round {
+                Err(error) if failing.is_none() => {
+                    failing = Some(waiting_for(format_args!("the intent records: {error}")));
+                }
+                Ok(_) if !self.sections.borrow().is_empty() => failing = None,
+                _ => {}
+            }
+            match round {
                 Ok(Next::Now) => {}
                 Ok(Next::After(pause)) => {
                     select(pin!(changed), self.env.clock.sleep(pause)).await;

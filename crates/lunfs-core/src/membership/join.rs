@@ -1,6 +1,6 @@
 //! Admission checks and slot acquisition for a joining host.
 
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, POSITIONS, SlotNo};
 
 use super::claim::holder_of;
 use super::liveness::{Liveness, claim_wait, interval, lease};
@@ -36,10 +36,11 @@ impl Membership {
                 break;
             }
         }
+        let positions = self.device.intents.get().map_or(u32::MAX, |_| POSITIONS);
         let why = format!(
             "no slot of {} is free: hosts have them, or died in them and were not recovered yet; \
              try again in a minute, or unmount somewhere",
-            self.sb.slot_count
+            self.sb.slot_count.min(positions)
         );
         Err(Error::new(Kind::Busy, why))
     }

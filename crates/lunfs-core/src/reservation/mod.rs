@@ -32,6 +32,7 @@ use crate::env::{
     Reservations,
 };
 use crate::error::{Error, Kind, Result};
+use crate::waits::waiting_for;
 use rules::{Need, decide_need, describe, registrations};
 pub use writes::Generation;
 use writes::Permit;
@@ -40,6 +41,21 @@ use writes::Permit;
 pub const ATTEMPTS: u32 = 12;
 /// Pause after a failed attempt.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+const NOT_ENFORCED: &str = "the array admits writes of this machine before it has registered, so \
+     it cannot fence a machine; nothing was changed. Run `lunfs probe` and send its report to the \
+     vendor, or use `lunfs tune --fence local` for one machine";
+
+/// What became of a write on a path without a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TestWrite {
+    Refused,
+    /// Under an unchanged reservation.
+    Admitted,
+    /// None was sent, since the LUN has no reservation.
+    Unreserved,
+    Unknown,
+}
 
 /// The paths that answered, each with the key under which it is registered.
 pub type PathKeys = Vec<(PathId, Option<ReservationKey>)>;
@@ -123,27 +139,48 @@ impl Registration {
     }
 
     /// Fails if the array admits a write on a path without a key, although the LUN is reserved. A
-    /// fence would not hold there. `paths`: as found by `survey`.
+    /// fence would not hold there. A machine without any key must see a refusal. `paths`: as found
+    /// by `survey`.
     pub async fn ensure_enforced(&self, paths: &PathKeys) -> Result<()> {
-        let unregistered = paths.iter().filter(|(_, key)| key.is_none()).map(|(path, _)| *path);
-        for path in unregistered {
-            let is_admitted = async || {
-                let before = self.status().await.ok().filter(|it| it.reservation.is_some())?;
-                self.array.test_write(path).await.ok()?;
-                let has_no_key = self.array.registered_key(path).await == Ok(None);
-                (has_no_key && self.status().await.ok()? == before).then_some(())
-            };
-            // Twice: the reservation may have been missing for a moment.
-            if is_admitted().await.is_some() && is_admitted().await.is_some() {
-                return Err(Error::new(
-                    Kind::Unsupported,
-                    "the array admits writes of this machine before it has registered, so it \
-                     cannot fence a machine; nothing was changed. Run `lunfs probe` and send its \
-                     report to the vendor, or use `lunfs tune --fence local` for one machine",
-                ));
+        let is_stranger = paths.iter().all(|(_, key)| key.is_none());
+        for _ in 0..ATTEMPTS {
+            let mut is_tested = !is_stranger;
+            for (path, _) in paths.iter().filter(|(_, key)| key.is_none()) {
+                let mut result = self.test_write(*path).await;
+                // Twice: the reservation may have been missing for a moment.
+                if result == TestWrite::Admitted {
+                    result = self.test_write(*path).await;
+                }
+                if result == TestWrite::Admitted {
+                    return Err(Error::new(Kind::Unsupported, NOT_ENFORCED));
+                }
+                is_tested |= result != TestWrite::Unknown;
             }
+            if is_tested {
+                return Ok(());
+            }
+            self.clock.sleep(RETRY_PAUSE).await;
         }
-        Ok(())
+        let why = "the array neither admits nor refuses a test write, so its fence is untested; \
+                   nothing was changed. Check the paths, and try again";
+        Err(Error::new(Kind::Io, why))
+    }
+
+    async fn test_write(&self, path: PathId) -> TestWrite {
+        let Ok(before) = self.status().await else { return TestWrite::Unknown };
+        if before.reservation.is_none() {
+            return TestWrite::Unreserved;
+        }
+        match self.array.test_write(path).await {
+            Err(IoError::Refused(_)) => TestWrite::Refused,
+            Ok(())
+                if self.array.registered_key(path).await == Ok(None)
+                    && self.status().await.is_ok_and(|after| after == before) =>
+            {
+                TestWrite::Admitted
+            }
+            Ok(()) | Err(_) => TestWrite::Unknown,
+        }
     }
 
     /// The next step towards the reservation that hosts use.
@@ -153,6 +190,7 @@ impl Registration {
 
     /// Reads the status and the keys of this machine's paths, with retries.
     pub async fn survey(&self) -> Result<(ReservationStatus, PathKeys)> {
+        let _wait = waiting_for("the array to list its keys");
         let mut left = ATTEMPTS;
         loop {
             left -= 1;
@@ -209,6 +247,7 @@ impl Registration {
         (kind, preemptible): (ReservationType, Option<Reservation>),
         may_replace: impl Fn(ReservationKey) -> Result<()>,
     ) -> Result<()> {
+        let _wait = waiting_for("the array to register this machine");
         let mut error = Error::new(Kind::Io, "its keys or its reservation keep changing");
         for _ in 0..ATTEMPTS {
             match self.advance((kind, preemptible), &may_replace).await {

@@ -1,17 +1,21 @@
 //! Removes keys with their commands, and remembers for which that is confirmed (R16).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_format::ReservationKey;
 
 use super::rules::{Need, decide_need};
 use super::{ATTEMPTS, PathKeys, RETRY_PAUSE, Registration};
+use crate::env::PathId;
 use crate::env::ReservationType::AllRegistrants;
 use crate::error::{Error, Kind, Result};
 
 /// Keys that are remembered as aborted. Forgetting one only causes a wait.
 const ABORTED_MAX: usize = 1024;
+/// The time that a controller gets to learn of a preemption if it cannot be asked.
+const CONTROLLER_LAG: Duration = Duration::from_secs(1);
 
 impl Registration {
     /// Records that no command under this key can take effect, unless it is registered again.
@@ -33,13 +37,31 @@ impl Registration {
         self.aborted.borrow().contains(&key)
     }
 
-    /// The keys that any answering path lists. A controller may learn of a preemption late, and
-    /// admits the victim's writes until then.
-    pub async fn keys_on_any_path(&self) -> BTreeSet<ReservationKey> {
+    /// Whether a registered path still lists a victim.
+    pub async fn is_listed_on_any_path(&self, is_victim: impl Fn(&ReservationKey) -> bool) -> bool {
+        self.is_listed_on(&self.registered_paths(), is_victim).await
+    }
+
+    fn registered_paths(&self) -> Vec<PathId> {
         let mut paths = self.array.paths();
         paths.retain(|path| self.registered.borrow().contains(path));
-        let answers = join_all(paths.into_iter().map(|path| self.array.status_on(path))).await;
-        answers.into_iter().flatten().flat_map(|status| status.keys).collect()
+        paths
+    }
+
+    /// A controller may learn of a preemption late, and admits the victim's writes until then. One
+    /// that does not answer gets some time, but cannot hold up a takeover for ever.
+    async fn is_listed_on(
+        &self,
+        paths: &[PathId],
+        is_victim: impl Fn(&ReservationKey) -> bool,
+    ) -> bool {
+        let ask = || join_all(paths.iter().map(|path| self.array.status_on(*path)));
+        let mut answers = ask().await;
+        if answers.iter().any(std::result::Result::is_err) {
+            self.clock.sleep(CONTROLLER_LAG).await;
+            answers = ask().await;
+        }
+        answers.iter().flatten().any(|status| status.keys.iter().any(&is_victim))
     }
 
     /// Preempts the other keys that are `unwanted`, until none is listed while our key and the
@@ -48,12 +70,13 @@ impl Registration {
         &self,
         unwanted: impl Fn(ReservationKey) -> bool,
     ) -> Result<BTreeSet<ReservationKey>> {
-        self.remove_keys_as(self.key(), unwanted).await
+        self.remove_keys_as(self.key(), &self.registered_paths(), unwanted).await
     }
 
     async fn remove_keys_as(
         &self,
         own: ReservationKey,
+        paths: &[PathId],
         unwanted: impl Fn(ReservationKey) -> bool,
     ) -> Result<BTreeSet<ReservationKey>> {
         let mut removed = BTreeSet::new();
@@ -67,7 +90,7 @@ impl Registration {
             }
             let is_victim = |key: &ReservationKey| *key != own && unwanted(*key);
             let victims: BTreeSet<_> = status.keys.into_iter().filter(is_victim).collect();
-            if victims.is_empty() && !self.keys_on_any_path().await.iter().any(is_victim) {
+            if victims.is_empty() && !self.is_listed_on(paths, is_victim).await {
                 return Ok(removed);
             }
             let mut is_done = !victims.is_empty();
@@ -104,7 +127,9 @@ impl Registration {
             let _change = self.begin_key_change();
             self.registered.take();
             self.register_path(*first, spare).await?;
-            self.remove_keys_as(spare, |key| key == self.key() || is_foreign(key)).await?;
+            let answering: Vec<_> = paths.iter().map(|(path, _)| *path).collect();
+            self.remove_keys_as(spare, &answering, |key| key == self.key() || is_foreign(key))
+                .await?;
         }
         self.register(&paths.iter().map(|(path, _)| (*path, None)).collect()).await
     }

@@ -22,6 +22,29 @@ async fn report_exit(san: &San) {
 }
 
 #[test]
+fn a_journal_is_not_replayed_while_one_controller_still_lists_the_key() {
+    with_san(async |san| {
+        let (survivor, _victim) = survivor_and_victim(san).await;
+        san.lagging.replace(Some((Nexus(11), san.array.borrow().status())));
+        san.sleep(30_000).await;
+        assert!(survivor.machine.sent("preempt") > 0);
+        assert_eq!(survivor.counters().takeovers, 0);
+        san.lagging.take();
+        survivor.recovers(1, 0..60_000).await;
+    });
+}
+
+#[test]
+fn a_controller_that_does_not_answer_is_asked_twice_and_delays_a_takeover_by_a_second() {
+    with_san(async |san| {
+        let (survivor, _victim) = survivor_and_victim(san).await;
+        survivor.machine.always("status on", Mishap::Fail);
+        survivor.recovers(1, 6000..9000).await;
+        assert_eq!(survivor.machine.sent("status on"), 4);
+    });
+}
+
+#[test]
 fn a_silent_host_is_claimed_then_preempted_then_replayed() {
     with_san(async |san| {
         let (survivor, victim) = survivor_and_victim(san).await;

@@ -61,6 +61,8 @@ pub struct San {
     hosts: RefCell<Vec<Rc<Host>>>,
     /// Single-path writes that have failed, and are still in the array.
     pub late: RefCell<Vec<(Nexus, u64, Vec<u8>)>>,
+    /// A path whose controller has missed all changes since this status.
+    pub lagging: RefCell<Option<(Nexus, ReservationStatus)>>,
 }
 
 impl Deref for San {
@@ -82,8 +84,8 @@ pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
 /// Not generic, so that it is compiled once.
 fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
     with_slots(slots, async |rig| {
-        let (array, hosts, late) = Default::default();
-        let san = Rc::new(San { rig: rig.clone(), array, hosts, late });
+        let (array, hosts, late, lagging) = Default::default();
+        let san = Rc::new(San { rig: rig.clone(), array, hosts, late, lagging });
         let tuning =
             Tuning { uses_reservations: Some(true), timing: Some(Timing::QUICK), locking: None };
         san.machine(8).tune(tuning, false).await.expect("tune");

@@ -198,12 +198,14 @@ fn idle_hosts_send_no_reservation_command() {
 }
 
 #[test]
-fn a_machine_does_not_join_if_the_array_admits_its_write_without_a_key() {
+fn a_machine_joins_only_after_the_array_has_refused_its_write() {
     with_san(async |san| {
         let _first = san.host(1).await;
         let second = san.machine(2);
-        second.always("test", Mishap::Ignore);
-        assert_outcome(second.mount().await.map(drop), Err("cannot fence a machine"));
+        for (mishap, why) in [(Mishap::Ignore, "cannot fence"), (Mishap::TimeOut, "is untested")] {
+            second.always("test", mishap);
+            assert_outcome(second.mount().await.map(drop), Err(why));
+        }
         assert_eq!(second.sent("register"), 0);
     });
 }

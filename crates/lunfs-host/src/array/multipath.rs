@@ -85,6 +85,7 @@ fn limit_in(maps: &str, name: &str) -> Option<String> {
 fn ask_daemon(arguments: &[&str]) -> Option<String> {
     let mut query = Command::new(DAEMON.into_iter().find(|path| Path::new(path).exists())?);
     query.args(arguments).stdin(Stdio::null());
+    let _wait = crate::waits::begin("multipathd to answer");
     let answer = with_timeout(DAEMON_TIMEOUT, move || query.output().ok())?;
     Some(String::from_utf8_lossy(&answer.stdout).into_owned())
 }

@@ -6,23 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_core::env::{IoError, PathId, Reservations as _};
+use lunfs_core::env::{IoError, Reservations as _};
+use lunfs_format::Locking;
 
-use super::outcome::Outcome;
 use super::path::Path;
 use super::paths::{Paths, TIMEOUT};
-use super::protocol::{Command, Firmware, Probed, Properties};
+use super::protocol::{Firmware, Probed, Properties};
 use super::topology::{Sysfs, Topology};
 use super::{Array, multipath, nvme, scsi};
 use crate::clock::boottime;
 use crate::error::{HostError, Result};
 use crate::heartbeats::superblock;
 use crate::lun::{Source, SourceKind};
+use crate::waits;
 
 /// Attempts to reach the LUN.
 const ATTEMPTS: u32 = 3;
 /// From the last heartbeat before a stall to its start, and from its end to the next heartbeat.
 const HEARTBEAT_MARGIN: Duration = Duration::from_secs(2);
+
+type ScsiProbe = fn(&Path) -> std::result::Result<Probed, IoError>;
 
 /// Whether a device can fence machines.
 pub enum Support {
@@ -38,6 +41,23 @@ impl Array {
     /// # Errors
     /// The LUN does not answer, or its paths or multipath settings are wrong.
     pub async fn open(source: &Arc<Source>) -> Result<Support> {
+        Array::open_by(source, scsi::probe).await
+    }
+
+    /// Like `open`, but fails before its first reservation command if that could deadlock the array
+    /// under the hosts of the volume.
+    pub(super) async fn open_harmlessly(source: &Arc<Source>) -> Result<Support> {
+        let may_compare = superblock(source).is_some_and(|it| {
+            it.device_identity.is_some() && it.locking() == Locking::CompareAndWrite
+        });
+        let probe = if may_compare { scsi::probe_unless_scst } else { scsi::probe };
+        match Array::open_by(source, probe).await? {
+            Support::Lacking(why) if why == scsi::SCST_AT_RISK => Err(HostError::new(why)),
+            support => Ok(support),
+        }
+    }
+
+    async fn open_by(source: &Arc<Source>, scsi: ScsiProbe) -> Result<Support> {
         if source.kind() == SourceKind::Image {
             return Ok(Support::Lacking("it is an image file".into()));
         }
@@ -47,9 +67,10 @@ impl Array {
             Ok(device) => device,
             Err(why) => return Ok(Support::Lacking(why)),
         };
+        let _wait = waits::begin("the array to describe the LUN; check its paths");
         let topology = Box::new(device.clone());
         let mut support = match device.nvme_dir().map(nvme::sysfs::connection) {
-            None => Array::over(topology, source, scsi::probe).await?,
+            None => Array::over(topology, source, scsi).await?,
             Some(Ok(it)) => Array::over(topology, source, move |path| it.probe(path)).await?,
             Some(Err(why)) => Support::Lacking(why),
         };
@@ -147,6 +168,12 @@ impl Array {
         Some(doubt.into())
     }
 
+    /// Whether a volume with this locking is known to be at risk here.
+    pub fn is_unsound(&self, locking: Locking) -> bool {
+        locking == Locking::CompareAndWrite
+            && matches!(self.firmware(), Firmware::Lio | Firmware::Scst)
+    }
+
     /// The shortest silence timeout at which the loss of one connection cannot get a host fenced.
     /// On NVMe heartbeats wait until the kernel has noticed the loss.
     pub fn least_silence(&self) -> Duration {
@@ -171,16 +198,6 @@ impl Array {
     /// See [`Sysfs::queueing_warning`].
     pub fn queueing_warning(&self) -> Option<String> {
         self.device.as_ref()?.queueing_warning()
-    }
-
-    /// Sends any command over a path, once.
-    pub async fn send(&self, path: PathId, command: Command) -> Outcome {
-        let (path, end) = match self.paths.get(path) {
-            Ok(path) => (path, boottime() + command.timeout),
-            Err(e) => return Outcome::Rejected(e.to_string()),
-        };
-        let sent = path.run(end, move |path| Ok(path.send_once(&command))).await;
-        sent.unwrap_or_else(|e| Outcome::InDoubt(e.to_string()))
     }
 }
 

@@ -250,6 +250,6 @@ impl Array {
     }
 }
 
-fn no_path() -> IoError {
+pub(super) fn no_path() -> IoError {
     IoError::Failed("the LUN has no path".into())
 }

@@ -14,7 +14,7 @@ use super::Array;
 use super::lun::read_blocks;
 use super::outcome::without_effect;
 use super::path::Path;
-use super::paths::{Needs, TIMEOUT};
+use super::paths::{Needs, TIMEOUT, no_path};
 use super::protocol::{Blocks, PREEMPT_TIMEOUT, Preemption, Properties, Protocol};
 use super::self_test::SCRATCH_BLOCK;
 use crate::clock::boottime;
@@ -29,7 +29,7 @@ impl Array {
         let answers =
             join_all(self.paths().into_iter().map(|path| self.registered_key(path))).await;
         let first = answers.into_iter().reduce(Result::or);
-        first.unwrap_or(Err(IoError::Failed("the LUN has no path".into()))).map(drop)
+        first.unwrap_or(Err(no_path())).map(drop)
     }
 
     pub(super) fn unregistered() -> IoError {

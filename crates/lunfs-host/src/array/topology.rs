@@ -137,6 +137,10 @@ impl Sysfs {
     pub fn queueing_warning(&self) -> Option<String> {
         let (limit, remedy) = match self.nvme_dir() {
             Some(dir) => nvme::sysfs::queueing_limit(dir)?,
+            None if self.dir.join("device/scsi_disk").exists() => (
+                "without a multipath map, Linux fails I/O after some time".into(),
+                "Put the LUN under dm-multipath with `no_path_retry queue`, also if it has one path",
+            ),
             None => multipath::queueing_limit(&multipath_name(&self.dir)?)?,
         };
         Some(format!(

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
 use super::{Request, Response, group, socket_path};
-use crate::array::{Array, Report};
+use crate::array::{Array, Firmware, Report};
 use crate::error::{HostError, Result};
 use crate::export::{ExportOptions, ExportSelector, Exports};
 use crate::fullness::Fullness;
@@ -223,7 +223,12 @@ impl Server {
         let outcome = match request {
             Request::Info => self.info().await,
             Request::ForgetKeys => {
-                self.config.array.iter().for_each(Array::forget_keys);
+                // On SCST, reading them beside a compare-and-write can deadlock the array.
+                let is_at_risk = |array: &&Array| {
+                    array.firmware() == Firmware::Scst
+                        && array.is_unsound(self.volume.superblock().locking())
+                };
+                self.config.array.iter().filter(|it| !is_at_risk(it)).for_each(Array::forget_keys);
                 Ok(json!({}))
             }
             Request::Hosts => self.hosts().await,

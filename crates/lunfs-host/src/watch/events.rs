@@ -20,6 +20,7 @@ const NAMELESS: &[&str] = &[
     "fenced",
     "hook",
     "host",
+    "intent_preempted",
     "joining",
     "kill",
     "live",
@@ -30,13 +31,16 @@ const NAMELESS: &[&str] = &[
     "pool_full",
     "pool_resumed",
     "recovered",
+    "register_failed",
     "registered",
     "reservation_lost",
     "resumed",
+    "short_timing",
     "space",
     "suspended",
     "takeover_delayed",
     "waiting",
+    "writes_aborted",
 ];
 
 static EVENTS: Mutex<Ring<Event, EVENTS_MAX>> = Mutex::new(Ring::new());

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use lunfs_core::{SurveyedDirectory, Volume};
-use lunfs_format::{BLOCK, Heartbeat, Locking};
+use lunfs_format::{BLOCK, Heartbeat};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
@@ -38,7 +38,7 @@ use self::history::History;
 use self::hosts::{Change, Hosts, Reading};
 use self::paths::Paths;
 use self::status::{Cursor, Export, Host, Locks, Space, Status, Updates};
-use crate::array::{Firmware, Sysfs};
+use crate::array::Sysfs;
 use crate::control::MountConfig;
 use crate::fullness::{self, Polled};
 use crate::{boottime, hooks, latency, waits};
@@ -94,10 +94,8 @@ impl Watch {
     /// Starts the background tasks, which end with the mount. Must be called inside a `LocalSet`.
     pub fn start(volume: &Rc<Volume>, config: &MountConfig) -> Rc<Watch> {
         let heartbeat = Duration::from_millis(volume.superblock().timing.heartbeat_ms.into());
-        let faulty = config.array.as_ref().filter(|array| {
-            volume.superblock().locking() == Locking::CompareAndWrite
-                && matches!(array.firmware(), Firmware::Lio | Firmware::Scst)
-        });
+        let locking = volume.superblock().locking();
+        let faulty = config.array.as_ref().filter(|array| array.is_unsound(locking));
         let watch = Rc::new(Watch {
             volume: Rc::clone(volume),
             name: config.name.clone(),
@@ -210,6 +208,7 @@ impl Watch {
             label: volume.superblock().label.clone(),
             name: self.name.clone(),
             fence: self.fence.into(),
+            locking: volume.superblock().locking().name().into(),
             unsound_locking: self.unsound_locking.clone(),
             started_ms: Some(self.started_ms),
             now_ms: now_ms(),

@@ -19,6 +19,8 @@ pub struct Status {
     pub name: String,
     /// The fencing method.
     pub fence: String,
+    /// The locking method.
+    pub locking: String,
     /// Why the volume should lock by intent records, if it does not.
     pub unsound_locking: Option<String>,
     /// When the mount began.
@@ -37,7 +39,7 @@ pub struct Status {
     pub space: Option<Space>,
     /// The hosts as last read, then those that have left recently.
     pub hosts: Vec<Host>,
-    /// The SCSI paths of this machine.
+    /// The paths of this machine.
     pub paths: Vec<Path>,
     /// Waits for locks of other hosts.
     pub locks: Option<Locks>,

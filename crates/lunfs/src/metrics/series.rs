@@ -67,6 +67,20 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_mount_info", Gauge, "The host name and fence of the mount; always 1.", |it| {
         vec![Sample::of(1).with("host", &it.name).with("fence", &it.fence)]
     }),
+    ("lunfs_locking_unsound", Gauge, "1 if the array cannot be trusted with this locking.", |it| {
+        let of = |method| Sample::of(it.unsound_locking.is_some()).with("locking", method);
+        (!it.locking.is_empty()).then(|| of(&it.locking)).into_iter().collect()
+    }),
+    ("lunfs_intents_preempted", Counter, "Hosts preempted while they changed a lock.", |it| {
+        sum(it, &["intents_preempted"])
+    }),
+    ("lunfs_intent_writes_in_doubt", Counter, "Lock writes that got no answer.", |it| {
+        sum(it, &["intent_writes_in_doubt"])
+    }),
+    ("lunfs_wait_longest_seconds", Gauge, "The age of the oldest wait of 5 s or more.", |it| {
+        let longest = it.waits.first().map_or(0, |wait| wait.seconds);
+        it.started_ms.map(|_| Sample::count(longest)).into_iter().collect()
+    }),
     ("lunfs_mount_start_time_seconds", Gauge, "When the mount began.", |it| {
         it.started_ms.map(|ms| Sample::count(ms / 1000)).into_iter().collect()
     }),
@@ -121,13 +135,13 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_takeover_failures", Counter, "Recoveries that this host could not complete.", |it| {
         sum(it, &["claims_handed_back", "claims_kept"])
     }),
-    ("lunfs_paths", Gauge, "SCSI paths of this machine to the LUN, by state.", |it| {
+    ("lunfs_paths", Gauge, "Paths of this machine to the LUN, by state.", |it| {
         let count = |is_up| it.paths.iter().filter(|path| path.is_up == is_up).count() as u64;
         let of = |(state, is_up)| Sample::count(count(is_up)).with("state", state);
         let is_known = it.started_ms.is_some();
         [("up", true), ("down", false)].into_iter().filter(|_| is_known).map(of).collect()
     }),
-    ("lunfs_path_up", Gauge, "1 if the SCSI path can carry I/O.", |it| {
+    ("lunfs_path_up", Gauge, "1 if the path can carry I/O.", |it| {
         it.paths.iter().map(|path| Sample::of(path.is_up).with("device", &path.device)).collect()
     }),
     ("lunfs_locks_acquired", Counter, "Locks that this host acquired on the LUN.", |it| {

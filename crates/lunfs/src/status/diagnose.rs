@@ -81,7 +81,7 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
         ),
         Observation::Dead => Level::Critical.problem(
             "dead_mount",
-            "its daemon has died, or another host has taken it over; synced data is safe",
+            "its daemon has died, has fenced itself, or was taken over; synced data is safe",
             format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
         ),
         Observation::Hung => Level::Critical.problem(
@@ -140,7 +140,7 @@ fn of_settings(Facts { watch, no_queueing, .. }: &Facts) -> impl Iterator<Item =
         )
     });
     let queueing = no_queueing.as_ref().map(|warning| {
-        Level::Warning.problem("no_queueing", "I/O does not outwait a loss of all paths", warning)
+        Level::Warning.problem("no_queueing", "I/O fails if all paths stay down", warning)
     });
     locking.into_iter().chain(queueing)
 }
@@ -168,8 +168,10 @@ fn is_working(state: &str) -> bool {
     matches!(state, "running" | "quiesce" | "live")
 }
 
-fn of_daemon(point: &str, Facts { info, failure, paths, .. }: &Facts) -> Option<Problem> {
+fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> Option<Problem> {
     let (cause, check) = cause_of_stall(paths);
+    let waits = serde_json::from_value::<Vec<LongWait>>(watch["waits"].clone()).unwrap_or_default();
+    let cause = waits.iter().fold(cause.to_owned(), |text, wait| format!("{text}; {wait}"));
     if let Some(why) = info["stopped"].as_str() {
         return Some(Level::Critical.problem(
             "stopped",
@@ -180,7 +182,7 @@ fn of_daemon(point: &str, Facts { info, failure, paths, .. }: &Facts) -> Option<
     if info["lease_expired"] == true {
         return Some(Level::Critical.problem(
             "lease_expired",
-            format!("this host cannot write its heartbeat, so all its I/O waits{cause}"),
+            format!("this host lacks a heartbeat or its key, so all its I/O waits{cause}"),
             format!("{check}; the host resumes unless another has taken it over"),
         ));
     }

@@ -90,7 +90,10 @@ fn observe(mount: &Mount, deadline: Instant) -> Observation {
     let source = mount.source_path();
     let mut facts = Facts { paths: paths_of(Path::new("/sys/block"), &source), ..Facts::default() };
     facts.failure = ask(&mut facts, call).err();
-    facts.no_queueing = queueing_warning(&source, deadline);
+    // A volume for one machine must not queue: its fence waits for the I/O of a dead host.
+    if facts.watch["fence"] == lunfs_host::array::FENCE {
+        facts.no_queueing = queueing_warning(&source, deadline);
+    }
     facts.info["counters"] = counters;
     facts.info["source"] = mount.source.clone().into();
     Observation::Answered(facts)

@@ -24,13 +24,15 @@ export function problems({ status, failure }) {
   if (failure) return [["bad", el("b", "", `${failure.title}. `), failure.why]];
   const all = [];
   if (status.pool_full) all.push(["bad", "The array's thin pool is full: writes that need space wait. Extend the pool."]);
-  if (status.lease_expired) all.push(["bad", "This host cannot write its heartbeat: all I/O waits. Check the storage and its paths."]);
+  if (status.lease_expired) all.push(["bad", "This host lacks a heartbeat or its key: all I/O waits. lunfs status says where to look."]);
+  for (const wait of status.waits ?? []) all.push(["warn", `This host has waited ${wait.seconds} s for `, name(wait.what), "."]);
+  if (status.unsound_locking) all.push(["warn", `The volume locks by compare-and-write, but ${status.unsound_locking}. Unmount everywhere and run lunfs tune --locking intents.`]);
   for (const host of status.hosts) {
     const who = el("b", "", "Host ", hostName(host));
     if (host.state === "corrupt") all.push(["bad", `Slot ${host.slot} is damaged: unmount everywhere and run lunfs check --repair.`]);
     else if (host.state === "claimed") all.push(["bad", who, " is dead and being taken over; its files wait."]);
     else if (host.state === "dead") all.push(["bad", who, " is dead and not taken over yet; its files wait."]);
-    else if (host.is_silent) all.push(["warn", who, " sends no heartbeats; it is taken over unless they resume."]);
+    else if (host.is_silent) all.push(["warn", who, ` sends no heartbeats; it is taken over unless they resume${host.timeout_ms ? ` within ${Math.round(host.timeout_ms / 1000)} s of its last` : ""}.`]);
     else if (host.state === "recovered" && status.now_ms - host.left_ms < NOTICE_MS) {
       const by = host.claimed_by ? [" by ", name(host.claimed_by)] : [];
       all.push(["warn", who, " was taken over", ...by, ` at ${clock(host.left_ms)}. Its synced data is safe, and its machines can be started elsewhere.`]);
@@ -51,7 +53,7 @@ export function problems({ status, failure }) {
 }
 
 export function volume({ status, source, point }) {
-  const parts = [point, source, status && `fence: ${status.fence}`].filter(Boolean);
+  const parts = [point, source, status && `fence: ${status.fence}`, status?.locking && `locking: ${status.locking}`].filter(Boolean);
   return [el("h1", "", name(status?.label || "lunfs")), el("div", "dim", parts.flatMap((part) => [" \u00b7 ", name(part)]).slice(1))];
 }
 

@@ -38,6 +38,7 @@ use crate::env::{Env, Fabric, Instant, IoFuture};
 use crate::error::{Error, Kind, Result};
 use crate::intent::Intents;
 use crate::reservation::Registration;
+use crate::waits::Wait;
 
 /// What a host knows about keys.
 pub(super) struct ArrayFence {
@@ -58,6 +59,8 @@ pub(super) struct ArrayFence {
     strays: RefCell<BTreeMap<ReservationKey, Instant>>,
     /// Since when attempts to restore the registration have failed although the array answers.
     failing_since: Cell<Option<Instant>>,
+    /// Names the first of these failures.
+    failing: RefCell<Option<Wait>>,
 }
 
 impl ArrayFence {
@@ -76,6 +79,7 @@ impl ArrayFence {
             swept: Cell::new(None),
             sweep_until: Cell::default(),
             predecessors: RefCell::default(),
+            failing: RefCell::default(),
             vanished: RefCell::default(),
             strays: RefCell::default(),
             failing_since: Cell::new(None),

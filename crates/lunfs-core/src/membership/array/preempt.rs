@@ -55,7 +55,7 @@ impl Membership {
         let mut error = Error::new(Kind::Io, "it is registered again each time");
         for _ in 0..ATTEMPTS {
             if !self.intact_status(array).await?.keys.contains(&key) {
-                if !array.registration.keys_on_any_path().await.contains(&key) {
+                if !array.registration.is_listed_on_any_path(|listed| *listed == key).await {
                     return Ok(());
                 }
                 error = Error::new(Kind::Io, "one controller of the array still lists it");

@@ -26,6 +26,7 @@ use crate::membership::liveness::{foreign, lease};
 use crate::membership::slots::is_running;
 use crate::reservation::RETRY_PAUSE;
 use crate::reservation::rules::{Need, describe, registrations};
+use crate::waits::waiting_for;
 
 /// A host self-fences if the array answers for this long without its registration being restored.
 /// It may be sending heartbeats, so no other host would take over its locks.
@@ -127,12 +128,15 @@ impl Membership {
                 self.device.now()
             });
             array.failing_since.set(Some(since));
+            let wait = || waiting_for(format_args!("the array to accept this machine's key: {e}"));
+            array.failing.borrow_mut().get_or_insert_with(wait);
             // Equivalent mutation (> with >=): one nanosecond.
             if e.kind == Kind::Stopped || self.device.now().since(since) > RESTORE_MAX {
                 self.device.self_fence(format!("this host cannot register with the array: {e}"));
             }
         } else {
             array.failing_since.set(None);
+            array.failing.take();
             // While the reservation was missing, the array accepted writes without a key.
             array.vanished.take();
             self.device.count(|c| c.registrations_restored += 1);

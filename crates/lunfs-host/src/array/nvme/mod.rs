@@ -87,7 +87,7 @@ impl Connection {
             firmware: Firmware::Nvme,
             has_compare_and_write: false,
             has_fua: true,
-            has_cache: true,
+            has_cache: controller.has_cache,
             can_persist,
             // The kernel's limit includes that of the controller.
             blocks_max: None,

@@ -44,6 +44,8 @@ pub struct Namespace {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Controller {
     pub model: String,
+    /// It has a volatile write cache (VWC).
+    pub has_cache: bool,
     /// Any command restarts its keep-alive timer (TBKAS).
     has_traffic_based_keep_alive: bool,
     /// How long it needs to stop all commands, once it has noticed a lost host (CQT).
@@ -108,6 +110,7 @@ fn is_set(id: &[u8]) -> bool {
 pub fn controller(data: &[u8]) -> Option<Controller> {
     Some(Controller {
         model: printable(data.get(24..64)?),
+        has_cache: data.get(525)? & 1 != 0,
         has_traffic_based_keep_alive: data.get(96)? & 0x40 != 0,
         quiesce_time: Duration::from_millis(u16::from_le_bytes(bytes(data, 386)?).into()),
     })

@@ -51,7 +51,10 @@ impl Array {
             findings.set(Reservations, Info, format!("announced; {held}, {count} registrations"));
         }
         match self.firmware() {
-            array::Firmware::Nvme => Provisioning::default(),
+            array::Firmware::Nvme => {
+                findings.set(Subject::Unmap, Skipped, "not tested on NVMe");
+                Provisioning::default()
+            }
             _ => read_pages(&paths[0], findings).await,
         }
     }

@@ -37,10 +37,10 @@ impl Trial<'_> {
             }
             return Ok(());
         }
-        self.findings.set(UnregisteredWrite, Grade::Ok, "refused on every path");
         for path in strangers {
             self.expect_refusal(path).await?;
         }
+        self.findings.set(UnregisteredWrite, Grade::Ok, "refused on every path");
         self.test_unmap_of(&strangers[0]).await
     }
 

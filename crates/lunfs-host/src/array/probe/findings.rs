@@ -158,8 +158,11 @@ impl Findings {
         let is_fence_tested =
             matches!(self.grade(Subject::Preempt), Some(Grade::Ok | Grade::Warning));
         let caveat = match &self.in_use {
-            Some(_) => "; by its own account, nothing was tested",
+            Some(_) => "; the LUN is in use, so this is only what the array announces",
             None if !is_fence_tested => "; the fence was not tested",
+            None if self.grade(Subject::Abort) == Some(Grade::Skipped) => {
+                "; the abort of running writes was not tested"
+            }
             None => "",
         };
         let text = format!("several machines, locking by {method}{caveat}");

@@ -19,7 +19,9 @@ use lunfs_format::ReservationKey;
 
 use super::outcome::Outcome;
 use super::path::Path;
-use super::protocol::{Blocks, Command, Preemption, Probed, Properties, Protocol, Registrant};
+use super::protocol::{
+    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant,
+};
 use command::{Query, VpdPage};
 
 /// Sizes of the buffer for a list of keys or registrants: the first, and the largest possible.
@@ -30,6 +32,20 @@ const LIST_ATTEMPTS: u32 = 6;
 
 struct Scsi {
     can_persist: bool,
+}
+
+/// Why `probe_unless_scst` has refused.
+pub(super) const SCST_AT_RISK: &str = "the array runs SCST, and its volume locks by \
+     compare-and-write: a query for its keys could deadlock it, so nothing was tested. Unmount \
+     everywhere, and run `lunfs tune --locking intents`";
+
+/// Like `probe`, but sends SCST no reservation command.
+pub(super) fn probe_unless_scst(path: &Path) -> Result<Probed, IoError> {
+    let names = optional(path, command::vpd(VpdPage::DeviceIdentification))?;
+    match firmware::recognise(&path.call(&command::inquiry())?, &names) {
+        Firmware::Scst => Ok(Err(SCST_AT_RISK.into())),
+        _ => probe(path),
+    }
 }
 
 /// Asks a logical unit what it is and what it supports.

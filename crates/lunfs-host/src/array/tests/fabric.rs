@@ -32,7 +32,11 @@ impl San {
         let cables = Cables(Rc::new(RefCell::new((1..=8).map(cable).collect())));
         let a = join(array(self.probe(&cables).await.unwrap()), 1).await;
         for portal in 1..=4 {
-            a.send(PathId(u32::from(portal) - 1), scsi::command::test_unit_ready()).await;
+            let path = a.paths.get(PathId(u32::from(portal) - 1)).unwrap();
+            let ping = |path: &crate::array::path::Path| {
+                Ok(path.send_once(&scsi::command::test_unit_ready()))
+            };
+            path.run(crate::boottime() + Duration::from_secs(30), ping).await.unwrap();
             self.unit.inject(Rule::new(Fault::Hold).portal(portal));
         }
         a
