@@ -12,7 +12,7 @@ use lunfs_format::{
     Timing, VolumeId,
 };
 
-use crate::identity::{identity, process_start};
+use crate::sys::identity::{identity, process_start};
 
 /// A temporary image in `LUNFS_TEST_DIR` or the system's temporary directory, removed on drop.
 pub struct Scratch {
@@ -23,7 +23,7 @@ impl Scratch {
     /// A sparse image of `size` bytes.
     pub fn image(name: &str, size: u64) -> Scratch {
         let dir = std::env::var_os("LUNFS_TEST_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-        let unique = u64::from_le_bytes(crate::rng::random_bytes());
+        let unique = u64::from_le_bytes(crate::sys::rng::random_bytes());
         let path = dir.join(format!("lunfs-host-{name}-{unique:016x}.img"));
         let file = File::create_new(&path).expect("a scratch image can be made");
         file.set_len(size).expect("and sized");

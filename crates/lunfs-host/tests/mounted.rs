@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use hosts::{Host, HostProcess, TestVolume, on_core_thread, open_env, pattern, send_request};
 use lunfs_core::{MountOptions, Volume};
-use lunfs_host::control::{MountConfig, Request, call, find_mount};
+use lunfs_host::MountConfig;
+use lunfs_host::control::{Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::{MountExit, serve_mount};
 use rustix::fs::{FallocateFlags, fallocate};

@@ -77,7 +77,7 @@ pub fn reopen() {
 
 /// Flushes the log before exit, with a timeout.
 pub fn finish() {
-    lunfs_host::hooks::finish(FLUSH_TIMEOUT);
+    lunfs_host::observe::hooks::finish(FLUSH_TIMEOUT);
     let end = Instant::now() + FLUSH_TIMEOUT;
     SINKS.get().into_iter().flatten().for_each(|sink| sink.finish(end));
 }

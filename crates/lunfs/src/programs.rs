@@ -6,8 +6,9 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-use crate::out::errln;
-use crate::{mount, systemd, unmount};
+use crate::commands::{mount, unmount};
+use crate::output::out::errln;
+use crate::systemd;
 
 /// The exit code of mount(8) and umount(8) for a failure.
 const MOUNT_FAILURE: u8 = 32;

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use lunfs_core::Identity;
@@ -80,4 +81,18 @@ pub fn env(lun: UringLun, fence: ImageFence, array: Option<&Array>) -> Env {
 pub fn offline_env(lun: UringLun, identity: &Identity, array: Option<&Array>) -> Env {
     let fence = ImageFence::new(lun.source(), identity.clone(), Vec::new());
     env(lun, fence, array)
+}
+
+const POLL: Duration = Duration::from_millis(50);
+
+/// Calls `attempt` until it has a result, or until `limit` has passed.
+pub fn poll<T>(limit: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    let started = Instant::now();
+    loop {
+        let result = attempt();
+        if result.is_some() || started.elapsed() > limit {
+            return result;
+        }
+        std::thread::sleep(POLL);
+    }
 }

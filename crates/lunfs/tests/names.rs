@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use lunfs_host::text::printable;
+use lunfs_host::sys::text::printable;
 use serde_json::Value;
 use support::{Fixture, stderr_of, wait_until};
 

@@ -1,14 +1,19 @@
-//! The layers of lunfs-core: imports point down only.
+//! The layers of the core, the host crate and the program: imports point down only.
 //!
-//! A layer is a struct with a folder of its own. Code that cannot name a higher layer cannot hold
-//! or call it either.
+//! Code that cannot name a higher layer cannot hold or call it either.
 
 use super::{File, Finding};
 
-const CORE: &str = "crates/lunfs-core/src/";
-
 /// The modules of each layer, lowest first.
-const LAYERS: &[&[&str]] = &[
+type Layers = &'static [&'static [&'static str]];
+
+const CRATES: [(&str, Layers); 3] = [
+    ("crates/lunfs-core/src/", CORE),
+    ("crates/lunfs-host/src/", HOST),
+    ("crates/lunfs/src/", PROGRAM),
+];
+
+const CORE: Layers = &[
     &["env", "error", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
     &["map_cache"],
     &["reservation"],
@@ -28,31 +33,67 @@ const LAYERS: &[&[&str]] = &[
     &["volume", "upcalls", "tasks", "join", "leave", "survey", "lib"],
 ];
 
+const HOST: Layers = &[
+    &["error"],
+    &["sys", "scratch"],
+    &["lun"],
+    &["machine"],
+    &["array"],
+    &["fuse", "export"],
+    &["config"],
+    &["observe"],
+    &["control"],
+    &["daemon"],
+    &["lib"],
+];
+
+const PROGRAM: Layers = &[
+    &["error", "output", "http"],
+    &["runtime", "logging"],
+    &["client"],
+    &["source", "systemd"],
+    &["commands"],
+    &["programs"],
+    &["main"],
+];
+
+/// Modules of one layer that do not import each other.
+const APART: [[&str; 2]; 1] = [["fuse", "export"]];
+
 /// The checker shares no code with the layers that it checks: it uses none above this one.
 const CHECKER_MAY_USE: &str = "membership";
 
 /// Finds imports that point up, and modules that are in no layer.
 pub fn check(files: &[File]) -> Vec<Finding> {
+    let of_file = |file: &File| {
+        let found =
+            CRATES.iter().find_map(|(src, layers)| Some((file.path.strip_prefix(src)?, layers)));
+        found.map_or_else(Vec::new, |(path, layers)| check_file(file, path, layers))
+    };
+    files.iter().filter(|file| file.is_rust()).flat_map(of_file).collect()
+}
+
+/// `path`: of the file within its crate's sources.
+fn check_file(file: &File, path: &str, layers: Layers) -> Vec<Finding> {
+    let rank = |module: &str| layers.iter().position(|modules| modules.contains(&module));
+    let module = first_name(path);
+    let Some(own) = rank(if module == "check" { CHECKER_MAY_USE } else { module }) else {
+        return vec![file.finding(1, format!("{module} is in no layer: add it to tidy/layers.rs"))];
+    };
+    let is_allowed = |used: &str| {
+        let is_apart = APART.iter().any(|pair| pair.contains(&module) && pair.contains(&used));
+        used == module || !is_apart && rank(used).is_some_and(|used| used <= own)
+    };
+    // As many `super::` as the module is deep lead to the crate's root, too.
+    let to_root = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
     let mut findings = Vec::new();
-    for file in files.iter().filter(|file| file.is_rust()) {
-        let Some(path) = file.path.strip_prefix(CORE) else { continue };
-        let module = first_name(path);
-        let Some(own) = rank(if module == "check" { CHECKER_MAY_USE } else { module }) else {
-            findings.push(file.finding(1, format!("{module} is in no layer: add it to LAYERS")));
-            continue;
-        };
-        // As many `super::` as the module is deep lead to the crate's root, too.
-        let to_root = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
-        for (number, line) in file.lines() {
-            let code = line.split("//").next().unwrap_or_default();
-            let absolute = code.split("crate::").skip(1).map(first_name);
-            let relative = code.split(&to_root).skip(1).map(first_name);
-            for used in absolute.chain(relative.filter(|used| rank(used).is_some())) {
-                if used != module && rank(used).is_none_or(|used| used > own) {
-                    findings.push(file.finding(number, complaint(module, used)));
-                }
-            }
-        }
+    for (number, line) in file.lines() {
+        let code = line.split("//").next().unwrap_or_default();
+        let absolute = code.split("crate::").skip(1).flat_map(first_names);
+        let relative = code.split(&to_root).skip(1).flat_map(first_names);
+        let used = absolute.chain(relative.filter(|used| rank(used).is_some()));
+        let upward = used.filter(|used| !is_allowed(used));
+        findings.extend(upward.map(|used| file.finding(number, complaint(module, used))));
     }
     findings
 }
@@ -61,14 +102,18 @@ fn first_name(path: &str) -> &str {
     path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-fn rank(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|modules| modules.contains(&module))
+/// The first name of a path, or of each path in a group.
+fn first_names(paths: &str) -> Vec<&str> {
+    match paths.strip_prefix('{') {
+        Some(group) => group.split(',').map(|path| first_name(path.trim_start())).collect(),
+        None => vec![first_name(paths)],
+    }
 }
 
 fn complaint(module: &str, used: &str) -> String {
     format!(
         "{module} uses crate::{used}, which is not a module of its own or a lower layer: return a \
-         value, or declare a small trait and implement it in upcalls.rs (docs/architecture.md)"
+         value, or declare a small trait that the higher layer implements (docs/architecture.md)"
     )
 }
 
@@ -77,7 +122,7 @@ mod tests {
     use super::*;
 
     fn findings(path: &str, text: &str) -> usize {
-        check(&[File { path: format!("{CORE}{path}"), text: text.into() }]).len()
+        check(&[File { path: format!("crates/lunfs-core/src/{path}"), text: text.into() }]).len()
     }
 
     #[test]
@@ -93,6 +138,19 @@ mod tests {
         assert_eq!(findings("lock/mod.rs", "use super::store::Store;\n"), 1);
         assert_eq!(findings("lock/table.rs", "use super::super::store::Store;\n"), 1);
         assert_eq!(findings("lock/table.rs", "use crate::Volume;\n"), 1);
+    }
+
+    #[test]
+    fn the_host_crate_and_the_program_have_layers_too() {
+        for (path, text, count) in [
+            ("lunfs-host/src/export/raw.rs", "use crate::{array, lun};", 0),
+            ("lunfs-host/src/export/raw.rs", "use crate::{control, lun};", 1),
+            ("lunfs-host/src/export/raw.rs", "use crate::fuse::mount;", 1),
+            ("lunfs/src/output/out.rs", "use crate::commands::info;", 1),
+        ] {
+            let file = File { path: format!("crates/{path}"), text: text.into() };
+            assert_eq!(check(&[file]).len(), count, "{path}: {text}");
+        }
     }
 
     #[test]

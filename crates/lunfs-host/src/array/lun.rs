@@ -12,8 +12,8 @@ use super::outcome::without_effect;
 use super::path::Path;
 use super::paths::PING_PERIOD;
 use super::protocol::{Blocks, Protocol, TRANSFER_MAX};
-use crate::latency::{Op, timed};
 use crate::lun::{UringLun, Window};
+use crate::sys::latency::{Op, timed};
 
 /// A LUN that several machines share.
 pub struct ArrayLun {

@@ -53,7 +53,7 @@ pub use open::{Support, has_shared_volume};
 pub use outcome::Outcome;
 pub use protocol::{Command, Firmware, Transfer};
 pub use report::{FENCE, Machine, Report};
-pub use topology::{Port, Sysfs, multipath_name};
+pub use topology::{Port, Sysfs};
 
 use crate::lun::Source;
 

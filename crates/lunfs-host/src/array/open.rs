@@ -14,11 +14,11 @@ use super::paths::{Paths, TIMEOUT};
 use super::protocol::{Firmware, Probed, Properties};
 use super::topology::{Sysfs, Topology};
 use super::{Array, multipath, nvme, scsi};
-use crate::clock::boottime;
 use crate::error::{HostError, Result};
-use crate::heartbeats::superblock;
 use crate::lun::{Source, SourceKind};
-use crate::waits;
+use crate::machine::heartbeats::superblock;
+use crate::sys::clock::boottime;
+use crate::sys::waits;
 
 /// Attempts to reach the LUN.
 const ATTEMPTS: u32 = 3;

@@ -16,7 +16,7 @@ use super::health::{Health, Signs};
 use super::outcome::Outcome;
 use super::protocol::{Command, KERNEL_TIMEOUT, Transport};
 use super::topology::PathName;
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Attempts at a command that meets unit attentions or a busy array, and the pause between them.
 pub const ATTEMPTS: u32 = 10;

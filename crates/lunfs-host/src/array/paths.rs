@@ -18,7 +18,7 @@ use super::health::{OVERDUE, STALLED, Signs};
 use super::outcome::without_effect;
 use super::path::{Path, Shared};
 use super::topology::{Access, Topology};
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Jobs of one path. Locks may use fewer, so that they cannot starve heartbeats.
 const JOBS_MAX: usize = 24;

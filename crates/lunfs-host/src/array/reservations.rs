@@ -17,8 +17,8 @@ use super::path::Path;
 use super::paths::{Needs, TIMEOUT, no_path};
 use super::protocol::{Blocks, PREEMPT_TIMEOUT, Preemption, Properties, Protocol};
 use super::self_test::SCRATCH_BLOCK;
-use crate::clock::boottime;
-use crate::{ofd, waits};
+use crate::sys::clock::boottime;
+use crate::sys::{ofd, waits};
 
 /// How long a path may take to name its key. Writes may be waiting, and the path may be dead.
 const KEY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use super::outcome::Outcome;
 use super::path::Path;
 use super::paths::{Needs, TIMEOUT};
 use super::protocol::Preemption;
-use crate::rng::random_bytes;
+use crate::sys::rng::random_bytes;
 
 /// A block that no volume uses.
 pub const SCRATCH_BLOCK: BlockNo = BlockNo(1);

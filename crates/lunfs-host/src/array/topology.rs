@@ -1,5 +1,6 @@
 //! Finds the paths of a block device in sysfs: the disks below a multipath map, or the disk itself.
 
+use crate::sys::sysfs::{attribute, multipath_name, wwid};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -139,7 +140,7 @@ impl Sysfs {
             Some(dir) => nvme::sysfs::queueing_limit(dir)?,
             None if self.dir.join("device/scsi_disk").exists() => (
                 "without a multipath map, Linux fails I/O after some time".into(),
-                "Put the LUN under dm-multipath with `no_path_retry queue`, also if it has one path",
+                "Put the LUN under dm-multipath with `no_path_retry queue`, also with one path",
             ),
             None => multipath::queueing_limit(&multipath_name(&self.dir)?)?,
         };
@@ -210,11 +211,6 @@ fn ports_of(disk: &Path) -> Vec<Port> {
     vec![Port { errors, ..Port::new(name, &state, &access) }]
 }
 
-/// The text of a file in sysfs.
-pub(super) fn attribute(dir: &Path, name: &str) -> Option<String> {
-    Some(fs::read_to_string(dir.join(name)).ok()?.trim_end().to_owned())
-}
-
 /// The kernel's name of the device with this directory.
 pub(super) fn name(dir: &Path) -> Option<String> {
     Some(dir.file_name()?.to_str()?.to_owned())
@@ -226,16 +222,6 @@ fn instance(dir: &Path) -> Option<u64> {
 
 fn is_nvme(dir: &Path) -> bool {
     dir.join("nsid").exists()
-}
-
-fn wwid(dir: &Path) -> Option<String> {
-    Some(attribute(dir, "dm/uuid")?.strip_prefix("mpath-")?.to_owned())
-}
-
-/// The name under /dev/mapper of the device with this sysfs directory, if it is a multipath map.
-pub fn multipath_name(dir: &Path) -> Option<String> {
-    wwid(dir)?;
-    attribute(dir, "dm/name")
 }
 
 #[cfg(test)]

@@ -14,9 +14,9 @@ use super::path::{ATTEMPTS, Path, RETRY_PAUSE};
 use super::paths::{Needs, PING_PERIOD, TIMEOUT};
 use super::protocol::{Blocks, Command, Firmware, Properties};
 use super::scsi::command;
-use crate::clock::boottime;
-use crate::latency::{Op, timed};
 use crate::lun::{Source, Window};
+use crate::sys::clock::boottime;
+use crate::sys::latency::{Op, timed};
 
 /// How long a lock waits for its answer before it is read back. Heartbeats wait longer, since the
 /// next one does not wait for them.

@@ -15,9 +15,9 @@ use serde_json::Value;
 
 use super::{GROUP, Request, Response, group, socket_path};
 use crate::error::{HostError, Result};
-use crate::fuse::FILE_SYSTEM;
-use crate::mount_table::{Mount, mount_of, mounted_at, mounts};
-use crate::trusted_path;
+use crate::sys::mount_table::FILE_SYSTEM;
+use crate::sys::mount_table::{Mount, mount_of, mounted_at, mounts};
+use crate::sys::trusted_path;
 
 /// Timeout of a query, and of a path lookup.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);

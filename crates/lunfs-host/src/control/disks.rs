@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use super::SnapshotName;
 use super::server::Server;
 use crate::export::{ensure_convertible, forget_guest, holders};
-use crate::socket::Owner;
-use crate::text::{decode, encode};
+use crate::sys::socket::Owner;
+use crate::sys::text::{decode, encode};
 
 /// How long a disk may still appear open after its user has exited, and the polling interval.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

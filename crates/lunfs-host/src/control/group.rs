@@ -29,10 +29,10 @@ use super::pace::Pace;
 use super::permission::{Caller, Permissions, READ, SEARCH};
 use super::server::{Listening, Server, accept_one, read_request, reject, write_response};
 use super::{Request, Response};
-use crate::socket::{Bound, Owner};
-use crate::text::decode;
-use crate::watch::Viewer;
-use crate::watch::status::Cursor;
+use crate::observe::watch::Viewer;
+use crate::observe::watch::status::Cursor;
+use crate::sys::socket::{Bound, Owner};
+use crate::sys::text::decode;
 
 /// The group whose members may query mounts.
 pub const GROUP: &str = "lunfs";

@@ -25,12 +25,11 @@ pub use client::{
 };
 pub use group::GROUP;
 pub use poll::poll;
-pub use server::MountConfig;
 pub(crate) use server::{Control, Ending, Unmount};
 
 use crate::export::Protocol;
-use crate::socket::DIRECTORY;
-use crate::watch::status::Cursor;
+use crate::observe::watch::status::Cursor;
+use crate::sys::socket::DIRECTORY;
 
 /// A request to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

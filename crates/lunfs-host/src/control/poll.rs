@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Request;
 use super::client::{Connection, result_of};
 use crate::error::{HostError, Result};
-use crate::mount_table::Mount;
+use crate::sys::mount_table::Mount;
 
 /// At most as many for each mount as requests were in progress at once.
 static UNANSWERED: Mutex<Vec<(Mount, Connection)>> = Mutex::new(Vec::new());

@@ -1,5 +1,6 @@
 //! The control server, on the core thread.
 
+use crate::config::MountConfig;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -19,12 +20,11 @@ use super::{Request, Response, group, socket_path};
 use crate::array::{Array, Firmware, Report};
 use crate::error::{HostError, Result};
 use crate::export::{ExportOptions, ExportSelector, Exports};
-use crate::fullness::Fullness;
-use crate::lun::{IoEngine, Source, UringLun};
-use crate::mount_table::{self, Mount};
-use crate::socket::{Bound, Owner, Socket};
-use crate::text::{decode, encode, hex};
-use crate::watch::{Viewer, Watch};
+use crate::observe::fullness::Fullness;
+use crate::observe::watch::{Viewer, Watch};
+use crate::sys::mount_table::{self, Mount};
+use crate::sys::socket::{Bound, Owner, Socket};
+use crate::sys::text::{decode, encode, hex};
 
 /// Longest request line.
 const REQUEST_MAX: u64 = 64 << 10;
@@ -32,29 +32,6 @@ const REQUEST_MAX: u64 = 64 << 10;
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent connections. Further clients get an error.
 const CALLERS_MAX: usize = 64;
-
-/// Properties of a mount that the volume does not know.
-#[derive(Clone, Debug)]
-pub struct MountConfig {
-    /// Name of this host.
-    pub name: String,
-    /// The source, as given.
-    pub source: String,
-    /// The open source, which carries the volume's I/O.
-    pub lun: Arc<Source>,
-    /// The LUN for direct I/O on the core thread; `None` passes all such I/O through the core.
-    pub direct: Option<UringLun>,
-    /// The I/O engine: io_uring, or threads where that is unavailable.
-    pub engine: IoEngine,
-    /// The fencing method.
-    pub fence: &'static str,
-    /// The array, if it fences the hosts.
-    pub array: Option<Array>,
-    /// Whether the volume was mounted read-only.
-    pub read_only: bool,
-    /// Version and commit of the program.
-    pub build: (&'static str, &'static str),
-}
 
 /// The ways to end a daemon on request.
 pub enum Ending {

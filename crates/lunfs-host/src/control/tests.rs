@@ -90,7 +90,7 @@ fn an_ending_mount_leaves_the_socket_of_its_successor_alone() {
     crate::scratch::block_on(async {
         // No real mount has this device number.
         let path = socket_path((u32::MAX, std::process::id()));
-        let listen = || crate::socket::Bound::replacing(&path).unwrap().listen().unwrap();
+        let listen = || crate::sys::socket::Bound::replacing(&path).unwrap().listen().unwrap();
         let (old, new) = (listen(), listen());
         old.name.remove().unwrap();
         assert!(path.exists(), "it is the successor's");

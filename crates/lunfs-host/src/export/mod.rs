@@ -34,6 +34,6 @@ mod vhost_user_blk;
 
 pub(crate) use file::forget_guest;
 pub(crate) use locks::holders;
-pub(crate) use raw::{IS_RAW, ensure_convertible, ensure_raw};
+pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub use registry::Protocol;
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};

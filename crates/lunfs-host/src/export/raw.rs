@@ -8,13 +8,13 @@
 //! - A disk is raw. So is a plain file with the `IS_RAW` attribute, whatever it contains.
 //! - The attribute is durable before a client's write makes a file resemble an image.
 
+use crate::sys::image_format::IS_RAW;
 use lunfs_core::{Error, FileId, Kind, Result, Volume, XattrMode};
 
 use super::file::ExportedFile;
-use crate::image_format::{HEAD, foreign_format, format_by_end, image_format, may_probe_as_image};
-
-/// Set on a raw file whose client wrote data that resembles an image header or footer.
-pub(crate) const IS_RAW: &[u8] = b"trusted.lunfs-raw";
+use crate::sys::image_format::{
+    HEAD, foreign_format, format_by_end, image_format, may_probe_as_image,
+};
 
 /// Refuses a file in an image format other than raw.
 pub async fn ensure_raw(volume: &Volume, file: FileId) -> Result<()> {

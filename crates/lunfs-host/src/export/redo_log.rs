@@ -43,7 +43,7 @@ use lunfs_format::Holder;
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::sync::Notify;
 
-use crate::identity::boot_id;
+use crate::sys::identity::boot_id;
 
 mod append;
 mod header;

@@ -24,7 +24,7 @@ use lunfs_format::COMPAT_SERIALS;
 use siphasher::sip::SipHasher24;
 
 use super::file::ExportedFile;
-use crate::random_bytes;
+use crate::sys::rng::random_bytes;
 
 /// The attribute that stores a file's serial.
 const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";

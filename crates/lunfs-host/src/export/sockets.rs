@@ -12,9 +12,9 @@ use tokio::task;
 use super::nbd;
 use super::registry::Protocol;
 use crate::error::{HostError, Result};
-use crate::fuse::FILE_SYSTEM;
-use crate::mount_table::mount_of;
-use crate::socket::{Bound, Owner, Socket, SocketName};
+use crate::sys::mount_table::FILE_SYSTEM;
+use crate::sys::mount_table::mount_of;
+use crate::sys::socket::{Bound, Owner, Socket, SocketName};
 
 /// Timeouts for creating and unlinking a socket.
 const BIND_MAX: Duration = Duration::from_secs(5);

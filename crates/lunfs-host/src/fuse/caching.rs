@@ -13,7 +13,7 @@ use lunfs_core::{Attr, FileId, FileKind};
 use super::encode::Entry;
 use super::grants::{Cached, Name};
 use super::server::Server;
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// The kernel may drop a file's pages between a LOOKUP and the start of the name's timeout. For a
 /// larger file that could take so long that it looks like other work (threads.rs).

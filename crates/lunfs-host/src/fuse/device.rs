@@ -18,8 +18,8 @@ use tokio::io::unix::AsyncFd;
 
 use super::codec::Encoder;
 use super::request::{Operation, Request};
-use crate::clock::boottime;
-use crate::polling::{POLL_TIME, Polling};
+use crate::sys::clock::boottime;
+use crate::sys::polling::{POLL_TIME, Polling};
 
 /// Largest read and write of one request.
 const WRITE_MAX: u32 = 1 << 20;

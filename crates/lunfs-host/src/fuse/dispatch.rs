@@ -13,7 +13,7 @@ use super::encode::{self, DirBuffer};
 use super::interrupts::{Caller, Effect};
 use super::request::{Operation, Request, SetTime};
 use super::server::{FuseResult, Server};
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Root may use the reserved space.
 const ROOT: u32 = 0;

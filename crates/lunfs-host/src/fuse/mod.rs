@@ -45,5 +45,4 @@ mod uncached;
 mod xattr_request;
 mod xattrs;
 
-pub(crate) use mount::FILE_SYSTEM;
 pub use mount::{FuseMount, FuseOptions};

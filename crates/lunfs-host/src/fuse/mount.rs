@@ -2,6 +2,7 @@
 //!
 //! Dropping does not unmount: a self-fenced host must leave a mount that returns ENOTCONN.
 
+use crate::sys::mount_table::FILE_SYSTEM;
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -20,11 +21,8 @@ use super::notify::Notifier;
 use super::server::Server;
 use crate::error::{HostError, Result};
 use crate::lun::UringLun;
-use crate::mount_table::{self, Mount};
-use crate::text::decode;
-
-/// The type of our mounts.
-pub(crate) const FILE_SYSTEM: &str = "fuse.lunfs";
+use crate::sys::mount_table::{self, Mount};
+use crate::sys::text::decode;
 
 /// How to mount.
 #[derive(Clone, Debug)]

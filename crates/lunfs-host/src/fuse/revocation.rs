@@ -22,7 +22,7 @@ use super::grants::{Cached, GrantTable, Name, SHORT_TIME};
 use super::nodes::number;
 use super::notify::Notifier;
 use super::threads::{self, State};
-use crate::clock::{HostClock, boottime};
+use crate::sys::clock::{HostClock, boottime};
 
 /// How often threads that have not applied a grant are examined; how long a revocation waits for
 /// them; and how long they are watched after that.

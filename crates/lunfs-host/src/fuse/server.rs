@@ -25,8 +25,8 @@ use super::page_cache::{HandleMode, OpenContext, OpenFiles};
 use super::request::WriteKind;
 use super::revocation::Cache;
 use super::translate::{MODE_BITS, OrErrno};
-use crate::clock::{HostClock, boottime};
 use crate::lun::UringLun;
+use crate::sys::clock::{HostClock, boottime};
 
 /// How long after a failed write the kernel's truncate is expected. The kernel sends it at once,
 /// and allows no local change of the file in between.

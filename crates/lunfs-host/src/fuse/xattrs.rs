@@ -6,7 +6,7 @@ use rustix::io::Errno;
 use super::encode;
 use super::server::{FuseResult, Server};
 use super::translate::{OrErrno as _, acl_kind};
-use crate::export::IS_RAW;
+use crate::sys::image_format::IS_RAW;
 
 impl Server {
     pub async fn get_xattr(&self, node: u64, name: Vec<u8>, size: u32) -> FuseResult<Vec<u8>> {

@@ -44,8 +44,8 @@ use tokio::sync::oneshot;
 use super::buffer::{ALIGNMENT, AlignedBuffer};
 use super::source::Source;
 use super::unit::Window;
-use crate::clock::boottime;
-use crate::ofd;
+use crate::sys::clock::boottime;
+use crate::sys::ofd;
 
 /// How long a request waits for a lock that another process holds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use lunfs_format::BLOCK;
 use super::UringLun;
 use super::buffer::Buffer;
 use super::request::Op;
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 impl UringLun {
     /// Whether a range qualifies: it consists of whole blocks.

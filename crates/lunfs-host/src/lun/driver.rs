@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use super::request::Request;
 use super::ring::Ring;
 use super::source::Source;
-use crate::wakeup::Wakeup;
+use crate::sys::wakeup::Wakeup;
 
 /// The state of the thread.
 pub struct Driver {

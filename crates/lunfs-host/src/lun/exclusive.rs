@@ -30,6 +30,11 @@ impl ExclusiveOpen {
         let opening = task::spawn_local(take(lun, Rc::clone(&device)));
         ExclusiveOpen { device, opening }
     }
+
+    #[cfg(test)]
+    pub(crate) fn is_held(&self) -> bool {
+        self.device.borrow().is_some()
+    }
 }
 
 impl Drop for ExclusiveOpen {
@@ -55,49 +60,5 @@ async fn take(lun: Arc<Source>, device: Rc<RefCell<Option<File>>>) {
             }
             Err(_) => return,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::process::Command;
-
-    use super::*;
-    use crate::format_guard::{foreign_user, in_use};
-    use crate::lun::Access;
-    use crate::ofd;
-    use crate::scratch::{LoopDevice, Scratch, block_on};
-
-    /// `mkfs` treated the device of a mounted volume as unused.
-    #[test]
-    fn mkfs_refuses_the_device_of_a_mounted_volume() {
-        let scratch = Scratch::image("kept", 64 << 20);
-        let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-        let open = || Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
-        let mkfs = || {
-            let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&device.node).output();
-            made.map_or(true, |made| made.status.success())
-        };
-        block_on(task::LocalSet::new().run_until(async {
-            let (one, two) = (open(), open());
-            let first = ExclusiveOpen::start(Arc::clone(&one));
-            while first.device.borrow().is_none() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-            let second = ExclusiveOpen::start(two);
-            if Command::new("mkfs.ext4").arg("-V").output().is_ok() {
-                assert!(!mkfs(), "it is busy");
-            }
-            // The liveness lock distinguishes a host from a foreign user.
-            assert!(in_use(&device.node).unwrap().unwrap().contains("something else uses"));
-            assert!(ofd::try_lock(&*one, ofd::LIVENESS_BASE).unwrap());
-            assert_eq!(foreign_user(&device.node).unwrap(), None);
-            drop(first);
-            while second.device.borrow().is_none() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            drop(second);
-            assert!(mkfs(), "it is free at once");
-        }));
     }
 }

@@ -19,8 +19,8 @@ use super::driver::AbortOnPanic;
 use super::request::Request;
 use super::ring::Ring;
 use super::source::Source;
-use crate::clock::boottime;
-use crate::polling::IoPolling;
+use crate::sys::clock::boottime;
+use crate::sys::polling::IoPolling;
 
 /// How long the registration of the arena waits for an idle ring.
 const IDLE_CHECKS_MAX: u32 = 100;

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::buffer::Buffer;
 use super::errno::{Storage, translate};
 use super::source::Source;
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Most resubmissions of one request after EAGAIN or EINTR.
 const ATTEMPTS_MAX: u32 = 100;

@@ -25,7 +25,7 @@ use super::arena;
 use super::errno::Storage;
 use super::request::{Op, Request};
 use super::source::Source;
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Requests in flight; more wait.
 const DEPTH: usize = 256;

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::buffer::AlignedBuffer;
 use super::unit::{self, Units, Window};
 use crate::error::{HostError, Result};
-use crate::{device_name, mount_table, ofd, waits};
+use crate::sys::{device_name, mount_table, ofd, waits};
 
 /// The access mode of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

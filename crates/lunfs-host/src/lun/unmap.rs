@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::source::{Source, SourceKind};
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Bytes per system call, which bounds what is still in flight when the lease expires.
 const CHUNK: u64 = 64 << 20;

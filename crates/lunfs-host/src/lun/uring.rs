@@ -20,8 +20,8 @@ use super::request::{self, Completion, Request};
 use super::source::{Access, Source};
 use super::{threads, unmap};
 use crate::error::{HostError, Result};
-use crate::latency::{Op, Timer, timed};
-use crate::wakeup::Wakeup;
+use crate::sys::latency::{Op, Timer, timed};
+use crate::sys::wakeup::Wakeup;
 
 /// Attempts at a read-modify-write while neighbouring sectors keep changing.
 const PART_ATTEMPTS_MAX: u32 = 100;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::*;
-use crate::clock::boottime;
-use crate::ofd;
 use crate::scratch::{
     LoopDevice, Scratch, block_on, child_argument, fail_flushes, fail_syscall, signal_parent,
     spawn_child, wait_for_child,
 };
+use crate::sys::clock::boottime;
+use crate::sys::ofd;
 
 const SIZE: u64 = 64 << 20;
 

@@ -1,7 +1,8 @@
 //! Passes log events to `lunfs ui` and to the hooks, whatever `LUNFS_LOG` says.
 
-use lunfs_host::watch::status::Event;
-use lunfs_host::watch::{now_ms, record};
+use lunfs_host::now_ms;
+use lunfs_host::observe::watch::record;
+use lunfs_host::observe::watch::status::Event;
 use serde_json::{Map, Value};
 use tracing::Subscriber;
 use tracing::field::{Field, Visit};

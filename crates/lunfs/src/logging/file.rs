@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use lunfs_host::trusted_path;
+use lunfs_host::sys::trusted_path;
 
 use super::sink::Target;
 use super::{LOG_DIR, make_log_dir};

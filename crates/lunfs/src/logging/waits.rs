@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use lunfs_core::WAIT_SPAN;
 use lunfs_host::Mount;
 use lunfs_host::control::{self, Request};
-use lunfs_host::waits::{self, LONG, LongWait, Reported};
+use lunfs_host::sys::waits::{self, LONG, LongWait, Reported};
 use tracing::Subscriber;
 use tracing::field::Field;
 use tracing::span::{Attributes, Id};
@@ -17,7 +17,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::out::errln;
+use crate::output::out::errln;
 
 /// How long a daemon may take to name its waits.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -13,13 +13,14 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use lunfs_host::text::{decode, encode};
-use lunfs_host::{control, force};
+use lunfs_host::control;
+use lunfs_host::daemon::force;
+use lunfs_host::sys::text::{decode, encode};
 use serde_json::{Value, json};
 
 use super::{escape, generator, query, systemctl};
-use crate::out::lines_to_stderr;
-use crate::restart::poll;
+use crate::output::out::lines_to_stderr;
+use crate::runtime::poll;
 
 const REQUESTS: &str = "/run/lunfs/mounts";
 /// How long the service of the previous mount may take to exit.

@@ -1,6 +1,6 @@
 //! Compares `lunfs schema` with the real output of every command, in both directions.
 //!
-//! For a new key, add its line to `src/schema.txt`. If no step of `run_all_commands` makes a
+//! For a new key, add its line to `schema.txt`. If no step of `run_all_commands` makes a
 //! command print it, add one, or a reason to `NOT_SHOWN`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -158,7 +158,7 @@ impl Comparison<'_> {
                 };
             }
         }
-        assert!(self.mismatches.is_empty(), "src/schema.txt is wrong: {:#?}", self.mismatches);
+        assert!(self.mismatches.is_empty(), "schema.txt is wrong: {:#?}", self.mismatches);
     }
 }
 

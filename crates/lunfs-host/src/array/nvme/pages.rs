@@ -7,7 +7,7 @@ use lunfs_core::env::{Reservation, ReservationType};
 use lunfs_format::ReservationKey;
 
 use crate::array::scsi::pages::printable;
-use crate::text::hex;
+use crate::sys::text::hex;
 
 /// The size of the header of an extended reservation report, and of each entry.
 const ENTRY: usize = 64;

@@ -5,13 +5,14 @@
 //!  one controller:    nvme1/nvme1n1           nvme1/state
 //! ```
 
+use crate::sys::sysfs::attribute;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Connection;
 use super::pages::HostId;
-use crate::array::topology::{Port, attribute, name};
+use crate::array::topology::{Port, name};
 
 /// The keep-alive timeout in seconds, before Linux 5.13 showed it.
 const DEFAULT_KEEP_ALIVE: u64 = 5;

@@ -16,8 +16,11 @@ use crate::array::protocol::{Transfer, Transport};
 use crate::array::topology::{PathName, Port, Topology};
 use crate::array::{Array, ArrayLun, Support};
 use crate::lun::{Access, Source, UringLun};
+use crate::machine::fence::ImageFence;
 use crate::scratch::{Scratch, block_on};
-use crate::{HostClock, HostRng, ImageFence, boottime, identity};
+use crate::sys::clock::{HostClock, boottime};
+use crate::sys::identity::identity;
+use crate::sys::rng::HostRng;
 
 const AT: u64 = 1 << 20;
 const SOLE: u8 = 3;

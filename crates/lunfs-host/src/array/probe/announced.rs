@@ -14,7 +14,7 @@ use super::scratch::send;
 use crate::array::path::Path;
 use crate::array::scsi::command::{self, VpdPage};
 use crate::array::{self, Array, Command, Outcome, Transfer};
-use crate::text::hex;
+use crate::sys::text::hex;
 
 const NOT_TESTED: &str = "not tested";
 

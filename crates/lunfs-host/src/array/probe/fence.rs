@@ -15,7 +15,7 @@ use super::trial::{Result, Trial};
 use crate::array::path::Path;
 use crate::array::scsi::command::{self, Query};
 use crate::array::{Command, Firmware, Outcome};
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// How long all paths get to learn of a preemption, and how often they are asked.
 const CONFIRM_TIME: Duration = Duration::from_secs(5);

@@ -31,8 +31,8 @@ pub use findings::{Finding, Findings, Grade, Machines, Subject, Verdict};
 
 use super::{Array, Support};
 use crate::error::Result;
-use crate::format_guard;
 use crate::lun::{Access, Source};
+use crate::machine::format_guard;
 
 /// How to probe.
 pub struct Options<'a> {

@@ -16,7 +16,7 @@ use super::trial::{Result, Trial};
 use crate::array::path::Path;
 use crate::array::scsi::command;
 use crate::array::{Array, Command, Firmware, Outcome};
-use crate::clock::boottime;
+use crate::sys::clock::boottime;
 
 /// Concurrent commands of a round.
 const RACERS: usize = 8;

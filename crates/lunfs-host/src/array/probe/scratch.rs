@@ -10,8 +10,8 @@ use crate::array::paths::TIMEOUT;
 use crate::array::protocol::Blocks;
 use crate::array::self_test::SCRATCH_BLOCK;
 use crate::array::{Array, Command, Outcome};
-use crate::clock::boottime;
-use crate::rng::random_bytes;
+use crate::sys::clock::boottime;
+use crate::sys::rng::random_bytes;
 
 /// The start of everything that a probe writes.
 const MARK: &[u8] = b"written by lunfs probe";

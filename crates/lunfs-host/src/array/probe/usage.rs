@@ -9,9 +9,9 @@ use super::scratch::{is_stamp, is_zero};
 use crate::array::Array;
 use crate::array::path::Path;
 use crate::array::self_test::SCRATCH_BLOCK;
-use crate::format_guard;
-use crate::heartbeats::Heartbeats;
-use crate::rng::random_bytes;
+use crate::machine::format_guard;
+use crate::machine::heartbeats::Heartbeats;
+use crate::sys::rng::random_bytes;
 
 /// The start of a probe's keys.
 const KEY_MARK: &[u8; 5] = b"probe";

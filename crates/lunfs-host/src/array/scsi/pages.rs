@@ -5,7 +5,7 @@ use lunfs_format::{DEVICE_IDENTITY_MAX, ReservationKey};
 
 use super::command::type_code;
 use crate::array::protocol::Registrant;
-use crate::text::hex;
+use crate::sys::text::hex;
 
 /// What REPORT CAPABILITIES says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

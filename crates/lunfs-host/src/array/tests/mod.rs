@@ -25,8 +25,11 @@ use super::scsi::{self, sense::Response};
 use super::topology::{PathName, Port, Topology};
 use super::{Array, ArrayLun, Support};
 use crate::lun::{Access, Source, UringLun};
+use crate::machine::fence::ImageFence;
 use crate::scratch::{LoopDevice, Scratch, block_on};
-use crate::{HostClock, HostRng, ImageFence, boottime, identity};
+use crate::sys::clock::{HostClock, boottime};
+use crate::sys::identity::identity;
+use crate::sys::rng::HostRng;
 
 const SIZE: u64 = 64 << 20;
 const AT: u64 = 1 << 20;
@@ -101,7 +104,7 @@ impl San {
         Cables(Rc::new(RefCell::new(vec![cable(1), cable(2)])))
     }
 
-    async fn probe(&self, cables: &Cables) -> crate::Result<Support> {
+    async fn probe(&self, cables: &Cables) -> crate::error::Result<Support> {
         let source = Arc::new(Source::open(self.image.path(), Access::ReadWrite).unwrap());
         Array::over(Box::new(cables.clone()), &source, scsi::probe).await
     }

@@ -8,8 +8,8 @@ use lunfs_core::{Attr, Error, Kind, Result};
 use lunfs_format::Timestamp;
 
 use super::ExportedFile;
-use crate::clock::HostClock;
 use crate::export::redo_log::{Change, Client, DeadLog, REDO_LOGS, RedoLog, had_another_file};
+use crate::sys::clock::HostClock;
 
 /// How many daemons of other mounts may die during one admission.
 const DEATHS_MAX: u32 = 8;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use lunfs_core::{DirectIo, MapCache, Result};
 
 use super::ExportedFile;
-use crate::clock::boottime;
 use crate::export::redo_log::RedoLog;
 use crate::lun::{Buffer, UringLun};
+use crate::sys::clock::boottime;
 
 /// After this many logged writes in a row, only one in `LOOKUP_INTERVAL` tries the direct path.
 const STREAK_MIN: u32 = 16;

@@ -111,8 +111,11 @@ mod tests {
     use super::*;
     use crate::export::redo_log::Client;
     use crate::lun::Access;
+    use crate::machine::fence::ImageFence;
     use crate::scratch::{Scratch, block_on};
-    use crate::{HostClock, HostRng, ImageFence, identity};
+    use crate::sys::clock::HostClock;
+    use crate::sys::identity::identity;
+    use crate::sys::rng::HostRng;
 
     const CLIENT: Client = Client { pid: 7, start: 700, socket: 1 };
 

@@ -16,7 +16,7 @@ use siphasher::sip::SipHasher24;
 
 use super::ExportedFile;
 use crate::export::redo_log::{Client, RedoLog};
-use crate::identity::boot_id;
+use crate::sys::identity::boot_id;
 
 /// Listed processes, so that the attribute fits the inode.
 const PROCESSES_MAX: usize = 16;

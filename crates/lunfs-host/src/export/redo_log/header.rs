@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use lunfs_format::{Holder, Incarnation, SlotNo};
 use tokio::net::UnixStream;
 
-use crate::identity::process_start;
+use crate::sys::identity::process_start;
 
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
 /// Size of the header.

@@ -24,9 +24,9 @@ use lunfs_format::{BlockNo, Holder, VolumeId};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
 
 use super::recovery::{lock_abandoned, was_served_by};
-use crate::duplicates::identity_at;
 use crate::lun::Source;
-use crate::mount_table::{Mount, mounts};
+use crate::machine::duplicates::identity_at;
+use crate::sys::mount_table::{Mount, mounts};
 
 /// The log paths of one mounted volume.
 #[derive(Clone, Debug)]

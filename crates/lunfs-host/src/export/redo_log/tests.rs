@@ -7,8 +7,8 @@ use lunfs_format::{Incarnation, SlotNo};
 
 use super::append::{CHUNKS_MAX, INDEX_MAX};
 use super::*;
-use crate::identity::process_start;
 use crate::scratch::block_on;
+use crate::sys::identity::process_start;
 
 const GUEST: Client = client(7, 700);
 const OTHER: Client = client(7, 701);
@@ -22,7 +22,7 @@ struct LogDir(PathBuf);
 
 impl LogDir {
     fn new() -> LogDir {
-        let unique = u64::from_le_bytes(crate::rng::random_bytes());
+        let unique = u64::from_le_bytes(crate::sys::rng::random_bytes());
         LogDir(Path::new("/dev/shm").join(format!("lunfs-unflushed-{unique:016x}")))
     }
 

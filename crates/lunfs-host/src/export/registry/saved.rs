@@ -24,8 +24,8 @@ use super::clients::reconnects;
 use super::{Export, ExportOptions, Exports, Protocol};
 use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
-use crate::socket::Owner;
-use crate::text::{decode, encode};
+use crate::sys::socket::Owner;
+use crate::sys::text::{decode, encode};
 
 const DIRECTORY: &str = "/run/lunfs/saved";
 

@@ -19,7 +19,7 @@ use super::{Export, Exports};
 use crate::export::file::{Admission, ExportedFile};
 use crate::export::locks::{holders, image_use};
 use crate::export::redo_log::Client;
-use crate::text::decode;
+use crate::sys::text::decode;
 
 /// How long a listing waits for the checks.
 const CHECK_MAX: Duration = Duration::from_secs(2);

@@ -30,7 +30,7 @@ use super::uring::GuestUring;
 use super::virtio_blk::BlkDevice;
 use crate::export::file::{Admission, Counter, ExportedFile, Guest, Origin};
 use crate::lun::Buffer;
-use crate::wakeup::Wakeup;
+use crate::sys::wakeup::Wakeup;
 
 /// An operation for the core thread, with the guest thread's tag for the request.
 #[derive(Debug)]

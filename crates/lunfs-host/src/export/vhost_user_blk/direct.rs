@@ -17,8 +17,8 @@ use super::guest_thread::GuestThread;
 use super::memory::Span;
 use super::uring::{GuestUring, IoStatus, RUN_MAX, Run};
 use super::virtio_blk::{Action, Request};
-use crate::clock::boottime;
 use crate::export::file::{BLOCK, DIRECT_MAX};
+use crate::sys::clock::boottime;
 
 /// After this many writes in a row got no grant, those that miss the cache are copied at once. That
 /// spares first writes a round trip to the core.

@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::guest_thread::GuestThread;
 use super::uring::GuestUring;
 use super::virtqueue::Queue;
-use crate::polling::IoPolling;
+use crate::sys::polling::IoPolling;
 
 /// How often a thread that never sleeps looks for messages of the client.
 const SOCKET_INTERVAL: Duration = Duration::from_millis(1);

@@ -19,9 +19,9 @@ use lunfs_core::policy::{Request, may_repeat_direct};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::memory::Span;
-use crate::clock::boottime;
-use crate::latency::Timer;
 use crate::lun::{Op, Source, Storage, translate};
+use crate::sys::clock::boottime;
+use crate::sys::latency::Timer;
 
 /// Submissions in flight.
 const SUBMISSIONS_MAX: usize = 256;

@@ -1,0 +1,185 @@
+//! Ends a daemon so that another one can continue for the clients of its exports.
+//!
+//! ```text
+//!  sync -> no obstacle -> save the exports -> unmount, cover -> disconnect, free the slot -> exit
+//!  `------------- a failure changes nothing -------------'
+//! ```
+//!
+//! To its clients a restart is a crash: they stay in the redo logs, and their disks name this
+//! incarnation as user, so the next daemon refuses them if another host has written in between. To
+//! other hosts it is a clean unmount.
+//!
+//! Open files belong to the FUSE connection and to this incarnation, and cannot be passed on. So
+//! any user of the mount prevents a restart, which the kernel confirms by a plain unmount. A dead
+//! mount then covers the directory, so that nothing is written to the file system below it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use lunfs_core::StopReason;
+use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
+use serde_json::json;
+use tokio::task::{self, JoinHandle};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{BUSY_PAUSE, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message};
+use crate::control::Response;
+use crate::error::Result;
+use crate::export::SavedExport;
+use crate::machine::busy::Busy;
+use crate::sys::mount_table::FILE_SYSTEM;
+use crate::sys::mount_table::{Mount, mounted_at};
+
+/// How long the sync before a restart may take. Clients are served meanwhile.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for examining the exports.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How a daemon relates to the one before it and the one after it.
+pub struct Succession {
+    /// It replaces a dead mount, and restores the exports of that one.
+    pub resumes: bool,
+    /// A service manager starts another daemon if this one crashes.
+    pub is_supervised: bool,
+    /// Why no daemon would follow a restart now, if so.
+    pub obstacle: Box<dyn Fn() -> Option<&'static str>>,
+}
+
+impl Succession {
+    /// For a mount without a parent.
+    pub fn none() -> Succession {
+        let obstacle = Box::new(|| Some("it has no parent to start another daemon"));
+        Succession { resumes: false, is_supervised: false, obstacle }
+    }
+}
+
+impl Session {
+    /// Returns the response for the client, and how the mount has ended unless it continues.
+    pub(super) async fn restart(
+        &mut self,
+        serving: &mut JoinHandle<StopReason>,
+        assume_reconnect: bool,
+    ) -> (Response, Option<Result<MountExit>>) {
+        let detached = tokio::select! {
+            biased;
+            reason = &mut *serving => {
+                let why = stop_message(reason);
+                return (Response::Error(why.clone()), Some(Ok(MountExit::Stopped(why))));
+            }
+            detached = self.detach_for_restart(assume_reconnect) => detached,
+        };
+        let saved = match detached {
+            Ok(saved) => saved,
+            Err(why) => {
+                tracing::warn!(event = "restart", why, "the daemon is not restarted");
+                return (Response::Refused(format!("{why}; nothing was done")), None);
+            }
+        };
+        if !self.wait_for_session_end(false).await {
+            return (Response::Error(self.in_use_elsewhere().await), None);
+        }
+        tracing::info!(event = "restart", exports = saved.len(), "the daemon makes way");
+        let sockets: Vec<_> = saved.into_iter().map(|export| export.socket).collect();
+        let exit = match self.leave_volume(serving).await {
+            // The redo logs report the loss to the clients that it concerns.
+            Ok(MountExit::Lossy(why)) => {
+                tracing::error!(event = "unwritten", why, "some data was not written");
+                MountExit::Restart
+            }
+            Ok(MountExit::Unmounted) => MountExit::Restart,
+            failed => {
+                let why = "the daemon failed to leave, and the mount is dead; its log shows why. \
+                           Synced data is safe: unmount, mount, and export again";
+                return (Response::Error(why.into()), Some(failed));
+            }
+        };
+        (Response::Ok(json!({ "sockets": sockets })), Some(Ok(exit)))
+    }
+
+    /// Saves the exports and replaces the mount by a dead one, or tells why not.
+    async fn detach_for_restart(&self, assume_reconnect: bool) -> Result<Vec<SavedExport>, String> {
+        if let Some(why) = (self.succession.obstacle)() {
+            return Err(why.to_owned());
+        }
+        self.sync().await?;
+        let started = Instant::now();
+        loop {
+            match self.try_detach(assume_reconnect).await {
+                // A user or client may be about to leave.
+                Err(_) if started.elapsed() < TRANSIENT_WAIT => sleep(BUSY_PAUSE).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Shortens the stall, and proves that the storage responds.
+    async fn sync(&self) -> Result<(), String> {
+        let volume = Rc::clone(&self.volume);
+        // In a task, since an operation on the volume must not be cancelled.
+        let syncing = task::spawn_local(async move { volume.sync().await });
+        match timeout(SYNC_TIMEOUT, syncing).await {
+            Ok(Ok(synced)) => synced.map_err(|e| format!("the volume cannot be synced: {e}")),
+            _ => Err("the storage does not respond".to_owned()),
+        }
+    }
+
+    async fn try_detach(&self, assume_reconnect: bool) -> Result<Vec<SavedExport>, String> {
+        let examined = self.exports.fingerprint();
+        let (mut obstacles, saved) = self.examine_exports(assume_reconnect).await?;
+        obstacles.extend(users_of(self.kernel.mount()).await?);
+        if self.exports.fingerprint() != examined {
+            obstacles.push("exports or their clients keep changing".to_owned());
+        }
+        if !obstacles.is_empty() {
+            return Err(format!("it would interrupt {}", obstacles.join("; ")));
+        }
+        self.saved.write(&saved).map_err(|e| format!("cannot save the exports: {e}"))?;
+        let mount = self.kernel.mount().clone();
+        // On another thread, since unmounting may call this daemon.
+        match task::spawn_blocking(move || unmount_and_cover(&mount)).await {
+            Ok(Ok(())) => Ok(saved),
+            Ok(Err(e)) => Err(format!("cannot unmount: {e}")),
+            Err(e) => Err(format!("cannot unmount: {e}")),
+        }
+    }
+
+    async fn examine_exports(
+        &self,
+        assume_reconnect: bool,
+    ) -> Result<(Vec<String>, Vec<SavedExport>), String> {
+        let exports = Rc::clone(&self.exports);
+        let examining = task::spawn_local(async move {
+            (exports.obstacles_to_restart(assume_reconnect).await, exports.to_saved().await)
+        });
+        let examined = timeout(EXAMINE_TIMEOUT, examining).await;
+        examined.ok().and_then(Result::ok).ok_or_else(|| "the exports do not respond".to_owned())
+    }
+}
+
+async fn users_of(mount: &Mount) -> Result<Vec<String>, String> {
+    let mount = mount.clone();
+    let scanned = timeout(SCAN_TIMEOUT, task::spawn_blocking(move || Busy::scan(&mount))).await;
+    let busy = scanned.ok().and_then(Result::ok);
+    busy.map(|busy| busy.names()).ok_or_else(|| "the users of the mount are unknown".to_owned())
+}
+
+fn unmount_and_cover(mount: &Mount) -> io::Result<()> {
+    // Read again for the current options. Another mount may also have replaced ours.
+    let now = mounted_at(&mount.point).ok().flatten().filter(|top| mount.is(top));
+    let now = now.ok_or(Errno::INVAL)?;
+    // The connection ends when this is closed.
+    let device = File::options().read(true).write(true).open("/dev/fuse")?;
+    let data = format!("fd={},rootmode=40000,user_id=0,group_id=0,allow_other", device.as_raw_fd());
+    let data = std::ffi::CString::new(data)?;
+    rustix::mount::unmount(&now.point, UnmountFlags::empty())?;
+    let covered =
+        rustix::mount::mount(now.source_path(), &now.point, FILE_SYSTEM, now.flags(), &*data);
+    if let Err(error) = covered {
+        tracing::error!(event = "restart", %error, "cannot cover the mount point: mount again");
+    }
+    Ok(())
+}

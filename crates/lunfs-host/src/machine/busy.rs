@@ -1,0 +1,250 @@
+//! Finds everything that keeps a mount busy, and decides whether it may be unmounted.
+//!
+//! The kernel only reports EBUSY, and not even that for other mounts of the file system
+//! (propagation.rs), whose users would lose the daemon. So we scan before unmounting.
+
+use std::fmt;
+
+use crate::machine::propagation::{VisibleMount, all_mounts, surviving};
+use crate::machine::users::{User, name_of, users_of};
+use crate::sys::loop_devices::{LoopDevice, loop_devices};
+use crate::sys::mount_table::Mount;
+
+/// Everything that depends on a mount.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Busy {
+    /// Processes.
+    users: Vec<User>,
+    /// Loop devices backed by its files.
+    loops: Vec<LoopDevice>,
+    /// File systems mounted below it, or on one of those loop devices.
+    mounted: Vec<Mount>,
+    /// Other mounts of the file system that would survive the unmount.
+    copies: Vec<VisibleMount>,
+    /// Descriptions of exports with clients. The kernel does not know about them.
+    exports: Vec<String>,
+}
+
+/// The next step of an unmount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The mount is idle.
+    Unmount,
+    /// The grace period of its users is still running.
+    Wait,
+    /// The grace period is over: detach it despite its users.
+    Detach,
+    /// Leave it mounted.
+    Refuse,
+}
+
+/// How an unmount treats users of the mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnmountMode {
+    /// Unmount only if it is idle.
+    IfIdle,
+    /// Forced, within the grace period.
+    Force,
+    /// Forced, after the grace period.
+    ForceNow,
+}
+
+impl Busy {
+    /// Scans all processes and namespaces without accessing the mount itself.
+    pub fn scan(mount: &Mount) -> Busy {
+        let all = all_mounts();
+        let mut loops = loop_devices();
+        loops.retain(|device| is_backed_by(mount, device, &all));
+        Busy {
+            users: users_of(mount),
+            mounted: mounted_on(mount, &loops, &all),
+            copies: surviving(mount, &all).into_iter().cloned().collect(),
+            loops,
+            exports: Vec::new(),
+        }
+    }
+
+    /// Adds the exports that have clients, which only the daemon knows.
+    pub fn with_exports(self, exports: Vec<String>) -> Busy {
+        Busy { exports, ..self }
+    }
+
+    /// Whether the scan found nothing.
+    pub fn is_empty(&self) -> bool {
+        *self == Busy::default()
+    }
+
+    /// Whether the mount may become idle without intervention.
+    pub fn may_be_transient(&self) -> bool {
+        self.mounted.is_empty() && self.loops.is_empty()
+    }
+
+    /// One description per user.
+    pub fn names(&self) -> Vec<String> {
+        let mut names: Vec<String> = self.users.iter().map(describe_user).collect();
+        names.extend(self.mounted.iter().map(describe_mount));
+        names.extend(self.loops.iter().map(describe_loop));
+        names.extend(self.copies.iter().map(describe_copy));
+        names.extend(self.exports.iter().cloned());
+        names
+    }
+
+    /// Decides the next step.
+    pub fn verdict(&self, mode: UnmountMode) -> Verdict {
+        match mode {
+            // A file system that loses its backing store loses its dirty data.
+            _ if !self.mounted.is_empty() => Verdict::Refuse,
+            _ if self.is_empty() => Verdict::Unmount,
+            UnmountMode::IfIdle => Verdict::Refuse,
+            UnmountMode::Force => Verdict::Wait,
+            UnmountMode::ForceNow => Verdict::Detach,
+        }
+    }
+}
+
+/// Whether the backing file of a loop device is on `mount`. The kernel shows the path relative to
+/// an unspecified namespace, so if a container has its root on the mount, every path matches. In
+/// that case the device is queried, which may call into the backing file system. If the query
+/// fails, the device counts as ours.
+fn is_backed_by(mount: &Mount, device: &LoopDevice, all: &[VisibleMount]) -> bool {
+    let is_below = |visible: &&VisibleMount| {
+        visible.mount.device == mount.device && device.backing.starts_with(&visible.mount.point)
+    };
+    let below: Vec<&VisibleMount> = all.iter().filter(is_below).collect();
+    let is_here = below.iter().any(|visible| visible.by.is_none());
+    let is_elsewhere = || device.backing_device().is_ok_and(|found| found != mount.device);
+    is_here || (!below.is_empty() && !is_elsewhere())
+}
+
+/// File systems below `mount` or on its loop devices, in any namespace.
+fn mounted_on(mount: &Mount, loops: &[LoopDevice], all: &[VisibleMount]) -> Vec<Mount> {
+    let mut below = vec![mount.id];
+    let mut found = Vec::new();
+    // Parents may be listed after their children. Each round adds a mount or is the last.
+    loop {
+        let known = below.len();
+        for VisibleMount { mount: other, .. } in all {
+            let is_on_loop = loops.iter().any(|device| device.numbers.contains(&other.device));
+            if !below.contains(&other.id) && (is_on_loop || below.contains(&other.parent)) {
+                below.push(other.id);
+                found.push(other.clone());
+            }
+        }
+        if below.len() == known {
+            return found;
+        }
+    }
+}
+
+/// Describes the mounts below `mount`, which would be detached with it.
+pub fn mounted_below(mount: &Mount) -> Vec<String> {
+    mounted_on(mount, &[], &all_mounts()).iter().map(describe_mount).collect()
+}
+
+impl fmt::Display for Busy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut names = self.names();
+        if names.is_empty() {
+            let unknown = "no user was found; it may be a process that is not \
+                          visible here, or an NFS export";
+            names.push(unknown.to_owned());
+        }
+        write!(f, "{}", names.join("; "))?;
+        if self.mounted.is_empty() {
+            return write!(f, "; nothing was done: stop them, or use --force");
+        }
+        write!(f, "; nothing was done: unmount those first; --force does not unmount them")
+    }
+}
+
+fn describe_user(user: &User) -> String {
+    let first = user.uses.first().map_or("", String::as_str);
+    let more = match user.uses.len() {
+        0 | 1 => String::new(),
+        count => format!(" and {} more", count - 1),
+    };
+    format!("{} ({}): {first}{more}", user.name, user.pid)
+}
+
+fn describe_mount(mount: &Mount) -> String {
+    format!("{} ({}) is mounted at {}", mount.source, mount.kind, mount.point.display())
+}
+
+fn describe_loop(device: &LoopDevice) -> String {
+    let name = &device.name;
+    format!("/dev/{name} is a loop device on {} (losetup -d detaches it)", device.backing.display())
+}
+
+fn describe_copy(copy: &VisibleMount) -> String {
+    let point = copy.mount.point.display();
+    match copy.by {
+        None => format!("it is mounted at {point}, too (umount removes that)"),
+        Some(pid) => {
+            format!("{} ({pid}) has a copy of it at {point}, in its own namespace", name_of(pid))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::mount_table::mounts;
+
+    fn some_mount() -> Mount {
+        mounts().unwrap().remove(0)
+    }
+
+    #[test]
+    fn a_submount_blocks_even_a_forced_unmount() {
+        let busy = Busy { mounted: vec![some_mount()], ..Busy::default() };
+        for mode in [UnmountMode::IfIdle, UnmountMode::Force, UnmountMode::ForceNow] {
+            assert_eq!(busy.verdict(mode), Verdict::Refuse);
+        }
+        assert!(busy.to_string().contains("unmount those first"), "{busy}");
+    }
+
+    #[test]
+    fn a_forced_unmount_gives_users_a_grace_period() {
+        let users = vec![User { pid: 7, name: "cat".into(), uses: vec!["fd 5 /a".into()] }];
+        let busy = Busy { users, ..Busy::default() };
+        assert_eq!(busy.verdict(UnmountMode::IfIdle), Verdict::Refuse);
+        assert_eq!(busy.verdict(UnmountMode::Force), Verdict::Wait);
+        assert_eq!(busy.verdict(UnmountMode::ForceNow), Verdict::Detach);
+        assert_eq!(
+            busy.to_string(),
+            "cat (7): fd 5 /a; nothing was done: stop them, or use --force"
+        );
+        assert_eq!(Busy::default().verdict(UnmountMode::IfIdle), Verdict::Unmount);
+    }
+
+    #[test]
+    fn clients_of_exports_are_users_like_others() {
+        let busy = Busy::default().with_exports(vec!["a client of the export of vm".into()]);
+        assert_eq!(busy.verdict(UnmountMode::IfIdle), Verdict::Refuse);
+        assert_eq!(busy.verdict(UnmountMode::Force), Verdict::Wait);
+        assert_eq!(busy.verdict(UnmountMode::ForceNow), Verdict::Detach);
+        assert!(
+            busy.may_be_transient() && busy.to_string().starts_with("a client of the export of vm")
+        );
+    }
+
+    #[test]
+    fn the_message_explains_when_no_user_was_found() {
+        assert!(Busy::default().to_string().contains("no user was found"));
+    }
+
+    #[test]
+    fn nested_submounts_are_found() {
+        let mount = |id, parent| Mount { id, parent, ..some_mount() };
+        let mut all = all_mounts();
+        let one = all[0].clone();
+        all.clear();
+        for (id, parent) in [(3, 2), (2, 1), (1, 0), (4, 0)] {
+            let mut visible = one.clone();
+            visible.mount = mount(id, parent);
+            all.push(visible);
+        }
+        let found = mounted_on(&mount(1, 0), &[], &all);
+        assert_eq!(found.iter().map(|m| m.id).collect::<Vec<_>>(), [2, 3]);
+    }
+}

@@ -1,0 +1,239 @@
+//! Detects other mounts on this machine that use the same LUN under another name, or a copy of it.
+//!
+//! ```text
+//! liveness locks held by processes -> their LUNs -> same volume?
+//!  -> read the host's slot there, here, and there again
+//!       unchanged there, different here     two LUNs, one a copy of the other
+//!       advancing on both                   one LUN under two names
+//!       neither within three heartbeats     unknown: treated as one LUN
+//! ```
+//!
+//! Of two LUNs, the copy is the one whose slots name a process that uses the other. If the original
+//! was remounted after it was copied, neither does, and they cannot be told apart.
+
+use crate::sys::timeout::with_timeout;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
+
+use crate::error::Result;
+use crate::lun::{Access, FileKey, Source};
+use crate::machine::fence::{FenceState, liveness_byte, may_be_running};
+use crate::machine::heartbeats::Heartbeats;
+use crate::machine::users::processes;
+use crate::sys::clock::boottime;
+use crate::sys::identity::identity;
+use crate::sys::ofd;
+
+/// How long a process may take to exit after releasing its liveness lock.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Heartbeats that a host may miss before its LUN is assumed to be this one.
+const HEARTBEATS: u32 = 3;
+/// Interval for polling a slot.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval between scans of all processes.
+const SCAN_INTERVAL: Duration = Duration::from_millis(200);
+/// I/O timeout for the LUN of another mount, on top of the wait for heartbeats.
+const IO_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How another mount of this machine is related to a source on which it has no liveness lock.
+#[derive(Clone, Debug)]
+pub enum Duplicate {
+    /// It uses the same LUN under another name. Each host would miss the other's liveness lock and
+    /// consider it dead.
+    SameLun(String),
+    /// These hosts use the original, of which the source is a copy.
+    Copied(Vec<Heartbeat>),
+    /// It uses another LUN with the same identity. Either may be the copy.
+    SameIdentity(String),
+}
+
+/// Finds mounts on this machine that use the volume on `source` through another file or device.
+pub fn find_duplicate(source: &Arc<Source>) -> Result<Option<Duplicate>> {
+    // The caller reports a missing volume.
+    let Some(here) = Heartbeats::of(source) else { return Ok(None) };
+    let fence = FenceState::new(Arc::clone(source), identity(false)?);
+    let started = boottime();
+    loop {
+        let found = scan(&here, &fence)?;
+        // The lock or process of a host lingers briefly after a kill or unmount.
+        let is_final = matches!(found, None | Some(Duplicate::Copied(_)));
+        if is_final || boottime().since(started) > EXIT_TIMEOUT {
+            return Ok(found);
+        }
+        std::thread::sleep(SCAN_INTERVAL);
+    }
+}
+
+/// The identity of the volume on a LUN; `None` if there is none or the read times out.
+pub(crate) fn identity_at(lun: &Path) -> Option<VolumeId> {
+    let lun = lun.to_owned();
+    with_timeout(IO_TIMEOUT, move || Some(heartbeats_at(&lun)?.superblock().identity))
+}
+
+/// Returns an error message if another LUN with the same volume identity is mounted right now.
+pub(crate) fn duplicate_in_use(source: &Arc<Source>) -> Option<String> {
+    let here = Heartbeats::of(source)?;
+    let (ours, key) = (here.superblock().identity, source.file_key().ok()?);
+    let has_it = |lun: &LunInUse| identity_at(&lun.link) == Some(ours);
+    let other = luns_in_use(key).into_iter().find(has_it)?;
+    Some(format!(
+        "{} has the same volume identity, and was mounted here at the same moment; nothing was \
+         changed. Mount again for advice",
+        other.path.display()
+    ))
+}
+
+fn scan(here: &Heartbeats, fence: &FenceState) -> Result<Option<Duplicate>> {
+    let luns = luns_in_use(here.source().file_key()?);
+    let others: Vec<OtherMount> = luns.iter().filter_map(|lun| examine(lun, here)).collect();
+    let is_hidden = |heartbeat: &Heartbeat| {
+        heartbeat.state != HeartbeatState::Free
+            && fence.ensure_verifiable(heartbeat).is_ok()
+            && may_be_running(heartbeat)
+            && matches!(fence.is_liveness_locked(heartbeat.slot), Ok(false))
+    };
+    Ok(classify(&others, here.read_all().into_iter().filter(is_hidden).collect()))
+}
+
+/// `hidden`: hosts in this source's slots whose processes are alive but hold no lock on it.
+fn classify(others: &[OtherMount], hidden: Vec<Heartbeat>) -> Option<Duplicate> {
+    if let Some(same) = others.iter().find(|it| !it.is_other_lun) {
+        return Some(Duplicate::SameLun(format!("the same LUN as {}", same.describe())));
+    }
+    let uses_original =
+        |heartbeat: &Heartbeat| others.iter().any(|it| it.host.run == heartbeat.run);
+    if let Some(Heartbeat { name, pid, .. }) =
+        hidden.iter().find(|heartbeat| !uses_original(heartbeat))
+    {
+        return Some(Duplicate::SameLun(format!(
+            "the same LUN as another device, which {name:?} (process {pid}) has mounted"
+        )));
+    }
+    if !hidden.is_empty() {
+        return Some(Duplicate::Copied(hidden));
+    }
+    let twin = others.iter().find(|it| it.has_same_identity)?;
+    Some(Duplicate::SameIdentity(twin.describe()))
+}
+
+/// A mount of the same volume, seen from the source in question.
+struct OtherMount {
+    path: PathBuf,
+    pid: u32,
+    host: Heartbeat,
+    /// It provably uses another LUN.
+    is_other_lun: bool,
+    has_same_identity: bool,
+}
+
+impl OtherMount {
+    fn describe(&self) -> String {
+        let (path, name, pid) = (self.path.display(), &self.host.name, self.pid);
+        format!("{path}, which {name:?} (process {pid}) has mounted")
+    }
+}
+
+/// Returns `None` for another volume, an ended mount, or hung storage. Hung storage must not block
+/// other volumes, and this source's slots are still checked for its host.
+fn examine(lun: &LunInUse, here: &Heartbeats) -> Option<OtherMount> {
+    let timing = here.superblock().timing;
+    let timeout = Duration::from_millis(timing.heartbeat_ms.into()) * HEARTBEATS;
+    let (lun, here) = (lun.clone(), here.clone());
+    with_timeout(timeout + IO_TIMEOUT, move || {
+        let there = heartbeats_at(&lun.link)?;
+        let (ours, theirs) = (here.superblock(), there.superblock());
+        if ours.volume != theirs.volume {
+            return None;
+        }
+        let has_same_identity = ours.identity == theirs.identity;
+        let is_other_lun =
+            !has_same_identity || are_distinct_luns(&there, &here, lun.slot, timeout)?;
+        let (host, LunInUse { path, pid, .. }) = (there.read(lun.slot)?, lun);
+        Some(OtherMount { path, pid, host, is_other_lun, has_same_identity })
+    })
+}
+
+fn heartbeats_at(link: &Path) -> Option<Heartbeats> {
+    Heartbeats::of(&Arc::new(Source::open(link, Access::ReadOnly).ok()?))
+}
+
+/// Compares the slot of a host that is mounted `there`; `None` if the host has exited.
+fn are_distinct_luns(
+    there: &Heartbeats,
+    here: &Heartbeats,
+    slot: SlotNo,
+    timeout: Duration,
+) -> Option<bool> {
+    let (first, started) = (there.read(slot), boottime());
+    while boottime().since(started) <= timeout {
+        if !ofd::held_exclusively(&**there.source(), liveness_byte(slot)).unwrap_or(true) {
+            return None;
+        }
+        let (before, copy, after) = (there.read(slot), here.read(slot), there.read(slot));
+        if before.is_some() && before == after {
+            if before != copy {
+                return Some(true);
+            }
+            if before != first {
+                return Some(false);
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Some(false)
+}
+
+// ---- liveness locks of this machine ----------------------------------------------------------
+
+/// A LUN on which a host holds its liveness lock.
+#[derive(Clone)]
+struct LunInUse {
+    pid: u32,
+    /// The `/proc` link to the open file, which is immune to renames.
+    link: PathBuf,
+    path: PathBuf,
+    slot: SlotNo,
+}
+
+/// The LUNs in use by visible processes, other than `except`.
+fn luns_in_use(except: FileKey) -> Vec<LunInUse> {
+    let is_other = |lun: &LunInUse| {
+        fs::metadata(&lun.link).is_ok_and(|info| FileKey::of(info.dev(), info.ino()) != except)
+    };
+    processes().flat_map(luns_of).filter(is_other).collect()
+}
+
+fn luns_of(pid: u32) -> Vec<LunInUse> {
+    let dir = PathBuf::from(format!("/proc/{pid}"));
+    // Processes may exit during the scan; skip whatever cannot be read.
+    let files = fs::read_dir(dir.join("fd")).into_iter().flatten().filter_map(Result::ok);
+    let lun = |file: fs::DirEntry| {
+        let path = fs::read_link(file.path()).ok()?;
+        // Skip sockets and pipes, which are numerous and have no such locks.
+        let info = path.is_absolute().then(|| dir.join("fdinfo").join(file.file_name()))?;
+        let slot = fs::read_to_string(info).ok()?.lines().find_map(slot_locked)?;
+        Some(LunInUse { pid, link: file.path(), path, slot })
+    };
+    files.filter_map(lun).collect()
+}
+
+/// Parses the slot of a liveness lock from a line of `/proc/PID/fdinfo/FD`:
+/// `lock: 1: OFDLCK ADVISORY WRITE -1 fe:00:1234 4611686018427387905 4611686018427387905`.
+///
+/// Readers of a copy, repair and `format` lock all slots at once and do not count as hosts.
+fn slot_locked(line: &str) -> Option<SlotNo> {
+    let fields: Vec<&str> = line.strip_prefix("lock:")?.split_ascii_whitespace().collect();
+    let [_, "OFDLCK", _, "WRITE", _, _, start, end] = fields[..] else { return None };
+    let slot = start.parse::<u64>().ok()?.checked_sub(ofd::LIVENESS_BASE)?;
+    let slot = u32::try_from(slot).ok().filter(|slot| start == end && *slot < SLOT_COUNT_MAX)?;
+    Some(SlotNo(slot))
+}
+
+#[cfg(test)]
+#[path = "duplicates_tests.rs"]
+mod tests;

@@ -1,0 +1,150 @@
+//! One LUN under two names, a copy and its original, and unrelated volumes.
+
+use std::os::unix::fs::FileExt as _;
+use std::process::{Child, Command};
+use std::sync::mpsc::channel;
+
+use lunfs_core::env::Fence as _;
+use lunfs_format::{Geometry, Sizes, VolumeId};
+
+use super::*;
+use crate::machine::fence::ImageFence;
+use crate::scratch::{self, LoopDevice, Scratch};
+use crate::sys::rng::random_bytes;
+
+const SLOT: SlotNo = SlotNo(5);
+
+fn geometry() -> Geometry {
+    Geometry::plan(1 << 30, 512, Sizes::default()).unwrap()
+}
+
+fn volume(id: VolumeId, heartbeat: &Heartbeat) -> Scratch {
+    scratch::volume(id, geometry(), heartbeat)
+}
+
+fn open(path: &Path) -> Arc<Source> {
+    Arc::new(Source::open(path, Access::ReadWrite).unwrap())
+}
+
+/// Holds the liveness lock of `SLOT` until it is dropped.
+fn locked(scratch: &Scratch) -> fs::File {
+    let file = scratch.open();
+    assert!(ofd::try_lock(&file, liveness_byte(SLOT)).unwrap());
+    file
+}
+
+fn sleeper() -> Child {
+    Command::new("sleep").arg("60").spawn().unwrap()
+}
+
+fn end(mut process: Child) {
+    process.kill().unwrap();
+    process.wait().unwrap();
+}
+
+/// A LUN with two paths appears as two devices. Hosts on different paths considered each other
+/// dead.
+#[test]
+fn a_host_on_another_path_to_the_lun_is_reported() {
+    let host = sleeper();
+    let scratch = volume(VolumeId(random_bytes()), &scratch::heartbeat_of(SLOT, host.id()));
+    let scan = || match find_duplicate(&open(scratch.path())).unwrap() {
+        Some(Duplicate::SameLun(named)) => Some(named),
+        other => {
+            assert!(other.is_none(), "{other:?}");
+            None
+        }
+    };
+    assert!(scan().unwrap().contains("\"victim\""));
+    let lock = locked(&scratch);
+    assert_eq!(scan(), None, "the host uses this path");
+    drop(lock);
+    end(host);
+    assert_eq!(scan(), None, "it is dead");
+}
+
+/// The slot matches the host's on every read, so only its advance tells an alias from a copy.
+#[test]
+fn advancing_heartbeats_identify_the_same_lun() {
+    let (id, host) = (VolumeId(random_bytes()), sleeper());
+    let heartbeat = scratch::heartbeat_of(SLOT, host.id());
+    let scratch = volume(id, &heartbeat);
+    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return end(host) };
+    let lock = locked(&scratch);
+    let writer = scratch.open();
+    let (stop, stopped) = channel::<()>();
+    let heartbeats = std::thread::spawn(move || {
+        for counter in 2.. {
+            let heartbeat = Heartbeat { counter, ..heartbeat.clone() };
+            writer.write_all_at(&heartbeat.encode(id)[..], geometry().slot_offset(SLOT)).unwrap();
+            let pause = stopped.recv_timeout(Duration::from_millis(100));
+            if pause != Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    });
+    let found = find_duplicate(&open(&device.node)).unwrap();
+    drop(stop);
+    heartbeats.join().unwrap();
+    drop(lock);
+    end(host);
+    let Some(Duplicate::SameLun(named)) = found else { panic!("{found:?}") };
+    assert!(named.contains(scratch.path().to_str().unwrap()), "{named}");
+}
+
+#[test]
+fn a_copy_is_known_by_the_host_of_its_original() {
+    let (id, host) = (VolumeId(random_bytes()), sleeper());
+    let heartbeat = scratch::heartbeat_of(SLOT, host.id());
+    let original = volume(id, &Heartbeat { counter: 7, ..heartbeat.clone() });
+    let (copy, other) = (volume(id, &heartbeat), volume(VolumeId(random_bytes()), &heartbeat));
+    let lock = locked(&original);
+    match find_duplicate(&open(copy.path())).unwrap() {
+        Some(Duplicate::Copied(hosts)) => assert_eq!(hosts, [heartbeat]),
+        found => panic!("{found:?}"),
+    }
+    drop(lock);
+    end(host);
+    assert!(find_duplicate(&open(other.path())).unwrap().is_none());
+}
+
+/// The original was remounted after it was copied. Both could then be mounted for writing with one
+/// identity.
+#[test]
+fn only_one_of_two_luns_with_the_same_identity_mounts() {
+    let id = VolumeId(random_bytes());
+    let [one, two] = [7, 8].map(|counter| {
+        let dead = Heartbeat { pid: 0, counter, ..scratch::heartbeat_of(SLOT, 1) };
+        volume(id, &Heartbeat { state: HeartbeatState::Dead, ..dead })
+    });
+    let fence = |scratch: &Scratch| {
+        ImageFence::for_mount(open(scratch.path()), identity(false).unwrap(), Vec::new())
+    };
+    let (first, second) = (fence(&one), fence(&two));
+    assert!(first.acquire_liveness_lock(SLOT).unwrap());
+    let Some(Duplicate::SameIdentity(twin)) = find_duplicate(&open(two.path())).unwrap() else {
+        panic!("it is not noticed");
+    };
+    assert!(twin.contains(one.path().to_str().unwrap()), "{twin}");
+
+    // Both passed the initial scan before either held its lock.
+    let refused = second.acquire_liveness_lock(SLOT).unwrap_err().to_string();
+    assert!(refused.contains("same volume identity"), "{refused}");
+    assert!(fence(&one).acquire_liveness_lock(SlotNo(6)).unwrap(), "hosts may share one LUN");
+    first.release_liveness_lock(SLOT);
+    assert!(second.acquire_liveness_lock(SLOT).unwrap());
+}
+
+#[test]
+fn liveness_locks_are_parsed_from_fdinfo() {
+    let line = |kind: &str, first: u64, last: u64| {
+        let (first, last) = (ofd::LIVENESS_BASE + first, ofd::LIVENESS_BASE + last);
+        format!("lock:\t1: OFDLCK  ADVISORY  {kind} -1 fe:00:10010978 {first} {last}")
+    };
+    assert_eq!(slot_locked(&line("WRITE", 3, 3)), Some(SlotNo(3)));
+    assert_eq!(slot_locked(&line("READ", 3, 3)), None, "a reader of a copy");
+    assert_eq!(slot_locked(&line("WRITE", 0, 1023)), None, "a repair");
+    assert_eq!(slot_locked(&line("WRITE", 1024, 1024)), None);
+    assert_eq!(slot_locked("lock:\t1: FLOCK  ADVISORY  WRITE 7 fe:00:1 0 EOF"), None);
+    assert_eq!(slot_locked("pos:\t0"), None);
+}

@@ -1,0 +1,126 @@
+//! Finds the processes that use a mount, to explain why it is busy.
+//!
+//! They are matched by device number rather than by path or mount, since they may use a bind mount
+//! or another namespace. The mount itself is never accessed: its daemon may be this process, or
+//! dead.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
+
+use crate::sys::mount_table::Mount;
+use crate::sys::text::encode;
+
+/// A process that uses a mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The process id.
+    pub pid: u32,
+    /// Its name.
+    pub name: String,
+    /// Its references (`cwd`, `root`, `exe`, `fd 5`, `map`), each with the path.
+    pub uses: Vec<String>,
+}
+
+/// The visible processes that keep the file system of `mount` busy.
+pub fn users_of(mount: &Mount) -> Vec<User> {
+    let mut users: Vec<User> = processes().filter_map(|pid| user(pid, mount)).collect();
+    users.sort_by_key(|user| user.pid);
+    users
+}
+
+/// The pids of all visible processes.
+pub fn processes() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten();
+    entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+}
+
+/// The name of a process; empty if it has exited.
+pub fn name_of(pid: u32) -> String {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    name.trim_end().to_owned()
+}
+
+fn user(pid: u32, mount: &Mount) -> Option<User> {
+    let dir = PathBuf::from(format!("/proc/{pid}"));
+    let mut uses = Vec::new();
+    for link in ["cwd", "root", "exe"] {
+        uses.extend(used_by_link(&dir.join(link), mount).map(|path| format!("{link} {path}")));
+    }
+    uses.extend(open_files(&dir, mount));
+    uses.extend(mapped_file(&dir, mount).map(|path| format!("map {path}")));
+    (!uses.is_empty()).then(|| User { pid, name: name_of(pid), uses })
+}
+
+/// Processes may exit during the scan; unreadable links are skipped.
+fn used_by_link(link: &Path, mount: &Mount) -> Option<String> {
+    is_on(link, mount).then(|| target_of(link))
+}
+
+fn target_of(link: &Path) -> String {
+    fs::read_link(link).map_or_else(|_| "?".to_owned(), encode)
+}
+
+/// Whether the link's target is on the file system, according to cached attributes only.
+fn is_on(link: &Path, mount: &Mount) -> bool {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+    let stat = statx(CWD, link, flags, StatxFlags::empty());
+    stat.is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == mount.device)
+}
+
+fn open_files(dir: &Path, mount: &Mount) -> Vec<String> {
+    let Ok(entries) = fs::read_dir(dir.join("fd")) else { return Vec::new() };
+    let numbers = entries.filter_map(|entry| Some(entry.ok()?.file_name()));
+    numbers.filter_map(|number| open_file(dir, &number, mount)).collect()
+}
+
+fn open_file(dir: &Path, number: &OsStr, mount: &Mount) -> Option<String> {
+    let target = used_by_link(&dir.join("fd").join(number), mount)?;
+    Some(format!("fd {} {target}", number.to_string_lossy()))
+}
+
+/// The first mapped file of the mount: `start-end perms offset major:minor inode path`.
+fn mapped_file(dir: &Path, mount: &Mount) -> Option<String> {
+    let wanted = format!("{:02x}:{:02x}", mount.device.0, mount.device.1);
+    let lines = BufReader::new(fs::File::open(dir.join("maps")).ok()?).lines();
+    lines.map_while(Result::ok).find_map(|line| {
+        let mut fields = line.split_ascii_whitespace();
+        (fields.nth(3)? == wanted).then(|| fields.nth(1).unwrap_or("?").to_owned())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+    use crate::scratch::Scratch;
+    use crate::sys::mount_table::mount_of;
+
+    #[test]
+    fn an_open_file_names_its_process() {
+        let scratch = Scratch::image("users", 4096);
+        let open = scratch.open();
+        let path = fs::canonicalize(scratch.path()).unwrap();
+        let mount = mount_of(&path).unwrap().unwrap();
+        // Some file systems have more devices than the one of their mount.
+        let number = open.metadata().unwrap().dev();
+        let device = (rustix::fs::major(number), rustix::fs::minor(number));
+        // The mount point and mount id must not matter.
+        let mount = Mount { point: "/nowhere".into(), id: u64::MAX, device, ..mount };
+        let users = users_of(&mount);
+        let us = users.iter().find(|user| user.pid == std::process::id()).expect("we use it");
+        let shown = path.display().to_string();
+        assert!(
+            us.uses.iter().any(|one| one.starts_with("fd ") && one.ends_with(&shown)),
+            "{us:?}"
+        );
+        assert!(!us.name.is_empty());
+
+        assert_eq!(users_of(&Mount { device: (0, 0xfffff), ..mount }), []);
+    }
+}

@@ -1,0 +1,11 @@
+//! What a daemon tells about itself. No decision about the volume depends on it.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `watch` | the state for `status`, the metrics and the page |
+//! | `fullness` | low-space warnings |
+//! | `hooks` | programs that run on events |
+
+pub(crate) mod fullness;
+pub mod hooks;
+pub mod watch;

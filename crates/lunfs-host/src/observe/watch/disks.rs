@@ -1,0 +1,118 @@
+//! Keeps the last survey of the disks, and repeats it only while a client asks.
+//!
+//! Invariant: however many clients ask, one survey runs at a time, for a tenth of the time at most.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::rc::Rc;
+use std::time::Duration;
+
+use lunfs_core::{FileId, Survey, SurveyedFile, Volume};
+use lunfs_format::{BLOCK, Holder};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::Viewer;
+use crate::sys::text::encode;
+
+/// The least pause after a survey, absolute and relative to its length.
+const PAUSE: Duration = Duration::from_secs(3);
+const PAUSE_FACTOR: u32 = 9;
+/// Longer paths are cut, so that a deep tree does not take quadratic memory.
+const PATH_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Disks {
+    last: RefCell<Survey>,
+    count: Cell<u64>,
+    is_busy: Cell<bool>,
+}
+
+impl Disks {
+    /// Starts a survey, unless one runs or has just ended.
+    pub fn refresh(self: &Rc<Self>, volume: &Rc<Volume>) {
+        if self.is_busy.replace(true) {
+            return;
+        }
+        let (disks, volume) = (Rc::clone(self), Rc::clone(volume));
+        tokio::task::spawn_local(async move {
+            let began = Instant::now();
+            let survey = volume.survey().await;
+            disks.last.replace(survey);
+            disks.count.set(disks.count.get() + 1);
+            sleep(PAUSE.max(began.elapsed() * PAUSE_FACTOR)).await;
+            disks.is_busy.set(false);
+        });
+    }
+
+    /// The last survey if it came after the first `count`, and the number of all.
+    pub fn after(&self, count: u64, viewer: Viewer<'_>) -> (Option<Value>, u64) {
+        let is_new = self.count.get() > count;
+        (is_new.then(|| describe(&self.last.borrow(), viewer)), self.count.get())
+    }
+}
+
+fn describe(survey: &Survey, viewer: Viewer<'_>) -> Value {
+    // The path of each directory, with a final slash, if the viewer may list it and all above.
+    let mut paths: Vec<Option<String>> = Vec::new();
+    for directory in &survey.directories {
+        let path = match directory.parent.map(|parent| paths[parent].as_ref()) {
+            None => Some(String::new()),
+            Some(Some(above)) if above.len() > PATH_MAX => Some(".../".into()),
+            Some(above) => above.map(|above| format!("{above}{}/", name(&directory.name))),
+        };
+        paths.push(path.filter(|_| viewer.may_list(directory)));
+    }
+    let visible = survey.files.iter().filter(|file| paths[file.directory].is_some());
+    let visible: BTreeSet<FileId> = visible.map(|file| file.id).collect();
+    let row = |file: &SurveyedFile| Some(row(paths[file.directory].as_ref()?, file, &visible));
+    let files: Vec<Value> = survey.files.iter().filter_map(row).collect();
+    let hidden = survey.files.len() - files.len();
+    let mut survey = json!({ "hidden": hidden, "is_truncated": survey.is_truncated });
+    survey["files"] = files.into();
+    survey
+}
+
+fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> Value {
+    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
+    let snapshots = file.snapshots.iter().map(|snapshot| {
+        json!({
+            "name": name(&snapshot.name),
+            "created_ms": snapshot.created.seconds.saturating_mul(1000),
+            "allocated": bytes(snapshot.blocks),
+        })
+    });
+    let locked_by = file
+        .locked_by
+        .iter()
+        .map(|by| json!({ "host": holder(by.host), "pid": by.pid, "is_export": by.is_export }));
+    let origin = file.origin.as_ref().filter(|(disk, _)| visible.contains(disk)).map(
+        |(disk, snapshot)| json!({ "file": id(*disk), "snapshot": snapshot.as_deref().map(name) }),
+    );
+    json!({
+        "file": id(file.id),
+        "path": format!("{directory}{}", name(&file.name)),
+        "is_disk": file.is_disk,
+        "size": file.size,
+        "allocated": bytes(file.blocks),
+        "user": file.user.map(holder),
+        "locked_by": locked_by.collect::<Value>(),
+        "snapshots": snapshots.collect::<Value>(),
+        "origin": origin,
+    })
+}
+
+fn name(bytes: &[u8]) -> String {
+    encode(OsStr::from_bytes(bytes))
+}
+
+/// As in the list of exports.
+fn id(file: FileId) -> String {
+    format!("{:x}-{:x}", file.addr.0, file.birth)
+}
+
+fn holder(holder: Holder) -> Value {
+    json!({ "slot": holder.slot.0, "incarnation": holder.incarnation.0 })
+}

@@ -1,0 +1,80 @@
+//! The recent events of this process's log.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::ring::Ring;
+use super::status::Event;
+use crate::observe::hooks;
+
+const EVENTS_MAX: usize = 200;
+
+/// Events that never name a file.
+const NAMELESS: &[&str] = &[
+    "array_fault",
+    "claim",
+    "claim_handed_back",
+    "claim_kept",
+    "fence",
+    "fence_failed",
+    "fence_refused",
+    "fenced",
+    "hook",
+    "host",
+    "intent_preempted",
+    "joining",
+    "kill",
+    "live",
+    "lun_gone",
+    "mounted",
+    "no_queueing",
+    "path",
+    "pool_full",
+    "pool_resumed",
+    "recovered",
+    "register_failed",
+    "registered",
+    "reservation_lost",
+    "resumed",
+    "short_timing",
+    "space",
+    "suspended",
+    "takeover_delayed",
+    "waiting",
+    "writes_aborted",
+];
+
+static EVENTS: Mutex<Ring<Event, EVENTS_MAX>> = Mutex::new(Ring::new());
+
+/// Ignores poisoning: the ring stays consistent, and a panic is logged, too.
+fn events() -> MutexGuard<'static, Ring<Event, EVENTS_MAX>> {
+    EVENTS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Keeps an event and passes it to the hooks. Does no I/O.
+pub fn record(event: Event) {
+    hooks::offer(&event);
+    events().push(event);
+}
+
+/// The events after the first `count`, and the number of all.
+pub(super) fn after(count: u64) -> (Vec<Event>, u64) {
+    let events = events();
+    (events.after(count).cloned().collect(), events.total())
+}
+
+/// Removes everything that may name a file.
+pub(super) fn hide_names(event: &mut Event) {
+    if !NAMELESS.contains(&event.event.as_str()) {
+        event.message = "only root sees the details".into();
+        event.fields.clear();
+    }
+}
+
+/// Whether this host has recently claimed that incarnation of a slot.
+pub(super) fn has_claimed(slot: u32, incarnation: u64) -> bool {
+    events().after(0).any(|Event { event, fields, .. }| {
+        let number = |key| fields.get(key).and_then(serde_json::Value::as_u64);
+        event == "claim"
+            && (number("slot"), number("incarnation")) == (Some(slot.into()), Some(incarnation))
+    })
+}

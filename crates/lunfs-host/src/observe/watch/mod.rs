@@ -1,0 +1,256 @@
+//! What a daemon knows for `lunfs metrics` and `lunfs ui`.
+//!
+//! Invariants:
+//! - A request is answered from memory, also while the storage hangs. Background tasks read the
+//!   LUN, at a rate that does not grow with the number of clients.
+//! - Nothing here takes a lock of the volume.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `status` | the reply |
+//! | `hosts`, `paths` | the hosts of the volume; the paths of this machine |
+//! | `history`, `events`, `ring` | latencies of the last hour; recent lines of the log |
+//! | `disks` | disks, snapshots and their users |
+
+mod disks;
+mod events;
+mod history;
+mod hosts;
+mod paths;
+mod ring;
+pub mod status;
+
+use crate::sys::clock::now_ms;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunfs_core::{SurveyedDirectory, Volume};
+use lunfs_format::{BLOCK, Heartbeat};
+use serde_json::Value;
+use tokio::sync::Mutex;
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::{sleep, timeout};
+
+use self::disks::Disks;
+pub use self::events::record;
+use self::history::History;
+use self::hosts::{Change, Hosts, Reading};
+use self::paths::Paths;
+use self::status::{Cursor, Export, Host, Locks, Space, Status, Updates};
+use crate::array::Sysfs;
+use crate::config::MountConfig;
+use crate::observe::fullness::{self, Polled};
+use crate::observe::hooks;
+use crate::sys::clock::boottime;
+use crate::sys::{latency, waits};
+
+/// Intervals at which the slots and the paths are read.
+const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
+const PATHS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request waits for the slots to be read after a takeover.
+const HOSTS_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The sender of a request.
+#[derive(Clone, Copy)]
+pub(crate) enum Viewer<'a> {
+    Root,
+    /// Sees only the names in directories for which this is true.
+    Member(&'a dyn Fn(&SurveyedDirectory) -> bool),
+}
+
+impl Viewer<'_> {
+    fn may_list(self, directory: &SurveyedDirectory) -> bool {
+        match self {
+            Viewer::Root => true,
+            Viewer::Member(may_list) => may_list(directory),
+        }
+    }
+}
+
+/// The observations of one mount.
+pub(crate) struct Watch {
+    volume: Rc<Volume>,
+    name: String,
+    fence: &'static str,
+    unsound_locking: Option<String>,
+    started_ms: u64,
+    space: Rc<Polled>,
+    hosts: RefCell<Hosts>,
+    /// Held while the slots are read, so that readings are applied in order.
+    reading_hosts: Mutex<()>,
+    /// This host's takeovers before the last reading.
+    takeovers_seen: Cell<Option<u64>>,
+    paths: RefCell<Paths>,
+    history: RefCell<History>,
+    disks: Rc<Disks>,
+}
+
+impl Watch {
+    /// Starts the background tasks, which end with the mount. Must be called inside a `LocalSet`.
+    pub fn start(volume: &Rc<Volume>, config: &MountConfig) -> Rc<Watch> {
+        let heartbeat = Duration::from_millis(volume.superblock().timing.heartbeat_ms.into());
+        let locking = volume.superblock().locking();
+        let faulty = config.array.as_ref().filter(|array| array.is_unsound(locking));
+        let watch = Rc::new(Watch {
+            volume: Rc::clone(volume),
+            name: config.name.clone(),
+            fence: config.fence,
+            unsound_locking: faulty.and_then(crate::array::Array::doubt_about_compare_and_write),
+            started_ms: now_ms(),
+            space: Rc::default(),
+            hosts: RefCell::new(Hosts::new(heartbeat)),
+            reading_hosts: Mutex::default(),
+            takeovers_seen: Cell::default(),
+            paths: RefCell::default(),
+            history: RefCell::new(History::new()),
+            disks: Rc::default(),
+        });
+        spawn_local(fullness::watch(Rc::clone(volume), Rc::clone(&watch.space)));
+        watch.repeat(HOSTS_INTERVAL, async |watch| watch.read_hosts().await);
+        watch.repeat(history::TICK, async |watch| {
+            watch.history.borrow_mut().tick(boottime(), now_ms(), latency::histograms());
+        });
+        if let Some(device) = paths::device_of(&config.lun).map(Arc::new) {
+            watch.repeat(PATHS_INTERVAL, async move |watch| watch.read_paths(&device).await);
+        }
+        watch
+    }
+
+    fn repeat(self: &Rc<Self>, interval: Duration, task: impl AsyncFn(&Watch) + 'static) {
+        let watch = Rc::clone(self);
+        spawn_local(async move {
+            while watch.volume.stopped().is_none() {
+                task(&watch).await;
+                sleep(interval).await;
+            }
+        });
+    }
+
+    /// Errors are reported by the operations they affect.
+    async fn read_hosts(&self) {
+        let _reading = self.reading_hosts.lock().await;
+        let (takeovers, at) = (self.volume.counters().takeovers, boottime());
+        self.takeovers_seen.set(Some(takeovers));
+        let Ok(hosts) = self.volume.survey_hosts().await else { return };
+        // A machine that was paused may have been taken over without knowing it yet. What changed
+        // meanwhile is then no news about the others.
+        let is_ours = |host: &Heartbeat| {
+            host.incarnation == self.volume.me().incarnation && host.claimer.is_none()
+        };
+        if !hosts.iter().any(|host| host.is_self && host.heartbeat.as_ref().is_none_or(is_ours)) {
+            return;
+        }
+        let reading = Reading { hosts, at, time_ms: now_ms() };
+        let changes = self.hosts.borrow_mut().update(&reading, events::has_claimed);
+        for (change, host) in changes.iter().filter(|(_, host)| !host.is_self) {
+            self.log_host(*change, host);
+        }
+    }
+
+    fn log_host(&self, change: Change, Host { slot, name, claimed_by, .. }: &Host) {
+        let what = match change {
+            Change::Joined => "host joined",
+            Change::Silent => "host sends no heartbeats",
+            Change::Resumed => "host sends heartbeats again",
+            Change::Left => "host has left: its slot is free or has a new host",
+            // That was logged as `recovered`.
+            Change::Recovered if claimed_by.as_ref() == Some(&self.name) => return,
+            Change::Recovered => "host taken over",
+        };
+        tracing::info!(event = "host", slot, name, "{what}");
+    }
+
+    async fn read_paths(&self, device: &Arc<Sysfs>) {
+        let device = Arc::clone(device);
+        let Ok(present) = spawn_blocking(move || paths::read(&device)).await else { return };
+        let changed = self.paths.borrow_mut().update(present, boottime());
+        let up = self.paths.borrow().list().iter().filter(|path| path.is_up).count();
+        for status::Path { device, state, is_up } in changed {
+            match is_up {
+                true => tracing::info!(event = "path", device, is_up, state, up, "path restored"),
+                false => tracing::warn!(
+                    event = "path",
+                    device,
+                    is_up,
+                    state,
+                    up,
+                    "a path to the LUN is lost; without any, I/O waits and other hosts take over. \
+                     If paths keep returning, the array may be leaving commands unanswered"
+                ),
+            }
+        }
+    }
+
+    /// Answers `Request::Watch`. `exports` is the reply to `Request::Exports`.
+    pub async fn reply(&self, since: Option<Cursor>, exports: Value, viewer: Viewer<'_>) -> Value {
+        if self.takeovers_seen.get() != Some(self.volume.counters().takeovers) {
+            drop(timeout(HOSTS_TIMEOUT, self.read_hosts()).await);
+        }
+        let mut exports: Vec<Export> = serde_json::from_value(exports).unwrap_or_default();
+        if let Viewer::Member(_) = viewer {
+            exports.iter_mut().for_each(|export| export.path = None);
+        }
+        let updates = since.map(|since| self.updates(since, viewer));
+        let status = Status { exports, updates, ..self.status() };
+        serde_json::to_value(status).expect("a status is plain data")
+    }
+
+    fn status(&self) -> Status {
+        let (volume, bytes) = (&self.volume, |blocks: u64| blocks.saturating_mul(BLOCK as u64));
+        let counters = volume.counters().list().into_iter();
+        let (long, waits) = (waits::long(), volume.lock_waits());
+        Status {
+            label: volume.superblock().label.clone(),
+            name: self.name.clone(),
+            fence: self.fence.into(),
+            locking: volume.superblock().locking().name().into(),
+            unsound_locking: self.unsound_locking.clone(),
+            started_ms: Some(self.started_ms),
+            now_ms: now_ms(),
+            heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),
+            lease_expired: Some(volume.is_lease_expired()),
+            pool_full: Some(volume.is_pool_full()),
+            waits: long,
+            space: self.space.get().map(|(space, fullness)| Space {
+                total: bytes(space.total),
+                free: bytes(space.free),
+                available: bytes(space.available),
+                fullness: fullness.name().into(),
+            }),
+            hosts: self.hosts.borrow().list(),
+            paths: self.paths.borrow().list(),
+            locks: Some(Locks {
+                waits: waits.count,
+                waited_seconds: waits.time.as_secs_f64(),
+                waiting: waits.now.len() as u64,
+                longest_seconds: waits.now.first().map_or(0.0, |wait| wait.time.as_secs_f64()),
+                longest_slot: waits.now.first().map(|wait| wait.holder.slot.0),
+            }),
+            counters: counters.map(|(name, count)| (name.into(), count)).collect(),
+            io: latency::histograms(),
+            io_now: self.history.borrow().latest(now_ms()),
+            hook_events_pending: Some(hooks::pending()),
+            ..Status::default()
+        }
+    }
+
+    fn updates(&self, since: Cursor, viewer: Viewer<'_>) -> Updates {
+        let started_ms = self.started_ms;
+        let since = if since.started_ms == started_ms { since } else { Cursor::default() };
+        self.disks.refresh(&self.volume);
+        let (survey, surveys) = self.disks.after(since.surveys, viewer);
+        let (mut events, count) = events::after(since.events);
+        if let Viewer::Member(_) = viewer {
+            events.iter_mut().for_each(events::hide_names);
+        }
+        let samples = &self.history.borrow().samples;
+        Updates {
+            cursor: Cursor { started_ms, events: count, samples: samples.total(), surveys },
+            events,
+            samples: samples.after(since.samples).cloned().collect(),
+            survey,
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Clocks: `CLOCK_BOOTTIME` for all decisions, wall-clock time for file timestamps.
+
+use std::time::Duration;
+
+use lunfs_core::env::{Clock, Instant, IoFuture};
+use lunfs_format::Timestamp;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Longest single sleep. Timers stop during system suspend and `CLOCK_BOOTTIME` does not, so the
+/// clock is rechecked at least this often.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// The current `CLOCK_BOOTTIME` in nanoseconds. Callable from any thread.
+pub fn boottime() -> Instant {
+    let now = clock_gettime(ClockId::Boottime);
+    let seconds = u64::try_from(now.tv_sec).expect("uptime is not negative");
+    let nanos = u64::try_from(now.tv_nsec).expect("nanoseconds are positive");
+    Instant(seconds * 1_000_000_000 + nanos)
+}
+
+/// This machine's clocks; sleeping needs a tokio runtime with timers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HostClock;
+
+impl Clock for HostClock {
+    fn now(&self) -> Instant {
+        boottime()
+    }
+
+    fn sleep_until(&self, at: Instant) -> IoFuture<()> {
+        Box::pin(async move {
+            loop {
+                let now = boottime();
+                if now >= at {
+                    return;
+                }
+                tokio::time::sleep(at.since(now).min(SLEEP_MAX)).await;
+            }
+        })
+    }
+
+    fn wall(&self) -> Timestamp {
+        let now = clock_gettime(ClockId::Realtime);
+        let nanos = u32::try_from(now.tv_nsec).expect("nanoseconds are below 10^9");
+        Timestamp { seconds: now.tv_sec, nanos }
+    }
+}
+
+/// The time of day in milliseconds since 1970.
+pub fn now_ms() -> u64 {
+    let since = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn sleep_never_returns_early() {
+        let clock = HostClock;
+        let at = clock.now() + Duration::from_millis(30);
+        clock.sleep_until(at).await;
+        assert!(clock.now() >= at);
+        clock.sleep_until(Instant(0)).await;
+    }
+}

@@ -1,0 +1,6 @@
+//! Finds a mount and asks its daemon.
+
+pub mod location;
+pub mod monitor;
+pub mod runs;
+pub mod version;

@@ -1,0 +1,34 @@
+//! The version and commit of this program, and of the daemon that it talks to.
+
+use serde_json::Value;
+
+use crate::output::out::outln;
+
+/// The version of the release.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The commit, or `unknown` (build.rs).
+pub const COMMIT: &str = env!("LUNFS_COMMIT");
+/// Both, as `--version` prints them.
+pub const BOTH: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("LUNFS_COMMIT"), ")");
+
+/// Adds this program's version to the output of `lunfs info`.
+pub fn add_to(info: &mut Value) {
+    info["version"] = VERSION.into();
+    info["commit"] = COMMIT.into();
+}
+
+/// The daemon's version in the format of [`BOTH`]. Older daemons do not report it.
+pub fn of_daemon(info: &Value) -> String {
+    match (info["daemon_version"].as_str(), info["daemon_commit"].as_str()) {
+        (Some(version), Some(commit)) => format!("{version} ({commit})"),
+        _ => "an older version".to_owned(),
+    }
+}
+
+/// Prints the version lines of `lunfs info`.
+pub fn print(info: &Value) {
+    outln!("{:14}{BOTH}", "this command");
+    if !info["pid"].is_null() {
+        outln!("{:14}{}", "daemon runs", of_daemon(info));
+    }
+}

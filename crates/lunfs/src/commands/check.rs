@@ -1,0 +1,242 @@
+//! `lunfs check`: checks a whole volume. It writes only with `--repair`.
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_core::check::{self, GivenUp, Repair, Report};
+use lunfs_format::BLOCK;
+use lunfs_host::lun::{Access, UringLun};
+use lunfs_host::machine::format_guard;
+use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_host::{Presence, identity};
+use serde_json::json;
+
+use crate::client::location::{self, Location};
+use crate::commands::hosts;
+use crate::error::CouldNotRun;
+use crate::output::out::{self, outln};
+use crate::output::progress::Progress;
+use crate::output::size::Size;
+use crate::source::reader::Reader;
+use crate::source::sharing;
+use crate::{logging, runtime};
+
+/// Maximum number of findings in the text output.
+const PRINTED_MAX: usize = 100;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Image file, block device, or mount point
+    path: PathBuf,
+    /// Expect an unmounted volume: report every host that still has a slot
+    #[arg(long)]
+    offline: bool,
+    /// Repair unambiguous damage, then check again. The volume must be unmounted everywhere
+    #[arg(long)]
+    repair: bool,
+    /// Repair despite silent hosts of other machines. Confirms that those were powered off or
+    /// rebooted. Also takes the LUN from any other software that has reserved it
+    #[arg(long, requires = "repair")]
+    others_are_gone: bool,
+    /// Replay the readable part of a damaged journal and discard the rest. Save an image of the
+    /// volume first: the last data that the dead host synced may be lost
+    #[arg(long, requires = "repair")]
+    give_up_journals: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The changes made by `--repair`.
+#[derive(Default)]
+struct Changes {
+    repaired: Vec<Repair>,
+    given_up: Vec<GivenUp>,
+}
+
+impl Changes {
+    fn is_empty(&self) -> bool {
+        self.repaired.is_empty() && self.given_up.is_empty()
+    }
+}
+
+/// Exit code 0: clean. 1: errors found. 2: could not run.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    logging::waits::show_with_core();
+    let (changes, report) = match repair_and_check(options) {
+        Ok(both) => both,
+        Err(error) => return could_not_run(options, &error),
+    };
+    if options.json {
+        out::json(as_json(&changes, &report));
+    } else {
+        print(&changes, &report);
+        print_unrepairable(options, &changes, &report);
+    }
+    Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// With `--json` the error is printed as JSON too.
+fn could_not_run(options: &Options, error: &anyhow::Error) -> Result<ExitCode> {
+    let why = format!("{error:#}; nothing is known about the volume");
+    if options.json {
+        out::json(json!({ "error": why }));
+    }
+    Err(CouldNotRun(why).into())
+}
+
+/// Reports that repeating `--repair` will not help.
+fn print_unrepairable(options: &Options, changes: &Changes, report: &Report) {
+    if !options.repair || report.is_clean() || !report.repairs.is_empty() {
+        return;
+    }
+    let what = if changes.is_empty() { "these errors" } else { "the remaining errors" };
+    outln!(
+        "`--repair` cannot fix {what} without guessing. Save an image of the volume and follow the \
+         advice above. Then mount it, copy the readable files to another volume, and restore the \
+         rest from a backup"
+    );
+}
+
+fn repair_and_check(options: &Options) -> Result<(Changes, Report)> {
+    let source = match Location::of(&options.path)? {
+        Location::Source(source) => source,
+        Location::Mount(mount) if options.repair => bail!(
+            "{} is a mount; unmount it everywhere, then repair {}; nothing was changed",
+            mount.point.display(),
+            location::source_shown(&mount.source)
+        ),
+        Location::Mount(mount) => mount.source_path(),
+    };
+    let changes = match options.repair {
+        true => repair(&location::source_to_change(&options.path)?, options)?,
+        false => Changes::default(),
+    };
+    let mut report = read(&source, options.offline)?;
+    // If liveness cannot be probed, the report uses the state stored in the slots.
+    let hosts = Reader::open(&source)
+        .and_then(|reader| hosts::presence(&source, &reader.heartbeats()?))
+        .unwrap_or_default();
+    for (slot, known) in &hosts {
+        let is_live = matches!(known, Presence::Live(_));
+        if !is_live {
+            report.set_host_state(*slot, &format!("is {}: {}", known.name(), known.reason()));
+            report.live_slots.retain(|live| live != slot);
+        }
+    }
+    Ok((changes, report))
+}
+
+fn repair(source: &PinnedPath, options: &Options) -> Result<Changes> {
+    if let Some(user) = format_guard::in_use(source)? {
+        bail!("{} is in use: {user}; nothing was changed", source.display());
+    }
+    let identity = identity(false)?;
+    let lun = UringLun::open(source, Access::ReadWrite)?;
+    let others_are_gone = options.others_are_gone;
+    runtime::block_on(async {
+        let array = sharing::array_for(&lun.source(), None).await?.ok();
+        let env = runtime::offline_env(lun, &identity, array.as_ref());
+        let repaired = check::repair(&env, &identity, others_are_gone).await?;
+        let given_up = match options.give_up_journals {
+            true => check::give_up_journals(&env, &identity, others_are_gone).await?,
+            false => Vec::new(),
+        };
+        Ok(Changes { repaired, given_up })
+    })
+}
+
+fn read(source: &Path, offline: bool) -> Result<Report> {
+    let lun = UringLun::open(source, Access::ReadOnly)?;
+    let display = RefCell::new(Progress::new("checking", 100));
+    let progress = |done: u64, total: u64| display.borrow_mut().reach(done * 100 / total.max(1));
+    let options = check::Options { offline, progress: Some(&progress) };
+    runtime::block_on(async { Ok(check::check(&lun, &options).await?) })
+}
+
+fn print(changes: &Changes, report: &Report) {
+    for repair in &changes.repaired {
+        outln!("mended: {repair}");
+    }
+    changes.given_up.iter().for_each(print_given_up);
+    for finding in report.findings.iter().take(PRINTED_MAX) {
+        outln!("{finding}");
+    }
+    let left_out = report.findings.len().saturating_sub(PRINTED_MAX);
+    if left_out > 0 {
+        outln!("and {left_out} more; `--json` lists all");
+    }
+    let Report { files, directories, symlinks, others, .. } = report;
+    outln!("{files} files, {directories} directories, {symlinks} symlinks, {others} others");
+    let size = |blocks: u64| Size(blocks.saturating_mul(BLOCK as u64));
+    outln!("{} used, {} free", size(report.blocks_used), size(report.blocks_free));
+    let changed =
+        if changes.is_empty() { "nothing was changed" } else { "nothing else was changed" };
+    match report.errors().count() {
+        0 => outln!("clean"),
+        1 => outln!("1 error; {changed}"),
+        errors => outln!("{errors} errors; {changed}"),
+    }
+    for repair in report.repairs.iter().take(PRINTED_MAX) {
+        outln!("`--repair` can fix {repair}");
+    }
+}
+
+fn print_given_up(journal: &GivenUp) {
+    outln!("given up: {journal}");
+    outln!(
+        "that host had locked these files; their last synced changes may be lost. Compare them \
+         with a backup:"
+    );
+    for path in journal.in_doubt.iter().take(PRINTED_MAX) {
+        outln!("  {path}");
+    }
+    let left_out = journal.in_doubt.len().saturating_sub(PRINTED_MAX);
+    if left_out > 0 {
+        outln!("  and {left_out} more; `--json` lists all");
+    }
+}
+
+fn as_json(changes: &Changes, report: &Report) -> serde_json::Value {
+    let texts = |repairs: &[Repair]| repairs.iter().map(Repair::to_string).collect::<Vec<_>>();
+    let findings: Vec<_> = report
+        .findings
+        .iter()
+        .map(|finding| {
+            json!({
+                "severity": format!("{:?}", finding.severity).to_lowercase(),
+                "block": finding.at.map(|at| at.0),
+                "what": finding.what,
+            })
+        })
+        .collect();
+    let given_up = changes.given_up.iter().map(|journal| {
+        json!({
+            "slot": journal.slot.0,
+            "host": journal.host,
+            "why": journal.why,
+            "in_doubt": journal.in_doubt,
+        })
+    });
+    json!({
+        "clean": report.is_clean(),
+        "mended": texts(&changes.repaired),
+        "given_up": given_up.collect::<Vec<_>>(),
+        "can_mend": texts(&report.repairs),
+        "findings": findings,
+        "files": report.files,
+        "directories": report.directories,
+        "symlinks": report.symlinks,
+        "others": report.others,
+        "blocks_used": report.blocks_used,
+        "blocks_free": report.blocks_free,
+        "clusters": report.groups,
+        "orphans": report.orphans,
+        "live_slots": report.live_slots.iter().map(|slot| slot.0).collect::<Vec<_>>(),
+        "pending_journals": report.pending_journals.iter().map(|slot| slot.0).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,55 @@
+//! `lunfs clone`: creates a copy-on-write clone of a disk or snapshot.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_host::control::Request;
+use lunfs_host::sys::text::encode;
+
+use crate::client::location;
+use crate::output::name::DiskAt;
+use crate::output::out::{self, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Disk or snapshot to clone. If the disk's own name contains @, append another @
+    #[arg(value_name = "DISK[@NAME]")]
+    source: DiskAt,
+    /// Name of the new disk, on the same mount
+    path: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Creates the clone. Source and clone share their blocks until either is written.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let DiskAt { disk, snapshot } = &options.source;
+    // Restrict symlinks in the source too: the owner of the clone's directory could read it.
+    let (from, source) = location::file_to_change(disk)?;
+    let (mount, path) = location::name_on_mount(&options.path)?;
+    if from.device != mount.device {
+        bail!(
+            "{} and {} are on different mounts; nothing was done: create the clone on the mount of \
+             its source; all hosts will see it",
+            disk.display(),
+            options.path.display()
+        );
+    }
+    let request = Request::CloneDisk { source, snapshot: snapshot.clone(), path };
+    let mut reply = location::call(&mount, &request)?;
+    if options.json {
+        reply["path"] = encode(std::path::absolute(&options.path)?).into();
+        out::json(reply);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (path, disk) = (options.path.display(), disk.display());
+    match snapshot {
+        Some(name) => outln!("{path} is a clone of {disk}@{name}"),
+        None => outln!("{path} is a clone of {disk}"),
+    }
+    Ok(ExitCode::SUCCESS)
+}

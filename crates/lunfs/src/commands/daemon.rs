@@ -1,0 +1,330 @@
+//! `lunfs daemon`: serves a mount. The parent (mount.rs) starts it and reads two lines from its
+//! stdout: the slot, and that the mount is ready.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_core::{MountOptions, Volume, ensure_may_write, read_superblock};
+use lunfs_format::Holder;
+use lunfs_format::{Locking, Superblock};
+use lunfs_host::MountConfig;
+use lunfs_host::array::{self, Array};
+use lunfs_host::daemon::parent::{Announcement, announce};
+use lunfs_host::fuse::FuseOptions;
+use lunfs_host::lun::{Access, FileKey, Source, UringLun};
+use lunfs_host::machine::signature;
+use lunfs_host::sys::text::encode;
+use lunfs_host::sys::waits;
+use lunfs_host::{ImageFence, MountExit, Succession, identity, open_copy, serve_in_succession};
+use rustix::io::Errno;
+use rustix::mount::MountFlags;
+use tokio::task::spawn_local;
+
+use crate::client::version;
+use crate::commands::mount;
+use crate::commands::mount::succession;
+use crate::logging::Keep;
+use crate::output::name;
+use crate::output::out::errln;
+use crate::source::sharing;
+use crate::systemd::notify;
+use crate::{logging, runtime};
+
+/// Time allowed for reporting a panic before the process aborts.
+const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const JOINING: &str = "this host to join the volume. That takes until each host in its slots has \
+     sent a heartbeat or has been silent for the timeout; `lunfs hosts SOURCE` lists them";
+
+static IS_PARENT_GONE: AtomicBool = AtomicBool::new(false);
+
+/// The arguments of `lunfs mount`, with defaults resolved.
+#[derive(Args)]
+pub struct Options {
+    source: PathBuf,
+    dir: PathBuf,
+    #[arg(long)]
+    host: String,
+    #[arg(long)]
+    log: PathBuf,
+    #[arg(long)]
+    read_only: bool,
+    #[arg(short, long)]
+    options: Vec<String>,
+    /// Identity of the file that the parent opened as SOURCE
+    #[arg(long, value_name = "DEVICE:INODE")]
+    file: Option<FileKey>,
+    /// Keep all changes in memory
+    #[arg(long)]
+    copy: bool,
+    #[arg(long, value_parser = name::holder)]
+    gone: Vec<Holder>,
+    /// Detach from the terminal once the mount is ready
+    #[arg(long)]
+    detached: bool,
+    #[arg(long)]
+    resume: bool,
+    #[arg(long)]
+    supervised: bool,
+}
+
+/// Serves the mount until it ends. Exit code 0 reports a clean unmount to the parent.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    logging::start(&options.log, Keep::Open, !options.detached)?;
+    logging::waits::log(options.detached);
+    runtime::on_reload(logging::reopen)?;
+    abort_on_panic();
+    watch_parent();
+    crate::commands::hooks::start(&options.host, &options.source, &options.dir, options.copy)?;
+    let ending = runtime::block_on(serve(options));
+    match ending {
+        Ok(MountExit::Unmounted) => Ok(ExitCode::SUCCESS),
+        Ok(MountExit::Restart) => Ok(ExitCode::from(succession::RESTART)),
+        Ok(MountExit::Lossy(why)) => {
+            tracing::error!(event = "unwritten", why, "unmounted, but some data was not written");
+            Ok(ExitCode::FAILURE)
+        }
+        Ok(MountExit::Stopped(why)) => {
+            let advice = if is_storage_full(&why) { STORAGE_FULL } else { "other hosts take over" };
+            exit_now(&why, advice)
+        }
+        Err(error) => {
+            tracing::error!(event = "failed", why = format!("{error:#}"), "the daemon exits");
+            Err(error)
+        }
+    }
+}
+
+/// Exits without running destructors: no further write is allowed.
+fn exit_now(why: &str, advice: &str) -> ! {
+    tracing::error!(event = "stopped", why, "this mount is dead; {advice}");
+    logging::finish();
+    std::process::exit(1)
+}
+
+/// A panic may leave inconsistent state in memory, so it aborts the process. The parent writes the
+/// exit record, and another host replays the journal.
+fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        // Abort even if printing the message blocks.
+        let end = || {
+            std::thread::sleep(PANIC_REPORT_TIMEOUT);
+            std::process::abort()
+        };
+        drop(std::thread::Builder::new().spawn(end));
+        tracing::error!(event = "panic", %info, "a bug in lunfs: this mount is dead");
+        logging::finish();
+        default_hook(info);
+        std::process::abort();
+    }));
+}
+
+/// Logs the death of the parent, which holds the only write end of stdin. The mount continues, but
+/// no exit record will be written for this host.
+fn watch_parent() {
+    std::thread::spawn(|| {
+        // The parent never writes to the pipe, so this returns at EOF.
+        let ended = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        IS_PARENT_GONE.store(true, Ordering::SeqCst);
+        tracing::warn!(
+            event = "parent_gone",
+            ?ended,
+            "the parent has died; the mount continues, but a takeover will be slower if the daemon \
+             dies too"
+        );
+    });
+}
+
+/// Refuses an array that cannot change the volume's locks, and warns of weak settings.
+fn examine_array(array: &Array, superblock: &Superblock, is_log_hidden: bool) -> Result<()> {
+    if superblock.locking() == Locking::CompareAndWrite && !array.has_compare_and_write() {
+        bail!(
+            "the volume locks by compare-and-write, which this LUN lacks; nothing was changed. \
+             Enable it on the array, or run `lunfs tune --locking intents`"
+        );
+    }
+    let show = |warning: &str| {
+        if is_log_hidden {
+            errln!("{warning}");
+        }
+    };
+    if let Some(warning) = array.queueing_warning() {
+        tracing::warn!(event = "no_queueing", "{warning}");
+        show(&warning);
+    }
+    let least = array.least_silence().as_millis();
+    if least > superblock.timing.claim_ms.into() {
+        let warning = format!(
+            "one lost NVMe controller can get this machine fenced: unmount everywhere and run \
+             `lunfs tune --timing {}`",
+            least.div_ceil(1000)
+        );
+        tracing::warn!(event = "short_timing", "{warning}");
+        show(&warning);
+    }
+    Ok(())
+}
+
+async fn serve(options: &Options) -> Result<MountExit> {
+    let identity = identity(true)?;
+    lunfs_host::keep_freed_buffers();
+    let mut direct = None;
+    let (env, opened, engine, copied, array) = if options.copy {
+        let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
+        (copy.env, copy.source, copy.engine, Some(copy.heartbeats), None)
+    } else {
+        let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
+        direct.insert(lun.clone()).drive_on_this_thread();
+        let (opened, engine) = (lun.source(), lun.engine());
+        let array = Array::of_volume(&opened).await?;
+        array.iter().try_for_each(Array::ensure_sole_key_manager)?;
+        let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
+        fence.wait_for_exited_hosts().await;
+        (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
+    };
+    let read_only = options.read_only || options.copy;
+    let fence = if array.is_some() { array::FENCE } else { env.fence.method() };
+    let mount_options =
+        MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
+    let lun = Rc::clone(&env.lun);
+    if !options.copy {
+        let superblock = read_superblock(&env).await?;
+        ensure_may_write(&superblock)?;
+        array.iter().try_for_each(|array| examine_array(array, &superblock, options.detached))?;
+    }
+    let wait = waits::begin(JOINING);
+    let joined = Volume::mount(env, mount_options).await;
+    drop(wait);
+    let volume = match joined {
+        Ok(volume) => volume,
+        Err(error) if array.is_none() && error.what.contains("another machine") => {
+            bail!("{error}{}", sharing::why_one_machine(&opened).await)
+        }
+        Err(error) => return Err(with_advice(error)),
+    };
+    announce(std::io::stdout(), &announcement(&volume, identity.run))?;
+    let previous_flags = match options.resume {
+        true => Some(remove_dead_mount(&volume, &options.dir).await?),
+        false => None,
+    };
+    if !read_only {
+        drop(spawn_local(signature::refresh_after_mount(lun, volume.superblock().clone())));
+    }
+    let source = encode(&options.source);
+    let kernel = mount::MountOptions::parse(&options.options)?;
+    let flags = previous_flags.unwrap_or(kernel.flags);
+    let fuse = FuseOptions {
+        mountpoint: options.dir.clone(),
+        source: source.clone(),
+        flags: if read_only { flags | MountFlags::RDONLY } else { flags },
+        labels: kernel.labels,
+    };
+    let name = options.host.clone();
+    let build = (version::VERSION, version::COMMIT);
+    let config =
+        MountConfig { name, source, lun: opened, direct, engine, fence, array, read_only, build };
+    let ready = |mount: &lunfs_host::Mount| report_ready(options, &mount.point);
+    if let Some(heartbeats) = copied {
+        drop(spawn_local(async move {
+            exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
+        }));
+    }
+    Ok(serve_in_succession(volume, &fuse, (config, succession_of(options)), ready).await?)
+}
+
+/// Removes the dead mount that this one replaces, and returns its flags. Until now it has covered
+/// the directory. If an unmount has removed it, that unmount stands, and this host leaves again.
+async fn remove_dead_mount(volume: &Rc<Volume>, dir: &Path) -> Result<MountFlags> {
+    let owned = dir.to_owned();
+    let removing = tokio::task::spawn_blocking(move || succession::remove_dead_mount(&owned));
+    if let Some(flags) = removing.await?? {
+        return Ok(flags);
+    }
+    let serving = Rc::clone(volume);
+    drop(spawn_local(async move { serving.serve().await }));
+    volume.unmount().await?;
+    bail!("{} was unmounted while its daemon was being replaced", dir.display())
+}
+
+fn succession_of(options: &Options) -> Succession {
+    let is_copy = options.copy;
+    let obstacle = Box::new(move || match IS_PARENT_GONE.load(Ordering::SeqCst) {
+        true => Some("its parent has died, so only a new mount replaces it"),
+        false => is_copy.then_some("it serves a copy, so only a new mount replaces it"),
+    });
+    Succession { resumes: options.resume, is_supervised: options.supervised, obstacle }
+}
+
+fn open(options: &Options, access: Access) -> Result<Source> {
+    let opened = match options.file {
+        Some(file) => Source::open_same(&options.source, file, access),
+        None => Source::open(&options.source, access),
+    };
+    opened.map_err(|error| {
+        let is_refused = matches!(
+            error.kind(),
+            Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
+        );
+        let error = anyhow::Error::from(error);
+        if is_refused {
+            return error.context(
+                "the storage must be writable, with --read-only too: a host writes its heartbeat, \
+                 its locks and its journal; nothing was done. A copy or snapshot that is not in \
+                 use can be mounted with --copy; `lunfs check` and `lunfs inspect` only read",
+            );
+        }
+        error
+    })
+}
+
+/// Whether the LUN returned ENOSPC, as a sparse image on a full file system does.
+fn is_storage_full(why: &str) -> bool {
+    why.contains(&Errno::NOSPC.to_string())
+}
+
+const STORAGE_FULL: &str = "the storage below the volume is full: synced data is safe. Free some \
+     space there, then mount again";
+
+fn with_advice(error: lunfs_core::Error) -> anyhow::Error {
+    let is_full = is_storage_full(&error.to_string());
+    let error = anyhow::Error::from(error);
+    if is_full { error.context(STORAGE_FULL) } else { error }
+}
+
+fn announcement(volume: &Rc<Volume>, run: [u8; 16]) -> Announcement {
+    let me = volume.me();
+    Announcement {
+        volume: volume.superblock().volume.0,
+        slot: me.slot.0,
+        incarnation: me.incarnation.0,
+        run,
+    }
+}
+
+#[expect(clippy::print_stdout, reason = "a missing parent causes a panic, which is logged")]
+fn report_ready(options: &Options, point: &Path) {
+    tracing::info!(
+        event = "mounted",
+        source = %options.source.display(),
+        dir = %point.display(),
+        host = options.host,
+        "the mount is ready"
+    );
+    if !options.detached {
+        notify::serve_watchdog();
+    }
+    println!("{}", mount::READY);
+    if options.detached
+        && let Err(error) = mount::detach_output()
+    {
+        tracing::warn!(event = "terminal", %error, "cannot detach from the terminal");
+    }
+}

@@ -1,0 +1,56 @@
+//! `lunfs diff`: lists the ranges changed since a snapshot, for incremental backups.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_host::control::Request;
+use serde_json::Value;
+
+use crate::client::location;
+use crate::client::runs::RunPrinter;
+use crate::output::name::{DiskAt, SnapshotAt};
+use crate::output::out::outln;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Base snapshot
+    #[arg(value_name = "DISK@NAME")]
+    since: SnapshotAt,
+    /// Disk or snapshot to compare [default: the current state of the same disk]
+    #[arg(value_name = "DISK[@NAME]")]
+    disk: Option<DiskAt>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Prints a line per range. The ranges cover all differences and exclude unwritten blocks.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let SnapshotAt(old, since) = &options.since;
+    let same = DiskAt { disk: old.clone(), snapshot: None };
+    let DiskAt { disk, snapshot } = options.disk.as_ref().unwrap_or(&same);
+    let (from, since_path) = location::file(old)?;
+    let (mount, path) = location::file(disk)?;
+    if from.device != mount.device {
+        bail!("{} and {} are on different mounts", old.display(), disk.display());
+    }
+    let fetch = |from| {
+        let (since_path, path) = (since_path.clone(), path.clone());
+        let (since, snapshot) = (since.clone(), snapshot.clone());
+        location::call(&mount, &Request::Changes { since_path, since, path, snapshot, from })
+    };
+    let json = options.json.then_some("changes");
+    RunPrinter { start: "offset", physical: "", head, json, line }.print_all(disk, fetch)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn head() {
+    outln!("{:>16}  {:>16}  now", "offset", "length");
+}
+
+fn line(run: &Value) {
+    let now = if run["data"] == true { "data" } else { "zero" };
+    outln!("{:>16}  {:>16}  {now}", run["offset"].to_string(), run["length"].to_string());
+}

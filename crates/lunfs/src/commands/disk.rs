@@ -1,0 +1,418 @@
+//! `lunfs disk`: manages virtual disks, the files that can have snapshots and clones.
+
+mod create;
+mod fill;
+mod image;
+mod import;
+mod map;
+mod qemu_img;
+mod source;
+mod target;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use lunfs_host::Mount;
+use lunfs_host::control::{self, Request};
+use lunfs_host::sys::text::{decode, encode};
+use serde_json::{Value, json};
+
+use crate::client::location;
+use crate::client::location::shown;
+use crate::commands::export::ImageFormat;
+use crate::commands::snapshot;
+use crate::output::out::{self, errln, outln};
+use crate::output::size::{Change, Size};
+
+/// Maximum directory depth of `list`. Symlinks are not followed.
+const DEPTH_MAX: usize = 256;
+/// Sector size seen by guests.
+const SECTOR: u64 = 512;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a disk, empty or from an image
+    Create(create::Create),
+    /// Convert a plain file to a disk without copying it
+    #[command(visible_alias = "adopt")]
+    Convert(Convert),
+    /// List the disks in a directory and below it
+    #[command(visible_alias = "ls")]
+    List(List),
+    /// Show the size, space usage and snapshots of a disk
+    #[command(visible_alias = "status")]
+    Info(Describe),
+    /// Show the layer and volume offset of each range of a disk
+    Map(map::Options),
+    /// Grow or shrink a disk
+    Resize(Resize),
+    /// Show or change the serial number that a guest sees
+    Serial(Serial),
+    /// Delete a disk with its snapshots
+    #[command(visible_alias = "rm")]
+    Delete(Delete),
+}
+
+/// Arguments of `disk list`.
+#[derive(Args)]
+pub struct List {
+    /// Directory or mount point [default: all mounts of this machine]
+    dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Describe {
+    /// Disk on a mounted volume
+    disk: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Resize {
+    /// Disk on a mounted volume
+    disk: PathBuf,
+    /// New size, absolute or relative: 20G, +10G or -512M
+    #[arg(allow_hyphen_values = true)]
+    size: Change,
+    /// Allow shrinking: data beyond the new end is lost
+    #[arg(long)]
+    shrink: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Convert {
+    /// File on a mounted volume, not open on this host and not locked on any. Its contents, name,
+    /// owner and permissions are preserved
+    file: PathBuf,
+    /// Treat the file as raw even if it has another format, such as qcow2
+    #[arg(long, value_enum)]
+    format: Option<ImageFormat>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Serial {
+    /// Disk or file on a mounted volume
+    disk: PathBuf,
+    /// The new serial: up to 20 letters, digits, "-", "_" and "."
+    #[arg(conflicts_with = "new")]
+    serial: Option<String>,
+    /// Generate a new unique serial
+    #[arg(long)]
+    new: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Arguments of `disk delete`.
+#[derive(Args)]
+pub struct Delete {
+    /// Disk on a mounted volume
+    disk: PathBuf,
+    /// Refuse to delete a disk that has snapshots
+    #[arg(long)]
+    if_no_snapshots: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs a subcommand against the mount's daemon.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    match &options.command {
+        Command::Create(options) => create::run(options),
+        Command::Convert(options) => convert(options),
+        Command::List(options) => list(options),
+        Command::Info(options) => describe(options),
+        Command::Map(options) => map::run(options),
+        Command::Resize(options) => resize(options),
+        Command::Serial(options) => serial(options),
+        Command::Delete(options) => delete(options),
+    }
+}
+
+/// Ensures that `size` is a positive number of whole sectors.
+fn checked_size(size: u64) -> Result<u64> {
+    if size == 0 || !size.is_multiple_of(SECTOR) {
+        bail!("invalid size {size}: a disk has whole sectors of {SECTOR} bytes; nothing was done");
+    }
+    Ok(size)
+}
+
+fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
+    let mut reply = snapshot::of_disk(disk)?;
+    if *json {
+        reply["path"] = absolute(disk)?;
+        out::json(reply);
+        return Ok(ExitCode::SUCCESS);
+    }
+    outln!("{:14}{}", "disk", shown(disk));
+    outln!("{:14}{}", "size", bytes(&reply["size"]));
+    outln!("{:14}{}", "allocated", bytes(&reply["allocated"]));
+    if !reply["kept"].is_null() {
+        outln!("{:14}{}", "for snapshots", bytes(&reply["kept"]));
+        outln!("{:14}at most {}", "shared", bytes(&reply["shared_max"]));
+    }
+    let snapshots = &reply["snapshots"];
+    if let Some(serial) = reply["serial"].as_str() {
+        outln!("{:14}{serial}", "serial");
+    }
+    outln!("{:14}{}", "snapshots", snapshots.as_array().map_or(0, Vec::len));
+    if snapshots.as_array().is_some_and(|all| !all.is_empty()) {
+        snapshot::print(snapshots);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
+    let (mount, path) = location::file_to_change(disk)?;
+    let reply = location::call(&mount, &Request::Disk { path: path.clone() })?;
+    let now = reply["size"].as_u64().context("the daemon's reply has no size")?;
+    let shown = shown(disk);
+    let size = size.of(now).with_context(|| {
+        format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
+    })?;
+    let size = checked_size(size)?;
+    if size < now && !shrink {
+        bail!(
+            "{shown} has {}: data beyond {} would be lost; nothing was done. Shrink its file \
+             systems and partitions first, then add --shrink",
+            Size(now),
+            Size(size)
+        );
+    }
+    location::call(&mount, &Request::ResizeDisk { path, size })?;
+    match json {
+        true => out::json(json!({ "path": absolute(disk)?, "size": size, "previous_size": now })),
+        false => outln!("{shown} has {} now, it had {}", Size(size), Size(now)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
+    let change = if *new { Some(String::new()) } else { serial.clone() };
+    ensure!(
+        *new || serial.as_deref() != Some(""),
+        "the serial must not be empty; nothing was done"
+    );
+    let is_change = change.is_some();
+    let (mount, path) =
+        if is_change { location::file_to_change(disk)? } else { location::file(disk)? };
+    let mut reply = location::call(&mount, &Request::Serial { path, change })?;
+    if *json {
+        reply["path"] = absolute(disk)?;
+        out::json(reply);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let serial = reply["serial"].as_str().unwrap_or_default();
+    match is_change {
+        true => outln!("{} has the serial {serial} from its next export on", shown(disk)),
+        false => outln!("{serial}"),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
+    // The directory entry gets a new inode, so a symlink is not followed.
+    let (mount, path) = location::name_on_mount(file)?;
+    let shown = shown(file);
+    let metadata = std::fs::symlink_metadata(file);
+    let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;
+    ensure!(metadata.is_file(), "{shown} is not a regular file; nothing was done");
+    checked_size(metadata.len())?;
+    let mut reply = location::call(&mount, &Request::AdoptDisk { path, raw: format.is_some() })?;
+    if *json {
+        reply["path"] = absolute(file)?;
+        out::json(reply);
+        return Ok(ExitCode::SUCCESS);
+    }
+    outln!("{shown} is a disk now");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Deletes a disk with its snapshots.
+pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCode> {
+    // A symlink is not followed: it would be left dangling.
+    let (mount, path) = location::name_on_mount(disk)?;
+    let shown = shown(disk);
+    if let Err(e) = std::fs::symlink_metadata(disk) {
+        let hint = match disk.to_str().and_then(|text| text.rsplit_once('@')) {
+            Some((of, _)) if Path::new(of).exists() => {
+                ". `lunfs snapshot delete` deletes a snapshot"
+            }
+            _ => "",
+        };
+        bail!("cannot access {shown}: {e}; nothing was done{hint}");
+    }
+    let request = match if_no_snapshots {
+        true => Request::DeleteDiskIfNoSnapshots { path },
+        false => Request::DeleteDisk { path },
+    };
+    let mut reply = location::call(&mount, &request)?;
+    if *json {
+        reply["path"] = absolute(disk)?;
+        out::json(reply);
+        return Ok(ExitCode::SUCCESS);
+    }
+    if reply["names_left"].as_u64().is_some_and(|left| left > 0) {
+        outln!("{shown} is deleted; the disk has another name and stays");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let names: Vec<&str> = entries(&reply["deleted_snapshots"]).filter_map(Value::as_str).collect();
+    match names.len() {
+        0 => outln!("{shown} is deleted"),
+        1 => outln!("{shown} is deleted, with its snapshot {}", names[0]),
+        all => outln!("{shown} is deleted, with its {all} snapshots: {}", names.join(", ")),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Lists the disks below a directory, or of all mounts.
+pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
+    let roots = match dir {
+        Some(dir) => vec![(std::path::absolute(dir)?, location::file(dir)?)],
+        None => mounts()?,
+    };
+    let (mut disks, mut is_complete) = (Vec::new(), true);
+    for (shown, (mount, path)) in roots {
+        match disks_below(&mount, path, &shown) {
+            Ok(Listing { found, unreadable }) => {
+                disks.extend(found);
+                is_complete &= unreadable.is_empty();
+                for dir in unreadable {
+                    errln!("cannot list {}: permission denied", encode(dir));
+                }
+            }
+            Err(e) if dir.is_some() => return Err(e),
+            // A dead or hung mount must not hide the others.
+            Err(e) => {
+                errln!("{e:#}");
+                is_complete = false;
+            }
+        }
+    }
+    is_complete &= disks.iter().all(|disk| disk["error"].is_null());
+    if *json {
+        out::json(json!({ "disks": disks }));
+    } else {
+        outln!(
+            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  disk",
+            "size",
+            "allocated",
+            "for snapshots",
+            "shared <=",
+            "snapshots"
+        );
+        disks.iter().for_each(print);
+    }
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
+    let mounts = control::lunfs_mounts()?;
+    let roots = mounts.into_iter().map(|mount| {
+        let root = location::path_on(&mount, &mount.point)?;
+        Ok((mount.point.clone(), (mount, root)))
+    });
+    roots.collect()
+}
+
+/// The disks below a directory.
+struct Listing {
+    /// Each with its path.
+    found: Vec<Value>,
+    /// Directories that the user may not read.
+    unreadable: Vec<PathBuf>,
+}
+
+fn disks_below(mount: &Mount, path: String, shown: &Path) -> Result<Listing> {
+    let (mut disks, mut unreadable) = (Vec::new(), Vec::new());
+    let mut open = vec![Directory { path, shown: shown.to_owned(), depth: 0 }];
+    while let Some(dir) = open.pop() {
+        let mut next = Some(0);
+        while let Some(after) = next {
+            let request = Request::Disks { path: dir.path.clone(), after };
+            let reply = location::call(mount, &request)?;
+            if reply["denied"] == true {
+                unreadable.push(dir.shown.clone());
+            }
+            disks.extend(entries(&reply["disks"]).map(|disk| dir.with_full_path(disk)));
+            let names = entries(&reply["directories"]).filter_map(Value::as_str);
+            open.extend(names.filter_map(|name| dir.child(name)));
+            next = reply["next"].as_u64();
+        }
+    }
+    disks.sort_by(|one, other| one["path"].as_str().cmp(&other["path"].as_str()));
+    Ok(Listing { found: disks, unreadable })
+}
+
+fn entries(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// A directory waiting to be listed.
+struct Directory {
+    /// Relative to the volume root.
+    path: String,
+    /// Path as displayed.
+    shown: PathBuf,
+    depth: usize,
+}
+
+impl Directory {
+    /// Replaces the name in a disk's entry with its full path.
+    fn with_full_path(&self, disk: &Value) -> Value {
+        let mut disk = disk.clone();
+        let name = disk["path"].as_str().unwrap_or_default();
+        disk["path"] = encode(self.shown.join(decode(name))).into();
+        disk
+    }
+
+    /// A subdirectory, unless it exceeds `DEPTH_MAX`.
+    fn child(&self, name: &str) -> Option<Directory> {
+        let path = format!("{}/{name}", self.path);
+        let child = Directory { path, shown: self.shown.join(decode(name)), depth: self.depth + 1 };
+        (child.depth <= DEPTH_MAX).then_some(child)
+    }
+}
+
+fn print(disk: &Value) {
+    let path = disk["path"].as_str().unwrap_or_default();
+    if let Some(why) = disk["error"].as_str() {
+        errln!("{path}: {why}");
+        return;
+    }
+    let [size, allocated, kept, shared] =
+        ["size", "allocated", "kept", "shared_max"].map(|key| bytes(&disk[key]));
+    let snapshots = disk["snapshots"].to_string();
+    outln!("{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {path}");
+}
+
+/// A number of bytes for people, or "-" if it is unknown.
+pub fn bytes(value: &Value) -> String {
+    value.as_u64().map_or("-".into(), |bytes| Size(bytes).to_string())
+}
+
+fn absolute(path: &Path) -> Result<Value> {
+    Ok(encode(std::path::absolute(path)?).into())
+}

@@ -1,0 +1,184 @@
+//! `lunfs disk create`: creates an empty disk or imports an image.
+//!
+//! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
+//! a disk. Until then it is called `NAME.partial`. That file is deleted on failure, and remains
+//! only if this process or its host is killed.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Result, anyhow, bail};
+use clap::Args;
+use lunfs_host::control::Request;
+use lunfs_host::{Mount, Signals};
+
+use super::fill::{Fill, Format};
+use super::image::detect::driver_of;
+use super::import::{Image, ImportOptions, Opened, Pending, advice};
+use super::target::{Partial, Target};
+use super::{absolute, bytes, checked_size};
+use crate::client::location;
+use crate::output::out::{self, outln};
+use crate::output::size::Size;
+use crate::runtime;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Create {
+    /// Path of the new disk, on a mounted volume. It is called PATH.partial until it is complete; a
+    /// signal cancels the command and deletes it
+    path: PathBuf,
+    /// Size, as in 20G; K, M, G, T and P are powers of 1024 [default with --from: the size of the
+    /// image]
+    #[arg(long, required_unless_present = "from")]
+    size: Option<Size>,
+    /// When space is allocated
+    #[arg(long, value_enum, default_value_t = Format::Thin)]
+    format: Format,
+    /// Import this image: raw, qcow2, vmdk or another format of qemu-img, optionally compressed
+    /// (gz, xz, zst, bz2) or in an archive (ova, tar, zip). URLs: http, https, nbd, nbd+unix or
+    /// another protocol of qemu-img
+    #[arg(long, value_name = "FILE|URL")]
+    from: Option<PathBuf>,
+    /// Format of the image, instead of detecting it: raw, qcow2, qcow, qed, vmdk, vhd, vhdx, vdi,
+    /// parallels, dmg, bochs or cloop
+    #[arg(long, value_name = "NAME", requires = "from")]
+    from_format: Option<String>,
+    /// Archive member to import, if there are several images
+    #[arg(long, value_name = "NAME", requires = "from")]
+    from_member: Option<String>,
+    /// Let the image refer to any file on this machine, not only to those below its directory.
+    /// Use only for your own images
+    #[arg(long, requires = "from")]
+    from_trusted: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Creates, fills and syncs the disk.
+pub fn run(options: &Create) -> Result<ExitCode> {
+    let (mount, path) = location::name_on_mount(&options.path)?;
+    let target = Target::new(&options.path, path.clone())?;
+    target.ensure_free()?;
+    let from = options.from.as_deref();
+    let image = from.map(|from| Opened::of(from, &options.import_options()?)).transpose()?;
+    let mut reply = match (image, options.size) {
+        (None, Some(Size(size))) if options.format == Format::Thin => {
+            location::call(&mount, &Request::CreateDisk { path, size: checked_size(size)? })?
+        }
+        (image, _) => {
+            runtime::block_on(create_and_fill(&mount, Arc::new(target), options, image))?;
+            location::call(&mount, &Request::Disk { path })?
+        }
+    };
+    if options.json {
+        reply["path"] = absolute(&options.path)?;
+        out::json(reply);
+    } else {
+        let (size, allocated) = (bytes(&reply["size"]), bytes(&reply["allocated"]));
+        outln!("{} is a disk of {size}, {allocated} are allocated", location::shown(&options.path));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Create {
+    fn import_options(&self) -> Result<ImportOptions> {
+        Ok(ImportOptions {
+            format: self.from_format.as_deref().map(driver_of).transpose()?,
+            member: self.from_member.clone(),
+            is_trusted: self.from_trusted,
+        })
+    }
+}
+
+fn size_of(options: &Create, image: Option<&Image>) -> Result<u64> {
+    let wanted = options.size.map(|Size(size)| size);
+    match (wanted, image.map(Image::size)) {
+        (Some(wanted), Some(needed)) if wanted < needed => bail!(
+            "the image has {}, more than {}; nothing was done: omit --size, or shrink the disk \
+             afterwards",
+            Size(needed),
+            Size(wanted)
+        ),
+        (Some(size), _) | (None, Some(size)) => Ok(size),
+        (None, None) => bail!("a new disk needs --size"),
+    }
+}
+
+/// Creates and fills the partial disk, then renames it.
+async fn create_and_fill(
+    mount: &Mount,
+    target: Arc<Target>,
+    options: &Create,
+    image: Option<Opened>,
+) -> Result<()> {
+    target.ensure_no_partial()?;
+    // From here on signals are caught, so they leave no partial disk.
+    let mut signals = Signals::listen()?;
+    let image = match image {
+        Some(Opened::Pending(image)) => {
+            Some(read(image, options, Arc::clone(&target), &mut signals).await?)
+        }
+        Some(Opened::Ready(image)) => Some(image),
+        None => None,
+    };
+    let size = checked_size(size_of(options, image.as_ref())?)?;
+    let disk = Arc::new(target.create_partial(mount, size)?);
+    let fill = Fill { disk: Arc::clone(&disk), size, format: options.format, image };
+    if let Err(error) = until_signal(&mut signals, move |cancelled| fill.run(cancelled)).await {
+        let error = error.context(format!("cannot create {}", target.shown()));
+        return Err(clean_up(&target, disk, &error));
+    }
+    // The contents are durable: a crash now leaves a complete disk under either name.
+    target.publish(&disk)
+}
+
+/// Fetches and unpacks an image.
+async fn read(
+    image: Pending,
+    options: &Create,
+    target: Arc<Target>,
+    signals: &mut Signals,
+) -> Result<Image> {
+    let shown = image.shown().to_owned();
+    let (import, size) = (options.import_options()?, options.size.map(|Size(size)| size));
+    let read =
+        until_signal(signals, move |cancelled| image.read(&import, &target, size, cancelled));
+    read.await.map_err(|why| {
+        let message = format!("cannot read {shown}: {why:#}");
+        let next = advice(&message);
+        anyhow!("{message}; nothing was done, and the partial copy was deleted{next}")
+    })
+}
+
+/// Runs `work` on another thread and cancels it cleanly on a signal.
+async fn until_signal<T: Send + 'static>(
+    signals: &mut Signals,
+    work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let seen = Arc::clone(&cancelled);
+    let mut work = tokio::task::spawn_blocking(move || work(&seen));
+    tokio::select! {
+        done = &mut work => return done?,
+        () = signals.recv() => cancelled.store(true, Ordering::Relaxed),
+    }
+    work.await?
+}
+
+fn clean_up(target: &Target, disk: Arc<Partial>, why: &anyhow::Error) -> anyhow::Error {
+    let why = format!("{why:#}");
+    match target.delete(disk) {
+        Ok(()) => {
+            let next = advice(&why);
+            anyhow!("{why}; the partial copy was deleted, and nothing else changed{next}")
+        }
+        Err(e) => {
+            let shown = target.partial_shown();
+            anyhow!("{why}; {shown} is incomplete and must be deleted manually: {e:#}")
+        }
+    }
+}

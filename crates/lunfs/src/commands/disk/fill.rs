@@ -1,0 +1,138 @@
+//! Fills a new disk before it gets its name: preallocation, zeroes, image contents.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context, Result, anyhow, bail};
+use clap::ValueEnum;
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+
+use super::import::Image;
+use super::target::Partial;
+use crate::output::out::errln;
+use crate::output::progress::Progress;
+use crate::output::size::Size;
+
+/// Bytes per `fallocate`, bounded so that other requests can run in between.
+const ALLOCATE: u64 = 64 << 20;
+/// Bytes per write of zeroes: the size of a FUSE request.
+const ZEROES: usize = 1 << 20;
+
+/// The text of ENOSPC, from system calls and from qemu-img.
+const NO_SPACE: &str = "No space left on device";
+
+/// Provisioning mode of a disk.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// When a guest writes
+    Thin,
+    /// At creation, as unwritten blocks
+    Lazy,
+    /// At creation, filled with zeroes
+    Eager,
+}
+
+/// The initial contents of a disk.
+pub struct Fill {
+    /// The disk.
+    pub disk: Arc<Partial>,
+    /// Size in bytes.
+    pub size: u64,
+    /// Provisioning mode.
+    pub format: Format,
+    /// Image to copy.
+    pub image: Option<Image>,
+}
+
+impl Fill {
+    /// Fills and syncs the disk.
+    pub fn run(&self, cancelled: &AtomicBool) -> Result<()> {
+        let stats = fstatvfs(self.disk.file()).context("cannot determine the free space")?;
+        // Includes the root reserve, since root fills the disk.
+        let free = stats.f_bfree.saturating_mul(stats.f_frsize);
+        let needed = self.needed();
+        if self.format == Format::Thin && needed > free {
+            errln!(
+                "the image has up to {} of data, and {} are free: it fits only if much of \
+                 that is zeroes",
+                Size(needed),
+                Size(free)
+            );
+        }
+        if self.format != Format::Thin && needed > free {
+            // Fail early: other writers would get ENOSPC while the attempt fills the volume.
+            bail!(
+                "it needs {}, {} were free; if another host has just freed some, try again in a \
+                 minute",
+                Size(needed),
+                Size(free)
+            );
+        }
+        self.fill(cancelled).map_err(|why| match format!("{why:#}").contains(NO_SPACE) {
+            true => anyhow!("{why:#}: it needs up to {}, {} were free", Size(needed), Size(free)),
+            false => why,
+        })
+    }
+
+    /// Upper bound of the space needed, in bytes.
+    fn needed(&self) -> u64 {
+        match (&self.image, self.format) {
+            (Some(image), Format::Thin) => image.data_max(),
+            _ => self.size,
+        }
+    }
+
+    fn fill(&self, cancelled: &AtomicBool) -> Result<()> {
+        let disk = self.disk.file();
+        if self.format != Format::Thin {
+            self.allocate(disk, cancelled)?;
+        }
+        if self.format == Format::Eager {
+            self.write_zeroes(disk, cancelled)?;
+        }
+        if let Some(image) = &self.image {
+            image.copy_to(self.disk.handle(), cancelled)?;
+            if self.format != Format::Thin {
+                // Old versions of qemu-img punch holes.
+                self.allocate(disk, cancelled)?;
+            }
+        }
+        disk.sync_all().context("cannot sync the disk")
+    }
+
+    fn allocate(&self, disk: &File, cancelled: &AtomicBool) -> Result<()> {
+        let mut progress = Progress::new("allocating", self.size);
+        for at in (0..self.size).step_by(ALLOCATE as usize) {
+            ensure_not_cancelled(cancelled)?;
+            let len = ALLOCATE.min(self.size - at);
+            let done = fallocate(disk, FallocateFlags::KEEP_SIZE, at, len);
+            done.context("cannot allocate space")?;
+            progress.reach(at + len);
+        }
+        Ok(())
+    }
+
+    fn write_zeroes(&self, disk: &File, cancelled: &AtomicBool) -> Result<()> {
+        let zeroes = vec![0; ZEROES];
+        let mut progress = Progress::new("writing zeroes", self.size);
+        let mut at = 0;
+        while at < self.size {
+            ensure_not_cancelled(cancelled)?;
+            let rest = usize::try_from(self.size - at).unwrap_or(ZEROES);
+            let piece = &zeroes[..rest.min(ZEROES)];
+            disk.write_all_at(piece, at).context("cannot write zeroes")?;
+            at += piece.len() as u64;
+            progress.reach(at);
+        }
+        Ok(())
+    }
+}
+
+fn ensure_not_cancelled(cancelled: &AtomicBool) -> Result<()> {
+    if cancelled.load(Ordering::Relaxed) {
+        bail!("interrupted by a signal");
+    }
+    Ok(())
+}

@@ -1,0 +1,418 @@
+//! Opens the backing chain of an image and builds QEMU's block graph for it.
+//!
+//! An image names its backing file, extents and data file. Its author could name any file on this
+//! server, which a guest would then read. An untrusted image may therefore refer only to files in
+//! or below its directory. Every file in the graph is already open, so QEMU resolves no names.
+//!
+//! The owner of an image can modify it after the check. QEMU follows names in qcow2 and VMDK
+//! headers, so it reads the header from a copy in memory and only the rest from the image:
+//!
+//! ```text
+//! qcow2 -> vmdk, a descriptor of two flat extents -> | copy of the header | rest of the image |
+//! ```
+
+use std::ffi::OsStr;
+use std::io::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+
+use super::detect::{self, HEAD, Kind, format_name, kind};
+use super::file::{ImageFile, find, memory};
+use super::parts::{Naming, ensure_not_part};
+use super::vmdk::{Descriptor, Extent, TITLE};
+use super::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
+use crate::client::location;
+
+/// Maximum length of a backing chain.
+const LAYERS_MAX: usize = 200;
+/// Maximum number of files per image.
+const FILES_MAX: usize = 800;
+/// The largest qcow2 cluster, which contains the header. VMDK headers are shorter.
+const HEADER_MAX: usize = 2 << 20;
+/// Error for a remote or unpacked image that refers to other files.
+pub const EXTERNAL_FILES: &str = "refers to other files, which could be any file on this server";
+
+/// Where the other files of an image may be.
+#[derive(Clone)]
+pub enum Scope {
+    /// Nowhere: the image must be self-contained.
+    SelfContained,
+    /// In these directories, or below them.
+    Below(Vec<PathBuf>),
+    /// Anywhere.
+    Trusted,
+}
+
+/// An image with all its files.
+pub struct Graph {
+    scope: Scope,
+    /// The root node for QEMU.
+    pub node: Value,
+    /// Images whose reference counts `qemu-img check` can compare.
+    pub counted: Vec<Value>,
+    files: Vec<ImageFile>,
+    checks: Vec<Check>,
+}
+
+/// A pending check. Files are indices into `Graph::files`.
+enum Check {
+    Qcow { header: qcow::Header, file: usize, data: Option<usize> },
+    Extent { extent: Extent, file: usize, is_last: bool },
+    Sparse(usize),
+    Parallels(usize),
+    Vdi(usize),
+    Vhdx(usize),
+}
+
+impl Graph {
+    /// Opens an image and every file that it refers to.
+    pub fn of(file: ImageFile, driver: &str, scope: Scope) -> Result<Graph> {
+        let (files, checks, counted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut graph = Graph { scope, node: Value::Null, counted, files, checks };
+        graph.node = graph.layer(file, driver, 0)?;
+        Ok(graph)
+    }
+
+    /// Ensures that all data referenced by the image's tables is present.
+    pub fn check(&self) -> Result<()> {
+        self.checks.iter().try_for_each(|check| match check {
+            Check::Qcow { header, file, data } => {
+                header.check(&self.files[*file], data.map(|data| &self.files[data]))
+            }
+            Check::Extent { extent, file, is_last } => {
+                vmdk::check_extent(&self.files[*file], extent, *is_last)
+            }
+            Check::Sparse(file) => vmdk::check_sparse(&self.files[*file]).map(drop),
+            Check::Parallels(file) => parallels::check(&self.files[*file]),
+            Check::Vdi(file) => vdi::check(&self.files[*file]),
+            Check::Vhdx(file) => vhdx::check(&self.files[*file]),
+        })
+    }
+
+    /// The top layer without its backing chain, as `qemu-img info` requires.
+    pub fn top(&self) -> Value {
+        let mut top = self.node.clone();
+        if let Some(backing) = top.get_mut("backing") {
+            *backing = Value::Null;
+        }
+        top
+    }
+
+    /// Ensures that no file was modified since it was opened.
+    pub fn ensure_unchanged(&self) -> Result<()> {
+        self.files.iter().try_for_each(ImageFile::ensure_unchanged)
+    }
+
+    /// The path given to QEMU and the display name of each file.
+    pub fn names(&self) -> impl Iterator<Item = (String, &str)> {
+        self.files.iter().map(|file| (file.handle(), &*file.shown))
+    }
+
+    fn add(&mut self, file: ImageFile) -> Result<usize> {
+        ensure!(self.files.len() < FILES_MAX, "it has more than {FILES_MAX} files");
+        self.files.push(file);
+        Ok(self.files.len() - 1)
+    }
+
+    /// Builds a node that reads `header` from memory and the rest from the file. QEMU opens the
+    /// file itself, so it still sees the image locks of other processes.
+    fn with_header(&mut self, file: &ImageFile, header: &[u8]) -> Result<Value> {
+        let (shown, copied) = (&file.shown, header.len() as u64 / 512);
+        ensure!(file.len > header.len() as u64, "{shown} is truncated: it has only a header");
+        let rest = file.len.div_ceil(512) - copied;
+        let copy = in_memory(header, file)?;
+        let text = format!(
+            "{TITLE}\nversion=1\nCID=fffffffe\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n\
+             RW {copied} FLAT \"{}\" 0\nRW {rest} FLAT \"{}\" {copied}\n",
+            copy.handle(),
+            file.handle()
+        );
+        let text = in_memory(text.as_bytes(), file)?;
+        let node = json!({ "driver": "vmdk", "file": text.node(), "backing": null });
+        self.add(copy)?;
+        self.add(text)?;
+        Ok(node)
+    }
+
+    fn layer(&mut self, file: ImageFile, driver: &str, depth: usize) -> Result<Value> {
+        ensure!(depth < LAYERS_MAX, "the backing chain has more than {LAYERS_MAX} images");
+        match driver {
+            "qcow2" | "qcow" | "qed" => self.qcow(file, driver, depth),
+            "vmdk" => self.vmdk(file, depth),
+            "vpc" => {
+                let node = vhd::node(&file)?;
+                self.add(file)?;
+                Ok(node)
+            }
+            _ => {
+                let node = json!({ "driver": driver, "file": file.node() });
+                let file = self.add(file)?;
+                match driver {
+                    "vdi" => self.checks.push(Check::Vdi(file)),
+                    "parallels" => self.checks.push(Check::Parallels(file)),
+                    "vhdx" => self.checks.push(Check::Vhdx(file)),
+                    _ => {}
+                }
+                Ok(node)
+            }
+        }
+    }
+
+    fn qcow(&mut self, file: ImageFile, driver: &str, depth: usize) -> Result<Value> {
+        let start = file.copy_of_start(HEADER_MAX)?;
+        let header = qcow::Header::of(&start, driver)?;
+        let is_left = header.backing.as_ref().is_some_and(|(name, _)| self.is_left_to_qemu(name));
+        let inner = header.for_qemu(&start.bytes_up_to(0, HEADER_MAX)?, is_left);
+        let inner = self.with_header(&file, &inner)?;
+        // An explicit null stops QEMU from opening a backing file by name.
+        let mut node = json!({ "driver": driver, "file": inner, "backing": null });
+        let mut data = None;
+        if let Some(name) = &header.data_file {
+            let inner = self.open_referenced(&file, name, "data file")?;
+            node["data-file"] = inner.node();
+            data = Some(self.add(inner)?);
+        }
+        if driver == "qcow2" && !header.is_dirty {
+            self.counted.push(node.clone());
+        }
+        if let Some((name, format)) = &header.backing {
+            if is_left {
+                node.as_object_mut().map(|node| node.remove("backing"));
+            } else {
+                let backing = self.open_referenced(&file, name, "backing file")?;
+                node["backing"] = self.backing(backing, format.as_deref(), depth)?;
+            }
+        }
+        let file = self.add(file)?;
+        self.checks.push(Check::Qcow { header, file, data });
+        Ok(node)
+    }
+
+    fn backing(
+        &mut self,
+        mut file: ImageFile,
+        declared: Option<&str>,
+        depth: usize,
+    ) -> Result<Value> {
+        let driver = format_of(&file, declared)?;
+        file.is_guessed = declared.is_none();
+        if driver == "raw" && !file.is_raw {
+            raw::check(&file.shown, &file.bytes_up_to(0, HEAD)?, file.len, raw::JOIN)?;
+            // The overlay implies a complete disk, which outweighs a merely numbered name.
+            ensure_not_part(&file, Naming::Word, raw::JOIN)?;
+        }
+        self.layer(file, driver, depth + 1)
+    }
+
+    /// Network and JSON backing names are passed to QEMU, for trusted images only.
+    fn is_left_to_qemu(&self, name: &[u8]) -> bool {
+        matches!(self.scope, Scope::Trusted) && path_of(name).is_none()
+    }
+
+    fn vmdk(&mut self, file: ImageFile, depth: usize) -> Result<Value> {
+        let head = file.bytes_up_to(0, HEADER_MAX)?;
+        let is_sparse = head.starts_with(b"KDMV") && head.get(12..20) != Some(&[0; 8]);
+        let is_part = head.starts_with(b"COWD") || head.starts_with(b"\xbe\xba\xfe\xca");
+        let descriptor = if is_part { None } else { Descriptor::of(&file)? };
+        let Some(descriptor) = descriptor else {
+            bail!(
+                "{} is one part of an image, without its descriptor. Import the small .vmdk file \
+                 that names all parts",
+                file.shown
+            );
+        };
+        let backing = match (&descriptor.parent, descriptor.has_parent()) {
+            (_, false) => Value::Null,
+            (None, true) => {
+                bail!("{} is a snapshot overlay but does not name its parent", file.shown)
+            }
+            (Some(name), true) => {
+                let parent = self.open_encoded(&descriptor, &file, name, "parent")?;
+                self.backing(parent, Some("vmdk"), depth)?
+            }
+        };
+        if is_sparse {
+            let inner = self.with_header(&file, &vmdk::header_for_qemu(&head))?;
+            let node = json!({ "driver": "vmdk", "file": inner, "backing": backing });
+            let file = self.add(file)?;
+            self.checks.push(Check::Sparse(file));
+            return Ok(node);
+        }
+        let text = self.extents(&file, descriptor)?;
+        self.add(file)?;
+        let node = json!({ "driver": "vmdk", "file": text.node(), "backing": backing });
+        self.add(text)?;
+        Ok(node)
+    }
+
+    /// Opens all extents and returns a descriptor that refers to the open files.
+    fn extents(&mut self, owner: &ImageFile, descriptor: Descriptor) -> Result<ImageFile> {
+        ensure!(!descriptor.extents.is_empty(), "{} names no extents", owner.shown);
+        let mut names = Vec::new();
+        for extent in &descriptor.extents {
+            let file = match extent.kind.as_str() {
+                "ZERO" => {
+                    let zeroes = memory("zeroes")?;
+                    zeroes.set_len(extent.sectors.saturating_mul(512))?;
+                    ImageFile::new(zeroes, "zeroes".into(), Vec::new())?
+                }
+                _ => self.open_encoded(&descriptor, owner, &extent.name, "extent")?,
+            };
+            // QEMU rereads the extent's header, which could by then refer to other files.
+            if extent.kind == "SPARSE" && !matches!(self.scope, Scope::Trusted) {
+                file.ensure_changes_detectable()?;
+            }
+            names.push(file.handle());
+            self.add(file)?;
+        }
+        let text = descriptor.with_files(&names)?;
+        let first = self.files.len() - names.len();
+        let last = self.files.len() - 1;
+        let extents = descriptor.extents.into_iter().zip(first..);
+        let extents = extents.filter(|(extent, _)| extent.kind != "ZERO");
+        let check = |(extent, file)| Check::Extent { extent, file, is_last: file == last };
+        self.checks.extend(extents.map(check));
+        in_memory(text.as_bytes(), owner)
+    }
+
+    /// Like `open_referenced`, for a name in the descriptor's encoding.
+    fn open_encoded(
+        &self,
+        descriptor: &Descriptor,
+        owner: &ImageFile,
+        name: &[u8],
+        role: &str,
+    ) -> Result<ImageFile> {
+        let found = self.open_referenced(owner, name, role);
+        let Some((encoding, in_utf8)) = descriptor.foreign(name) else { return found };
+        let found = found.or_else(|why| match in_utf8 {
+            Some(name) => self.open_referenced(owner, name.as_bytes(), role),
+            None => Err(why),
+        });
+        found.with_context(|| {
+            format!(
+                "{} has names in the encoding {encoding}. Save it as UTF-8, with \
+                 encoding=\"UTF-8\" in it, if they are not found",
+                owner.shown
+            )
+        })
+    }
+
+    /// Opens a file that `owner` refers to, if its location is permitted.
+    fn open_referenced(&self, owner: &ImageFile, name: &[u8], role: &str) -> Result<ImageFile> {
+        let shown = location::shown(OsStr::from_bytes(name));
+        let owner_shown = &owner.shown;
+        if owner.dirs.is_empty() || matches!(self.scope, Scope::SelfContained) {
+            bail!("{owner_shown} {EXTERNAL_FILES} ({role} {shown})");
+        }
+        let is_trusted = matches!(self.scope, Scope::Trusted);
+        if owner.is_guessed && owner_shown.to_ascii_lowercase().ends_with(".raw") && !is_trusted {
+            bail!(
+                "{owner_shown} is named .raw but has an image header that refers to {shown}. A \
+                 guest can write such a header. If it is a raw disk, add --from-format raw; \
+                 otherwise rename it"
+            );
+        }
+        let trust = "This could expose a file of this server to the guest. If you trust the \
+                     image, add --from-trusted";
+        let Some(path) = path_of(name).filter(|path| !path.as_os_str().is_empty()) else {
+            bail!("{owner_shown} names {shown} as its {role}, which is not a file path. {trust}");
+        };
+        let mut found = owner.dirs.iter().map(|dir| dir.join(path)).map(|path| (find(&path), path));
+        let (first, first_path) = found.next().context("the image has no directory")?;
+        let (found, path) = match first {
+            Ok(found) => (found, first_path),
+            Err(missing) => match found.find_map(|(found, path)| Some((found.ok()?, path))) {
+                Some(found) => found,
+                None => {
+                    bail!("{owner_shown} lacks its {role}, expected in its directory: {missing:#}")
+                }
+            },
+        };
+        match &self.scope {
+            Scope::Below(roots) if !roots.iter().any(|root| is_below(root, found.name())) => bail!(
+                "{owner_shown} names {shown} as its {role}, which is outside its directory. \
+                 {trust}"
+            ),
+            _ => ImageFile::open(&found, path.parent().map(Path::to_owned).into_iter().collect()),
+        }
+    }
+}
+
+/// An in-memory replacement for a part of `owner`.
+fn in_memory(bytes: &[u8], owner: &ImageFile) -> Result<ImageFile> {
+    let mut file = memory("header")?;
+    file.write_all(bytes)?;
+    ImageFile::new(file, owner.shown.clone(), Vec::new())
+}
+
+/// Every file is below `/`, so for an image in `/` only its siblings are permitted.
+fn is_below(root: &Path, path: &Path) -> bool {
+    path.parent() == Some(root) || root.parent().is_some() && path.starts_with(root)
+}
+
+/// The path that QEMU derives from a name; `None` if it has a `protocol:` prefix.
+fn path_of(name: &[u8]) -> Option<&Path> {
+    let name = name.strip_prefix(b"file:").unwrap_or(name);
+    let end = name.iter().position(|byte| matches!(byte, b':' | b'/'));
+    let is_path = end.is_none_or(|end| name[end] == b'/');
+    is_path.then(|| Path::new(OsStr::from_bytes(name)))
+}
+
+/// Detects the format of an image. `declared` is the format declared by the user or an overlay.
+pub fn format_of(file: &ImageFile, declared: Option<&str>) -> Result<&'static str> {
+    let shown = &file.shown;
+    if let Some("raw" | "file" | "host_device") = declared {
+        return Ok("raw");
+    }
+    if declared.is_none() && file.is_raw {
+        return Ok("raw");
+    }
+    ensure!(file.len > 0, "{shown} is empty");
+    let found = match kind(&file.bytes_up_to(0, HEAD)?, Some(file.len)) {
+        Kind::Image("luks") => bail!(
+            "{shown} is encrypted (LUKS). If the guest decrypts it, import it unchanged with \
+             --from-format raw"
+        ),
+        Kind::Image(format) => format,
+        Kind::Other(detect::TEXT, _) if raw::has_packed_extension(shown) => bail!(raw::NOT_PACKED),
+        Kind::Other(what, advice) => {
+            bail!("{shown} is {what}. {advice}. If it really is a disk, add --from-format raw")
+        }
+        Kind::Packed(_) | Kind::Tar | Kind::Zip => bail!("{shown} is packed. Unpack it"),
+        Kind::Raw if vhd::has_footer(file)? => "vpc",
+        Kind::Raw if file.bytes_up_to(file.len.saturating_sub(512), 4)? == b"koly" => "dmg",
+        Kind::Raw => "raw",
+    };
+    match declared {
+        Some(declared) if declared != found => {
+            bail!("{shown} is {}, not {}", format_name(found), format_name(declared))
+        }
+        _ => Ok(found),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_with_a_protocol_is_not_a_path() {
+        for name in ["nbd:unix:/a", "json:{}", "ssh://h/a", "fat:/etc", "C:\\a.vhd"] {
+            assert_eq!(path_of(name.as_bytes()), None, "{name}");
+        }
+        for (name, path) in [("file:/a", "/a"), ("./a:b", "./a:b"), ("a.raw", "a.raw")] {
+            assert_eq!(path_of(name.as_bytes()), Some(Path::new(path)));
+        }
+    }
+
+    #[test]
+    fn image_in_the_root_directory_reaches_only_siblings() {
+        let is_below = |root: &str, path: &str| is_below(Path::new(root), Path::new(path));
+        assert!(is_below("/a", "/a/b") && is_below("/a", "/a/b/c") && is_below("/", "/b"));
+        assert!(!is_below("/a", "/ab") && !is_below("/a", "/b") && !is_below("/", "/etc/shadow"));
+    }
+}

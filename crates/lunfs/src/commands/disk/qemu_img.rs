@@ -1,0 +1,156 @@
+//! Runs qemu-img and collects its output, progress and errors.
+
+use std::io::{BufReader, ErrorKind, PipeReader, Read as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use lunfs_host::kill_on_parent_exit;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::Value;
+
+use super::source::{Call, Nbdkit};
+use crate::output::progress::Progress;
+
+/// Interval for polling the child. There is no timeout: a copy takes as long as the image requires,
+/// and the user can cancel it.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Trailing output lines kept for the error message.
+const LINES_MAX: usize = 6;
+
+/// Runs a command and parses its JSON output.
+pub fn run_json(Call { mut command, nbdkit }: Call) -> Result<Value> {
+    let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
+    if !output.status.success() {
+        let messages = String::from_utf8_lossy(&output.stderr);
+        let lines = messages.lines().map(|line| line.trim().to_owned()).collect();
+        bail!("{}", error_text(lines, nbdkit));
+    }
+    serde_json::from_slice(&output.stdout).context("qemu-img printed invalid JSON")
+}
+
+/// Runs a command and returns its stderr if it succeeds.
+pub fn run_stderr(Call { mut command, nbdkit }: Call) -> Option<String> {
+    let output = kill_on_parent_exit(&mut command).output();
+    drop(nbdkit);
+    let output = output.ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+/// Verifies the reference counts. Leaks and formats without reference counts are accepted.
+pub fn check(Call { mut command, nbdkit }: Call) -> Result<()> {
+    const CORRUPT: i32 = 2;
+    const GOOD: &[i32] = &[0, 3, 63];
+    let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
+    match output.status.code() {
+        Some(code) if GOOD.contains(&code) => Ok(()),
+        Some(CORRUPT) => bail!("`qemu-img check` finds it damaged"),
+        _ => {
+            let messages = String::from_utf8_lossy(&output.stderr);
+            let lines = messages.lines().map(|line| line.trim().to_owned()).collect();
+            bail!("{}", error_text(lines, nbdkit));
+        }
+    }
+}
+
+/// Runs a copy and shows its progress.
+pub fn copy(
+    what: &'static str,
+    Call { mut command, nbdkit }: Call,
+    cancelled: &AtomicBool,
+) -> Result<()> {
+    let (messages, pipe) = std::io::pipe()?;
+    command.stdout(pipe.try_clone()?).stderr(pipe);
+    // Only this process receives Ctrl-C, and kills the child.
+    command.process_group(0);
+    let child = kill_on_parent_exit(&mut command).spawn();
+    let mut child = child.map_err(|e| missing(&command, &e))?;
+    // `command` holds the write end of the pipe, which would prevent EOF.
+    drop(command);
+    let has_failed = AtomicBool::new(false);
+    let (status, lines) = thread::scope(|scope| {
+        let listener = scope.spawn(|| read_output(what, messages, &has_failed));
+        let status = wait_or_kill(&mut child, &[cancelled, &has_failed]);
+        (status, listener.join().unwrap_or_default())
+    });
+    if cancelled.load(Ordering::Relaxed) {
+        bail!("interrupted by a signal");
+    }
+    let status = status?;
+    if !status.success() {
+        bail!("{} ({status})", error_text(lines, nbdkit));
+    }
+    Ok(())
+}
+
+/// Joins the error lines. Those of nbdkit are more specific and come last.
+fn error_text(mut lines: Vec<String>, nbdkit: Option<Nbdkit>) -> String {
+    lines.extend(nbdkit.map(|mut nbdkit| nbdkit.kill_and_read_errors()).unwrap_or_default());
+    lines.join("; ")
+}
+
+/// Waits for the child, killing it if any of the `reasons` is set.
+fn wait_or_kill(child: &mut Child, reasons: &[&AtomicBool]) -> std::io::Result<ExitStatus> {
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        if reasons.iter().any(|reason| reason.load(Ordering::Relaxed)) {
+            kill_process_group(Pid::from_child(child), Signal::KILL)?;
+            return child.wait();
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Displays progress lines and returns the last other lines.
+fn read_output(what: &'static str, messages: PipeReader, has_failed: &AtomicBool) -> Vec<String> {
+    let mut progress = Progress::new(what, 100);
+    let (mut lines, mut line) = (Vec::new(), Vec::new());
+    for byte in BufReader::new(messages).bytes().map_while(Result::ok) {
+        if !matches!(byte, b'\r' | b'\n') {
+            line.push(byte);
+            continue;
+        }
+        let text = String::from_utf8_lossy(&line).trim().to_owned();
+        line.clear();
+        if let Some(percent) = percent(&text) {
+            progress.reach(percent);
+        } else if !text.is_empty() {
+            // Version 7.2 hangs after reporting a network error.
+            has_failed.fetch_or(text.contains(": error while "), Ordering::Relaxed);
+            lines.push(text);
+            lines.drain(..lines.len().saturating_sub(LINES_MAX));
+        }
+    }
+    lines
+}
+
+/// As in `(12.34/100%)`.
+fn percent(line: &str) -> Option<u64> {
+    let (done, _) = line.strip_prefix('(')?.strip_suffix("/100%)")?.split_once('.')?;
+    done.parse().ok()
+}
+
+/// The error for a command that cannot be started.
+pub fn missing(command: &Command, error: &std::io::Error) -> anyhow::Error {
+    let name = command.get_program().to_string_lossy();
+    let packages = if name == "qemu-img" { " (Debian: qemu-utils, Fedora: qemu-img)" } else { "" };
+    match error.kind() {
+        ErrorKind::NotFound => anyhow!("{name} is not installed{packages}"),
+        _ => anyhow!("{name} cannot be started: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn progress_lines_are_recognised() {
+        assert_eq!(super::percent("(12.34/100%)"), Some(12));
+        assert_eq!(super::percent("(100.00/100%)"), Some(100));
+        assert_eq!(super::percent("qemu-img: error while reading"), None);
+    }
+}

@@ -1,0 +1,193 @@
+//! `lunfs export`: serves a file as a block device, with one subcommand per protocol.
+
+mod access;
+pub mod configured;
+mod words;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, Subcommand, ValueEnum};
+use lunfs_host::control;
+use lunfs_host::control::Request;
+use lunfs_host::export::Protocol;
+use lunfs_host::sys::text::encode;
+use serde_json::Value;
+
+use crate::client::location;
+use crate::commands::exports;
+use crate::output::name::DiskAt;
+use crate::output::out::{self, errln, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Single(Single),
+    /// Start the exports that /etc/lunfs lists, as each mount does for its own files
+    ///
+    /// Each line of /etc/lunfs/exports and /etc/lunfs/exports.d/*.conf has the arguments of one
+    /// `lunfs export`, with absolute paths. Quotes protect spaces, and # starts a comment. Existing
+    /// exports stay as they are. A missing directory of a socket is created.
+    All(configured::Options),
+}
+
+#[derive(Subcommand)]
+enum Single {
+    /// Export over NBD on a Unix socket
+    Nbd {
+        #[command(flatten)]
+        export: Export,
+        /// Report changes since this snapshot to backup clients, as the metadata context
+        /// qemu:dirty-bitmap:SNAPSHOT
+        #[arg(long, value_name = "SNAPSHOT")]
+        since: Option<String>,
+    },
+    /// Export to a VM with shared memory (fastest)
+    VhostUserBlk {
+        #[command(flatten)]
+        export: Export,
+        /// Maximum number of queues; a VM uses up to one per vCPU
+        #[arg(long)]
+        queues: Option<u16>,
+    },
+}
+
+/// Arguments common to all protocols.
+#[derive(Args)]
+struct Export {
+    /// File on a mounted volume, or a snapshot of a disk: DISK@NAME
+    #[arg(value_name = "PATH[@SNAPSHOT]")]
+    path: DiskAt,
+    /// Socket path: a new name or a stale socket
+    #[arg(long)]
+    socket: PathBuf,
+    #[command(flatten)]
+    access: access::Access,
+    /// Refuse writes. Snapshots are always read-only
+    #[arg(long)]
+    read_only: bool,
+    /// Ignore image locks and take none, for clients that are designed to share a disk
+    #[arg(long)]
+    shared: bool,
+    /// Treat the file as raw even if it has another format, such as qcow2
+    #[arg(long, value_enum)]
+    format: Option<ImageFormat>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The declared format of a file.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum ImageFormat {
+    /// The bytes of the file are the bytes of the disk
+    Raw,
+}
+
+/// Starts the export and returns when clients can connect.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let export = match &options.command {
+        Command::Single(export) => export,
+        Command::All(options) => return configured::run(options),
+    };
+    let reply = export.start()?;
+    if export.common().json {
+        out::json(reply);
+    } else {
+        export.print(&reply);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Single {
+    fn common(&self) -> &Export {
+        match self {
+            Single::Nbd { export, .. } | Single::VhostUserBlk { export, .. } => export,
+        }
+    }
+
+    /// Returns the daemon's description of the new export.
+    fn start(&self) -> Result<Value> {
+        let (protocol, since, queues) = match self {
+            Single::Nbd { since, .. } => (Protocol::Nbd, since.clone(), None),
+            Single::VhostUserBlk { queues, .. } => (Protocol::VhostUserBlk, None, *queues),
+        };
+        let export = self.common();
+        let DiskAt { disk, snapshot } = &export.path;
+        let (mount, path) = location::file_to_change(disk)?;
+        let socket = location::free_name(&export.socket)?;
+        let access = export.access.resolve()?;
+        let request = Request::Export {
+            protocol,
+            path,
+            socket: encode(&socket),
+            read_only: export.read_only,
+            snapshot: snapshot.clone(),
+            since,
+            queues,
+            shared: export.shared,
+            raw: export.format.is_some(),
+            uid: access.uid,
+            gid: access.gid,
+            mode: access.mode,
+        };
+        let mut reply = location::call(&mount, &request)?;
+        access.ensure_applied(&socket)?;
+        if let Some(warning) = reply["warning"].as_str() {
+            errln!("warning: {warning}");
+        }
+        let same_serial = same_serial(&reply);
+        if !same_serial.is_empty() {
+            errln!(
+                "{} has the serial {}, like {}: a guest with both may confuse them. Change one \
+                 with `lunfs disk serial --new`",
+                disk.display(),
+                reply["serial"].as_str().unwrap_or_default(),
+                same_serial.join(", ")
+            );
+        }
+        reply["same_serial"] = same_serial.into();
+        Ok(reply)
+    }
+
+    fn print(&self, reply: &Value) {
+        let DiskAt { disk, snapshot } = &self.common().path;
+        let at = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
+        let path = format!("{}{at}", disk.display());
+        let socket = reply["socket"].as_str().unwrap_or_default();
+        let how = if reply["read_only"] == true { ", read-only" } else { "" };
+        match self {
+            Single::Nbd { .. } => outln!("{path} is exported at nbd+unix:///?socket={socket}{how}"),
+            Single::VhostUserBlk { .. } => {
+                outln!("{path} is exported by vhost-user-blk at {socket}{how}");
+            }
+        }
+        if let Some(why) = reply["not_yet"].as_str() {
+            errln!("{why}: clients are refused until it is closed there");
+        }
+    }
+}
+
+/// Other files that this server exports with the same serial. Unresponsive mounts are skipped.
+fn same_serial(reply: &Value) -> Vec<String> {
+    let Some(serial) = reply["serial"].as_str() else { return Vec::new() };
+    let mounts = control::lunfs_mounts().unwrap_or_default();
+    let all = mounts.iter().flat_map(|mount| exports::of_mount(mount).unwrap_or_default());
+    let others = all.filter(|it| it["serial"] == serial && it["socket"] != reply["socket"]);
+    // Ignore further exports of the same file. A copy of the volume differs in `storage`.
+    let is_same =
+        |it: &Value| ["volume", "file", "storage"].iter().all(|key| it[key] == reply[key]);
+    let mut names: Vec<String> =
+        others.filter(|it| !is_same(it)).map(|it| encode(exports::file(&it))).collect();
+    names.sort();
+    names.dedup();
+    names
+}

@@ -1,0 +1,266 @@
+//! The exports that are listed in `/etc/lunfs`. Each line has the arguments of `lunfs export`.
+//!
+//! A bad line affects no other, and never fails a mount. `lunfs status` compares the lists with the
+//! exports that exist.
+
+use std::fs::{self, DirBuilder};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::{Args, Parser};
+use lunfs_host::Mount;
+use lunfs_host::control;
+use lunfs_host::sys::text::encode;
+use serde_json::{Value, json};
+
+use super::{Single, words};
+use crate::client::location;
+use crate::commands::exports;
+use crate::output::out::{self, errln};
+
+const DIRECTORY: &str = "/etc/lunfs";
+/// For each mount, a link to another directory of lists in which a line has failed.
+const FAILED_LISTS: &str = "/run/lunfs/failed-lists";
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Directory with the file `exports` and the files `exports.d/*.conf`
+    #[arg(long, value_name = "DIR", default_value = DIRECTORY)]
+    config: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Parser)]
+#[command(no_binary_name = true, disable_help_subcommand = true)]
+struct Line {
+    #[command(subcommand)]
+    export: Single,
+}
+
+/// A line, or an unreadable file, with its location.
+struct Entry {
+    place: String,
+    export: Result<Single>,
+}
+
+/// `lunfs export all`: starts the listed exports that do not exist yet.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let (mut started, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    let entries = entries(&options.config);
+    let mounts: Vec<Mount> =
+        entries.iter().flat_map(|it| &it.export).filter_map(mount_of).collect();
+    for Entry { place, export } in entries {
+        match export.and_then(|export| Ok((start(&export)?, export))) {
+            Ok((None, _)) => {}
+            Ok((Some(reply), _)) if options.json => started.push(reply),
+            Ok((Some(reply), export)) => export.print(&reply),
+            Err(error) => {
+                errln!("{place}: {error:#}");
+                status = ExitCode::FAILURE;
+            }
+        }
+    }
+    if options.config != Path::new(DIRECTORY) {
+        link_for_status(&options.config, mounts, status == ExitCode::FAILURE)?;
+    }
+    if options.json {
+        out::json(json!({ "exports": started }));
+    }
+    Ok(status)
+}
+
+/// Lets `status` examine `dir` too, until all its lines succeed. That concerns the mounts that its
+/// lines name, or all if they name none.
+fn link_for_status(dir: &Path, mut mounts: Vec<Mount>, has_failed: bool) -> Result<()> {
+    let dir = std::path::absolute(dir)?;
+    for mount in control::lunfs_mounts()? {
+        let link = link_of(&mount.point);
+        if fs::read_link(&link).is_ok_and(|target| target == dir) {
+            fs::remove_file(link)?;
+        }
+    }
+    if mounts.is_empty() {
+        mounts = control::lunfs_mounts()?;
+    }
+    for link in mounts.iter().filter(|_| has_failed).map(|mount| link_of(&mount.point)) {
+        // The failure is reported already, and the caller may not be root.
+        drop(fs::create_dir_all(FAILED_LISTS));
+        drop(fs::remove_file(&link));
+        drop(symlink(&dir, &link));
+    }
+    Ok(())
+}
+
+fn link_of(point: &Path) -> PathBuf {
+    let mut hasher = DefaultHasher::new();
+    point.hash(&mut hasher);
+    Path::new(FAILED_LISTS).join(format!("{:016x}", hasher.finish()))
+}
+
+/// The lines that should have an export among `exports` of the mount at `point`, and have none.
+/// A line that belongs to no mount concerns all.
+pub fn missing_on(point: &Path, exports: &[Value]) -> Vec<String> {
+    let dirs = [PathBuf::from(DIRECTORY)].into_iter().chain(fs::read_link(link_of(point)));
+    let missing = |Entry { place, export }| match export {
+        Ok(export) => is_missing(&export, point, exports).then_some(place),
+        // A member of the group lunfs may be unable to read a list.
+        Err(e) if e.downcast_ref().is_some_and(is_denied) => None,
+        Err(e) => Some(format!("{place} ({e:#})")),
+    };
+    dirs.flat_map(|dir| entries(&dir)).filter_map(missing).collect()
+}
+
+fn is_denied(error: &std::io::Error) -> bool {
+    error.kind() == ErrorKind::PermissionDenied
+}
+
+/// Accesses a mount only if the path as written does not match.
+fn is_missing(export: &Single, point: &Path, exports: &[Value]) -> bool {
+    let common = export.common();
+    let mount = control::containing_mount(&common.path.disk).ok().flatten();
+    let Some(mount) = mount else {
+        // A link into a mount, a typing error, or a volume that is not mounted.
+        return fs::symlink_metadata(&common.socket).is_err_and(|e| !is_denied(&e));
+    };
+    if mount.point != point {
+        return false;
+    }
+    let sockets = [Some(common.socket.clone()), location::free_name(&common.socket).ok()];
+    let sockets: Vec<String> = sockets.iter().flatten().map(encode).collect();
+    let found = exports.iter().find(|it| sockets.iter().any(|socket| it["socket"] == *socket));
+    found.is_none_or(|found| {
+        let disk = &common.path.disk;
+        let is_it = |path: String| found["path"] == with_snapshot(&path, export);
+        // Other users may not see the path, or be unable to resolve it.
+        !(found["path"].is_null()
+            || location::path_on(&mount, disk).is_ok_and(is_it)
+            || location::file(disk).is_ok_and(|(_, path)| is_it(path)))
+    })
+}
+
+fn with_snapshot(path: &str, export: &Single) -> String {
+    match &export.common().path.snapshot {
+        Some(name) => format!("{path}@{name}"),
+        None => path.to_owned(),
+    }
+}
+
+/// Starts the listed exports of the new mount at `point`, and logs failures.
+pub fn start_on(point: &Path) {
+    // It exists only after a failure on an earlier mount.
+    drop(fs::remove_file(link_of(point)));
+    for Entry { place, export } in entries(Path::new(DIRECTORY)) {
+        let started = export.and_then(|export| match mount_of(&export) {
+            Some(mount) if mount.point == point => start(&export),
+            _ => Ok(None),
+        });
+        if let Err(error) = started {
+            tracing::error!(
+                event = "export",
+                why = format!("{error:#}"),
+                "{place} is not exported"
+            );
+        }
+    }
+}
+
+/// Tries the path as written first: resolving it may wait for another mount.
+fn mount_of(export: &Single) -> Option<Mount> {
+    let disk = &export.common().path.disk;
+    control::containing_mount(disk).ok()?.or_else(|| Some(location::file(disk).ok()?.0))
+}
+
+/// Returns `None` if the file is exported at this socket already.
+fn start(export: &Single) -> Result<Option<Value>> {
+    let common = export.common();
+    let (mount, path) = location::file_to_change(&common.path.disk)?;
+    // Directories in /run do not survive a reboot.
+    if let Some(dir) = common.socket.parent() {
+        let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
+        created.with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    let socket = encode(location::free_name(&common.socket)?);
+    let is_same = |it: &Value| it["socket"] == socket && it["path"] == with_snapshot(&path, export);
+    let Some(found) = exports::of_mount(&mount)?.into_iter().find(is_same) else {
+        return export.start().map(Some);
+    };
+    if matches!(found["state"].as_str(), Some("replaced" | "deleted" | "snapshot_deleted")) {
+        bail!("the export at {socket} serves what had this name before: `lunfs unexport` it first");
+    }
+    Ok(None)
+}
+
+fn entries(dir: &Path) -> Vec<Entry> {
+    let more = dir.join("exports.d");
+    let listed = fs::read_dir(&more).and_then(|all| all.map(|it| Ok(it?.path())).collect());
+    let (mut files, failed): (Vec<PathBuf>, _) = match listed {
+        Ok(files) => (files, None),
+        Err(error) => (Vec::new(), unreadable(&more, error)),
+    };
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
+    files.sort();
+    files.insert(0, dir.join("exports"));
+    files.iter().flat_map(|path| entries_of(path)).chain(failed).collect()
+}
+
+fn unreadable(path: &Path, error: std::io::Error) -> Option<Entry> {
+    let is_there = error.kind() != ErrorKind::NotFound;
+    is_there.then(|| Entry { place: path.display().to_string(), export: Err(error.into()) })
+}
+
+fn entries_of(path: &Path) -> Vec<Entry> {
+    let shown = path.display();
+    let lines = match fs::read(path) {
+        Ok(bytes) => words::lines(&bytes),
+        Err(error) => return unreadable(path, error).into_iter().collect(),
+    };
+    let entry = |(number, line): (u64, &String)| {
+        Some(Entry { place: format!("{shown}:{number}"), export: parse(line).transpose()? })
+    };
+    (1..).zip(&lines).filter_map(entry).collect()
+}
+
+/// `None` for a line without words.
+fn parse(line: &str) -> Result<Option<Single>> {
+    let words = words::split(line)?;
+    if words.is_empty() {
+        return Ok(None);
+    }
+    let Line { export } = Line::try_parse_from(words).map_err(|error| {
+        let text = error.render().to_string();
+        let reason = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+        anyhow!("{}", reason.split_whitespace().collect::<Vec<_>>().join(" "))
+    })?;
+    let common = export.common();
+    ensure!(
+        common.path.disk.is_absolute() && common.socket.is_absolute(),
+        "the file and the socket need absolute paths"
+    );
+    Ok(Some(export))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bad_line_is_refused_in_one_line() {
+        for (line, reason) in [
+            ("nbd /a", "--socket"),
+            ("nbd a --socket /b", "absolute paths"),
+            ("nbd '/a --socket /b", "not closed"),
+            ("nbd /a --socket /b --mode 4755", "octal"),
+            ("all", "all"),
+        ] {
+            let message = parse(line).err().expect(line).to_string();
+            assert!(message.contains(reason) && !message.contains('\n'), "{line}: {message}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The lines and words of a list of exports, however an editor has saved it.
+//!
+//! Bytes that are not UTF-8 are kept, as in file names: they do no harm in a comment, and name the
+//! same bytes in a path.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+
+use anyhow::{Result, ensure};
+use lunfs_host::sys::text::{decode, encode};
+
+const BYTE_ORDER_MARK: char = '\u{feff}';
+/// Ends a text file of DOS.
+const END_OF_FILE: char = '\u{1a}';
+
+/// The lines of a file, encoded like file names.
+pub fn lines(bytes: &[u8]) -> Vec<String> {
+    let text = from_wide_units(bytes).map_or_else(|| bytes.to_vec(), String::into_bytes);
+    // No path has a zero byte, and `encode` uses it as its escape.
+    let text: Vec<u8> = text.into_iter().filter(|byte| *byte != 0).collect();
+    let text = encode(OsStr::from_bytes(&text)).replace("\r\n", "\n");
+    let lines = text.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
+    // Concatenated files have marks in the middle.
+    lines.map(|line| line.trim_matches([BYTE_ORDER_MARK, END_OF_FILE]).to_owned()).collect()
+}
+
+/// Decodes UTF-16 and UTF-32. Without a byte order mark, the first character is taken for ASCII.
+fn from_wide_units(bytes: &[u8]) -> Option<String> {
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    let utf32 = |unit: fn([u8; 4]) -> u32| {
+        let chars = bytes.as_chunks().0.iter().map(|it| char::from_u32(unit(*it)));
+        chars.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+    };
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Some(utf32(u32::from_le_bytes)),
+        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => Some(utf32(u32::from_be_bytes)),
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(utf16(u16::from_le_bytes)),
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(utf16(u16::from_be_bytes)),
+        _ => None,
+    }
+}
+
+/// Splits at white space outside of quotes. A word that starts with `#` starts a comment.
+/// Typographic quotes count only at the start of a word, since names may contain them.
+pub fn split(line: &str) -> Result<Vec<OsString>> {
+    let (mut words, mut word, mut closing) = (Vec::new(), None::<String>, None);
+    for c in line.chars() {
+        match (closing, c) {
+            (None, '#') if word.is_none() => break,
+            (None, '"' | '\'') => (closing, word) = (Some(c), Some(word.unwrap_or_default())),
+            (None, '\u{201c}') if word.is_none() => closing = Some('\u{201d}'),
+            (None, '\u{2018}') if word.is_none() => closing = Some('\u{2019}'),
+            (None, _) if c.is_whitespace() => words.extend(word.take()),
+            (Some(end), _) if c == end => closing = None,
+            _ => word.get_or_insert_default().push(c),
+        }
+    }
+    ensure!(closing.is_none(), "a quote is not closed");
+    Ok(words.into_iter().chain(word).map(|word| decode(&word)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words_of(bytes: &[u8]) -> Vec<Vec<OsString>> {
+        let lines = lines(bytes).into_iter().map(|line| split(&line).unwrap());
+        lines.filter(|words| !words.is_empty()).collect()
+    }
+
+    #[test]
+    fn quotes_and_comments_are_understood() {
+        let words = split(r#" nbd "/my vms/a#1.raw"  --socket='/run/a b' x#y # it's off"#).unwrap();
+        assert_eq!(words, ["nbd", "/my vms/a#1.raw", "--socket=/run/a b", "x#y"]);
+        let words = split("\u{201c}/a b\u{201d}\u{a0}/it\u{2019}s").unwrap();
+        assert_eq!(words, ["/a b", "/it\u{2019}s"]);
+    }
+
+    #[test]
+    fn encodings_and_line_ends_do_not_matter() {
+        let expected = [["nbd", "/caf\u{e9}"], ["nbd", "/b"]];
+        for (mark, end) in [("", "\n"), ("\u{feff}", "\r\n"), ("", "\r"), ("\u{feff}", "\u{2028}")]
+        {
+            let text = format!("{mark}# \u{fc}{end}nbd /caf\u{e9}{end}{mark}nbd\t/b{end}\u{1a}");
+            let saved: [Vec<u8>; 5] = [
+                text.bytes().chain([0, 0]).collect(),
+                text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+                text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+                text.chars().flat_map(|c| u32::from(c).to_le_bytes()).collect(),
+                text.chars().flat_map(|c| u32::from(c).to_be_bytes()).collect(),
+            ];
+            for bytes in saved {
+                assert_eq!(words_of(&bytes), expected, "{bytes:x?}");
+                assert!(lines(&bytes)[2].ends_with("/b"), "it is line 3");
+            }
+        }
+    }
+
+    #[test]
+    fn other_bytes_are_ignored_in_a_comment_and_kept_in_a_path() {
+        let words = words_of(b"# f\xfcr \x85\nnbd /caf\xe9 # \xff");
+        assert_eq!(words, [[OsStr::new("nbd"), OsStr::from_bytes(b"/caf\xe9")]]);
+    }
+}

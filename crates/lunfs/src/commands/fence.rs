@@ -1,0 +1,57 @@
+//! `lunfs fence`: takes over another host now, without waiting for its silence.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_host::Mount;
+use lunfs_host::control::{self, Request};
+use serde_json::json;
+
+use crate::client::location;
+use crate::output::name;
+use crate::output::out::{self, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// The host, as `lunfs hosts` names it. Its mount ends, and its unsynced data is lost
+    #[arg(value_parser = name::host)]
+    host: String,
+    /// A mount of the volume on this machine [default: the only lunfs mount]
+    dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Returns when the host can no longer write and its journal is replayed.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let mount = match &options.dir {
+        Some(dir) => location::mount_around(dir)?,
+        None => only_mount()?,
+    };
+    let reply = location::call(&mount, &Request::Fence { host: options.host.clone() })?;
+    if options.json {
+        out::json(json!({ "host": options.host, "fenced": reply["fenced"] }));
+    } else {
+        outln!("{} is fenced and recovered; to rejoin, it must unmount and mount", options.host);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn only_mount() -> Result<Mount> {
+    let mut mounts = control::lunfs_mounts()?;
+    // Bind mounts share their daemon.
+    mounts.sort_by_key(|mount| mount.device);
+    mounts.dedup_by_key(|mount| mount.device);
+    if mounts.len() > 1 {
+        let points: Vec<String> = mounts.iter().map(|it| location::shown(&it.point)).collect();
+        bail!("name the mount that is to fence the host: {}; nothing was done", points.join(", "));
+    }
+    match mounts.pop() {
+        Some(mount) => Ok(mount),
+        None => bail!("no volume is mounted here; run this on another host of the volume"),
+    }
+}

@@ -1,0 +1,123 @@
+//! `lunfs hooks`: lists, tests and runs the programs in /etc/lunfs/hooks.d.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
+use lunfs_host::sys::text::encode;
+use serde_json::{Value, json};
+
+use crate::output::out::{self, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    #[command(subcommand)]
+    action: Option<Action>,
+    /// Print JSON
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Subcommand)]
+enum Action {
+    /// List the hooks, their pending events and their last failure (the default)
+    #[command(alias = "ls")]
+    List,
+    /// Call the hooks for their pending events now: exit code 1 if one fails. Daemons do this
+    /// by themselves
+    Run(Selection),
+    /// Queue an event named `test`, and run the hooks
+    Test(Selection),
+}
+
+#[derive(Args)]
+struct Selection {
+    /// Only this hook
+    name: Option<String>,
+    /// Kill a call after this time
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    timeout: u32,
+}
+
+/// Passes this daemon's events to the hooks, unless it serves a copy: that recovers hosts which
+/// never died.
+pub fn start(host: &str, source: &Path, dir: &Path, is_copy: bool) -> Result<()> {
+    if is_copy {
+        return Ok(());
+    }
+    // Not canonical: the directory may still be covered by a dead mount.
+    let mountpoint = encode(std::path::absolute(dir).as_deref().unwrap_or(dir));
+    let origin = Origin { host: host.into(), mountpoint, source: encode(source) };
+    hooks::start(origin).context("cannot start the thread for hooks")
+}
+
+/// Does what was asked, then prints the hooks.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    ensure!(rustix::process::geteuid().is_root(), "only root may use the hooks; use sudo");
+    let directories = Directories::from_environment();
+    let (hooks, has_run) = match &options.action {
+        None | Some(Action::List) => (directories.list(), false),
+        Some(Action::Run(selection)) => (run_all(&directories, selection, None)?, true),
+        Some(Action::Test(selection)) => {
+            let message = "this is a test of the hook".into();
+            let notice = Notice { message, ..Notice::new("test", "test", "test") };
+            (run_all(&directories, selection, Some(&notice))?, true)
+        }
+    };
+    let rows = hooks.iter().map(row).collect::<Result<Vec<_>>>()?;
+    let has_failed = has_run && rows.iter().any(|row| !row["failure"].is_null());
+    match options.json {
+        true => out::json(json!({ "directory": encode(&directories.hooks), "hooks": rows })),
+        false if rows.is_empty() => outln!("no hooks in {}", directories.hooks.display()),
+        false => print(&rows),
+    }
+    Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn run_all(all: &Directories, selection: &Selection, new: Option<&Notice>) -> Result<Vec<Hook>> {
+    let mut hooks = all.list();
+    if let Some(name) = &selection.name {
+        hooks.retain(|hook| hook.name == *name);
+        match hooks.first().map(|hook| hook.objection) {
+            None => bail!("there is no hook {name} in {}", all.hooks.display()),
+            Some(Some(why)) => bail!("the hook {name} is not run: {why}"),
+            Some(None) => {}
+        }
+    }
+    // A runner inherits the daemon's protection from the OOM killer, which hooks must not have.
+    drop(std::fs::write("/proc/self/oom_score_adj", "0"));
+    for hook in hooks.iter().filter(|hook| hook.objection.is_none()) {
+        let queued = new.map_or(Ok(()), |notice| hook.queue.put(notice).map(drop));
+        queued
+            .and_then(|()| hooks::run(hook, Duration::from_secs(selection.timeout.into())))
+            .with_context(|| format!("cannot use the queue {}", hook.queue.0.display()))?;
+    }
+    Ok(hooks)
+}
+
+fn row(hook: &Hook) -> Result<Value> {
+    let pending = hook.queue.ids().with_context(|| format!("{}", hook.queue.0.display()))?.len();
+    Ok(json!({
+        "name": hook.name,
+        "ignored": hook.objection,
+        "pending": pending,
+        "failure": hook.queue.failure().filter(|_| pending > 0),
+    }))
+}
+
+fn print(rows: &[Value]) {
+    outln!("{:24} {:>7}  state", "hook", "pending");
+    for row in rows {
+        let state = match (row["ignored"].as_str(), row["failure"].as_str()) {
+            (Some(why), _) => format!("ignored: {why}"),
+            (None, Some(why)) => format!("failed: {why}"),
+            (None, None) => "ok".into(),
+        };
+        let name = row["name"].as_str().unwrap_or_default();
+        outln!("{name:24} {:>7}  {state}", row["pending"].to_string());
+    }
+}

@@ -1,0 +1,116 @@
+//! `lunfs metrics`: prints or serves the metrics of this machine's mounts. It is a process of its
+//! own, so that it can report a dead or hung daemon.
+
+mod series;
+mod text;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use self::series::Family;
+use self::text::Format;
+use crate::client::monitor;
+use crate::error::CouldNotRun;
+use crate::http::{Address, Listener, Request, Response};
+use crate::output::out::{self, outln};
+
+/// The least time between two queries of the daemons, however many clients ask.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// When the last query began, and its result.
+type Latest = Mutex<(Instant, Result<Vec<Family>>)>;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Only these mount points, which are also reported while not mounted [default: all]
+    dirs: Vec<PathBuf>,
+    /// Serve /metrics on PORT of the loopback address, on IP:PORT, or on a Unix socket
+    #[arg(long, value_name = "ADDRESS", value_parser = Address::parse)]
+    listen: Option<Address>,
+    /// Allow an address that other machines can reach, and requests by host name; there is no
+    /// authentication
+    #[arg(long, requires = "listen")]
+    allow_remote: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Prints the metrics once, or serves them until the process is ended.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    if let Some(address) = &options.listen {
+        return serve(options, address);
+    }
+    let families = collect(&options.dirs)?;
+    match options.json {
+        true => out::json(json!({ "metrics": samples(&families) })),
+        false => text::lines(&families, Format::Prometheus).iter().for_each(|it| outln!("{it}")),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn serve(options: &Options, address: &Address) -> Result<ExitCode> {
+    if address.is_remote() && !options.allow_remote {
+        let why = "other machines could read the metrics at this address; add --allow-remote if \
+                   that is intended";
+        return Err(CouldNotRun(why.into()).into());
+    }
+    let (listener, url) = Listener::bind(address)?;
+    let url = if let Address::Port(_) = address { url + "/metrics" } else { url };
+    match options.json {
+        true => out::json(json!({ "url": url })),
+        false => outln!("serving metrics at {url}"),
+    }
+    let latest: Latest = Mutex::new((Instant::now(), Ok(Vec::new())));
+    listener.serve(&|request| respond(request, options, &latest))
+}
+
+fn respond(request: &Request<'_>, options: &Options, latest: &Latest) -> Response {
+    let is_port = matches!(options.listen, Some(Address::Port(_)));
+    if is_port && !options.allow_remote && request.has_dns_name() {
+        let why = "ask for localhost or an IP address, or give `lunfs metrics` --allow-remote";
+        return Response::error("403 Forbidden", why);
+    }
+    if request.path != "/metrics" {
+        return Response::error("404 Not Found", "the metrics are at /metrics");
+    }
+    let format = Format::accepted_by(request.header("Accept"));
+    // Clients are anonymous, and must not use up the connections or the time of a daemon. Those
+    // that wait here share the next query, so no result is older than its request.
+    let asked = Instant::now();
+    let mut latest = latest.lock().unwrap_or_else(PoisonError::into_inner);
+    if latest.0 <= asked {
+        std::thread::sleep(INTERVAL.saturating_sub(latest.0.elapsed()));
+        *latest = (Instant::now(), collect(&options.dirs));
+    }
+    match &latest.1 {
+        Ok(all) => Response::ok(format.content_type(), text::lines(all, format).join("\n") + "\n"),
+        Err(error) => Response::error("500 Internal Server Error", format!("{error:#}")),
+    }
+}
+
+/// Asks all daemons at once, so that hung ones do not add up.
+fn collect(dirs: &[PathBuf]) -> Result<Vec<Family>> {
+    let targets = monitor::targets(dirs)?;
+    let statuses: Option<Vec<_>> = std::thread::scope(|scope| {
+        let threads: Vec<_> = targets.iter().map(|it| scope.spawn(|| it.status(None))).collect();
+        threads.into_iter().map(|thread| thread.join().ok()).collect()
+    });
+    Ok(series::families(&targets, &statuses.context("a query has panicked")?))
+}
+
+fn samples(families: &[Family]) -> Value {
+    let sample = |family: &Family, sample: &series::Sample| {
+        let labels = sample.labels.iter().map(|(key, value)| ((*key).into(), value.clone().into()));
+        let name = format!("{}{}", family.name, sample.suffix);
+        json!({ "name": name, "labels": labels.collect::<Map<_, _>>(), "value": sample.value })
+    };
+    families.iter().flat_map(|family| family.samples.iter().map(|it| sample(family, it))).collect()
+}

@@ -1,0 +1,222 @@
+//! The metrics. Their names and labels are a released interface, which the alert rules and the
+//! dashboard in packaging/monitoring use.
+
+use lunfs_host::observe::watch::status::{Export, Host, Status};
+use lunfs_host::sys::latency::{BOUNDS_US, Histogram};
+use lunfs_host::sys::text::{encode, printable};
+
+use self::Kind::{Counter, Gauge};
+use crate::client::monitor::{Failure, STATES, Target};
+
+/// The states of a slot in use.
+const HOST_STATES: [&str; 5] = ["joining", "live", "dead", "claimed", "corrupt"];
+
+/// The type of a metric.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A value that may rise and fall.
+    Gauge,
+    /// A count since the mount.
+    Counter,
+    /// Counts by upper bound.
+    Histogram,
+}
+
+/// A metric with its samples of all mounts.
+pub struct Family {
+    /// Its name, without the suffixes of its samples.
+    pub name: &'static str,
+    /// Its type.
+    pub kind: Kind,
+    /// Its description.
+    pub help: &'static str,
+    /// Its samples.
+    pub samples: Vec<Sample>,
+}
+
+/// One value of a metric.
+#[derive(Clone)]
+pub struct Sample {
+    /// `_total`, `_bucket`, `_sum`, `_count`, or nothing.
+    pub suffix: &'static str,
+    /// Names and printable values.
+    pub labels: Vec<(&'static str, String)>,
+    /// The value.
+    pub value: f64,
+}
+
+impl Sample {
+    fn of(value: impl Into<f64>) -> Sample {
+        Sample { suffix: "", labels: Vec::new(), value: value.into() }
+    }
+
+    fn count(value: u64) -> Sample {
+        Sample::of(value as f64)
+    }
+
+    fn with(mut self, key: &'static str, value: &str) -> Sample {
+        self.labels.push((key, printable(value)));
+        self
+    }
+}
+
+/// Name, type, description, and the samples of a mount whose daemon answers.
+type Definition = (&'static str, Kind, &'static str, fn(&Status) -> Vec<Sample>);
+
+const DEFINITIONS: &[Definition] = &[
+    ("lunfs_mount_info", Gauge, "The host name and fence of the mount; always 1.", |it| {
+        vec![Sample::of(1).with("host", &it.name).with("fence", &it.fence)]
+    }),
+    ("lunfs_locking_unsound", Gauge, "1 if the array cannot be trusted with this locking.", |it| {
+        let of = |method| Sample::of(it.unsound_locking.is_some()).with("locking", method);
+        (!it.locking.is_empty()).then(|| of(&it.locking)).into_iter().collect()
+    }),
+    ("lunfs_intents_preempted", Counter, "Hosts preempted while they changed a lock.", |it| {
+        sum(it, &["intents_preempted"])
+    }),
+    ("lunfs_intent_writes_in_doubt", Counter, "Lock writes that got no answer.", |it| {
+        sum(it, &["intent_writes_in_doubt"])
+    }),
+    ("lunfs_wait_longest_seconds", Gauge, "The age of the oldest wait of 5 s or more.", |it| {
+        let longest = it.waits.first().map_or(0, |wait| wait.seconds);
+        it.started_ms.map(|_| Sample::count(longest)).into_iter().collect()
+    }),
+    ("lunfs_mount_start_time_seconds", Gauge, "When the mount began.", |it| {
+        it.started_ms.map(|ms| Sample::count(ms / 1000)).into_iter().collect()
+    }),
+    ("lunfs_size_bytes", Gauge, "The allocatable space of the volume.", |it| {
+        it.space.iter().map(|space| Sample::count(space.total)).collect()
+    }),
+    ("lunfs_free_bytes", Gauge, "Free space, including the reserves.", |it| {
+        it.space.iter().map(|space| Sample::count(space.free)).collect()
+    }),
+    ("lunfs_available_bytes", Gauge, "Free space without the reserves, as in df.", |it| {
+        it.space.iter().map(|space| Sample::count(space.available)).collect()
+    }),
+    ("lunfs_io_duration_seconds", Kind::Histogram, "Latency of requests to the LUN.", |it| {
+        it.io.iter().flat_map(histogram).collect()
+    }),
+    ("lunfs_io_bytes", Counter, "Bytes of requests to the LUN.", |it| {
+        it.io.iter().map(|io| Sample::count(io.bytes).with("op", &io.op)).collect()
+    }),
+    ("lunfs_io_errors", Counter, "Failed requests to the LUN.", |it| {
+        it.io.iter().map(|io| Sample::count(io.errors).with("op", &io.op)).collect()
+    }),
+    ("lunfs_heartbeats", Counter, "Heartbeats that this host wrote.", |it| sum(it, &["pulses"])),
+    ("lunfs_lease_expired", Gauge, "1 while all I/O waits for a heartbeat to succeed.", |it| {
+        it.lease_expired.map(Sample::of).into_iter().collect()
+    }),
+    ("lunfs_lease_resumes", Counter, "Times that an expired lease was renewed.", |it| {
+        sum(it, &["resumes"])
+    }),
+    ("lunfs_pool_full", Gauge, "1 while writes wait for space in the array's thin pool.", |it| {
+        it.pool_full.map(Sample::of).into_iter().collect()
+    }),
+    ("lunfs_pool_refusals", Counter, "Writes that a full thin pool refused.", |it| {
+        sum(it, &["pool_refusals"])
+    }),
+    ("lunfs_background_yields", Counter, "Pauses of merging and freeing on a slow LUN.", |it| {
+        sum(it, &["background_yields"])
+    }),
+    ("lunfs_hosts", Gauge, "Hosts of the volume by the state of their slot.", |it| {
+        let count = |state| it.hosts.iter().filter(|host| host.state == state).count() as u64;
+        HOST_STATES.map(|state| Sample::count(count(state)).with("state", state)).into()
+    }),
+    ("lunfs_heartbeat_age_seconds", Gauge, "How long a host's heartbeat has not changed.", |it| {
+        let ages = it.hosts.iter().filter_map(|host| Some((host, host.silence_ms? as f64 / 1e3)));
+        let of = |(host, age): (&Host, f64)| {
+            Sample::of(age).with("peer", &host.name).with("slot", &host.slot.to_string())
+        };
+        ages.map(of).collect()
+    }),
+    ("lunfs_takeovers", Counter, "Dead hosts that this host recovered.", |it| {
+        sum(it, &["takeovers"])
+    }),
+    ("lunfs_takeover_failures", Counter, "Recoveries that this host could not complete.", |it| {
+        sum(it, &["claims_handed_back", "claims_kept"])
+    }),
+    ("lunfs_paths", Gauge, "Paths of this machine to the LUN, by state.", |it| {
+        let count = |is_up| it.paths.iter().filter(|path| path.is_up == is_up).count() as u64;
+        let of = |(state, is_up)| Sample::count(count(is_up)).with("state", state);
+        let is_known = it.started_ms.is_some();
+        [("up", true), ("down", false)].into_iter().filter(|_| is_known).map(of).collect()
+    }),
+    ("lunfs_path_up", Gauge, "1 if the path can carry I/O.", |it| {
+        it.paths.iter().map(|path| Sample::of(path.is_up).with("device", &path.device)).collect()
+    }),
+    ("lunfs_locks_acquired", Counter, "Locks that this host acquired on the LUN.", |it| {
+        sum(it, &["locks_acquired"])
+    }),
+    ("lunfs_lock_waits", Counter, "Waits for a lock that another host held.", |it| {
+        it.locks.iter().map(|locks| Sample::count(locks.waits)).collect()
+    }),
+    ("lunfs_lock_wait_seconds", Counter, "Time spent in waits for other hosts' locks.", |it| {
+        it.locks.iter().map(|locks| Sample::of(locks.waited_seconds)).collect()
+    }),
+    ("lunfs_locks_awaited", Gauge, "Waits for other hosts' locks that are in progress.", |it| {
+        it.locks.iter().map(|locks| Sample::count(locks.waiting)).collect()
+    }),
+    ("lunfs_lock_wait_longest_seconds", Gauge, "The age of the oldest wait in progress.", |it| {
+        it.locks.iter().map(|locks| Sample::of(locks.longest_seconds)).collect()
+    }),
+    ("lunfs_journal_commits", Counter, "Journal records written.", |it| sum(it, &["commits"])),
+    ("lunfs_export_clients", Gauge, "Clients of an export.", |it| {
+        let of = |export: &Export| {
+            let clients = Sample::count(export.clients);
+            clients.with("protocol", &export.protocol).with("socket", &export.socket)
+        };
+        it.exports.iter().map(of).collect()
+    }),
+    ("lunfs_hook_events_pending", Gauge, "Events that this machine's hooks still owe.", |it| {
+        it.hook_events_pending.map(Sample::count).into_iter().collect()
+    }),
+];
+
+fn sum(status: &Status, counters: &[&str]) -> Vec<Sample> {
+    vec![Sample::count(counters.iter().filter_map(|name| status.counters.get(*name)).sum())]
+}
+
+fn histogram(io: &Histogram) -> Vec<Sample> {
+    let sample = |suffix, value: f64| Sample { suffix, ..Sample::of(value) }.with("op", &io.op);
+    // Bounds are in OpenMetrics' canonical form, as Prometheus 3 stores them.
+    let bound = |us: u64| match us {
+        ..100 => format!("{:e}", us as f64 / 1e6).replace("e-", "e-0"),
+        _ => format!("{:?}", us as f64 / 1e6),
+    };
+    let bounds = BOUNDS_US.into_iter().map(bound).chain(["+Inf".into()]);
+    let (mut samples, mut count) = (Vec::new(), 0);
+    for (bound, more) in bounds.zip(io.buckets) {
+        count += more;
+        samples.push(sample("_bucket", count as f64).with("le", &bound));
+    }
+    samples.extend([sample("_count", count as f64), sample("_sum", io.nanos as f64 / 1e9)]);
+    samples
+}
+
+/// All metrics of these mounts, which have these statuses.
+pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec<Family> {
+    let mounts = || targets.iter().map(|target| encode(&target.point)).zip(statuses);
+    let up = mounts().map(|(point, status)| Sample::of(status.is_ok()).with("mountpoint", &point));
+    let states = mounts().flat_map(|(point, status)| {
+        let now = status.as_ref().map_or_else(|failure| failure.state, |_| STATES[0]);
+        STATES.map(|state| Sample::of(state == now).with("mountpoint", &point).with("state", state))
+    });
+    let gauge = |name, help, samples| Family { name, kind: Gauge, help, samples };
+    let mut families = vec![
+        gauge("lunfs_up", "1 if the daemon of the mount answers.", up.collect()),
+        gauge("lunfs_mount_state", "1 for the state that the mount is in.", states.collect()),
+    ];
+    families.extend(DEFINITIONS.iter().map(|&(name, kind, help, of)| {
+        let running = mounts().filter_map(|(point, status)| Some((point, status.as_ref().ok()?)));
+        let samples = running.flat_map(|(point, status)| {
+            let mount = Sample::of(0).with("mountpoint", &point).with("volume", &status.label);
+            of(status).into_iter().map(move |sample| Sample {
+                suffix: if kind == Counter { "_total" } else { sample.suffix },
+                labels: [mount.labels.clone(), sample.labels].concat(),
+                value: sample.value,
+            })
+        });
+        Family { name, kind, help, samples: samples.collect() }
+    }));
+    families
+}

@@ -1,0 +1,205 @@
+//! The options of `-o`: the generic ones of mount(8), and our own for `/etc/fstab`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_format::Holder;
+use lunfs_host::Mount;
+use rustix::mount::MountFlags;
+
+use crate::output::name;
+
+/// Option name, flags set, flags cleared.
+const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
+    const NONE: MountFlags = MountFlags::empty();
+    [
+        ("defaults", NONE, NONE),
+        ("ro", MountFlags::RDONLY, NONE),
+        ("rw", NONE, MountFlags::RDONLY),
+        ("nosuid", MountFlags::NOSUID, NONE),
+        ("suid", NONE, MountFlags::NOSUID),
+        ("nodev", MountFlags::NODEV, NONE),
+        ("dev", NONE, MountFlags::NODEV),
+        ("noexec", MountFlags::NOEXEC, NONE),
+        ("exec", NONE, MountFlags::NOEXEC),
+        ("nosymfollow", MountFlags::NOSYMFOLLOW, NONE),
+        ("symfollow", NONE, MountFlags::NOSYMFOLLOW),
+        ("noatime", MountFlags::NOATIME, NONE),
+        ("atime", NONE, MountFlags::NOATIME),
+        ("nodiratime", MountFlags::NODIRATIME, NONE),
+        ("diratime", NONE, MountFlags::NODIRATIME),
+        ("relatime", MountFlags::RELATIME, NONE),
+        ("norelatime", NONE, MountFlags::RELATIME),
+        ("strictatime", MountFlags::STRICTATIME, NONE),
+        ("nostrictatime", NONE, MountFlags::STRICTATIME),
+        ("lazytime", MountFlags::LAZYTIME, NONE),
+        ("nolazytime", NONE, MountFlags::LAZYTIME),
+        ("silent", MountFlags::SILENT, NONE),
+        ("loud", NONE, MountFlags::SILENT),
+        ("async", NONE, NONE),
+    ]
+};
+
+/// Options meant for mount(8) itself, and fixed options of every lunfs mount, which mount(8) passes
+/// back from the mount table.
+const IGNORED: &[&str] = &[
+    "auto",
+    "noauto",
+    "nofail",
+    "_netdev",
+    "allow_other",
+    "default_permissions",
+    "user_id=0",
+    "group_id=0",
+];
+
+/// SELinux labels, passed to the kernel unchanged.
+const LABELS: &[&str] = &["context=", "fscontext=", "defcontext=", "rootcontext="];
+
+/// Options of one mount.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountOptions {
+    /// Flags to set.
+    pub flags: MountFlags,
+    /// Flags to clear on a remount.
+    cleared: MountFlags,
+    /// Labels, as given.
+    pub labels: Vec<String>,
+    /// Change an existing mount.
+    pub is_remount: bool,
+    /// The options that stand for flags of `lunfs mount`.
+    pub host: Option<String>,
+    pub log: Option<PathBuf>,
+    pub gone: Vec<Holder>,
+    pub nonempty: bool,
+    pub copy: bool,
+}
+
+impl MountOptions {
+    /// Reads one or more lists. Later options win.
+    pub fn parse<'a>(lists: impl IntoIterator<Item = &'a String>) -> Result<MountOptions> {
+        let none = MountFlags::empty();
+        let mut options = MountOptions {
+            flags: none,
+            cleared: none,
+            labels: Vec::new(),
+            is_remount: false,
+            host: None,
+            log: None,
+            gone: Vec::new(),
+            nonempty: false,
+            copy: false,
+        };
+        for option in lists.into_iter().flat_map(|list| split(list)) {
+            options.add(option)?;
+        }
+        Ok(options)
+    }
+
+    fn add(&mut self, option: &str) -> Result<()> {
+        let value = |key| option.strip_prefix(key).map(|value: &str| value.trim_matches('"'));
+        let invalid = || format!("the mount option {option:?} is invalid; nothing was done");
+        if let Some((_, set, cleared)) = FLAGS.iter().find(|(name, ..)| *name == option) {
+            self.flags = (self.flags - *cleared) | *set;
+            self.cleared = (self.cleared - *set) | *cleared;
+        } else if option == "remount" {
+            self.is_remount = true;
+        } else if option == "nonempty" {
+            self.nonempty = true;
+        } else if option == "copy" {
+            self.copy = true;
+        } else if let Some(host) = value("host=") {
+            self.host = Some(name::host(host).with_context(invalid)?);
+        } else if let Some(holder) = value("gone=") {
+            self.gone.push(name::holder(holder).with_context(invalid)?);
+        } else if let Some(log) = value("log=") {
+            ensure!(log.starts_with('/'), "{}: it needs an absolute path", invalid());
+            self.log = Some(log.into());
+        } else if LABELS.iter().any(|label| option.starts_with(label)) {
+            self.labels.push(option.to_owned());
+        } else if !(option.is_empty()
+            || IGNORED.contains(&option)
+            || option.starts_with("x-")
+            || option.starts_with("comment="))
+        {
+            let known: Vec<&str> = FLAGS.iter().map(|(name, ..)| *name).collect();
+            bail!(
+                "the mount option {option:?} is not known; nothing was done. Known options: \
+                 host=, log=, gone=, nonempty, copy, remount, {}",
+                known.join(", ")
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Splits at commas outside quotes.
+fn split(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    list.split(move |c| {
+        is_quoted ^= c == '"';
+        c == ',' && !is_quoted
+    })
+}
+
+/// Changes the options of an existing mount. Unspecified options are preserved.
+pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
+    if !options.labels.is_empty() {
+        bail!("labels cannot be changed while it is mounted; nothing was done");
+    }
+    let now = mount.flags();
+    // The atime modes are mutually exclusive.
+    let times = MountFlags::NOATIME | MountFlags::RELATIME | MountFlags::STRICTATIME;
+    let kept = if options.flags.intersects(times) { now - times } else { now };
+    let flags = (kept - options.cleared) | options.flags;
+    let point: &Path = &mount.point;
+    rustix::mount::mount_remount(point, flags, "")
+        .with_context(|| format!("cannot remount {}; nothing was done", point.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(list: &str) -> Result<MountOptions> {
+        MountOptions::parse(&[list.to_owned()])
+    }
+
+    #[test]
+    fn last_conflicting_option_wins() {
+        let options = parsed("nosuid,nodev,ro,noexec,suid,rw,x-systemd.automount,_netdev").unwrap();
+        assert_eq!(options.flags, MountFlags::NODEV | MountFlags::NOEXEC);
+        assert_eq!(options.cleared, MountFlags::NOSUID | MountFlags::RDONLY);
+        assert_eq!(parsed("defaults").unwrap().flags, MountFlags::empty());
+    }
+
+    #[test]
+    fn unknown_option_is_refused_by_name() {
+        for unknown in ["sync", "nosiud", "user", "uid=7"] {
+            let message = parsed(&format!("nodev,{unknown}")).unwrap_err().to_string();
+            assert!(
+                message.contains(&format!("{unknown:?} is not known; nothing was done")),
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn flags_of_the_command_have_options() {
+        let options = parsed("host=\"a,b\",ro,log=/var/log/a,gone=1/2,nonempty").unwrap();
+        assert_eq!((options.host.as_deref(), options.gone.len()), (Some("a,b"), 1));
+        assert_eq!(options.log, Some("/var/log/a".into()));
+        assert!(options.nonempty && !options.copy);
+        for invalid in ["host=", "gone=1", "log=here"] {
+            assert!(parsed(invalid).unwrap_err().to_string().contains("is invalid"), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn a_label_may_have_commas() {
+        let label = "context=\"system_u:object_r:virt_image_t:s0:c1,c2\"";
+        let options = parsed(&format!("nosuid,{label},nodev")).unwrap();
+        assert_eq!(options.labels, [label]);
+        assert_eq!(options.flags, MountFlags::NOSUID | MountFlags::NODEV);
+    }
+}

@@ -1,0 +1,121 @@
+//! `lunfs probe`: says what an array really does, and for how many machines it is fit.
+
+use std::cell::RefCell;
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_format::Locking;
+use lunfs_host::Signals;
+use lunfs_host::array::probe::{self, Findings, Machines, Verdict};
+use lunfs_host::sys::device_name;
+use serde_json::{Value, json};
+
+use crate::client::location::shown;
+use crate::client::version;
+use crate::error::CouldNotRun;
+use crate::output::out::{self, errln, outln};
+use crate::runtime;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Block device or image file. One that is in use is only read
+    source: PathBuf,
+    /// Also run the tests that can disturb the array. On LIO, the COMPARE AND WRITE of this LUN
+    /// then stays broken until the target restarts
+    #[arg(long)]
+    provoke: bool,
+    /// Print JSON, with the array's raw answers: the report to send
+    #[arg(long)]
+    json: bool,
+}
+
+/// Probes the source, and prints the findings and the verdict.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    device_name::remember(&options.source);
+    let findings = examine(options).map_err(|e| CouldNotRun(format!("{e:#}")))?;
+    let verdict = findings.verdict();
+    if options.json {
+        out::json(to_json(options, &findings, &verdict));
+    } else {
+        print(options, &findings, &verdict);
+    }
+    Ok(ExitCode::from(match verdict.machines {
+        Machines::Several if verdict.is_fence_tested => 0,
+        Machines::One => 1,
+        Machines::Unknown => 2,
+        Machines::Several => 3,
+    }))
+}
+
+/// The first signal ends the tests and lets the probe clean up; the second ends the process.
+fn examine(options: &Options) -> Result<Findings> {
+    crate::logging::waits::show();
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_interrupted);
+    runtime::on_signals(Signals::listen, move || {
+        if flag.swap(true, Ordering::Relaxed) {
+            errln!("no data was harmed; run the probe again to remove its reservation");
+            std::process::exit(2);
+        }
+        errln!("interrupted; cleaning up after this step");
+    })?;
+    let (is_shown, last) = (!options.json || std::io::stderr().is_terminal(), RefCell::default());
+    let on_step = |step: &str| {
+        if is_shown && last.replace(step.to_owned()) != step {
+            errln!("{step}");
+        }
+        !is_interrupted.load(Ordering::Relaxed)
+    };
+    let how = probe::Options { provoke: options.provoke, on_step: &on_step };
+    runtime::block_on(async { Ok(probe::run(&options.source, &how).await?) })
+}
+
+fn kernel() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim_end().into()
+}
+
+fn to_json(options: &Options, findings: &Findings, verdict: &Verdict) -> Value {
+    json!({
+        "source": shown(&options.source),
+        "version": version::BOTH,
+        "kernel": kernel(),
+        "array": findings.array,
+        "lun": findings.lun,
+        "verdict": verdict.text,
+        "machines": verdict.machines,
+        "locking": verdict.locking.map(Locking::name),
+        "fence_tested": verdict.is_fence_tested,
+        "in_use": findings.in_use,
+        "error": findings.error,
+        "findings": findings.list().collect::<Vec<_>>(),
+        "pages": findings.pages,
+    })
+}
+
+fn print(options: &Options, findings: &Findings, verdict: &Verdict) {
+    let source = shown(&options.source);
+    match findings.lun.as_ref().zip(findings.array.as_ref()) {
+        Some((lun, array)) => outln!("{source}: {lun} of {array}"),
+        None => outln!("{source}"),
+    }
+    let name = |value: Value| value.as_str().unwrap_or_default().replace('_', " ");
+    for it in findings.list() {
+        outln!("  {:20}{:9}{}", name(json!(it.subject)), name(json!(it.result)), it.detail);
+    }
+    if let Some(why) = &findings.in_use {
+        outln!("only read, because {why}. For the skipped tests, probe an empty LUN of this array");
+    }
+    if let Some(error) = findings.error.as_ref().filter(|_| verdict.machines == Machines::One) {
+        outln!("the tests ended early: {error}");
+    }
+    if findings.lun.is_some() {
+        outln!("for a report to the authors of lunfs or to the vendor, add --json");
+    }
+    outln!("verdict: {}", verdict.text);
+}

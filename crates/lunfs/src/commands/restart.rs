@@ -1,0 +1,127 @@
+//! `lunfs restart`: replaces the daemon of a mount under running VMs, as after an upgrade.
+
+use crate::runtime::poll;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_host::Mount;
+use lunfs_host::control::{self, Request};
+use lunfs_host::sys::text::encode;
+use serde_json::{Value, json};
+
+use crate::client::{location, version};
+use crate::commands::exports;
+use crate::error::CouldNotRun;
+use crate::output::out::{self, errln, outln};
+
+/// How long the new daemon may take to mount.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it may take to restore the exports after that.
+const EXPORTS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Mount point [default: all mounts whose program file has been replaced]
+    dir: Option<PathBuf>,
+    /// Also restart under clients whose command line does not show that they reconnect. A client
+    /// that does not reconnect loses its disk
+    #[arg(long)]
+    assume_reconnect: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Restarts one daemon after the other. A refusal does not affect the rest. A failure of the new
+/// daemon ends the command, since the same program would fail on the other mounts too.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let mounts = match &options.dir {
+        Some(dir) => vec![location::mount_around(dir)?],
+        None => control::lunfs_mounts()?,
+    };
+    let (mut restarted, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    for mount in &mounts {
+        let point = mount.point.display();
+        let left = end_daemon(mount, options);
+        let has_left = left.is_ok();
+        let new = left.and_then(|left| left.map(|it| wait_for_successor(mount, &it)).transpose());
+        match new {
+            Ok(None) => {}
+            Ok(Some(info)) => {
+                if !options.json {
+                    outln!(
+                        "restarted the daemon of {point}; it runs {}",
+                        version::of_daemon(&info)
+                    );
+                }
+                restarted.push(json!({ "mountpoint": encode(&mount.point), "pid": info["pid"] }));
+            }
+            Err(error) if options.dir.is_some() => return Err(error),
+            Err(error) => {
+                errln!("{point}: {error:#}");
+                status = ExitCode::FAILURE;
+                if has_left {
+                    errln!("no further daemon is restarted");
+                    break;
+                }
+            }
+        }
+    }
+    if options.json {
+        out::json(json!({ "restarted": restarted }));
+    }
+    Ok(status)
+}
+
+/// Returns the daemon's `info` and its reply once it has left, or `None` if it is current.
+fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<(Value, Value)>> {
+    // A daemon that does not know the key is older than this command.
+    let old = location::call(mount, &Request::Info)?;
+    if options.dir.is_none() && old["program_replaced"] == false {
+        return Ok(None);
+    }
+    if old["daemon_version"].is_null() {
+        bail!("its daemon is too old to be restarted; nothing was done. Unmount and mount again");
+    }
+    let request = Request::Restart { assume_reconnect: options.assume_reconnect };
+    let reply = location::call(mount, &request).map_err(|e| e.context("cannot restart"))?;
+    Ok(Some((old, reply)))
+}
+
+/// Returns the `info` of the new daemon once it has restored the exports.
+fn wait_for_successor(mount: &Mount, (old, reply): &(Value, Value)) -> Result<Value> {
+    let Some((mount, new)) = poll(MOUNT_TIMEOUT, || successor(mount, old)) else {
+        bail!(CouldNotRun(format!(
+            "no new daemon has mounted {} within {} s; its log shows why. All data is durable, \
+             and VMs wait until their disks are exported again",
+            mount.point.display(),
+            MOUNT_TIMEOUT.as_secs()
+        )));
+    };
+    let missing = || missing_sockets(&mount, &reply["sockets"]);
+    if poll(EXPORTS_TIMEOUT, || missing().is_empty().then_some(())).is_none() {
+        bail!(
+            "the daemon is restarted, but not the exports at {}; its log shows why. Their VMs \
+             wait until you export the same files there",
+            missing().join(", ")
+        );
+    }
+    Ok(new)
+}
+
+fn successor(mount: &Mount, old: &Value) -> Option<(Mount, Value)> {
+    let mount = control::mount_at(&mount.point).ok()??;
+    let info = control::call(&mount, &Request::Info).ok()?;
+    (info["pid"] != old["pid"]).then_some((mount, info))
+}
+
+fn missing_sockets(mount: &Mount, wanted: &Value) -> Vec<String> {
+    let exported = exports::of_mount(mount).unwrap_or_default();
+    let wanted = wanted.as_array().into_iter().flatten().filter_map(Value::as_str);
+    let is_missing = |socket: &&str| !exported.iter().any(|export| export["socket"] == *socket);
+    wanted.filter(is_missing).map(str::to_owned).collect()
+}

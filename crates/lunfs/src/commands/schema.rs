@@ -1,0 +1,232 @@
+//! `lunfs schema`: describes the JSON keys and exit codes of each command.
+//!
+//! The description is `schema.txt`, whose header explains its format. The tests here compare it
+//! with the command line, and `tests/scripts/schema.rs` with the real output of each command.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, CommandFactory as _};
+use serde_json::{Value, json};
+
+use crate::commands::Arguments;
+use crate::error::CouldNotRun;
+use crate::output::out::{self, outln};
+
+/// The description.
+pub const TEXT: &str = include_str!("schema.txt");
+/// The section whose exit codes apply unless a command has its own.
+const DEFAULTS: &str = "@defaults";
+
+const LEGEND: &str = "\
+With --json, a command prints one JSON object. A command that fails prints its reason to stderr,
+and nothing to stdout unless stated here. Later versions add keys and values, and remove none.
+  a.b is the key b in the object a, and a[] each element of the array a.
+  A key with ? may be absent. A type with ? may be null.
+  A name that is not UTF-8 also appears in base64, as KEY_b64.";
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Command, such as `info` or `disk list` [default: all]
+    command: Vec<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The output of one command.
+#[derive(Default)]
+struct Section {
+    keys: Vec<Key>,
+    exit_codes: Vec<(u8, &'static str)>,
+}
+
+struct Key {
+    /// As in `hosts[].name`, with `?` appended if it may be absent.
+    path: String,
+    /// With `?` appended if it may be null.
+    kind: &'static str,
+    unit: &'static str,
+    meaning: &'static str,
+}
+
+/// Prints the description of all commands, or of those that begin with the given words.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let wanted = canonical(&options.command)?;
+    let mut names: Vec<&str> = TEXT.lines().flat_map(names_in).collect();
+    names.retain(|name| !name.starts_with('@') && format!("{name} ").starts_with(&wanted));
+    if options.json {
+        out::json(json!({ "commands": names.into_iter().map(to_json).collect::<Value>() }));
+    } else {
+        LEGEND.lines().for_each(|line| outln!("{line}"));
+        names.into_iter().for_each(print);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Resolves aliases. Each word of the result ends with a space.
+fn canonical(words: &[String]) -> Result<String> {
+    let root = Arguments::command();
+    let (mut command, mut name) = (&root, String::new());
+    for word in words.iter().flat_map(|word| word.split_whitespace()) {
+        let unknown = || CouldNotRun(format!("there is no command `lunfs {name}{word}`"));
+        command = command.find_subcommand(word).ok_or_else(unknown)?;
+        name = format!("{name}{} ", command.get_name());
+    }
+    Ok(name)
+}
+
+/// The names in a heading; none in any other line.
+fn names_in(line: &str) -> impl Iterator<Item = &str> {
+    let names = line.strip_prefix('[').and_then(|line| line.strip_suffix(']'));
+    names.into_iter().flat_map(|names| names.split(", "))
+}
+
+impl Section {
+    /// Parses the section of a command. Panics on a malformed line, which a test finds.
+    fn of(name: &str) -> Section {
+        let mut section = Section::default();
+        section.read(name, "");
+        if section.exit_codes.is_empty() {
+            section.read(DEFAULTS, "");
+        }
+        section
+    }
+
+    fn read(&mut self, name: &str, prefix: &str) {
+        let mut lines = TEXT.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        lines.find(|line| names_in(line).any(|it| it == name)).expect(name);
+        for line in lines.take_while(|line| !line.starts_with('[')) {
+            match line.split('|').map(str::trim).collect::<Vec<_>>()[..] {
+                ["exit", code, meaning] => {
+                    self.exit_codes.push((code.parse().expect(line), meaning));
+                }
+                ["use", shared] => self.read(shared, prefix),
+                ["use", shared, below] => self.read(shared, &format!("{prefix}{below}.")),
+                [path, kind, unit, meaning] => {
+                    self.keys.push(Key { path: format!("{prefix}{path}"), kind, unit, meaning });
+                }
+                _ => panic!("malformed line in schema.txt: {line}"),
+            }
+        }
+    }
+}
+
+fn to_json(name: &str) -> Value {
+    let Section { keys, exit_codes } = Section::of(name);
+    let keys = keys.iter().map(|Key { path, kind, unit, meaning }| {
+        json!({
+            "key": path.trim_end_matches('?'),
+            "type": kind.trim_end_matches('?'),
+            "unit": Some(unit).filter(|unit| !unit.is_empty()),
+            "optional": path.ends_with('?'),
+            "nullable": kind.ends_with('?'),
+            "meaning": meaning,
+        })
+    });
+    let codes =
+        exit_codes.iter().map(|(code, meaning)| json!({ "code": code, "meaning": meaning }));
+    json!({
+        "command": name,
+        "keys": keys.collect::<Value>(),
+        "exit_codes": codes.collect::<Value>(),
+    })
+}
+
+fn print(name: &str) {
+    let Section { keys, exit_codes } = Section::of(name);
+    outln!("");
+    outln!("lunfs {name}");
+    let width = keys.iter().map(|key| key.path.len()).max().unwrap_or(0);
+    for Key { path, kind, unit, meaning } in keys {
+        outln!("  {path:width$}  {kind:8}  {unit:7}  {meaning}");
+    }
+    for (code, meaning) in exit_codes {
+        outln!("  exit code {code}: {meaning}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use super::*;
+
+    /// Commands without `--json`, and why.
+    const WITHOUT_JSON: &[(&str, &str)] = &[
+        ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
+        ("generate", "hidden; it writes files for the package"),
+        ("service", "hidden; systemd runs it as long as its mount"),
+    ];
+
+    /// Each command that can be run, and whether it has `--json`.
+    fn commands() -> BTreeMap<String, bool> {
+        fn walk(command: &clap::Command, name: &str, found: &mut BTreeMap<String, bool>) {
+            if !command.is_subcommand_required_set() {
+                let has_json = command.get_arguments().any(|it| it.get_long() == Some("json"));
+                found.insert(name.into(), has_json);
+            }
+            for below in command.get_subcommands().filter(|it| it.get_name() != "help") {
+                walk(below, format!("{name} {}", below.get_name()).trim_start(), found);
+            }
+        }
+        let (mut root, mut found) = (Arguments::command(), BTreeMap::new());
+        root.build();
+        walk(&root, "", &mut found);
+        found
+    }
+
+    #[test]
+    fn every_command_has_json_or_a_reason() {
+        let lacking = commands().into_iter().filter(|(_, has_json)| !has_json);
+        let lacking: BTreeSet<String> = lacking.map(|(name, _)| name).collect();
+        let excused = WITHOUT_JSON.iter().map(|(name, _)| (*name).to_owned()).collect();
+        assert_eq!(lacking, excused, "add --json, or a reason to WITHOUT_JSON");
+    }
+
+    #[test]
+    fn every_command_has_one_section() {
+        let names = TEXT.lines().flat_map(names_in).filter(|name| !name.starts_with('@'));
+        let mut described: Vec<&str> = names.collect();
+        described.sort_unstable();
+        assert_eq!(described, commands().keys().collect::<Vec<_>>(), "edit schema.txt");
+    }
+
+    #[test]
+    fn every_key_has_a_parent_a_type_and_a_meaning_and_every_number_a_unit() {
+        let units = ["bytes", "blocks", "ms", "percent", "count", "id"];
+        for (name, has_json) in commands() {
+            let Section { keys, exit_codes } = Section::of(&name);
+            assert_eq!((!keys.is_empty(), exit_codes[0].0), (has_json, 0), "{name}");
+            let mut known = BTreeSet::from([""]);
+            for Key { path, kind, unit, meaning } in &keys {
+                let (path, kind) = (path.trim_end_matches('?'), kind.trim_end_matches('?'));
+                let parent = path.rsplit_once('.').map_or("", |(parent, _)| parent);
+                let parent = path.strip_suffix("[]").unwrap_or(parent.trim_end_matches("[]"));
+                assert!(known.contains(parent) && known.insert(path), "{name}: {path}");
+                let has_unit = match kind {
+                    "integer" => units.contains(unit),
+                    "string" | "boolean" | "array" | "object" | "any" => unit.is_empty(),
+                    _ => false,
+                };
+                assert!(has_unit && !meaning.is_empty(), "{name}: {path}");
+            }
+        }
+    }
+
+    #[test]
+    fn aliases_name_their_commands() {
+        for (alias, name) in [
+            ("umount", "unmount "),
+            ("disk ls", "disk list "),
+            ("disk rm", "disk delete "),
+            ("disk status", "disk info "),
+            ("snapshot ls", "snapshot list "),
+            ("snapshot status", "snapshot list "),
+            ("snapshot rm", "snapshot delete "),
+        ] {
+            assert_eq!(canonical(&[alias.into()]).unwrap(), name);
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! `lunfs status`: says whether all is well with the mounts of this machine, and what to do if not.
+//!
+//! `observe` collects facts, `diagnose` judges them, and this file prints the result. The first
+//! line and the exit code follow the convention of Nagios plugins.
+
+mod diagnose;
+mod exports;
+mod observe;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_format::BLOCK;
+use lunfs_host::sys::text::encode;
+use serde_json::{Value, json};
+
+use crate::client::location;
+use crate::output::out::{self, outln};
+use crate::output::size::Size;
+use diagnose::{Level, Problem, diagnose};
+use observe::{Facts, Observation};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Mount point [default: all mounts of this machine, and those in /etc/fstab]
+    dir: Option<PathBuf>,
+    /// How long a daemon may take to answer
+    #[arg(long, value_name = "SECONDS", default_value_t = 9)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
+    timeout: u64,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// A mount and what is wrong with it.
+struct Report {
+    point: String,
+    observation: Observation,
+    /// The worst first.
+    problems: Vec<Problem>,
+}
+
+/// Exit code 0: all is well. 1: warning. 2: critical. 3: unknown.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let observed = observe::all(options.dir.as_deref(), Duration::from_secs(options.timeout));
+    let (reports, (level, summary)) = match observed {
+        Ok(observed) => {
+            let reports: Vec<Report> = observed.into_iter().map(Report::new).collect();
+            let verdict = verdict(&reports);
+            (reports, verdict)
+        }
+        Err(e) => (Vec::new(), (Level::Unknown, format!("{e:#}"))),
+    };
+    if options.json {
+        let mounts: Value = reports.iter().map(Report::to_json).collect();
+        out::json(json!({ "status": level.name(), "summary": summary, "mounts": mounts }));
+    } else {
+        // Nagios takes what follows a bar for performance data.
+        outln!("{}: {}", level.name().to_uppercase(), summary.replace('|', "/"));
+        reports.iter().for_each(Report::print);
+    }
+    Ok(ExitCode::from(level.exit_code()))
+}
+
+/// The worst level, and one line about it.
+fn verdict(reports: &[Report]) -> (Level, String) {
+    let all = reports.iter().flat_map(|report| report.problems.iter().map(move |it| (report, it)));
+    // Of equals, the last one wins.
+    let Some((report, worst)) = all.clone().rev().max_by_key(|(_, problem)| problem.level) else {
+        return match reports {
+            // A check that finds nothing to check must not pass.
+            [] => (Level::Unknown, "no lunfs volume is mounted".into()),
+            [only] => (Level::Ok, format!("all is well with {}", only.point)),
+            _ => (Level::Ok, format!("all is well with {} mounts", reports.len())),
+        };
+    };
+    let more = match all.count() - 1 {
+        0 => String::new(),
+        others => format!(" (and {others} more)"),
+    };
+    (worst.level, format!("{}: {}{more}", report.point, worst.what))
+}
+
+impl Report {
+    fn new((point, observation): (PathBuf, Observation)) -> Report {
+        let point = encode(point);
+        let mut problems = diagnose(&point, &observation);
+        problems.extend(exports::examine(&point, &observation));
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+        Report { point, observation, problems }
+    }
+
+    fn level(&self) -> Level {
+        self.problems.first().map_or(Level::Ok, |worst| worst.level)
+    }
+
+    fn to_json(&self) -> Value {
+        let problems = self.problems.iter().map(|Problem { level, code, what, advice }| {
+            json!({ "level": level.name(), "code": code, "what": what, "advice": advice })
+        });
+        json!({
+            "mountpoint": self.point,
+            "status": self.level().name(),
+            "problems": problems.collect::<Value>(),
+        })
+    }
+
+    fn print(&self) {
+        outln!("");
+        outln!("{}: {}", self.point, self.level().name());
+        if let Observation::Answered(facts) = &self.observation {
+            print_facts(facts);
+        }
+        for problem in &self.problems {
+            outln!("  {:10}{}", problem.level.name().to_uppercase(), problem.what);
+            outln!("  {:10}{}", "  to do", problem.advice);
+        }
+    }
+}
+
+fn print_facts(Facts { info, hosts, exports, paths, watch, .. }: &Facts) {
+    let line = |title: &str, text: String| outln!("  {title:10}{text}");
+    let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
+    let source = location::source_shown(&text(&info["source"]));
+    let access = if info["read_only"] == true { ", read-only" } else { "" };
+    match info["label"].as_str().unwrap_or_default() {
+        "" => line("volume", format!("{source}{access}")),
+        label => line("volume", format!("{label} on {source}{access}")),
+    }
+    let size = |key: &str| info[key].as_u64().map(|it| Size(it.saturating_mul(BLOCK as u64)));
+    if let Some((available, total)) = size("blocks_available").zip(size("blocks_total")) {
+        line("space", format!("{available} of {total} available"));
+    }
+    if !hosts.is_empty() {
+        let names =
+            hosts.iter().map(|host| match (host["is_self"] == true, text(&host["state"])) {
+                (true, _) => format!("{} (this mount)", text(&host["name"])),
+                (_, state) if state == "live" => text(&host["name"]),
+                (_, state) => format!("{} ({state})", text(&host["name"])),
+            });
+        line("hosts", names.collect::<Vec<_>>().join(", "));
+    }
+    if let Some(count @ 1..) = info["counters"]["takeovers"].as_u64() {
+        line("takeovers", format!("{count} by this host since it mounted"));
+    }
+    if watch["fence"] == lunfs_host::array::FENCE && watch["locking"].is_string() {
+        line("locking", text(&watch["locking"]));
+    }
+    if !paths.is_empty() {
+        let paths = paths.iter().map(|(device, state)| format!("{device} ({state})"));
+        line("paths", paths.collect::<Vec<_>>().join(", "));
+    }
+    if !exports.is_empty() {
+        let used = exports.iter().filter(|export| export["clients"] != 0).count();
+        line("exports", format!("{}, {used} in use", exports.len()));
+    }
+}

@@ -1,0 +1,365 @@
+//! Judges the facts about a mount. No I/O and no clock.
+//!
+//! Replies may come from an older daemon, so a missing key is never a problem by itself.
+
+use std::cmp::Reverse;
+
+use lunfs_host::sys::waits::LongWait;
+use serde_json::Value;
+
+use super::observe::{Facts, Observation};
+
+/// Heartbeats that a host may miss before it counts as silent.
+const MISSED_HEARTBEATS_MAX: u64 = 3;
+/// Silence beyond its timeout, in usual timeouts, after which a takeover is overdue.
+const OVERDUE: u64 = 2;
+
+const LOG: &str = "the log (in the journal or /run/lunfs/log)";
+const CHECK_STORAGE: &str = "check the storage and its network (`multipath -ll`, `dmesg`)";
+
+/// How urgent a problem is, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    Ok,
+    /// Something could not be checked.
+    Unknown,
+    /// Everything works, or will again without help.
+    Warning,
+    /// I/O fails or waits, or is about to, until someone acts.
+    Critical,
+}
+
+impl Level {
+    pub fn name(self) -> &'static str {
+        match self {
+            Level::Ok => "ok",
+            Level::Unknown => "unknown",
+            Level::Warning => "warning",
+            Level::Critical => "critical",
+        }
+    }
+
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Level::Ok => 0,
+            Level::Warning => 1,
+            Level::Critical => 2,
+            Level::Unknown => 3,
+        }
+    }
+}
+
+/// Something that an administrator should know.
+#[derive(Debug)]
+pub struct Problem {
+    pub level: Level,
+    /// For scripts: a released name.
+    pub code: &'static str,
+    pub what: String,
+    pub advice: String,
+}
+
+impl Level {
+    fn problem(
+        self,
+        code: &'static str,
+        what: impl Into<String>,
+        advice: impl Into<String>,
+    ) -> Problem {
+        Problem { level: self, code, what: what.into(), advice: advice.into() }
+    }
+}
+
+/// The problems of the mount at `point`, the worst first.
+pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
+    let problem = match observation {
+        Observation::Answered(facts) => return of_facts(point, facts),
+        Observation::NotMounted => Level::Critical.problem(
+            "not_mounted",
+            "no lunfs volume is mounted there",
+            format!("mount it; if it is in /etc/fstab, with `mount {point}`"),
+        ),
+        Observation::Dead => Level::Critical.problem(
+            "dead_mount",
+            "its daemon has died, has fenced itself, or was taken over; synced data is safe",
+            format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
+        ),
+        Observation::Hung => Level::Critical.problem(
+            "daemon_hung",
+            "its daemon does not respond; other hosts will take it over",
+            format!(
+                "check whether the process is stopped or the machine overloaded; `lunfs unmount \
+                 --force {point}` ends it"
+            ),
+        ),
+        Observation::Unreachable(why) => {
+            Level::Unknown.problem("unreachable", why, "try again, as root if access is denied")
+        }
+    };
+    vec![problem]
+}
+
+fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
+    let info = &facts.info;
+    let mut problems = Vec::new();
+    problems.extend(of_pool(&facts.watch));
+    problems.extend(of_daemon(point, facts));
+    problems.extend(of_reservation(info));
+    problems.extend(of_paths(facts));
+    problems.extend(of_kept_claims(point, info));
+    problems.extend(facts.hosts.iter().filter_map(|host| of_host(host, info)));
+    problems.extend(of_exports(point, &facts.exports));
+    if problems.is_empty() {
+        problems.extend(of_waits(&facts.watch));
+    }
+    problems.extend(of_settings(facts));
+    problems.extend(of_space(point, info));
+    problems.extend(of_version(point, info));
+    problems.sort_by_key(|problem| Reverse(problem.level));
+    problems
+}
+
+fn of_pool(watch: &Value) -> Option<Problem> {
+    (watch["pool_full"] == true).then(|| {
+        Level::Critical.problem(
+            "pool_full",
+            "the array's thin pool is full, so writes that need space wait; nothing is lost",
+            "extend the pool on the array: the VMs resume by themselves. Deleting files of this \
+             volume frees no space there",
+        )
+    })
+}
+
+/// Settings that work until the array or its paths fail.
+fn of_settings(Facts { watch, no_queueing, .. }: &Facts) -> impl Iterator<Item = Problem> {
+    let locking = watch["unsound_locking"].as_str().map(|why| {
+        Level::Warning.problem(
+            "locking_unsound",
+            format!("the volume locks by compare-and-write, but {why}"),
+            "upgrade all machines, unmount everywhere and run `lunfs tune --locking intents`",
+        )
+    });
+    let queueing = no_queueing.as_ref().map(|warning| {
+        Level::Warning.problem("no_queueing", "I/O fails if all paths stay down", warning)
+    });
+    locking.into_iter().chain(queueing)
+}
+
+/// A long wait that no other problem explains.
+fn of_waits(watch: &Value) -> Option<Problem> {
+    let wait: LongWait = serde_json::from_value(watch["waits"][0].clone()).ok()?;
+    Some(Level::Warning.problem("waiting", format!("its daemon is {wait}"), format!("read {LOG}")))
+}
+
+/// A clause about the cause of a stall, and where to look for it.
+fn cause_of_stall(paths: &[(String, String)]) -> (&'static str, &'static str) {
+    match !paths.is_empty() && paths.iter().all(|(_, state)| is_working(state)) {
+        true => (
+            "; all paths run, so the array leaves commands unanswered or refuses them",
+            "look for a failover, an overload or a hung command in the array's log, and for \
+             timeouts in `dmesg`",
+        ),
+        false => ("", CHECK_STORAGE),
+    }
+}
+
+/// SCSI calls a working path running, or quiesce during a short pause; NVMe calls it live.
+fn is_working(state: &str) -> bool {
+    matches!(state, "running" | "quiesce" | "live")
+}
+
+fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> Option<Problem> {
+    let (cause, check) = cause_of_stall(paths);
+    let waits = serde_json::from_value::<Vec<LongWait>>(watch["waits"].clone()).unwrap_or_default();
+    let cause = waits.iter().fold(cause.to_owned(), |text, wait| format!("{text}; {wait}"));
+    if let Some(why) = info["stopped"].as_str() {
+        return Some(Level::Critical.problem(
+            "stopped",
+            format!("this host has stopped writing: {why}; synced data is safe"),
+            format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
+        ));
+    }
+    if info["lease_expired"] == true {
+        return Some(Level::Critical.problem(
+            "lease_expired",
+            format!("this host lacks a heartbeat or its key, so all its I/O waits{cause}"),
+            format!("{check}; the host resumes unless another has taken it over"),
+        ));
+    }
+    match failure {
+        Some(e) if e.is_timeout() => Some(Level::Critical.problem(
+            "storage_stalled",
+            format!("its daemon runs, but waits for the storage{cause}"),
+            format!("{check}; `waiting` in {LOG} says for what"),
+        )),
+        Some(e) => {
+            Some(Level::Unknown.problem("query_failed", e.full_message(), format!("read {LOG}")))
+        }
+        None if info["fullness"].is_null() => Some(Level::Unknown.problem(
+            "space_unknown",
+            "the free space could not be read within a second",
+            format!("try again; if it stays so, {check}"),
+        )),
+        None => None,
+    }
+}
+
+fn of_reservation(info: &Value) -> Option<Problem> {
+    let state = info["reservation"]["state"].as_str()?;
+    if let Some(why) = state.strip_prefix("unknown: ") {
+        let what = format!("the array does not report its reservation: {why}");
+        return Some(Level::Warning.problem("reservation_unknown", what, CHECK_STORAGE));
+    }
+    let machines = info["reservation"]["machines"].as_array()?;
+    let what = match (state, machines.iter().any(|machine| machine["key"] == info["key"])) {
+        ("none", _) => "the LUN has lost its reservation, so fenced machines can write",
+        (_, false) => "the array does not list the key of this machine, and refuses its writes",
+        _ => return None,
+    };
+    let advice = format!(
+        "hosts renew both within seconds, unless they were fenced: read {LOG}. Power off fenced \
+         machines, and find what cleared the reservation"
+    );
+    Some(Level::Critical.problem("reservation_lost", what, advice))
+}
+
+fn of_paths(Facts { info, paths, .. }: &Facts) -> Option<Problem> {
+    let failed = paths.iter().filter(|(_, state)| !is_working(state));
+    let mut lost: Vec<String> = failed.map(|(name, state)| format!("{name} is {state}")).collect();
+    let working = paths.len() - lost.len();
+    let most = info["reservation"]["devices_max"].as_u64().unwrap_or(0);
+    let removed = most.saturating_sub(paths.len() as u64);
+    if removed > 0 {
+        lost.push(format!("{removed} removed since the mount"));
+    }
+    let (level, left) = match working {
+        _ if lost.is_empty() => return None,
+        0 => (Level::Critical, "no path to the LUN works".to_owned()),
+        _ => (
+            Level::Warning,
+            format!("only {working} of {} paths to the LUN work", most.max(paths.len() as u64)),
+        ),
+    };
+    Some(level.problem("paths_lost", format!("{left}: {}", lost.join(", ")), CHECK_STORAGE))
+}
+
+fn of_kept_claims(point: &str, info: &Value) -> Option<Problem> {
+    (info["counters"]["claims_kept"].as_u64()? > 0).then(|| {
+        Level::Critical.problem(
+            "takeover_stuck",
+            "a write failed while this host took over another, whose files stay locked",
+            format!("fix the storage, then `lunfs unmount {point}`: another host recovers both"),
+        )
+    })
+}
+
+fn of_host(host: &Value, info: &Value) -> Option<Problem> {
+    let (slot, state) = (&host["slot"], host["state"].as_str()?);
+    if state == "corrupt" {
+        return Some(Level::Critical.problem(
+            "slot_damaged",
+            format!("slot {slot} is damaged, so its host cannot be taken over"),
+            "unmount everywhere, save an image of the volume, and run `lunfs check --repair`",
+        ));
+    }
+    let number = |value: &Value| value.as_u64().unwrap_or(0);
+    let silence = if host["is_self"] == true { 0 } else { number(&host["silence_ms"]) };
+    let is_silent = silence > MISSED_HEARTBEATS_MAX * number(&info["pulse_ms"]);
+    if matches!(state, "live" | "joining") && !is_silent {
+        return None;
+    }
+    let name = format!("host {} (slot {slot})", host["name"].as_str().unwrap_or_default());
+    if let Some((why, advice)) = host["claim_failure"].as_str().and_then(takeover_failure) {
+        let what = format!("the takeover of {name} has failed: {why}; its files are unavailable");
+        return Some(Level::Critical.problem("takeover_failed", what, advice));
+    }
+    let (seconds, claim_ms) = (silence / 1000, number(&info["claim_ms"]));
+    let timeout_ms = number(&host["timeout_ms"]).max(claim_ms);
+    let find_cause =
+        "wait a few seconds; then find the cause in that host's log, and mount it again";
+    Some(match state {
+        "claimed" => {
+            Level::Warning.problem("takeover", format!("{name} is being taken over"), find_cause)
+        }
+        _ if silence > timeout_ms + OVERDUE * claim_ms => Level::Critical.problem(
+            "takeover_overdue",
+            format!("{name} has been silent for {seconds} s, but was not taken over"),
+            format!("`fence_refused` or `fence_failed` in {LOG} says why, and what to do"),
+        ),
+        "dead" => Level::Warning.problem(
+            "host_dead",
+            format!("{name} has died and awaits its takeover"),
+            find_cause,
+        ),
+        _ if timeout_ms > claim_ms => Level::Warning.problem(
+            "host_silent",
+            format!("{name} has sent no heartbeat for {seconds} s, and may be in a failover"),
+            format!(
+                "this host has seen a stall or lost a path too, so it fences only after {} s; if \
+                 that machine is dead, `lunfs fence` takes it over now",
+                timeout_ms / 1000
+            ),
+        ),
+        _ => Level::Warning.problem(
+            "host_silent",
+            format!("{name} has sent no heartbeat for {seconds} s"),
+            format!(
+                "check its machine and its storage paths; it is fenced after {} s",
+                claim_ms / 1000
+            ),
+        ),
+    })
+}
+
+/// The meaning and remedy of a slot's `claim_failure`.
+fn takeover_failure(failure: &str) -> Option<(&'static str, String)> {
+    Some(match failure {
+        "fence" => (
+            "it could not be fenced",
+            format!("`fence_failed` in {LOG} says why; hosts keep trying"),
+        ),
+        "io" => ("the storage returned errors", format!("{CHECK_STORAGE}; hosts keep trying")),
+        "corrupt" => (
+            "its journal is damaged",
+            "unmount everywhere, save an image of the volume, and run `lunfs check`".into(),
+        ),
+        _ => return None,
+    })
+}
+
+fn free_space(point: &str) -> String {
+    format!("delete or move disks and snapshots; `lunfs disk list {point}` shows their space")
+}
+
+fn of_exports(point: &str, exports: &[Value]) -> Option<Problem> {
+    let waiting = exports.iter().filter(|export| export["waits_for_space"] == true);
+    let names = waiting.filter_map(|export| export["path"].as_str().or(export["socket"].as_str()));
+    let names = names.collect::<Vec<_>>().join(", ");
+    (!names.is_empty()).then(|| {
+        let advice = format!("{}. The VMs resume by themselves", free_space(point));
+        Level::Critical.problem("exports_waiting", format!("VMs wait for space: {names}"), advice)
+    })
+}
+
+fn of_space(point: &str, info: &Value) -> Option<Problem> {
+    let (level, code) = match info["fullness"].as_str()? {
+        "low" => (Level::Warning, "space_low"),
+        "critical" => (Level::Critical, "space_critical"),
+        _ => return None,
+    };
+    let (available, total) = (info["blocks_available"].as_u64()?, info["blocks_total"].as_u64()?);
+    let percent = available.saturating_mul(100).checked_div(total)?;
+    Some(level.problem(code, format!("{percent} % of the space is available"), free_space(point)))
+}
+
+fn of_version(point: &str, info: &Value) -> Option<Problem> {
+    // Daemons without this key were released before this command.
+    let is_old = info["pid"].is_u64() && info["program_replaced"] != false;
+    is_old.then(|| {
+        Level::Warning.problem(
+            "daemon_outdated",
+            "its daemon runs an older program than the installed one",
+            format!("run `lunfs restart {point}`; if it is refused, unmount and mount again"),
+        )
+    })
+}

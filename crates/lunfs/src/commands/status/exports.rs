@@ -1,0 +1,108 @@
+//! The problems of exports: their states, and lines of the lists that have no export.
+
+use std::path::Path;
+
+use lunfs_host::sys::text::decode;
+use serde_json::Value;
+
+use super::diagnose::{Level, Problem};
+use super::observe::Observation;
+use crate::commands::export::configured;
+
+/// Examines the exports of the mount at `point`. Reads the lists.
+pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
+    let Observation::Answered(facts) = observation else { return Vec::new() };
+    // The storage has its own problem, and the exports could not be checked.
+    if facts.failure.is_some() || facts.info["lease_expired"] == true {
+        return Vec::new();
+    }
+    let missing = configured::missing_on(Path::new(&decode(point)), &facts.exports);
+    facts.exports.iter().filter_map(of_state).chain(of_lists(&missing)).collect()
+}
+
+fn of_state(export: &Value) -> Option<Problem> {
+    let socket = export["socket"].as_str().unwrap_or_default();
+    let again = format!("stop its clients, run `lunfs unexport {socket}`, and export it again");
+    let (level, code, what, advice) = match export["state"].as_str()? {
+        "ok" => return None,
+        "moved" => (
+            Level::Warning,
+            "export_moved",
+            "serves a file that has another name now",
+            format!("rename it back, or {again}"),
+        ),
+        "replaced" => (
+            Level::Critical,
+            "export_replaced",
+            "serves the file that had this name before, and refuses new clients",
+            format!("rename that file back, or {again}"),
+        ),
+        "deleted" => (
+            Level::Critical,
+            "export_deleted",
+            "serves a deleted file, and refuses new clients",
+            format!(
+                "its data ends with the export: copy it from within a running VM, then run `lunfs \
+                 unexport {socket}`"
+            ),
+        ),
+        "snapshot_deleted" => {
+            (Level::Warning, "export_deleted", "needs a snapshot that was deleted", again)
+        }
+        "awaits_reader" => (
+            Level::Critical,
+            "export_locked",
+            "refuses clients while a reader has locked its file",
+            "stop that reader, which `lunfs locks DIR FILE` names; a VM then reconnects".into(),
+        ),
+        "guest_waits" => (
+            Level::Critical,
+            "guest_waits",
+            "has a guest whose requests wait, as when another export's client has the disk",
+            "stop one of the two VMs; the log names the other".into(),
+        ),
+        "guest_refused" => (
+            Level::Critical,
+            "guest_refused",
+            "has a guest whose memory does not match the disk after a migration",
+            "stop that VM; the log says why. If the source still exists, it may continue".into(),
+        ),
+        _ => (
+            Level::Unknown,
+            "export_unchecked",
+            "could not be checked",
+            "try again; if it stays so, read the log".into(),
+        ),
+    };
+    let of = export["path"].as_str().map(|path| format!(" of {path}")).unwrap_or_default();
+    Some(Problem { level, code, what: format!("the export{of} at {socket} {what}"), advice })
+}
+
+fn of_lists(missing: &[String]) -> Option<Problem> {
+    (!missing.is_empty()).then(|| Problem {
+        level: Level::Warning,
+        code: "export_missing",
+        what: format!("listed, but not exported: {}", missing.join(", ")),
+        advice: "run `lunfs export all`, which says why a line fails; or remove the line".into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_state_but_ok_is_a_problem_that_the_schema_lists() {
+        let of = |state: Value| of_state(&json!({ "path": null, "socket": "/s", "state": state }));
+        assert!(of("ok".into()).is_none() && of(Value::Null).is_none() && of_lists(&[]).is_none());
+        let states = "moved replaced deleted snapshot_deleted awaits_reader guest_waits \
+                      guest_refused unknown of_a_later_version";
+        let problems = states.split(' ').map(|state| of(state.into()).expect(state));
+        for Problem { level, code, .. } in problems.chain(of_lists(&["exports:1".into()])) {
+            let is_listed = include_str!("../schema.txt").contains(&format!("`{code}`"));
+            assert!(level != Level::Ok && is_listed, "{code}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The decisions of `lunfs status`, as tables.
+
+use std::fs;
+use std::path::Path;
+
+use lunfs_host::HostError;
+
+use super::*;
+use Level::{Critical, Unknown, Warning};
+
+/// A healthy mount on an array, with a second host and an export.
+fn healthy() -> Facts {
+    Facts {
+        info: json!({
+            "pid": 7, "pulse_ms": 1000, "claim_ms": 6000, "key": "a1", "stopped": null,
+            "lease_expired": false, "program_replaced": false, "counters": { "claims_kept": 0 },
+            "fullness": "enough", "blocks_total": 1000, "blocks_available": 20,
+            "reservation": {
+                "state": "write exclusive, all registrants", "devices_max": 2,
+                "machines": [{ "key": "a1" }, { "key": "b2" }],
+            },
+        }),
+        watch: json!({ "pool_full": false, "waits": [] }),
+        hosts: vec![
+            json!({ "slot": 0, "name": "a", "state": "live", "is_self": true }),
+            json!({ "slot": 1, "name": "b", "state": "live", "claim_failure": "none" }),
+        ],
+        exports: vec![json!({ "path": "vm.raw", "socket": "/s", "waits_for_space": false })],
+        paths: ["sdb", "sdc"].map(|name| (name.into(), "running".into())).into(),
+        no_queueing: None,
+        failure: None,
+    }
+}
+
+fn changed(change: impl FnOnce(&mut Facts)) -> Observation {
+    let mut facts = healthy();
+    change(&mut facts);
+    Observation::Answered(facts)
+}
+
+fn info(pointer: &str, value: impl Into<Value>) -> Observation {
+    changed(|facts| *facts.info.pointer_mut(pointer).unwrap() = value.into())
+}
+
+fn other_host(state: &str, silence_ms: u64, failure: &str) -> Observation {
+    changed(|facts| {
+        let host = &mut facts.hosts[1];
+        host["state"] = state.into();
+        host["silence_ms"] = silence_ms.into();
+        host["claim_failure"] = failure.into();
+    })
+}
+
+#[test]
+fn ordinary_states_are_no_problem() {
+    for observation in [
+        changed(|_| {}),
+        changed(|facts| (facts.info["reservation"], facts.paths) = (Value::Null, Vec::new())),
+        changed(|facts| facts.paths[0].1 = "live".into()),
+        changed(|facts| facts.hosts[0]["silence_ms"] = 99_000.into()),
+        other_host("live", 3000, "none"),
+        other_host("joining", 0, "none"),
+        other_host("live", 0, "fence"),
+    ] {
+        let problems = diagnose("/m", &observation);
+        assert!(problems.is_empty(), "{problems:?}");
+    }
+}
+
+#[test]
+fn each_fault_is_one_problem_that_the_schema_lists() {
+    let failure = |error| changed(|facts| facts.failure = Some(error));
+    let waiting = |path: Value| {
+        changed(|it| {
+            it.exports[0] = json!({ "path": path, "socket": "/s", "waits_for_space": true });
+        })
+    };
+    let offline = |count| {
+        changed(|it| it.paths.iter_mut().take(count).for_each(|path| path.1 = "offline".into()))
+    };
+    let delayed = |ms: u64| {
+        changed(|it| {
+            (it.hosts[1]["silence_ms"], it.hosts[1]["timeout_ms"]) = (ms.into(), 75_000.into());
+        })
+    };
+    let wait = json!([{ "what": "a lock", "seconds": 7 }]);
+    let table = [
+        (
+            changed(|it| it.watch["unsound_locking"] = "LIO".into()),
+            Warning,
+            "locking_unsound",
+            "--locking intents",
+        ),
+        (changed(|it| it.no_queueing = Some("set it".into())), Warning, "no_queueing", "set it"),
+        (changed(|it| it.watch["pool_full"] = true.into()), Critical, "pool_full", "extend"),
+        (changed(|it| it.watch["waits"] = wait), Warning, "waiting", "(7 s) for a lock"),
+        (info("/lease_expired", true), Critical, "lease_expired", "all paths run"),
+        (delayed(87_000), Warning, "host_silent", "only after 75 s"),
+        (delayed(87_001), Critical, "takeover_overdue", "87 s"),
+        (Observation::NotMounted, Critical, "not_mounted", "mount /m"),
+        (Observation::Dead, Critical, "dead_mount", "lunfs unmount /m"),
+        (Observation::Hung, Critical, "daemon_hung", "--force /m"),
+        (Observation::Unreachable("denied".into()), Unknown, "unreachable", "denied"),
+        (info("/stopped", "a flush failed"), Critical, "stopped", "a flush failed"),
+        (info("/lease_expired", true), Critical, "lease_expired", "heartbeat"),
+        (failure(HostError::timeout("")), Critical, "storage_stalled", "waits"),
+        (failure(HostError::new("EIO")), Unknown, "query_failed", "EIO"),
+        (info("/fullness", Value::Null), Unknown, "space_unknown", "try again"),
+        (info("/fullness", "low"), Warning, "space_low", "2 %"),
+        (info("/fullness", "critical"), Critical, "space_critical", "disk list /m"),
+        (waiting("vm.raw".into()), Critical, "exports_waiting", ": vm.raw"),
+        (waiting(Value::Null), Critical, "exports_waiting", ": /s"),
+        (info("/reservation/state", "none"), Critical, "reservation_lost", "fenced machines can"),
+        (info("/key", "c3"), Critical, "reservation_lost", "refuses its writes"),
+        (info("/reservation/state", "unknown: EIO"), Warning, "reservation_unknown", "EIO"),
+        (offline(1), Warning, "paths_lost", "1 of 2 paths to the LUN work: sdb is offline"),
+        (offline(2), Critical, "paths_lost", "no path"),
+        (changed(|it| it.paths.truncate(1)), Warning, "paths_lost", "1 removed"),
+        (changed(|it| it.paths.clear()), Critical, "paths_lost", "2 removed"),
+        (other_host("live", 3001, "none"), Warning, "host_silent", "b (slot 1)"),
+        (other_host("joining", 18_000, "none"), Warning, "host_silent", "for 18 s"),
+        (other_host("live", 18_001, "none"), Critical, "takeover_overdue", "fence_refused"),
+        (other_host("dead", 0, "none"), Warning, "host_dead", "has died"),
+        (other_host("dead", 60_000, "none"), Critical, "takeover_overdue", "60 s"),
+        (other_host("claimed", 60_000, "none"), Warning, "takeover", "being taken over"),
+        (other_host("dead", 0, "fence"), Critical, "takeover_failed", "fence_failed"),
+        (other_host("claimed", 0, "io"), Critical, "takeover_failed", "multipath"),
+        (other_host("dead", 0, "corrupt"), Critical, "takeover_failed", "lunfs check"),
+        (other_host("corrupt", 0, "none"), Critical, "slot_damaged", "--repair"),
+        (info("/counters/claims_kept", 1), Critical, "takeover_stuck", "unmount /m"),
+        (info("/program_replaced", true), Warning, "daemon_outdated", "older"),
+        (info("/program_replaced", Value::Null), Warning, "daemon_outdated", "older"),
+    ];
+    for (observation, level, code, words) in table {
+        let problems = diagnose("/m", &observation);
+        let [problem] = &problems[..] else { panic!("{code}: {problems:?}") };
+        assert_eq!((problem.level, problem.code), (level, code));
+        assert!(format!("{} {}", problem.what, problem.advice).contains(words), "{problem:?}");
+        assert!(crate::commands::schema::TEXT.contains(&format!("`{code}`")), "{code}");
+    }
+}
+
+#[test]
+fn the_first_of_the_worst_problems_is_the_verdict() {
+    let verdict_of = |all: Vec<Observation>| {
+        let reports = ["/a", "/b", "/c"].map(PathBuf::from).into_iter().zip(all).map(Report::new);
+        let (level, summary) = verdict(&reports.collect::<Vec<_>>());
+        (level.exit_code(), summary)
+    };
+    let (well, low) = (|| changed(|_| {}), || info("/fullness", "low"));
+    let denied = || Observation::Unreachable("denied".into());
+    let both =
+        changed(|it| (it.paths[0].1, it.info["fullness"]) = ("blocked".into(), "critical".into()));
+    for (all, code, summary) in [
+        (vec![], 3, "no lunfs volume is mounted"),
+        (vec![well()], 0, "all is well with /a"),
+        (vec![well(), well()], 0, "all is well with 2 mounts"),
+        (vec![well(), denied()], 3, "/b: denied"),
+        (vec![denied(), low(), low()], 1, "/b: 2 % of the space is available (and 2 more)"),
+        (vec![low(), both], 2, "/b: 2 % of the space is available (and 2 more)"),
+    ] {
+        assert_eq!(verdict_of(all), (code, summary.into()));
+    }
+}
+
+#[test]
+fn fstab_names_the_volumes_that_are_mounted_at_boot() {
+    let fstab = "/dev/sda / ext4 defaults 0 1\n# /x /old lunfs defaults\n#/x /old lunfs\n\n\
+                 /x /my\\040disks lunfs _netdev,nofail 0 0\n/y\t/b\tfuse.lunfs\n\
+                 /z /c lunfs ro,noauto";
+    assert_eq!(observe::points_in(fstab), [Path::new("/my disks"), Path::new("/b")]);
+}
+
+#[test]
+fn paths_are_those_of_the_map_or_the_disk_itself() {
+    let sysfs = std::env::temp_dir().join(format!("lunfs-paths-{}", std::process::id()));
+    for (file, text) in [
+        ("dm-0/dm/uuid", "mpath-36001\n"),
+        ("dm-0/dm/name", "ds1\n"),
+        ("dm-0/slaves/sdc/device/state", "transport-offline\n"),
+        ("dm-0/slaves/sdb/device/state", "running\n"),
+        ("dm-0/slaves/sdb/device/access_state", "standby\n"),
+        ("sdd/device/state", "running\n"),
+        ("sdd/device/access_state", "unavailable\n"),
+    ] {
+        fs::create_dir_all(sysfs.join(file).parent().unwrap()).unwrap();
+        fs::write(sysfs.join(file), text).unwrap();
+    }
+    let found = ["/dev/dm-0", "/dev/sdd", "/dev/vda", "/srv/sdd"]
+        .map(|source| json!(observe::paths_of(&sysfs, Path::new(source))));
+    fs::remove_dir_all(sysfs).unwrap();
+    let map = json!([["sdb", "running"], ["sdc", "transport-offline"]]);
+    assert_eq!(found, [map, json!([["sdd", "unavailable"]]), json!([]), json!([])]);
+}

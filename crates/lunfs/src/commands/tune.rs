@@ -1,0 +1,100 @@
+//! `lunfs tune`: changes the fence, the locking or the timing of an unmounted volume.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use clap::{ArgGroup, Args};
+use lunfs_core::{Tuning, exclude_hosts, read_superblock};
+use lunfs_format::{Locking, Superblock};
+use lunfs_host::identity;
+use lunfs_host::lun::{Access, UringLun};
+use lunfs_host::machine::format_guard;
+
+use crate::client::location;
+use crate::output::out::{self, outln};
+use crate::runtime;
+use crate::source::locking::{self, LockingMethod};
+use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
+
+const SETTINGS: [&str; 3] = ["fence", "locking", "timing"];
+
+/// Command-line arguments.
+#[derive(Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(SETTINGS)))]
+pub struct Options {
+    /// Image file or block device with a volume that is unmounted everywhere
+    source: PathBuf,
+    /// How hosts are fenced. Versions without this option cannot open a volume with `reservation`.
+    /// Before `local`, power off machines that were fenced: it ends the reservation
+    #[arg(long, value_enum)]
+    fence: Option<FenceMethod>,
+    /// How hosts on several machines change locks [default: unchanged; with --fence reservation,
+    /// intents unless the array is known to execute compare-and-write atomically]
+    #[arg(long, value_enum)]
+    locking: Option<LockingMethod>,
+    /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
+    /// [default: unchanged; with --fence, a default timing
+    /// becomes that of the new fence]
+    #[arg(long, value_name = "quick|fast|calm|SECONDS")]
+    timing: Option<TimingPreset>,
+    /// Confirm that the machines of silent hosts were powered off or rebooted. Also takes the LUN
+    /// from any other software that has reserved it
+    #[arg(long)]
+    others_are_gone: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Changes the superblock and prints the settings. It can be repeated after an interruption.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    crate::logging::waits::show_with_core();
+    let source = location::source_to_change(&options.source)?;
+    let shown = source.display();
+    if let Some(user) = format_guard::in_use(&source)? {
+        bail!("{shown} is in use: {user}; nothing was changed");
+    }
+    let lun = UringLun::open(&source, Access::ReadWrite)?;
+    let (superblock, array) =
+        runtime::block_on(tune(lun, options)).with_context(|| format!("cannot tune {shown}"))?;
+    if options.json {
+        out::json(sharing::settings(&source, &superblock, &array));
+        return Ok(ExitCode::SUCCESS);
+    }
+    sharing::print_fence(&superblock, &array);
+    outln!("a silent host is taken over after {} ms", superblock.timing.claim_ms);
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArray)> {
+    let identity = identity(false)?;
+    let array = sharing::array_for(&lun.source(), options.fence).await?;
+    let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
+    let before = read_superblock(&env).await?;
+    lunfs_core::ensure_may_write(&before)?;
+    let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);
+    if uses_reservations == Some(false) && options.locking == Some(LockingMethod::Intents) {
+        bail!("intent records need `--fence reservation`; nothing was changed");
+    }
+    let keeps_intents = before.locking() == Locking::Intents;
+    let wanted = options.locking.or(keeps_intents.then_some(LockingMethod::Intents));
+    let mut locking = None;
+    if uses_reservations.unwrap_or(options.locking.is_some()) {
+        // Before the superblock changes: a failed test or a crash leaves the fence as it was.
+        let exclusion = exclude_hosts(&env, &identity, options.others_are_gone).await?;
+        let tested = async {
+            locking::choose(&sharing::self_test(array.clone(), options.fence).await?, wanted).await
+        };
+        locking = Some(exclusion.end(Ok(tested.await)).await??);
+    }
+    let is_default =
+        before.timing == TimingPreset::default_for(before.device_identity.is_some()).timing();
+    let default = uses_reservations
+        .filter(|_| is_default)
+        .map(|uses| TimingPreset::default_on(array.as_ref().ok().filter(|_| uses)));
+    let timing = options.timing.or(default).map(TimingPreset::timing);
+    let tuning = Tuning { uses_reservations, timing, locking };
+    let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
+    Ok((after, array))
+}

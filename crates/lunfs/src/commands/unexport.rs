@@ -1,0 +1,72 @@
+//! `lunfs unexport`: ends the export at a socket, or all exports of a file.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_host::Mount;
+use lunfs_host::control::{self, Request};
+use lunfs_host::sys::text::encode;
+use serde_json::json;
+
+use crate::client::location;
+use crate::commands::exports;
+use crate::output::out::{self, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Socket of an export, or an exported file
+    target: PathBuf,
+    /// Disconnect any clients
+    #[arg(long)]
+    force: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Stops the export and returns when no client request is in flight.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let force = options.force;
+    let of_file = match control::containing_mount(&options.target)? {
+        // Resolve lexically: the file may have been deleted.
+        Some(mount) => location::path_on(&mount, &options.target).map(|path| (mount, path)),
+        None => location::file(&options.target),
+    };
+    let (mount, request) = match of_file {
+        Ok((mount, path)) => (mount, Request::Unexport { socket: None, path: Some(path), force }),
+        Err(_) => {
+            let (mount, socket) = at_socket(&options.target)?;
+            (mount, Request::Unexport { socket: Some(socket), path: None, force })
+        }
+    };
+    let reply = location::call(&mount, &request)?;
+    match options.json {
+        true => out::json(json!({ "mountpoint": encode(&mount.point), "ended": reply["ended"] })),
+        false => outln!("{} is not exported any more", options.target.display()),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Finds the mount that exports at a socket.
+fn at_socket(path: &Path) -> Result<(Mount, String)> {
+    let socket = location::free_name(path)?;
+    let socket = encode(socket);
+    let mut errors = Vec::new();
+    for mount in control::lunfs_mounts()? {
+        match exports::of_mount(&mount) {
+            Ok(found) if found.iter().any(|export| export["socket"] == socket) => {
+                return Ok((mount, socket));
+            }
+            Ok(_) => {}
+            Err(e) => errors.push(format!("; one mount could not be queried: {e:#}")),
+        }
+    }
+    bail!(
+        "{} is neither an export nor on a mounted lunfs volume{}",
+        path.display(),
+        errors.concat()
+    )
+}

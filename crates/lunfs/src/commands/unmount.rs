@@ -1,0 +1,178 @@
+//! `lunfs unmount`: unmounts cleanly, or removes a dead mount.
+
+pub mod external;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use clap::Args;
+use lunfs_host::Mount;
+use lunfs_host::control::{self, Request};
+use lunfs_host::daemon::force::{self, DaemonFate, ForcedUnmount};
+use lunfs_host::sys::text::encode;
+use rustix::mount::UnmountFlags;
+use serde_json::json;
+
+use crate::logging::waits;
+use crate::output::out::{self, errln, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Mount point, or a source that is mounted only once on this machine
+    dir: PathBuf,
+    /// Unmount even if the mount is busy or the daemon hangs; takes at most the deadline plus 20 s
+    #[arg(long)]
+    force: bool,
+    /// With --force: how long to wait for users of the mount, as in 10s or 500ms
+    #[arg(long, default_value = "10s", value_parser = duration, requires = "force")]
+    deadline: Duration,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Print nothing on success, as umount(8) does.
+    #[arg(skip)]
+    is_quiet: bool,
+}
+
+/// Unmounts; a mount whose daemon is dead is removed from the kernel.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let mount = select_mount(&options.dir)?;
+    if force::is_dead(&mount) {
+        return remove(&mount, options);
+    }
+    if options.force {
+        return force_unmount(&mount, options);
+    }
+    let request = Request::Unmount { force: false, deadline_ms: 0 };
+    waits::show_during(&mount, || control::call(&mount, &request))?;
+    report_unmounted(&mount, &[], options)
+}
+
+fn report_unmounted(mount: &Mount, taken_from: &[String], options: &Options) -> Result<ExitCode> {
+    match options.json {
+        true => print_json(mount, false, taken_from),
+        false if options.is_quiet => {}
+        false => outln!("unmounted {}", mount.point.display()),
+    }
+    for name in taken_from {
+        errln!("taken from {name}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_json(mount: &Mount, was_dead: bool, taken_from: &[String]) {
+    let point = encode(&mount.point);
+    out::json(json!({ "mountpoint": point, "was_dead": was_dead, "taken_from": taken_from }));
+}
+
+/// Finds the mount. A path inside a mount is refused: a file does not stand for the whole volume.
+fn select_mount(path: &Path) -> Result<Mount> {
+    if let Some(mount) = control::mount_at(path)? {
+        return Ok(mount);
+    }
+    let shown = path.display();
+    let mut mounts = match control::containing_mount(path)? {
+        // Accessing the path would block if the daemon hangs.
+        Some(_) => Vec::new(),
+        None => control::mounts_from(path)?,
+    };
+    if mounts.len() > 1 {
+        let points: Vec<_> = mounts.iter().map(|one| one.point.display().to_string()).collect();
+        bail!("{shown} is mounted at {}; nothing was done. Name one of them", points.join(", "));
+    }
+    if let Some(mount) = mounts.pop() {
+        return Ok(mount);
+    }
+    let point = control::find_mount(path)?.point;
+    bail!(
+        "{shown} lies inside the mount at {point}; nothing was done. `lunfs unmount {point}` \
+         unmounts the volume",
+        point = point.display()
+    )
+}
+
+fn remove(mount: &Mount, options: &Options) -> Result<ExitCode> {
+    let point = mount.point.display();
+    let below = lunfs_host::mounted_below(mount);
+    // The scan took time: a new mount may have replaced the dead one.
+    if !force::is_dead(mount) {
+        bail!("the dead mount at {point} is gone; nothing was done to the current mount");
+    }
+    rustix::mount::unmount(&mount.point, UnmountFlags::DETACH)
+        .with_context(|| format!("cannot remove the dead mount at {point}"))?;
+    report_removed(mount, &below, options)
+}
+
+fn report_removed(mount: &Mount, below: &[String], options: &Options) -> Result<ExitCode> {
+    let point = mount.point.display();
+    match options.json {
+        true => print_json(mount, true, below),
+        false => outln!("removed the dead mount at {point}; all synced data is on the volume"),
+    }
+    report_detached(below);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Submounts of an unresponsive mount cannot be unmounted separately.
+fn report_detached(below: &[String]) {
+    for name in below {
+        errln!("also detached: {name}");
+    }
+}
+
+fn force_unmount(mount: &Mount, options: &Options) -> Result<ExitCode> {
+    let point = mount.point.display();
+    let below = lunfs_host::mounted_below(mount);
+    let daemon = match waits::show_during(mount, || force::unmount(mount, options.deadline))? {
+        ForcedUnmount::Clean(taken_from) => return report_unmounted(mount, &taken_from, options),
+        ForcedUnmount::WasDead => return report_removed(mount, &below, options),
+        ForcedUnmount::Unclean(why) => bail!(why),
+        ForcedUnmount::Detached(daemon) => daemon,
+    };
+    report_detached(&below);
+    let daemon = match daemon {
+        DaemonFate::Ended(pid) => {
+            format!("its daemon (process {pid}) did not respond and has exited")
+        }
+        DaemonFate::Killed(pid) => {
+            format!("its daemon (process {pid}) did not exit and was killed")
+        }
+        DaemonFate::Hangs(pid) => {
+            format!("its daemon (process {pid}) was killed, and exits when its I/O completes")
+        }
+        DaemonFate::Unknown => "its daemon could not be reached; if it runs, it will notice".into(),
+    };
+    bail!(
+        "the mount at {point} is gone, but not cleanly: {daemon}. Synced data is safe; another \
+         host or the next mount recovers it. Its log shows what it waited for"
+    )
+}
+
+fn duration(text: &str) -> Result<Duration> {
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let number: u64 = digits.parse().context("a time is a number and ms, s or m")?;
+    match &text[digits.len()..] {
+        "ms" => Ok(Duration::from_millis(number)),
+        "" | "s" => Ok(Duration::from_secs(number)),
+        "m" => Ok(Duration::from_secs(number.saturating_mul(60))),
+        unit => anyhow::bail!("{unit} is not a unit; a time is a number and ms, s or m"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed_with_units() {
+        assert_eq!(duration("10s").ok(), Some(Duration::from_secs(10)));
+        assert_eq!(duration("500ms").ok(), Some(Duration::from_millis(500)));
+        assert_eq!(duration("2m").ok(), Some(Duration::from_secs(120)));
+        assert_eq!(duration("7").ok(), Some(Duration::from_secs(7)));
+        assert!(duration("7h").is_err());
+        assert!(duration("soon").is_err());
+    }
+}

@@ -1,0 +1,242 @@
+//! How the hosts of a volume are fenced and timed: the options, the choice of the array, and its
+//! description. Shared by `format`, `tune`, `check`, `resignature`, `info` and `hosts`.
+
+use std::str::FromStr;
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use clap::ValueEnum;
+use lunfs_format::{Superblock, Timing};
+use lunfs_host::ImageFence;
+use lunfs_host::array::{self, Array, Report, Support};
+use lunfs_host::lun::{Source, SourceKind};
+use lunfs_host::sys::trusted_path::PinnedPath;
+use serde_json::Value;
+
+use crate::output::out::{errln, outln};
+use crate::runtime;
+use crate::source::properties;
+use crate::source::reader::Reader;
+use crate::source::reader::Slot;
+
+/// The reason why a volume has no array, if one was not even looked for.
+const LOCAL: &str = "its fence is set to `local`";
+
+/// An array, or why none is used.
+pub type MaybeArray = Result<Array, String>;
+
+/// The fence of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum FenceMethod {
+    /// By SCSI or NVMe reservations: any number of machines, one mount on each
+    Reservation,
+    /// By killing the process: one machine, any number of mounts
+    Local,
+}
+
+/// The timing of a volume.
+#[derive(Clone, Copy)]
+pub enum TimingPreset {
+    /// After 6 s
+    Quick,
+    /// After 12 s
+    Fast,
+    /// After 16 s, for storage or networks that stall for seconds
+    Calm,
+    /// After this many seconds
+    Seconds(u32),
+}
+
+impl FromStr for TimingPreset {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<TimingPreset, Self::Err> {
+        match (text, text.strip_suffix('s').unwrap_or(text).parse()) {
+            ("quick", _) => Ok(TimingPreset::Quick),
+            ("fast", _) => Ok(TimingPreset::Fast),
+            ("calm", _) => Ok(TimingPreset::Calm),
+            // Older versions accept no more.
+            (_, Ok(seconds @ 6..=3600)) => Ok(TimingPreset::Seconds(seconds)),
+            _ => Err("give `quick` (6 s), `fast` (12 s), `calm` (16 s), or 6 to 3600 seconds"),
+        }
+    }
+}
+
+impl TimingPreset {
+    /// The default with or without reservations.
+    pub fn default_for(has_reservations: bool) -> TimingPreset {
+        if has_reservations { TimingPreset::Quick } else { TimingPreset::Fast }
+    }
+
+    /// The default on this array, or without one.
+    pub fn default_on(array: Option<&Array>) -> TimingPreset {
+        let usual = TimingPreset::default_for(array.is_some());
+        let least = array.map_or(0, |array| array.least_silence().as_millis().div_ceil(1000));
+        match u32::try_from(least.min(3600)) {
+            Ok(seconds) if seconds * 1000 > usual.timing().claim_ms => {
+                TimingPreset::Seconds(seconds)
+            }
+            _ => usual,
+        }
+    }
+
+    /// The values for the superblock.
+    pub fn timing(self) -> Timing {
+        match self {
+            TimingPreset::Quick => Timing::QUICK,
+            TimingPreset::Fast => Timing::FAST,
+            TimingPreset::Calm => Timing::CALM,
+            TimingPreset::Seconds(seconds) => Timing { claim_ms: seconds * 1000, ..Timing::CALM },
+        }
+    }
+}
+
+/// The array for a command that changes an unmounted volume: needed if the LUN is reserved now, or
+/// the volume is `wanted` to use reservations.
+pub async fn array_for(source: &Arc<Source>, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    let support = match wanted {
+        None => Array::of_volume(source).await?.map(Support::Array),
+        Some(FenceMethod::Local) if !array::has_shared_volume(source) => {
+            // An interrupted command may have left its reservation.
+            match Array::open(source).await {
+                Ok(Support::Array(array)) if array.is_reserved().await => {
+                    Some(Support::Array(array))
+                }
+                _ => None,
+            }
+        }
+        Some(_) => Some(Array::open(source).await?),
+    };
+    let support = support.unwrap_or(Support::Lacking(LOCAL.into()));
+    required(usable(support)?, wanted)
+}
+
+/// Refuses an array whose keys other software manages.
+pub fn usable(support: Support) -> Result<MaybeArray> {
+    Ok(match support {
+        Support::Array(array) => Ok(array.ensure_sole_key_manager().map(|()| array)?),
+        Support::Lacking(why) => Err(why),
+    })
+}
+
+/// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
+pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    let _wait = lunfs_host::sys::waits::begin("the array to pass the test of its reservations");
+    let array = match array {
+        Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
+        Ok(array) => array.test_preempt().await?.map_or(Ok(array), Err),
+        lacking => lacking,
+    };
+    required(array, wanted)
+}
+
+fn required(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+    match array {
+        Err(why) if wanted == Some(FenceMethod::Reservation) => bail!(
+            "this device cannot fence machines: {why}; no data was changed. Several machines need \
+             a whole SCSI LUN or NVMe namespace with persistent reservations; for one \
+             machine, use `--fence local`"
+        ),
+        array => Ok(array),
+    }
+}
+
+/// A sentence for a mount that a volume for one machine refuses: how to admit several.
+pub async fn why_one_machine(source: &Arc<Source>) -> String {
+    const TUNE: &str = "unmount everywhere and run `lunfs tune --fence reservation`";
+    match Array::open(source).await {
+        Ok(Support::Array(_)) => format!(". To admit several machines, {TUNE}"),
+        Ok(Support::Lacking(why)) if source.kind() == SourceKind::BlockDevice => format!(
+            ". The volume admits one machine because {why}. For several, it needs a whole SCSI LUN \
+             or NVMe namespace with persistent reservations enabled; then {TUNE}"
+        ),
+        Ok(Support::Lacking(_)) | Err(_) => String::new(),
+    }
+}
+
+/// Prints who may mount a volume that was just formatted or tuned.
+pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
+    match (&superblock.device_identity, array) {
+        (Some(lun), _) => {
+            outln!("fence: {} on {lun}; each machine may mount it once", array::FENCE);
+        }
+        (None, Err(why)) if why != LOCAL => {
+            outln!("fence: local; only one machine may mount it, because {why}");
+        }
+        (None, _) => outln!("fence: local; only one machine may mount it"),
+    }
+    if let (Some(_), Ok(array)) = (&superblock.device_identity, array) {
+        let locking = superblock.locking();
+        outln!("locking: {}; {}", locking.name(), array.why_locking(locking));
+    }
+    unproven(superblock, array).iter().for_each(|caveat| errln!("not proven: {caveat}"));
+}
+
+fn unproven(superblock: &Superblock, array: &MaybeArray) -> Vec<String> {
+    match (&superblock.device_identity, array) {
+        (Some(_), Ok(array)) => array.unproven(superblock.locking()),
+        _ => Vec::new(),
+    }
+}
+
+/// The settings of a volume that was just formatted or tuned, for `--json`.
+pub fn settings(source: &PinnedPath, superblock: &Superblock, array: &MaybeArray) -> Value {
+    let mut settings = properties::of_superblock(source.name(), superblock);
+    settings["shared"] = superblock.device_identity.is_some().into();
+    settings["why_not_shared"] = array.clone().err().into();
+    settings["unproven"] = unproven(superblock, array).into();
+    settings
+}
+
+/// The fence of a volume that need not be mounted here, and the state of its array if it answers.
+pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Report>) {
+    let source = reader.source();
+    if reader.superblock().device_identity.is_none() || source.kind() == SourceKind::Image {
+        return (ImageFence::method_on(source.kind()), None);
+    }
+    let hosts: Vec<_> = slots.iter().map(|(_, host)| host.clone().ok()).collect();
+    let report = runtime::block_on(async {
+        match Array::open(source).await? {
+            Support::Array(array) => Ok(array.report(&hosts, reader.superblock().locking()).await),
+            Support::Lacking(why) => bail!(why),
+        }
+    });
+    (array::FENCE, report.inspect_err(|why| errln!("cannot read the keys: {why:#}")).ok())
+}
+
+/// The state of the array in the JSON of `lunfs info`.
+pub fn report_in(info: &Value) -> Option<Report> {
+    serde_json::from_value(info["reservation"].clone()).ok()
+}
+
+/// Prints the state of an array.
+pub fn print_report(report: &Report) {
+    outln!("{:14}{} of {}, here {}", "LUN", report.lun, report.array, report.devices.join(", "));
+    outln!("{:14}{}", "reservation", report.state);
+    if !report.locking.is_empty() {
+        outln!("{:14}{}; {}", "locking", report.locking, report.why_locking);
+    }
+    for machine in &report.machines {
+        let nameless =
+            if report.has_unread_slots { "unknown: a slot is unread" } else { "no host" };
+        let host = machine.host.as_deref().unwrap_or(nameless);
+        outln!("{:14}{}: {host}", "key", machine.key);
+        machine.paths.iter().for_each(|path| outln!("{:16}path {path}", ""));
+    }
+    report.unproven.iter().for_each(|caveat| outln!("{:14}{caveat}", "not proven"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timing_is_a_name_or_a_number_of_seconds() {
+        let ms = |text: &str| text.parse().ok().map(|it: TimingPreset| it.timing().claim_ms);
+        assert_eq!(
+            ["calm", "6", "90s", "3600"].map(ms),
+            [16_000, 6000, 90_000, 3_600_000].map(Some)
+        );
+        assert_eq!(["5", "3601", "1m", "s", ""].map(ms), [None; 5]);
+    }
+}
