@@ -79,6 +79,8 @@ impl LockCallbacks for Volume {
     }
 
     fn lvb(&self, lock: BlockNo) -> Lvb {
+        let is_saved = self.store.journal().is_checkpointed(lock.plus(1));
+        assert!(is_saved, "the next holder of {lock} must find the newest image in place (R6)");
         self.store.cached_lvb(lock)
     }
 

@@ -252,6 +252,7 @@ impl Journal {
 
     /// Waits until record `sequence` is durable.
     pub async fn commit_to(&self, device: &Device, sequence: u64) -> Result<()> {
+        assert!(sequence <= self.last_sequence(), "no transaction would complete this record");
         loop {
             let progress = self.progress.notified();
             if self.is_durable(sequence) {
@@ -360,10 +361,12 @@ impl Journal {
 
     /// Commits the running transaction as one record, unless it is empty.
     pub async fn write_record(&self, device: &Device, cache: &RefCell<Cache>) -> Result<()> {
+        assert_eq!(self.durable.get(), self.closed.get(), "one record is in flight at a time");
         let Some(closed) = self.close(cache) else { return Ok(()) };
         *self.in_flight.borrow_mut() = closed.images.iter().map(|(at, ..)| *at).collect();
         let sequence = self.closed.get();
         let position = self.ring.borrow().position;
+        assert_eq!(self.ring.borrow().sequence, sequence, "replay needs gapless numbers (R8)");
         let mut bytes = Vec::new();
         let mut checksums = Vec::new();
         for (i, head) in closed.heads.iter().enumerate() {
@@ -496,6 +499,7 @@ impl Journal {
             let ring = self.ring.borrow();
             (ring.sequence, ring.position, ring.previous, ring.used)
         };
+        assert_eq!(sequence, self.durable.get() + 1, "the tail passes durable records only (R9)");
         self.starved.set(false);
         if used == 0 {
             return Ok(());

@@ -181,6 +181,8 @@ impl<'v> Transaction<'v> {
 
     /// Makes everything visible at once. Never waits, never fails.
     pub fn apply(mut self) {
+        assert!(self.freed.is_empty(), "`prepare` has classified all freed runs");
+        assert!(self.listed.is_empty() && self.unlisted.is_empty(), "and staged all orphans");
         let freed_now = std::mem::take(&mut self.freed_now);
         let mut headers: BTreeMap<u64, Group> = BTreeMap::new();
         for reservation in &self.reservations {
