@@ -39,6 +39,10 @@ impl Locks {
                     None => continue,
                 },
             };
+            // The release would wait for the pool under the guard, and the file's guest with it.
+            if entry.object == LockObject::Inode && self.device.is_metadata_held() {
+                continue;
+            }
             let successor = (bell.request == Request::Transfer).then_some(bell.ringer);
             entry.requested_until.set(self.device.now() + SHARED);
             if successor.is_none() {
@@ -235,6 +239,8 @@ impl Locks {
 
     async fn release_on_lun(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let Some(lock) = entry.held.get() else { return Ok(()) };
+        assert_eq!(lock.holder, Some(self.members.me()), "only its holder releases a lock");
+        assert!(entry.try_read().is_none(), "a release excludes all operations (R6)");
         let lvb = self.callbacks().lvb(entry.addr);
         let new = released(&lock, self.members.me().slot, successor, lvb, self.device.nonce());
         self.swap_held(entry.addr, &lock, &new).await?;

@@ -144,19 +144,20 @@ impl Registration {
     pub async fn ensure_enforced(&self, paths: &PathKeys) -> Result<()> {
         let is_stranger = paths.iter().all(|(_, key)| key.is_none());
         for _ in 0..ATTEMPTS {
-            let mut is_tested = !is_stranger;
+            let (mut is_tested, mut is_suspect) = (!is_stranger, false);
             for (path, _) in paths.iter().filter(|(_, key)| key.is_none()) {
                 let mut result = self.test_write(*path).await;
                 // Twice: the reservation may have been missing for a moment.
                 if result == TestWrite::Admitted {
                     result = self.test_write(*path).await;
+                    is_suspect |= result == TestWrite::Unknown;
                 }
                 if result == TestWrite::Admitted {
                     return Err(Error::new(Kind::Unsupported, NOT_ENFORCED));
                 }
                 is_tested |= result != TestWrite::Unknown;
             }
-            if is_tested {
+            if is_tested && !is_suspect {
                 return Ok(());
             }
             self.clock.sleep(RETRY_PAUSE).await;

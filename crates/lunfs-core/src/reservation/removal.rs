@@ -37,15 +37,9 @@ impl Registration {
         self.aborted.borrow().contains(&key)
     }
 
-    /// Whether a registered path still lists a victim.
+    /// Whether a path still lists a victim.
     pub async fn is_listed_on_any_path(&self, is_victim: impl Fn(&ReservationKey) -> bool) -> bool {
-        self.is_listed_on(&self.registered_paths(), is_victim).await
-    }
-
-    fn registered_paths(&self) -> Vec<PathId> {
-        let mut paths = self.array.paths();
-        paths.retain(|path| self.registered.borrow().contains(path));
-        paths
+        self.is_listed_on(&self.array.paths(), is_victim).await
     }
 
     /// A controller may learn of a preemption late, and admits the victim's writes until then. One
@@ -70,7 +64,7 @@ impl Registration {
         &self,
         unwanted: impl Fn(ReservationKey) -> bool,
     ) -> Result<BTreeSet<ReservationKey>> {
-        self.remove_keys_as(self.key(), &self.registered_paths(), unwanted).await
+        self.remove_keys_as(self.key(), &self.array.paths(), unwanted).await
     }
 
     async fn remove_keys_as(

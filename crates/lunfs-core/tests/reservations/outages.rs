@@ -166,7 +166,7 @@ fn a_full_pool_pauses_only_the_writes_that_need_space() {
 fn overwrites_are_synced_while_the_pool_holds_up_commits_or_checkpoints() {
     for holds_commits in [true, false] {
         with_san(async move |san| {
-            let host = san.host(1).await;
+            let (host, other) = (san.host(1).await, san.host(2).await);
             let old = host.create().await;
             let new = host.dirs.create(host.root(), b"new", file()).await.expect("create").id;
             host.sync().await.expect("sync");
@@ -178,26 +178,36 @@ fn overwrites_are_synced_while_the_pool_holds_up_commits_or_checkpoints() {
                 let is_metadata = it.at > heartbeats && it.at != data && it.op == Op::Write;
                 (is_metadata && it.fua == holds_commits).then_some(Fault::PoolFull)
             });
-            let mut without_times = 0;
-            for round in 0..3000_u32 {
-                let guest = async {
-                    host.data.write(old, 0, vec![round as u8; 4096]).await.expect("overwrite");
-                    let has_times = host.data.sync_data_and_try_times(old).await.expect("sync");
-                    without_times += u32::from(!has_times);
-                    host.data.sync_data(old).await.expect("sync_data");
+            let guest = async {
+                let mut without_times = 0;
+                for round in 0..3000_u32 {
+                    let work = async {
+                        let data = vec![round as u8; 4096];
+                        host.data.write(old, 0, data).await.expect("overwrite");
+                        let has_times = host.data.sync_data_and_try_times(old).await;
+                        without_times += u32::from(!has_times.expect("sync"));
+                        host.data.sync_data(old).await.expect("sync_data");
+                    };
+                    san.takes(0..1000, work).await;
+                    san.sleep(500).await;
+                }
+                assert!(without_times > 2980, "{without_times}");
+                // Small data lies in the inode, so that this sync needs a record.
+                host.data.write(new, 0, vec![7; 100]).await.expect("write");
+                let extend = async {
+                    san.sleep(60_000).await;
+                    san.lun.clear_rules();
                 };
-                san.takes(0..1000, guest).await;
-                san.sleep(500).await;
-            }
-            assert!(without_times > 2980, "{without_times}");
-            // Small data lies in the inode, so that this sync needs a record.
-            host.data.write(new, 0, vec![7; 100]).await.expect("write");
-            let extend = async {
-                san.sleep(60_000).await;
-                san.lun.clear_rules();
+                let ms = if holds_commits { 60_000..63_000 } else { 0..1000 };
+                join(san.takes(ms, host.data.sync_data(new)), extend).await.0.expect("sync_data");
             };
-            let ms = if holds_commits { 60_000..63_000 } else { 0..1000 };
-            join(san.takes(ms, host.data.sync_data(new)), extend).await.0.expect("sync_data");
+            // Its request for the file's lock must not stop the guest.
+            let reader = async {
+                san.sleep(20_000).await;
+                other.files.getattr(old).await
+            };
+            assert_eq!(join(guest, reader).await.1.expect("getattr").size, 8192);
+            other.leave().await;
             host.leave().await;
             check_clean(&san.env).await;
         });

@@ -331,8 +331,8 @@ impl RedoLog {
         needs_log
     }
 
-    /// Announces writes from a map cache.
-    pub fn note_cached_writes(&self) {
+    /// Makes the next full flush store the change time, as after writes from a map cache.
+    pub fn note_changed(&self) {
         self.state.borrow_mut().is_changed = true;
     }
 

@@ -27,6 +27,7 @@ mod step;
 mod trigger;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use lunfs_format::BlockNo;
 
@@ -41,6 +42,8 @@ use crate::types::FileId;
 /// Scans of one disk per round. A concurrent change to its layers forces a rescan.
 const SCANS_MAX: u32 = 4;
 const EXTENT_BLOCKS: u64 = 64;
+/// How often a merge looks whether the array's pool accepts metadata again.
+const POOL_PAUSE: Duration = Duration::from_secs(1);
 
 /// A merge of two adjacent layers in progress.
 struct Merge<'a> {
@@ -123,6 +126,12 @@ impl Disks {
         loop {
             if self.lifecycle.is_closing() {
                 return Err(Error::new(Kind::Stopped, "the volume is being unmounted"));
+            }
+            if self.device.is_metadata_held() {
+                // A step would wait for the pool under its guards, and the disk's guest with it.
+                self.device.sleep(POOL_PAUSE).await;
+                self.device.wait_for_lease().await?;
+                continue;
             }
             let began = self.device.now();
             match self.merge_step(&mut merge).await? {

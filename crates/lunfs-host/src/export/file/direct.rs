@@ -79,7 +79,7 @@ impl ExportedFile {
         // The next request for the range reports any failure.
         let _ = self.volume.data.fill_cache((self.id, cache), access, &may_write).await;
         if is_write {
-            log.note_cached_writes();
+            log.note_changed();
         }
     }
 

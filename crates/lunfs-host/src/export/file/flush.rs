@@ -68,6 +68,9 @@ impl ExportedFile {
             false => None,
         };
         let has_times = sync().await?;
+        if !has_times && flush.is_changed {
+            log.note_changed();
+        }
         log.flushed(flush, change.filter(|_| has_times));
         Ok(())
     }
