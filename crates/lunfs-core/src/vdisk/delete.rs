@@ -85,11 +85,17 @@ impl Disks {
             let Some(below) = inode.layer.below else { return Ok(()) };
             FileId::from(below)
         };
-        let guards =
-            self.locks.acquire_all(&[id.into(), below.into()]).await.map_err(|e| match e.kind {
-                Kind::Stale => Error::damaged(id.addr.plus(1), "the layer below it is gone"),
-                _ => e,
-            })?;
+        let guards = match self.locks.acquire_all(&[id.into(), below.into()]).await {
+            // Another task may have freed either layer meanwhile.
+            Err(e) if e.kind == Kind::Stale => {
+                let _guard = self.locks.acquire(id).await?;
+                return match self.inodes.current(id).layer.below == Some(below.into()) {
+                    true => Err(Error::damaged(id.addr.plus(1), "the layer below it is gone")),
+                    false => Ok(()),
+                };
+            }
+            guards => guards?,
+        };
         // A merge that failed may have left changes pending.
         self.inodes.write_back_all(&guards).await?;
         let (mut inode, mut lower) = (self.inodes.current(id), self.inodes.current(below));
