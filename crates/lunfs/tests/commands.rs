@@ -285,12 +285,12 @@ fn help_explains_sizes_and_mount_points() {
     assert!(message.contains("Empty directory") && message.contains("--nonempty"), "{message}");
 }
 
-/// Runs the examples of docs/operating.md verbatim.
+/// Runs the examples of docs/troubleshooting.md verbatim.
 #[test]
 fn inspect_examples_of_the_manual_work() {
     let fixture = Fixture::new("operating");
     fixture.run_ok(&["format", "--size", "256M", "SOURCE"]);
-    let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating.md");
+    let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/troubleshooting.md");
     let document = fs::read_to_string(document).expect("the document");
     let commands = document.lines().filter_map(|line| line.strip_prefix("    lunfs inspect "));
     let mut ran = 0;

@@ -11,7 +11,7 @@ use serde_json::Value;
 use support::{Fixture, Host, daemon_of, json, parent_of, run_ok, stderr_of, wait_until};
 
 /// The manual, whose logrotate configuration is tested.
-const OPERATING: &str = include_str!("../../../docs/operating.md");
+const MANUAL: &str = include_str!("../../../docs/logs.md");
 
 /// A mount in the background, which ends with the test.
 struct Detached<'p> {
@@ -98,7 +98,7 @@ fn mount_survives_a_missing_log_directory() {
 fn logrotate_works_as_the_manual_configures_it() {
     let Some(fixture) = Fixture::new("logrotate") else { return };
     let a = Detached::mount(&fixture, "a.jsonl");
-    let (_, config) = OPERATING.split_once("# /etc/logrotate.d/lunfs\n").expect("exists");
+    let (_, config) = MANUAL.split_once("# /etc/logrotate.d/lunfs\n").expect("exists");
     let (config, _) = config.split_once("```").expect("it ends");
     let dir = fixture.0.to_str().expect("UTF-8");
     let config = config.replace("/run/lunfs/log", dir).replace(

@@ -13,13 +13,17 @@ use support::guest::{FLUSH, Guest, READ, WRITE, bytes, create_disk, export};
 use support::{Fixture, Host, daemon_of, is_mounted, json, run_ok, stderr_of, wait_until};
 
 const LUNFS: &str = env!("CARGO_BIN_EXE_lunfs");
-/// The manual, whose examples are tested.
-const OPERATING: &str = include_str!("../../../docs/operating.md");
+/// The pages of the manual whose examples are tested.
+const MANUAL: &str = concat!(
+    include_str!("../../../docs/volumes.md"),
+    include_str!("../../../docs/vms.md"),
+    include_str!("../../../docs/logs.md"),
+);
 const SERVICE: &str = include_str!("../../../packaging/systemd/lunfs@.service");
 const RESTART: [&str; 3] = ["restart", "--assume-reconnect", "a"];
 
 fn file_of_manual(name: &str) -> &'static str {
-    let (_, text) = OPERATING.split_once(&format!("# {name}\n")).expect(name);
+    let (_, text) = MANUAL.split_once(&format!("# {name}\n")).expect(name);
     text.split_once("```").expect("it ends").0
 }
 

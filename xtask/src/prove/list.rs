@@ -30,7 +30,7 @@ const GUESTS: &[Prerequisite] =
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "readme-commands",
-        about: "a clean clone builds; the demo and every command of README and operating.md run",
+        about: "a clean clone builds; the demo and the examples of README and the manual run",
         needs: MOUNTS,
         run: readme::run,
     },

@@ -1,4 +1,4 @@
-//! `readme-commands`: the commands in the README and docs/operating.md work in a clean clone.
+//! `readme-commands`: the commands in the README and the manual work in a clean clone.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::{Measurement, Params};
 use crate::{root, shell};
 
 /// Clones the workspace and runs the `sh` blocks of README there, in order, then the examples of
-/// docs/operating.md.
+/// the task pages and the tutorial.
 ///
 /// `cargo xtask test` is skipped: it takes long and runs separately.
 pub fn run(_: &Params) -> Result<Measurement> {
@@ -27,14 +27,15 @@ pub fn run(_: &Params) -> Result<Measurement> {
         bail!("README has no demo command");
     }
     run_all(&clone, &commands)?;
-    let examples = examples(&fs::read_to_string(clone.join("docs/operating.md"))?);
+    let examples = examples(&clone)?;
     run_all(&clone, &relocate(&examples, &scratch))?;
+    let tutorial = tutorial(&page(&clone, "tutorial.md")?);
+    run_all(&clone, &relocate_tutorial(&tutorial, &scratch))?;
     fs::remove_dir_all(&scratch)?;
-    let (count, more) = (commands.lines().count(), examples.lines().count());
+    let count = commands.lines().count();
+    let more = examples.lines().count() + tutorial.lines().count();
     Ok(Measurement {
-        measured: format!(
-            "{count} lines of README and {more} of operating.md run in a clean clone"
-        ),
+        measured: format!("{count} lines of README and {more} of the manual run in a clean clone"),
         bound: "all exit with 0".into(),
         passed: true,
     })
@@ -67,22 +68,61 @@ fn commands(readme: &str) -> String {
     commands
 }
 
-/// The examples of docs/operating.md: the introduction, with those for disks, exports and
-/// inspection inserted before its unmount.
-fn examples(operating: &str) -> String {
-    let section = |title: &str| {
-        let (_, rest) = operating.split_once(title).unwrap_or_default();
-        let lines = rest.split("\n## ").next().unwrap_or_default().lines();
-        let commands = lines.filter_map(|line| line.strip_prefix("    ").filter(|l| is_lunfs(l)));
-        commands.map(|line| format!("{line}\n")).collect::<String>()
-    };
-    let (intro, inspection) = (section("# Operating\n"), section("\n## Looking inside\n"));
-    let (disks, exports) = (section("\n## Disks\n"), section("\n## Virtual machines\n"));
-    let disks = format!("{DISK_SETUP}{disks}{EXPORT_SETUP}{exports}");
-    match intro.find("lunfs unmount") {
-        Some(at) => format!("{}{disks}{inspection}{}", &intro[..at], &intro[at..]),
-        None => intro + &disks + &inspection,
+/// The sections whose examples need a mounted volume: page, heading, and the setup they assume.
+const SECTIONS: &[(&str, &str, &str)] = &[
+    ("disks.md", "## Commands", DISK_SETUP),
+    ("vms.md", "## Exports", EXPORT_SETUP),
+    ("backup.md", "## Incremental backups", ""),
+    ("scripts.md", "# Scripts", ""),
+    ("troubleshooting.md", "## Looking inside", ""),
+];
+
+fn page(clone: &Path, name: &str) -> Result<String> {
+    fs::read_to_string(clone.join("docs").join(name)).with_context(|| format!("docs/{name}"))
+}
+
+/// The introduction of docs/volumes.md, with the examples of [`SECTIONS`] before its unmount.
+fn examples(clone: &Path) -> Result<String> {
+    let mut mounted = String::new();
+    for (name, heading, setup) in SECTIONS {
+        mounted.push_str(setup);
+        mounted.push_str(&section(&page(clone, name)?, heading)?);
     }
+    let mut examples = section(&page(clone, "volumes.md")?, "# Volumes")?;
+    let unmount = examples.find("lunfs unmount").context("docs/volumes.md does not unmount")?;
+    examples.insert_str(unmount, &mounted);
+    Ok(examples)
+}
+
+/// The lunfs commands between `heading` and the next section.
+fn section(page: &str, heading: &str) -> Result<String> {
+    let rest = page.lines().skip_while(|line| *line != heading).skip(1);
+    let commands = indented(rest.take_while(|line| !line.starts_with("## ")), is_lunfs);
+    if commands.is_empty() {
+        bail!("the manual has no example under {heading:?}");
+    }
+    Ok(commands)
+}
+
+/// The tutorial without installation, download and VM; the scenario `guest` has a real VM.
+fn tutorial(page: &str) -> String {
+    indented(page.lines(), is_host_step)
+}
+
+/// The indented commands among `lines` that `is_wanted` accepts.
+fn indented<'a>(lines: impl Iterator<Item = &'a str>, is_wanted: fn(&str) -> bool) -> String {
+    let mut commands = String::new();
+    for command in lines.filter_map(|line| line.strip_prefix("    ")) {
+        if is_wanted(command) {
+            commands.push_str(command);
+            commands.push('\n');
+        }
+    }
+    commands
+}
+
+fn is_host_step(line: &str) -> bool {
+    ["lunfs ", "mkdir ", "kill ", "rm "].iter().any(|it| line.starts_with(it))
 }
 
 /// Whether `line` is a lunfs command without external dependencies.
@@ -120,30 +160,45 @@ fn relocate(examples: &str, scratch: &Path) -> String {
     )
 }
 
+/// Redirects the tutorial's paths to `scratch`, replaces its download and `jq`, and unmounts on
+/// exit. It pauses after the kill, as a reader does, so that the daemon's socket is closed.
+fn relocate_tutorial(tutorial: &str, scratch: &Path) -> String {
+    let commands = tutorial
+        .replace("/var/tmp/", "$scratch/")
+        .replace("/mnt/", "$scratch/")
+        .replace("/run/", "$scratch/")
+        .replace("jq .pid)", "grep -oP '\"pid\": *\\K[0-9]+'); sleep 2");
+    let scratch = scratch.display();
+    format!(
+        "lunfs() {{ target/release/lunfs \"$@\"; }}\n\
+         scratch={scratch}/tutorial\n\
+         mkdir $scratch\n\
+         trap 'umount $scratch/a $scratch/b 2> /dev/null || true' EXIT\n\
+         qemu-img create -q -f qcow2 debian.qcow2 1G\n{commands}"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     #[test]
-    fn inspection_examples_precede_the_unmount() {
-        let operating = "# Operating\n\n    lunfs mount A B   # c\n    lunfs unmount B\n\n\
-                         Text.\n\n## Other\n\n    lunfs other\n\n## Looking inside\n\n    \
-                         lunfs locks DIR\n\n## Disks\n\n    lunfs disk list\n\n\
-                         ## Virtual machines\n\n    lunfs exports\n";
-        let examples = super::examples(operating);
-        let lines: Vec<_> = examples.lines().collect();
-        let expected = [
-            "lunfs mount A B   # c",
-            "lunfs disk create /mnt/ds1/log.raw --size 1G",
-            "mkdir /mnt/ds1/vms",
-            "truncate --size 64M /mnt/ds1/old.raw /mnt/ds1/vm.raw",
-            "qemu-img create -q -f qcow2 debian.qcow2 1G",
-            "lunfs disk list",
-            "lunfs disk create /mnt/ds1/db.raw --size 1G",
-            "lunfs snapshot create /mnt/ds1/db.raw@monday",
-            "lunfs exports",
-            "lunfs locks DIR",
-            "lunfs unmount B",
-        ];
-        assert_eq!(lines, expected);
+    fn a_section_has_its_own_lunfs_commands_and_must_have_one() {
+        let page = "# A\n\n    lunfs a   # c\n    ls\n\n## B\n\n    lunfs b\n\n## C\n";
+        assert_eq!(super::section(page, "# A").unwrap(), "lunfs a   # c\n");
+        assert_eq!(super::section(page, "## B").unwrap(), "lunfs b\n");
+        assert!(super::section(page, "## C").is_err());
+    }
+
+    #[test]
+    fn the_manual_has_every_section_and_its_examples_precede_the_unmount() {
+        let examples = super::examples(&crate::root()).unwrap();
+        let (mounted, _) = examples.split_once("lunfs unmount").unwrap();
+        assert!(mounted.contains("lunfs locks DIR"), "{examples}");
+    }
+
+    #[test]
+    fn the_tutorial_runs_without_its_vm() {
+        let page = "    apt install x\n    lunfs a\n    pkill qemu\n    kill 1\nlunfs b\n";
+        assert_eq!(super::tutorial(page), "lunfs a\nkill 1\n");
     }
 
     #[test]
