@@ -29,7 +29,7 @@ const RACE: &str = "for at in 1 2 3 4 5 6 7 8; do
         dd if=/dev/zero of=/dev/sdb bs=4096 seek=$((at * 2)) count=1 oflag=direct 2> /dev/null &
     done
     sleep 1
-    for racer in 1 2 3 4; do swap & done
+    for racer in 1 2 3 4; do swap > /dev/null && echo won & done
     wait";
 
 /// Provokes the fault, and changes locks.
@@ -68,7 +68,7 @@ fn race(bed: &Bed) -> Result<usize> {
     let statuses = shell.run(&format!("{SWAP}\n{RACE}"), COMMAND_LIMIT)?.stdout;
     bed.limit_writes(0)?;
     shell.check(ERASE)?;
-    Ok(statuses.matches("Status: Good").count())
+    Ok(statuses.matches("won").count())
 }
 
 /// `holder` reserves the LUN while `other` sends swaps.
