@@ -87,6 +87,32 @@ fn decompression_bomb_does_not_fill_the_volume() {
     assert_eq!(import(&fixture, "zeroes.gz", &[]).expect("it fits").len() as u64, 64 * MIB);
 }
 
+/// Regression: an impossible size was refused only after the image had been unpacked. Unpacking
+/// this image would fail with another message.
+#[test]
+fn impossible_size_is_refused_before_unpacking() {
+    let Some((fixture, _a)) = setup("images-limits") else { return };
+    shell(&fixture, "gzip < image.raw | head -c 2000 > cut.gz");
+    for (options, why) in [
+        (&["--size", "1000"][..], "whole sectors of 512 bytes"),
+        (&["--size", "65P"], "a disk has at most 64 PiB"),
+        (&["--size", "1.1 GiB", "--format", "lazy"], "it needs 1.1 GiB"),
+        (&["--size", "1Gi"], "truncated"),
+    ] {
+        let message = refused(&fixture, "cut.gz", options);
+        assert!(message.contains(why), "{options:?}: {message}");
+    }
+}
+
+/// Regression: "the image has 8 MiB, more than 8 MiB".
+#[test]
+fn a_size_just_below_that_of_the_image_is_shown_in_bytes() {
+    let Some((fixture, _a)) = setup("images-close") else { return };
+    shell(&fixture, "truncate -s +512 image.raw");
+    let message = refused(&fixture, "image.raw", &["--size", "8 MiB"]);
+    assert!(message.contains("(8389120 bytes), more than 8 MiB (8388608 bytes)"), "{message}");
+}
+
 #[test]
 fn unpacking_that_is_interrupted_leaves_nothing() {
     let Some((fixture, _a)) = setup("images-signal") else { return };

@@ -50,6 +50,7 @@ mod flag {
     pub const SETXATTR_EXT: u64 = 1 << 29;
     pub const INIT_EXT: u64 = 1 << 30;
     pub const HAS_EXPIRE_ONLY: u64 = 1 << 35;
+    pub const ALLOW_IDMAP: u64 = 1 << 40;
 }
 
 const WANTED: u64 = flag::ASYNC_READ
@@ -74,6 +75,9 @@ const WANTED: u64 = flag::ASYNC_READ
     // A cached read needs valid attributes. DIRECT_IO_ALLOW_MMAP stays off: it would allow shared
     // mappings of all files (page_cache.rs).
     | flag::AUTO_INVAL_DATA;
+
+/// Features of recent kernels, whose absence is not worth a warning: ID-mapped mounts (Linux 6.12).
+const OPTIONAL: u64 = flag::ALLOW_IDMAP;
 
 /// A request and its reply handle.
 pub type Job = (Request, Reply);
@@ -212,7 +216,7 @@ fn describe_missing(missing: u64) -> String {
 }
 
 fn init_reply(readahead: u32, offered: u64) -> Vec<u8> {
-    let flags = WANTED & offered;
+    let flags = (WANTED | OPTIONAL) & offered;
     let [low, high] = [flags, flags >> 32].map(|half| (half & u64::from(u32::MAX)) as u32);
     let pages = u16::try_from(WRITE_MAX / 4096).expect("256");
     let out = Encoder::default().u32(VERSION.0).u32(VERSION.1).u32(readahead).u32(low);

@@ -8,6 +8,7 @@ use lunfs_format::Timestamp;
 use rustix::io::Errno;
 
 use super::caching::Recipient;
+use super::credentials::Credentials;
 use super::device::Reply;
 use super::encode::{self, DirBuffer};
 use super::interrupts::{Caller, Effect};
@@ -15,14 +16,10 @@ use super::request::{Operation, Request, SetTime};
 use super::server::{FuseResult, Server};
 use crate::sys::clock::boottime;
 
-/// Root may use the reserved space.
-const ROOT: u32 = 0;
-
 /// Executes a request and replies to it.
 pub async fn dispatch(server: Rc<Server>, request: Request, reply: Reply) {
     let Request { unique, node, uid, gid, thread, operation } = request;
     let recipient = Recipient { thread, began: boottime() };
-    let context = Context { server: &server, node, owner: (uid, gid), recipient };
     if operation.as_ref().is_ok_and(confirms_last_reply) {
         server.cache.grants.borrow_mut().confirm(thread, recipient.began);
     }
@@ -41,11 +38,16 @@ pub async fn dispatch(server: Rc<Server>, request: Request, reply: Reply) {
         }
         Ok(operation) => {
             let (caller, effect) = (Caller { unique, thread }, Effect::of(&operation));
+            let owner = Credentials { uid, gid };
+            let credentials = owner.of_caller(&operation, || Credentials::of_thread(thread));
+            let context = Context { server: &server, node, owner, credentials, recipient };
             // Boxed once: each future around it would hold, and copy, another instance.
             let work = Box::pin(context.execute(operation, effect));
-            match uid {
-                ROOT => server.run_interruptible(caller, effect, work, reply).await,
-                _ => server.run_interruptible(caller, effect, server.for_user(work), reply).await,
+            // Root may use the reserved space.
+            if credentials.is_root() {
+                server.run_interruptible(caller, effect, work, reply).await;
+            } else {
+                server.run_interruptible(caller, effect, server.for_user(work), reply).await;
             }
         }
     }
@@ -69,7 +71,10 @@ fn confirms_last_reply(operation: &Operation) -> bool {
 struct Context<'s> {
     server: &'s Server,
     node: u64,
-    owner: (u32, u32),
+    /// The owner of a new file.
+    owner: Credentials,
+    /// Those of the caller.
+    credentials: Credentials,
     recipient: Recipient,
 }
 
@@ -120,7 +125,7 @@ impl Context<'_> {
             Operation::Rmdir { name } => server.rmdir(node, name).await.map(empty),
             Operation::Rename { name, to, to_name, mut mode } => {
                 if let RenameMode::Whiteout { uid, gid, .. } = &mut mode {
-                    (*uid, *gid) = self.owner;
+                    (*uid, *gid) = (self.owner.uid, self.owner.gid);
                 }
                 server
                     .rename((node, name), (to, to_name), mode, self.recipient.thread)
@@ -185,9 +190,10 @@ impl Context<'_> {
             }
             Operation::Write { handle, at, data, mut kind } => {
                 // The kernel sets FUSE_WRITE_KILL_SUIDGID for direct writes only.
-                if !kind.is_direct && kind.writer.is_some() {
-                    kind.writer = Some(self.writer());
-                }
+                kind.writer = kind.writer.map(|flagged| match kind.is_direct {
+                    true => Writer { gid: self.credentials.gid, ..flagged },
+                    false => self.writer(),
+                });
                 Box::pin(server.write(handle, at, data, kind)).await.map(encode::size)
             }
             Operation::Fallocate { handle, at, len, mode } => {
@@ -222,12 +228,11 @@ impl Context<'_> {
     /// The writer for requests that carry no flag about set-id bits. The kernel has already cleared
     /// the bits it knows of.
     fn writer(&self) -> Writer {
-        let (uid, gid) = self.owner;
-        Writer { keeps_set_ids: uid == 0, gid }
+        Writer { keeps_set_ids: self.credentials.is_root(), gid: self.credentials.gid }
     }
 
     fn new_file(&self, kind: FileKind, mode: u32, umask: u32) -> NewFile {
-        let (uid, gid) = self.owner;
+        let Credentials { uid, gid } = self.owner;
         NewFile { kind, mode, umask, uid, gid, rdev: 0, target: Vec::new() }
     }
 }

@@ -14,7 +14,8 @@
 //! - The kernel caches names and attributes only while this host holds their lock. Otherwise it
 //!   sends GETATTR before each cached read. So changes by other hosts are visible at once, and
 //!   nothing is served while the lease is expired. page_cache.rs describes the coherence of pages.
-//! - The kernel checks permissions (`default_permissions`).
+//! - The kernel checks permissions (`default_permissions`) and translates the owners of ID-mapped
+//!   mounts. credentials.rs finds the caller for the two privileges that lunfs grants itself.
 //! - `fcntl` and `flock` locks are passed to the core, which makes them cluster-wide (locks.rs).
 //!
 //! Guarantees to applications: docs/guarantees.md.
@@ -22,6 +23,7 @@
 mod caching;
 mod codec;
 mod copy;
+mod credentials;
 mod device;
 mod dispatch;
 mod encode;

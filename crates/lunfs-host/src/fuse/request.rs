@@ -84,7 +84,7 @@ pub struct Request {
     pub unique: u64,
     /// The file or directory.
     pub node: u64,
-    /// The caller's credentials.
+    /// The owner of a new file. Other requests may carry no IDs (credentials.rs).
     pub uid: u32,
     pub gid: u32,
     /// The calling thread; 0 if it is outside our pid namespace.

@@ -9,12 +9,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use lunfs_format::SIZE_MAX;
 use lunfs_host::control::Request;
 use lunfs_host::{Mount, Signals};
 
-use super::fill::{Fill, Format};
+use super::fill::{Fill, Format, ensure_room};
 use super::image::detect::driver_of;
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::target::{Partial, Target};
@@ -30,8 +31,8 @@ pub struct Create {
     /// Path of the new disk, on a mounted volume. It is called PATH.partial until it is complete; a
     /// signal cancels the command and deletes it
     path: PathBuf,
-    /// Size, as in 20G; K, M, G, T and P are powers of 1024 [default with --from: the size of the
-    /// image]
+    /// Size, as in 20G or 1.5TiB; K, M, G, T and P are powers of 1024 [default with --from: the
+    /// size of the image]
     #[arg(long, required_unless_present = "from")]
     size: Option<Size>,
     /// When space is allocated
@@ -63,11 +64,12 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     let (mount, path) = location::name_on_mount(&options.path)?;
     let target = Target::new(&options.path, path.clone())?;
     target.ensure_free()?;
+    options.ensure_within_limits(&target)?;
     let from = options.from.as_deref();
     let image = from.map(|from| Opened::of(from, &options.import_options()?)).transpose()?;
     let mut reply = match (image, options.size) {
         (None, Some(Size(size))) if options.format == Format::Thin => {
-            location::call(&mount, &Request::CreateDisk { path, size: checked_size(size)? })?
+            location::call(&mount, &Request::CreateDisk { path, size })?
         }
         (image, _) => {
             runtime::block_on(create_and_fill(&mount, Arc::new(target), options, image))?;
@@ -85,6 +87,17 @@ pub fn run(options: &Create) -> Result<ExitCode> {
 }
 
 impl Create {
+    /// Refuses an impossible `--size` before an image is fetched or unpacked.
+    fn ensure_within_limits(&self, target: &Target) -> Result<()> {
+        let Some(Size(size)) = self.size else { return Ok(()) };
+        possible_size(size)?;
+        if self.from.is_some() && self.format != Format::Thin {
+            let refused = || format!("cannot create {}; nothing was done", target.shown());
+            ensure_room(size, &target.space()?).with_context(refused)?;
+        }
+        Ok(())
+    }
+
     fn import_options(&self) -> Result<ImportOptions> {
         Ok(ImportOptions {
             format: self.from_format.as_deref().map(driver_of).transpose()?,
@@ -94,15 +107,25 @@ impl Create {
     }
 }
 
+/// Ensures that a disk can have this size.
+fn possible_size(size: u64) -> Result<u64> {
+    if size > SIZE_MAX {
+        let [size, max] = Size::contrasted(size, SIZE_MAX);
+        bail!("invalid size {size}: a disk has at most {max}; nothing was done");
+    }
+    checked_size(size)
+}
+
 fn size_of(options: &Create, image: Option<&Image>) -> Result<u64> {
     let wanted = options.size.map(|Size(size)| size);
     match (wanted, image.map(Image::size)) {
-        (Some(wanted), Some(needed)) if wanted < needed => bail!(
-            "the image has {}, more than {}; nothing was done: omit --size, or shrink the disk \
-             afterwards",
-            Size(needed),
-            Size(wanted)
-        ),
+        (Some(wanted), Some(needed)) if wanted < needed => {
+            let [needed, wanted] = Size::contrasted(needed, wanted);
+            bail!(
+                "the image has {needed}, more than {wanted}; nothing was done: omit --size, or \
+                 shrink the disk afterwards"
+            )
+        }
         (Some(size), _) | (None, Some(size)) => Ok(size),
         (None, None) => bail!("a new disk needs --size"),
     }
@@ -125,7 +148,7 @@ async fn create_and_fill(
         Some(Opened::Ready(image)) => Some(image),
         None => None,
     };
-    let size = checked_size(size_of(options, image.as_ref())?)?;
+    let size = possible_size(size_of(options, image.as_ref())?)?;
     let disk = Arc::new(target.create_partial(mount, size)?);
     let fill = Fill { disk: Arc::clone(&disk), size, format: options.format, image };
     if let Err(error) = until_signal(&mut signals, move |cancelled| fill.run(cancelled)).await {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ValueEnum;
-use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatvfs};
 
 use super::import::Image;
 use super::target::Partial;
@@ -50,28 +50,18 @@ impl Fill {
     /// Fills and syncs the disk.
     pub fn run(&self, cancelled: &AtomicBool) -> Result<()> {
         let stats = fstatvfs(self.disk.file()).context("cannot determine the free space")?;
-        // Includes the root reserve, since root fills the disk.
-        let free = stats.f_bfree.saturating_mul(stats.f_frsize);
-        let needed = self.needed();
-        if self.format == Format::Thin && needed > free {
+        let (needed, free) = (self.needed(), free_space(&stats));
+        let [needed_shown, free_shown] = Size::contrasted(needed, free);
+        if self.format != Format::Thin {
+            ensure_room(needed, &stats)?;
+        } else if needed > free {
             errln!(
-                "the image has up to {} of data, and {} are free: it fits only if much of \
-                 that is zeroes",
-                Size(needed),
-                Size(free)
-            );
-        }
-        if self.format != Format::Thin && needed > free {
-            // Fail early: other writers would get ENOSPC while the attempt fills the volume.
-            bail!(
-                "it needs {}, {} were free; if another host has just freed some, try again in a \
-                 minute",
-                Size(needed),
-                Size(free)
+                "the image has up to {needed_shown} of data, and {free_shown} are free: it fits \
+                 only if much of that is zeroes"
             );
         }
         self.fill(cancelled).map_err(|why| match format!("{why:#}").contains(NO_SPACE) {
-            true => anyhow!("{why:#}: it needs up to {}, {} were free", Size(needed), Size(free)),
+            true => anyhow!("{why:#}: it needs up to {needed_shown}, {free_shown} were free"),
             false => why,
         })
     }
@@ -128,6 +118,25 @@ impl Fill {
         }
         Ok(())
     }
+}
+
+/// Refuses to allocate more than is free: other writers would get ENOSPC while the attempt fills
+/// the volume.
+pub fn ensure_room(needed: u64, volume: &StatVfs) -> Result<()> {
+    let free = free_space(volume);
+    if needed > free {
+        let [needed, free] = Size::contrasted(needed, free);
+        bail!(
+            "it needs {needed}, {free} were free; if another host has just freed some, try again \
+             in a minute"
+        );
+    }
+    Ok(())
+}
+
+/// Includes the root reserve, since root fills the disk.
+fn free_space(volume: &StatVfs) -> u64 {
+    volume.f_bfree.saturating_mul(volume.f_frsize)
 }
 
 fn ensure_not_cancelled(cancelled: &AtomicBool) -> Result<()> {

@@ -278,7 +278,8 @@ impl Pending {
         let mut file = match self {
             Pending::File(file) => file,
             Pending::Remote { source, len, format } => {
-                ensure!(len <= free, "it has {}, and {} are free", Size(len), Size(free));
+                let [has, room] = Size::contrasted(len, free);
+                ensure!(len <= free, "it has {has}, and {room} are free");
                 fetch(&source, format, target, cancelled)?
             }
         };
