@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `decode` | one target per decoder |
 //! | `volume` | whole images and journals: damage, mount, use, check, repair |
+//! | `import` | the parsers of disk images, compressed streams and archives |
 //! | `history` | an undamaged volume and its earlier states |
 //! | `damage` | turns an input into damage |
 //! | `session` | the workload on a damaged volume |
@@ -19,6 +20,7 @@
 mod damage;
 mod decode;
 mod history;
+mod import;
 mod input;
 mod oracle;
 mod seal;
@@ -38,7 +40,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 21] = [
+pub const TARGETS: [Target; 25] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
     Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
@@ -64,6 +66,10 @@ pub const TARGETS: [Target; 21] = [
     Target { name: "journal", run: volume::journal, seeds: volume::seeds },
     Target { name: "image", run: volume::image, seeds: volume::seeds },
     Target { name: "extremes", run: volume::extremes, seeds: volume::extreme_seeds },
+    Target { name: "import_detect", run: import::detect, seeds: import::seeds::raw },
+    Target { name: "import_tables", run: import::tables, seeds: import::seeds::images },
+    Target { name: "import_unpack", run: import::unpack, seeds: import::seeds::packed },
+    Target { name: "import_names", run: import::names, seeds: import::seeds::names },
 ];
 
 /// The target with this name.

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use lunfs_fuzz::{TARGETS, Target, generated};
 
-/// Generated inputs per decoder target and per volume target.
-const INPUTS: (u64, u64) = (20_000, 60);
+/// Generated inputs per decoder target, per volume target and per import target.
+const INPUTS: (u64, u64, u64) = (20_000, 60, 1000);
 
 fn inputs(target: &Target) -> u64 {
     match target.name {
         "image" | "journal" | "extremes" => INPUTS.1,
+        name if name.starts_with("import_") => INPUTS.2,
         _ => INPUTS.0,
     }
 }
@@ -39,6 +40,11 @@ fn decoders_pass_seeds_and_generated_inputs() {
 #[test]
 fn volume_targets_pass_seeds_and_generated_inputs() {
     run_targets(|target| inputs(target) == INPUTS.1);
+}
+
+#[test]
+fn import_targets_pass_seeds_and_generated_inputs() {
+    run_targets(|target| inputs(target) == INPUTS.2);
 }
 
 #[test]

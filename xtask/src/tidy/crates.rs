@@ -12,8 +12,9 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
     ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-array"]),
-    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
-    ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-host"]),
+    ("lunfs-image", &["lunfs-host"]),
+    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image"]),
+    ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-host", "lunfs-image"]),
 ];
 
 /// A separate workspace that contains only one-line fuzz binaries.

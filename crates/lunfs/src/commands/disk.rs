@@ -2,7 +2,6 @@
 
 mod create;
 mod fill;
-mod image;
 mod import;
 mod map;
 mod qemu_img;

@@ -14,9 +14,9 @@ use clap::Args;
 use lunfs_format::SIZE_MAX;
 use lunfs_host::control::Request;
 use lunfs_host::{Mount, Signals};
+use lunfs_image::detect::driver_of;
 
 use super::fill::{Fill, Format, ensure_room};
-use super::image::detect::driver_of;
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::target::{Partial, Target};
 use super::{absolute, bytes, checked_size};

@@ -1,4 +1,4 @@
-//! Imports images through qemu-img.
+//! Imports images through qemu-img, after `lunfs-image` has checked them.
 //!
 //! ```text
 //! a file -------------------------> its format -----> checked --> copied to the disk
@@ -18,19 +18,20 @@ use std::sync::atomic::AtomicBool;
 use anyhow::{Context, Result, anyhow, ensure};
 use lunfs_host::sys::text::decode;
 use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_image::chain::{EXTERNAL_FILES, Graph, Scope, format_of};
+use lunfs_image::detect::{HEAD, Kind, kind};
+use lunfs_image::file::{ImageFile, memory};
+use lunfs_image::parts::{self, Naming, Piece, Start, ensure_not_packed_part, ensure_not_part};
+use lunfs_image::raw;
+use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
 use serde_json::Value;
 
-use super::image::chain::{EXTERNAL_FILES, Graph, Scope, format_of};
-use super::image::detect::{HEAD, Kind, kind};
-use super::image::file::{ImageFile, memory};
-use super::image::parts::{self, Naming, Piece, Start, ensure_not_packed_part, ensure_not_part};
-use super::image::raw;
-use super::image::unpack::{Limits, Unpack};
 use super::qemu_img;
 use super::source::Source;
 use super::target::Target;
 use crate::client::location;
 use crate::output::name::DiskAt;
+use crate::output::progress::Progress;
 use crate::output::size::Size;
 
 /// Fragments of error messages and the advice to append.
@@ -70,6 +71,9 @@ const BLOCK: u64 = 64 << 10;
 const TAIL: u64 = 1 << 20;
 /// A shorter sibling is assumed to be an error page.
 const PART_MIN: u64 = 1 << 20;
+
+/// Memory for the window of a compressed stream: enough for `xz -9` and `zstd --long=31`.
+const WINDOW_MAX: u64 = 2 << 30;
 
 /// Drivers that pass bytes through unchanged.
 const PLAIN: &[&str] = &["raw", "nbd", "http", "https", "ftp", "ftps", "ssh"];
@@ -146,7 +150,7 @@ fn local_image(from: &Path, found: &PinnedPath, declared: &ImportOptions) -> Res
         raw::ensure_finished(&found.display(), |notes| Path::new(&decode(notes)).exists())?;
     }
     let dirs = directories(from, found)?;
-    let mut file = ImageFile::open(found, dirs.clone())?;
+    let mut file = ImageFile::open(found, dirs.clone(), location::is_disk)?;
     file.is_guessed = declared.format.is_none();
     let is_raw = file.is_raw && file.is_guessed;
     if !is_raw && is_packed(&file.bytes_up_to(0, HEAD)?, file.len, declared) {
@@ -212,7 +216,7 @@ fn remote_image(source: Source, declared: &ImportOptions) -> Result<Opened> {
         }
         format => {
             // The header reveals references to other files, but not whether the image is complete.
-            match Graph::of(file, format, Scope::SelfContained) {
+            match Graph::of(file, format, Scope::SelfContained, location::is_disk) {
                 Err(why) if why.to_string().contains(EXTERNAL_FILES) => Err(why),
                 _ => unread(raw),
             }
@@ -284,9 +288,10 @@ impl Pending {
             }
         };
         if is_packed(&file.bytes_up_to(0, HEAD)?, file.len, declared) {
-            let limits = Limits { raw: size.unwrap_or(total), image: total, data: free / 2 };
-            let unpack = Unpack { member: declared.member.as_deref(), limits, cancelled };
-            let unpacked = unpack.run(&file, target.temporary_file()?)?;
+            let raw = size.unwrap_or(total);
+            let limits = Limits { raw, image: total, data: free / 2, window: WINDOW_MAX };
+            let unpack = Unpack { member: declared.member.as_deref(), limits, cancelled, progress };
+            let unpacked = unpack.run(&file, target.temporary_file()?).map_err(explain_limit)?;
             file.ensure_unchanged()?;
             if !file.dirs.is_empty() && unpacked.shown == file.shown {
                 ensure_not_packed_part(&file.shown, &unpacked, raw::UNPACK)?;
@@ -296,6 +301,26 @@ impl Pending {
             ensure!(declared.member.is_none(), "it is not an archive: omit --from-member");
         }
         Image::of(file, declared.format, Scope::SelfContained)
+    }
+}
+
+fn progress(total: u64) -> unpack::Progress {
+    let mut progress = Progress::new("unpacking", total);
+    Box::new(move |done| progress.reach(done))
+}
+
+/// Says where an exceeded limit comes from. Other errors are unchanged.
+fn explain_limit(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<Exceeded>() {
+        Some(&Exceeded::Length(max)) => {
+            anyhow!("it unpacks to more than {}. If it is that large, specify --size", Size(max))
+        }
+        Some(&Exceeded::Allocated(max)) => anyhow!(
+            "it unpacks to more than {} of data: that is half of what is free on the volume, and \
+             the disk needs the same again",
+            Size(max)
+        ),
+        None => error,
     }
 }
 
@@ -332,7 +357,7 @@ impl Image {
                 ensure_not_part(&file, Naming::Counted, advice)?;
             }
         }
-        let graph = Graph::of(file, format, scope)?;
+        let graph = Graph::of(file, format, scope, location::is_disk)?;
         let source = Source::of_graph(&shown, &graph);
         let query = |source: &Source, options: &[&str]| {
             let output = source.call(options, None).and_then(qemu_img::run_json);

@@ -17,9 +17,9 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::Result;
 use lunfs_host::kill_on_parent_exit;
+use lunfs_image::chain::Graph;
 use serde_json::{Value, json};
 
-use super::image::chain::Graph;
 use super::qemu_img::missing;
 
 /// Schemes that qemu-img and nbdkit fetch with curl.

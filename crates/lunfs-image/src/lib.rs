@@ -8,8 +8,16 @@
 //! raw      completeness of a raw disk, by its partitions (layout) and sibling files (parts)
 //! ```
 //!
-//! Invariant: qemu-img receives open files, never names from an image, so it cannot be redirected
-//! to a file that was not checked here.
+//! The crate starts no process, prints nothing and asks no daemon; `lunfs disk create` does. Of the
+//! host crate it uses only `sys`, which has the magic numbers that exports need too.
+//!
+//! Invariants:
+//! - qemu-img receives open files, never names from an image, so it cannot be redirected to a file
+//!   that was not checked here.
+//! - An image is untrusted: no contents cause a panic. The `import_*` targets of `lunfs-fuzz` test
+//!   this.
+
+#![forbid(unsafe_code)]
 
 pub mod chain;
 pub mod detect;

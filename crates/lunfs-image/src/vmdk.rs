@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::file::ImageFile;
-use super::tables::{Number, Table, Tree};
+use crate::file::ImageFile;
+use crate::tables::{Number, Table, Tree};
 
 const SECTOR: u64 = 512;
 /// The last extent may be rounded up to this size.
@@ -134,8 +134,10 @@ pub fn header_for_qemu(start: &[u8]) -> Vec<u8> {
     let end = Number::Le64.at(start, 28).saturating_add(Number::Le64.at(start, 36));
     let end = usize::try_from(end.saturating_mul(SECTOR)).unwrap_or(usize::MAX).max(512);
     let mut header = start[..end.min(start.len() / 512 * 512)].to_vec();
-    while let Some(at) = header.windows(PARENT.len()).position(|bytes| bytes == PARENT) {
-        header[at] = b'#';
+    for at in 0..header.len() {
+        if header[at..].starts_with(PARENT) {
+            header[at] = b'#';
+        }
     }
     header
 }
@@ -338,6 +340,14 @@ mod tests {
         let text = flat.with_files(&["/x".into(), "/y".into()]).expect("a text file");
         assert!(text.contains("CID=0000000a\n"));
         assert!(text.ends_with("RW 64 FLAT \"/x\" 8\nRW 8 FLAT \"/y\" 0\n"), "{text}");
+    }
+
+    /// Regression: the search began anew after each name, which took hours for this header.
+    #[test]
+    fn every_name_of_a_parent_is_commented_out() {
+        let header = header_for_qemu(&b"parentFileNameHint".repeat(100_000));
+        assert!(header.len() > 1 << 20);
+        assert!(header.chunks_exact(18).all(|name| name == b"#arentFileNameHint"));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 
-use super::file::ImageFile;
-use super::tables::{Number, Table};
+use crate::file::ImageFile;
+use crate::tables::{Number, Table};
 
 /// Entries from this value up denote unallocated or zero blocks.
 const UNALLOCATED: u64 = 0xffff_fffe;

@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::file::ImageFile;
-use super::tables::{Number, Table};
+use crate::file::ImageFile;
+use crate::tables::{Number, Table};
 
 const REGIONS: u64 = 192 << 10;
 const MIB: u64 = 1 << 20;
@@ -69,7 +69,7 @@ pub fn check(file: &ImageFile) -> Result<()> {
         let used = size.saturating_sub(index * block).min(block);
         match entry & 7 {
             FULLY_PRESENT | PARTIALLY_PRESENT => {
-                file.ensure_len((entry >> 20) * MIB + used, "data")
+                file.ensure_len(((entry >> 20) * MIB).saturating_add(used), "data")
             }
             _ => Ok(()),
         }

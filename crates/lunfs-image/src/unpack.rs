@@ -1,5 +1,6 @@
 //! Unpacks an image into a file, within size limits.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
@@ -8,19 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use tar::EntryType;
 
-use super::detect::{HEAD, Kind, kind};
-use super::file::ImageFile;
-use super::frames::{Frames, Input};
-use super::holes::{Holes, Sparse};
-use super::member::{Choice, Rank, rank};
-use super::parts::Start;
-use crate::output::progress::Progress;
-use crate::output::size::Size;
+use crate::detect::{HEAD, Kind, kind};
+use crate::file::ImageFile;
+use crate::frames::{Frames, Input};
+use crate::holes::{Holes, Sparse};
+use crate::member::{Choice, DEPTH_MAX, Rank, rank};
+use crate::parts::Start;
 
-/// Maximum nesting of archives and compression, as in `box.tar.gz` with a `disk.vmdk.gz`.
-const DEPTH_MAX: usize = 4;
 /// Maximum number of archive members.
 const MEMBERS_MAX: usize = 100_000;
+/// The footer of a fixed VHD, by which a file may exceed its limit.
+const FOOTER: u64 = 512;
 /// Granularity of writes and zero detection.
 const PIECE: usize = 256 << 10;
 static ZEROES: [u8; PIECE] = [0; PIECE];
@@ -34,15 +33,43 @@ pub struct Limits {
     pub image: u64,
     /// Allocated (non-zero) bytes of either.
     pub data: u64,
+    /// Bytes of memory for the window of a compressed stream.
+    pub window: u64,
 }
+
+/// The error for an image that unpacks to more than a limit, which is given in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exceeded {
+    /// `Limits::raw` or `Limits::image`.
+    Length(u64),
+    /// `Limits::data`.
+    Allocated(u64),
+}
+
+impl fmt::Display for Exceeded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Exceeded::Length(max) => write!(f, "it unpacks to more than {max} bytes"),
+            Exceeded::Allocated(max) => write!(f, "it unpacks to more than {max} bytes of data"),
+        }
+    }
+}
+
+impl std::error::Error for Exceeded {}
+
+/// Receives the number of bytes that were read so far.
+pub type Progress = Box<dyn FnMut(u64)>;
 
 /// Parameters of an unpack operation.
 pub struct Unpack<'a> {
     /// The archive member to extract.
     pub member: Option<&'a str>,
+    /// Bounds on what the image may demand.
     pub limits: Limits,
     /// Set when the user interrupts the command.
     pub cancelled: &'a AtomicBool,
+    /// Starts to report the progress of reading this many bytes.
+    pub progress: fn(u64) -> Progress,
 }
 
 impl Unpack<'_> {
@@ -71,7 +98,7 @@ impl Unpack<'_> {
     }
 
     fn with_progress<R: Read>(&self, stream: R, len: u64) -> ProgressReader<'_, R> {
-        let progress = Progress::new("unpacking", len);
+        let progress = (self.progress)(len);
         ProgressReader { stream, at: 0, cancelled: self.cancelled, progress }
     }
 
@@ -88,7 +115,8 @@ impl Unpack<'_> {
         ensure!(depth < DEPTH_MAX, "it is packed more than {DEPTH_MAX} times");
         match kind {
             Kind::Packed(packing) => {
-                let mut unpacked = Input::new(Frames::new(packing, Input::new(input)));
+                let frames = Frames::new(packing, Input::new(input), self.limits.window);
+                let mut unpacked = Input::new(frames);
                 let member = self.stream(&mut unpacked, output, wanted, depth + 1)?;
                 // Drain the stream to verify its trailing checksum.
                 io::copy(&mut unpacked, &mut io::sink()).context(DAMAGED)?;
@@ -143,9 +171,12 @@ impl Unpack<'_> {
                 None => Input::new(&mut file),
             };
             let head = member.peek(HEAD).context(DAMAGED)?;
-            if !choice.take(&name, size, || classify(&name, head, size)) {
+            if !choice.take(&name, size, || self.classify(&name, head, size)) {
                 continue;
             }
+            // Holes cost no input, so nothing else bounds the time for skipping them.
+            let max = self.limits.raw.max(self.limits.image);
+            ensure!(size <= max.saturating_add(FOOTER), Exceeded::Length(max));
             self.stream(&mut member, output, None, depth + 1)?;
             drop(member);
             let len = file.len;
@@ -169,7 +200,7 @@ impl Unpack<'_> {
             }
             let mut file = Input::new(file);
             let head = file.peek(HEAD).context(DAMAGED)?;
-            if choice.take(&name, size, || classify(&name, head, size)) {
+            if choice.take(&name, size, || self.classify(&name, head, size)) {
                 taken = index;
             }
         }
@@ -179,10 +210,10 @@ impl Unpack<'_> {
         self.stream(&mut Input::new(self.with_progress(file, size)), output, None, 1)?;
         Ok(name)
     }
-}
 
-fn classify(name: &str, head: &[u8], size: u64) -> (Rank, Start) {
-    (rank(name, head, size), Start::of(head, size))
+    fn classify(&self, name: &str, head: &[u8], size: u64) -> (Rank, Start) {
+        (rank(name, head, size, self.limits.window), Start::of(head, size))
+    }
 }
 
 const DAMAGED: &str = "it is truncated or damaged";
@@ -202,7 +233,7 @@ impl<R: Read> Read for ProgressReader<'_, R> {
         }
         let read = self.stream.read(into)?;
         self.at += read as u64;
-        self.progress.reach(self.at);
+        (self.progress)(self.at);
         Ok(read)
     }
 }
@@ -252,23 +283,65 @@ impl Output<'_> {
     fn write(&mut self, piece: &[u8]) -> Result<()> {
         ensure!(!self.unpack.cancelled.load(Ordering::Relaxed), "interrupted by a signal");
         let (len, max) = (piece.len() as u64, self.max);
-        // Allow for the footer of a fixed VHD.
-        if self.at + len > max.saturating_add(512) {
-            bail!("it unpacks to more than {}. If it is that large, specify --size", Size(max));
-        }
+        ensure!(self.at + len <= max.saturating_add(FOOTER), Exceeded::Length(max));
         if piece != &ZEROES[..piece.len()] {
             self.data += len;
             let max = self.unpack.limits.data;
-            if self.data > max {
-                bail!(
-                    "it unpacks to more than {} of data: that is half of what is free on the \
-                     volume, and the disk needs the same again",
-                    Size(max)
-                );
-            }
+            ensure!(self.data <= max, Exceeded::Allocated(max));
             self.file.write_all_at(piece, self.at).context("cannot write to the volume")?;
         }
         self.at += len;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file::memory;
+
+    /// An archive with a sparse file of `size` bytes that starts with `data`.
+    fn sparse_tar(data: &[u8], size: u64) -> Vec<u8> {
+        let mut archive = tar::Builder::new(Vec::new());
+        let size = size.to_string();
+        let keys = [("major", "1"), ("name", "disk.img"), ("realsize", &size)];
+        let keys = keys.map(|(key, value)| {
+            // The length counts its own two digits.
+            let record = format!(" GNU.sparse.{key}={value}\n");
+            format!("{}{record}", record.len() + 2)
+        });
+        let records = keys.concat();
+        append(&mut archive, EntryType::XHeader, records.as_bytes());
+        let mut stored = format!("1\n0\n{}\n", data.len()).into_bytes();
+        stored.resize(512, 0);
+        stored.extend(data);
+        append(&mut archive, EntryType::Regular, &stored);
+        archive.into_inner().unwrap()
+    }
+
+    fn append(archive: &mut tar::Builder<Vec<u8>>, kind: EntryType, bytes: &[u8]) {
+        let mut header = tar::Header::new_ustar();
+        header.set_size(bytes.len() as u64);
+        header.set_entry_type(kind);
+        archive.append_data(&mut header, "member", bytes).unwrap();
+    }
+
+    fn unpacked(bytes: &[u8]) -> Result<ImageFile> {
+        let packed = memory("packed")?;
+        packed.write_all_at(bytes, 0)?;
+        let limits = Limits { raw: 1 << 20, image: 1 << 20, data: 1 << 20, window: 0 };
+        let cancelled = &AtomicBool::new(false);
+        let unpack = Unpack { member: None, limits, cancelled, progress: |_| Box::new(drop) };
+        unpack.run(&ImageFile::new(packed, "packed".into(), Vec::new())?, memory("unpacked")?)
+    }
+
+    /// Regression: the exabytes of zeroes after an inner archive were read to their end, and no
+    /// signal stopped that.
+    #[test]
+    fn a_sparse_member_beyond_the_limits_is_refused_at_once() {
+        let inner = sparse_tar(&[1; 512], 4096);
+        assert_eq!(unpacked(&sparse_tar(&inner, 1 << 20)).unwrap().len, 4096);
+        let refusal = unpacked(&sparse_tar(&inner, 1 << 62)).err().unwrap();
+        assert_eq!(refusal.downcast_ref(), Some(&Exceeded::Length(1 << 20)));
     }
 }

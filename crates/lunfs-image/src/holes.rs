@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, Read};
 
 use anyhow::{Context, Result, ensure};
 
-use super::frames::Input;
+use crate::frames::Input;
 
 /// Bounds the sparse map, which is held in memory.
 const EXTENTS_MAX: u64 = 4 << 20;

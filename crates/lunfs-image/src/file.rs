@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_host::sys::text::encode;
 use lunfs_host::sys::trusted_path::{PinnedPath, is_trusted};
 use rustix::fs::{
     CWD, MemfdFlags, Mode, OFlags, SeekFrom, fgetxattr, fstatfs, memfd_create, openat, seek,
 };
 use rustix::io::Errno;
 use serde_json::{Value, json};
-
-use crate::client::location;
 
 /// Changes are detected by ctime, which advances in ticks of up to 10 ms.
 const TICK: Duration = Duration::from_millis(20);
@@ -24,6 +23,9 @@ const TICK: Duration = Duration::from_millis(20);
 const IS_RAW: &str = "trusted.lunfs-raw";
 /// `TMPFS_MAGIC`.
 const TMPFS: u64 = 0x0102_1994;
+
+/// Tells whether a path is a disk of a mounted volume.
+pub type IsDisk = fn(&Path) -> Result<bool>;
 
 /// An open file.
 pub struct ImageFile {
@@ -45,7 +47,7 @@ pub struct ImageFile {
 /// Resolves a path with `O_PATH`: a real open may have side effects.
 pub fn find(path: &Path) -> Result<PinnedPath> {
     let file = openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-        .with_context(|| format!("cannot find {}", location::shown(path)))?;
+        .with_context(|| format!("cannot find {}", encode(path)))?;
     Ok(PinnedPath::new(file)?)
 }
 
@@ -56,12 +58,12 @@ pub fn memory(name: &str) -> Result<File> {
 
 impl ImageFile {
     /// Opens a resolved file for reading.
-    pub fn open(found: &PinnedPath, dirs: Vec<PathBuf>) -> Result<ImageFile> {
+    pub fn open(found: &PinnedPath, dirs: Vec<PathBuf>, is_disk: IsDisk) -> Result<ImageFile> {
         let shown = found.display();
         let kind = fs::metadata(found)?.file_type();
         ensure!(kind.is_file() || kind.is_block_device(), "{shown} is not a file or block device");
         let file = File::open(found).with_context(|| format!("cannot open {shown}"))?;
-        let is_raw = kind.is_file() && is_raw(&file, found)?;
+        let is_raw = kind.is_file() && is_raw(&file, found, is_disk)?;
         Ok(ImageFile { is_raw, ..ImageFile::new(file, shown, dirs)? })
     }
 
@@ -159,11 +161,11 @@ impl ImageFile {
 }
 
 /// A guest can write the header of any format to its disk.
-fn is_raw(file: &File, found: &PinnedPath) -> Result<bool> {
+fn is_raw(file: &File, found: &PinnedPath, is_disk: IsDisk) -> Result<bool> {
     match fgetxattr(file, IS_RAW, &mut [0; 16]) {
         Ok(_) | Err(Errno::RANGE) => Ok(true),
         // Older daemons report the attribute for plain files only.
-        Err(Errno::NODATA) => location::is_disk(found.name()),
+        Err(Errno::NODATA) => is_disk(found.name()),
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM | Errno::ACCESS) => Ok(false),
         Err(e) => Err(e).with_context(|| format!("cannot access {}", found.display())),
     }

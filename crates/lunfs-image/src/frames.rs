@@ -8,12 +8,9 @@ use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
-use super::detect::{CompressionFormat, HEAD, Kind, is_skippable, kind};
-use super::tables::Number;
+use crate::detect::{CompressionFormat, HEAD, Kind, is_skippable, kind};
+use crate::tables::Number;
 
-/// Maximum window size: enough for `xz -9` and `zstd --long=31`.
-const WINDOW_MAX: u64 = 2 << 30;
-const WINDOW_MAX_KIB: u32 = 2 << 20;
 /// Trailing bytes searched for metadata.
 const REST_MAX: usize = 64 << 10;
 /// Magic of an OpenWrt trailer: `| contents | magic | checksum | kind | length |`. The length
@@ -84,12 +81,14 @@ enum State<'a> {
 /// A decompressing reader. It reaches EOF only if all checksums match.
 pub struct Frames<'a> {
     packing: CompressionFormat,
+    /// Bytes of memory that a frame may demand.
+    window_max: u64,
     state: State<'a>,
 }
 
 impl<'a> Frames<'a> {
-    pub fn new(packing: CompressionFormat, packed: Input<'a>) -> Frames<'a> {
-        Frames { packing, state: State::Between(packed) }
+    pub fn new(packing: CompressionFormat, packed: Input<'a>, window_max: u64) -> Frames<'a> {
+        Frames { packing, window_max, state: State::Between(packed) }
     }
 
     fn next(&self, mut packed: Input<'a>) -> io::Result<State<'a>> {
@@ -106,12 +105,13 @@ impl<'a> Frames<'a> {
         let frame = match self.packing {
             CompressionFormat::Gzip => Frame::Gzip(GzDecoder::new(packed)),
             CompressionFormat::Xz => {
-                let frame = XzReader::new_mem_limit(packed, false, WINDOW_MAX_KIB);
+                let kib = u32::try_from(self.window_max >> 10).unwrap_or(u32::MAX);
+                let frame = XzReader::new_mem_limit(packed, false, kib);
                 Frame::Xz(Box::new(frame))
             }
             CompressionFormat::Bzip2 => Frame::Bzip2(bzip2::bufread::BzDecoder::new(packed)),
             CompressionFormat::Zstd => {
-                let frame = StreamingDecoder::new_with_max_window_size(packed, WINDOW_MAX);
+                let frame = StreamingDecoder::new_with_max_window_size(packed, self.window_max);
                 Frame::Zstd(Box::new(frame.map_err(io::Error::other)?))
             }
         };
@@ -248,7 +248,7 @@ mod tests {
 
     fn unpacked(packed: &[u8]) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
-        Frames::new(CompressionFormat::Gzip, Input::new(packed)).read_to_end(&mut all)?;
+        Frames::new(CompressionFormat::Gzip, Input::new(packed), 0).read_to_end(&mut all)?;
         Ok(all)
     }
 

@@ -13,9 +13,9 @@ use lunfs_host::sys::text::decode;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
-use super::detect::{HEAD, Kind, kind};
-use super::file::{ImageFile, find};
-use super::layout::{is_pool_member, layout};
+use crate::detect::{HEAD, Kind, kind};
+use crate::file::{ImageFile, find};
+use crate::layout::{is_pool_member, layout};
 
 /// Allowed slack: file systems round down to a block, and CDs omit some sectors.
 const ROUNDING: u64 = 512 << 10;
@@ -34,6 +34,7 @@ pub enum Naming {
 /// Classification of the first bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Start {
+    /// Nothing that a disk typically starts with.
     Unknown,
     /// Another image format, a compressed file or an archive.
     Image,
@@ -64,7 +65,9 @@ impl Start {
 /// A file that may be a part.
 #[derive(Clone, Copy)]
 pub struct Piece {
+    /// Length in bytes.
     pub len: u64,
+    /// What its first bytes are.
     pub start: Start,
 }
 

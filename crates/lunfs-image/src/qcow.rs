@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail, ensure};
 
-use super::file::ImageFile;
-use super::tables::{Number, Table, Tree};
+use crate::file::ImageFile;
+use crate::tables::{Number, Table, Tree};
 
 /// Names in a header are shorter than this.
 const NAME_MAX: u64 = 4096;

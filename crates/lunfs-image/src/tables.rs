@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use anyhow::Result;
 
-use super::file::ImageFile;
+use crate::file::ImageFile;
 
 /// Bytes of a table that are read at once.
 const PIECE: u64 = 64 << 10;

@@ -3,8 +3,8 @@
 
 use anyhow::{Result, bail};
 
-use super::layout::{Layout, layout};
-use super::parts::Start;
+use crate::layout::{Layout, layout};
+use crate::parts::Start;
 
 /// Extensions of compressed files and archives.
 const PACKED: &[&str] = &[".gz", ".xz", ".zst", ".bz2", ".zip", ".7z", ".ova", ".tar", ".tgz"];
@@ -32,8 +32,10 @@ fn has_extension(name: &str, ends: &[&str]) -> bool {
 
 /// Advice in case a refused raw disk is in fact complete.
 pub const ADD_FORMAT: &str = "If it really is a raw disk, add --from-format raw";
+/// The same for a disk from a compressed file or an archive.
 pub const UNPACK: &str =
     "If it really is a raw disk, unpack it manually, and add --from-format raw";
+/// The same for a backing file.
 pub const JOIN: &str =
     "If it is complete, flatten the backing chain with `qemu-img convert`, and import that";
 

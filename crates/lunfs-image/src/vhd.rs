@@ -7,8 +7,8 @@ use anyhow::{Result, bail, ensure};
 use lunfs_host::sys::image_format::is_vhd_footer;
 use serde_json::{Value, json};
 
-use super::file::ImageFile;
-use super::tables::{Number, Table};
+use crate::file::ImageFile;
+use crate::tables::{Number, Table};
 
 const SECTOR: u64 = 512;
 /// Maximum padding after the footer: more than an LVM extent.

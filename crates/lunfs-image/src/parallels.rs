@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 
-use super::file::ImageFile;
-use super::tables::{Number, Table};
+use crate::file::ImageFile;
+use crate::tables::{Number, Table};
 
 const SECTOR: u64 = 512;
 

@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 pub use lunfs_host::sys::image_format::{CompressionFormat, is_skippable};
 use lunfs_host::sys::image_format::{Content, content};
 
-use super::tables::Number;
-use super::vmdk::TITLE;
+use crate::tables::Number;
+use crate::vmdk::TITLE;
 
 /// Leading bytes examined. The btrfs superblock lies after the first 64 KiB.
 pub const HEAD: usize = 128 << 10;
@@ -53,8 +53,11 @@ pub fn format_name(driver: &str) -> &str {
 /// The content type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// A compressed stream.
     Packed(CompressionFormat),
+    /// A tar archive, also an OVA.
     Tar,
+    /// A zip archive.
     Zip,
     /// An image, and its format's name in QEMU.
     Image(&'static str),

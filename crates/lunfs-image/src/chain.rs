@@ -17,14 +17,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_host::sys::text::encode;
 use serde_json::{Value, json};
 
-use super::detect::{self, HEAD, Kind, format_name, kind};
-use super::file::{ImageFile, find, memory};
-use super::parts::{Naming, ensure_not_part};
-use super::vmdk::{Descriptor, Extent, TITLE};
-use super::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
-use crate::client::location;
+use crate::detect::{self, HEAD, Kind, format_name, kind};
+use crate::file::{ImageFile, IsDisk, find, memory};
+use crate::parts::{Naming, ensure_not_part};
+use crate::vmdk::{Descriptor, Extent, TITLE};
+use crate::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
 
 /// Maximum length of a backing chain.
 const LAYERS_MAX: usize = 200;
@@ -49,6 +49,7 @@ pub enum Scope {
 /// An image with all its files.
 pub struct Graph {
     scope: Scope,
+    is_disk: IsDisk,
     /// The root node for QEMU.
     pub node: Value,
     /// Images whose reference counts `qemu-img check` can compare.
@@ -69,9 +70,9 @@ enum Check {
 
 impl Graph {
     /// Opens an image and every file that it refers to.
-    pub fn of(file: ImageFile, driver: &str, scope: Scope) -> Result<Graph> {
+    pub fn of(file: ImageFile, driver: &str, scope: Scope, is_disk: IsDisk) -> Result<Graph> {
         let (files, checks, counted) = (Vec::new(), Vec::new(), Vec::new());
-        let mut graph = Graph { scope, node: Value::Null, counted, files, checks };
+        let mut graph = Graph { scope, is_disk, node: Value::Null, counted, files, checks };
         graph.node = graph.layer(file, driver, 0)?;
         Ok(graph)
     }
@@ -303,7 +304,7 @@ impl Graph {
 
     /// Opens a file that `owner` refers to, if its location is permitted.
     fn open_referenced(&self, owner: &ImageFile, name: &[u8], role: &str) -> Result<ImageFile> {
-        let shown = location::shown(OsStr::from_bytes(name));
+        let shown = encode(OsStr::from_bytes(name));
         let owner_shown = &owner.shown;
         if owner.dirs.is_empty() || matches!(self.scope, Scope::SelfContained) {
             bail!("{owner_shown} {EXTERNAL_FILES} ({role} {shown})");
@@ -337,7 +338,10 @@ impl Graph {
                 "{owner_shown} names {shown} as its {role}, which is outside its directory. \
                  {trust}"
             ),
-            _ => ImageFile::open(&found, path.parent().map(Path::to_owned).into_iter().collect()),
+            _ => {
+                let dirs = path.parent().map(Path::to_owned).into_iter().collect();
+                ImageFile::open(&found, dirs, self.is_disk)
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Derives the original size of a raw disk from its partition table, file system or volume header.
 
-use super::tables::Number;
+use crate::tables::Number;
 
 /// The unit of partition tables.
 const SECTOR: u64 = 512;

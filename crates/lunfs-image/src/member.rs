@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::io::Read as _;
 
-use super::detect::{Kind, kind};
-use super::frames::{Frames, Input};
-use super::parts::{Naming, Piece, Start, XVA, is_xva_chunk, other_part};
+use crate::detect::{HEAD, Kind, kind};
+use crate::frames::{Frames, Input};
+use crate::parts::{Naming, Piece, Start, XVA, is_xva_chunk, other_part};
 
 /// How likely a member is the disk. The highest rank is selected if it is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,8 +36,29 @@ const DISK: &[(usize, &[u8])] = &[
 ];
 const CD: &[(usize, &[u8])] = &[(32769, b"CD001")];
 
+/// Maximum nesting of archives and compression, as in `box.tar.gz` with a `disk.vmdk.gz`.
+pub const DEPTH_MAX: usize = 4;
+
 /// The rank of a file by its name, its first bytes and its size.
-pub fn rank(name: &str, head: &[u8], size: u64) -> Rank {
+pub fn rank(name: &str, head: &[u8], mut size: u64, window_max: u64) -> Rank {
+    let mut head = head.to_vec();
+    // A stream can unpack to itself.
+    for _ in 0..DEPTH_MAX {
+        let Kind::Packed(packing) = kind(&head, Some(size)) else { break };
+        let mut inner = Vec::new();
+        let frames = Frames::new(packing, Input::new(&head[..]), window_max);
+        // `head` is a truncated stream: ignore the error after the decodable part.
+        let _ = frames.take(HEAD as u64).read_to_end(&mut inner);
+        if inner.is_empty() {
+            break;
+        }
+        // The size is unknown. A large one keeps the length from suggesting text.
+        (head, size) = (inner, 1 << 40);
+    }
+    rank_of_contents(name, &head, size)
+}
+
+fn rank_of_contents(name: &str, head: &[u8], size: u64) -> Rank {
     let has = |magics: &[(usize, &[u8])]| {
         magics.iter().any(|(at, magic)| head.get(*at..).is_some_and(|it| it.starts_with(magic)))
     };
@@ -46,17 +67,9 @@ pub fn rank(name: &str, head: &[u8], size: u64) -> Rank {
     match kind(head, Some(size)) {
         Kind::Image(_) => Rank::Disk,
         Kind::Tar | Kind::Zip => Rank::Archive,
-        Kind::Packed(packing) => {
-            let mut inner = Vec::new();
-            // `head` is a truncated stream: ignore the error after the decodable part.
-            let _ = Frames::new(packing, Input::new(head)).read_to_end(&mut inner);
+        Kind::Packed(_) => {
             let is_named = ["", ".gz", ".xz", ".zst", ".bz2"].into_iter().any(has_name);
-            match inner.is_empty() {
-                true if is_named => Rank::Named,
-                true => Rank::Data,
-                // The size is unknown. A large one keeps the length from suggesting text.
-                false => rank(&name, &inner, 1 << 40),
-            }
+            if is_named { Rank::Named } else { Rank::Data }
         }
         Kind::Raw if has(NEVER) || !size.is_multiple_of(512) || size == 0 => Rank::Never,
         Kind::Raw if has(CD) => Rank::Data,
@@ -198,17 +211,34 @@ mod tests {
         assert!(choose(None, &two).is_err_and(|why| why.contains("a, b. Choose one with --from")));
     }
 
+    /// Regression: a member was ranked by all that its first 128 KiB unpack to, in memory, and by
+    /// unbounded recursion.
+    #[test]
+    fn ranking_unpacks_only_the_start_of_a_few_layers() {
+        let gzip = |bytes: &[u8]| {
+            let mut packed = Vec::new();
+            let mut encoder = flate2::bufread::GzEncoder::new(bytes, flate2::Compression::fast());
+            encoder.read_to_end(&mut packed).expect("memory");
+            packed
+        };
+        let nested = |depth| (0..depth).fold(b"KDMV".to_vec(), |inner, _| gzip(&inner));
+        assert_eq!(rank("a", &nested(DEPTH_MAX), 512, 0), Rank::Disk);
+        assert_eq!(rank("a", &nested(DEPTH_MAX + 1), 512, 0), Rank::Data);
+        let late_binary = [&b"<html>"[..], &[b' '; HEAD], b"\x01"].concat();
+        assert_eq!(rank("a", &gzip(&late_binary), 512, 0), Rank::Never, "only text was seen");
+    }
+
     #[test]
     fn disks_outrank_other_members() {
         let mut boot = vec![0; 4096];
         boot[510..512].copy_from_slice(&[0x55, 0xaa]);
         let mut firmware = vec![0; 4096];
         firmware[40..44].copy_from_slice(b"_FVH");
-        assert_eq!(rank("a", &boot, 4096), Rank::Disk);
-        assert_eq!(rank("a.RAW", &[0; 4096], 4096), Rank::Named);
-        assert_eq!(rank("vars.img", &firmware, 4096), Rank::Never);
-        assert_eq!(rank("a.nvram", &[0; 4096], 8684), Rank::Never);
-        assert_eq!(rank("a.ovf", b"<?xml version='1.0'?>", 21), Rank::Never);
-        assert_eq!(rank("a.vmdk", b"KDMV\x01\0\0\0", 4096), Rank::Disk);
+        assert_eq!(rank("a", &boot, 4096, 0), Rank::Disk);
+        assert_eq!(rank("a.RAW", &[0; 4096], 4096, 0), Rank::Named);
+        assert_eq!(rank("vars.img", &firmware, 4096, 0), Rank::Never);
+        assert_eq!(rank("a.nvram", &[0; 4096], 8684, 0), Rank::Never);
+        assert_eq!(rank("a.ovf", b"<?xml version='1.0'?>", 21, 0), Rank::Never);
+        assert_eq!(rank("a.vmdk", b"KDMV\x01\0\0\0", 4096, 0), Rank::Disk);
     }
 }
