@@ -1,5 +1,7 @@
 //! Commands, options, exit codes and JSON keys of released versions, which all later versions must
 //! keep. Releases add to these tables and never remove from them.
+//!
+//! `released_schema.rs` has the options and keys that 0.2.0 added.
 
 mod support;
 
@@ -127,6 +129,17 @@ const SCRIPT: &[(&str, i32, &[&str])] = &[
       exports[].moved exports[].path exports[].protocol exports[].read_only exports[].socket"],
     ),
     ("unexport s", 0, &[]),
+    // Since 0.2.0.
+    ("status a --json", 0, &["status summary mounts[].mountpoint mounts[].problems"]),
+    ("df a --json", 0, &["mounts[].size mounts[].available mounts[].used_percent"]),
+    ("ls a --json", 0, &["disks[].path disks[].size"]),
+    ("disk serial a/f one --json", 0, &["path serial"]),
+    ("disk convert a/none", 1, &[]),
+    ("rm --if-no-snapshots a/f", 1, &[]),
+    ("rm a/l --json", 0, &["path names_left snapshots deleted_snapshots"]),
+    ("fence none a", 1, &[]),
+    ("schema none", 2, &[]),
+    // Since 0.1.0.
     ("disk resize a/f +1M", 0, &[]),
     ("disk resize a/f 1M", 1, &[]),
     ("disk resize --shrink a/f 1M", 0, &[]),
