@@ -151,7 +151,7 @@ impl Tree {
     }
 
     /// The program's version and commit, with the time of the last commit so that later ones sort
-    /// higher.
+    /// higher. The package of 0.2.0 calls itself `0.0.0+git...`, and 0.1.0 had none.
     fn upstream_version(&self, time: &str) -> Result<String> {
         let line = shell::output(&mut shell::command(self.0.join(PROGRAM), ["--version"]))?;
         let [_, version, commit] = line.split_whitespace().collect::<Vec<_>>()[..] else {

@@ -356,9 +356,9 @@ fn disks_made_after_resignature_differ_from_those_of_the_original() {
 }
 
 /// Regression: old disks were recognised by the time of the first mount after an upgrade. With a
-/// slow clock, or for a disk that 3d66919 created later, the serial changed under the guest.
+/// slow clock, or for a disk that 0.1.0 created later, the serial changed under the guest.
 #[test]
-fn disks_made_by_version_3d66919_keep_their_serials() {
+fn disks_made_by_version_0_1_0_keep_their_serials() {
     let Some(fixture) = Fixture::new("serial-old") else { return };
     let a = fixture.mount("a");
     run_ok(&fixture, &["disk", "create", "a/disk", "--size", "1M"]);

@@ -293,7 +293,7 @@ fn logs_of(volume: &str) -> Vec<fs::DirEntry> {
     logs.filter(|entry| entry.file_name().to_str().expect("UTF-8").starts_with(volume)).collect()
 }
 
-/// Renames a volume's unflushed-write logs to the names used by version 3d66919.
+/// Renames a volume's unflushed-write logs to the names used by version 0.1.0.
 fn rename_logs_as_released(volume: &str) {
     for entry in logs_of(volume) {
         let name = entry.file_name().into_string().expect("UTF-8");

@@ -3,7 +3,7 @@
 //! | file | serial |
 //! |---|---|
 //! | new disk; file that was exported or assigned one | from its attribute |
-//! | other disk; file of a volume formatted by version 3d66919 | `ADDRESS-BIRTH`, as there |
+//! | other disk; file of a volume formatted by version 0.1.0 | `ADDRESS-BIRTH`, as there |
 //! | other file | hash of address and birth, keyed with the volume's identity |
 //! | snapshot of a disk with the attribute | complement of this hash for the snapshot's layer |
 //! | other snapshot | `ADDRESS-BIRTH` of its layer |
@@ -12,7 +12,7 @@
 //! snapshot is the original file, whose serial the disk has kept.
 //!
 //! Invariants:
-//! - Only a command changes a serial, and it depends on no clock: version 3d66919 and later ones
+//! - Only a command changes a serial, and it depends on no clock: version 0.1.0 and later ones
 //!   report the same serial for a disk that either of them created without the attribute.
 //! - `ADDRESS-BIRTH` is unique within a volume; all other serials are globally unique.
 
@@ -86,7 +86,7 @@ impl Serials {
     }
 
     /// Assigns a random serial to a new disk. After a crash before this, or a failure, which is
-    /// logged, the disk has the serial of version 3d66919.
+    /// logged, the disk has the serial of version 0.1.0.
     pub async fn assign_new(&self, disk: FileId) {
         if let Err(e) = self.assign(disk, None).await {
             tracing::warn!(
@@ -117,7 +117,7 @@ impl Serials {
         }
     }
 
-    /// Whether a file without the attribute has the serial of version 3d66919. That version may
+    /// Whether a file without the attribute has the serial of version 0.1.0. That version may
     /// have made any disk without it, and exported any file of a volume that it formatted.
     async fn has_legacy_serial(&self, file: FileId) -> Result<bool> {
         let is_legacy_volume = self.volume.superblock().compat & COMPAT_SERIALS == 0;
@@ -136,7 +136,7 @@ fn format_serial(number: u64) -> String {
     format!("{:08x}-{:08x}", number >> 32, number & 0xffff_ffff)
 }
 
-/// The serial of every file in version 3d66919.
+/// The serial of every file in version 0.1.0.
 pub fn legacy_serial(id: FileId) -> String {
     format!("{:x}-{:x}", id.addr.0, id.birth)
 }

@@ -86,7 +86,7 @@ fn machine(id: &str, hardware: &str, boot: [u8; 16]) -> [u8; 16] {
     }
 }
 
-/// Hosts of version 3d66919 use the boot id if there is no machine id.
+/// Hosts of version 0.1.0 use the boot id if there is no machine id.
 fn machine_id(text: &str) -> Option<[u8; 16]> {
     hex16(text).filter(|id| *id != [0; 16])
 }

@@ -17,9 +17,13 @@ pub fn add_to(info: &mut Value) {
     info["commit"] = COMMIT.into();
 }
 
-/// The daemon's version in the format of [`BOTH`]. Older daemons do not report it.
+/// The daemon's version in the format of [`BOTH`]. That of 0.1.0 does not report it.
 pub fn of_daemon(info: &Value) -> String {
     match (info["daemon_version"].as_str(), info["daemon_commit"].as_str()) {
+        // This release got its number after it was built.
+        (Some("0.0.0"), Some(commit)) if commit.starts_with("b7e6b8f") => {
+            format!("0.2.0 ({commit})")
+        }
         (Some(version), Some(commit)) => format!("{version} ({commit})"),
         _ => "an older version".to_owned(),
     }

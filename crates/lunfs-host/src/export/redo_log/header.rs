@@ -17,7 +17,7 @@ use crate::sys::identity::process_start;
 pub const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
 /// Size of the header.
 pub const HEADER_LEN: u64 = 4096;
-/// One further pair holds the change time. Version 3d66919 shares the directory, and ignores that
+/// One further pair holds the change time. Version 0.1.0 shares the directory, and ignores that
 /// pair because its incarnation is 0.
 const INCARNATIONS_MAX: usize = 63;
 /// Fields before the clients.

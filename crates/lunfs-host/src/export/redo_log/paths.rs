@@ -14,7 +14,7 @@
 //! another boot are invalid.
 //!
 //! A dead daemon's log may have an outdated name while its clients still wait. Version
-//! 3d66919 uses `IDENTITY-ADDRESS-BIRTH`, and a reattached LUN may have a new device number.
+//! 0.1.0 uses `IDENTITY-ADDRESS-BIRTH`, and a reattached LUN may have a new device number.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -427,7 +427,7 @@ fn log_is_locked_during_replay() {
     assert!(!second.is_refused(vm));
 }
 
-/// Version 3d66919 reads and writes logs in the same directory.
+/// Version 0.1.0 reads and writes logs in the same directory.
 #[test]
 fn older_versions_ignore_the_change_time() {
     let header =
