@@ -252,10 +252,10 @@ fn a_mount_without_room_for_a_journal_fails_promptly() {
     });
 }
 
-/// Version 3d66919 fences and recovers only hosts that show the plain machine id. The locks of a
+/// Version 0.1.0 fences and recovers only hosts that show the plain machine id. The locks of a
 /// dead host that showed the hash were never released, and their waiters could not be killed.
 #[test]
-fn slots_show_the_plain_machine_id_only_while_3d66919_is_live() {
+fn slots_show_the_plain_machine_id_only_while_version_0_1_is_live() {
     const ID: [u8; 16] = [5; 16];
     let World { env, time, lun } = world();
     let mount = async |name: &str, run: u8| {

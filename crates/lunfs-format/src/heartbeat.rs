@@ -104,7 +104,7 @@ pub struct Heartbeat {
     /// A parent process monitors the daemon.
     pub has_parent: bool,
     /// In an exit record: only the process ended, not the machine. In a joining or live slot: the
-    /// host runs a version after 3d66919.
+    /// host runs a version after 0.1.0.
     pub program_only: bool,
     /// The I/O of the host was proven drained.
     pub io_clean: bool,

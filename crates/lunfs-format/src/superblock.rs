@@ -14,7 +14,7 @@ use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 /// Addresses of the two superblock copies.
 pub const SUPERBLOCK_COPIES: [BlockNo; 2] = [BlockNo(0), BlockNo(256)];
 
-/// `compat` bit: the volume was not formatted by version 3d66919. That version gave exported files
+/// `compat` bit: the volume was not formatted by version 0.1.0. That version gave exported files
 /// serials that repeat between volumes, and files on its volumes keep them.
 pub const COMPAT_SERIALS: u64 = 1;
 /// The supported `incompat` bits.

@@ -234,7 +234,7 @@ impl Membership {
         peer.is_some_and(|peer| peer.observation.is_silent())
     }
 
-    /// The machine identity to publish in our slot. On a block device, version 3d66919 fences and
+    /// The machine identity to publish in our slot. On a block device, version 0.1.0 fences and
     /// recovers only hosts that publish the plain machine id. If such a host is live on this
     /// machine, its slot already discloses that id.
     pub(crate) fn published_machine(&self) -> [u8; 16] {
@@ -367,7 +367,7 @@ fn is_declared_dead(heartbeat: &Heartbeat) -> bool {
     matches!(heartbeat.state, HeartbeatState::Dead | HeartbeatState::Claimed)
 }
 
-/// Whether this is a host of version 3d66919 on our machine. Later versions set `program_only`
+/// Whether this is a host of version 0.1.0 on our machine. Later versions set `program_only`
 /// while alive; otherwise two of them that publish the plain machine id would mistake each other
 /// for old hosts and publish it permanently.
 fn is_local_legacy_host(heartbeat: &Heartbeat, identity: &Identity) -> bool {
