@@ -2,6 +2,8 @@
 
 use std::io;
 
+use lunfs_api::{ErrorKind, Failure};
+
 /// A failed operation on the host.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
@@ -9,6 +11,7 @@ pub struct HostError {
     message: String,
     source: Option<io::Error>,
     is_timeout: bool,
+    daemon_kind: Option<ErrorKind>,
 }
 
 /// Result of this crate.
@@ -17,17 +20,27 @@ pub type Result<T, E = HostError> = std::result::Result<T, E>;
 impl HostError {
     /// An error that no system call caused.
     pub fn new(message: impl Into<String>) -> HostError {
-        HostError { message: message.into(), source: None, is_timeout: false }
+        HostError { message: message.into(), source: None, is_timeout: false, daemon_kind: None }
     }
 
     /// An error that a system call caused.
     pub fn io(message: impl Into<String>, cause: impl Into<io::Error>) -> HostError {
-        HostError { message: message.into(), source: Some(cause.into()), is_timeout: false }
+        HostError { source: Some(cause.into()), ..HostError::new(message) }
     }
 
     /// A peer did not respond in time.
     pub fn timeout(message: impl Into<String>) -> HostError {
-        HostError { message: message.into(), source: None, is_timeout: true }
+        HostError { is_timeout: true, ..HostError::new(message) }
+    }
+
+    /// A daemon has responded with a failure.
+    pub fn of_daemon(failure: Failure) -> HostError {
+        HostError { daemon_kind: Some(failure.kind), ..HostError::new(failure.message) }
+    }
+
+    /// Whether a daemon has responded with a failure of this kind.
+    pub fn is_reply(&self, kind: &ErrorKind) -> bool {
+        self.daemon_kind.as_ref() == Some(kind)
     }
 
     /// Whether the operation timed out, which leaves its outcome unknown.

@@ -7,14 +7,15 @@ use super::{File, Finding};
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-format", &[]),
     ("lunfs-array", &[]),
+    ("lunfs-api", &[]),
     ("lunfs-core", &["lunfs-format", "lunfs-testkit"]),
     ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
     ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-array"]),
+    ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-array"]),
     ("lunfs-image", &["lunfs-host"]),
     ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image"]),
-    ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-host", "lunfs-image"]),
+    ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host", "lunfs-image"]),
 ];
 
 /// A separate workspace that contains only one-line fuzz binaries.

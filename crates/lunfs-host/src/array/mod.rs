@@ -52,7 +52,7 @@ pub use lun::ArrayLun;
 pub use open::{Support, has_shared_volume};
 pub use outcome::Outcome;
 pub use protocol::{Command, Firmware, Transfer};
-pub use report::{FENCE, Machine, Report};
+pub use report::FENCE;
 pub use topology::{Port, Sysfs};
 
 use crate::lun::Source;

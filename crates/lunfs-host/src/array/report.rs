@@ -7,55 +7,15 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use lunfs_api::reply::{Machine, Reservation};
 use lunfs_core::env::{IoError, ReservationStatus, ReservationType, Reservations as _};
 use lunfs_format::{Heartbeat, HeartbeatState, Locking, ReservationKey};
-use serde::{Deserialize, Serialize};
 
 use super::Array;
 use super::protocol::{Firmware, Registrant};
 
 /// The name of this fencing method.
 pub const FENCE: &str = "persistent reservation";
-
-/// The state of a shared LUN. Its fields are JSON keys.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Report {
-    /// The identifier of the LUN.
-    pub lun: String,
-    /// Vendor and product.
-    pub array: String,
-    /// The path devices of this machine.
-    pub devices: Vec<String>,
-    /// The most of them that this process has seen at once.
-    #[serde(default)]
-    pub devices_max: usize,
-    /// The type of the reservation, `none`, or why it is unknown.
-    pub state: String,
-    /// How hosts change locks; empty from a daemon of an older version.
-    #[serde(default)]
-    pub locking: String,
-    /// What speaks for or against the array's COMPARE AND WRITE.
-    #[serde(default)]
-    pub why_locking: String,
-    /// The registered keys.
-    pub machines: Vec<Machine>,
-    /// A slot could not be read, so a key without a host may have one.
-    #[serde(default)]
-    pub has_unread_slots: bool,
-    /// What the safety of the volume depends on, but lunfs cannot verify.
-    pub unproven: Vec<String>,
-}
-
-/// A registered key.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Machine {
-    /// The key, in hexadecimal.
-    pub key: String,
-    /// The host whose slot names it, if any.
-    pub host: Option<String>,
-    /// Its paths, each as initiator and target port if the array tells them.
-    pub paths: Vec<String>,
-}
 
 /// What was last read from the array and from the slots.
 #[derive(Default)]
@@ -82,7 +42,7 @@ impl Array {
     }
 
     /// Describes the LUN. `slots` gives the keys their names; `None` is an unreadable slot.
-    pub async fn report(&self, slots: &[Option<Heartbeat>], locking: Locking) -> Report {
+    pub async fn report(&self, slots: &[Option<Heartbeat>], locking: Locking) -> Reservation {
         let has_unread_slots = slots.contains(&None);
         let hosts = slots.iter().flatten().filter(|host| host.state != HeartbeatState::Free);
         let mut names: BTreeMap<_, _> =
@@ -105,7 +65,7 @@ impl Array {
         };
         let mut machines: Vec<Machine> = distinct(&keys).iter().map(machine).collect();
         machines.sort_by(|a, b| a.host.cmp(&b.host));
-        Report {
+        Reservation {
             lun: self.properties.identity.clone(),
             array: self.properties.model.clone(),
             devices: self.paths.port_names(),
@@ -116,6 +76,7 @@ impl Array {
             machines,
             has_unread_slots,
             unproven: self.unproven(locking),
+            ..Reservation::default()
         }
     }
 

@@ -7,13 +7,13 @@ use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use lunfs_api::{Call, Request, Response};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::Pid;
-use serde_json::Value;
 
-use super::{GROUP, Request, Response, group, socket_path};
+use super::{GROUP, group, socket_path};
 use crate::error::{HostError, Result};
 use crate::sys::mount_table::FILE_SYSTEM;
 use crate::sys::mount_table::{Mount, mount_of, mounted_at, mounts};
@@ -29,19 +29,25 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const LINKS_MAX: usize = 8;
 
 /// Sends a request to the daemon of a mount and waits for the response.
-pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
-    call_within(mount, request, timeout_for(request))
+pub fn call<C: Call>(mount: &Mount, call: C) -> Result<C::Reply> {
+    let request = call.into_request();
+    let response = Connection::open_for(mount, &request)?.request(&request, timeout_for(&request));
+    reply_of::<C>(response?)
 }
 
 /// Like [`call`], with the caller's own timeout.
-pub fn call_within(mount: &Mount, request: &Request, timeout: Duration) -> Result<Value> {
-    Connection::open_for(mount, request)?.request(request, timeout).and_then(result_of)
+pub fn call_within<C: Call>(mount: &Mount, call: C, timeout: Duration) -> Result<C::Reply> {
+    let request = call.into_request();
+    reply_of::<C>(Connection::open_for(mount, &request)?.request(&request, timeout)?)
 }
 
-pub(super) fn result_of(response: Response) -> Result<Value> {
+/// The reply in the response to the request `C`.
+pub(crate) fn reply_of<C: Call>(response: Response) -> Result<C::Reply> {
     match response {
-        Response::Ok(value) => Ok(value),
-        Response::Error(why) | Response::Refused(why) => Err(HostError::new(why)),
+        Response::Ok(reply) => serde_json::from_value(reply).map_err(|e| {
+            HostError::new(format!("the request succeeded, but its reply is invalid: {e}"))
+        }),
+        Response::Error(why) | Response::Refused(why) => Err(HostError::of_daemon(why)),
     }
 }
 
@@ -229,7 +235,7 @@ impl Connection {
     pub(super) fn open_for(mount: &Mount, request: &Request) -> Result<Connection> {
         let is_denied = |e: &HostError| e.kind() == Some(io::ErrorKind::PermissionDenied);
         match Connection::open(mount) {
-            Err(e) if is_denied(&e) && request.is_open_to_group() => {
+            Err(e) if is_denied(&e) && group::is_open_to_group(request) => {
                 Connection::open_as_member(mount)
             }
             opened => opened,
@@ -282,9 +288,7 @@ impl Connection {
 
     /// Sends a request and waits for the response.
     pub(crate) fn request(&mut self, request: &Request, timeout: Duration) -> Result<Response> {
-        let mut line = serde_json::to_vec(request).expect("a request is plain data");
-        line.push(b'\n');
-        let sent = self.stream.get_mut().write_all(&line);
+        let sent = self.stream.get_mut().write_all(&request.encode());
         match sent {
             // A daemon with too many clients has sent the reason before it closed the connection.
             Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
@@ -304,7 +308,7 @@ impl Connection {
             .and_then(|()| self.stream.read_line(&mut line));
         match read {
             Ok(0) => Err(HostError::new(format!("{}: it exited", self.error_context()))),
-            Ok(_) => serde_json::from_str(&line)
+            Ok(_) => Response::decode(&line)
                 .map_err(|e| HostError::new(format!("{}: {e}", self.error_context()))),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 let (point, seconds) = (self.point.display(), timeout.as_secs_f32());

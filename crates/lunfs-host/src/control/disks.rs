@@ -6,14 +6,19 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::time::{Duration, Instant};
 
+use lunfs_api::ErrorKind;
+use lunfs_api::reply::{
+    self, DeletedDisk, Disk, DiskBatch, DiskUsage, Done, ListedDisk, ListedSnapshot, NewSnapshot,
+    ResizedDisk, Serial, Snapshot,
+};
+use lunfs_api::request::SnapshotName;
 use lunfs_core::{
-    Attr, DirEntry, DiskSpace, Error, FileId, FileKind, Kind, NewFile, RangeRequest, Result,
+    Attr, DirEntry, Error, FileId, FileKind, Kind, NewFile, RangeRequest, Result, SnapshotSpace,
     SnapshotStatus,
 };
 use lunfs_format::{BLOCK, LOCK_LAST, LockCall, RangeLock, RangeMode, Timestamp};
-use serde_json::{Value, json};
 
-use super::SnapshotName;
+use super::error::{Outcome, RequestError};
 use super::server::Server;
 use crate::export::{ensure_convertible, forget_guest, holders};
 use crate::sys::socket::Owner;
@@ -41,7 +46,7 @@ pub(super) enum Detail {
 
 impl Server {
     /// Creates an empty disk.
-    pub(super) async fn create_disk(&self, path: &str, size: u64, owner: Owner) -> Result<Value> {
+    pub(super) async fn create_disk(&self, path: &str, size: u64, owner: Owner) -> Outcome<Disk> {
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
         let created = self.volume.disks.create_disk(dir.id, &name, new, size).await;
@@ -57,7 +62,7 @@ impl Server {
         (source, snapshot): (&str, Option<&str>),
         path: &str,
         owner: Owner,
-    ) -> Result<Value> {
+    ) -> Outcome<Disk> {
         let disk = self.find_disk(source).await?.id;
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
@@ -70,7 +75,7 @@ impl Server {
     }
 
     /// Converts a regular file to a disk.
-    pub(super) async fn convert_to_disk(&self, path: &str, raw: bool) -> Result<Value> {
+    pub(super) async fn convert_to_disk(&self, path: &str, raw: bool) -> Outcome<Disk> {
         let (dir, name) = self.parent(path).await?;
         let file = self.volume.dirs.lookup(dir.id, &name).await;
         let file = file.map_err(|e| self.with_context(path, e))?;
@@ -87,7 +92,7 @@ impl Server {
         }
         let created = match self.volume.disks.convert_to_disk(dir.id, &name).await {
             Err(e) if e.kind == Kind::Busy => {
-                return Err(self.in_use_error(path, file.id, e).await);
+                return Err(self.in_use_error(path, file.id, e).await.into());
             }
             created => created.map_err(|e| self.with_context(path, e))?,
         };
@@ -107,18 +112,19 @@ impl Server {
     }
 
     /// Returns the serial number that guests see, after changing it if requested.
-    pub(super) async fn serial(&self, path: &str, change: Option<&str>) -> Result<Value> {
+    pub(super) async fn serial(&self, path: &str, change: Option<&str>) -> Outcome<Serial> {
         let (file, serials) = (self.find_regular(path).await?, &self.exports.serials);
         let serial = match change {
             None => serials.of(file).await,
             Some("") => serials.assign(file, None).await,
             Some(serial) => serials.assign(file, Some(serial)).await,
         };
-        Ok(json!({ "path": path, "serial": serial.map_err(|e| self.with_context(path, e))? }))
+        let serial = serial.map_err(|e| self.with_context(path, e))?;
+        Ok(Serial { path: path.into(), serial, ..Serial::default() })
     }
 
     /// Describes a disk and its snapshots.
-    pub(super) async fn disk(&self, path: &str) -> Result<Value> {
+    pub(super) async fn disk(&self, path: &str) -> Outcome<Disk> {
         self.describe_disk(path, self.find_disk(path).await?, Detail::WithSpace).await
     }
 
@@ -127,31 +133,34 @@ impl Server {
         path: &str,
         file: Attr,
         detail: Detail,
-    ) -> Result<Value> {
+    ) -> Outcome<Disk> {
         let disk = self.ensure_disk(path, file)?;
         let snapshots = self.volume.disks.snapshots(disk.id).await?;
         let space = match detail {
             Detail::WithSpace => Some(self.volume.disks.disk_space(disk.id).await?),
             Detail::WithoutLocks => None,
         };
-        let each = snapshots.iter().map(|status| {
-            let mut value = snapshot(status);
+        let listed = |status: &SnapshotStatus| {
             // A concurrently deleted snapshot has no space figures.
-            if let Some(space) = space.as_ref().and_then(|all| all.snapshots.get(&status.name)) {
-                value["allocated"] = bytes(space.own);
-                value["freed_min"] = bytes(space.freed_min);
-                value["freed_max"] = space.freed_max.map_or(Value::Null, bytes);
-            }
-            value
-        });
-        let mut value = with_space(row(path, &disk, each.collect()), space.as_ref());
-        value["serial"] = self.exports.serials.of(disk.id).await?.into();
-        Ok(value)
+            let own = space.as_ref().and_then(|all| all.snapshots.get(&status.name));
+            let (snapshot, space) = (snapshot(status), own.map(snapshot_space));
+            ListedSnapshot { snapshot, space, ..ListedSnapshot::default() }
+        };
+        Ok(Disk {
+            path: path.into(),
+            size: disk.size,
+            allocated: bytes(disk.blocks),
+            kept: space.as_ref().map(|space| bytes(space.kept)),
+            shared_max: space.as_ref().map(|space| bytes(space.shared)),
+            serial: self.exports.serials.of(disk.id).await?,
+            snapshots: snapshots.iter().map(listed).collect(),
+            ..Disk::default()
+        })
     }
 
     /// Lists a batch of the disks and subdirectories in a directory. The `next` cookie is `null` at
     /// the end, and if the directory was removed concurrently.
-    pub(super) async fn disks(&self, path: &str, after: u64) -> Result<Value> {
+    pub(super) async fn disks(&self, path: &str, after: u64) -> Outcome<DiskBatch> {
         self.disks_in(path, self.find(path).await, after, Detail::WithSpace).await
     }
 
@@ -162,7 +171,7 @@ impl Server {
         dir: Result<FileId>,
         after: u64,
         detail: Detail,
-    ) -> Result<Value> {
+    ) -> Outcome<DiskBatch> {
         let entries = match self.entries(dir, after).await {
             Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => Vec::new(),
             other => other.map_err(|e| self.with_context(path, e))?,
@@ -171,13 +180,13 @@ impl Server {
         for entry in &entries {
             let name = encode(OsStr::from_bytes(&entry.name));
             match entry.kind {
-                FileKind::Directory => directories.push(name),
-                FileKind::File => disks.extend(self.row_or_error(&name, entry.id, detail).await),
+                FileKind::Directory => directories.push(Some(name)),
+                FileKind::File => disks.extend(self.row_or_error(name, entry.id, detail).await),
                 _ => {}
             }
         }
         let next = entries.last().map(|entry| entry.cookie);
-        Ok(json!({ "disks": disks, "directories": directories, "next": next }))
+        Ok(DiskBatch { disks, directories, next, denied: None })
     }
 
     async fn entries(&self, dir: Result<FileId>, after: u64) -> Result<Vec<DirEntry>> {
@@ -185,37 +194,47 @@ impl Server {
     }
 
     /// Reports a damaged disk in its row, so that the others are still listed.
-    async fn row_or_error(&self, name: &str, file: FileId, detail: Detail) -> Option<Value> {
-        match self.disk_row(name, file, detail).await {
+    async fn row_or_error(&self, path: String, file: FileId, detail: Detail) -> Option<ListedDisk> {
+        let (usage, error) = match self.usage(file, detail).await {
             // Deleted concurrently.
-            Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => None,
-            Err(e) => Some(json!({ "path": name, "error": e.to_string() })),
-            Ok(row) => row,
-        }
+            Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => return None,
+            Err(e) => (None, Some(e.what)),
+            Ok(usage) => (Some(usage?), None),
+        };
+        Some(ListedDisk { path, error, usage, ..ListedDisk::default() })
     }
 
-    async fn disk_row(&self, name: &str, file: FileId, detail: Detail) -> Result<Option<Value>> {
+    /// `None` for a plain file.
+    async fn usage(&self, file: FileId, detail: Detail) -> Result<Option<DiskUsage>> {
         let attr = self.volume.files.getattr(file).await?;
         if !attr.is_disk {
             return Ok(None);
         }
-        if detail == Detail::WithoutLocks {
-            let snapshots = self.volume.disks.snapshots(file).await?;
-            return Ok(Some(with_space(row(name, &attr, json!(snapshots.len())), None)));
-        }
-        let space = self.volume.disks.disk_space(file).await?;
-        Ok(Some(with_space(row(name, &attr, json!(space.snapshots.len())), Some(&space))))
+        let (snapshots, kept, shared_max) = match detail {
+            Detail::WithoutLocks => (self.volume.disks.snapshots(file).await?.len(), None, None),
+            Detail::WithSpace => {
+                let space = self.volume.disks.disk_space(file).await?;
+                (space.snapshots.len(), Some(bytes(space.kept)), Some(bytes(space.shared)))
+            }
+        };
+        let (size, allocated) = (attr.size, bytes(attr.blocks));
+        Ok(Some(DiskUsage { size, allocated, kept, shared_max, snapshots }))
     }
 
     /// Grows or shrinks a disk, whichever host uses it.
-    pub(super) async fn resize_disk(&self, path: &str, size: u64) -> Result<Value> {
+    pub(super) async fn resize_disk(&self, path: &str, size: u64) -> Outcome<ResizedDisk> {
         let disk = self.find_disk(path).await?.id;
         self.volume.disks.resize_disk(disk, size).await.map_err(|e| self.with_context(path, e))?;
-        Ok(row(path, &self.volume.files.getattr(disk).await?, Value::Null))
+        let Attr { size, blocks, .. } = self.volume.files.getattr(disk).await?;
+        Ok(ResizedDisk { path: path.into(), size, allocated: bytes(blocks), snapshots: None })
     }
 
     /// Unlinks a disk. Removing the last link deletes the disk and its snapshots.
-    pub(super) async fn delete_disk(&self, path: &str, if_no_snapshots: bool) -> Result<Value> {
+    pub(super) async fn delete_disk(
+        &self,
+        path: &str,
+        if_no_snapshots: bool,
+    ) -> Outcome<DeletedDisk> {
         let disk = self.find_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
         let elsewhere = self.volume.disks.ensure_no_other_user(disk.id).await;
@@ -226,7 +245,8 @@ impl Server {
             if started.elapsed() > CLOSE_TIMEOUT {
                 let why = "a process on this host uses the disk; nothing was done. Stop the \
                            VM on it, or `lunfs unexport` it, and delete it then";
-                return Err(Error::new(Kind::Busy, format!("{}: {why}", self.display_path(path))));
+                let why = format!("{}: {why}", self.display_path(path));
+                return Err(RequestError::new(ErrorKind::Busy, why));
             }
             tokio::time::sleep(CLOSE_POLL).await;
         }
@@ -239,13 +259,14 @@ impl Server {
             _ => self.with_context(path, e),
         })?;
         self.volume.data.fsync(dir.id).await?;
-        let names: Vec<_> = deleted.iter().map(|name| String::from_utf8_lossy(name)).collect();
-        Ok(json!({
-            "path": path,
-            "snapshots": deleted.len(),
-            "deleted_snapshots": names,
-            "names_left": disk.nlink.saturating_sub(1),
-        }))
+        let names = deleted.iter().map(|name| String::from_utf8_lossy(name).into_owned());
+        Ok(DeletedDisk {
+            path: path.into(),
+            names_left: disk.nlink.saturating_sub(1).into(),
+            snapshots: deleted.len(),
+            deleted_snapshots: names.collect(),
+            ..DeletedDisk::default()
+        })
     }
 
     /// Refuses a disk that a process or export on any host has locked. QEMU locks its disks on
@@ -291,7 +312,7 @@ impl Server {
     }
 
     /// Snapshots several disks atomically, including all writes completed so far.
-    pub(super) async fn create_snapshots(&self, all: &[SnapshotName]) -> Result<Value> {
+    pub(super) async fn create_snapshots(&self, all: &[SnapshotName]) -> Outcome<Vec<NewSnapshot>> {
         let mut disks = Vec::new();
         for SnapshotName { path, name } in all {
             let disk = self.find_disk(path).await?.id;
@@ -301,7 +322,7 @@ impl Server {
                      delete that one first",
                     self.display_path(path)
                 );
-                return Err(Error::new(Kind::Exists, why));
+                return Err(RequestError::new(ErrorKind::Exists, why));
             }
             disks.push((disk, name.as_bytes()));
         }
@@ -310,11 +331,12 @@ impl Server {
         let mut created = Vec::new();
         for (SnapshotName { path, name }, (disk, _)) in all.iter().zip(disks) {
             let found = self.find_snapshot(disk, name).await?;
-            let mut value = found.as_ref().map_or(json!({}), snapshot);
-            value["path"] = path.as_str().into();
-            created.push(value);
+            // It may have been deleted concurrently.
+            let gone = || Snapshot { name: name.clone(), ..Snapshot::default() };
+            let snapshot = found.as_ref().map_or_else(gone, snapshot);
+            created.push(NewSnapshot { path: path.clone(), snapshot, ..NewSnapshot::default() });
         }
-        Ok(created.into())
+        Ok(created)
     }
 
     async fn find_snapshot(&self, disk: FileId, name: &str) -> Result<Option<SnapshotStatus>> {
@@ -323,7 +345,7 @@ impl Server {
     }
 
     /// Rolls an unused disk back to a snapshot.
-    pub(super) async fn roll_back(&self, path: &str, name: &str) -> Result<Value> {
+    pub(super) async fn roll_back(&self, path: &str, name: &str) -> Outcome<Disk> {
         let disk = self.find_disk(path).await?.id;
         let done = match self.ensure_unlocked(disk).await {
             Ok(()) => self.volume.disks.rollback(disk, name.as_bytes()).await,
@@ -349,19 +371,19 @@ impl Server {
     }
 
     /// Deletes a snapshot.
-    pub(super) async fn delete_snapshot(&self, path: &str, name: &str) -> Result<Value> {
+    pub(super) async fn delete_snapshot(&self, path: &str, name: &str) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
         let deleted = self.volume.disks.delete_snapshot(disk, name.as_bytes()).await;
         deleted.map_err(|e| self.with_context(path, e))?;
         self.volume.data.fsync(disk).await?;
-        Ok(Value::Null)
+        Ok(Done)
     }
 
-    pub(super) async fn find_disk(&self, path: &str) -> Result<Attr> {
+    pub(super) async fn find_disk(&self, path: &str) -> Outcome<Attr> {
         self.ensure_disk(path, self.volume.files.getattr(self.find(path).await?).await?)
     }
 
-    fn ensure_disk(&self, path: &str, attr: Attr) -> Result<Attr> {
+    fn ensure_disk(&self, path: &str, attr: Attr) -> Outcome<Attr> {
         if attr.is_disk {
             return Ok(attr);
         }
@@ -371,11 +393,12 @@ impl Server {
             _ => "a special file",
         };
         let shown = self.display_path(path);
+        // Released clients look for "not a disk" in this text.
         let why = format!(
             "{shown} is {what}, not a disk; nothing was done. Disks are made by `lunfs disk \
              create` and `lunfs clone`; `lunfs disk convert` makes one of a plain file"
         );
-        Err(Error::new(Kind::Invalid, why))
+        Err(RequestError::new(ErrorKind::NotADisk, why))
     }
 
     /// The parent directory and last component of a path.
@@ -441,33 +464,25 @@ impl Server {
     }
 }
 
-fn row(path: &str, disk: &Attr, snapshots: Value) -> Value {
-    json!({
-        "path": path,
-        "size": disk.size,
-        "allocated": bytes(disk.blocks),
-        "snapshots": snapshots,
-    })
+fn bytes(blocks: u64) -> u64 {
+    blocks.saturating_mul(BLOCK as u64)
 }
 
-/// Adds the space used by the backing chain.
-fn with_space(mut row: Value, space: Option<&DiskSpace>) -> Value {
-    row["kept"] = space.map(|space| bytes(space.kept)).into();
-    row["shared_max"] = space.map(|space| bytes(space.shared)).into();
-    row
+fn snapshot(status: &SnapshotStatus) -> Snapshot {
+    Snapshot {
+        name: String::from_utf8_lossy(&status.name).into_owned(),
+        id: id(status.origin),
+        created: rfc3339(status.created),
+        size: status.size,
+    }
 }
 
-fn bytes(blocks: u64) -> Value {
-    blocks.saturating_mul(BLOCK as u64).into()
-}
-
-fn snapshot(status: &SnapshotStatus) -> Value {
-    json!({
-        "name": String::from_utf8_lossy(&status.name),
-        "size": status.size,
-        "created": rfc3339(status.created),
-        "id": id(status.origin),
-    })
+fn snapshot_space(space: &SnapshotSpace) -> reply::SnapshotSpace {
+    reply::SnapshotSpace {
+        allocated: bytes(space.own),
+        freed_min: bytes(space.freed_min),
+        freed_max: space.freed_max.map(bytes),
+    }
 }
 
 /// A snapshot id that is unique in the volume, even if the name is reused.

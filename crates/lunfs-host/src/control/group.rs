@@ -18,19 +18,21 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_api::reply::{DiskBatch, Export};
+use lunfs_api::watch::{Cursor, Status};
+use lunfs_api::{ErrorKind, Failure, Request, Response, request};
 use lunfs_core::{AclKind, Attr, Kind, Result, SurveyedDirectory};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task;
 
 use super::disks::Detail;
+use super::error::{Outcome, respond};
 use super::pace::Pace;
 use super::permission::{Caller, Permissions, READ, SEARCH};
 use super::server::{Listening, Server, accept_one, read_request, reject, write_response};
-use super::{Request, Response};
 use crate::observe::watch::Viewer;
-use crate::observe::watch::status::Cursor;
 use crate::sys::socket::{Bound, Owner};
 use crate::sys::text::decode;
 
@@ -46,45 +48,43 @@ const CONNECTION_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a request that reads all slots, up to 32 MiB, from the LUN.
 const SCAN_PAUSE: Duration = Duration::from_millis(100);
 
-impl Request {
-    /// Whether members of the group may send the request. The match has no wildcard, so that a new
-    /// request must be classified. One that takes or returns names also needs a case in
-    /// `Server::answer_member`.
-    pub(super) fn is_open_to_group(&self) -> bool {
-        match self {
-            Request::Info
-            | Request::Hosts
-            | Request::Counters
-            | Request::Watch { .. }
-            | Request::Locks { path: None }
-            | Request::RangeLocks { path: None }
-            | Request::Exports
-            | Request::Disk { .. }
-            | Request::Disks { .. } => true,
-            // These change nothing, but take the locks of a file from the host that uses it.
-            Request::Locks { path: Some(_) }
-            | Request::RangeLocks { path: Some(_) }
-            | Request::Changes { .. }
-            | Request::Map { .. }
-            | Request::Sync => false,
-            Request::Fence { .. }
-            // Reading the keys stalls some arrays.
-            | Request::ForgetKeys
-            | Request::Unmount { .. }
-            | Request::Restart { .. }
-            | Request::Export { .. }
-            | Request::Unexport { .. }
-            | Request::CreateDisk { .. }
-            | Request::AdoptDisk { .. }
-            | Request::Serial { .. }
-            | Request::ResizeDisk { .. }
-            | Request::DeleteDisk { .. }
-            | Request::DeleteDiskIfNoSnapshots { .. }
-            | Request::CloneDisk { .. }
-            | Request::CreateSnapshots { .. }
-            | Request::Rollback { .. }
-            | Request::DeleteSnapshot { .. } => false,
-        }
+/// Whether members of the group may send the request. The match has no wildcard, so that a new
+/// request must be classified. One that takes or returns names also needs a case in
+/// `Server::answer_member`.
+pub(super) fn is_open_to_group(request: &Request) -> bool {
+    match request {
+        Request::Info
+        | Request::Hosts
+        | Request::Counters
+        | Request::Watch { .. }
+        | Request::Locks { path: None }
+        | Request::RangeLocks { path: None }
+        | Request::Exports
+        | Request::Disk { .. }
+        | Request::Disks { .. } => true,
+        // These change nothing, but take the locks of a file from the host that uses it.
+        Request::Locks { path: Some(_) }
+        | Request::RangeLocks { path: Some(_) }
+        | Request::Changes { .. }
+        | Request::Map { .. }
+        | Request::Sync => false,
+        Request::Fence { .. }
+        // Reading the keys stalls some arrays.
+        | Request::ForgetKeys
+        | Request::Unmount { .. }
+        | Request::Restart { .. }
+        | Request::Export { .. }
+        | Request::Unexport { .. }
+        | Request::CreateDisk { .. }
+        | Request::AdoptDisk { .. }
+        | Request::Serial { .. }
+        | Request::ResizeDisk { .. }
+        | Request::DeleteDisk { .. }
+        | Request::DeleteDiskIfNoSnapshots { .. }
+        | Request::CloneDisk { .. }
+        | Request::CreateSnapshots { .. }
+        | Request::Rollback { .. }
+        | Request::DeleteSnapshot { .. } => false,
     }
 }
 
@@ -173,7 +173,8 @@ impl Drop for Connected {
 
 async fn serve(mut stream: UnixStream, server: &Server, limits: &Limits) -> io::Result<()> {
     let caller = Caller::of(&stream)?;
-    let response = match read_request(&mut stream).await? {
+    let (request, dialect) = read_request(&mut stream).await?;
+    let response = match request {
         Ok(request) => {
             if matches!(request, Request::Info | Request::Hosts | Request::RangeLocks { .. }) {
                 limits.pace.pause(SCAN_PAUSE);
@@ -184,11 +185,11 @@ async fn serve(mut stream: UnixStream, server: &Server, limits: &Limits) -> io::
             };
             server.answer_member(request, &caller).await
         }
-        Err(invalid) => invalid,
+        Err(invalid) => Response::Error(invalid),
     };
     let superblock = server.volume.superblock();
     let secrets = [superblock.volume, superblock.identity].map(|id| id.to_string());
-    write_response(&mut stream, &without_secrets(response, &secrets)).await
+    write_response(&mut stream, without_secrets(response, &secrets), dialect).await
 }
 
 /// Works on any response, so that a new key or error message cannot reveal a secret either.
@@ -205,58 +206,64 @@ fn without_secrets(response: Response, secrets: &[String]) -> Response {
             _ => {}
         }
     }
+    let in_failure = |why: Failure| Failure { message: in_text(why.message, secrets), ..why };
     match response {
         Response::Ok(mut value) => {
             in_value(&mut value, secrets);
             Response::Ok(value)
         }
-        Response::Error(why) => Response::Error(in_text(why, secrets)),
-        Response::Refused(why) => Response::Refused(in_text(why, secrets)),
+        Response::Error(why) => Response::Error(in_failure(why)),
+        Response::Refused(why) => Response::Refused(in_failure(why)),
     }
 }
 
 impl Server {
     async fn answer_member(&self, request: Request, caller: &Caller) -> Response {
-        if !request.is_open_to_group() {
-            return Response::Refused("only root may do this; nothing was done".into());
+        if !is_open_to_group(&request) {
+            return Response::refused(ErrorKind::Denied, "only root may do this; nothing was done");
         }
-        let outcome = match request {
-            Request::Exports => Ok(self.exports_for(caller).await),
-            Request::Watch { since } => Ok(self.watch_for(caller, since).await),
-            Request::Disks { path, after } => self.disks_for(caller, &path, after).await,
-            Request::Disk { path } => match self.find_as(caller, &path, SEARCH).await {
-                Ok(Some(disk)) => self.describe_disk(&path, disk, Detail::WithoutLocks).await,
-                Ok(None) => {
-                    let shown = self.display_path(&path);
-                    return Response::Refused(format!("{shown}: permission denied"));
-                }
-                Err(e) => Err(e),
-            },
-            nameless => {
-                return self.dispatch(nameless, Owner { uid: caller.uid, gid: caller.gid }).await.0;
+        match request {
+            Request::Exports => Response::ok::<request::Exports>(&self.exports_for(caller).await),
+            Request::Watch { since } => {
+                Response::ok::<request::Watch>(&self.watch_for(caller, since).await)
             }
-        };
-        outcome.map_or_else(|e| Response::Error(e.to_string()), Response::Ok)
+            Request::Disks { path, after } => {
+                respond::<request::Disks>(self.disks_for(caller, &path, after).await)
+            }
+            Request::Disk { path } => self.disk_for(caller, &path).await,
+            nameless => self.dispatch(nameless, Owner { uid: caller.uid, gid: caller.gid }).await.0,
+        }
+    }
+
+    async fn disk_for(&self, caller: &Caller, path: &str) -> Response {
+        respond::<request::Disk>(match self.find_as(caller, path, SEARCH).await {
+            Ok(Some(disk)) => self.describe_disk(path, disk, Detail::WithoutLocks).await,
+            Ok(None) => {
+                let why = format!("{}: permission denied", self.display_path(path));
+                return Response::refused(ErrorKind::Denied, why);
+            }
+            Err(e) => Err(e.into()),
+        })
     }
 
     /// The exports, each with its path only if the caller can list all directories above it.
-    async fn exports_for(&self, caller: &Caller) -> Value {
+    async fn exports_for(&self, caller: &Caller) -> Vec<Export> {
         let mut exports = self.exports.check_and_list().await;
-        for export in exports.as_array_mut().into_iter().flatten() {
-            let path = export["path"].as_str().unwrap_or_default();
+        for export in &mut exports {
+            let path = export.path.as_deref().unwrap_or_default();
             let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
             // Without a lease, the lookup would wait.
             let is_visible = !self.volume.is_lease_expired()
                 && matches!(self.readable_dir(caller, dir, READ | SEARCH).await, Ok(Some(_)));
             if !is_visible {
-                export["path"] = Value::Null;
+                export.path = None;
             }
         }
         exports
     }
 
     /// Reading ACLs may take locks. The stored mode grants no more than an ACL does.
-    async fn watch_for(&self, caller: &Caller, since: Option<Cursor>) -> Value {
+    async fn watch_for(&self, caller: &Caller, since: Option<Cursor>) -> Status {
         let (point, user) = (self.mount.point.clone(), caller.clone());
         let can_reach = since.is_some()
             && task::spawn_blocking(move || user.can_reach(&point)).await.unwrap_or(false);
@@ -266,9 +273,9 @@ impl Server {
         self.watch.reply(since, self.exports.list(), Viewer::Member(&may_list)).await
     }
 
-    async fn disks_for(&self, caller: &Caller, path: &str, after: u64) -> Result<Value> {
+    async fn disks_for(&self, caller: &Caller, path: &str, after: u64) -> Outcome<DiskBatch> {
         let Some(dir) = self.readable_dir(caller, path, SEARCH).await.transpose() else {
-            return Ok(json!({ "disks": [], "directories": [], "next": null, "denied": true }));
+            return Ok(DiskBatch { denied: Some(true), ..DiskBatch::default() });
         };
         self.disks_in(path, dir.map(|dir| dir.id), after, Detail::WithoutLocks).await
     }
@@ -311,6 +318,8 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -333,7 +342,8 @@ mod tests {
             hide(Response::Ok(json!([{ "volume": "12-ab", "why": ["not 12-ab"], "n": 1 }]))),
             Response::Ok(json!([{ "volume": null, "why": ["not (hidden)"], "n": 1 }]))
         );
-        assert_eq!(hide(Response::Error("of 12-ab".into())), Response::Error("of (hidden)".into()));
+        let error = |why| Response::error(ErrorKind::Io, why);
+        assert_eq!(hide(error("of 12-ab")), error("of (hidden)"));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Control requests for the allocation map and changed ranges of a disk, a page of runs at a time.
 
-use lunfs_core::{Change, DiskVersion, Mapping, MappingSource, Page, Result};
-use serde_json::{Value, json};
+use lunfs_api::reply::{self, ChangedRun, MappedRun};
+use lunfs_core::{Change, DiskVersion, Mapping, MappingSource, Page};
 
 use super::disks::id;
+use super::error::Outcome;
 use super::server::Server;
 
 impl Server {
@@ -13,11 +14,11 @@ impl Server {
         (since_path, since): (&str, &str),
         (path, snapshot): (&str, Option<&str>),
         from: u64,
-    ) -> Result<Value> {
+    ) -> Outcome<reply::Page<ChangedRun>> {
         let (old, disk) = (self.find_disk(since_path).await?.id, self.find_disk(path).await?.id);
         let moment = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
         let page = self.volume.disks.changes((old, since.as_bytes()), moment, from).await;
-        Ok(page_json(page.map_err(|e| self.with_context(path, e))?, change))
+        Ok(reply_page(page.map_err(|e| self.with_context(path, e))?, change))
     }
 
     /// The allocation map of a disk or snapshot.
@@ -26,40 +27,37 @@ impl Server {
         path: &str,
         snapshot: Option<String>,
         from: u64,
-    ) -> Result<Value> {
+    ) -> Outcome<reply::Page<MappedRun>> {
         let disk = self.find_disk(path).await?.id;
         let snapshot = snapshot.as_deref().map(str::as_bytes);
         let page = self.volume.disks.map(DiskVersion { disk, snapshot }, from);
-        Ok(page_json(page.await.map_err(|e| self.with_context(path, e))?, mapped))
+        Ok(reply_page(page.await.map_err(|e| self.with_context(path, e))?, mapped))
     }
 }
 
-fn page_json<T>(page: Page<T>, run: fn(&T) -> Value) -> Value {
-    json!({
-        "runs": page.runs.iter().map(run).collect::<Value>(),
-        "next": page.next,
-        "size": page.size,
-        "snapshots": page.origins.into_iter().map(id).collect::<Value>(),
-    })
+fn reply_page<T, R: Default>(page: Page<T>, run: fn(&T) -> R) -> reply::Page<R> {
+    reply::Page {
+        runs: page.runs.iter().map(run).collect(),
+        next: page.next,
+        size: page.size,
+        snapshots: page.origins.into_iter().map(id).collect(),
+    }
 }
 
-fn change(Change { at, len, has_data }: &Change) -> Value {
-    json!({ "offset": at, "length": len, "data": has_data })
+fn change(&Change { at, len, has_data }: &Change) -> ChangedRun {
+    ChangedRun { offset: at, length: len, data: has_data, ..ChangedRun::default() }
 }
 
-/// The format of `qemu-img map --output=json`.
-fn mapped(Mapping { at, len, source }: &Mapping) -> Value {
+fn mapped(&Mapping { at, len, source }: &Mapping) -> MappedRun {
     let offset = source.and_then(|MappingSource { offset, .. }| offset);
-    let mut run = json!({
-        "start": at,
-        "length": len,
-        "depth": source.map_or(0, |MappingSource { depth, .. }| depth),
-        "present": source.is_some(),
-        "zero": offset.is_none(),
-        "data": offset.is_some(),
-    });
-    if let Some(offset) = offset {
-        run["offset"] = offset.into();
+    MappedRun {
+        start: at,
+        length: len,
+        depth: source.map_or(0, |MappingSource { depth, .. }| depth),
+        present: source.is_some(),
+        zero: offset.is_none(),
+        data: offset.is_some(),
+        offset,
+        ..MappedRun::default()
     }
-    run
 }

@@ -7,10 +7,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde_json::Value;
+use lunfs_api::Call;
 
-use super::Request;
-use super::client::{Connection, result_of};
+use super::client::{Connection, reply_of};
 use crate::error::{HostError, Result};
 use crate::sys::mount_table::Mount;
 
@@ -22,7 +21,7 @@ fn unanswered() -> MutexGuard<'static, Vec<(Mount, Connection)>> {
 }
 
 /// Like `call_within`, for a query. Takes twice the timeout at most.
-pub fn poll(mount: &Mount, request: &Request, timeout: Duration) -> Result<Value> {
+pub fn poll<C: Call>(mount: &Mount, call: C, timeout: Duration) -> Result<C::Reply> {
     let earlier = unanswered().extract_if(.., |(of, _)| of.is(mount)).next();
     if let Some((_, mut connection)) = earlier
         && let Err(error) = connection.receive(timeout)
@@ -31,12 +30,13 @@ pub fn poll(mount: &Mount, request: &Request, timeout: Duration) -> Result<Value
         keep(mount, connection);
         return Err(error);
     }
+    let request = &call.into_request();
     let mut connection = Connection::open_for(mount, request)?;
     let response = connection.request(request, timeout);
     if response.as_ref().is_err_and(HostError::is_timeout) {
         keep(mount, connection);
     }
-    response.and_then(result_of)
+    response.and_then(reply_of::<C>)
 }
 
 fn keep(mount: &Mount, connection: Connection) {

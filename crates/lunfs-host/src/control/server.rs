@@ -8,23 +8,28 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::{Error, FileId, FileKind, HostStatus, Kind, LockStatus, StopReason, Volume};
-use lunfs_format::{BlockNo, LOCK_LAST, RangeLock, SlotNo};
-use serde_json::{Value, json};
+use lunfs_api::reply::{
+    Done, Fenced, Host, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
+    Unexported,
+};
+use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
+use lunfs_core::{Error, FileId, FileKind, Kind, LockStatus, StopReason, Volume};
+use lunfs_format::BlockNo;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
-use super::{Request, Response, group, socket_path};
-use crate::array::{Array, Firmware, Report};
+use super::error::{Outcome, respond};
+use super::{describe, group, socket_path};
+use crate::array::{Array, Firmware};
 use crate::error::{HostError, Result};
 use crate::export::{ExportOptions, ExportSelector, Exports};
-use crate::observe::fullness::Fullness;
-use crate::observe::watch::{Viewer, Watch};
+use crate::observe::fullness::Level;
+use crate::observe::watch::{self, Viewer, Watch};
 use crate::sys::mount_table::{self, Mount};
 use crate::sys::socket::{Bound, Owner, Socket};
-use crate::sys::text::{decode, encode, hex};
+use crate::sys::text::{decode, encode};
 
 /// Longest request line.
 const REQUEST_MAX: u64 = 64 << 10;
@@ -148,40 +153,41 @@ fn serve(stream: UnixStream, permit: OwnedSemaphorePermit, server: Rc<Server>) {
 
 /// A new socket buffers a short line without blocking. Otherwise the client just sees EOF.
 pub(super) fn reject(stream: &UnixStream, why: &str) {
-    let reply = encode_response(&Response::Error(why.into()));
+    let reply = Response::error(ErrorKind::Failed, why).encode(Dialect::default());
     // Not through tokio, which does not know yet that the socket is writable.
     if let Err(e) = rustix::io::write(stream, &reply) {
         tracing::debug!(event = "control", "cannot notify a rejected client: {e}");
     }
 }
 
-fn encode_response(response: &Response) -> Vec<u8> {
-    let mut line = serde_json::to_vec(response).expect("a response is plain data");
-    line.push(b'\n');
-    line
-}
-
 async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result<()> {
     let caller = stream.peer_cred()?;
     let owner = Owner { uid: caller.uid(), gid: caller.gid() };
-    let (response, _sent) = match read_request(&mut stream).await? {
+    let (request, dialect) = read_request(&mut stream).await?;
+    let (response, _sent) = match request {
         Ok(request) => server.dispatch(request, owner).await,
-        Err(invalid) => (invalid, None),
+        Err(invalid) => (Response::Error(invalid), None),
     };
-    write_response(&mut stream, &response).await
+    write_response(&mut stream, response, dialect).await
 }
 
-/// The request, or the response to an invalid one.
-pub(super) async fn read_request(stream: &mut UnixStream) -> io::Result<Result<Request, Response>> {
+/// The request or why it is invalid, and the form of response that the client understands.
+pub(super) async fn read_request(
+    stream: &mut UnixStream,
+) -> io::Result<(Result<Request, Failure>, Dialect)> {
     let mut line = String::new();
     let mut reader = BufReader::new(stream.take(REQUEST_MAX));
     tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await??;
-    Ok(serde_json::from_str(&line).map_err(|e| Response::Error(format!("invalid request: {e}"))))
+    Ok(Request::decode(&line))
 }
 
-pub(super) async fn write_response(stream: &mut UnixStream, response: &Response) -> io::Result<()> {
+pub(super) async fn write_response(
+    stream: &mut UnixStream,
+    response: Response,
+    dialect: Dialect,
+) -> io::Result<()> {
     // A client that never reads must not pin the response forever.
-    tokio::time::timeout(IO_TIMEOUT, stream.write_all(&encode_response(response))).await?
+    tokio::time::timeout(IO_TIMEOUT, stream.write_all(&response.encode(dialect))).await?
 }
 
 impl Server {
@@ -195,47 +201,67 @@ impl Server {
         if is_read_only && request.changes_files() {
             let point = self.mount.point.display();
             let why = format!("{point} is mounted read-only; nothing was done");
-            return (Response::Error(why), None);
+            return (Response::error(ErrorKind::ReadOnly, why), None);
         }
-        let outcome = match request {
-            Request::Info => self.info().await,
-            Request::ForgetKeys => {
-                // On SCST, reading them beside a compare-and-write can deadlock the array.
-                let is_at_risk = |array: &&Array| {
-                    array.firmware() == Firmware::Scst
-                        && array.is_unsound(self.volume.superblock().locking())
-                };
-                self.config.array.iter().filter(|it| !is_at_risk(it)).for_each(Array::forget_keys);
-                Ok(json!({}))
+        let response = match request {
+            Request::Info => respond::<request::Info>(self.info().await),
+            Request::ForgetKeys => Response::ok::<request::ForgetKeys>(&self.forget_keys()),
+            Request::Hosts => respond::<request::Hosts>(self.hosts().await),
+            Request::Fence { host } => respond::<request::Fence>(self.fence(&host).await),
+            Request::Locks { path } => respond::<request::Locks>(self.locks(path.as_deref()).await),
+            Request::RangeLocks { path } => {
+                respond::<request::RangeLocks>(self.range_locks(path.as_deref()).await)
             }
-            Request::Hosts => self.hosts().await,
-            Request::Fence { host } => self.fence(&host).await,
-            Request::Locks { path } => self.locks(path.as_deref()).await,
-            Request::RangeLocks { path } => self.range_locks(path.as_deref()).await,
-            Request::Counters => Ok(self.counters()),
-            Request::Watch { since } => {
-                Ok(self.watch.reply(since, self.exports.list(), Viewer::Root).await)
+            Request::Counters => Response::ok::<request::Counters>(&watch::counters(&self.volume)),
+            Request::Watch { since } => Response::ok::<request::Watch>(
+                &self.watch.reply(since, self.exports.list(), Viewer::Root).await,
+            ),
+            Request::Sync => respond::<request::Sync>(self.sync().await),
+            Request::Exports => {
+                Response::ok::<request::Exports>(&self.exports.check_and_list().await)
             }
-            Request::Sync => self.volume.sync().await.map(|()| Value::Null),
-            Request::Exports => Ok(self.exports.check_and_list().await),
-            Request::Disk { path } => self.disk(&path).await,
-            Request::Disks { path, after } => self.disks(&path, after).await,
-            Request::CreateDisk { path, size } => self.create_disk(&path, size, owner).await,
-            Request::AdoptDisk { path, raw } => self.convert_to_disk(&path, raw).await,
-            Request::Serial { path, change } => self.serial(&path, change.as_deref()).await,
-            Request::ResizeDisk { path, size } => self.resize_disk(&path, size).await,
-            Request::DeleteDisk { path } => self.delete_disk(&path, false).await,
-            Request::DeleteDiskIfNoSnapshots { path } => self.delete_disk(&path, true).await,
-            Request::CloneDisk { source, snapshot, path } => {
-                self.clone_disk((&source, snapshot.as_deref()), &path, owner).await
+            Request::Disk { path } => respond::<request::Disk>(self.disk(&path).await),
+            Request::Disks { path, after } => {
+                respond::<request::Disks>(self.disks(&path, after).await)
             }
-            Request::CreateSnapshots { all } => self.create_snapshots(&all).await,
-            Request::Rollback { path, name } => self.roll_back(&path, &name).await,
-            Request::DeleteSnapshot { path, name } => self.delete_snapshot(&path, &name).await,
+            Request::CreateDisk { path, size } => {
+                respond::<request::CreateDisk>(self.create_disk(&path, size, owner).await)
+            }
+            Request::AdoptDisk { path, raw } => {
+                respond::<request::AdoptDisk>(self.convert_to_disk(&path, raw).await)
+            }
+            Request::Serial { path, change } => {
+                respond::<request::Serial>(self.serial(&path, change.as_deref()).await)
+            }
+            Request::ResizeDisk { path, size } => {
+                respond::<request::ResizeDisk>(self.resize_disk(&path, size).await)
+            }
+            Request::DeleteDisk { path } => {
+                respond::<request::DeleteDisk>(self.delete_disk(&path, false).await)
+            }
+            Request::DeleteDiskIfNoSnapshots { path } => {
+                respond::<request::DeleteDiskIfNoSnapshots>(self.delete_disk(&path, true).await)
+            }
+            Request::CloneDisk { source, snapshot, path } => respond::<request::CloneDisk>(
+                self.clone_disk((&source, snapshot.as_deref()), &path, owner).await,
+            ),
+            Request::CreateSnapshots { all } => {
+                respond::<request::CreateSnapshots>(self.create_snapshots(&all).await)
+            }
+            Request::Rollback { path, name } => {
+                respond::<request::Rollback>(self.roll_back(&path, &name).await)
+            }
+            Request::DeleteSnapshot { path, name } => {
+                respond::<request::DeleteSnapshot>(self.delete_snapshot(&path, &name).await)
+            }
             Request::Changes { since_path, since, path, snapshot, from } => {
-                self.changes((&since_path, &since), (&path, snapshot.as_deref()), from).await
+                respond::<request::Changes>(
+                    self.changes((&since_path, &since), (&path, snapshot.as_deref()), from).await,
+                )
             }
-            Request::Map { path, snapshot, from } => self.map(&path, snapshot, from).await,
+            Request::Map { path, snapshot, from } => {
+                respond::<request::Map>(self.map(&path, snapshot, from).await)
+            }
             Request::Export {
                 protocol,
                 path,
@@ -263,11 +289,9 @@ impl Server {
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
                 };
-                return (self.export(order).await, None);
+                self.export(order).await
             }
-            Request::Unexport { socket, path, force } => {
-                return (self.unexport(socket, path, force).await, None);
-            }
+            Request::Unexport { socket, path, force } => self.unexport(socket, path, force).await,
             Request::Unmount { force, deadline_ms } => {
                 let deadline = Duration::from_millis(deadline_ms);
                 return self.unmount(Ending::Unmount { force, deadline }).await;
@@ -276,11 +300,22 @@ impl Server {
                 return self.unmount(Ending::Restart { assume_reconnect }).await;
             }
         };
-        let response = match outcome {
-            Ok(value) => Response::Ok(value),
-            Err(e) => Response::Error(e.to_string()),
-        };
         (response, None)
+    }
+
+    fn forget_keys(&self) -> KeysForgotten {
+        // On SCST, reading them beside a compare-and-write can deadlock the array.
+        let is_at_risk = |array: &&Array| {
+            array.firmware() == Firmware::Scst
+                && array.is_unsound(self.volume.superblock().locking())
+        };
+        self.config.array.iter().filter(|it| !is_at_risk(it)).for_each(Array::forget_keys);
+        KeysForgotten::default()
+    }
+
+    async fn sync(&self) -> Outcome<Done> {
+        self.volume.sync().await?;
+        Ok(Done)
     }
 
     /// Consults the mount table, since `mount -o remount` does not notify the daemon.
@@ -295,17 +330,15 @@ impl Server {
         let (sent, delivered) = oneshot::channel();
         // If the receiver is gone, the session is already ending and `replied` fails.
         drop(self.unmounts.send(Unmount { ending, reply, delivered }));
-        let ending = || Response::Error("an unmount is already in progress".into());
+        let ending = || Response::error(ErrorKind::Busy, "an unmount is already in progress");
         (replied.await.unwrap_or_else(|_| ending()), Some(sent))
     }
 
     async fn export(&self, order: ExportOptions) -> Response {
-        let file = match self.find_regular(&order.path).await {
-            Ok(file) => file,
-            Err(e) => return Response::Error(e.to_string()),
-        };
-        let started = self.exports.start(file, order).await;
-        started.map_or_else(|e| Response::Error(e.full_message()), Response::Ok)
+        respond::<request::Export>(match self.find_regular(&order.path).await {
+            Ok(file) => self.exports.start(file, order).await.map_err(Into::into),
+            Err(e) => Err(e.into()),
+        })
     }
 
     async fn unexport(
@@ -321,12 +354,17 @@ impl Server {
                 let now = self.find(&path).await.ok();
                 ExportSelector::File(path, now)
             }
-            _ => return Response::Error("specify the export by either socket or path".into()),
+            _ => {
+                return Response::error(
+                    ErrorKind::Invalid,
+                    "specify the export by either socket or path",
+                );
+            }
         };
         match self.exports.end(&wanted, force).await {
-            Ok(0) => Response::Error(self.not_exported(&wanted)),
-            Ok(count) => Response::Ok(json!({ "ended": count })),
-            Err(e) => Response::Refused(e.full_message()),
+            Ok(0) => Response::error(ErrorKind::NotFound, self.not_exported(&wanted)),
+            Ok(ended) => Response::ok::<request::Unexport>(&Unexported { ended }),
+            Err(e) => Response::refused(ErrorKind::Busy, e.full_message()),
         }
     }
 
@@ -344,9 +382,8 @@ impl Server {
         }
     }
 
-    async fn info(&self) -> lunfs_core::Result<Value> {
+    async fn info(&self) -> Outcome<Overview> {
         let (volume, config) = (&self.volume, &self.config);
-        let superblock = volume.superblock();
         let stopped = volume.stopped().map(|reason| match reason {
             StopReason::Unmounted => "unmounted".to_owned(),
             StopReason::Stopped(why) => why,
@@ -355,43 +392,34 @@ impl Server {
         let space = tokio::time::timeout(Duration::from_secs(1), volume.store.space());
         let (space, reservation) = tokio::join!(space, self.reservation());
         let space = space.ok().and_then(Result::ok);
-        Ok(json!({
-            "label": superblock.label,
-            "volume": superblock.identity.to_string(),
-            "source": config.source,
-            "mountpoint": encode(&self.mount.point),
-            "device": format!("{}:{}", self.mount.device.0, self.mount.device.1),
-            "name": config.name,
-            "slot": volume.slot().0,
-            "pid": std::process::id(),
-            "program_replaced": is_program_replaced(),
-            "daemon_version": config.build.0,
-            "daemon_commit": config.build.1,
-            "read_only": self.is_read_only(),
-            "fence": config.fence,
-            "key": volume.key().map(|key| key.to_string()),
-            "reservation": reservation,
-            "io": config.engine.name(),
-            "stopped": stopped,
-            "lease_expired": volume.is_lease_expired(),
-            "logical_block": superblock.logical_block,
-            "volume_blocks": superblock.volume_blocks,
-            "cluster_blocks": superblock.group_blocks,
-            "pulse_ms": superblock.timing.heartbeat_ms,
-            "lease_ms": superblock.timing.lease_ms,
-            "claim_ms": superblock.timing.claim_ms,
-            "locking": superblock.locking().name(),
-            "blocks_total": space.map(|space| space.total),
-            "blocks_free": space.map(|space| space.free),
-            "blocks_available": space.map(|space| space.available),
-            "blocks_available_to_root": space.map(|space| space.available_to_root),
+        let mount = MountState {
+            mountpoint: encode(&self.mount.point),
+            device: format!("{}:{}", self.mount.device.0, self.mount.device.1),
+            name: config.name.clone(),
+            slot: volume.slot().0,
+            pid: std::process::id(),
+            daemon_version: Some(config.build.0.into()),
+            daemon_commit: Some(config.build.1.into()),
+            program_replaced: Some(is_program_replaced()),
+            read_only: self.is_read_only(),
+            key: volume.key().map(|key| key.to_string()),
+            io: Some(config.engine.name().into()),
+            stopped,
+            lease_expired: volume.is_lease_expired(),
+            blocks_total: space.map(|space| space.total),
+            blocks_free: space.map(|space| space.free),
+            blocks_available: space.map(|space| space.available),
+            blocks_available_to_root: space.map(|space| space.available_to_root),
             // Computed without hysteresis, so it may differ from the last log entry.
-            "fullness": space.map(|space| Fullness::Enough.next(&space).name()),
-        }))
+            fullness: space.map(|space| Level::Enough.next(&space).into()),
+        };
+        let properties = describe::properties(config.source.clone(), volume.superblock());
+        let fence = config.fence.into();
+        Ok(Overview { properties, fence, reservation, mount, ..Overview::default() })
     }
 
     /// The state of the array.
-    async fn reservation(&self) -> Option<Report> {
+    async fn reservation(&self) -> Option<Reservation> {
         let array = self.config.array.as_ref()?;
         let hosts = tokio::time::timeout(Duration::from_secs(3), self.volume.hosts()).await;
         let slots = match hosts {
@@ -401,16 +429,16 @@ impl Server {
         Some(array.report(&slots, self.volume.superblock().locking()).await)
     }
 
-    async fn fence(&self, host: &str) -> lunfs_core::Result<Value> {
+    async fn fence(&self, host: &str) -> Outcome<Fenced> {
         let fenced = self.volume.fence_host(host).await?;
-        Ok(json!({ "fenced": fenced.iter().map(ToString::to_string).collect::<Vec<_>>() }))
+        Ok(Fenced { fenced: fenced.iter().map(ToString::to_string).collect() })
     }
 
-    async fn hosts(&self) -> lunfs_core::Result<Value> {
-        Ok(self.volume.hosts().await?.iter().map(host).collect())
+    async fn hosts(&self) -> Outcome<Vec<Host>> {
+        Ok(self.volume.hosts().await?.iter().map(describe::host).collect())
     }
 
-    async fn locks(&self, path: Option<&str>) -> lunfs_core::Result<Value> {
+    async fn locks(&self, path: Option<&str>) -> Outcome<Vec<Lock>> {
         let wanted = match path {
             Some(path) => Some(self.find(path).await?.addr),
             None => None,
@@ -418,10 +446,10 @@ impl Server {
         let is_wanted = |lock: &LockStatus| wanted.is_none_or(|addr: BlockNo| addr == lock.addr);
         let mut locks = self.volume.locks();
         locks.retain(is_wanted);
-        Ok(locks.iter().map(lock).collect())
+        Ok(locks.iter().map(describe::lock).collect())
     }
 
-    async fn range_locks(&self, path: Option<&str>) -> lunfs_core::Result<Value> {
+    async fn range_locks(&self, path: Option<&str>) -> Outcome<Vec<RangeLock>> {
         let locks = match path {
             None => self.volume.file_locks.local_range_locks(),
             Some(path) => {
@@ -431,16 +459,11 @@ impl Server {
             }
         };
         if locks.is_empty() {
-            return Ok(json!([]));
+            return Ok(Vec::new());
         }
         let hosts = self.volume.hosts().await?;
-        let rows = locks.iter().map(|(file, lock)| range_lock(*file, lock, &hosts));
+        let rows = locks.iter().map(|(file, lock)| describe::range_lock(*file, lock, &hosts));
         Ok(rows.collect())
-    }
-
-    fn counters(&self) -> Value {
-        let list = self.volume.counters().list();
-        list.into_iter().map(|(name, count)| (name.to_owned(), json!(count))).collect()
     }
 
     pub(super) async fn find_regular(&self, path: &str) -> lunfs_core::Result<FileId> {
@@ -472,55 +495,4 @@ fn is_program_replaced() -> bool {
     // The link is read without I/O, unlike the attributes of its target.
     let program = std::fs::read_link("/proc/self/exe");
     program.is_ok_and(|path| path.as_os_str().as_bytes().ends_with(b" (deleted)"))
-}
-
-fn host(status: &HostStatus) -> Value {
-    let SlotNo(slot) = status.slot;
-    let Some(heartbeat) = &status.heartbeat else {
-        return json!({ "slot": slot, "state": "corrupt", "is_self": status.is_self });
-    };
-    json!({
-        "slot": slot,
-        "state": format!("{:?}", heartbeat.state).to_lowercase(),
-        "is_self": status.is_self,
-        "name": heartbeat.name,
-        "incarnation": heartbeat.incarnation.0,
-        "counter": heartbeat.counter,
-        "progress": heartbeat.progress,
-        "pid": heartbeat.pid,
-        "boot": hex(&heartbeat.boot),
-        "machine": hex(&heartbeat.machine),
-        "key": heartbeat.fence_key.map(|key| key.to_string()),
-        "has_parent": heartbeat.has_parent,
-        "claimer": heartbeat.claimer.map(|holder| holder.to_string()),
-        "claim_attempts": heartbeat.claim_attempts,
-        "claim_failure": format!("{:?}", heartbeat.claim_failure).to_lowercase(),
-        "silence_ms": status.silence_ms,
-    })
-}
-
-fn lock(status: &LockStatus) -> Value {
-    json!({
-        "address": status.addr.0,
-        "mode": format!("{:?}", status.mode).to_lowercase(),
-        "holder": status.holder.map(|holder| holder.to_string()),
-        "generation": status.generation.to_string(),
-    })
-}
-
-fn range_lock(file: FileId, lock: &RangeLock, hosts: &[HostStatus]) -> Value {
-    let slot = lock.lock_owner.host.slot;
-    let host = hosts.iter().find(|host| host.slot == slot).and_then(|host| host.heartbeat.as_ref());
-    json!({
-        "file": file.addr.0,
-        "first": lock.first,
-        // To the end of the file, wherever that is.
-        "last": (lock.last < LOCK_LAST).then_some(lock.last),
-        "call": format!("{:?}", lock.call).to_lowercase(),
-        "mode": format!("{:?}", lock.mode).to_lowercase(),
-        "state": format!("{:?}", lock.state).to_lowercase(),
-        "slot": slot.0,
-        "host": host.map(|heartbeat| &heartbeat.name),
-        "pid": lock.pid,
-    })
 }

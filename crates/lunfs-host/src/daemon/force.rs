@@ -22,13 +22,13 @@ use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use lunfs_api::{Request, Response, request};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use serde_json::Value;
 
-use crate::control::{Connection, Request, Response};
+use crate::control::{Connection, reply_of};
 use crate::error::{HostError, Result};
 use crate::sys::fusectl::FuseConnection;
 use crate::sys::mount_table::{Mount, mounted_at};
@@ -117,30 +117,30 @@ pub fn unmount(mount: &Mount, deadline: Duration) -> Result<ForcedUnmount> {
     let response = daemon.connection.request(&request, deadline.saturating_add(LEAVE_TIMEOUT));
     let is_gone = !target.is_mounted()?;
     match response {
-        Ok(Response::Ok(value)) => {
+        Ok(response @ Response::Ok(_)) => {
             // The caller named another mount of the file system, which is dead now.
             if !is_gone {
                 target.abort_and_detach()?;
             }
-            return Ok(clean(&value));
+            return Ok(clean(response));
         }
-        Ok(Response::Error(why)) if is_gone => return Ok(ForcedUnmount::Unclean(why)),
-        Ok(Response::Refused(why)) => return Err(HostError::new(why)),
+        Ok(Response::Error(why)) if is_gone => return Ok(ForcedUnmount::Unclean(why.message)),
+        Ok(Response::Refused(why)) => return Err(HostError::of_daemon(why)),
         // The daemon failed to detach the mount or did not respond.
         Ok(_) | Err(_) => {}
     }
     target.abort_and_detach()?;
     // Without its users, the daemon may still finish.
     Ok(match daemon.connection.receive(LEAVE_TIMEOUT) {
-        Ok(Response::Ok(value)) => clean(&value),
-        Ok(Response::Error(why) | Response::Refused(why)) => ForcedUnmount::Unclean(why),
+        Ok(response @ Response::Ok(_)) => clean(response),
+        Ok(Response::Error(why) | Response::Refused(why)) => ForcedUnmount::Unclean(why.message),
         Err(_) => ForcedUnmount::Detached(daemon.kill()?),
     })
 }
 
-fn clean(value: &Value) -> ForcedUnmount {
-    let names = value["taken_from"].as_array().into_iter().flatten();
-    ForcedUnmount::Clean(names.filter_map(|name| name.as_str().map(str::to_owned)).collect())
+/// The unmount has succeeded even if its reply is invalid.
+fn clean(response: Response) -> ForcedUnmount {
+    ForcedUnmount::Clean(reply_of::<request::Unmount>(response).unwrap_or_default().taken_from)
 }
 
 /// A connection to a daemon, and its process.

@@ -21,13 +21,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_api::reply::Unmounted;
+use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::{StopReason, Volume};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
-use serde_json::json;
 use tokio::task::{self, JoinHandle};
 
-use crate::control::{Control, Ending, Response, Unmount};
+use crate::control::{Control, Ending, Unmount};
 use crate::error::Result;
 use crate::export::{Exports, SavedList};
 use crate::fuse::{FuseMount, FuseOptions};
@@ -211,7 +212,9 @@ impl Session {
             if let Some((reply, delivered)) = caller {
                 // The client may be gone. Otherwise the response must be sent before we exit.
                 let response = match (&detached, &outcome) {
-                    (Ok(_), None) => Response::Refused(self.in_use_elsewhere().await),
+                    (Ok(_), None) => {
+                        Response::refused(ErrorKind::Busy, self.in_use_elsewhere().await)
+                    }
                     _ => response(&detached, outcome.as_ref()),
                 };
                 drop(reply.send(response));
@@ -446,18 +449,25 @@ async fn scan(mount: &Mount, exports: &Exports) -> Option<Busy> {
 fn response(detached: &Result<Busy, DetachError>, outcome: Option<&Result<MountExit>>) -> Response {
     match (detached, outcome) {
         (Err(DetachError::Busy(busy)), _) => {
-            Response::Refused(format!("the mount is busy: {busy}"))
+            Response::refused(ErrorKind::Busy, format!("the mount is busy: {busy}"))
         }
-        (Err(DetachError::Failed(e)), _) => Response::Error(format!("umount failed: {e}")),
-        (Ok(_), Some(Ok(MountExit::Stopped(why)))) => Response::Error(format!(
-            "the kernel's mount is gone, but the slot was not freed ({why}); others take it over"
-        )),
-        (Ok(_), Some(Ok(MountExit::Lossy(why)))) => Response::Error(format!(
-            "unmounted, but not everything could be written ({why}); synced data is safe"
-        )),
-        (Ok(_), Some(Err(e))) => Response::Error(e.full_message()),
+        (Err(DetachError::Failed(e)), _) => {
+            Response::error(ErrorKind::Failed, format!("umount failed: {e}"))
+        }
+        (Ok(_), Some(Ok(MountExit::Stopped(why)))) => Response::error(
+            ErrorKind::Stopped,
+            format!(
+                "the kernel's mount is gone, but the slot was not freed ({why}); others take it \
+                 over"
+            ),
+        ),
+        (Ok(_), Some(Ok(MountExit::Lossy(why)))) => Response::error(
+            ErrorKind::Io,
+            format!("unmounted, but not everything could be written ({why}); synced data is safe"),
+        ),
+        (Ok(_), Some(Err(e))) => Response::error(ErrorKind::Failed, e.full_message()),
         (Ok(taken_from), Some(Ok(MountExit::Unmounted | MountExit::Restart)) | None) => {
-            Response::Ok(json!({ "taken_from": taken_from.names() }))
+            Response::ok::<request::Unmount>(&Unmounted { taken_from: taken_from.names() })
         }
     }
 }

@@ -16,7 +16,7 @@
 //! - An export holds the same image locks as QEMU, from before its socket exists until its last
 //!   request has completed (`locks`).
 //! - One export at a time writes a disk, and one guest any file (`file/writer.rs`).
-//! - A new protocol needs a module here and a variant of `Protocol`.
+//! - A new protocol needs a module here and a variant of `Protocol` in `lunfs-api`.
 //!
 //! Guarantees to clients: docs/guarantees.md#exports.
 
@@ -35,5 +35,4 @@ mod vhost_user_blk;
 pub(crate) use file::forget_guest;
 pub(crate) use locks::holders;
 pub(crate) use raw::{ensure_convertible, ensure_raw};
-pub use registry::Protocol;
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};

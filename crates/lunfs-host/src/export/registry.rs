@@ -29,10 +29,10 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_api::reply::{self, ExportState, NewExport};
+pub(super) use lunfs_api::request::Protocol;
 use lunfs_core::{FileId, Kind, Volume, Writer};
 use rustix::fs::{OFlags, fcntl_getfl};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task;
 
@@ -48,7 +48,6 @@ use crate::sys::socket::{Owner, Socket};
 use crate::sys::text::encode;
 use accept::accept;
 pub(crate) use saved::{SavedExport, SavedList};
-use state::State;
 
 /// Exports per mount, so that they and their clients cannot exhaust file descriptors.
 const EXPORTS_MAX: usize = 32;
@@ -61,30 +60,11 @@ const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// How long a new client waits for the previous one to drain and flush.
 const ROOM_MAX: Duration = Duration::from_secs(5);
 
-/// The protocol of an export.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Protocol {
-    /// Network block device on a Unix socket.
-    Nbd,
-    /// A virtio block device served through shared guest memory.
-    VhostUserBlk,
-}
-
-impl Protocol {
-    fn name(self) -> &'static str {
-        match self {
-            Protocol::Nbd => "NBD",
-            Protocol::VhostUserBlk => "vhost-user-blk",
-        }
-    }
-
-    /// Concurrent clients. A vhost-user device belongs to a single guest.
-    fn clients_max(self) -> usize {
-        match self {
-            Protocol::Nbd => CLIENTS_MAX,
-            Protocol::VhostUserBlk => 1,
-        }
+/// Concurrent clients. A vhost-user device belongs to a single guest.
+fn clients_max(protocol: Protocol) -> usize {
+    match protocol {
+        Protocol::Nbd => CLIENTS_MAX,
+        Protocol::VhostUserBlk => 1,
     }
 }
 
@@ -161,7 +141,7 @@ struct Export {
     /// It was restored beside a reader's locks, and has only those of a read-only export.
     awaits_reader: Cell<bool>,
     /// The result of the last check; `None` while one runs.
-    state: watch::Sender<Option<State>>,
+    state: watch::Sender<Option<ExportState>>,
 }
 
 impl Exports {
@@ -187,7 +167,7 @@ impl Exports {
     }
 
     /// Exports a file and returns its entry in `list`.
-    pub async fn start(&self, id: FileId, options: ExportOptions) -> Result<Value> {
+    pub async fn start(&self, id: FileId, options: ExportOptions) -> Result<NewExport> {
         self.start_or_restore(id, options, false).await
     }
 
@@ -196,7 +176,7 @@ impl Exports {
         id: FileId,
         options: ExportOptions,
         is_restored: bool,
-    ) -> Result<Value> {
+    ) -> Result<NewExport> {
         let queues = vhost_user_blk::queues(&options)?;
         self.ensure_drained(id)?;
         let cannot = |e| HostError::new(format!("cannot export it: {e}"));
@@ -244,21 +224,19 @@ impl Exports {
             saved,
             file: Rc::downgrade(&file),
             awaits_reader: Cell::new(awaits_reader),
-            state: watch::Sender::new(Some(State::Ok)),
+            state: watch::Sender::new(Some(ExportState::Ok)),
         });
         tracing::info!(event = "export", "{} is exported", export.label());
         self.list.borrow_mut().push(Rc::clone(&export));
         self.save();
-        let mut entry = self.describe(&export);
-        entry["state"] = json!(State::Ok);
-        if !file.read_only
-            && let Err(e) = self.volume.disks.ensure_no_other_user(id).await
-        {
-            entry["not_yet"] = e.what.into();
-        }
-        entry["warning"] = self.warn_of_other_writers(&export, &file).await.into();
+        let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
+        let not_yet = match file.read_only {
+            true => None,
+            false => self.volume.disks.ensure_no_other_user(id).await.err().map(|e| e.what),
+        };
+        let warning = Some(self.warn_of_other_writers(&export, &file).await);
         task::spawn_local(accept(export, file));
-        Ok(entry)
+        Ok(NewExport { not_yet, warning, export: entry })
     }
 
     /// Acquires image locks, which exclude all users but other exports. A snapshot is immutable and
@@ -408,18 +386,30 @@ impl Exports {
         self.redo_log.take().into_values().for_each(|log| log.forget());
     }
 
-    /// Describes all exports as JSON.
-    pub fn list(&self) -> Value {
+    /// Describes all exports, without their states.
+    pub fn list(&self) -> Vec<reply::Export> {
         self.list.borrow().iter().map(|export| self.describe(export)).collect()
     }
 
-    fn describe(&self, export: &Export) -> Value {
-        let mut entry = export.describe();
-        // With "file", these identify the exported file across mounts. A copy of a volume has the
-        // same identity but another LUN.
-        entry["volume"] = self.volume.superblock().identity.to_string().into();
-        entry["storage"] = self.log_paths.storage().into();
-        entry
+    fn describe(&self, export: &Export) -> reply::Export {
+        reply::Export {
+            protocol: export.protocol.name().to_lowercase(),
+            path: Some(export.path.clone()),
+            socket: encode(export.socket.name.path()),
+            read_only: export.read_only,
+            shared: export.shared,
+            serial: export.serial.clone(),
+            clients: export.clients.get() as u64,
+            moved: export.counts.direct.get(),
+            copied: export.counts.copied.get(),
+            waits_for_space: Some(export.counts.waits_for_space()),
+            // These identify the exported file across mounts. A copy of a volume has the same
+            // identity but another LUN.
+            volume: Some(self.volume.superblock().identity.to_string()),
+            storage: self.log_paths.storage().into(),
+            file: legacy_serial(export.id),
+            ..reply::Export::default()
+        }
     }
 
     /// Describes the exports that have clients.
@@ -518,22 +508,6 @@ impl Export {
         }
     }
 
-    fn describe(&self) -> Value {
-        json!({
-            "protocol": self.protocol.name().to_lowercase(),
-            "path": self.path,
-            "socket": encode(self.socket.name.path()),
-            "read_only": self.read_only,
-            "shared": self.shared,
-            "serial": self.serial,
-            "file": legacy_serial(self.id),
-            "clients": self.clients.get(),
-            "moved": self.counts.direct.get(),
-            "copied": self.counts.copied.get(),
-            "waits_for_space": self.counts.waits_for_space(),
-        })
-    }
-
     fn label(&self) -> String {
         let (path, protocol) = (&self.path, self.protocol.name());
         format!("{path} over {protocol} at {}", self.socket.name.path().display())
@@ -559,7 +533,7 @@ impl Export {
     /// A restarted VM connects while its predecessor's writes are being flushed, and does not
     /// retry.
     async fn wait_for_room(&self) -> bool {
-        let room = self.until_fewer_than(self.protocol.clients_max());
+        let room = self.until_fewer_than(clients_max(self.protocol));
         tokio::time::timeout(ROOM_MAX, room).await.is_ok()
     }
 

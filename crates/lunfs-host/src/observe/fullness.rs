@@ -11,9 +11,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_api::event::{Event, SpaceChange};
+use lunfs_api::reply::Fullness;
 use lunfs_core::{Space, Volume};
 use lunfs_format::BLOCK;
 use tokio::time::sleep;
+
+use super::hooks;
 
 /// Available percentage below which space is low.
 const LOW: u64 = 10;
@@ -27,9 +31,9 @@ const NEAR: u64 = 2 * LOW;
 /// Delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The free-space level of a volume.
+/// The free-space level of a volume, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fullness {
+pub enum Level {
     /// No action is needed.
     Enough,
     /// Space should be freed soon.
@@ -38,28 +42,29 @@ pub enum Fullness {
     Critical,
 }
 
-impl Fullness {
+impl Level {
     /// The new level, given that the previous one was `self`.
-    pub fn next(self, space: &Space) -> Fullness {
+    pub fn next(self, space: &Space) -> Level {
         // The level worsens at once, but improves only with hysteresis.
         level(space, 0).max(self.min(level(space, HYSTERESIS)))
     }
+}
 
-    /// For logs and scripts.
-    pub fn name(self) -> &'static str {
-        match self {
-            Fullness::Enough => "enough",
-            Fullness::Low => "low",
-            Fullness::Critical => "critical",
+impl From<Level> for Fullness {
+    fn from(level: Level) -> Fullness {
+        match level {
+            Level::Enough => Fullness::Enough,
+            Level::Low => Fullness::Low,
+            Level::Critical => Fullness::Critical,
         }
     }
 }
 
-fn level(space: &Space, margin: u64) -> Fullness {
+fn level(space: &Space, margin: u64) -> Level {
     match () {
-        () if is_below(space, CRITICAL + margin) => Fullness::Critical,
-        () if is_below(space, LOW + margin) => Fullness::Low,
-        () => Fullness::Enough,
+        () if is_below(space, CRITICAL + margin) => Level::Critical,
+        () if is_below(space, LOW + margin) => Level::Low,
+        () => Level::Enough,
     }
 }
 
@@ -68,11 +73,11 @@ fn is_below(space: &Space, percent: u64) -> bool {
 }
 
 /// The result of the last poll.
-pub type Polled = Cell<Option<(Space, Fullness)>>;
+pub type Polled = Cell<Option<(Space, Level)>>;
 
-/// Logs every change of the level until the mount ends.
+/// Reports every change of the level until the mount ends.
 pub async fn watch(volume: Rc<Volume>, polled: Rc<Polled>) {
-    let mut now = Fullness::Enough;
+    let mut now = Level::Enough;
     while volume.stopped().is_none() {
         // This blocks while the lease is expired. Errors are reported by the operations they
         // affect.
@@ -82,10 +87,9 @@ pub async fn watch(volume: Rc<Volume>, polled: Rc<Polled>) {
         };
         let next = now.next(&space);
         if next > now {
-            warn(next, &space);
+            report_shortage(next.into(), &space);
         } else if next < now {
-            let percent = percent_available(&space);
-            tracing::info!(event = "space", fullness = next.name(), percent, "space was freed");
+            report_relief(next.into(), &space);
         }
         now = next;
         polled.set(Some((space, now)));
@@ -93,20 +97,27 @@ pub async fn watch(volume: Rc<Volume>, polled: Rc<Polled>) {
     }
 }
 
-fn warn(fullness: Fullness, space: &Space) {
+fn report_shortage(fullness: Fullness, space: &Space) {
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
-    tracing::warn!(
-        event = "space",
-        fullness = fullness.name(),
-        total = bytes(space.total),
-        available = bytes(space.available),
+    let (total, available) = (bytes(space.total), bytes(space.available));
+    let message = format!(
         "{} % of the volume are available, {} MiB: delete unneeded disks or snapshots, or \
          move some to another volume; `lunfs disk list` shows the size of each and the space it \
          uses. On a full volume, VMs on vhost-user-blk wait and resume by themselves; QEMU pauses \
          others until `cont`",
         percent_available(space),
-        bytes(space.available) >> 20,
+        available >> 20,
     );
+    tracing::warn!(event = "space", fullness = fullness.as_str(), total, available, "{message}");
+    let (total, available) = (Some(total), Some(available));
+    hooks::offer(Event::Space(SpaceChange { fullness, total, available, percent: None }), &message);
+}
+
+fn report_relief(fullness: Fullness, space: &Space) {
+    let (percent, message) = (percent_available(space), "space was freed");
+    tracing::info!(event = "space", fullness = fullness.as_str(), percent, "{message}");
+    let change = SpaceChange { fullness, percent: Some(percent), ..SpaceChange::default() };
+    hooks::offer(Event::Space(change), message);
 }
 
 /// A poll reads 64 blocks, which refresh the free counts of up to 4 GiB that other hosts may have
@@ -131,7 +142,7 @@ mod tests {
 
     #[test]
     fn each_threshold_is_reported_once_per_direction() {
-        let mut now = Fullness::Enough;
+        let mut now = Level::Enough;
         let mut reported = Vec::new();
         for available in [500, 100, 99, 101, 99, 119, 120, 99, 30, 29, 49, 29, 50, 10, 119, 10, 900]
         {
@@ -141,7 +152,7 @@ mod tests {
             }
             now = next;
         }
-        use Fullness::{Critical, Enough, Low};
+        use Level::{Critical, Enough, Low};
         assert_eq!(
             reported,
             [
@@ -160,11 +171,11 @@ mod tests {
 
     #[test]
     fn a_volume_that_fills_at_once_is_critical_at_once() {
-        assert_eq!(Fullness::Enough.next(&with(0)), Fullness::Critical);
+        assert_eq!(Level::Enough.next(&with(0)), Level::Critical);
         let available = u64::MAX;
         let largest =
             Space { total: available, free: available, available, available_to_root: available };
-        assert_eq!(Fullness::Critical.next(&largest), Fullness::Enough);
+        assert_eq!(Level::Critical.next(&largest), Level::Enough);
         assert_eq!(percent_available(&largest), 100);
         assert_eq!(percent_available(&Space::default()), 0);
     }

@@ -7,14 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
+use lunfs_api::watch::{BOUNDS_US, BUCKETS, Histogram};
 
-/// The upper bounds of the buckets in microseconds. One more bucket has no bound.
-pub const BOUNDS_US: [u64; 18] = [
-    25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
-    1_000_000, 2_500_000, 5_000_000, 10_000_000,
-];
-const BUCKETS: usize = BOUNDS_US.len() + 1;
 const SHARDS: usize = 16;
 
 /// A kind of request.
@@ -111,21 +105,6 @@ fn bucket_of(nanos: u64) -> usize {
     BOUNDS_US.partition_point(|bound| bound * 1000 < nanos)
 }
 
-/// The completed requests of one kind.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Histogram {
-    /// The kind.
-    pub op: String,
-    /// Requests in each bucket of [`BOUNDS_US`], not cumulative.
-    pub buckets: [u64; BUCKETS],
-    /// The sum of their latencies.
-    pub nanos: u64,
-    /// The bytes of those that succeeded.
-    pub bytes: u64,
-    /// Those that failed.
-    pub errors: u64,
-}
-
 /// All histograms since the process started.
 pub(crate) fn histograms() -> Vec<Histogram> {
     let histogram = |(op, name): (usize, &&str)| {
@@ -153,41 +132,6 @@ pub(crate) fn in_flight() -> Vec<(&'static str, u64)> {
     completed.enumerate().filter(|(op, _)| is_busy(*op)).map(|(_, kind)| kind).collect()
 }
 
-impl Histogram {
-    /// The number of requests.
-    pub fn count(&self) -> u64 {
-        self.buckets.iter().sum()
-    }
-
-    /// The requests that came after `earlier`.
-    pub(crate) fn since(&self, earlier: &Histogram) -> Histogram {
-        Histogram {
-            op: self.op.clone(),
-            buckets: std::array::from_fn(|at| self.buckets[at] - earlier.buckets[at]),
-            nanos: self.nanos.wrapping_sub(earlier.nanos),
-            bytes: self.bytes.wrapping_sub(earlier.bytes),
-            errors: self.errors - earlier.errors,
-        }
-    }
-
-    /// Estimates a percentile in microseconds as Prometheus does: linearly within its bucket.
-    pub(crate) fn percentile_us(&self, percent: u64) -> Option<u64> {
-        // In hundredths of a request.
-        let mut rank = u128::from(self.count()) * u128::from(percent);
-        let mut lower = 0;
-        for (count, upper) in self.buckets.iter().zip(BOUNDS_US) {
-            let count = u128::from(*count) * 100;
-            if count > 0 && rank <= count {
-                return u64::try_from(u128::from(upper - lower) * rank / count)
-                    .ok()
-                    .map(|part| lower + part);
-            }
-            (rank, lower) = (rank - count, upper);
-        }
-        (self.count() > 0).then_some(lower)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,16 +139,5 @@ mod tests {
     #[test]
     fn a_bound_belongs_to_its_bucket() {
         assert_eq!([0, 25_000, 25_001, 1_000_000, u64::MAX].map(bucket_of), [0, 0, 1, 5, 18]);
-    }
-
-    #[test]
-    fn percentiles_are_interpolated_within_their_bucket() {
-        let mut histogram = Histogram::default();
-        assert_eq!(histogram.percentile_us(50), None);
-        (histogram.buckets[2], histogram.buckets[5]) = (80, 20);
-        let percentiles = [40, 80, 90, 100].map(|percent| histogram.percentile_us(percent));
-        assert_eq!(percentiles, [75, 100, 750, 1000].map(Some));
-        histogram.buckets[BUCKETS - 1] = 100;
-        assert_eq!(histogram.percentile_us(99), Some(10_000_000));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
+use lunfs_api::watch::LongWait;
 
 use crate::sys::latency;
 
@@ -36,22 +36,6 @@ pub struct Wait(u64);
 impl Drop for Wait {
     fn drop(&mut self) {
         waits().remove(&self.0);
-    }
-}
-
-/// A wait that has lasted for [`LONG`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LongWait {
-    /// Completes the sentence "waiting for".
-    pub what: String,
-    /// Its length so far.
-    pub seconds: u64,
-}
-
-impl std::fmt::Display for LongWait {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "waiting ({} s) for {}", self.seconds, self.what)
     }
 }
 

@@ -5,12 +5,13 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_host::control::{self, Request};
+use lunfs_api::reply::Overview;
+use lunfs_api::{Call, ErrorKind, request};
+use lunfs_host::control;
 use lunfs_host::sys::device_name;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::sys::trusted_path::{self, PinnedPath};
 use lunfs_host::{HostError, Mount};
-use serde_json::Value;
 
 use crate::error::CouldNotRun;
 use crate::logging::waits;
@@ -43,8 +44,13 @@ impl Location {
 }
 
 /// Sends a request to the mount's daemon. A timeout yields exit code 2: the outcome is unknown.
-pub fn call(mount: &Mount, request: &Request) -> Result<Value> {
+pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
     waits::show_during(mount, || control::call(mount, request)).map_err(map_timeout)
+}
+
+/// Whether `call` has failed because the daemon responded with this kind of error.
+pub fn is_reply(error: &anyhow::Error, kind: &ErrorKind) -> bool {
+    error.downcast_ref::<HostError>().is_some_and(|error| error.is_reply(kind))
 }
 
 /// Runs a lookup, which may wait for a lock of another host.
@@ -56,11 +62,11 @@ fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_host::Result<T>) -> Result
 }
 
 /// The state of a mount, with the keys as the array lists them now.
-pub fn current_info(mount: &Mount) -> Result<Value> {
+pub fn current_info(mount: &Mount) -> Result<Overview> {
     // An older daemon does not know this request, and the group may not send it.
-    match waits::show_during(mount, || control::call(mount, &Request::ForgetKeys)) {
+    match waits::show_during(mount, || control::call(mount, request::ForgetKeys)) {
         Err(e) if e.is_timeout() => Err(map_timeout(e)),
-        _ => call(mount, &Request::Info),
+        _ => call(mount, request::Info),
     }
 }
 
@@ -74,6 +80,11 @@ fn map_timeout(error: HostError) -> anyhow::Error {
 /// A path for messages: output shows bytes that are not UTF-8 as `\xe9`.
 pub fn shown(path: impl AsRef<Path>) -> String {
     encode(path.as_ref())
+}
+
+/// An absolute path for JSON output. Links are not resolved.
+pub fn absolute(path: &Path) -> Result<String> {
+    Ok(encode(std::path::absolute(path)?))
 }
 
 /// The encoded, canonical path of a source for messages: `/dev/mapper/ds1`, not `/dev/dm-0`.
@@ -96,8 +107,8 @@ pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
 /// Whether a file is a disk of a mounted volume.
 pub fn is_disk(path: &Path) -> Result<bool> {
     let Some(mount) = control::containing_mount(path)? else { return Ok(false) };
-    match call(&mount, &Request::Disk { path: path_on(&mount, path)? }) {
-        Err(why) if why.to_string().contains("not a disk") => Ok(false),
+    match call(&mount, request::Disk { path: path_on(&mount, path)? }) {
+        Err(why) if is_reply(&why, &ErrorKind::NotADisk) => Ok(false),
         reply => reply.map(|_| true),
     }
 }

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
+use lunfs_api::reply::{self, Overview};
+use lunfs_api::request;
+use lunfs_api::watch::{Cursor, Export, Host, Space, Status};
 use lunfs_format::BLOCK;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::now_ms;
-use lunfs_host::observe::watch::status::{Cursor, Space, Status};
 use lunfs_host::{HostError, Mount};
-use serde_json::{Value, from_value};
 
 /// A daemon that does not answer in this time counts as hung. Prometheus waits for 10 s.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,9 +63,9 @@ impl Target {
             why: format!("no lunfs volume is mounted at {}", self.point.display()),
         };
         let mount = self.mount.as_ref().ok_or_else(unmounted)?;
-        let status = match control::poll(mount, &Request::Watch { since }, TIMEOUT) {
-            Err(e) if e.to_string().contains("unknown variant") => of_older_daemon(mount),
-            reply => reply.and_then(|it| from_value(it).map_err(|e| HostError::new(e.to_string()))),
+        let status = match control::poll(mount, request::Watch { since }, TIMEOUT) {
+            Err(e) if e.is_reply(&lunfs_api::ErrorKind::UnknownRequest) => of_older_daemon(mount),
+            reply => reply,
         };
         status.map_err(|error| match mount.is_mounted() {
             Ok(false) => unmounted(),
@@ -86,26 +87,42 @@ fn state_of(error: &HostError) -> &'static str {
 
 /// A daemon from before `Request::Watch` has no latencies, paths, waits, events or disks.
 fn of_older_daemon(mount: &Mount) -> lunfs_host::Result<Status> {
-    let call = |request| control::poll(mount, &request, TIMEOUT);
-    let (info, hosts) = (call(Request::Info)?, call(Request::Hosts)?);
-    let text = |key: &str| info[key].as_str().unwrap_or_default().to_owned();
-    let bytes = |key: &str| info[key].as_u64().map(|blocks| blocks.saturating_mul(BLOCK as u64));
-    let space = bytes("blocks_total").zip(bytes("blocks_free")).map(|(total, free)| Space {
-        total,
-        free,
-        available: bytes("blocks_available").unwrap_or(free),
-        fullness: text("fullness"),
+    let Overview { properties, fence, mount: state, .. } =
+        control::poll(mount, request::Info, TIMEOUT)?;
+    let hosts = control::poll(mount, request::Hosts, TIMEOUT)?;
+    let counters = control::poll(mount, request::Counters, TIMEOUT)?;
+    let exports = control::poll(mount, request::Exports, TIMEOUT).unwrap_or_default();
+    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
+    let space = state.blocks_total.zip(state.blocks_free).map(|(total, free)| Space {
+        total: bytes(total),
+        free: bytes(free),
+        available: bytes(state.blocks_available.unwrap_or(free)),
+        fullness: state.fullness.unwrap_or_default(),
     });
     Ok(Status {
-        label: text("label"),
-        name: text("name"),
-        fence: text("fence"),
+        label: properties.label,
+        name: state.name,
+        fence,
         now_ms: now_ms(),
-        heartbeat_ms: info["pulse_ms"].as_u64().unwrap_or_default(),
+        heartbeat_ms: properties.pulse_ms.into(),
         space,
-        hosts: from_value(hosts).unwrap_or_default(),
-        counters: from_value(call(Request::Counters)?).unwrap_or_default(),
-        exports: from_value(call(Request::Exports).unwrap_or(Value::Null)).unwrap_or_default(),
+        hosts: hosts.into_iter().map(watched).collect(),
+        counters,
+        exports: exports.into_iter().map(Export::from).collect(),
         ..Status::default()
     })
+}
+
+fn watched(host: reply::Host) -> Host {
+    let heartbeat = host.heartbeat.unwrap_or_default();
+    Host {
+        slot: host.slot,
+        incarnation: heartbeat.incarnation,
+        name: heartbeat.name,
+        state: host.state,
+        is_self: host.is_self == Some(true),
+        counter: heartbeat.counter,
+        silence_ms: host.monitored.and_then(|monitored| monitored.silence_ms),
+        ..Host::default()
+    }
 }

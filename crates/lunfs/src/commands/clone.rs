@@ -5,8 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_host::control::Request;
-use lunfs_host::sys::text::encode;
+use lunfs_api::request;
 
 use crate::client::location;
 use crate::output::name::DiskAt;
@@ -39,10 +38,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             options.path.display()
         );
     }
-    let request = Request::CloneDisk { source, snapshot: snapshot.clone(), path };
-    let mut reply = location::call(&mount, &request)?;
+    let request = request::CloneDisk { source, snapshot: snapshot.clone(), path };
+    let mut reply = location::call(&mount, request)?;
     if options.json {
-        reply["path"] = encode(std::path::absolute(&options.path)?).into();
+        reply.path = location::absolute(&options.path)?;
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }

@@ -5,13 +5,15 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::reply::{Fullness, MountState, Overview};
+use lunfs_api::{record, request};
 use lunfs_format::BLOCK;
-use lunfs_host::control::{self, Request};
-use serde_json::{Value, json};
+use lunfs_host::control;
+use serde_json::json;
 
 use crate::client::location;
-use crate::commands::disk;
-use crate::output::out::{self, errln, outln};
+use crate::output::out::{self, errln, or_dash, outln};
+use crate::output::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -23,6 +25,36 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The space of a mount, with the meanings of df(1).
+    pub struct Row {
+        /// Absolute path.
+        pub mountpoint: String,
+        /// Canonical path of the image or device.
+        pub source: String,
+        /// Name of the volume; may be empty.
+        pub label: String,
+        /// Space for files and metadata; null, like the following keys, if the storage takes over 1
+        /// s.
+        #[unit(bytes)]
+        pub size: Option<u64>,
+        /// Space in use.
+        #[unit(bytes)]
+        pub used: Option<u64>,
+        /// Free space without the reserves.
+        #[unit(bytes)]
+        pub available: Option<u64>,
+        /// Free space for root and exports.
+        #[unit(bytes)]
+        pub available_to_root: Option<u64>,
+        /// Used / (used + available), rounded up.
+        #[unit(percent)]
+        pub used_percent: Option<u64>,
+        /// `enough`, `low` (below 10 % available) or `critical` (below 3 %).
+        pub fullness: Option<Fullness>,
+    }
+}
+
 /// Prints a line for each mount.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mounts = match &options.dir {
@@ -31,8 +63,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     };
     let (mut rows, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for mount in &mounts {
-        match location::call(mount, &Request::Info) {
-            Ok(info) => rows.push(row(&info)),
+        match location::call(mount, request::Info) {
+            Ok(info) => rows.push(row(info)),
             Err(e) if options.dir.is_some() => return Err(e),
             // A dead or hung mount must not hide the others.
             Err(e) => {
@@ -47,18 +79,12 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     print(["label", "size", "used", "available", "use", "space", "mounted on"]);
     for row in &rows {
-        let [size, used, available] = ["size", "used", "available"].map(|it| disk::bytes(&row[it]));
-        let percent = row["used_percent"].as_u64().map_or("-".into(), |it| format!("{it}%"));
-        let text = |key: &str| row[key].as_str().filter(|it| !it.is_empty()).unwrap_or("-");
-        print([
-            text("label"),
-            &size,
-            &used,
-            &available,
-            &percent,
-            text("fullness"),
-            text("mountpoint"),
-        ]);
+        let [size, used, available] =
+            [row.size, row.used, row.available].map(|bytes| or_dash(bytes.map(Size)));
+        let percent = or_dash(row.used_percent.map(|percent| format!("{percent}%")));
+        let label = if row.label.is_empty() { "-" } else { &row.label };
+        let fullness = or_dash(row.fullness.as_ref());
+        print([label, &size, &used, &available, &percent, &fullness, &row.mountpoint]);
     }
     Ok(code)
 }
@@ -67,25 +93,25 @@ fn print([label, size, used, available, percent, fullness, point]: [&str; 7]) {
     outln!("{label:16} {size:>10} {used:>10} {available:>10} {percent:>4}  {fullness:8}  {point}");
 }
 
-/// The space in the daemon's reply, with the meanings of df(1).
-fn row(info: &Value) -> Value {
-    let bytes = |key: &str| info[key].as_u64().map(|blocks| blocks.saturating_mul(BLOCK as u64));
-    let (size, available) = (bytes("blocks_total"), bytes("blocks_available"));
-    let used = size.zip(bytes("blocks_free")).map(|(size, free)| size.saturating_sub(free));
+fn row(Overview { properties, mount, .. }: Overview) -> Row {
+    let MountState { mountpoint, fullness, .. } = mount;
+    let bytes = |blocks: Option<u64>| blocks.map(|blocks| blocks.saturating_mul(BLOCK as u64));
+    let (size, available) = (bytes(mount.blocks_total), bytes(mount.blocks_available));
+    let used = size.zip(bytes(mount.blocks_free)).map(|(size, free)| size.saturating_sub(free));
     let percent = used.zip(available).map(|(used, available)| {
         (u128::from(used) * 100).div_ceil((u128::from(used) + u128::from(available)).max(1))
     });
-    json!({
-        "mountpoint": info["mountpoint"],
-        "source": info["source"],
-        "label": info["label"],
-        "size": size,
-        "used": used,
-        "available": available,
-        "available_to_root": bytes("blocks_available_to_root"),
-        "used_percent": percent,
-        "fullness": info["fullness"],
-    })
+    Row {
+        mountpoint,
+        source: properties.source,
+        label: properties.label,
+        size,
+        used,
+        available,
+        available_to_root: bytes(mount.blocks_available_to_root),
+        used_percent: percent.and_then(|percent| percent.try_into().ok()),
+        fullness,
+    }
 }
 
 #[cfg(test)]
@@ -99,8 +125,8 @@ mod tests {
         {
             let info =
                 json!({ "blocks_total": 1000, "blocks_free": free, "blocks_available": available });
-            assert_eq!(row(&info)["used_percent"], percent);
+            assert_eq!(row(serde_json::from_value(info).unwrap()).used_percent, Some(percent));
         }
-        assert_eq!(row(&json!({}))["used"], Value::Null);
+        assert_eq!(row(Overview::default()).used, None);
     }
 }

@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_host::control::Request;
-use serde_json::Value;
+use lunfs_api::reply::ChangedRun;
+use lunfs_api::request;
 
 use crate::client::location;
-use crate::client::runs::RunPrinter;
+use crate::client::runs::RunList;
 use crate::output::name::{DiskAt, SnapshotAt};
 use crate::output::out::outln;
 
@@ -39,10 +39,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let fetch = |from| {
         let (since_path, path) = (since_path.clone(), path.clone());
         let (since, snapshot) = (since.clone(), snapshot.clone());
-        location::call(&mount, &Request::Changes { since_path, since, path, snapshot, from })
+        location::call(&mount, request::Changes { since_path, since, path, snapshot, from })
     };
     let json = options.json.then_some("changes");
-    RunPrinter { start: "offset", physical: "", head, json, line }.print_all(disk, fetch)?;
+    RunList { head, json, line: &line }.print_all(disk, fetch)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -50,7 +50,6 @@ fn head() {
     outln!("{:>16}  {:>16}  now", "offset", "length");
 }
 
-fn line(run: &Value) {
-    let now = if run["data"] == true { "data" } else { "zero" };
-    outln!("{:>16}  {:>16}  {now}", run["offset"].to_string(), run["length"].to_string());
+fn line(run: &ChangedRun) {
+    outln!("{:>16}  {:>16}  {}", run.offset, run.length, if run.data { "data" } else { "zero" });
 }

@@ -13,8 +13,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use lunfs_api::reply::{DiskUsage, ListedDisk};
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
 use serde_json::{Value, json};
 
@@ -22,7 +24,7 @@ use crate::client::location;
 use crate::client::location::shown;
 use crate::commands::export::ImageFormat;
 use crate::commands::snapshot;
-use crate::output::out::{self, errln, outln};
+use crate::output::out::{self, errln, or_dash, outln};
 use crate::output::size::{Change, Size};
 
 /// Maximum directory depth of `list`. Symlinks are not followed.
@@ -161,32 +163,30 @@ fn checked_size(size: u64) -> Result<u64> {
 fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     let mut reply = snapshot::of_disk(disk)?;
     if *json {
-        reply["path"] = absolute(disk)?;
+        reply.path = location::absolute(disk)?;
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:14}{}", "disk", shown(disk));
-    outln!("{:14}{}", "size", bytes(&reply["size"]));
-    outln!("{:14}{}", "allocated", bytes(&reply["allocated"]));
-    if !reply["kept"].is_null() {
-        outln!("{:14}{}", "for snapshots", bytes(&reply["kept"]));
-        outln!("{:14}at most {}", "shared", bytes(&reply["shared_max"]));
+    outln!("{:14}{}", "size", Size(reply.size));
+    outln!("{:14}{}", "allocated", Size(reply.allocated));
+    if let Some(kept) = reply.kept {
+        outln!("{:14}{}", "for snapshots", Size(kept));
+        outln!("{:14}at most {}", "shared", or_dash(reply.shared_max.map(Size)));
     }
-    let snapshots = &reply["snapshots"];
-    if let Some(serial) = reply["serial"].as_str() {
-        outln!("{:14}{serial}", "serial");
+    if !reply.serial.is_empty() {
+        outln!("{:14}{}", "serial", reply.serial);
     }
-    outln!("{:14}{}", "snapshots", snapshots.as_array().map_or(0, Vec::len));
-    if snapshots.as_array().is_some_and(|all| !all.is_empty()) {
-        snapshot::print(snapshots);
+    outln!("{:14}{}", "snapshots", reply.snapshots.len());
+    if !reply.snapshots.is_empty() {
+        snapshot::print(&reply.snapshots);
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
     let (mount, path) = location::file_to_change(disk)?;
-    let reply = location::call(&mount, &Request::Disk { path: path.clone() })?;
-    let now = reply["size"].as_u64().context("the daemon's reply has no size")?;
+    let now = location::call(&mount, request::Disk { path: path.clone() })?.size;
     let shown = shown(disk);
     let size = size.of(now).with_context(|| {
         format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
@@ -200,7 +200,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
             Size(size)
         );
     }
-    location::call(&mount, &Request::ResizeDisk { path, size })?;
+    location::call(&mount, request::ResizeDisk { path, size })?;
     match json {
         true => out::json(json!({ "path": absolute(disk)?, "size": size, "previous_size": now })),
         false => outln!("{shown} has {} now, it had {}", Size(size), Size(now)),
@@ -217,13 +217,13 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
     let is_change = change.is_some();
     let (mount, path) =
         if is_change { location::file_to_change(disk)? } else { location::file(disk)? };
-    let mut reply = location::call(&mount, &Request::Serial { path, change })?;
+    let mut reply = location::call(&mount, request::Serial { path, change })?;
     if *json {
-        reply["path"] = absolute(disk)?;
+        reply.path = location::absolute(disk)?;
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
-    let serial = reply["serial"].as_str().unwrap_or_default();
+    let serial = reply.serial;
     match is_change {
         true => outln!("{} has the serial {serial} from its next export on", shown(disk)),
         false => outln!("{serial}"),
@@ -239,9 +239,9 @@ fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
     let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;
     ensure!(metadata.is_file(), "{shown} is not a regular file; nothing was done");
     checked_size(metadata.len())?;
-    let mut reply = location::call(&mount, &Request::AdoptDisk { path, raw: format.is_some() })?;
+    let mut reply = location::call(&mount, request::AdoptDisk { path, raw: format.is_some() })?;
     if *json {
-        reply["path"] = absolute(file)?;
+        reply.path = location::absolute(file)?;
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
@@ -263,21 +263,20 @@ pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCod
         };
         bail!("cannot access {shown}: {e}; nothing was done{hint}");
     }
-    let request = match if_no_snapshots {
-        true => Request::DeleteDiskIfNoSnapshots { path },
-        false => Request::DeleteDisk { path },
+    let mut reply = match if_no_snapshots {
+        true => location::call(&mount, request::DeleteDiskIfNoSnapshots { path })?,
+        false => location::call(&mount, request::DeleteDisk { path })?,
     };
-    let mut reply = location::call(&mount, &request)?;
     if *json {
-        reply["path"] = absolute(disk)?;
+        reply.path = location::absolute(disk)?;
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
-    if reply["names_left"].as_u64().is_some_and(|left| left > 0) {
+    if reply.names_left > 0 {
         outln!("{shown} is deleted; the disk has another name and stays");
         return Ok(ExitCode::SUCCESS);
     }
-    let names: Vec<&str> = entries(&reply["deleted_snapshots"]).filter_map(Value::as_str).collect();
+    let names = reply.deleted_snapshots;
     match names.len() {
         0 => outln!("{shown} is deleted"),
         1 => outln!("{shown} is deleted, with its snapshot {}", names[0]),
@@ -310,7 +309,7 @@ pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
             }
         }
     }
-    is_complete &= disks.iter().all(|disk| disk["error"].is_null());
+    is_complete &= disks.iter().all(|disk| disk.error.is_none());
     if *json {
         out::json(json!({ "disks": disks }));
     } else {
@@ -339,7 +338,7 @@ fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
 /// The disks below a directory.
 struct Listing {
     /// Each with its path.
-    found: Vec<Value>,
+    found: Vec<ListedDisk>,
     /// Directories that the user may not read.
     unreadable: Vec<PathBuf>,
 }
@@ -350,23 +349,17 @@ fn disks_below(mount: &Mount, path: String, shown: &Path) -> Result<Listing> {
     while let Some(dir) = open.pop() {
         let mut next = Some(0);
         while let Some(after) = next {
-            let request = Request::Disks { path: dir.path.clone(), after };
-            let reply = location::call(mount, &request)?;
-            if reply["denied"] == true {
+            let batch = location::call(mount, request::Disks { path: dir.path.clone(), after })?;
+            if batch.denied == Some(true) {
                 unreadable.push(dir.shown.clone());
             }
-            disks.extend(entries(&reply["disks"]).map(|disk| dir.with_full_path(disk)));
-            let names = entries(&reply["directories"]).filter_map(Value::as_str);
-            open.extend(names.filter_map(|name| dir.child(name)));
-            next = reply["next"].as_u64();
+            disks.extend(batch.disks.into_iter().map(|disk| dir.with_full_path(disk)));
+            open.extend(batch.directories.iter().flatten().filter_map(|name| dir.child(name)));
+            next = batch.next;
         }
     }
-    disks.sort_by(|one, other| one["path"].as_str().cmp(&other["path"].as_str()));
+    disks.sort_by(|one, other| one.path.cmp(&other.path));
     Ok(Listing { found: disks, unreadable })
-}
-
-fn entries(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 /// A directory waiting to be listed.
@@ -380,11 +373,8 @@ struct Directory {
 
 impl Directory {
     /// Replaces the name in a disk's entry with its full path.
-    fn with_full_path(&self, disk: &Value) -> Value {
-        let mut disk = disk.clone();
-        let name = disk["path"].as_str().unwrap_or_default();
-        disk["path"] = encode(self.shown.join(decode(name))).into();
-        disk
+    fn with_full_path(&self, disk: ListedDisk) -> ListedDisk {
+        ListedDisk { path: encode(self.shown.join(decode(&disk.path))), ..disk }
     }
 
     /// A subdirectory, unless it exceeds `DEPTH_MAX`.
@@ -395,23 +385,21 @@ impl Directory {
     }
 }
 
-fn print(disk: &Value) {
-    let path = disk["path"].as_str().unwrap_or_default();
-    if let Some(why) = disk["error"].as_str() {
-        errln!("{path}: {why}");
+fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
+    let Some(DiskUsage { size, allocated, kept, shared_max, snapshots }) = *usage else {
+        errln!("{path}: {}", or_dash(error.as_ref()));
         return;
-    }
+    };
     let [size, allocated, kept, shared] =
-        ["size", "allocated", "kept", "shared_max"].map(|key| bytes(&disk[key]));
-    let snapshots = disk["snapshots"].to_string();
+        [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
     outln!("{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {path}");
 }
 
 /// A number of bytes for people, or "-" if it is unknown.
-pub fn bytes(value: &Value) -> String {
-    value.as_u64().map_or("-".into(), |bytes| Size(bytes).to_string())
+fn bytes(value: &Value) -> String {
+    or_dash(value.as_u64().map(Size))
 }
 
 fn absolute(path: &Path) -> Result<Value> {
-    Ok(encode(std::path::absolute(path)?).into())
+    Ok(location::absolute(path)?.into())
 }

@@ -9,11 +9,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
+use lunfs_api::record;
+use lunfs_api::reply::{self, NewExport};
+use lunfs_api::request::{self, Protocol};
 use lunfs_host::control;
-use lunfs_host::control::Request;
-use lunfs_host::export::Protocol;
 use lunfs_host::sys::text::encode;
-use serde_json::Value;
 
 use crate::client::location;
 use crate::commands::exports;
@@ -92,6 +92,18 @@ pub enum ImageFormat {
     Raw,
 }
 
+record! {
+    /// An export that a command has started.
+    pub struct Started {
+        /// Other files that this machine exports with the same serial.
+        #[each("an absolute path")]
+        pub same_serial: Vec<String>,
+        /// The reply of the daemon.
+        #[key(flatten)]
+        pub new: NewExport,
+    }
+}
+
 /// Starts the export and returns when clients can connect.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let export = match &options.command {
@@ -115,7 +127,7 @@ impl Single {
     }
 
     /// Returns the daemon's description of the new export.
-    fn start(&self) -> Result<Value> {
+    fn start(&self) -> Result<Started> {
         let (protocol, since, queues) = match self {
             Single::Nbd { since, .. } => (Protocol::Nbd, since.clone(), None),
             Single::VhostUserBlk { queues, .. } => (Protocol::VhostUserBlk, None, *queues),
@@ -125,7 +137,7 @@ impl Single {
         let (mount, path) = location::file_to_change(disk)?;
         let socket = location::free_name(&export.socket)?;
         let access = export.access.resolve()?;
-        let request = Request::Export {
+        let request = request::Export {
             protocol,
             path,
             socket: encode(&socket),
@@ -139,54 +151,58 @@ impl Single {
             gid: access.gid,
             mode: access.mode,
         };
-        let mut reply = location::call(&mount, &request)?;
+        let new = location::call(&mount, request)?;
         access.ensure_applied(&socket)?;
-        if let Some(warning) = reply["warning"].as_str() {
+        if let Some(Some(warning)) = &new.warning {
             errln!("warning: {warning}");
         }
-        let same_serial = same_serial(&reply);
+        let same_serial = same_serial(&new.export);
         if !same_serial.is_empty() {
             errln!(
                 "{} has the serial {}, like {}: a guest with both may confuse them. Change one \
                  with `lunfs disk serial --new`",
                 disk.display(),
-                reply["serial"].as_str().unwrap_or_default(),
+                new.export.serial,
                 same_serial.join(", ")
             );
         }
-        reply["same_serial"] = same_serial.into();
-        Ok(reply)
+        Ok(Started { same_serial, new })
     }
 
-    fn print(&self, reply: &Value) {
+    fn print(&self, Started { new, .. }: &Started) {
         let DiskAt { disk, snapshot } = &self.common().path;
         let at = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
         let path = format!("{}{at}", disk.display());
-        let socket = reply["socket"].as_str().unwrap_or_default();
-        let how = if reply["read_only"] == true { ", read-only" } else { "" };
+        let socket = &new.export.socket;
+        let how = if new.export.read_only { ", read-only" } else { "" };
         match self {
             Single::Nbd { .. } => outln!("{path} is exported at nbd+unix:///?socket={socket}{how}"),
             Single::VhostUserBlk { .. } => {
                 outln!("{path} is exported by vhost-user-blk at {socket}{how}");
             }
         }
-        if let Some(why) = reply["not_yet"].as_str() {
+        if let Some(why) = &new.not_yet {
             errln!("{why}: clients are refused until it is closed there");
         }
     }
 }
 
 /// Other files that this server exports with the same serial. Unresponsive mounts are skipped.
-fn same_serial(reply: &Value) -> Vec<String> {
-    let Some(serial) = reply["serial"].as_str() else { return Vec::new() };
+fn same_serial(new: &reply::Export) -> Vec<String> {
+    // An older daemon has no serials.
+    if new.serial.is_empty() {
+        return Vec::new();
+    }
     let mounts = control::lunfs_mounts().unwrap_or_default();
-    let all = mounts.iter().flat_map(|mount| exports::of_mount(mount).unwrap_or_default());
-    let others = all.filter(|it| it["serial"] == serial && it["socket"] != reply["socket"]);
-    // Ignore further exports of the same file. A copy of the volume differs in `storage`.
-    let is_same =
-        |it: &Value| ["volume", "file", "storage"].iter().all(|key| it[key] == reply[key]);
+    let all = mounts.iter().flat_map(|mount| exports::served_by(mount).unwrap_or_default());
+    let is_twin = |it: &reply::Export| {
+        // Ignore further exports of the same file. A copy of the volume differs in `storage`.
+        let is_same_file =
+            it.volume == new.volume && it.file == new.file && it.storage == new.storage;
+        it.serial == new.serial && it.socket != new.socket && !is_same_file
+    };
     let mut names: Vec<String> =
-        others.filter(|it| !is_same(it)).map(|it| encode(exports::file(&it))).collect();
+        all.filter(|it| is_twin(&it.export)).filter_map(|it| it.file()).collect();
     names.sort();
     names.dedup();
     names

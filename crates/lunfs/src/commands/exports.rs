@@ -5,10 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::reply::{Export, ExportState};
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::location;
 use crate::output::out::{self, errln, outln};
@@ -23,6 +25,17 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// An export of this server.
+    pub struct Served {
+        /// The mount that serves it.
+        pub mountpoint: String,
+        /// The export.
+        #[key(flatten)]
+        pub export: Export,
+    }
+}
+
 /// Prints a line for each export.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mounts = match &options.dir {
@@ -31,7 +44,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     };
     let (mut exports, mut status) = (Vec::new(), ExitCode::SUCCESS);
     for mount in &mounts {
-        match of_mount(mount) {
+        match served_by(mount) {
             Ok(found) => exports.extend(found),
             Err(e) if options.dir.is_some() => return Err(e),
             // A dead or hung mount must not hide the others.
@@ -53,31 +66,24 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 /// The exports of a mount, each with the mount point.
-pub fn of_mount(mount: &Mount) -> Result<Vec<Value>> {
-    let reply = location::call(mount, &Request::Exports)?;
-    let mut exports = reply.as_array().cloned().unwrap_or_default();
-    for export in &mut exports {
-        export["mountpoint"] = encode(&mount.point).into();
+pub fn served_by(mount: &Mount) -> Result<Vec<Served>> {
+    let served = |export| Served { mountpoint: encode(&mount.point), export };
+    Ok(location::call(mount, request::Exports)?.into_iter().map(served).collect())
+}
+
+fn print(served: &Served) {
+    let Export { protocol, clients, socket, read_only, state, .. } = &served.export;
+    let access = if *read_only { "read-only" } else { "read-write" };
+    let state = state.as_ref().filter(|state| **state != ExportState::Ok);
+    let state = state.map(|state| format!(" ({})", state.as_str().replace('_', " ")));
+    let (file, state) = (served.file().unwrap_or("(hidden)".into()), state.unwrap_or_default());
+    outln!("{protocol:14} {access:10} {clients:>7}  {socket:40} {file}{state}");
+}
+
+impl Served {
+    /// The absolute path of the file, unless it is hidden from this user.
+    pub fn file(&self) -> Option<String> {
+        let path = self.export.path.as_ref()?.trim_start_matches('/');
+        Some(encode(Path::new(&decode(&self.mountpoint)).join(decode(path))))
     }
-    Ok(exports)
-}
-
-fn print(export: &Value) {
-    let text = |key: &str| export[key].as_str().unwrap_or("-").to_owned();
-    let access = if export["read_only"] == true { "read-only" } else { "read-write" };
-    let state = export["state"].as_str().filter(|state| *state != "ok");
-    let state = state.map(|state| format!(" ({})", state.replace('_', " "))).unwrap_or_default();
-    outln!(
-        "{:14} {access:10} {:>7}  {:40} {}{state}",
-        text("protocol"),
-        export["clients"].to_string(),
-        text("socket"),
-        if export["path"].is_null() { "(hidden)".into() } else { encode(file(export)) }
-    );
-}
-
-/// The absolute path of an exported file.
-pub fn file(export: &Value) -> PathBuf {
-    let text = |key: &str| export[key].as_str().unwrap_or("-");
-    Path::new(&decode(text("mountpoint"))).join(decode(text("path").trim_start_matches('/')))
 }

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use serde_json::json;
 
 use crate::client::location;
@@ -32,9 +33,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Some(dir) => location::mount_around(dir)?,
         None => only_mount()?,
     };
-    let reply = location::call(&mount, &Request::Fence { host: options.host.clone() })?;
+    let reply = location::call(&mount, request::Fence { host: options.host.clone() })?;
     if options.json {
-        out::json(json!({ "host": options.host, "fenced": reply["fenced"] }));
+        out::json(json!({ "host": options.host, "fenced": reply.fenced }));
     } else {
         outln!("{} is fenced and recovered; to rejoin, it must unmount and mount", options.host);
     }

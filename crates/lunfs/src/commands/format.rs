@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use lunfs_api::record;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
 use lunfs_format::{Geometry, Locking, PlanError, Sizes, Superblock};
@@ -27,6 +28,18 @@ use crate::output::size::Size;
 use crate::runtime::{self, offline_env};
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
+
+record! {
+    /// The output of `--json`.
+    pub struct NewVolume {
+        /// The volume.
+        #[key(flatten)]
+        pub settings: sharing::Settings,
+        /// Slots for hosts.
+        #[unit(count)]
+        pub slots: u32,
+    }
+}
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -99,9 +112,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             }
         };
     if options.json {
-        let mut settings = sharing::settings(&source, &superblock, &array);
-        settings["slots"] = superblock.slot_count.into();
-        out::json(settings);
+        let settings = sharing::settings(&source, &superblock, &array);
+        out::json(NewVolume { settings, slots: superblock.slot_count });
     } else {
         print_summary(&source, &superblock);
         if fs::metadata(&source).is_ok_and(|stats| !stats.is_file()) {

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use lunfs_api::record;
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_host::sys::text::encode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::output::out::{self, outln};
 
@@ -43,6 +44,21 @@ struct Selection {
     timeout: u32,
 }
 
+record! {
+    /// The state of a hook.
+    pub struct Row {
+        /// Name of the file.
+        pub name: String,
+        /// Why it is not run.
+        pub ignored: Option<String>,
+        /// Events that it has not completed.
+        #[unit(count)]
+        pub pending: usize,
+        /// The event, exit status and last output of its last failure.
+        pub failure: Option<String>,
+    }
+}
+
 /// Passes this daemon's events to the hooks, unless it serves a copy: that recovers hosts which
 /// never died.
 pub fn start(host: &str, source: &Path, dir: &Path, is_copy: bool) -> Result<()> {
@@ -69,7 +85,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
     };
     let rows = hooks.iter().map(row).collect::<Result<Vec<_>>>()?;
-    let has_failed = has_run && rows.iter().any(|row| !row["failure"].is_null());
+    let has_failed = has_run && rows.iter().any(|row| row.failure.is_some());
     match options.json {
         true => out::json(json!({ "directory": encode(&directories.hooks), "hooks": rows })),
         false if rows.is_empty() => outln!("no hooks in {}", directories.hooks.display()),
@@ -99,25 +115,24 @@ fn run_all(all: &Directories, selection: &Selection, new: Option<&Notice>) -> Re
     Ok(hooks)
 }
 
-fn row(hook: &Hook) -> Result<Value> {
+fn row(hook: &Hook) -> Result<Row> {
     let pending = hook.queue.ids().with_context(|| format!("{}", hook.queue.0.display()))?.len();
-    Ok(json!({
-        "name": hook.name,
-        "ignored": hook.objection,
-        "pending": pending,
-        "failure": hook.queue.failure().filter(|_| pending > 0),
-    }))
+    Ok(Row {
+        name: hook.name.clone(),
+        ignored: hook.objection.map(str::to_owned),
+        pending,
+        failure: hook.queue.failure().filter(|_| pending > 0),
+    })
 }
 
-fn print(rows: &[Value]) {
+fn print(rows: &[Row]) {
     outln!("{:24} {:>7}  state", "hook", "pending");
-    for row in rows {
-        let state = match (row["ignored"].as_str(), row["failure"].as_str()) {
+    for Row { name, ignored, pending, failure } in rows {
+        let state = match (ignored, failure) {
             (Some(why), _) => format!("ignored: {why}"),
             (None, Some(why)) => format!("failed: {why}"),
             (None, None) => "ok".into(),
         };
-        let name = row["name"].as_str().unwrap_or_default();
-        outln!("{name:24} {:>7}  {state}", row["pending"].to_string());
+        outln!("{name:24} {pending:>7}  {state}");
     }
 }

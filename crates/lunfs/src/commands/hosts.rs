@@ -7,13 +7,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::reply::{Host, HostState, Overview, Reservation};
+use lunfs_api::{record, request};
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
-use lunfs_host::control::Request;
+use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
-use serde_json::{Value, json};
 
 use crate::client::location::{self, Location};
-use crate::output::out::{self, outln};
+use crate::output::out::{self, or_dash, outln};
 use crate::source::reader::Reader;
 use crate::source::sharing;
 
@@ -27,36 +28,48 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Listing {
+        /// The slots that are not free; a corrupt one lacks most keys.
+        pub hosts: Vec<Row>,
+        /// `persistent reservation`; absent with other fences, like the next key.
+        #[key(optional)]
+        pub fence: Option<String>,
+        /// State of the array; null if it cannot be read.
+        #[key(optional)]
+        pub reservation: Option<Option<Reservation>>,
+    }
+
+    /// A host with its paths.
+    pub struct Row {
+        /// Its registrations with the array.
+        #[each("initiator and target port, or `unnamed`")]
+        pub paths: Vec<String>,
+        /// The host.
+        #[key(flatten)]
+        pub host: Host,
+    }
+}
+
 /// Prints a line for each slot that is in use.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let (mut hosts, info) = match Location::of(&options.path)? {
-        Location::Source(source) => of_source(&source)?,
-        Location::Mount(mount) => {
-            let mut hosts = location::call(&mount, &Request::Hosts)?;
-            // An older daemon does not know this request.
-            let watch = location::call(&mount, &Request::Watch { since: None }).unwrap_or_default();
-            hosts.as_array_mut().into_iter().flatten().for_each(|host| add_timeout(host, &watch));
-            (hosts, location::current_info(&mount)?)
-        }
-    };
-    let report = sharing::report_in(&info);
-    for host in hosts.as_array_mut().into_iter().flatten() {
-        let mut machines = report.iter().flat_map(|report| &report.machines);
-        let paths = machines.find(|machine| host["key"] == machine.key).map(|it| &it.paths[..]);
-        host["paths"] = json!(paths.unwrap_or_default());
-    }
+    let (hosts, Overview { properties, fence, reservation, .. }) =
+        match Location::of(&options.path)? {
+            Location::Source(source) => of_source(&source)?,
+            Location::Mount(mount) => {
+                (location::call(&mount, request::Hosts)?, location::current_info(&mount)?)
+            }
+        };
     if options.json {
-        out::json(match info["fence"] == array::FENCE {
-            true => json!({ "hosts": hosts, "fence": info["fence"], "reservation": report }),
-            false => json!({ "hosts": hosts }),
-        });
+        let hosts = hosts.into_iter().map(|host| with_paths(host, reservation.as_ref())).collect();
+        let (fence, reservation) = (fence == array::FENCE).then_some((fence, reservation)).unzip();
+        out::json(Listing { hosts, fence, reservation });
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");
-    for host in hosts.as_array().into_iter().flatten() {
-        print(host, &info);
-    }
-    if let Some(report) = report {
+    hosts.iter().for_each(|host| print(host, properties.claim_ms.into()));
+    if let Some(report) = reservation {
         outln!("");
         outln!("{:14}{}", "fence", array::FENCE);
         sharing::print_report(&report);
@@ -64,22 +77,22 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Adds the silence timeout of a host from the reply to `Request::Watch`.
-pub fn add_timeout(host: &mut Value, watch: &Value) {
-    let is_same = |it: &&Value| ["slot", "incarnation"].iter().all(|key| it[key] == host[key]);
-    let watched = watch["hosts"].as_array().into_iter().flatten().find(is_same);
-    host["timeout_ms"] = watched.map(|it| it["timeout_ms"].clone()).unwrap_or_default();
+fn with_paths(host: Host, reservation: Option<&Reservation>) -> Row {
+    let key = host.heartbeat.as_ref().and_then(|heartbeat| heartbeat.key.as_ref());
+    let mut machines = reservation.iter().flat_map(|reservation| &reservation.machines);
+    let paths = machines.find(|machine| Some(&machine.key) == key).map(|it| it.paths.clone());
+    Row { paths: paths.unwrap_or_default(), host }
 }
 
-/// The hosts, and the fence as `lunfs info` has it.
-fn of_source(source: &Path) -> Result<(Value, Value)> {
+/// The hosts, and of the overview only the fence and the reservation.
+fn of_source(source: &Path) -> Result<(Vec<Host>, Overview)> {
     crate::logging::waits::show();
     let reader = Reader::open(source)?;
     let heartbeats = reader.heartbeats()?;
     let known = presence(source, &heartbeats)?;
     let rows = heartbeats.iter().map(|(slot, heartbeat)| row(*slot, heartbeat, known.get(slot)));
     let (fence, reservation) = sharing::fence_of(&reader, &heartbeats);
-    Ok((rows.collect(), json!({ "fence": fence, "reservation": reservation })))
+    Ok((rows.collect(), Overview { fence: fence.into(), reservation, ..Overview::default() }))
 }
 
 /// Probes the liveness of the hosts whose slots are marked live.
@@ -92,54 +105,37 @@ pub fn presence(source: &Path, heartbeats: &[Slot]) -> Result<BTreeMap<SlotNo, P
     Ok(known.filter_map(|(heartbeat, known)| Some((heartbeat.slot, known?))).collect())
 }
 
-/// A row in the control socket's format, without the fields that only a mounted host knows.
-fn row(
-    slot: SlotNo,
-    heartbeat: &Result<Heartbeat, DecodeError>,
-    known: Option<&Presence>,
-) -> Value {
-    match heartbeat {
-        Err(why) => json!({ "slot": slot.0, "state": "corrupt", "why": why.to_string() }),
-        Ok(heartbeat) => json!({
-            "slot": slot.0,
-            "state": match known {
-                Some(known) => known.name().to_owned(),
-                None => format!("{:?}", heartbeat.state).to_lowercase(),
-            },
-            "known_by": known.map(|known| known.reason()),
-            "name": heartbeat.name,
-            "incarnation": heartbeat.incarnation.0,
-            "counter": heartbeat.counter,
-            "progress": heartbeat.progress,
-            "pid": heartbeat.pid,
-            "key": heartbeat.fence_key.map(|key| key.to_string()),
-            "has_parent": heartbeat.has_parent,
-            "claimer": heartbeat.claimer.map(|holder| holder.to_string()),
-            "claim_attempts": heartbeat.claim_attempts,
-        }),
+fn row(slot: SlotNo, heartbeat: &Result<Heartbeat, DecodeError>, known: Option<&Presence>) -> Host {
+    let host = describe::slot(slot, heartbeat.as_ref().ok());
+    if let Err(why) = heartbeat {
+        return Host { why: Some(why.to_string()), ..host };
     }
+    let state = match known {
+        Some(Presence::Live(_)) => HostState::Live,
+        Some(Presence::Silent(_)) => HostState::Silent,
+        Some(Presence::Dead(_)) => HostState::Dead,
+        None => host.state,
+    };
+    Host { state, known_by: Some(known.map(|known| known.reason().into())), ..host }
 }
 
-fn print(host: &Value, info: &Value) {
-    let text = |key: &str| match &host[key] {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    let silent = match (&host["is_self"], &host["silence_ms"]) {
-        (Value::Bool(true), _) => "this mount".into(),
-        (_, Value::Null) => text("known_by"),
-        (_, silence) if host["timeout_ms"].as_u64() > info["claim_ms"].as_u64() => {
-            format!("{silence} ms, of {} ms allowed after an outage", host["timeout_ms"])
+fn print(host: &Host, claim_ms: u64) {
+    let times = host.monitored.as_ref().map(|it| (it.silence_ms, it.timeout_ms));
+    let silent = match times.unwrap_or_default() {
+        _ if host.is_self == Some(true) => "this mount".into(),
+        (None, _) => or_dash(host.known_by.clone().flatten()),
+        (Some(silence), Some(timeout)) if timeout > claim_ms => {
+            format!("{silence} ms, of {timeout} ms allowed after an outage")
         }
-        (_, silence) => format!("{silence} ms"),
+        (Some(silence), _) => format!("{silence} ms"),
     };
+    let heartbeat = host.heartbeat.as_ref();
     outln!(
         "{:>5}  {:20} {:9} {:>5}  {:>8}  {silent}",
-        text("slot"),
-        text("name"),
-        text("state"),
-        text("incarnation"),
-        text("pid")
+        host.slot,
+        or_dash(host.name()),
+        host.state,
+        or_dash(heartbeat.map(|heartbeat| heartbeat.incarnation)),
+        or_dash(heartbeat.map(|heartbeat| heartbeat.pid))
     );
 }

@@ -1,16 +1,20 @@
 //! `lunfs info`: shows the properties of a volume and the state of a mount.
 
-use crate::source::properties::of_superblock;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::record::{Record as _, Unknown};
+use lunfs_api::reply::{Counters, Fullness, MountState, Overview, Properties, Reservation};
+use lunfs_api::{record, request};
 use lunfs_format::BLOCK;
 use lunfs_host::Mount;
-use lunfs_host::control::Request;
+use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
-use serde_json::{Value, json};
+use lunfs_host::sys::text::encode;
+use serde_json::json;
 
 use crate::client::location::{self, Location};
 use crate::client::version;
@@ -29,14 +33,41 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`, without the version of this command.
+    pub struct Description {
+        /// The volume.
+        #[key(flatten)]
+        pub properties: Properties,
+        /// `persistent reservation`, `image file` or `block device of one machine`.
+        pub fence: String,
+        /// State of the array, if it fences the hosts.
+        pub reservation: Option<Reservation>,
+        /// Slots that are not free; only of a source. The following keys are only of a mount.
+        #[key(optional)]
+        #[unit(count)]
+        pub slots_in_use: Option<usize>,
+        /// Its daemon.
+        #[key(flatten)]
+        pub mount: Option<MountState>,
+        /// Events on this host since the mount.
+        #[key(optional)]
+        pub counters: Option<Counters>,
+        /// Keys of a later version.
+        #[key(flatten)]
+        pub unknown: Unknown,
+    }
+}
+
 /// Prints the properties.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mut info = match Location::of(&options.path)? {
+    let info = match Location::of(&options.path)? {
         Location::Source(source) => of_source(&source)?,
         Location::Mount(mount) => of_mount(&mount)?,
     };
-    version::add_to(&mut info);
     if options.json {
+        let mut info = json!(info);
+        version::add_to(&mut info);
         out::json(info);
     } else {
         print(&info);
@@ -44,81 +75,81 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn of_mount(mount: &Mount) -> Result<Value> {
-    let mut info = location::current_info(mount)?;
-    info["counters"] = location::call(mount, &Request::Counters)?;
-    Ok(info)
+fn of_mount(mount: &Mount) -> Result<Description> {
+    let info = location::current_info(mount)?;
+    let counters = Some(location::call(mount, request::Counters)?);
+    let Overview { properties, fence, reservation, mount, unknown } = info;
+    let mount = Some(mount);
+    Ok(Description { properties, fence, reservation, slots_in_use: None, mount, counters, unknown })
 }
 
 /// The properties that can be read without mounting.
-fn of_source(source: &Path) -> Result<Value> {
+fn of_source(source: &Path) -> Result<Description> {
     crate::logging::waits::show();
     let reader = Reader::open(source)?;
-    let (superblock, slots) = (reader.superblock(), reader.heartbeats()?);
+    let slots = reader.heartbeats()?;
     let (fence, reservation) = sharing::fence_of(&reader, &slots);
-    let mut info = of_superblock(source, superblock);
-    info["slots_in_use"] = slots.len().into();
-    info["fence"] = fence.into();
-    info["reservation"] = json!(reservation);
-    Ok(info)
+    Ok(Description {
+        properties: describe::properties(encode(source), reader.superblock()),
+        fence: fence.into(),
+        reservation,
+        slots_in_use: Some(slots.len()),
+        ..Description::default()
+    })
 }
 
-fn print(info: &Value) {
-    line("label", &info["label"]);
-    line("volume", &info["volume"]);
-    line("source", &info["source"].as_str().map(location::source_shown).into());
-    for (title, key) in [
-        ("mounted on", "mountpoint"),
-        ("host", "name"),
-        ("slot", "slot"),
-        ("slots in use", "slots_in_use"),
-        ("daemon", "pid"),
-        ("stopped", "stopped"),
-        ("fence", "fence"),
-    ] {
-        line(title, &info[key]);
-    }
-    if info["lease_expired"] == true {
+fn print(info: &Description) {
+    let Properties { pulse_ms, lease_ms, claim_ms, .. } = info.properties;
+    line("label", Some(&info.properties.label));
+    line("volume", info.properties.volume.as_ref());
+    line("source", Some(location::source_shown(&info.properties.source)));
+    line("slots in use", info.slots_in_use);
+    info.mount.iter().for_each(print_host);
+    line("fence", Some(&info.fence));
+    if info.mount.as_ref().is_some_and(|mount| mount.lease_expired) {
         outln!("{:14}expired: I/O waits for the storage", "lease");
     }
-    version::print(info);
-    if let Some(report) = sharing::report_in(info) {
-        sharing::print_report(&report);
-    }
-    for (title, key) in [
-        ("size", "volume_blocks"),
-        ("free", "blocks_free"),
-        ("available", "blocks_available"),
-        ("to root", "blocks_available_to_root"),
-    ] {
-        if let Some(blocks) = info[key].as_u64() {
-            outln!("{title:14}{}", Size(blocks.saturating_mul(BLOCK as u64)));
-        }
-    }
-    if info["io"] == IoEngine::Threads.name() {
+    version::print(&json!(info.mount));
+    info.reservation.iter().for_each(sharing::print_report);
+    line("size", Some(size(info.properties.volume_blocks)));
+    info.mount.iter().for_each(print_space);
+    outln!("{:14}pulse {pulse_ms} ms, lease {lease_ms} ms, claim {claim_ms} ms", "timing");
+    info.counters.iter().for_each(print_counters);
+}
+
+fn print_host(mount: &MountState) {
+    line("mounted on", Some(&mount.mountpoint));
+    line("host", Some(&mount.name));
+    line("slot", Some(mount.slot));
+    line("daemon", Some(mount.pid));
+    line("stopped", mount.stopped.as_ref());
+}
+
+fn print_space(mount: &MountState) {
+    line("free", mount.blocks_free.map(size));
+    line("available", mount.blocks_available.map(size));
+    line("to root", mount.blocks_available_to_root.map(size));
+    if mount.io.as_deref() == Some(IoEngine::Threads.name()) {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }
-    if let Some(fullness @ ("low" | "critical")) = info["fullness"].as_str() {
+    if let Some(fullness @ (Fullness::Low | Fullness::Critical)) = &mount.fullness {
         outln!("{:14}{fullness}: delete disks or snapshots to free space", "space");
     }
-    outln!(
-        "{:14}pulse {} ms, lease {} ms, claim {} ms",
-        "timing",
-        info["pulse_ms"],
-        info["lease_ms"],
-        info["claim_ms"]
-    );
-    let Some(counters) = info["counters"].as_object() else { return };
+}
+
+fn print_counters(counters: &Counters) {
     outln!("since the mount:");
-    for (name, count) in counters.iter().filter(|(_, count)| **count != json!(0)) {
+    for (name, count) in counters.to_object().iter().filter(|(_, count)| **count != 0) {
         outln!("{:>12}  {}", count.to_string(), name.replace('_', " "));
     }
 }
 
-fn line(title: &str, value: &Value) {
-    match value {
-        Value::Null => {}
-        Value::String(text) => outln!("{title:14}{text}"),
-        other => outln!("{title:14}{other}"),
+fn size(blocks: u64) -> Size {
+    Size(blocks.saturating_mul(BLOCK as u64))
+}
+
+fn line(title: &str, value: Option<impl Display>) {
+    if let Some(value) = value {
+        outln!("{title:14}{value}");
     }
 }

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::reply::{Lock, RangeLock};
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::Request;
 use lunfs_host::sys::text::encode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::location;
-use crate::output::out::{self, outln};
+use crate::output::out::{self, or_dash, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -29,24 +30,20 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mount = location::mount_around(&options.dir)?;
     let path = options.path.as_deref().map(|path| volume_path(path, &mount)).transpose()?;
-    let locks = location::call(&mount, &Request::Locks { path: path.clone() })?;
-    let range_locks = location::call(&mount, &Request::RangeLocks { path })?;
+    let locks = location::call(&mount, request::Locks { path: path.clone() })?;
+    let range_locks = location::call(&mount, request::RangeLocks { path })?;
     if options.json {
         out::json(json!({ "locks": locks, "range_locks": range_locks }));
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:>12}  {:14} {:>10}  generation", "block", "mode", "holder");
-    let rows = locks.as_array().into_iter().flatten();
-    for lock in rows.clone() {
-        let [block, mode, holder, generation] =
-            ["address", "mode", "holder", "generation"].map(|key| text(&lock[key]));
-        outln!("{block:>12}  {mode:14} {holder:>10}  {generation}");
+    for Lock { address, mode, holder, generation, .. } in &locks {
+        outln!("{address:>12}  {mode:14} {:>10}  {generation}", or_dash(holder.as_ref()));
     }
-    if rows.count() == 0 {
+    if locks.is_empty() {
         outln!("this host holds no lock there");
     }
-    let rows = range_locks.as_array().into_iter().flatten();
-    if rows.clone().count() > 0 {
+    if !range_locks.is_empty() {
         outln!("");
         outln!(
             "{:>12}  {:20} {:>8}  {:5}  {:5}  {:7}  bytes",
@@ -58,22 +55,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             "state"
         );
     }
-    for lock in rows {
-        let [file, host, pid, call, mode, state, first, last] =
-            ["file", "host", "pid", "call", "mode", "state", "first", "last"]
-                .map(|key| text(&lock[key]));
-        let last = if last == "-" { "end".to_owned() } else { last };
+    for RangeLock { file, host, pid, call, mode, state, first, last, .. } in range_locks {
+        let (host, last) = (or_dash(host), last.map_or("end".into(), |last| last.to_string()));
         outln!("{file:>12}  {host:20} {pid:>8}  {call:5}  {mode:5}  {state:7}  {first} to {last}");
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn text(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
 }
 
 /// Accepts an ordinary path or one relative to the mount point.

@@ -8,15 +8,17 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
+use lunfs_host::control::describe;
 use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{format_guard, signature};
+use lunfs_host::sys::text::encode;
 use lunfs_host::{Duplicate, ImageFence, find_duplicate, identity};
 
 use crate::client::location;
 use crate::commands::mount::COPY_WARNING;
 use crate::output::out::{self, errln, outln};
 use crate::runtime;
-use crate::source::{properties, sharing};
+use crate::source::sharing;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -44,7 +46,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let (volume, was_in_use) = assign_identity(opened, options.others_are_gone)
         .with_context(|| format!("cannot give {shown} a new identity"))?;
     if options.json {
-        out::json(properties::of_superblock(source.name(), &volume));
+        out::json(describe::properties(encode(source.name()), &volume));
     } else {
         outln!("{shown}: volume {}", volume.identity);
         outln!("next: lunfs mount {shown} DIR");

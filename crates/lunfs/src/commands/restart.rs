@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use lunfs_api::reply::{MountState, Restarted};
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::sys::text::encode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::{location, version};
-use crate::commands::exports;
 use crate::error::CouldNotRun;
 use crate::output::out::{self, errln, outln};
 
@@ -55,10 +56,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
                 if !options.json {
                     outln!(
                         "restarted the daemon of {point}; it runs {}",
-                        version::of_daemon(&info)
+                        version::of_daemon(&json!(info))
                     );
                 }
-                restarted.push(json!({ "mountpoint": encode(&mount.point), "pid": info["pid"] }));
+                restarted.push(json!({ "mountpoint": encode(&mount.point), "pid": info.pid }));
             }
             Err(error) if options.dir.is_some() => return Err(error),
             Err(error) => {
@@ -77,23 +78,23 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(status)
 }
 
-/// Returns the daemon's `info` and its reply once it has left, or `None` if it is current.
-fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<(Value, Value)>> {
+/// Returns the daemon's state and its reply once it has left, or `None` if it is current.
+fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<(MountState, Restarted)>> {
     // A daemon that does not know the key is older than this command.
-    let old = location::call(mount, &Request::Info)?;
-    if options.dir.is_none() && old["program_replaced"] == false {
+    let old = location::call(mount, request::Info)?.mount;
+    if options.dir.is_none() && old.program_replaced == Some(false) {
         return Ok(None);
     }
-    if old["daemon_version"].is_null() {
+    if old.daemon_version.is_none() {
         bail!("its daemon is too old to be restarted; nothing was done. Unmount and mount again");
     }
-    let request = Request::Restart { assume_reconnect: options.assume_reconnect };
-    let reply = location::call(mount, &request).map_err(|e| e.context("cannot restart"))?;
+    let request = request::Restart { assume_reconnect: options.assume_reconnect };
+    let reply = location::call(mount, request).map_err(|e| e.context("cannot restart"))?;
     Ok(Some((old, reply)))
 }
 
-/// Returns the `info` of the new daemon once it has restored the exports.
-fn wait_for_successor(mount: &Mount, (old, reply): &(Value, Value)) -> Result<Value> {
+/// Returns the state of the new daemon once it has restored the exports.
+fn wait_for_successor(mount: &Mount, (old, reply): &(MountState, Restarted)) -> Result<MountState> {
     let Some((mount, new)) = poll(MOUNT_TIMEOUT, || successor(mount, old)) else {
         bail!(CouldNotRun(format!(
             "no new daemon has mounted {} within {} s; its log shows why. All data is durable, \
@@ -102,7 +103,7 @@ fn wait_for_successor(mount: &Mount, (old, reply): &(Value, Value)) -> Result<Va
             MOUNT_TIMEOUT.as_secs()
         )));
     };
-    let missing = || missing_sockets(&mount, &reply["sockets"]);
+    let missing = || missing_sockets(&mount, &reply.sockets);
     if poll(EXPORTS_TIMEOUT, || missing().is_empty().then_some(())).is_none() {
         bail!(
             "the daemon is restarted, but not the exports at {}; its log shows why. Their VMs \
@@ -113,15 +114,14 @@ fn wait_for_successor(mount: &Mount, (old, reply): &(Value, Value)) -> Result<Va
     Ok(new)
 }
 
-fn successor(mount: &Mount, old: &Value) -> Option<(Mount, Value)> {
+fn successor(mount: &Mount, old: &MountState) -> Option<(Mount, MountState)> {
     let mount = control::mount_at(&mount.point).ok()??;
-    let info = control::call(&mount, &Request::Info).ok()?;
-    (info["pid"] != old["pid"]).then_some((mount, info))
+    let new = control::call(&mount, request::Info).ok()?.mount;
+    (new.pid != old.pid).then_some((mount, new))
 }
 
-fn missing_sockets(mount: &Mount, wanted: &Value) -> Vec<String> {
-    let exported = exports::of_mount(mount).unwrap_or_default();
-    let wanted = wanted.as_array().into_iter().flatten().filter_map(Value::as_str);
-    let is_missing = |socket: &&str| !exported.iter().any(|export| export["socket"] == *socket);
-    wanted.filter(is_missing).map(str::to_owned).collect()
+fn missing_sockets(mount: &Mount, wanted: &[String]) -> Vec<String> {
+    let exported = location::call(mount, request::Exports).unwrap_or_default();
+    let is_missing = |socket: &&String| !exported.iter().any(|export| export.socket == **socket);
+    wanted.iter().filter(is_missing).cloned().collect()
 }

@@ -1,22 +1,57 @@
 //! `lunfs schema`: describes the JSON keys and exit codes of each command.
 //!
-//! The description is `schema.txt`, whose header explains its format. The tests here compare it
-//! with the command line, and `tests/scripts/schema.rs` with the real output of each command.
+//! Keys come from the records that a command prints. `schema.txt`, whose header explains its
+//! format, names these records, and has the exit codes and all other keys. The tests here compare
+//! it with the command line, and `tests/scripts/schema.rs` with the real output of each command.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, CommandFactory as _};
+use lunfs_api::record::Record as _;
+use lunfs_api::reply;
+use lunfs_api::schema::Key;
 use serde_json::{Value, json};
 
-use crate::commands::Arguments;
+use crate::commands::{Arguments, df, export, exports, format, hooks, hosts, info};
 use crate::error::CouldNotRun;
 use crate::output::out::{self, outln};
+use crate::source::sharing;
 
 /// The description.
 pub const TEXT: &str = include_str!("schema.txt");
 /// The section whose exit codes apply unless a command has its own.
 const DEFAULTS: &str = "@defaults";
+
+macro_rules! by_name {
+    ($($record:ty,)*) => { &[$((stringify!($record), <$record>::keys),)*] };
+}
+
+/// The records that `schema.txt` may name.
+const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
+    reply::ChangedRun,
+    reply::DeletedDisk,
+    reply::Disk,
+    reply::Fenced,
+    reply::ListedDisk,
+    reply::ListedSnapshot,
+    reply::Lock,
+    reply::MappedRun,
+    reply::NewSnapshot,
+    reply::Properties,
+    reply::RangeLock,
+    reply::Serial,
+    reply::Unexported,
+    reply::Unmounted,
+    df::Row,
+    export::Started,
+    exports::Served,
+    format::NewVolume,
+    hooks::Row,
+    hosts::Listing,
+    info::Description,
+    sharing::Settings,
+];
 
 const LEGEND: &str = "\
 With --json, a command prints one JSON object. A command that fails prints its reason to stderr,
@@ -40,15 +75,6 @@ pub struct Options {
 struct Section {
     keys: Vec<Key>,
     exit_codes: Vec<(u8, &'static str)>,
-}
-
-struct Key {
-    /// As in `hosts[].name`, with `?` appended if it may be absent.
-    path: String,
-    /// With `?` appended if it may be null.
-    kind: &'static str,
-    unit: &'static str,
-    meaning: &'static str,
 }
 
 /// Prints the description of all commands, or of those that begin with the given words.
@@ -87,14 +113,14 @@ impl Section {
     /// Parses the section of a command. Panics on a malformed line, which a test finds.
     fn of(name: &str) -> Section {
         let mut section = Section::default();
-        section.read(name, "");
+        section.read(name);
         if section.exit_codes.is_empty() {
-            section.read(DEFAULTS, "");
+            section.read(DEFAULTS);
         }
         section
     }
 
-    fn read(&mut self, name: &str, prefix: &str) {
+    fn read(&mut self, name: &str) {
         let mut lines = TEXT.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         lines.find(|line| names_in(line).any(|it| it == name)).expect(name);
         for line in lines.take_while(|line| !line.starts_with('[')) {
@@ -102,26 +128,39 @@ impl Section {
                 ["exit", code, meaning] => {
                     self.exit_codes.push((code.parse().expect(line), meaning));
                 }
-                ["use", shared] => self.read(shared, prefix),
-                ["use", shared, below] => self.read(shared, &format!("{prefix}{below}.")),
-                [path, kind, unit, meaning] => {
-                    self.keys.push(Key { path: format!("{prefix}{path}"), kind, unit, meaning });
+                ["use", shared] => self.read(shared),
+                ["record", record] => self.keys.extend(keys_of(record)),
+                ["record", record, path] => {
+                    self.keys.extend(keys_of(record).into_iter().map(|key| key.within(path)));
                 }
+                ["omit", prefix] => self.keys.retain(|key| !key.path.starts_with(prefix)),
+                [path, kind, unit, meaning] => self.keys.push(Key {
+                    path: path.trim_end_matches('?').into(),
+                    kind: kind.trim_end_matches('?'),
+                    unit,
+                    is_optional: path.ends_with('?'),
+                    is_nullable: kind.ends_with('?'),
+                    meaning: meaning.into(),
+                }),
                 _ => panic!("malformed line in schema.txt: {line}"),
             }
         }
     }
 }
 
+fn keys_of(record: &str) -> Vec<Key> {
+    RECORDS.iter().find(|(name, _)| *name == record).expect(record).1()
+}
+
 fn to_json(name: &str) -> Value {
     let Section { keys, exit_codes } = Section::of(name);
-    let keys = keys.iter().map(|Key { path, kind, unit, meaning }| {
+    let keys = keys.iter().map(|Key { path, kind, unit, is_optional, is_nullable, meaning }| {
         json!({
-            "key": path.trim_end_matches('?'),
-            "type": kind.trim_end_matches('?'),
+            "key": path,
+            "type": kind,
             "unit": Some(unit).filter(|unit| !unit.is_empty()),
-            "optional": path.ends_with('?'),
-            "nullable": kind.ends_with('?'),
+            "optional": is_optional,
+            "nullable": is_nullable,
             "meaning": meaning,
         })
     });
@@ -138,8 +177,10 @@ fn print(name: &str) {
     let Section { keys, exit_codes } = Section::of(name);
     outln!("");
     outln!("lunfs {name}");
-    let width = keys.iter().map(|key| key.path.len()).max().unwrap_or(0);
-    for Key { path, kind, unit, meaning } in keys {
+    let marked = |text: &str, is_marked| format!("{text}{}", if is_marked { "?" } else { "" });
+    let width = keys.iter().map(|key| marked(&key.path, key.is_optional).len()).max().unwrap_or(0);
+    for Key { path, kind, unit, is_optional, is_nullable, meaning } in keys {
+        let (path, kind) = (marked(&path, is_optional), marked(kind, is_nullable));
         outln!("  {path:width$}  {kind:8}  {unit:7}  {meaning}");
     }
     for (code, meaning) in exit_codes {
@@ -200,8 +241,8 @@ mod tests {
             let Section { keys, exit_codes } = Section::of(&name);
             assert_eq!((!keys.is_empty(), exit_codes[0].0), (has_json, 0), "{name}");
             let mut known = BTreeSet::from([""]);
-            for Key { path, kind, unit, meaning } in &keys {
-                let (path, kind) = (path.trim_end_matches('?'), kind.trim_end_matches('?'));
+            for Key { path, kind, unit, meaning, .. } in &keys {
+                let (path, kind) = (path.as_str(), *kind);
                 let parent = path.rsplit_once('.').map_or("", |(parent, _)| parent);
                 let parent = path.strip_suffix("[]").unwrap_or(parent.trim_end_matches("[]"));
                 assert!(known.contains(parent) && known.insert(path), "{name}: {path}");

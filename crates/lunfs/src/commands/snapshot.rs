@@ -5,15 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use lunfs_api::reply::{Disk, ListedSnapshot, Snapshot, SnapshotSpace};
+use lunfs_api::request::{self, SnapshotName};
 use lunfs_host::Mount;
-use lunfs_host::control::{Request, SnapshotName};
-use lunfs_host::sys::text::encode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::location;
-use crate::commands::disk;
 use crate::output::name::SnapshotAt;
-use crate::output::out::{self, outln};
+use crate::output::out::{self, or_dash, outln};
 use crate::output::size::Size;
 
 /// Command-line arguments.
@@ -80,11 +79,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 fn create(Create { snapshots, json }: &Create) -> Result<ExitCode> {
     let (mount, all) = on_one_mount(snapshots)?;
-    let mut reply = location::call(&mount, &Request::CreateSnapshots { all })?;
+    let mut reply = location::call(&mount, request::CreateSnapshots { all })?;
     if *json {
-        for (made, SnapshotAt(disk, _)) in reply.as_array_mut().into_iter().flatten().zip(snapshots)
-        {
-            made["path"] = encode(std::path::absolute(disk)?).into();
+        for (made, SnapshotAt(disk, _)) in reply.iter_mut().zip(snapshots) {
+            made.path = location::absolute(disk)?;
         }
         out::json(json!({ "snapshots": reply }));
         return Ok(ExitCode::SUCCESS);
@@ -117,9 +115,9 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
 
 fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
     let (mount, path) = location::file_to_change(disk)?;
-    let mut reply = location::call(&mount, &Request::Rollback { path, name: name.clone() })?;
+    let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
     if *json {
-        reply["path"] = encode(std::path::absolute(disk)?).into();
+        reply.path = location::absolute(disk)?;
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
@@ -130,17 +128,16 @@ fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result
 
 fn delete(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
     let (mount, path) = location::file_to_change(disk)?;
-    location::call(&mount, &Request::DeleteSnapshot { path, name: name.clone() })?;
+    location::call(&mount, request::DeleteSnapshot { path, name: name.clone() })?;
     match json {
-        true => out::json(json!({ "path": encode(std::path::absolute(disk)?), "name": name })),
+        true => out::json(json!({ "path": location::absolute(disk)?, "name": name })),
         false => outln!("{}@{name} is deleted", disk.display()),
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn print_all(list: &List) -> Result<ExitCode> {
-    let disk = of_disk(&list.disk)?;
-    let snapshots = disk["snapshots"].clone();
+    let snapshots = of_disk(&list.disk)?.snapshots;
     if list.json {
         out::json(json!({ "snapshots": snapshots }));
     } else {
@@ -150,28 +147,26 @@ fn print_all(list: &List) -> Result<ExitCode> {
 }
 
 /// Fetches the description of a disk from its daemon.
-pub fn of_disk(path: &Path) -> Result<Value> {
+pub fn of_disk(path: &Path) -> Result<Disk> {
     let (mount, inside) = location::file(path)?;
-    location::call(&mount, &Request::Disk { path: inside })
+    location::call(&mount, request::Disk { path: inside })
 }
 
 /// Prints a table of snapshots.
-pub fn print(snapshots: &Value) {
+pub fn print(snapshots: &[ListedSnapshot]) {
     outln!("{:24}  {:>10}  {:>10}  {:21}  snapshot", "created", "size", "allocated", "gives back");
-    for snapshot in snapshots.as_array().into_iter().flatten() {
-        let text = |key: &str| snapshot[key].as_str().unwrap_or("-");
-        let bytes = |key: &str| disk::bytes(&snapshot[key]);
-        let (size, own, freed) = (bytes("size"), bytes("allocated"), freed(snapshot));
-        outln!("{:24}  {size:>10}  {own:>10}  {freed:21}  {}", text("created"), text("name"));
+    for ListedSnapshot { snapshot: Snapshot { name, created, size, .. }, space, .. } in snapshots {
+        let (size, freed) = (Size(*size).to_string(), freed(space.as_ref()));
+        let own = or_dash(space.as_ref().map(|space| Size(space.allocated)));
+        outln!("{created:24}  {size:>10}  {own:>10}  {freed:21}  {name}");
     }
 }
 
 /// Bounds on the space that deletion would free, as far as known without a full scan.
-fn freed(snapshot: &Value) -> String {
-    let bytes = |key: &str| snapshot[key].as_u64().map(|bytes| Size(bytes).to_string());
-    match (snapshot["freed_min"].as_u64(), bytes("freed_max")) {
-        (_, Some(most)) => format!("at most {most}"),
-        (Some(1..), None) => format!("at least {}", bytes("freed_min").unwrap_or_default()),
+fn freed(space: Option<&SnapshotSpace>) -> String {
+    match space.map(|space| (space.freed_min, space.freed_max)) {
+        Some((_, Some(most))) => format!("at most {}", Size(most)),
+        Some((least @ 1.., None)) => format!("at least {}", Size(least)),
         _ => "unknown".into(),
     }
 }

@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::reply::{Host, HostState};
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
 use serde_json::{Value, json};
 
 use crate::client::location;
-use crate::output::out::{self, outln};
+use crate::output::out::{self, or_dash, outln};
 use crate::output::size::Size;
 use diagnose::{Level, Problem, diagnose};
 use observe::{Facts, Observation};
@@ -125,40 +126,43 @@ impl Report {
     }
 }
 
-fn print_facts(Facts { info, hosts, exports, paths, watch, .. }: &Facts) {
+fn print_facts(Facts { info, hosts, exports, paths, watch, counters, source, .. }: &Facts) {
     let line = |title: &str, text: String| outln!("  {title:10}{text}");
-    let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-    let source = location::source_shown(&text(&info["source"]));
-    let access = if info["read_only"] == true { ", read-only" } else { "" };
-    match info["label"].as_str().unwrap_or_default() {
+    let source = location::source_shown(source);
+    let info = info.clone().unwrap_or_default();
+    let access = if info.mount.read_only { ", read-only" } else { "" };
+    match info.properties.label.as_str() {
         "" => line("volume", format!("{source}{access}")),
         label => line("volume", format!("{label} on {source}{access}")),
     }
-    let size = |key: &str| info[key].as_u64().map(|it| Size(it.saturating_mul(BLOCK as u64)));
-    if let Some((available, total)) = size("blocks_available").zip(size("blocks_total")) {
-        line("space", format!("{available} of {total} available"));
+    let size = |blocks: u64| Size(blocks.saturating_mul(BLOCK as u64));
+    if let Some((available, total)) = info.mount.blocks_available.zip(info.mount.blocks_total) {
+        line("space", format!("{} of {} available", size(available), size(total)));
     }
     if !hosts.is_empty() {
-        let names =
-            hosts.iter().map(|host| match (host["is_self"] == true, text(&host["state"])) {
-                (true, _) => format!("{} (this mount)", text(&host["name"])),
-                (_, state) if state == "live" => text(&host["name"]),
-                (_, state) => format!("{} ({state})", text(&host["name"])),
-            });
-        line("hosts", names.collect::<Vec<_>>().join(", "));
+        line("hosts", hosts.iter().map(name_and_state).collect::<Vec<_>>().join(", "));
     }
-    if let Some(count @ 1..) = info["counters"]["takeovers"].as_u64() {
-        line("takeovers", format!("{count} by this host since it mounted"));
+    if counters.takeovers > 0 {
+        line("takeovers", format!("{} by this host since it mounted", counters.takeovers));
     }
-    if watch["fence"] == lunfs_host::array::FENCE && watch["locking"].is_string() {
-        line("locking", text(&watch["locking"]));
+    if watch.fence == lunfs_host::array::FENCE && !watch.locking.is_empty() {
+        line("locking", watch.locking.clone());
     }
     if !paths.is_empty() {
         let paths = paths.iter().map(|(device, state)| format!("{device} ({state})"));
         line("paths", paths.collect::<Vec<_>>().join(", "));
     }
     if !exports.is_empty() {
-        let used = exports.iter().filter(|export| export["clients"] != 0).count();
+        let used = exports.iter().filter(|export| export.clients != 0).count();
         line("exports", format!("{}, {used} in use", exports.len()));
+    }
+}
+
+fn name_and_state(host: &Host) -> String {
+    let name = or_dash(host.name());
+    match &host.state {
+        _ if host.is_self == Some(true) => format!("{name} (this mount)"),
+        HostState::Live => name,
+        state => format!("{name} ({state})"),
     }
 }

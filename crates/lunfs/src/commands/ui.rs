@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use lunfs_host::observe::watch::status::Cursor;
+use lunfs_api::watch::Cursor;
 use lunfs_host::random_bytes;
 use lunfs_host::sys::text::{encode, hex, printable};
 use serde_json::{Value, json};

@@ -5,13 +5,13 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::sys::text::encode;
 use serde_json::json;
 
 use crate::client::location;
-use crate::commands::exports;
 use crate::output::out::{self, outln};
 
 /// Command-line arguments.
@@ -36,15 +36,15 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         None => location::file(&options.target),
     };
     let (mount, request) = match of_file {
-        Ok((mount, path)) => (mount, Request::Unexport { socket: None, path: Some(path), force }),
+        Ok((mount, path)) => (mount, request::Unexport { socket: None, path: Some(path), force }),
         Err(_) => {
             let (mount, socket) = at_socket(&options.target)?;
-            (mount, Request::Unexport { socket: Some(socket), path: None, force })
+            (mount, request::Unexport { socket: Some(socket), path: None, force })
         }
     };
-    let reply = location::call(&mount, &request)?;
+    let reply = location::call(&mount, request)?;
     match options.json {
-        true => out::json(json!({ "mountpoint": encode(&mount.point), "ended": reply["ended"] })),
+        true => out::json(json!({ "mountpoint": encode(&mount.point), "ended": reply.ended })),
         false => outln!("{} is not exported any more", options.target.display()),
     }
     Ok(ExitCode::SUCCESS)
@@ -56,8 +56,8 @@ fn at_socket(path: &Path) -> Result<(Mount, String)> {
     let socket = encode(socket);
     let mut errors = Vec::new();
     for mount in control::lunfs_mounts()? {
-        match exports::of_mount(&mount) {
-            Ok(found) if found.iter().any(|export| export["socket"] == socket) => {
+        match location::call(&mount, request::Exports) {
+            Ok(found) if found.iter().any(|export| export.socket == socket) => {
                 return Ok((mount, socket));
             }
             Ok(_) => {}

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::daemon::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_host::sys::text::encode;
 use rustix::mount::UnmountFlags;
@@ -46,8 +47,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if options.force {
         return force_unmount(&mount, options);
     }
-    let request = Request::Unmount { force: false, deadline_ms: 0 };
-    waits::show_during(&mount, || control::call(&mount, &request))?;
+    let request = request::Unmount { force: false, deadline_ms: 0 };
+    waits::show_during(&mount, || control::call(&mount, request))?;
     report_unmounted(&mount, &[], options)
 }
 

@@ -1,8 +1,8 @@
-//! Passes log events to `lunfs ui` and to the hooks, whatever `LUNFS_LOG` says.
+//! Passes the log to `lunfs ui`, and takeovers to the hooks, whatever `LUNFS_LOG` says.
 
+use lunfs_api::event::LogEntry;
 use lunfs_host::now_ms;
 use lunfs_host::observe::watch::record;
-use lunfs_host::observe::watch::status::Event;
 use serde_json::{Map, Value};
 use tracing::Subscriber;
 use tracing::field::{Field, Visit};
@@ -27,7 +27,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
         logged.record(&mut fields);
         let (event, message) = (fields.take("event"), fields.take("message"));
         let level = logged.metadata().level().as_str().to_lowercase();
-        record(Event { time_ms: now_ms(), level, event, message, fields: fields.0 });
+        record(LogEntry { time_ms: now_ms(), level, event, message, fields: fields.0 });
     }
 }
 

@@ -4,10 +4,12 @@ use std::sync::Once;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use lunfs_api::request;
+use lunfs_api::watch::LongWait;
 use lunfs_core::WAIT_SPAN;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
-use lunfs_host::sys::waits::{self, LONG, LongWait, Reported};
+use lunfs_host::control;
+use lunfs_host::sys::waits::{self, LONG, Reported};
 use tracing::Subscriber;
 use tracing::field::Field;
 use tracing::span::{Attributes, Id};
@@ -85,13 +87,13 @@ pub fn show_during<T>(mount: &Mount, call: impl FnOnce() -> T) -> T {
 }
 
 fn of_daemon(mount: &Mount, waited: Duration) -> Vec<LongWait> {
-    let reply = control::call_within(mount, &Request::Watch { since: None }, QUERY_TIMEOUT);
+    let reply = control::call_within(mount, request::Watch { since: None }, QUERY_TIMEOUT);
     let state = match &reply {
         Err(e) if e.is_timeout() => "which does not respond",
         _ => "which works on the request",
     };
-    let long = reply.ok().and_then(|mut it| serde_json::from_value(it["waits"].take()).ok());
-    long.filter(|long: &Vec<_>| !long.is_empty()).unwrap_or_else(|| {
+    let long = reply.ok().map(|status| status.waits);
+    long.filter(|long| !long.is_empty()).unwrap_or_else(|| {
         let what = format!("the daemon of {}, {state}", mount.point.display());
         vec![LongWait { what, seconds: waited.as_secs() }]
     })

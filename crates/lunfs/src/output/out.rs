@@ -4,12 +4,13 @@
 //! from users and other servers, and must not send control sequences to root's terminal.
 
 use std::ffi::{OsStr, OsString};
-use std::fmt::Arguments;
+use std::fmt::{Arguments, Display};
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::OnceLock;
 
 use lunfs_host::sys::text::{decode, printable};
+use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// Prints a line to stdout.
@@ -48,8 +49,14 @@ pub fn lines_to_stderr(text: &str) {
     drop(std::io::stderr().write_all(lines.as_bytes()));
 }
 
+/// A cell of a table: the value, or "-" if it is unknown.
+pub fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// Prints a JSON value.
-pub fn json(value: Value) {
+pub fn json(value: impl Serialize) {
+    let value = serde_json::to_value(value).expect("output is plain data");
     line(format_args!("{}", json_line(value)));
 }
 

@@ -1,6 +1,5 @@
 //! A volume without a daemon: reading it, and choosing its fence, locking and timing.
 
 pub mod locking;
-pub mod properties;
 pub mod reader;
 pub mod sharing;

@@ -6,16 +6,18 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use clap::ValueEnum;
+use lunfs_api::record;
+use lunfs_api::reply::{Properties, Reservation};
 use lunfs_format::{Superblock, Timing};
 use lunfs_host::ImageFence;
-use lunfs_host::array::{self, Array, Report, Support};
+use lunfs_host::array::{self, Array, Support};
+use lunfs_host::control::describe;
 use lunfs_host::lun::{Source, SourceKind};
+use lunfs_host::sys::text::encode;
 use lunfs_host::sys::trusted_path::PinnedPath;
-use serde_json::Value;
 
 use crate::output::out::{errln, outln};
 use crate::runtime;
-use crate::source::properties;
 use crate::source::reader::Reader;
 use crate::source::reader::Slot;
 
@@ -179,17 +181,34 @@ fn unproven(superblock: &Superblock, array: &MaybeArray) -> Vec<String> {
     }
 }
 
-/// The settings of a volume that was just formatted or tuned, for `--json`.
-pub fn settings(source: &PinnedPath, superblock: &Superblock, array: &MaybeArray) -> Value {
-    let mut settings = properties::of_superblock(source.name(), superblock);
-    settings["shared"] = superblock.device_identity.is_some().into();
-    settings["why_not_shared"] = array.clone().err().into();
-    settings["unproven"] = unproven(superblock, array).into();
-    settings
+record! {
+    /// The settings of a volume that was just formatted or tuned, for `--json`.
+    pub struct Settings {
+        /// The volume.
+        #[key(flatten)]
+        pub properties: Properties,
+        /// The array fences hosts, so several machines may mount the volume.
+        pub shared: bool,
+        /// Why it does not.
+        pub why_not_shared: Option<String>,
+        /// What safety depends on, but lunfs cannot verify about the array.
+        #[each("a sentence")]
+        pub unproven: Vec<String>,
+    }
+}
+
+/// Collects the settings.
+pub fn settings(source: &PinnedPath, superblock: &Superblock, array: &MaybeArray) -> Settings {
+    Settings {
+        properties: describe::properties(encode(source.name()), superblock),
+        shared: superblock.device_identity.is_some(),
+        why_not_shared: array.clone().err(),
+        unproven: unproven(superblock, array),
+    }
 }
 
 /// The fence of a volume that need not be mounted here, and the state of its array if it answers.
-pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Report>) {
+pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Reservation>) {
     let source = reader.source();
     if reader.superblock().device_identity.is_none() || source.kind() == SourceKind::Image {
         return (ImageFence::method_on(source.kind()), None);
@@ -204,13 +223,8 @@ pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Report
     (array::FENCE, report.inspect_err(|why| errln!("cannot read the keys: {why:#}")).ok())
 }
 
-/// The state of the array in the JSON of `lunfs info`.
-pub fn report_in(info: &Value) -> Option<Report> {
-    serde_json::from_value(info["reservation"].clone()).ok()
-}
-
 /// Prints the state of an array.
-pub fn print_report(report: &Report) {
+pub fn print_report(report: &Reservation) {
     outln!("{:14}{} of {}, here {}", "LUN", report.lun, report.array, report.devices.join(", "));
     outln!("{:14}{}", "reservation", report.state);
     if !report.locking.is_empty() {

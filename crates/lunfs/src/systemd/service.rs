@@ -16,7 +16,7 @@ use clap::Args;
 use lunfs_host::control;
 use lunfs_host::daemon::force;
 use lunfs_host::sys::text::{decode, encode};
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::{escape, generator, query, systemctl};
 use crate::output::out::lines_to_stderr;
@@ -45,6 +45,16 @@ pub struct MountRequest {
     pub is_by_hand: bool,
 }
 
+/// A `MountRequest` in its file, with encoded paths.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    source: String,
+    dir: String,
+    options: String,
+    #[serde(default)]
+    by_hand: bool,
+}
+
 impl MountRequest {
     /// The last request for each mount point.
     pub(super) fn all() -> Vec<MountRequest> {
@@ -53,24 +63,24 @@ impl MountRequest {
     }
 
     fn read(path: &Path) -> Option<MountRequest> {
-        let fields: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+        let fields: Stored = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
         Some(MountRequest {
-            source: decode(fields["source"].as_str()?).into(),
-            dir: decode(fields["dir"].as_str()?).into(),
-            options: fields["options"].as_str()?.to_owned(),
-            is_by_hand: fields["by_hand"] == true,
+            source: decode(&fields.source).into(),
+            dir: decode(&fields.dir).into(),
+            options: fields.options,
+            is_by_hand: fields.by_hand,
         })
     }
 
     fn write(&self, name: &str) -> std::io::Result<()> {
-        let fields = json!({
-            "source": encode(&self.source),
-            "dir": encode(&self.dir),
-            "options": self.options,
-            "by_hand": self.is_by_hand,
-        });
+        let fields = Stored {
+            source: encode(&self.source),
+            dir: encode(&self.dir),
+            options: self.options.clone(),
+            by_hand: self.is_by_hand,
+        };
         DirBuilder::new().recursive(true).mode(0o700).create(REQUESTS)?;
-        fs::write(path(name, "json"), fields.to_string())?;
+        fs::write(path(name, "json"), serde_json::to_vec(&fields)?)?;
         fs::write(path(name, "new"), "")
     }
 }

@@ -1,14 +1,14 @@
 //! Compares `lunfs schema` with the real output of every command, in both directions.
 //!
-//! For a new key, add its line to `schema.txt`. If no step of `run_all_commands` makes a
-//! command print it, add one, or a reason to `NOT_SHOWN`.
+//! For a new key, add a field to its record or a line to `schema.txt`. If no step of
+//! `run_all_commands` makes a command print it, add one, or a reason to `NOT_SHOWN`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
+use lunfs_api::reply::{Machine, Reservation};
 use lunfs_format::SUPERBLOCK_COPIES;
-use lunfs_host::array::{Machine, Report};
 use serde_json::{Value, json};
 
 use crate::namespace::isolated;
@@ -118,7 +118,7 @@ impl Comparison<'_> {
     /// The commands print an array's report as it is serialised here.
     fn compare_report(&mut self) {
         let (text, list) = (String::new, || vec![String::new()]);
-        let report = Report {
+        let report = Reservation {
             locking: "intents".into(),
             why_locking: "the LUN has no COMPARE AND WRITE".into(),
             lun: text(),
@@ -129,6 +129,7 @@ impl Comparison<'_> {
             machines: vec![Machine { key: text(), host: Some(text()), paths: list() }],
             has_unread_slots: false,
             unproven: list(),
+            ..Reservation::default()
         };
         for name in ["info", "hosts"] {
             self.compare(&self.command(name), "reservation", &json!(report));
@@ -158,7 +159,7 @@ impl Comparison<'_> {
                 };
             }
         }
-        assert!(self.mismatches.is_empty(), "schema.txt is wrong: {:#?}", self.mismatches);
+        assert!(self.mismatches.is_empty(), "the schema is wrong: {:#?}", self.mismatches);
     }
 }
 

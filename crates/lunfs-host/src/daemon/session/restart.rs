@@ -19,15 +19,15 @@ use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_api::reply::Restarted;
+use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::StopReason;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
-use serde_json::json;
 use tokio::task::{self, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{BUSY_PAUSE, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message};
-use crate::control::Response;
 use crate::error::Result;
 use crate::export::SavedExport;
 use crate::machine::busy::Busy;
@@ -65,22 +65,24 @@ impl Session {
         assume_reconnect: bool,
     ) -> (Response, Option<Result<MountExit>>) {
         let detached = tokio::select! {
-            biased;
-            reason = &mut *serving => {
-                let why = stop_message(reason);
-                return (Response::Error(why.clone()), Some(Ok(MountExit::Stopped(why))));
-            }
-            detached = self.detach_for_restart(assume_reconnect) => detached,
-        };
+                   biased;
+                   reason = &mut *serving => {
+                       let why = stop_message(reason);
+                       let response = Response::error(ErrorKind::Stopped, &why);
+        return (response, Some(Ok(MountExit::Stopped(why))));
+                   }
+                   detached = self.detach_for_restart(assume_reconnect) => detached,
+               };
         let saved = match detached {
             Ok(saved) => saved,
             Err(why) => {
                 tracing::warn!(event = "restart", why, "the daemon is not restarted");
-                return (Response::Refused(format!("{why}; nothing was done")), None);
+                let why = format!("{why}; nothing was done");
+                return (Response::refused(ErrorKind::Failed, why), None);
             }
         };
         if !self.wait_for_session_end(false).await {
-            return (Response::Error(self.in_use_elsewhere().await), None);
+            return (Response::error(ErrorKind::Busy, self.in_use_elsewhere().await), None);
         }
         tracing::info!(event = "restart", exports = saved.len(), "the daemon makes way");
         let sockets: Vec<_> = saved.into_iter().map(|export| export.socket).collect();
@@ -94,10 +96,10 @@ impl Session {
             failed => {
                 let why = "the daemon failed to leave, and the mount is dead; its log shows why. \
                            Synced data is safe: unmount, mount, and export again";
-                return (Response::Error(why.into()), Some(failed));
+                return (Response::error(ErrorKind::Stopped, why), Some(failed));
             }
         };
-        (Response::Ok(json!({ "sockets": sockets })), Some(Ok(exit)))
+        (Response::ok::<request::Restart>(&Restarted { sockets }), Some(Ok(exit)))
     }
 
     /// Saves the exports and replaces the mount by a dead one, or tells why not.

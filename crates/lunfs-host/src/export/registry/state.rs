@@ -10,9 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lunfs_api::reply::{self, ExportState as State};
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
-use serde::Serialize;
-use serde_json::{Value, json};
 use tokio::task;
 
 use super::{Export, Exports};
@@ -24,55 +23,29 @@ use crate::sys::text::decode;
 /// How long a listing waits for the checks.
 const CHECK_MAX: Duration = Duration::from_secs(2);
 
-/// The key `state` of an export.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum State {
-    Ok,
-    /// The check failed, or has not ended.
-    Unknown,
-    /// Its name leads nowhere, and the file has another.
-    Moved,
-    /// Its name leads to another file.
-    Replaced,
-    /// The file has no name.
-    Deleted,
-    /// Its snapshot, or the base of its changes, was deleted.
-    SnapshotDeleted,
-    /// Clients are refused until a reader unlocks the file.
-    AwaitsReader,
-    /// Its guest waits for the writer lock.
-    GuestWaits,
-    /// Its guest's memory does not match the disk.
-    GuestRefused,
-}
-
-impl State {
-    /// Why a new client must not get the file. A moved file is still the only candidate.
-    fn refusal(self) -> Option<&'static str> {
-        match self {
-            State::Replaced => Some("the name now leads to another file"),
-            State::Deleted => Some("the file was deleted"),
-            _ => None,
-        }
+/// Why a new client must not get the file. A moved file is still the only candidate.
+fn refusal(state: &State) -> Option<&'static str> {
+    match state {
+        State::Replaced => Some("the name now leads to another file"),
+        State::Deleted => Some("the file was deleted"),
+        _ => None,
     }
 }
 
 impl Exports {
     /// Like `list`, with the current state of each export. A slow LUN does not delay it for long.
-    pub async fn check_and_list(&self) -> Value {
+    pub async fn check_and_list(&self) -> Vec<reply::Export> {
         let all = self.list.borrow().clone();
         all.iter().for_each(Export::spawn_check);
         let limit = if self.volume.is_lease_expired() { Duration::ZERO } else { CHECK_MAX };
         let entries = all.iter().map(async |export| {
             let mut state = export.state.subscribe();
             let checked = tokio::time::timeout(limit, state.wait_for(Option::is_some)).await;
-            let state = checked.ok().and_then(|state| *state.ok()?).unwrap_or(State::Unknown);
-            let mut entry = self.describe(export);
-            entry["state"] = json!(state);
-            entry
+            let state =
+                checked.ok().and_then(|state| state.ok()?.clone()).unwrap_or(State::Unknown);
+            reply::Export { state: Some(state), ..self.describe(export) }
         });
-        join_all(entries).await.into()
+        join_all(entries).await
     }
 }
 
@@ -93,7 +66,7 @@ impl Export {
     async fn check(&self, file: &ExportedFile) -> Result<State> {
         let of_name = self.state_of_name(&file.volume).await?;
         Ok(match file.guest.get() {
-            _ if of_name.refusal().is_some() => of_name,
+            _ if refusal(&of_name).is_some() => of_name,
             Some(Admission::Waits) => State::GuestWaits,
             Some(Admission::Refused) => State::GuestRefused,
             _ if file.has_lost_snapshot().await? => State::SnapshotDeleted,
@@ -149,7 +122,7 @@ impl Export {
         if file.has_served(client) {
             return Ok(());
         }
-        let why = match self.state_of_name(&file.volume).await?.refusal() {
+        let why = match refusal(&self.state_of_name(&file.volume).await?) {
             None if file.snapshot().is_some() && file.has_lost_snapshot().await? => {
                 "the snapshot was deleted"
             }

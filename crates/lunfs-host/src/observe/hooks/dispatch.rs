@@ -16,14 +16,10 @@ use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use lunfs_api::event::{self, Event, Step};
 
 use super::{Directories, HOOKS_VARIABLE, Hook, Notice, Origin, QUEUES_VARIABLE};
-use crate::observe::watch::status::Event;
 
-/// The log events that lead to hooks.
-const EVENTS: [&str; 6] =
-    ["claim", "recovered", "claim_handed_back", "claim_kept", "space", "path"];
 /// Events that wait in memory, for the thread or for a writable queue.
 const BACKLOG_MAX: usize = 1024;
 /// The pause before a failed hook is retried: the first, and the longest.
@@ -35,7 +31,8 @@ const IDLE_TICK: Duration = Duration::from_secs(10);
 const HOLD_MAX: Duration = Duration::from_secs(300);
 
 enum Message {
-    Event(Event),
+    /// With a sentence for people.
+    Event(Event, String),
     /// Dropped once all earlier events are queued and their runners started.
     Flush(mpsc::Sender<()>),
 }
@@ -51,11 +48,11 @@ pub fn start(origin: Origin) -> io::Result<()> {
     MESSAGES.set(sender).map_err(|_| io::ErrorKind::AlreadyExists.into())
 }
 
-/// Passes a log event to the thread. Never blocks.
-pub(crate) fn offer(event: &Event) {
-    if let Some(messages) = MESSAGES.get().filter(|_| EVENTS.contains(&event.event.as_str())) {
+/// Passes an event to the thread. Never blocks.
+pub(crate) fn offer(event: Event, message: &str) {
+    if let Some(messages) = MESSAGES.get() {
         // It is full only if the file system of the queues hangs. The event is still logged.
-        drop(messages.try_send(Message::Event(event.clone())));
+        drop(messages.try_send(Message::Event(event, message.to_owned())));
     }
 }
 
@@ -79,9 +76,9 @@ struct Dispatcher {
     backlog: VecDeque<Notice>,
     is_backlog_logged: bool,
     /// By slot.
-    takeovers: BTreeMap<u64, Takeover>,
+    takeovers: BTreeMap<u32, Takeover>,
     /// By slot: the incarnation whose failed takeover was reported.
-    failed: BTreeMap<u64, Value>,
+    failed: BTreeMap<u32, Option<u64>>,
     /// By the name of the hook.
     runners: BTreeMap<String, Runner>,
 }
@@ -89,6 +86,7 @@ struct Dispatcher {
 /// A takeover in progress.
 struct Takeover {
     notice: Notice,
+    incarnation: Option<u64>,
     began: Instant,
     _held: Vec<File>,
 }
@@ -110,8 +108,8 @@ impl Dispatcher {
         loop {
             let hooks = self.directories.enabled();
             let flushed = match message {
-                Some(Message::Event(event)) => {
-                    self.accept(&hooks, event);
+                Some(Message::Event(event, message)) => {
+                    self.accept(&hooks, &event, message);
                     None
                 }
                 Some(Message::Flush(done)) => Some(done),
@@ -126,46 +124,32 @@ impl Dispatcher {
         }
     }
 
-    fn accept(&mut self, hooks: &[Hook], Event { event, message, fields, .. }: Event) {
-        let text = |key| fields.get(key).and_then(Value::as_str).unwrap_or_default();
-        let slot = fields.get("slot").and_then(Value::as_u64).unwrap_or_default();
-        let notice = match event.as_str() {
-            "space" if text("fullness").is_empty() => return,
-            "space" => Notice::new("space", text("fullness"), &self.origin.mountpoint),
-            "path" if fields.get("is_up") == Some(&Value::Bool(true)) => {
-                Notice::new("path", "restored", text("device"))
-            }
-            "path" => Notice::new("path", "lost", text("device")),
-            "claim" => Notice::new("takeover", "unknown", text("name")),
-            "recovered" => Notice::new("takeover", "recovered", text("name")),
-            _ => Notice::new("takeover", "failed", text("name")),
-        };
-        let notice = Notice { message, origin: self.origin.clone(), fields, ..notice };
-        match (&*notice.event, &*notice.state) {
-            ("takeover", "unknown") => self.begin_takeover(hooks, slot, notice),
-            ("takeover", _) => self.end_takeover(hooks, slot, notice),
-            _ => self.enqueue(hooks, notice),
+    fn accept(&mut self, hooks: &[Hook], event: &Event, message: String) {
+        let (origin, fields) = (self.origin.clone(), event.fields());
+        let notice = Notice { message, origin, fields, ..notice_of(event, &self.origin) };
+        match event {
+            Event::Takeover(Step::Claimed, dead) => self.begin_takeover(hooks, dead, notice),
+            Event::Takeover(step, dead) => self.end_takeover(hooks, (*step, dead.slot), notice),
+            Event::Space(_) | Event::Path(_) => self.enqueue(hooks, notice),
         }
     }
 
-    fn begin_takeover(&mut self, hooks: &[Hook], slot: u64, notice: Notice) {
-        self.takeovers.entry(slot).or_insert_with(|| {
+    fn begin_takeover(&mut self, hooks: &[Hook], dead: &event::Takeover, notice: Notice) {
+        self.takeovers.entry(dead.slot).or_insert_with(|| {
             // If this fails, the outcome is still queued.
             let held = hooks.iter().filter_map(|hook| hook.queue.put(&notice).ok()).collect();
-            Takeover { notice, began: Instant::now(), _held: held }
+            Takeover { notice, incarnation: dead.incarnation, began: Instant::now(), _held: held }
         });
     }
 
     /// The held files are released only after the outcome has replaced them.
-    fn end_takeover(&mut self, hooks: &[Hook], slot: u64, mut outcome: Notice) {
+    fn end_takeover(&mut self, hooks: &[Hook], (step, slot): (Step, u32), mut outcome: Notice) {
         let Some(takeover) = self.takeovers.remove(&slot) else {
             return self.enqueue(hooks, outcome);
         };
         let Notice { id, subject, mut fields, .. } = takeover.notice.clone();
-        let incarnation = fields.get("incarnation").cloned().unwrap_or_default();
-        if outcome.state == "failed"
-            && self.failed.insert(slot, incarnation.clone()) == Some(incarnation)
-        {
+        let incarnation = takeover.incarnation;
+        if step != Step::Recovered && self.failed.insert(slot, incarnation) == Some(incarnation) {
             return hooks.iter().for_each(|hook| drop(hook.queue.remove(&id)));
         }
         fields.append(&mut outcome.fields);
@@ -215,6 +199,24 @@ impl Dispatcher {
     }
 }
 
+/// The three arguments of a hook.
+fn notice_of(event: &Event, origin: &Origin) -> Notice {
+    match event {
+        Event::Takeover(step, dead) => {
+            let state = match step {
+                Step::Claimed => "unknown",
+                Step::Recovered => "recovered",
+                Step::HandedBack | Step::Kept => "failed",
+            };
+            Notice::new("takeover", state, dead.name.as_deref().unwrap_or_default())
+        }
+        Event::Space(change) => Notice::new("space", change.fullness.as_str(), &origin.mountpoint),
+        Event::Path(path) => {
+            Notice::new("path", if path.is_up { "restored" } else { "lost" }, &path.device)
+        }
+    }
+}
+
 impl Runner {
     /// The runner has its own process group, so that it outlives the daemon. It inherits no file.
     fn start(&mut self, hook: &Hook, directories: &Directories) {
@@ -254,7 +256,7 @@ impl Runner {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use lunfs_api::event::PathChange;
 
     use super::super::Queue;
     use super::*;
@@ -271,9 +273,8 @@ mod tests {
             Bench(Dispatcher::new(directories, Origin::default()), [hook])
         }
 
-        fn log(&mut self, event: &str, fields: Value) {
-            let fields = fields.as_object().unwrap().clone();
-            self.0.accept(&self.1, Event { event: event.into(), fields, ..Event::default() });
+        fn report(&mut self, event: Event) {
+            self.0.accept(&self.1, &event, String::new());
         }
 
         /// The events that a runner would deliver now.
@@ -291,14 +292,20 @@ mod tests {
         }
     }
 
-    fn claim() -> Value {
-        json!({ "slot": 3, "incarnation": 7, "name": "b" })
+    fn claim() -> Event {
+        let (incarnation, name) = (Some(7), Some("b".into()));
+        let dead = event::Takeover { slot: 3, incarnation, name, ..Default::default() };
+        Event::Takeover(Step::Claimed, dead)
+    }
+
+    fn path(is_up: bool) -> Event {
+        Event::Path(PathChange { device: "sdb".into(), is_up, ..PathChange::default() })
     }
 
     #[test]
     fn a_takeover_is_delivered_even_if_the_daemon_dies_before_its_outcome() {
         let mut bench = Bench::new("hook-crash");
-        bench.log("claim", claim());
+        bench.report(claim());
         assert_eq!(bench.deliverable(), [""; 0]);
         bench.0.takeovers.clear();
         assert_eq!(bench.deliverable(), ["takeover unknown b"]);
@@ -307,9 +314,10 @@ mod tests {
     #[test]
     fn a_takeover_that_keeps_failing_is_reported_once_and_so_is_its_success() {
         let mut bench = Bench::new("hook-failed");
-        for outcome in ["claim_handed_back", "claim_handed_back", "recovered"] {
-            bench.log("claim", claim());
-            bench.log(outcome, json!({ "slot": 3 }));
+        for outcome in [Step::HandedBack, Step::HandedBack, Step::Recovered] {
+            bench.report(claim());
+            let dead = event::Takeover { slot: 3, ..Default::default() };
+            bench.report(Event::Takeover(outcome, dead));
         }
         assert_eq!(bench.deliverable(), ["takeover failed b", "takeover recovered b"]);
     }
@@ -318,10 +326,9 @@ mod tests {
     fn events_wait_in_memory_while_the_queue_cannot_be_written() {
         let mut bench = Bench::new("hook-backlog");
         std::fs::write(&bench.0.directories.queues, "in the way").unwrap();
-        bench.log("path", json!({ "device": "sdb", "is_up": false }));
-        bench.log("space", json!({ "error": "no level" }));
+        bench.report(path(false));
         std::fs::remove_file(&bench.0.directories.queues).unwrap();
-        bench.log("path", json!({ "device": "sdb", "is_up": true }));
+        bench.report(path(true));
         assert_eq!(bench.deliverable(), ["path lost sdb", "path restored sdb"]);
     }
 }

@@ -2,11 +2,12 @@
 //! and lost or restored path.
 //!
 //! ```text
-//!  log event --> memory --thread of the daemon--> queue of each hook --`lunfs hooks run`--> hook
+//!  `Event` --> memory --thread of the daemon--> queue of each hook --`lunfs hooks run`--> hook
 //! ```
 //!
 //! Invariants:
-//! - The thread that logs only appends to a bounded list. Hooks are children of another process.
+//! - The thread that reports an event only appends to a bounded list. Hooks are children of
+//!   another process.
 //! - An event leaves a hook's queue only after the hook has exited with 0, or when the queue
 //!   overflows. Queues survive a reboot, and every daemon of the machine resumes them.
 //! - A takeover is queued when it starts, so that a crash at its end does not lose it. Low space
@@ -101,7 +102,7 @@ pub struct Notice {
     /// The mount.
     #[serde(flatten)]
     pub origin: Origin,
-    /// The fields of the log event.
+    /// The fields of the event, as in the log.
     pub fields: Map<String, Value>,
 }
 

@@ -9,9 +9,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_api::watch::{self, File, LockOwner, Origin, Snapshot};
 use lunfs_core::{FileId, Survey, SurveyedFile, Volume};
 use lunfs_format::{BLOCK, Holder};
-use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::Viewer;
@@ -48,13 +48,13 @@ impl Disks {
     }
 
     /// The last survey if it came after the first `count`, and the number of all.
-    pub fn after(&self, count: u64, viewer: Viewer<'_>) -> (Option<Value>, u64) {
+    pub fn after(&self, count: u64, viewer: Viewer<'_>) -> (Option<watch::Survey>, u64) {
         let is_new = self.count.get() > count;
         (is_new.then(|| describe(&self.last.borrow(), viewer)), self.count.get())
     }
 }
 
-fn describe(survey: &Survey, viewer: Viewer<'_>) -> Value {
+fn describe(survey: &Survey, viewer: Viewer<'_>) -> watch::Survey {
     // The path of each directory, with a final slash, if the viewer may list it and all above.
     let mut paths: Vec<Option<String>> = Vec::new();
     for directory in &survey.directories {
@@ -68,40 +68,36 @@ fn describe(survey: &Survey, viewer: Viewer<'_>) -> Value {
     let visible = survey.files.iter().filter(|file| paths[file.directory].is_some());
     let visible: BTreeSet<FileId> = visible.map(|file| file.id).collect();
     let row = |file: &SurveyedFile| Some(row(paths[file.directory].as_ref()?, file, &visible));
-    let files: Vec<Value> = survey.files.iter().filter_map(row).collect();
+    let files: Vec<File> = survey.files.iter().filter_map(row).collect();
     let hidden = survey.files.len() - files.len();
-    let mut survey = json!({ "hidden": hidden, "is_truncated": survey.is_truncated });
-    survey["files"] = files.into();
-    survey
+    watch::Survey { files, hidden, is_truncated: survey.is_truncated }
 }
 
-fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> Value {
+fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> File {
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
-    let snapshots = file.snapshots.iter().map(|snapshot| {
-        json!({
-            "name": name(&snapshot.name),
-            "created_ms": snapshot.created.seconds.saturating_mul(1000),
-            "allocated": bytes(snapshot.blocks),
-        })
+    let snapshots = file.snapshots.iter().map(|snapshot| Snapshot {
+        name: name(&snapshot.name),
+        created_ms: snapshot.created.seconds.saturating_mul(1000),
+        allocated: bytes(snapshot.blocks),
     });
-    let locked_by = file
-        .locked_by
-        .iter()
-        .map(|by| json!({ "host": holder(by.host), "pid": by.pid, "is_export": by.is_export }));
-    let origin = file.origin.as_ref().filter(|(disk, _)| visible.contains(disk)).map(
-        |(disk, snapshot)| json!({ "file": id(*disk), "snapshot": snapshot.as_deref().map(name) }),
-    );
-    json!({
-        "file": id(file.id),
-        "path": format!("{directory}{}", name(&file.name)),
-        "is_disk": file.is_disk,
-        "size": file.size,
-        "allocated": bytes(file.blocks),
-        "user": file.user.map(holder),
-        "locked_by": locked_by.collect::<Value>(),
-        "snapshots": snapshots.collect::<Value>(),
-        "origin": origin,
-    })
+    let locked_by = file.locked_by.iter().map(|by| LockOwner {
+        host: holder(by.host),
+        pid: by.pid,
+        is_export: by.is_export,
+    });
+    let origin = file.origin.as_ref().filter(|(disk, _)| visible.contains(disk));
+    File {
+        file: id(file.id),
+        path: format!("{directory}{}", name(&file.name)),
+        is_disk: file.is_disk,
+        size: file.size,
+        allocated: bytes(file.blocks),
+        user: file.user.map(holder),
+        locked_by: locked_by.collect(),
+        snapshots: snapshots.collect(),
+        origin: origin
+            .map(|(disk, of)| Origin { file: id(*disk), snapshot: of.as_deref().map(name) }),
+    }
 }
 
 fn name(bytes: &[u8]) -> String {
@@ -113,6 +109,6 @@ fn id(file: FileId) -> String {
     format!("{:x}-{:x}", file.addr.0, file.birth)
 }
 
-fn holder(holder: Holder) -> Value {
-    json!({ "slot": holder.slot.0, "incarnation": holder.incarnation.0 })
+fn holder(holder: Holder) -> watch::Holder {
+    watch::Holder { slot: holder.slot.0, incarnation: holder.incarnation.0 }
 }

@@ -2,8 +2,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use lunfs_api::event::{Event, LogEntry, Step};
+
 use super::ring::Ring;
-use super::status::Event;
 use crate::observe::hooks;
 
 const EVENTS_MAX: usize = 200;
@@ -43,27 +44,29 @@ const NAMELESS: &[&str] = &[
     "writes_aborted",
 ];
 
-static EVENTS: Mutex<Ring<Event, EVENTS_MAX>> = Mutex::new(Ring::new());
+static EVENTS: Mutex<Ring<LogEntry, EVENTS_MAX>> = Mutex::new(Ring::new());
 
 /// Ignores poisoning: the ring stays consistent, and a panic is logged, too.
-fn events() -> MutexGuard<'static, Ring<Event, EVENTS_MAX>> {
+fn events() -> MutexGuard<'static, Ring<LogEntry, EVENTS_MAX>> {
     EVENTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Keeps an event and passes it to the hooks. Does no I/O.
-pub fn record(event: Event) {
-    hooks::offer(&event);
-    events().push(event);
+/// Keeps a line, and passes the step of a takeover to the hooks. Does no I/O.
+pub fn record(entry: LogEntry) {
+    if let Some((step, dead)) = entry.takeover() {
+        hooks::offer(Event::Takeover(step, dead), &entry.message);
+    }
+    events().push(entry);
 }
 
 /// The events after the first `count`, and the number of all.
-pub(super) fn after(count: u64) -> (Vec<Event>, u64) {
+pub(super) fn after(count: u64) -> (Vec<LogEntry>, u64) {
     let events = events();
     (events.after(count).cloned().collect(), events.total())
 }
 
 /// Removes everything that may name a file.
-pub(super) fn hide_names(event: &mut Event) {
+pub(super) fn hide_names(event: &mut LogEntry) {
     if !NAMELESS.contains(&event.event.as_str()) {
         event.message = "only root sees the details".into();
         event.fields.clear();
@@ -72,9 +75,7 @@ pub(super) fn hide_names(event: &mut Event) {
 
 /// Whether this host has recently claimed that incarnation of a slot.
 pub(super) fn has_claimed(slot: u32, incarnation: u64) -> bool {
-    events().after(0).any(|Event { event, fields, .. }| {
-        let number = |key| fields.get(key).and_then(serde_json::Value::as_u64);
-        event == "claim"
-            && (number("slot"), number("incarnation")) == (Some(slot.into()), Some(incarnation))
+    events().after(0).filter_map(LogEntry::takeover).any(|(step, dead)| {
+        (step, dead.slot, dead.incarnation) == (Step::Claimed, slot, Some(incarnation))
     })
 }

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use lunfs_api::watch::{Histogram, Rates, Sample};
 use lunfs_core::env::Instant;
 
 use super::ring::Ring;
-use super::status::{Rates, Sample};
-use crate::sys::latency::Histogram;
 
 /// The interval between two calls of `tick`.
 pub(super) const TICK: Duration = Duration::from_secs(1);

@@ -10,10 +10,10 @@
 
 use std::time::Duration;
 
+use lunfs_api::reply::HostState;
+use lunfs_api::watch::Host;
 use lunfs_core::HostStatus;
 use lunfs_core::env::Instant;
-
-use super::status::Host;
 
 /// Hosts that are remembered after they have left, and for how long.
 const DEPARTED_MAX: usize = 8;
@@ -97,10 +97,13 @@ impl Hosts {
             let own = self.present.iter().find(|(host, _)| host.is_self);
             host.claimed_by = own.map(|(own, _)| own.name.clone());
         }
-        let was_dead = is_ours || host.is_silent || matches!(&*host.state, "dead" | "claimed");
-        let (change, state) =
-            if was_dead { (Change::Recovered, "recovered") } else { (Change::Left, "left") };
-        let (state, left_ms) = (state.into(), Some(time_ms));
+        let was_dead =
+            is_ours || host.is_silent || matches!(host.state, HostState::Dead | HostState::Claimed);
+        let (change, state) = match was_dead {
+            true => (Change::Recovered, HostState::Recovered),
+            false => (Change::Left, HostState::Left),
+        };
+        let left_ms = Some(time_ms);
         let host = Host { state, left_ms, silence_ms: None, is_silent: false, ..host };
         self.departed.insert(0, host.clone());
         (change, host)
@@ -119,13 +122,13 @@ fn describe(status: &HostStatus, all: &[HostStatus]) -> Host {
     let HostStatus { is_self, timeout_ms, .. } = *status;
     let host = Host { slot: status.slot.0, is_self, timeout_ms, ..Host::default() };
     let Some(heartbeat) = &status.heartbeat else {
-        return Host { state: "corrupt".into(), ..host };
+        return Host { state: HostState::Corrupt, ..host };
     };
     let claimer = heartbeat.claimer.and_then(|by| all.iter().find(|other| other.slot == by.slot));
     Host {
         incarnation: heartbeat.incarnation.0,
         name: heartbeat.name.clone(),
-        state: format!("{:?}", heartbeat.state).to_lowercase(),
+        state: format!("{:?}", heartbeat.state).to_lowercase().as_str().into(),
         counter: heartbeat.counter,
         claimed_by: claimer.and_then(|by| Some(by.heartbeat.as_ref()?.name.clone())),
         ..host
@@ -172,7 +175,7 @@ mod tests {
         ] {
             assert_eq!(read(&mut hosts, second, b, is_ours), changes, "at {second} s");
             let b = hosts.list().into_iter().nth(1);
-            assert_eq!(b.as_ref().map(|b| &*b.state), state, "at {second} s");
+            assert_eq!(b.as_ref().map(|b| b.state.as_str()), state, "at {second} s");
             assert_eq!(b.and_then(|b| b.claimed_by), is_ours.then(|| "a".into()));
         }
     }

@@ -7,7 +7,6 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `status` | the reply |
 //! | `hosts`, `paths` | the hosts of the volume; the paths of this machine |
 //! | `history`, `events`, `ring` | latencies of the last hour; recent lines of the log |
 //! | `disks` | disks, snapshots and their users |
@@ -18,7 +17,6 @@ mod history;
 mod hosts;
 mod paths;
 mod ring;
-pub mod status;
 
 use crate::sys::clock::now_ms;
 use std::cell::{Cell, RefCell};
@@ -26,9 +24,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_api::event::{Event, PathChange};
+use lunfs_api::record::Record as _;
+use lunfs_api::reply::{self, Counters};
+use lunfs_api::watch::{Cursor, Export, Host, Locks, Path, Space, Status, Updates};
 use lunfs_core::{SurveyedDirectory, Volume};
 use lunfs_format::{BLOCK, Heartbeat};
-use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -38,7 +39,6 @@ pub use self::events::record;
 use self::history::History;
 use self::hosts::{Change, Hosts, Reading};
 use self::paths::Paths;
-use self::status::{Cursor, Export, Host, Locks, Space, Status, Updates};
 use crate::array::Sysfs;
 use crate::config::MountConfig;
 use crate::observe::fullness::{self, Polled};
@@ -167,39 +167,29 @@ impl Watch {
         let Ok(present) = spawn_blocking(move || paths::read(&device)).await else { return };
         let changed = self.paths.borrow_mut().update(present, boottime());
         let up = self.paths.borrow().list().iter().filter(|path| path.is_up).count();
-        for status::Path { device, state, is_up } in changed {
-            match is_up {
-                true => tracing::info!(event = "path", device, is_up, state, up, "path restored"),
-                false => tracing::warn!(
-                    event = "path",
-                    device,
-                    is_up,
-                    state,
-                    up,
-                    "a path to the LUN is lost; without any, I/O waits and other hosts take over. \
-                     If paths keep returning, the array may be leaving commands unanswered"
-                ),
-            }
-        }
+        changed.into_iter().for_each(|path| report_path(path, up));
     }
 
-    /// Answers `Request::Watch`. `exports` is the reply to `Request::Exports`.
-    pub async fn reply(&self, since: Option<Cursor>, exports: Value, viewer: Viewer<'_>) -> Value {
+    /// Answers `Request::Watch`.
+    pub async fn reply(
+        &self,
+        since: Option<Cursor>,
+        exports: Vec<reply::Export>,
+        viewer: Viewer<'_>,
+    ) -> Status {
         if self.takeovers_seen.get() != Some(self.volume.counters().takeovers) {
             drop(timeout(HOSTS_TIMEOUT, self.read_hosts()).await);
         }
-        let mut exports: Vec<Export> = serde_json::from_value(exports).unwrap_or_default();
+        let mut exports: Vec<Export> = exports.into_iter().map(Export::from).collect();
         if let Viewer::Member(_) = viewer {
             exports.iter_mut().for_each(|export| export.path = None);
         }
         let updates = since.map(|since| self.updates(since, viewer));
-        let status = Status { exports, updates, ..self.status() };
-        serde_json::to_value(status).expect("a status is plain data")
+        Status { exports, updates, ..self.status() }
     }
 
     fn status(&self) -> Status {
         let (volume, bytes) = (&self.volume, |blocks: u64| blocks.saturating_mul(BLOCK as u64));
-        let counters = volume.counters().list().into_iter();
         let (long, waits) = (waits::long(), volume.lock_waits());
         Status {
             label: volume.superblock().label.clone(),
@@ -217,7 +207,7 @@ impl Watch {
                 total: bytes(space.total),
                 free: bytes(space.free),
                 available: bytes(space.available),
-                fullness: fullness.name().into(),
+                fullness: fullness.into(),
             }),
             hosts: self.hosts.borrow().list(),
             paths: self.paths.borrow().list(),
@@ -228,7 +218,7 @@ impl Watch {
                 longest_seconds: waits.now.first().map_or(0.0, |wait| wait.time.as_secs_f64()),
                 longest_slot: waits.now.first().map(|wait| wait.holder.slot.0),
             }),
-            counters: counters.map(|(name, count)| (name.into(), count)).collect(),
+            counters: counters(volume),
             io: latency::histograms(),
             io_now: self.history.borrow().latest(now_ms()),
             hook_events_pending: Some(hooks::pending()),
@@ -253,4 +243,24 @@ impl Watch {
             survey,
         }
     }
+}
+
+/// `up`: the number of paths that work.
+fn report_path(Path { device, state, is_up }: Path, up: usize) {
+    const RESTORED: &str = "path restored";
+    const LOST: &str = "a path to the LUN is lost; without any, I/O waits and other hosts take \
+        over. If paths keep returning, the array may be leaving commands unanswered";
+    match is_up {
+        true => tracing::info!(event = "path", device, is_up, state, up, "{RESTORED}"),
+        false => tracing::warn!(event = "path", device, is_up, state, up, "{LOST}"),
+    }
+    let change = PathChange { device, state, is_up, up };
+    hooks::offer(Event::Path(change), if is_up { RESTORED } else { LOST });
+}
+
+/// The core's counters. The test of `lunfs schema` fails for one that `Counters` lacks.
+pub(crate) fn counters(volume: &Volume) -> Counters {
+    let all = volume.counters().list().into_iter();
+    let mut all = all.map(|(name, count)| (name.to_owned(), count.into())).collect();
+    Counters::take(&mut all).expect("all counters are numbers")
 }

@@ -6,9 +6,9 @@
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
+use lunfs_api::watch::Path;
 use lunfs_core::env::Instant;
 
-use super::status::Path;
 use crate::array::{Port, Sysfs};
 use crate::lun::{Source, SourceKind};
 

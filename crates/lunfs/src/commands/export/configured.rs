@@ -12,14 +12,15 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Parser};
+use lunfs_api::reply::{Export, ExportState};
+use lunfs_api::request;
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::encode;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Single, words};
+use super::{Single, Started, words};
 use crate::client::location;
-use crate::commands::exports;
 use crate::output::out::{self, errln};
 
 const DIRECTORY: &str = "/etc/lunfs";
@@ -106,7 +107,7 @@ fn link_of(point: &Path) -> PathBuf {
 
 /// The lines that should have an export among `exports` of the mount at `point`, and have none.
 /// A line that belongs to no mount concerns all.
-pub fn missing_on(point: &Path, exports: &[Value]) -> Vec<String> {
+pub fn missing_on(point: &Path, exports: &[Export]) -> Vec<String> {
     let dirs = [PathBuf::from(DIRECTORY)].into_iter().chain(fs::read_link(link_of(point)));
     let missing = |Entry { place, export }| match export {
         Ok(export) => is_missing(&export, point, exports).then_some(place),
@@ -122,7 +123,7 @@ fn is_denied(error: &std::io::Error) -> bool {
 }
 
 /// Accesses a mount only if the path as written does not match.
-fn is_missing(export: &Single, point: &Path, exports: &[Value]) -> bool {
+fn is_missing(export: &Single, point: &Path, exports: &[Export]) -> bool {
     let common = export.common();
     let mount = control::containing_mount(&common.path.disk).ok().flatten();
     let Some(mount) = mount else {
@@ -134,12 +135,12 @@ fn is_missing(export: &Single, point: &Path, exports: &[Value]) -> bool {
     }
     let sockets = [Some(common.socket.clone()), location::free_name(&common.socket).ok()];
     let sockets: Vec<String> = sockets.iter().flatten().map(encode).collect();
-    let found = exports.iter().find(|it| sockets.iter().any(|socket| it["socket"] == *socket));
+    let found = exports.iter().find(|it| sockets.contains(&it.socket));
     found.is_none_or(|found| {
         let disk = &common.path.disk;
-        let is_it = |path: String| found["path"] == with_snapshot(&path, export);
+        let is_it = |path: String| found.path == Some(with_snapshot(&path, export));
         // Other users may not see the path, or be unable to resolve it.
-        !(found["path"].is_null()
+        !(found.path.is_none()
             || location::path_on(&mount, disk).is_ok_and(is_it)
             || location::file(disk).is_ok_and(|(_, path)| is_it(path)))
     })
@@ -178,7 +179,7 @@ fn mount_of(export: &Single) -> Option<Mount> {
 }
 
 /// Returns `None` if the file is exported at this socket already.
-fn start(export: &Single) -> Result<Option<Value>> {
+fn start(export: &Single) -> Result<Option<Started>> {
     let common = export.common();
     let (mount, path) = location::file_to_change(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
@@ -187,11 +188,14 @@ fn start(export: &Single) -> Result<Option<Value>> {
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let socket = encode(location::free_name(&common.socket)?);
-    let is_same = |it: &Value| it["socket"] == socket && it["path"] == with_snapshot(&path, export);
-    let Some(found) = exports::of_mount(&mount)?.into_iter().find(is_same) else {
+    let path = Some(with_snapshot(&path, export));
+    let is_same = |it: &Export| it.socket == socket && it.path == path;
+    let Some(found) = location::call(&mount, request::Exports)?.into_iter().find(is_same) else {
         return export.start().map(Some);
     };
-    if matches!(found["state"].as_str(), Some("replaced" | "deleted" | "snapshot_deleted")) {
+    if let Some(ExportState::Replaced | ExportState::Deleted | ExportState::SnapshotDeleted) =
+        found.state
+    {
         bail!("the export at {socket} serves what had this name before: `lunfs unexport` it first");
     }
     Ok(None)

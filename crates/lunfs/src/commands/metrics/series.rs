@@ -1,15 +1,16 @@
 //! The metrics. Their names and labels are a released interface, which the alert rules and the
 //! dashboard in packaging/monitoring use.
 
-use lunfs_host::observe::watch::status::{Export, Host, Status};
-use lunfs_host::sys::latency::{BOUNDS_US, Histogram};
+use lunfs_api::reply::HostState;
+use lunfs_api::watch::{BOUNDS_US, Export, Histogram, Host, Status};
 use lunfs_host::sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
 use crate::client::monitor::{Failure, STATES, Target};
 
 /// The states of a slot in use.
-const HOST_STATES: [&str; 5] = ["joining", "live", "dead", "claimed", "corrupt"];
+const HOST_STATES: [HostState; 5] =
+    [HostState::Joining, HostState::Live, HostState::Dead, HostState::Claimed, HostState::Corrupt];
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,10 +73,10 @@ const DEFINITIONS: &[Definition] = &[
         (!it.locking.is_empty()).then(|| of(&it.locking)).into_iter().collect()
     }),
     ("lunfs_intents_preempted", Counter, "Hosts preempted while they changed a lock.", |it| {
-        sum(it, &["intents_preempted"])
+        one(it.counters.intents_preempted.unwrap_or(0))
     }),
     ("lunfs_intent_writes_in_doubt", Counter, "Lock writes that got no answer.", |it| {
-        sum(it, &["intent_writes_in_doubt"])
+        one(it.counters.intent_writes_in_doubt.unwrap_or(0))
     }),
     ("lunfs_wait_longest_seconds", Gauge, "The age of the oldest wait of 5 s or more.", |it| {
         let longest = it.waits.first().map_or(0, |wait| wait.seconds);
@@ -102,25 +103,26 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_io_errors", Counter, "Failed requests to the LUN.", |it| {
         it.io.iter().map(|io| Sample::count(io.errors).with("op", &io.op)).collect()
     }),
-    ("lunfs_heartbeats", Counter, "Heartbeats that this host wrote.", |it| sum(it, &["pulses"])),
+    ("lunfs_heartbeats", Counter, "Heartbeats that this host wrote.", |it| one(it.counters.pulses)),
     ("lunfs_lease_expired", Gauge, "1 while all I/O waits for a heartbeat to succeed.", |it| {
         it.lease_expired.map(Sample::of).into_iter().collect()
     }),
     ("lunfs_lease_resumes", Counter, "Times that an expired lease was renewed.", |it| {
-        sum(it, &["resumes"])
+        one(it.counters.resumes)
     }),
     ("lunfs_pool_full", Gauge, "1 while writes wait for space in the array's thin pool.", |it| {
         it.pool_full.map(Sample::of).into_iter().collect()
     }),
     ("lunfs_pool_refusals", Counter, "Writes that a full thin pool refused.", |it| {
-        sum(it, &["pool_refusals"])
+        one(it.counters.pool_refusals.unwrap_or(0))
     }),
     ("lunfs_background_yields", Counter, "Pauses of merging and freeing on a slow LUN.", |it| {
-        sum(it, &["background_yields"])
+        one(it.counters.background_yields.unwrap_or(0))
     }),
     ("lunfs_hosts", Gauge, "Hosts of the volume by the state of their slot.", |it| {
-        let count = |state| it.hosts.iter().filter(|host| host.state == state).count() as u64;
-        HOST_STATES.map(|state| Sample::count(count(state)).with("state", state)).into()
+        let count = |state: &HostState| it.hosts.iter().filter(|host| host.state == *state).count();
+        let of = |state| Sample::count(count(&state) as u64).with("state", state.as_str());
+        HOST_STATES.map(of).into()
     }),
     ("lunfs_heartbeat_age_seconds", Gauge, "How long a host's heartbeat has not changed.", |it| {
         let ages = it.hosts.iter().filter_map(|host| Some((host, host.silence_ms? as f64 / 1e3)));
@@ -130,10 +132,10 @@ const DEFINITIONS: &[Definition] = &[
         ages.map(of).collect()
     }),
     ("lunfs_takeovers", Counter, "Dead hosts that this host recovered.", |it| {
-        sum(it, &["takeovers"])
+        one(it.counters.takeovers)
     }),
     ("lunfs_takeover_failures", Counter, "Recoveries that this host could not complete.", |it| {
-        sum(it, &["claims_handed_back", "claims_kept"])
+        one(it.counters.claims_handed_back + it.counters.claims_kept)
     }),
     ("lunfs_paths", Gauge, "Paths of this machine to the LUN, by state.", |it| {
         let count = |is_up| it.paths.iter().filter(|path| path.is_up == is_up).count() as u64;
@@ -145,7 +147,7 @@ const DEFINITIONS: &[Definition] = &[
         it.paths.iter().map(|path| Sample::of(path.is_up).with("device", &path.device)).collect()
     }),
     ("lunfs_locks_acquired", Counter, "Locks that this host acquired on the LUN.", |it| {
-        sum(it, &["locks_acquired"])
+        one(it.counters.locks_acquired)
     }),
     ("lunfs_lock_waits", Counter, "Waits for a lock that another host held.", |it| {
         it.locks.iter().map(|locks| Sample::count(locks.waits)).collect()
@@ -159,7 +161,7 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_lock_wait_longest_seconds", Gauge, "The age of the oldest wait in progress.", |it| {
         it.locks.iter().map(|locks| Sample::of(locks.longest_seconds)).collect()
     }),
-    ("lunfs_journal_commits", Counter, "Journal records written.", |it| sum(it, &["commits"])),
+    ("lunfs_journal_commits", Counter, "Journal records written.", |it| one(it.counters.commits)),
     ("lunfs_export_clients", Gauge, "Clients of an export.", |it| {
         let of = |export: &Export| {
             let clients = Sample::count(export.clients);
@@ -172,8 +174,8 @@ const DEFINITIONS: &[Definition] = &[
     }),
 ];
 
-fn sum(status: &Status, counters: &[&str]) -> Vec<Sample> {
-    vec![Sample::count(counters.iter().filter_map(|name| status.counters.get(*name)).sum())]
+fn one(count: u64) -> Vec<Sample> {
+    vec![Sample::count(count)]
 }
 
 fn histogram(io: &Histogram) -> Vec<Sample> {

@@ -4,8 +4,11 @@
 
 use std::cmp::Reverse;
 
-use lunfs_host::sys::waits::LongWait;
-use serde_json::Value;
+use lunfs_api::reply::{
+    ClaimFailure, Counters, Export, Fullness, Host, HostState, MountState, Overview, Properties,
+    Reserved,
+};
+use lunfs_api::watch::Status;
 
 use super::observe::{Facts, Observation};
 
@@ -100,27 +103,27 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
 }
 
 fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
-    let info = &facts.info;
+    let info = facts.info.as_ref();
     let mut problems = Vec::new();
     problems.extend(of_pool(&facts.watch));
     problems.extend(of_daemon(point, facts));
-    problems.extend(of_reservation(info));
+    problems.extend(info.and_then(of_reservation));
     problems.extend(of_paths(facts));
-    problems.extend(of_kept_claims(point, info));
-    problems.extend(facts.hosts.iter().filter_map(|host| of_host(host, info)));
+    problems.extend(of_kept_claims(point, &facts.counters));
+    problems.extend(facts.hosts.iter().filter_map(|host| of_host(host, &info?.properties)));
     problems.extend(of_exports(point, &facts.exports));
     if problems.is_empty() {
         problems.extend(of_waits(&facts.watch));
     }
     problems.extend(of_settings(facts));
-    problems.extend(of_space(point, info));
-    problems.extend(of_version(point, info));
+    problems.extend(info.and_then(|info| of_space(point, &info.mount)));
+    problems.extend(info.and_then(|info| of_version(point, &info.mount)));
     problems.sort_by_key(|problem| Reverse(problem.level));
     problems
 }
 
-fn of_pool(watch: &Value) -> Option<Problem> {
-    (watch["pool_full"] == true).then(|| {
+fn of_pool(watch: &Status) -> Option<Problem> {
+    (watch.pool_full == Some(true)).then(|| {
         Level::Critical.problem(
             "pool_full",
             "the array's thin pool is full, so writes that need space wait; nothing is lost",
@@ -132,7 +135,7 @@ fn of_pool(watch: &Value) -> Option<Problem> {
 
 /// Settings that work until the array or its paths fail.
 fn of_settings(Facts { watch, no_queueing, .. }: &Facts) -> impl Iterator<Item = Problem> {
-    let locking = watch["unsound_locking"].as_str().map(|why| {
+    let locking = watch.unsound_locking.as_ref().map(|why| {
         Level::Warning.problem(
             "locking_unsound",
             format!("the volume locks by compare-and-write, but {why}"),
@@ -146,8 +149,8 @@ fn of_settings(Facts { watch, no_queueing, .. }: &Facts) -> impl Iterator<Item =
 }
 
 /// A long wait that no other problem explains.
-fn of_waits(watch: &Value) -> Option<Problem> {
-    let wait: LongWait = serde_json::from_value(watch["waits"][0].clone()).ok()?;
+fn of_waits(watch: &Status) -> Option<Problem> {
+    let wait = watch.waits.first()?;
     Some(Level::Warning.problem("waiting", format!("its daemon is {wait}"), format!("read {LOG}")))
 }
 
@@ -170,16 +173,16 @@ fn is_working(state: &str) -> bool {
 
 fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> Option<Problem> {
     let (cause, check) = cause_of_stall(paths);
-    let waits = serde_json::from_value::<Vec<LongWait>>(watch["waits"].clone()).unwrap_or_default();
-    let cause = waits.iter().fold(cause.to_owned(), |text, wait| format!("{text}; {wait}"));
-    if let Some(why) = info["stopped"].as_str() {
+    let mount = info.as_ref().map(|info| &info.mount);
+    let cause = watch.waits.iter().fold(cause.to_owned(), |text, wait| format!("{text}; {wait}"));
+    if let Some(why) = mount.and_then(|mount| mount.stopped.as_ref()) {
         return Some(Level::Critical.problem(
             "stopped",
             format!("this host has stopped writing: {why}; synced data is safe"),
             format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
         ));
     }
-    if info["lease_expired"] == true {
+    if mount.is_some_and(|mount| mount.lease_expired) {
         return Some(Level::Critical.problem(
             "lease_expired",
             format!("this host lacks a heartbeat or its key, so all its I/O waits{cause}"),
@@ -195,7 +198,7 @@ fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> 
         Some(e) => {
             Some(Level::Unknown.problem("query_failed", e.full_message(), format!("read {LOG}")))
         }
-        None if info["fullness"].is_null() => Some(Level::Unknown.problem(
+        None if mount.is_none_or(|mount| mount.fullness.is_none()) => Some(Level::Unknown.problem(
             "space_unknown",
             "the free space could not be read within a second",
             format!("try again; if it stays so, {check}"),
@@ -204,17 +207,17 @@ fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> 
     }
 }
 
-fn of_reservation(info: &Value) -> Option<Problem> {
-    let state = info["reservation"]["state"].as_str()?;
-    if let Some(why) = state.strip_prefix("unknown: ") {
-        let what = format!("the array does not report its reservation: {why}");
-        return Some(Level::Warning.problem("reservation_unknown", what, CHECK_STORAGE));
-    }
-    let machines = info["reservation"]["machines"].as_array()?;
-    let what = match (state, machines.iter().any(|machine| machine["key"] == info["key"])) {
-        ("none", _) => "the LUN has lost its reservation, so fenced machines can write",
-        (_, false) => "the array does not list the key of this machine, and refuses its writes",
-        _ => return None,
+fn of_reservation(info: &Overview) -> Option<Problem> {
+    let reservation = info.reservation.as_ref()?;
+    let is_listed = reservation.machines.iter().any(|it| Some(&it.key) == info.mount.key.as_ref());
+    let what = match reservation.reserved() {
+        Reserved::Unknown(why) => {
+            let what = format!("the array does not report its reservation: {why}");
+            return Some(Level::Warning.problem("reservation_unknown", what, CHECK_STORAGE));
+        }
+        Reserved::No => "the LUN has lost its reservation, so fenced machines can write",
+        Reserved::Yes if is_listed => return None,
+        Reserved::Yes => "the array does not list the key of this machine, and refuses its writes",
     };
     let advice = format!(
         "hosts renew both within seconds, unless they were fenced: read {LOG}. Power off fenced \
@@ -227,8 +230,9 @@ fn of_paths(Facts { info, paths, .. }: &Facts) -> Option<Problem> {
     let failed = paths.iter().filter(|(_, state)| !is_working(state));
     let mut lost: Vec<String> = failed.map(|(name, state)| format!("{name} is {state}")).collect();
     let working = paths.len() - lost.len();
-    let most = info["reservation"]["devices_max"].as_u64().unwrap_or(0);
-    let removed = most.saturating_sub(paths.len() as u64);
+    let reservation = info.as_ref().and_then(|info| info.reservation.as_ref());
+    let most = reservation.map_or(0, |reservation| reservation.devices_max);
+    let removed = most.saturating_sub(paths.len());
     if removed > 0 {
         lost.push(format!("{removed} removed since the mount"));
     }
@@ -237,14 +241,14 @@ fn of_paths(Facts { info, paths, .. }: &Facts) -> Option<Problem> {
         0 => (Level::Critical, "no path to the LUN works".to_owned()),
         _ => (
             Level::Warning,
-            format!("only {working} of {} paths to the LUN work", most.max(paths.len() as u64)),
+            format!("only {working} of {} paths to the LUN work", most.max(paths.len())),
         ),
     };
     Some(level.problem("paths_lost", format!("{left}: {}", lost.join(", ")), CHECK_STORAGE))
 }
 
-fn of_kept_claims(point: &str, info: &Value) -> Option<Problem> {
-    (info["counters"]["claims_kept"].as_u64()? > 0).then(|| {
+fn of_kept_claims(point: &str, counters: &Counters) -> Option<Problem> {
+    (counters.claims_kept > 0).then(|| {
         Level::Critical.problem(
             "takeover_stuck",
             "a write failed while this host took over another, whose files stay locked",
@@ -253,32 +257,32 @@ fn of_kept_claims(point: &str, info: &Value) -> Option<Problem> {
     })
 }
 
-fn of_host(host: &Value, info: &Value) -> Option<Problem> {
-    let (slot, state) = (&host["slot"], host["state"].as_str()?);
-    if state == "corrupt" {
+fn of_host(host: &Host, volume: &Properties) -> Option<Problem> {
+    let (slot, state) = (host.slot, &host.state);
+    if *state == HostState::Corrupt {
         return Some(Level::Critical.problem(
             "slot_damaged",
             format!("slot {slot} is damaged, so its host cannot be taken over"),
             "unmount everywhere, save an image of the volume, and run `lunfs check --repair`",
         ));
     }
-    let number = |value: &Value| value.as_u64().unwrap_or(0);
-    let silence = if host["is_self"] == true { 0 } else { number(&host["silence_ms"]) };
-    let is_silent = silence > MISSED_HEARTBEATS_MAX * number(&info["pulse_ms"]);
-    if matches!(state, "live" | "joining") && !is_silent {
+    let monitored = host.monitored.as_ref()?;
+    let silence = monitored.silence_ms.filter(|_| host.is_self != Some(true)).unwrap_or(0);
+    let is_silent = silence > MISSED_HEARTBEATS_MAX * u64::from(volume.pulse_ms);
+    if matches!(state, HostState::Live | HostState::Joining) && !is_silent {
         return None;
     }
-    let name = format!("host {} (slot {slot})", host["name"].as_str().unwrap_or_default());
-    if let Some((why, advice)) = host["claim_failure"].as_str().and_then(takeover_failure) {
+    let name = format!("host {} (slot {slot})", host.name().unwrap_or_default());
+    if let Some((why, advice)) = takeover_failure(&monitored.claim_failure) {
         let what = format!("the takeover of {name} has failed: {why}; its files are unavailable");
         return Some(Level::Critical.problem("takeover_failed", what, advice));
     }
-    let (seconds, claim_ms) = (silence / 1000, number(&info["claim_ms"]));
-    let timeout_ms = number(&host["timeout_ms"]).max(claim_ms);
+    let (seconds, claim_ms) = (silence / 1000, u64::from(volume.claim_ms));
+    let timeout_ms = monitored.timeout_ms.unwrap_or(0).max(claim_ms);
     let find_cause =
         "wait a few seconds; then find the cause in that host's log, and mount it again";
     Some(match state {
-        "claimed" => {
+        HostState::Claimed => {
             Level::Warning.problem("takeover", format!("{name} is being taken over"), find_cause)
         }
         _ if silence > timeout_ms + OVERDUE * claim_ms => Level::Critical.problem(
@@ -286,7 +290,7 @@ fn of_host(host: &Value, info: &Value) -> Option<Problem> {
             format!("{name} has been silent for {seconds} s, but was not taken over"),
             format!("`fence_refused` or `fence_failed` in {LOG} says why, and what to do"),
         ),
-        "dead" => Level::Warning.problem(
+        HostState::Dead => Level::Warning.problem(
             "host_dead",
             format!("{name} has died and awaits its takeover"),
             find_cause,
@@ -312,14 +316,16 @@ fn of_host(host: &Value, info: &Value) -> Option<Problem> {
 }
 
 /// The meaning and remedy of a slot's `claim_failure`.
-fn takeover_failure(failure: &str) -> Option<(&'static str, String)> {
+fn takeover_failure(failure: &ClaimFailure) -> Option<(&'static str, String)> {
     Some(match failure {
-        "fence" => (
+        ClaimFailure::Fence => (
             "it could not be fenced",
             format!("`fence_failed` in {LOG} says why; hosts keep trying"),
         ),
-        "io" => ("the storage returned errors", format!("{CHECK_STORAGE}; hosts keep trying")),
-        "corrupt" => (
+        ClaimFailure::Io => {
+            ("the storage returned errors", format!("{CHECK_STORAGE}; hosts keep trying"))
+        }
+        ClaimFailure::Corrupt => (
             "its journal is damaged",
             "unmount everywhere, save an image of the volume, and run `lunfs check`".into(),
         ),
@@ -331,9 +337,9 @@ fn free_space(point: &str) -> String {
     format!("delete or move disks and snapshots; `lunfs disk list {point}` shows their space")
 }
 
-fn of_exports(point: &str, exports: &[Value]) -> Option<Problem> {
-    let waiting = exports.iter().filter(|export| export["waits_for_space"] == true);
-    let names = waiting.filter_map(|export| export["path"].as_str().or(export["socket"].as_str()));
+fn of_exports(point: &str, exports: &[Export]) -> Option<Problem> {
+    let waiting = exports.iter().filter(|export| export.waits_for_space == Some(true));
+    let names = waiting.map(|export| export.path.as_deref().unwrap_or(&export.socket));
     let names = names.collect::<Vec<_>>().join(", ");
     (!names.is_empty()).then(|| {
         let advice = format!("{}. The VMs resume by themselves", free_space(point));
@@ -341,20 +347,20 @@ fn of_exports(point: &str, exports: &[Value]) -> Option<Problem> {
     })
 }
 
-fn of_space(point: &str, info: &Value) -> Option<Problem> {
-    let (level, code) = match info["fullness"].as_str()? {
-        "low" => (Level::Warning, "space_low"),
-        "critical" => (Level::Critical, "space_critical"),
+fn of_space(point: &str, mount: &MountState) -> Option<Problem> {
+    let (level, code) = match mount.fullness.as_ref()? {
+        Fullness::Low => (Level::Warning, "space_low"),
+        Fullness::Critical => (Level::Critical, "space_critical"),
         _ => return None,
     };
-    let (available, total) = (info["blocks_available"].as_u64()?, info["blocks_total"].as_u64()?);
+    let (available, total) = (mount.blocks_available?, mount.blocks_total?);
     let percent = available.saturating_mul(100).checked_div(total)?;
     Some(level.problem(code, format!("{percent} % of the space is available"), free_space(point)))
 }
 
-fn of_version(point: &str, info: &Value) -> Option<Problem> {
+fn of_version(point: &str, mount: &MountState) -> Option<Problem> {
     // Daemons without this key were released before this command.
-    let is_old = info["pid"].is_u64() && info["program_replaced"] != false;
+    let is_old = mount.program_replaced != Some(false);
     is_old.then(|| {
         Level::Warning.problem(
             "daemon_outdated",

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use lunfs_api::reply::{Export, ExportState};
 use lunfs_host::sys::text::decode;
-use serde_json::Value;
 
 use super::diagnose::{Level, Problem};
 use super::observe::Observation;
@@ -13,31 +13,31 @@ use crate::commands::export::configured;
 pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
     let Observation::Answered(facts) = observation else { return Vec::new() };
     // The storage has its own problem, and the exports could not be checked.
-    if facts.failure.is_some() || facts.info["lease_expired"] == true {
+    if facts.failure.is_some() || facts.is_lease_expired() {
         return Vec::new();
     }
     let missing = configured::missing_on(Path::new(&decode(point)), &facts.exports);
     facts.exports.iter().filter_map(of_state).chain(of_lists(&missing)).collect()
 }
 
-fn of_state(export: &Value) -> Option<Problem> {
-    let socket = export["socket"].as_str().unwrap_or_default();
+fn of_state(export: &Export) -> Option<Problem> {
+    let socket = &export.socket;
     let again = format!("stop its clients, run `lunfs unexport {socket}`, and export it again");
-    let (level, code, what, advice) = match export["state"].as_str()? {
-        "ok" => return None,
-        "moved" => (
+    let (level, code, what, advice) = match export.state.as_ref()? {
+        ExportState::Ok => return None,
+        ExportState::Moved => (
             Level::Warning,
             "export_moved",
             "serves a file that has another name now",
             format!("rename it back, or {again}"),
         ),
-        "replaced" => (
+        ExportState::Replaced => (
             Level::Critical,
             "export_replaced",
             "serves the file that had this name before, and refuses new clients",
             format!("rename that file back, or {again}"),
         ),
-        "deleted" => (
+        ExportState::Deleted => (
             Level::Critical,
             "export_deleted",
             "serves a deleted file, and refuses new clients",
@@ -46,35 +46,35 @@ fn of_state(export: &Value) -> Option<Problem> {
                  unexport {socket}`"
             ),
         ),
-        "snapshot_deleted" => {
+        ExportState::SnapshotDeleted => {
             (Level::Warning, "export_deleted", "needs a snapshot that was deleted", again)
         }
-        "awaits_reader" => (
+        ExportState::AwaitsReader => (
             Level::Critical,
             "export_locked",
             "refuses clients while a reader has locked its file",
             "stop that reader, which `lunfs locks DIR FILE` names; a VM then reconnects".into(),
         ),
-        "guest_waits" => (
+        ExportState::GuestWaits => (
             Level::Critical,
             "guest_waits",
             "has a guest whose requests wait, as when another export's client has the disk",
             "stop one of the two VMs; the log names the other".into(),
         ),
-        "guest_refused" => (
+        ExportState::GuestRefused => (
             Level::Critical,
             "guest_refused",
             "has a guest whose memory does not match the disk after a migration",
             "stop that VM; the log says why. If the source still exists, it may continue".into(),
         ),
-        _ => (
+        ExportState::Unknown | ExportState::Other(_) => (
             Level::Unknown,
             "export_unchecked",
             "could not be checked",
             "try again; if it stays so, read the log".into(),
         ),
     };
-    let of = export["path"].as_str().map(|path| format!(" of {path}")).unwrap_or_default();
+    let of = export.path.as_ref().map(|path| format!(" of {path}")).unwrap_or_default();
     Some(Problem { level, code, what: format!("the export{of} at {socket} {what}"), advice })
 }
 
@@ -89,17 +89,16 @@ fn of_lists(missing: &[String]) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn every_state_but_ok_is_a_problem_that_the_schema_lists() {
-        let of = |state: Value| of_state(&json!({ "path": null, "socket": "/s", "state": state }));
-        assert!(of("ok".into()).is_none() && of(Value::Null).is_none() && of_lists(&[]).is_none());
+        let of = |state| of_state(&Export { state, ..Export::default() });
+        assert!(of(Some(ExportState::Ok)).is_none() && of(None).is_none());
+        assert!(of_lists(&[]).is_none());
         let states = "moved replaced deleted snapshot_deleted awaits_reader guest_waits \
                       guest_refused unknown of_a_later_version";
-        let problems = states.split(' ').map(|state| of(state.into()).expect(state));
+        let problems = states.split(' ').map(|state| of(Some(state.into())).expect(state));
         for Problem { level, code, .. } in problems.chain(of_lists(&["exports:1".into()])) {
             let is_listed = include_str!("../schema.txt").contains(&format!("`{code}`"));
             assert!(level != Level::Ok && is_listed, "{code}");

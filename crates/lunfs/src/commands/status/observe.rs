@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use lunfs_api::reply::{Counters, Export, Host, Overview};
+use lunfs_api::request;
+use lunfs_api::watch::Status;
 use lunfs_host::array::Sysfs;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::daemon::force;
 use lunfs_host::sys::text::decode;
 use lunfs_host::{HostError, Mount};
-use serde_json::Value;
-
-use crate::commands::hosts;
 
 /// The state of a mount point.
 pub enum Observation {
@@ -29,24 +29,32 @@ pub enum Observation {
     /// The daemon cannot be asked, for this reason.
     Unreachable(String),
     /// The daemon runs.
-    Answered(Facts),
+    Answered(Box<Facts>),
 }
 
 /// The replies of a daemon. Those that it did not give are empty.
 #[derive(Default)]
 pub struct Facts {
-    /// As `lunfs info --json` prints it.
-    pub info: Value,
-    /// The reply to `Request::Watch`.
-    pub watch: Value,
-    pub hosts: Vec<Value>,
-    pub exports: Vec<Value>,
+    /// The image or device, from the mount table.
+    pub source: String,
+    pub counters: Counters,
+    pub info: Option<Overview>,
+    pub watch: Status,
+    pub hosts: Vec<Host>,
+    pub exports: Vec<Export>,
     /// The kernel's name and state of each path to the LUN.
     pub paths: Vec<(String, String)>,
     /// Why I/O would fail while all paths are down, and the remedy.
     pub no_queueing: Option<String>,
     /// Why replies are missing.
     pub failure: Option<HostError>,
+}
+
+impl Facts {
+    /// Whether all I/O of the host waits for a heartbeat.
+    pub fn is_lease_expired(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| info.mount.lease_expired)
+    }
 }
 
 /// Observes the mount at `dir`, or all that exist or should. Mounts are asked concurrently, so that
@@ -77,27 +85,21 @@ pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observ
 }
 
 fn observe(mount: &Mount, deadline: Instant) -> Observation {
-    let call = |request| {
-        // A socket takes a timeout of zero for none.
-        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        control::call_within(mount, &request, left)
-    };
-    let counters = match call(Request::Counters) {
+    let counters = match control::call_within(mount, request::Counters, time_left(deadline)) {
         Ok(counters) => counters,
         Err(e) if e.is_timeout() => return Observation::Hung,
         Err(e) if is_gone(&e) && force::is_dead(mount) => return Observation::Dead,
         Err(e) => return Observation::Unreachable(e.full_message()),
     };
     let source = mount.source_path();
-    let mut facts = Facts { paths: paths_of(Path::new("/sys/block"), &source), ..Facts::default() };
-    facts.failure = ask(&mut facts, call).err();
+    let paths = paths_of(Path::new("/sys/block"), &source);
+    let mut facts = Facts { source: mount.source.clone(), counters, paths, ..Facts::default() };
+    facts.failure = ask(&mut facts, mount, deadline).err();
     // A volume for one machine must not queue: its fence waits for the I/O of a dead host.
-    if facts.watch["fence"] == lunfs_host::array::FENCE {
+    if facts.watch.fence == lunfs_host::array::FENCE {
         facts.no_queueing = queueing_warning(&source, deadline);
     }
-    facts.info["counters"] = counters;
-    facts.info["source"] = mount.source.clone().into();
-    Observation::Answered(facts)
+    Observation::Answered(Box::new(facts))
 }
 
 /// Asks multipathd, which may hang, on a thread that is left behind at the deadline.
@@ -112,20 +114,21 @@ fn is_gone(error: &HostError) -> bool {
     matches!(error.kind(), Some(ErrorKind::ConnectionRefused | ErrorKind::NotFound))
 }
 
-fn ask(
-    facts: &mut Facts,
-    call: impl Fn(Request) -> lunfs_host::Result<Value>,
-) -> lunfs_host::Result<()> {
-    let list = |reply: Value| reply.as_array().cloned().unwrap_or_default();
+/// Never zero, which a socket takes for no timeout.
+fn time_left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
+}
+
+fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_host::Result<()> {
+    let watch = control::call_within(mount, request::Watch { since: None }, time_left(deadline));
     // An older daemon does not know this request.
-    facts.watch = call(Request::Watch { since: None }).unwrap_or_default();
-    facts.info = call(Request::Info)?;
+    facts.watch = watch.unwrap_or_default();
+    facts.info = Some(control::call_within(mount, request::Info, time_left(deadline))?);
     // The request would wait for the storage, and keep one of the daemon's connections meanwhile.
-    if facts.info["lease_expired"] != true {
-        facts.hosts = list(call(Request::Hosts)?);
-        facts.hosts.iter_mut().for_each(|host| hosts::add_timeout(host, &facts.watch));
+    if !facts.is_lease_expired() {
+        facts.hosts = control::call_within(mount, request::Hosts, time_left(deadline))?;
     }
-    facts.exports = list(call(Request::Exports)?);
+    facts.exports = control::call_within(mount, request::Exports, time_left(deadline))?;
     Ok(())
 }
 

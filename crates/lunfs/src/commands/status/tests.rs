@@ -4,22 +4,36 @@ use std::fs;
 use std::path::Path;
 
 use lunfs_host::HostError;
+use serde_json::from_value;
 
 use super::*;
 use Level::{Critical, Unknown, Warning};
 
+/// The facts, with the replies as they are on the wire.
+struct Replies {
+    info: Value,
+    counters: Value,
+    watch: Value,
+    hosts: Vec<Value>,
+    exports: Vec<Value>,
+    paths: Vec<(String, String)>,
+    no_queueing: Option<String>,
+    failure: Option<HostError>,
+}
+
 /// A healthy mount on an array, with a second host and an export.
-fn healthy() -> Facts {
-    Facts {
+fn healthy() -> Replies {
+    Replies {
         info: json!({
             "pid": 7, "pulse_ms": 1000, "claim_ms": 6000, "key": "a1", "stopped": null,
-            "lease_expired": false, "program_replaced": false, "counters": { "claims_kept": 0 },
+            "lease_expired": false, "program_replaced": false,
             "fullness": "enough", "blocks_total": 1000, "blocks_available": 20,
             "reservation": {
                 "state": "write exclusive, all registrants", "devices_max": 2,
                 "machines": [{ "key": "a1" }, { "key": "b2" }],
             },
         }),
+        counters: json!({}),
         watch: json!({ "pool_full": false, "waits": [] }),
         hosts: vec![
             json!({ "slot": 0, "name": "a", "state": "live", "is_self": true }),
@@ -32,14 +46,29 @@ fn healthy() -> Facts {
     }
 }
 
-fn changed(change: impl FnOnce(&mut Facts)) -> Observation {
-    let mut facts = healthy();
-    change(&mut facts);
-    Observation::Answered(facts)
+fn changed(change: impl FnOnce(&mut Replies)) -> Observation {
+    let mut replies = healthy();
+    change(&mut replies);
+    Observation::Answered(Box::new(Facts {
+        source: "/dev/sdb".into(),
+        counters: from_value(replies.counters).unwrap(),
+        info: from_value(replies.info).unwrap(),
+        watch: from_value(replies.watch).unwrap(),
+        hosts: from_value(replies.hosts.into()).unwrap(),
+        exports: from_value(replies.exports.into()).unwrap(),
+        paths: replies.paths,
+        no_queueing: replies.no_queueing,
+        failure: replies.failure,
+    }))
 }
 
 fn info(pointer: &str, value: impl Into<Value>) -> Observation {
     changed(|facts| *facts.info.pointer_mut(pointer).unwrap() = value.into())
+}
+
+/// As from an older daemon.
+fn without(key: &str) -> Observation {
+    changed(|facts| drop(facts.info.as_object_mut().unwrap().remove(key)))
 }
 
 fn other_host(state: &str, silence_ms: u64, failure: &str) -> Observation {
@@ -127,9 +156,14 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (other_host("claimed", 0, "io"), Critical, "takeover_failed", "multipath"),
         (other_host("dead", 0, "corrupt"), Critical, "takeover_failed", "lunfs check"),
         (other_host("corrupt", 0, "none"), Critical, "slot_damaged", "--repair"),
-        (info("/counters/claims_kept", 1), Critical, "takeover_stuck", "unmount /m"),
+        (
+            changed(|it| it.counters["claims_kept"] = 1.into()),
+            Critical,
+            "takeover_stuck",
+            "unmount /m",
+        ),
         (info("/program_replaced", true), Warning, "daemon_outdated", "older"),
-        (info("/program_replaced", Value::Null), Warning, "daemon_outdated", "older"),
+        (without("program_replaced"), Warning, "daemon_outdated", "older"),
     ];
     for (observation, level, code, words) in table {
         let problems = diagnose("/m", &observation);

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Parser;
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::{self, Request};
+use lunfs_host::control;
 use lunfs_host::daemon::force;
 use lunfs_host::sys::text::encode;
 
@@ -74,7 +75,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             match deadline {
                 Some(deadline) => drop(force_unmount(&mount, deadline)?),
                 None => {
-                    control::call(&mount, &Request::Unmount { force: false, deadline_ms: 0 })?;
+                    control::call(&mount, request::Unmount { force: false, deadline_ms: 0 })?;
                 }
             }
             // The file system of an image can be unmounted only after that.
@@ -92,11 +93,11 @@ fn force_unmount(mount: &Mount, deadline: Duration) -> Result<ExitCode> {
 }
 
 fn role_of(mount: &Mount) -> Role {
-    match control::call(mount, &Request::Info) {
+    match control::call(mount, request::Info) {
         Ok(info) => {
-            let pid = info["pid"].as_u64().unwrap_or_default();
+            let pid = info.mount.pid.into();
             let is_original =
-                info["mountpoint"] == encode(&mount.point) && systemd::shares_mounts_with(pid);
+                info.mount.mountpoint == encode(&mount.point) && systemd::shares_mounts_with(pid);
             if is_original { Role::Original(pid) } else { Role::Other }
         }
         Err(error) if force::has_listener(mount) => Role::Unknown(error.into()),

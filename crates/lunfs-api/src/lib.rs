@@ -1,0 +1,32 @@
+//! The control protocol between commands and the daemon of a mount, as types. No I/O.
+//!
+//! A connection carries one request and one response, each a line of JSON. A daemon outlives an
+//! upgrade of the program, so either side may be the older one.
+//!
+//! Invariants:
+//! - Keys and values keep their released spelling. A later version only adds some.
+//! - A key that is missing from a reply has its default, and an unknown key or name is no error.
+//! - An older daemon rejects an unknown request, but ignores an unknown key of a known one. An
+//!   option that must not be ignored is therefore a request of its own.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`request`] | each request with the type of its reply. **A new request** starts here |
+//! | [`reply`], [`watch`] | the replies; the one for monitoring |
+//! | `response` | the two lines of a connection, and the kinds of errors |
+//! | [`event`] | the events that start hooks, and lines of the log |
+//! | [`mod@record`], [`schema`] | how a reply is declared, encoded and described |
+
+#![forbid(unsafe_code)]
+
+pub mod event;
+mod names;
+pub mod record;
+pub mod reply;
+pub mod request;
+mod response;
+pub mod schema;
+pub mod watch;
+
+pub use request::{Call, Request};
+pub use response::{Dialect, ErrorKind, Failure, Response};

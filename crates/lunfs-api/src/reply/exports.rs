@@ -1,0 +1,94 @@
+//! Replies about exports.
+
+use crate::names::names;
+use crate::record;
+use crate::record::Unknown;
+
+names! {
+    /// Whether an export serves what its name says, and admits clients.
+    pub enum ExportState {
+        /// It does.
+        Ok = "ok",
+        /// The check failed, or has not ended.
+        Unknown = "unknown",
+        /// Its name leads nowhere, and the file has another.
+        Moved = "moved",
+        /// Its name leads to another file.
+        Replaced = "replaced",
+        /// The file has no name.
+        Deleted = "deleted",
+        /// Its snapshot, or the base of its changes, was deleted.
+        SnapshotDeleted = "snapshot_deleted",
+        /// Clients are refused until a reader unlocks the file.
+        AwaitsReader = "awaits_reader",
+        /// Its guest waits for the writer lock.
+        GuestWaits = "guest_waits",
+        /// Its guest's memory does not match the disk.
+        GuestRefused = "guest_refused",
+    }
+}
+
+record! {
+    /// An export.
+    pub struct Export {
+        /// `nbd` or `vhost-user-blk`.
+        pub protocol: String,
+        /// The file below the volume's root at export time, with @SNAPSHOT; null if the user may
+        /// not list it.
+        pub path: Option<String>,
+        /// Absolute path of the socket.
+        pub socket: String,
+        /// Writes are refused.
+        pub read_only: bool,
+        /// Exported with --shared.
+        pub shared: bool,
+        /// Serial number that a guest sees.
+        pub serial: String,
+        /// Connected clients.
+        #[unit(count)]
+        pub clients: u64,
+        /// Reads and writes that went directly between guest memory and the storage.
+        #[unit(count)]
+        pub moved: u64,
+        /// Reads and writes that were copied through the daemon.
+        #[unit(count)]
+        pub copied: u64,
+        /// A vhost-user-blk write found no space in the last 10 s; absent with older daemons.
+        #[key(optional)]
+        pub waits_for_space: Option<bool>,
+        /// `ok`; the name leads nowhere or to another file: `moved`, `replaced`, `deleted`;
+        /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `unknown`; absent
+        /// with older daemons.
+        #[key(optional)]
+        pub state: Option<ExportState>,
+        /// Identity of the volume; null for the group lunfs.
+        pub volume: Option<String>,
+        /// Identifies the image or device on this machine.
+        pub storage: String,
+        /// Identifies the file in the volume.
+        pub file: String,
+        /// Keys of a later version.
+        #[key(flatten)]
+        pub unknown: Unknown,
+    }
+
+    /// An export that was just started.
+    pub struct NewExport {
+        /// Why clients are refused for now: another host uses the disk.
+        #[key(optional)]
+        pub not_yet: Option<String>,
+        /// Another export can write the same file; absent with older daemons.
+        #[key(optional)]
+        pub warning: Option<Option<String>>,
+        /// The export.
+        #[key(flatten)]
+        pub export: Export,
+    }
+
+    /// The result of ending exports.
+    pub struct Unexported {
+        /// Exports that were stopped.
+        #[unit(count)]
+        pub ended: usize,
+    }
+}

@@ -1,0 +1,351 @@
+//! The requests. Each is a variant of [`Request`], on which the daemon dispatches, and a struct
+//! with the same name and fields, by which a client gets the reply in its type.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::reply;
+use crate::watch::{Cursor, Status};
+
+/// A request together with the type of its reply.
+pub trait Call {
+    /// The content of a successful response.
+    type Reply: Serialize + DeserializeOwned;
+
+    /// The request as it is sent.
+    fn into_request(self) -> Request;
+}
+
+/// Any request, with its reply as it is on the wire.
+impl Call for &Request {
+    type Reply = serde_json::Value;
+
+    fn into_request(self) -> Request {
+        self.clone()
+    }
+}
+
+macro_rules! requests {
+    ($(
+        $(#[doc = $doc:literal])*
+        $name:ident $({$(
+            $(#[doc = $meaning:literal])* $(#[serde($serde:meta)])? $field:ident: $type:ty,
+        )*})? -> $reply:ty,
+    )*) => {
+        /// A request to the daemon.
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(tag = "op", rename_all = "snake_case")]
+        pub enum Request {$(
+            $(#[doc = $doc])*
+            $name $({ $($(#[doc = $meaning])* $(#[serde($serde)])? $field: $type,)* })?,
+        )*}
+
+        /// The name of a request.
+        #[derive(Deserialize)]
+        #[serde(rename_all = "snake_case")]
+        pub(crate) enum Op {
+            $($name,)*
+            #[serde(other)]
+            Unknown,
+        }
+
+        $(
+            arguments! {
+                $(#[doc = $doc])*
+                $name $({ $($(#[doc = $meaning])* pub $field: $type,)* })?
+            }
+
+            impl Call for $name {
+                type Reply = $reply;
+
+                fn into_request(self) -> Request {
+                    Request::$name $({ $($field: self.$field,)* })?
+                }
+            }
+        )*
+    };
+}
+
+macro_rules! arguments {
+    ($(#[$doc:meta])* $name:ident) => { $(#[$doc])* pub struct $name; };
+    ($(#[$doc:meta])* $name:ident $fields:tt) => { $(#[$doc])* pub struct $name $fields };
+}
+
+requests! {
+    /// Configuration and state of the mount.
+    Info -> reply::Overview,
+    /// Make the next `Info` read the keys from the array, instead of repeating the last ones.
+    ForgetKeys -> reply::KeysForgotten,
+    /// Slots that are in use.
+    Hosts -> Vec<reply::Host>,
+    /// Fence and recover another host, even if it is alive.
+    Fence {
+        /// Its name.
+        host: String,
+    } -> reply::Fenced,
+    /// Locks this host holds.
+    Locks {
+        /// Only those of this file, a path below the mount point.
+        #[serde(default)]
+        path: Option<String>,
+    } -> Vec<reply::Lock>,
+    /// The `fcntl` and `flock` locks of this host.
+    RangeLocks {
+        /// List those of all hosts on this file instead, a path below the mount point.
+        #[serde(default)]
+        path: Option<String>,
+    } -> Vec<reply::RangeLock>,
+    /// Unmount and exit.
+    Unmount {
+        /// Even if it is busy.
+        #[serde(default)]
+        force: bool,
+        /// With `force`: how long to wait for its users first.
+        #[serde(default)]
+        deadline_ms: u64,
+    } -> reply::Unmounted,
+    /// Exit, so that the parent starts another daemon with the same exports.
+    Restart {
+        /// Treat all clients of exports as able to reconnect.
+        #[serde(default)]
+        assume_reconnect: bool,
+    } -> reply::Restarted,
+    /// Export a file.
+    Export {
+        /// The protocol for clients.
+        protocol: Protocol,
+        /// The file, a path below the mount point.
+        path: String,
+        /// Absolute path of the socket to listen on.
+        socket: String,
+        /// Refuse writes.
+        #[serde(default)]
+        read_only: bool,
+        /// Export this snapshot instead of the current state.
+        #[serde(default)]
+        snapshot: Option<String>,
+        /// Offer clients the ranges changed since this snapshot.
+        #[serde(default)]
+        since: Option<String>,
+        /// Maximum number of virtqueues.
+        #[serde(default)]
+        queues: Option<u16>,
+        /// Allow concurrent users of the file.
+        #[serde(default)]
+        shared: bool,
+        /// Treat the file as a raw disk even if it looks like an image format.
+        #[serde(default)]
+        raw: bool,
+        /// Owner of the socket, instead of the caller.
+        #[serde(default)]
+        uid: Option<u32>,
+        /// Its group, instead of the caller's.
+        #[serde(default)]
+        gid: Option<u32>,
+        /// Its permission bits, instead of 0600.
+        #[serde(default)]
+        mode: Option<u32>,
+    } -> reply::NewExport,
+    /// List the exports.
+    Exports -> Vec<reply::Export>,
+    /// Remove the export at a socket, or all exports of a file.
+    Unexport {
+        /// The socket, as listed by `Exports`.
+        #[serde(default)]
+        socket: Option<String>,
+        /// The file, a path below the mount point.
+        #[serde(default)]
+        path: Option<String>,
+        /// Even if it has clients.
+        #[serde(default)]
+        force: bool,
+    } -> reply::Unexported,
+    /// Describe a disk.
+    Disk {
+        /// The disk, a path below the mount point.
+        path: String,
+    } -> reply::Disk,
+    /// List a batch of the disks and subdirectories in a directory.
+    Disks {
+        /// The directory, a path below the mount point.
+        path: String,
+        /// The `next` cookie of the previous response.
+        #[serde(default)]
+        after: u64,
+    } -> reply::DiskBatch,
+    /// Create a disk owned by the caller.
+    CreateDisk {
+        /// Its path below the mount point.
+        path: String,
+        /// Bytes.
+        size: u64,
+    } -> reply::Disk,
+    /// Convert a regular file to a disk.
+    AdoptDisk {
+        /// Its path below the mount point.
+        path: String,
+        /// Treat the file as a raw disk even if it looks like an image format.
+        #[serde(default)]
+        raw: bool,
+    } -> reply::Disk,
+    /// Get or set the serial number that guests see.
+    Serial {
+        /// The file or disk.
+        path: String,
+        /// The new serial. An empty string generates a unique one.
+        #[serde(default)]
+        change: Option<String>,
+    } -> reply::Serial,
+    /// Grow or shrink a disk.
+    ResizeDisk {
+        /// The disk.
+        path: String,
+        /// Bytes.
+        size: u64,
+    } -> reply::ResizedDisk,
+    /// Delete a disk with its snapshots.
+    DeleteDisk {
+        /// The disk.
+        path: String,
+    } -> reply::DeletedDisk,
+    /// Delete a disk unless it has snapshots. This is a separate request because an older daemon
+    /// rejects unknown requests but ignores unknown fields.
+    DeleteDiskIfNoSnapshots {
+        /// The disk.
+        path: String,
+    } -> reply::DeletedDisk,
+    /// Clone a disk.
+    CloneDisk {
+        /// The disk to clone.
+        source: String,
+        /// Its snapshot, or `None` for its current state.
+        #[serde(default)]
+        snapshot: Option<String>,
+        /// The path of the clone below the mount point.
+        path: String,
+    } -> reply::Disk,
+    /// Create several snapshots atomically.
+    CreateSnapshots {
+        /// The disks and snapshot names.
+        all: Vec<SnapshotName>,
+    } -> Vec<reply::NewSnapshot>,
+    /// Roll a disk back to a snapshot.
+    Rollback {
+        /// The disk.
+        path: String,
+        /// The snapshot.
+        name: String,
+    } -> reply::Disk,
+    /// Delete a snapshot.
+    DeleteSnapshot {
+        /// The disk.
+        path: String,
+        /// The snapshot.
+        name: String,
+    } -> reply::Done,
+    /// List the ranges that may differ between a snapshot and a disk.
+    Changes {
+        /// The disk of the snapshot.
+        since_path: String,
+        /// The snapshot.
+        since: String,
+        /// The disk that is compared with it.
+        path: String,
+        /// Its snapshot, or `None` for its current state.
+        #[serde(default)]
+        snapshot: Option<String>,
+        /// Start offset: `next` of the previous response.
+        #[serde(default)]
+        from: u64,
+    } -> reply::Page<reply::ChangedRun>,
+    /// List the allocation map of a disk.
+    Map {
+        /// The disk.
+        path: String,
+        /// Its snapshot, or `None` for its current state.
+        #[serde(default)]
+        snapshot: Option<String>,
+        /// Start offset: `next` of the previous response.
+        #[serde(default)]
+        from: u64,
+    } -> reply::Page<reply::MappedRun>,
+    /// Event counters since the mount.
+    Counters -> reply::Counters,
+    /// The state for monitoring, from memory.
+    Watch {
+        /// Also events, latencies and disks, as far as they are newer than this.
+        #[serde(default)]
+        since: Option<Cursor>,
+    } -> Status,
+    /// Make everything durable.
+    Sync -> reply::Done,
+}
+
+impl Request {
+    /// Whether a read-only mount must refuse the request. The match has no wildcard, so that a new
+    /// request must be classified.
+    pub fn changes_files(&self) -> bool {
+        match self {
+            Request::CreateDisk { .. }
+            | Request::AdoptDisk { .. }
+            | Request::Serial { change: Some(_), .. }
+            | Request::ResizeDisk { .. }
+            | Request::DeleteDisk { .. }
+            | Request::DeleteDiskIfNoSnapshots { .. }
+            | Request::CloneDisk { .. }
+            | Request::CreateSnapshots { .. }
+            | Request::Rollback { .. }
+            | Request::DeleteSnapshot { .. } => true,
+            Request::Info
+            | Request::ForgetKeys
+            | Request::Hosts
+            // Read-only mounts recover other hosts, too.
+            | Request::Fence { .. }
+            | Request::Locks { .. }
+            | Request::RangeLocks { .. }
+            | Request::Unmount { .. }
+            | Request::Restart { .. }
+            // A read-only mount makes the export read-only.
+            | Request::Export { .. }
+            | Request::Exports
+            | Request::Unexport { .. }
+            | Request::Disk { .. }
+            | Request::Disks { .. }
+            | Request::Serial { change: None, .. }
+            | Request::Changes { .. }
+            | Request::Map { .. }
+            | Request::Counters
+            | Request::Watch { .. }
+            | Request::Sync => false,
+        }
+    }
+}
+
+/// A snapshot of a disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotName {
+    /// The disk, a path below the mount point.
+    pub path: String,
+    /// The name of the snapshot.
+    pub name: String,
+}
+
+/// The protocol of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// Network block device on a Unix socket.
+    Nbd,
+    /// A virtio block device served through shared guest memory.
+    VhostUserBlk,
+}
+
+impl Protocol {
+    /// Its name for people.
+    pub fn name(self) -> &'static str {
+        match self {
+            Protocol::Nbd => "NBD",
+            Protocol::VhostUserBlk => "vhost-user-blk",
+        }
+    }
+}

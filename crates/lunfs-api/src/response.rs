@@ -1,0 +1,178 @@
+//! The two lines of a connection, and the kinds of errors.
+//!
+//! ```text
+//!  {"op":"disk","path":"a"}                     {"ok":{..}} or {"error":".."} or {"refused":".."}
+//!  {"op":"disk","path":"a","error_kind":true}   the same, or {"error":"..","kind":"not_a_disk"}
+//! ```
+//!
+//! Released clients reject a response with a second key, so a client has to ask for the kind.
+
+use serde::de::Error as _;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::names::names;
+use crate::record::{self, Decoded, Object};
+use crate::request::{Op, Request};
+
+names! {
+    /// The class of a failure, for programs. The message is for people.
+    pub enum ErrorKind {
+        /// The daemon is older than the request.
+        UnknownRequest = "unknown_request",
+        /// The request or one of its arguments is invalid.
+        Invalid = "invalid",
+        /// The caller lacks the permission.
+        Denied = "denied",
+        /// There is no such file, snapshot, host or export.
+        NotFound = "not_found",
+        /// The name is taken.
+        Exists = "exists",
+        /// The file exists, but is not a disk.
+        NotADisk = "not_a_disk",
+        /// The disk has snapshots, or the directory entries.
+        NotEmpty = "not_empty",
+        /// A process, an export or another host uses it.
+        Busy = "busy",
+        /// The mount is read-only.
+        ReadOnly = "read_only",
+        /// The volume is full.
+        NoSpace = "no_space",
+        /// The volume does not support this.
+        Unsupported = "unsupported",
+        /// Metadata is corrupt.
+        Corrupt = "corrupt",
+        /// The storage failed.
+        Io = "io",
+        /// The host was fenced or has self-fenced.
+        Stopped = "stopped",
+        /// Any other failure.
+        Failed = "failed",
+    }
+}
+
+impl ErrorKind {
+    /// The kind of an error from a daemon that sends none. The messages of those daemons cannot
+    /// change any more; nothing else may depend on the text of an error.
+    fn of_older_daemon(message: &str) -> ErrorKind {
+        if message.starts_with("invalid request: unknown variant") {
+            ErrorKind::UnknownRequest
+        } else if message.contains(", not a disk; nothing was done") {
+            ErrorKind::NotADisk
+        } else {
+            ErrorKind::Failed
+        }
+    }
+}
+
+/// Why a request did not succeed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// Its class.
+    pub kind: ErrorKind,
+    /// The reason, and advice.
+    pub message: String,
+}
+
+/// The daemon's response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// The request succeeded, with this reply.
+    Ok(Value),
+    /// The request failed.
+    Error(Failure),
+    /// The daemon declines the request; the client must not override that by itself.
+    Refused(Failure),
+}
+
+/// The form of response that a client understands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Dialect {
+    /// An error may have the key `kind`.
+    error_kind: bool,
+}
+
+impl Request {
+    /// The line that a client sends.
+    pub fn encode(&self) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Line<'r> {
+            #[serde(flatten)]
+            request: &'r Request,
+            #[serde(flatten)]
+            dialect: Dialect,
+        }
+        line(&Line { request: self, dialect: Dialect { error_kind: true } })
+    }
+
+    /// The request in a line, and how to encode the response.
+    pub fn decode(line: &str) -> (Result<Request, Failure>, Dialect) {
+        #[derive(Deserialize)]
+        struct Head {
+            op: Op,
+        }
+        let request = serde_json::from_str(line).map_err(|why| {
+            let kind = match serde_json::from_str(line) {
+                Ok(Head { op: Op::Unknown }) => ErrorKind::UnknownRequest,
+                _ => ErrorKind::Invalid,
+            };
+            // Released clients look for "unknown variant" in this text.
+            Failure { kind, message: format!("invalid request: {why}") }
+        });
+        (request, serde_json::from_str(line).unwrap_or_default())
+    }
+}
+
+impl Response {
+    /// A success with the reply to the request `C`.
+    pub fn ok<C: crate::Call>(reply: &C::Reply) -> Response {
+        Response::Ok(serde_json::to_value(reply).expect("a reply is plain data"))
+    }
+
+    /// A failure.
+    pub fn error(kind: ErrorKind, message: impl Into<String>) -> Response {
+        Response::Error(Failure { kind, message: message.into() })
+    }
+
+    /// A refusal.
+    pub fn refused(kind: ErrorKind, message: impl Into<String>) -> Response {
+        Response::Refused(Failure { kind, message: message.into() })
+    }
+
+    /// The line that a daemon sends.
+    pub fn encode(self, dialect: Dialect) -> Vec<u8> {
+        let (key, value, kind) = match self {
+            Response::Ok(reply) => ("ok", reply, None),
+            Response::Error(why) => ("error", why.message.into(), Some(why.kind)),
+            Response::Refused(why) => ("refused", why.message.into(), Some(why.kind)),
+        };
+        let mut object = Object::from_iter([(key.to_owned(), value)]);
+        record::optional::put(&mut object, "kind", &kind.filter(|_| dialect.error_kind));
+        line(&object)
+    }
+
+    /// The response in a line.
+    pub fn decode(line: &str) -> Decoded<Response> {
+        let mut object: Object = serde_json::from_str(line)?;
+        if let Some(reply) = object.remove("ok") {
+            return Ok(Response::Ok(reply));
+        }
+        let kind: Option<ErrorKind> = record::take(&mut object, "kind")?;
+        let failure = |message: String| Failure {
+            kind: kind.unwrap_or_else(|| ErrorKind::of_older_daemon(&message)),
+            message,
+        };
+        match (record::take(&mut object, "error")?, record::take(&mut object, "refused")?) {
+            (Some(message), _) => Ok(Response::Error(failure(message))),
+            (None, Some(message)) => Ok(Response::Refused(failure(message))),
+            (None, None) => Err(serde_json::Error::custom("it has no `ok`, `error` or `refused`")),
+        }
+    }
+}
+
+fn line(value: &impl Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(value).expect("requests and responses are plain data");
+    line.push(b'\n');
+    line
+}

@@ -1,0 +1,374 @@
+//! The reply to `Request::Watch`. Fields are JSON keys; a missing one has its default, so that
+//! versions can add some. Times of day are milliseconds since 1970.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::event::LogEntry;
+use crate::reply::{self, Counters, Fullness, HostState};
+
+/// The upper bounds of the buckets in microseconds. One more bucket has no bound.
+pub const BOUNDS_US: [u64; 18] = [
+    25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    1_000_000, 2_500_000, 5_000_000, 10_000_000,
+];
+/// The number of buckets.
+pub const BUCKETS: usize = BOUNDS_US.len() + 1;
+
+/// The state of a mount.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The label of the volume.
+    pub label: String,
+    /// The name of this host.
+    pub name: String,
+    /// The fencing method.
+    pub fence: String,
+    /// The locking method.
+    pub locking: String,
+    /// Why the volume should lock by intent records, if it does not.
+    pub unsound_locking: Option<String>,
+    /// When the mount began.
+    pub started_ms: Option<u64>,
+    /// When this was made.
+    pub now_ms: u64,
+    /// The heartbeat interval.
+    pub heartbeat_ms: u64,
+    /// Whether I/O waits for a heartbeat to succeed.
+    pub lease_expired: Option<bool>,
+    /// Whether writes wait for space in the array's pool.
+    pub pool_full: Option<bool>,
+    /// What the daemon has been waiting for for longer than 5 s.
+    pub waits: Vec<LongWait>,
+    /// The space as last polled.
+    pub space: Option<Space>,
+    /// The hosts as last read, then those that have left recently.
+    pub hosts: Vec<Host>,
+    /// The paths of this machine.
+    pub paths: Vec<Path>,
+    /// Waits for locks of other hosts.
+    pub locks: Option<Locks>,
+    /// The core's counters.
+    pub counters: Counters,
+    /// Requests to the LUN since the mount.
+    pub io: Vec<Histogram>,
+    /// The same over the last seconds.
+    pub io_now: Option<Sample>,
+    /// This host's exports.
+    pub exports: Vec<Export>,
+    /// Events in the hook queues of this machine.
+    pub hook_events_pending: Option<u64>,
+    /// What is new since the cursor of the request, if it had one.
+    pub updates: Option<Updates>,
+}
+
+/// Space in bytes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Space {
+    /// Allocatable.
+    pub total: u64,
+    /// Free.
+    pub free: u64,
+    /// Available to any user.
+    pub available: u64,
+    /// The level.
+    pub fullness: Fullness,
+}
+
+/// An incarnation of a slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Host {
+    /// Its slot.
+    pub slot: u32,
+    /// Its incarnation.
+    pub incarnation: u64,
+    /// Its name; empty if the slot is corrupt.
+    pub name: String,
+    /// Its state. After it has left: `Recovered` if a takeover was seen, and `Left` otherwise.
+    pub state: HostState,
+    /// Whether it is this mount.
+    pub is_self: bool,
+    /// Its number of heartbeats.
+    pub counter: u64,
+    /// How long that number has been unchanged.
+    pub silence_ms: Option<u64>,
+    /// The silence after which this mount would take it over.
+    pub timeout_ms: Option<u64>,
+    /// Whether several heartbeats are missing.
+    pub is_silent: bool,
+    /// The host that has claimed it, if known.
+    pub claimed_by: Option<String>,
+    /// When it left.
+    pub left_ms: Option<u64>,
+}
+
+/// A path to the LUN.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Path {
+    /// The kernel's name of its disk.
+    pub device: String,
+    /// The kernel's state of it, or `removed`.
+    pub state: String,
+    /// Whether it can carry I/O.
+    pub is_up: bool,
+}
+
+/// Waits for locks of other hosts.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Locks {
+    /// Waits since the mount.
+    pub waits: u64,
+    /// Their total length.
+    pub waited_seconds: f64,
+    /// Waits in progress.
+    pub waiting: u64,
+    /// The length of the oldest of these.
+    pub longest_seconds: f64,
+    /// The slot that it waits for.
+    pub longest_slot: Option<u32>,
+}
+
+/// An export, with some keys of `Request::Exports`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Export {
+    /// `nbd` or `vhost-user-blk`.
+    pub protocol: String,
+    /// Its socket.
+    pub socket: String,
+    /// The file below the mount point; `None` if the caller may not know it.
+    pub path: Option<String>,
+    /// The id of the file.
+    pub file: String,
+    /// Whether it refuses writes.
+    pub read_only: bool,
+    /// Connected clients.
+    pub clients: u64,
+}
+
+impl From<reply::Export> for Export {
+    fn from(export: reply::Export) -> Export {
+        let reply::Export { protocol, socket, path, file, read_only, clients, .. } = export;
+        Export { protocol, socket, path, file, read_only, clients }
+    }
+}
+
+/// How much of a daemon's history a client has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cursor {
+    /// `Status::started_ms`. With another value, the other fields count as zero.
+    pub started_ms: u64,
+    /// The number of events.
+    pub events: u64,
+    /// The number of samples.
+    pub samples: u64,
+    /// The number of surveys.
+    pub surveys: u64,
+}
+
+/// The history after a cursor.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Updates {
+    /// The cursor for the next request.
+    pub cursor: Cursor,
+    /// Events, oldest first.
+    pub events: Vec<LogEntry>,
+    /// Samples, oldest first.
+    pub samples: Vec<Sample>,
+    /// The disks, if they were read again.
+    pub survey: Option<Survey>,
+}
+
+/// The disks of the volume, and its files with image locks.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Survey {
+    /// Those that the caller may list.
+    pub files: Vec<File>,
+    /// The number of the others.
+    pub hidden: usize,
+    /// Whether the volume has more than were read.
+    pub is_truncated: bool,
+}
+
+/// A file of a survey.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct File {
+    /// Its ID, as in the list of exports.
+    pub file: String,
+    /// Its path below the mount point.
+    pub path: String,
+    /// Whether it is a disk.
+    pub is_disk: bool,
+    /// Its size in bytes.
+    pub size: u64,
+    /// The bytes of its top layer.
+    pub allocated: u64,
+    /// The host that uses the disk.
+    pub user: Option<Holder>,
+    /// The owners of its image locks.
+    pub locked_by: Vec<LockOwner>,
+    /// Its snapshots.
+    pub snapshots: Vec<Snapshot>,
+    /// What it was cloned from, if the caller may list that.
+    pub origin: Option<Origin>,
+}
+
+/// A host as the owner of something.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Holder {
+    /// Its slot.
+    pub slot: u32,
+    /// Its incarnation.
+    pub incarnation: u64,
+}
+
+/// A process or export that has locked a file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LockOwner {
+    /// Its host.
+    pub host: Holder,
+    /// Its process.
+    pub pid: u32,
+    /// Whether it is an export.
+    pub is_export: bool,
+}
+
+/// A snapshot of a surveyed disk.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Snapshot {
+    /// Its name.
+    pub name: String,
+    /// When it was created.
+    pub created_ms: i64,
+    /// The bytes of its top layer.
+    pub allocated: u64,
+}
+
+/// The source of a clone.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    /// The ID of the disk.
+    pub file: String,
+    /// Its snapshot, if one was cloned.
+    pub snapshot: Option<String>,
+}
+
+/// The requests to the LUN during an interval.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sample {
+    /// The end of the interval.
+    pub time_ms: u64,
+    /// By kind, for those that occurred.
+    pub ops: BTreeMap<String, Rates>,
+}
+
+/// The requests of one kind during an interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rates {
+    /// Requests per second.
+    pub requests: f64,
+    /// Bytes per second.
+    pub bytes: f64,
+    /// The median latency.
+    pub p50_us: u64,
+    /// The 99th percentile.
+    pub p99_us: u64,
+}
+
+/// A wait that has lasted for 5 s or more.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LongWait {
+    /// Completes the sentence "waiting for".
+    pub what: String,
+    /// Its length so far.
+    pub seconds: u64,
+}
+
+impl std::fmt::Display for LongWait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "waiting ({} s) for {}", self.seconds, self.what)
+    }
+}
+
+/// The completed requests of one kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Histogram {
+    /// The kind.
+    pub op: String,
+    /// Requests in each bucket of [`BOUNDS_US`], not cumulative.
+    pub buckets: [u64; BUCKETS],
+    /// The sum of their latencies.
+    pub nanos: u64,
+    /// The bytes of those that succeeded.
+    pub bytes: u64,
+    /// Those that failed.
+    pub errors: u64,
+}
+
+impl Histogram {
+    /// The number of requests.
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+
+    /// The requests that came after `earlier`.
+    pub fn since(&self, earlier: &Histogram) -> Histogram {
+        Histogram {
+            op: self.op.clone(),
+            buckets: std::array::from_fn(|at| self.buckets[at] - earlier.buckets[at]),
+            nanos: self.nanos.wrapping_sub(earlier.nanos),
+            bytes: self.bytes.wrapping_sub(earlier.bytes),
+            errors: self.errors - earlier.errors,
+        }
+    }
+
+    /// Estimates a percentile in microseconds as Prometheus does: linearly within its bucket.
+    pub fn percentile_us(&self, percent: u64) -> Option<u64> {
+        // In hundredths of a request.
+        let mut rank = u128::from(self.count()) * u128::from(percent);
+        let mut lower = 0;
+        for (count, upper) in self.buckets.iter().zip(BOUNDS_US) {
+            let count = u128::from(*count) * 100;
+            if count > 0 && rank <= count {
+                return u64::try_from(u128::from(upper - lower) * rank / count)
+                    .ok()
+                    .map(|part| lower + part);
+            }
+            (rank, lower) = (rank - count, upper);
+        }
+        (self.count() > 0).then_some(lower)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentiles_are_interpolated_within_their_bucket() {
+        let mut histogram = Histogram::default();
+        assert_eq!(histogram.percentile_us(50), None);
+        (histogram.buckets[2], histogram.buckets[5]) = (80, 20);
+        let percentiles = [40, 80, 90, 100].map(|percent| histogram.percentile_us(percent));
+        assert_eq!(percentiles, [75, 100, 750, 1000].map(Some));
+        histogram.buckets[BUCKETS - 1] = 100;
+        assert_eq!(histogram.percentile_us(99), Some(10_000_000));
+    }
+}
