@@ -61,7 +61,9 @@ fn a_clone_on_another_host_begins_with_the_snapshot() {
         "{created}"
     );
     let info = json(&fixture, &["disk", "info", "a/vm.raw"]);
-    assert_eq!(info["snapshots"], snapshots["snapshots"]);
+    let mut listed = monday.clone();
+    listed.as_object_mut().expect("an object").remove("path").expect("a list names the disk");
+    assert_eq!(info["snapshots"], Value::Array(vec![listed]));
     assert_eq!(info["size"], 8 * MIB);
     assert_eq!(info["path"], fixture.0.join("a/vm.raw").to_str().expect("UTF-8"));
     let message = run_ok(&fixture, &["disk", "info", "a/vm.raw"]);

@@ -287,6 +287,27 @@ pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCod
 
 /// Lists the disks below a directory, or of all mounts.
 pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
+    let (disks, mut is_complete) = find_all(dir.as_deref())?;
+    is_complete &= disks.iter().all(|disk| disk.error.is_none());
+    if *json {
+        out::json(json!({ "disks": disks }));
+    } else {
+        outln!(
+            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  disk",
+            "size",
+            "allocated",
+            "for snapshots",
+            "shared <=",
+            "snapshots"
+        );
+        disks.iter().for_each(print);
+    }
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The disks below a directory or of all mounts, and whether none was left out. Those with an
+/// error are among them.
+pub fn find_all(dir: Option<&Path>) -> Result<(Vec<ListedDisk>, bool)> {
     let roots = match dir {
         Some(dir) => vec![(std::path::absolute(dir)?, location::file(dir)?)],
         None => mounts()?,
@@ -309,21 +330,7 @@ pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
             }
         }
     }
-    is_complete &= disks.iter().all(|disk| disk.error.is_none());
-    if *json {
-        out::json(json!({ "disks": disks }));
-    } else {
-        outln!(
-            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  disk",
-            "size",
-            "allocated",
-            "for snapshots",
-            "shared <=",
-            "snapshots"
-        );
-        disks.iter().for_each(print);
-    }
-    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok((disks, is_complete))
 }
 
 fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {

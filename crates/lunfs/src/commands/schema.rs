@@ -13,7 +13,7 @@ use lunfs_api::reply;
 use lunfs_api::schema::Key;
 use serde_json::{Value, json};
 
-use crate::commands::{Arguments, df, export, exports, format, hooks, hosts, info};
+use crate::commands::{Arguments, df, export, exports, format, hooks, hosts, info, snapshot};
 use crate::error::CouldNotRun;
 use crate::output::out::{self, outln};
 use crate::source::sharing;
@@ -34,7 +34,6 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     reply::Disk,
     reply::Fenced,
     reply::ListedDisk,
-    reply::ListedSnapshot,
     reply::Lock,
     reply::MappedRun,
     reply::NewSnapshot,
@@ -51,6 +50,8 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     hosts::Listing,
     info::Description,
     sharing::Settings,
+    snapshot::Deletion,
+    snapshot::Row,
 ];
 
 const LEGEND: &str = "\

@@ -3,16 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use lunfs_api::reply::{Disk, ListedSnapshot, Snapshot, SnapshotSpace};
+use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
+use lunfs_api::{ErrorKind, record};
+use lunfs_core::DISKS_AT_ONCE_MAX;
 use lunfs_host::Mount;
+use lunfs_host::sys::text::decode;
 use serde_json::json;
 
 use crate::client::location;
+use crate::commands::disk;
+use crate::error::CouldNotRun;
 use crate::output::name::SnapshotAt;
-use crate::output::out::{self, or_dash, outln};
+use crate::output::out::{self, errln, or_dash, outln};
 use crate::output::size::Size;
 
 /// Command-line arguments.
@@ -24,18 +29,18 @@ pub struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Snapshot one or more disks atomically, including all acknowledged writes. Their VMs keep
+    /// Snapshot up to 32 disks atomically, including all acknowledged writes. Their VMs keep
     /// running, on any host
-    Create(Create),
-    /// List the snapshots of a disk
+    Create(Several),
+    /// List the snapshots of a disk, or of all disks in a directory and below it
     #[command(visible_aliases = ["ls", "status"])]
     List(List),
     /// Roll an unused disk back to a snapshot. Changes since then are lost; later snapshots remain,
     /// and the disk can be rolled to them too
     Rollback(Named),
-    /// Delete a snapshot; its clones remain
+    /// Delete snapshots, one after the other; their clones remain
     #[command(visible_alias = "rm")]
-    Delete(Named),
+    Delete(Several),
 }
 
 #[derive(Args)]
@@ -49,7 +54,7 @@ struct Named {
 }
 
 #[derive(Args)]
-struct Create {
+struct Several {
     /// Each disk, and a name without / and @
     #[arg(value_name = "DISK@NAME", required = true)]
     snapshots: Vec<SnapshotAt>,
@@ -60,11 +65,41 @@ struct Create {
 
 #[derive(Args)]
 struct List {
-    /// Disk on a mounted volume
-    disk: PathBuf,
+    /// Disk or directory on a mounted volume
+    #[arg(value_name = "DISK|DIR")]
+    path: PathBuf,
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+record! {
+    /// A snapshot in a list.
+    pub struct Row {
+        /// Absolute path of its disk.
+        pub path: String,
+        /// The snapshot.
+        #[key(flatten)]
+        pub listed: ListedSnapshot,
+    }
+
+    /// The output of `snapshot delete --json`.
+    pub struct Deletion {
+        /// Earlier versions took one name, and printed only this.
+        #[key(flatten)]
+        pub first: Deleted,
+        /// All deleted snapshots, in the order of the arguments; `path` and `name` repeat the
+        /// first.
+        pub snapshots: Vec<Deleted>,
+    }
+
+    /// A deleted snapshot.
+    pub struct Deleted {
+        /// Absolute path of the disk.
+        pub path: String,
+        /// Name of the deleted snapshot.
+        pub name: String,
+    }
 }
 
 /// Runs a subcommand against the mount's daemon.
@@ -73,11 +108,18 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::Create(options) => create(options),
         Command::List(list) => print_all(list),
         Command::Rollback(options) => roll_back(options),
-        Command::Delete(named) => delete(named),
+        Command::Delete(options) => delete(options),
     }
 }
 
-fn create(Create { snapshots, json }: &Create) -> Result<ExitCode> {
+fn create(Several { snapshots, json }: &Several) -> Result<ExitCode> {
+    // Before any path is resolved, which takes long for thousands.
+    ensure!(
+        snapshots.len() <= DISKS_AT_ONCE_MAX,
+        "{} snapshots are named, but {DISKS_AT_ONCE_MAX} disks can be frozen together at most; \
+         nothing was done",
+        snapshots.len()
+    );
     let (mount, all) = on_one_mount(snapshots)?;
     let mut reply = location::call(&mount, request::CreateSnapshots { all })?;
     if *json {
@@ -126,24 +168,94 @@ fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result
     Ok(ExitCode::SUCCESS)
 }
 
-fn delete(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
+/// As with rm(1), a name that fails does not keep the others from being deleted.
+fn delete(Several { snapshots, json }: &Several) -> Result<ExitCode> {
+    let mut deleted = Vec::new();
+    for snapshot @ SnapshotAt(disk, name) in snapshots {
+        match delete_one(snapshot) {
+            Ok(one) => deleted.push(one),
+            // After a timeout, each further name would wait as long.
+            Err(e) if snapshots.len() == 1 || e.is::<CouldNotRun>() => return Err(e),
+            Err(e) => {
+                errln!("cannot delete {}@{name}: {e:#}", location::shown(disk));
+                continue;
+            }
+        }
+        if !json {
+            outln!("{}@{name} is deleted", disk.display());
+        }
+    }
+    let is_complete = deleted.len() == snapshots.len();
+    if let Some(first) = deleted.first().cloned().filter(|_| *json) {
+        out::json(Deletion { first, snapshots: deleted });
+    }
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn delete_one(SnapshotAt(disk, name): &SnapshotAt) -> Result<Deleted> {
+    let deleted = Deleted { path: location::absolute(disk)?, name: name.clone() };
     let (mount, path) = location::file_to_change(disk)?;
     location::call(&mount, request::DeleteSnapshot { path, name: name.clone() })?;
+    Ok(deleted)
+}
+
+fn print_all(List { path, json }: &List) -> Result<ExitCode> {
+    let snapshots = match of_disk(path) {
+        Err(e) if location::is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {
+            return print_directory(path, *json);
+        }
+        disk => disk?.snapshots,
+    };
     match json {
-        true => out::json(json!({ "path": location::absolute(disk)?, "name": name })),
-        false => outln!("{}@{name} is deleted", disk.display()),
+        true => out::json(json!({ "snapshots": rows(&location::absolute(path)?, snapshots) })),
+        false => print(&snapshots),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_all(list: &List) -> Result<ExitCode> {
-    let snapshots = of_disk(&list.disk)?.snapshots;
-    if list.json {
-        out::json(json!({ "snapshots": snapshots }));
-    } else {
-        print(&snapshots);
+fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
+    let (disks, mut is_complete) = disk::find_all(Some(dir))?;
+    let mut all = Vec::new();
+    for disk in &disks {
+        match snapshots_of(disk) {
+            Ok(snapshots) => all.extend(rows(&disk.path, snapshots)),
+            Err(e) if e.is::<CouldNotRun>() => return Err(e),
+            // A damaged disk must not hide the others.
+            Err(e) => {
+                errln!("{}: {e:#}", disk.path);
+                is_complete = false;
+            }
+        }
     }
-    Ok(ExitCode::SUCCESS)
+    if json {
+        out::json(json!({ "snapshots": all }));
+    } else {
+        print_head();
+        all.iter().for_each(|row| print_row(&format!("{}@", row.path), &row.listed));
+    }
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn snapshots_of(disk: &ListedDisk) -> Result<Vec<ListedSnapshot>> {
+    if let Some(why) = &disk.error {
+        bail!("{why}");
+    }
+    // The request takes the disk's locks from the host that uses it.
+    if disk.usage.as_ref().is_some_and(|usage| usage.snapshots == 0) {
+        return Ok(Vec::new());
+    }
+    let path = PathBuf::from(decode(&disk.path));
+    match of_disk(&path) {
+        // It was deleted after the directory was read.
+        Err(e) if !e.is::<CouldNotRun>() && matches!(path.try_exists(), Ok(false)) => {
+            Ok(Vec::new())
+        }
+        disk => Ok(disk?.snapshots),
+    }
+}
+
+fn rows(path: &str, snapshots: Vec<ListedSnapshot>) -> Vec<Row> {
+    snapshots.into_iter().map(|listed| Row { path: path.into(), listed }).collect()
 }
 
 /// Fetches the description of a disk from its daemon.
@@ -154,12 +266,19 @@ pub fn of_disk(path: &Path) -> Result<Disk> {
 
 /// Prints a table of snapshots.
 pub fn print(snapshots: &[ListedSnapshot]) {
+    print_head();
+    snapshots.iter().for_each(|snapshot| print_row("", snapshot));
+}
+
+fn print_head() {
     outln!("{:24}  {:>10}  {:>10}  {:21}  snapshot", "created", "size", "allocated", "gives back");
-    for ListedSnapshot { snapshot: Snapshot { name, created, size, .. }, space, .. } in snapshots {
-        let (size, freed) = (Size(*size).to_string(), freed(space.as_ref()));
-        let own = or_dash(space.as_ref().map(|space| Size(space.allocated)));
-        outln!("{created:24}  {size:>10}  {own:>10}  {freed:21}  {name}");
-    }
+}
+
+fn print_row(prefix: &str, ListedSnapshot { snapshot, space, .. }: &ListedSnapshot) {
+    let Snapshot { name, created, size, .. } = snapshot;
+    let (size, freed) = (Size(*size).to_string(), freed(space.as_ref()));
+    let own = or_dash(space.as_ref().map(|space| Size(space.allocated)));
+    outln!("{created:24}  {size:>10}  {own:>10}  {freed:21}  {prefix}{name}");
 }
 
 /// Bounds on the space that deletion would free, as far as known without a full scan.

@@ -9,6 +9,7 @@ mod metrics;
 mod namespace;
 mod schema;
 mod server;
+mod snapshots;
 mod status;
 #[path = "../support/mod.rs"]
 mod support;
