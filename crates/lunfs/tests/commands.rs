@@ -300,9 +300,9 @@ fn inspect_examples_of_the_manual_work() {
         let message = fixture.run_ok(&words);
         let is_shown = match words[2] {
             "superblock" => message.contains("root: BlockNo(2050)"),
-            "slot" => message.contains("Pulse {") && message.contains("doorbell 6"),
+            "slot" => message.contains("Heartbeat {") && message.contains("doorbell 6"),
             "lock" => message.contains("Lock {") && message.contains("kind: Directory"),
-            "block" => message.contains("Cluster {"),
+            "block" => message.contains("Group {"),
             "journal" => message.contains("slot 0 has no journal"),
             other => panic!("a new example: {other}; say here what it must show"),
         };

@@ -65,7 +65,7 @@ fn classify(evidence: Evidence) -> Presence {
         Evidence { is_liveness_locked: true, .. } => {
             Presence::Live("its program runs on this machine")
         }
-        Evidence { sent_heartbeat: true, .. } => Presence::Live("it pulses"),
+        Evidence { sent_heartbeat: true, .. } => Presence::Live("it sends heartbeats"),
         Evidence { has_process: true, .. } => {
             Presence::Silent("its program uses another disk: this one may be a copy")
         }
@@ -73,7 +73,7 @@ fn classify(evidence: Evidence) -> Presence {
         Evidence { is_image: true, .. } => {
             Presence::Dead("it was a program of another boot, or before the image was moved")
         }
-        _ => Presence::Silent("it does not pulse; it may run on another machine that hangs"),
+        _ => Presence::Silent("it sends no heartbeats; it may run on another machine that hangs"),
     }
 }
 

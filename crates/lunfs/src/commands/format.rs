@@ -356,7 +356,7 @@ fn print_summary(source: &PinnedPath, superblock: &Superblock) {
     };
     outln!("{}: volume {} {label}, {size}", source.display(), superblock.volume);
     outln!(
-        "{} clusters of {} blocks, logical block {}, slots for {} hosts",
+        "{} allocation groups of {} blocks, logical block {}, slots for {} hosts",
         geometry.group_count,
         geometry.group_blocks,
         geometry.logical_block,

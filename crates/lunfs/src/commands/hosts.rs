@@ -67,7 +67,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         out::json(Listing { hosts, fence, reservation });
         return Ok(ExitCode::SUCCESS);
     }
-    outln!("{:>5}  {:20} {:9} {:>5}  {:>8}  silent", "slot", "host", "state", "life", "process");
+    outln!(
+        "{:>5}  {:20} {:9} {:>11}  {:>8}  silent",
+        "slot",
+        "host",
+        "state",
+        "incarnation",
+        "process"
+    );
     hosts.iter().for_each(|host| print(host, properties.claim_ms.into()));
     if let Some(report) = reservation {
         outln!("");
@@ -131,7 +138,7 @@ fn print(host: &Host, claim_ms: u64) {
     };
     let heartbeat = host.heartbeat.as_ref();
     outln!(
-        "{:>5}  {:20} {:9} {:>5}  {:>8}  {silent}",
+        "{:>5}  {:20} {:9} {:>11}  {:>8}  {silent}",
         host.slot,
         or_dash(host.name()),
         host.state,

@@ -113,7 +113,7 @@ fn print(info: &Description) {
     info.reservation.iter().for_each(sharing::print_report);
     line("size", Some(size(info.properties.volume_blocks)));
     info.mount.iter().for_each(print_space);
-    outln!("{:14}pulse {pulse_ms} ms, lease {lease_ms} ms, claim {claim_ms} ms", "timing");
+    outln!("{:14}heartbeat {pulse_ms} ms, lease {lease_ms} ms, claim {claim_ms} ms", "timing");
     info.counters.iter().for_each(print_counters);
 }
 
@@ -140,7 +140,19 @@ fn print_space(mount: &MountState) {
 fn print_counters(counters: &Counters) {
     outln!("since the mount:");
     for (name, count) in counters.to_object().iter().filter(|(_, count)| **count != 0) {
-        outln!("{:>12}  {}", count.to_string(), name.replace('_', " "));
+        outln!("{:>12}  {}", count.to_string(), counter_title(name));
+    }
+}
+
+/// Some counters keep a retired term as their key.
+fn counter_title(key: &str) -> String {
+    match key {
+        "pulses" => "heartbeats".into(),
+        "rings" => "doorbell requests sent".into(),
+        "rings_served" => "doorbell requests served".into(),
+        "handovers" => "locks transferred".into(),
+        "images_in_place" => "images already checkpointed".into(),
+        _ => key.replace('_', " "),
     }
 }
 

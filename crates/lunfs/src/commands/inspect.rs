@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::output::out::{self, fields, outln};
 use crate::source::reader::Reader;
 
-/// Identifiers of `lunfs-format` and their names in the output, which scripts may parse.
+/// Identifiers of `lunfs-format` and their names in JSON.
 const RELEASED_NAMES: &[(&str, &str)] = &[
     ("Deleted", "Void"),
     ("Group", "Cluster"),
@@ -107,7 +107,9 @@ fn slot(reader: &Reader, dump: &mut Dump, slot: SlotNo) -> Result<()> {
     if slot.0 >= geometry.slot_count {
         bail!("the volume has {} slots, there is no slot {slot}", geometry.slot_count);
     }
-    dump.show(&format!("slot {slot}, pulse"), reader.heartbeat(slot)?);
+    // Scripts may select a structure by its title.
+    let name = if dump.json.is_some() { "pulse" } else { "heartbeat" };
+    dump.show(&format!("slot {slot}, {name}"), reader.heartbeat(slot)?);
     let volume = reader.superblock().volume;
     for entry in 0..lunfs_format::DOORBELLS {
         let bytes = reader.bytes(geometry.doorbell_offset(slot, entry), SECTOR)?;
@@ -176,11 +178,12 @@ struct Dump {
 impl Dump {
     fn show<T: Debug, E: std::fmt::Display>(&mut self, title: &str, decoded: Result<T, E>) {
         let debug = match decoded {
-            Ok(value) => with_released_names(&format!("{value:?}")),
+            Ok(value) => format!("{value:?}"),
             Err(why) => return self.note(title, &format!("refused: {why}")),
         };
         match &mut self.json {
             Some(all) => {
+                let debug = with_released_names(&debug);
                 let kind = debug.split([' ', '(']).next();
                 all.push(json!({ "title": title, "type": kind, "fields": json::value(&debug) }));
             }

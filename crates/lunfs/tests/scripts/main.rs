@@ -14,6 +14,7 @@ mod status;
 #[path = "../support/mod.rs"]
 mod support;
 mod ui;
+mod wording;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

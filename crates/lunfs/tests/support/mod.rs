@@ -119,7 +119,7 @@ impl Fixture {
         image.expect("the image").write_all_at(&[0x5a; 512], at).expect("a write");
         let seen = self.lunfs(&["inspect", "volume.img", "slot", &slot.to_string()]);
         let seen = String::from_utf8_lossy(&seen.stdout).into_owned();
-        assert!(seen.contains("pulse: refused"), "{seen}");
+        assert!(seen.contains("heartbeat: refused"), "{seen}");
     }
 }
 

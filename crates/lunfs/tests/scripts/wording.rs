@@ -1,0 +1,26 @@
+//! Retired terms stay in JSON, but not in text for people.
+
+use crate::support::{Fixture, json, run_ok};
+use crate::words;
+
+const RETIRED: [&str; 6] = ["pulse", "pulses", "life", "rings", "cluster", "clusters"];
+
+#[test]
+fn text_has_the_standard_terms_and_json_the_released_ones() {
+    let Some(fixture) = Fixture::new("terms") else { return };
+    let _a = fixture.mount("a");
+    for line in [
+        "format --size 256M other.img",
+        "info a",
+        "hosts a",
+        "hosts volume.img",
+        "inspect volume.img",
+        "inspect volume.img slot 0",
+    ] {
+        let text = run_ok(&fixture, &words(line)).to_lowercase();
+        let mut all = text.split(|c: char| !c.is_alphabetic());
+        assert!(!all.any(|word| RETIRED.contains(&word)), "{line}: {text}");
+    }
+    let slot = &json(&fixture, &words("inspect volume.img slot 0"))["structures"][0];
+    assert_eq!([&slot["title"], &slot["type"]], ["slot 0, pulse", "Pulse"]);
+}
