@@ -113,7 +113,7 @@ impl Array {
         match (locking, self.doubt_about_compare_and_write()) {
             (Locking::Intents, Some(doubt)) => doubt,
             (Locking::Intents, None) => {
-                "asked for, or the array's COMPARE AND WRITE failed a test".into()
+                "chosen with `--locking`, or by `format` after a failed test".into()
             }
             (Locking::CompareAndWrite, None) => "the array's command is taken to be sound".into(),
             (Locking::CompareAndWrite, Some(doubt)) => {

@@ -101,7 +101,7 @@ enum Command {
     Check(check::Options),
     /// Give a copy of a volume a new identity, so that both can be mounted
     Resignature(resignature::Options),
-    /// Change the fence or the timing of an unmounted volume
+    /// Change the fence, locking or timing of an unmounted volume
     Tune(tune::Options),
     /// Dump on-disk structures
     Inspect(inspect::Options),

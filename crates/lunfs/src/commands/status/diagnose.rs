@@ -158,7 +158,7 @@ fn of_waits(watch: &Status) -> Option<Problem> {
 fn cause_of_stall(paths: &[(String, String)]) -> (&'static str, &'static str) {
     match !paths.is_empty() && paths.iter().all(|(_, state)| is_working(state)) {
         true => (
-            "; all paths run, so the array leaves commands unanswered or refuses them",
+            "; all paths run, so they failed only seconds ago, or the array does not answer",
             "look for a failover, an overload or a hung command in the array's log, and for \
              timeouts in `dmesg`",
         ),
@@ -174,7 +174,8 @@ fn is_working(state: &str) -> bool {
 fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> Option<Problem> {
     let (cause, check) = cause_of_stall(paths);
     let mount = info.as_ref().map(|info| &info.mount);
-    let cause = watch.waits.iter().fold(cause.to_owned(), |text, wait| format!("{text}; {wait}"));
+    // The newest wait is the most specific.
+    let cause = watch.waits.last().map_or(cause.to_owned(), |wait| format!("{cause}; {wait}"));
     if let Some(why) = mount.and_then(|mount| mount.stopped.as_ref()) {
         return Some(Level::Critical.problem(
             "stopped",
