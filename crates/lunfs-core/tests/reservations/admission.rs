@@ -87,9 +87,10 @@ fn a_restarted_daemon_recovers_its_predecessor_at_once_and_preempts_it_on_a_dead
         let id = first.create().await;
         first.kill();
         first.machine.down.set(Some(Nexus(11)));
-        let second = san.takes(0..500, first.machine.mount()).await.expect("mount");
+        // The controller behind that path gets a second to learn of each preemption.
+        let second = san.takes(1000..1500, first.machine.mount()).await.expect("mount");
         assert_eq!(san.status().keys, [second.key()]);
-        let read = san.takes(0..500, second.data.read(id, 0, 8192)).await;
+        let read = san.takes(0..1500, second.data.read(id, 0, 8192)).await;
         assert_eq!(read.expect("read"), [1; 8192]);
     });
 }

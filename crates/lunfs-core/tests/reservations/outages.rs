@@ -180,7 +180,7 @@ fn overwrites_are_synced_while_the_pool_holds_up_commits_or_checkpoints() {
             });
             let guest = async {
                 let mut without_times = 0;
-                for round in 0..3000_u32 {
+                for round in 0..700_u32 {
                     let work = async {
                         let data = vec![round as u8; 4096];
                         host.data.write(old, 0, data).await.expect("overwrite");
@@ -189,9 +189,9 @@ fn overwrites_are_synced_while_the_pool_holds_up_commits_or_checkpoints() {
                         host.data.sync_data(old).await.expect("sync_data");
                     };
                     san.takes(0..1000, work).await;
-                    san.sleep(500).await;
+                    san.sleep(100).await;
                 }
-                assert!(without_times > 2980, "{without_times}");
+                assert!(without_times > 600, "{without_times}");
                 // Small data lies in the inode, so that this sync needs a record.
                 host.data.write(new, 0, vec![7; 100]).await.expect("write");
                 let extend = async {
