@@ -239,7 +239,6 @@ impl Locks {
 
     async fn release_on_lun(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let Some(lock) = entry.held.get() else { return Ok(()) };
-        assert_eq!(lock.holder, Some(self.members.me()), "only its holder releases a lock");
         assert!(entry.try_read().is_none(), "a release excludes all operations (R6)");
         let lvb = self.callbacks().lvb(entry.addr);
         let new = released(&lock, self.members.me().slot, successor, lvb, self.device.nonce());
