@@ -148,7 +148,8 @@ pub enum Step {
     Open(Path),
     /// `Files::close` of the file opened at this path.
     Close(Path),
-    /// `DataPath::sync_data`, and so `DataPath::fsync`, which adds only the times.
+    /// `DataPath::sync_data`, and so `DataPath::fsync` and `DataPath::sync_data_and_try_times`,
+    /// which add only the times.
     Fsync(Path),
     /// `Volume::sync`.
     Sync,

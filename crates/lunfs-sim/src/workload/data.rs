@@ -226,7 +226,12 @@ impl Worker {
         let tick = self.world.model.tick();
         let _step = self.world.progress.begin(self.owner, "fsync");
         let data = &self.volume.data;
-        match if self.rng.percent(50) { data.fsync(id) } else { data.sync_data(id) }.await {
+        let synced = match (self.rng.percent(50), tick.is_multiple_of(2)) {
+            (true, true) => data.fsync(id).await,
+            (true, false) => data.sync_data_and_try_times(id).await.map(drop),
+            (false, _) => data.sync_data(id).await,
+        };
+        match synced {
             Ok(()) => {
                 self.log(|| format!("worker {} did fsync of file {number}", self.index));
                 self.file_synced(number, tick);
