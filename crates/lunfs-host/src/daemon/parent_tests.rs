@@ -96,7 +96,8 @@ fn a_volume_with_intent_records_gets_no_exit_record() {
 
 #[test]
 fn a_killed_daemon_gets_its_exit_record_after_its_io_has_drained() {
-    let name = "parent::tests::a_killed_daemon_gets_its_exit_record_after_its_io_has_drained";
+    let name =
+        "daemon::parent::tests::a_killed_daemon_gets_its_exit_record_after_its_io_has_drained";
     if let Some(path) = child_argument() {
         let source = Source::open(Path::new(&path), Access::ReadWrite).unwrap();
         assert!(ofd::try_lock(&source, liveness_byte(SLOT)).unwrap());

@@ -35,7 +35,7 @@ fn heartbeat_of(pid: u32) -> Heartbeat {
 
 /// A host in another process that holds the liveness lock of `SLOT` and does nothing.
 fn silent_host(scratch: &Scratch) -> Child {
-    let name = "fence::tests::a_silent_host_holds_its_liveness_lock_until_killed";
+    let name = "machine::fence::tests::a_silent_host_holds_its_liveness_lock_until_killed";
     let mut child = spawn_child(name, scratch.path().to_str().unwrap());
     wait_for_child(&mut child, "locked");
     child
@@ -80,7 +80,7 @@ fn a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process() {
         }
     }
     let scratch = Scratch::image("teardown", 1 << 20);
-    let name = "fence::tests::a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process";
+    let name = "machine::fence::tests::a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process";
     let mut host = spawn_child(name, scratch.path().to_str().unwrap());
     wait_for_child(&mut host, "locked");
     let (fence, hosts) = (fence_on(scratch.path()), vec![heartbeat_of(host.id())]);

@@ -159,7 +159,7 @@ fn a_lun_with_a_key_or_foreign_data_is_only_read() {
             let (findings, log) = san.log(examine(&san.machine("a").await, true)).await;
             assert!(findings.in_use.as_ref().unwrap().contains(reason) && only_reads(&log));
             assert_eq!(findings.grade(Subject::Preempt), Some(Grade::Skipped));
-            assert!(findings.verdict().text.ends_with("nothing was tested"));
+            assert!(findings.verdict().text.ends_with("only what the array announces"));
         }
     });
 }
