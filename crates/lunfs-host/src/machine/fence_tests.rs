@@ -69,7 +69,7 @@ fn a_silent_host_holds_its_liveness_lock_until_killed() {
 }
 
 #[test]
-fn a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process() {
+fn a_mount_waits_for_the_lock_that_an_io_uring_still_holds() {
     if let Some(path) = child_argument() {
         let (fence, ring) = (fence_on(Path::new(&path)), io_uring::IoUring::new(1).unwrap());
         assert!(fence.acquire_liveness_lock(SLOT).unwrap());
@@ -80,7 +80,7 @@ fn a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process() {
         }
     }
     let scratch = Scratch::image("teardown", 1 << 20);
-    let name = "machine::fence::tests::a_mount_waits_for_the_lock_that_an_io_uring_keeps_after_its_process";
+    let name = "machine::fence::tests::a_mount_waits_for_the_lock_that_an_io_uring_still_holds";
     let mut host = spawn_child(name, scratch.path().to_str().unwrap());
     wait_for_child(&mut host, "locked");
     let (fence, hosts) = (fence_on(scratch.path()), vec![heartbeat_of(host.id())]);
