@@ -5,9 +5,9 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use lunfs_api::reply::{MappedRun, Page, Run};
+use lunfs_api::reply::{Page, Run};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::output::out::outln;
 
@@ -68,25 +68,5 @@ impl<R: Run + Default + Serialize> RunList<'_, R> {
             Some(_) => outln!("{}{}", if is_first { "" } else { "," }, json!(run)),
             None => (self.line)(run),
         }
-    }
-}
-
-/// A [`RunList`] of a disk's map, for a caller that has the runs as JSON.
-pub struct RunPrinter {
-    #[expect(dead_code, reason = "`MappedRun` knows its offsets")]
-    pub start: &'static str,
-    #[expect(dead_code, reason = "`MappedRun` knows its offsets")]
-    pub physical: &'static str,
-    pub head: fn(),
-    pub json: Option<&'static str>,
-    pub line: fn(&Value),
-}
-
-impl RunPrinter {
-    /// See [`RunList::print_all`].
-    pub fn print_all(&self, disk: &Path, fetch: impl Fn(u64) -> Result<Value>) -> Result<()> {
-        let line = &|run: &MappedRun| (self.line)(&json!(run));
-        let fetch = |from| Ok(serde_json::from_value(fetch(from)?)?);
-        RunList { head: self.head, json: self.json, line }.print_all(disk, fetch)
     }
 }

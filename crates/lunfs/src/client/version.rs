@@ -1,5 +1,6 @@
 //! The version and commit of this program, and of the daemon that it talks to.
 
+use lunfs_api::reply::MountState;
 use serde_json::Value;
 
 use crate::output::out::outln;
@@ -18,8 +19,8 @@ pub fn add_to(info: &mut Value) {
 }
 
 /// The daemon's version in the format of [`BOTH`]. That of 0.1.0 does not report it.
-pub fn of_daemon(info: &Value) -> String {
-    match (info["daemon_version"].as_str(), info["daemon_commit"].as_str()) {
+pub fn of_daemon(mount: &MountState) -> String {
+    match (mount.daemon_version.as_deref(), mount.daemon_commit.as_deref()) {
         // This release got its number after it was built.
         (Some("0.0.0"), Some(commit)) if commit.starts_with("b7e6b8f") => {
             format!("0.2.0 ({commit})")
@@ -30,9 +31,9 @@ pub fn of_daemon(info: &Value) -> String {
 }
 
 /// Prints the version lines of `lunfs info`.
-pub fn print(info: &Value) {
+pub fn print(mount: Option<&MountState>) {
     outln!("{:14}{BOTH}", "this command");
-    if !info["pid"].is_null() {
-        outln!("{:14}{}", "daemon runs", of_daemon(info));
+    if let Some(mount) = mount {
+        outln!("{:14}{}", "daemon runs", of_daemon(mount));
     }
 }

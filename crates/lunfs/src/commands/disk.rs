@@ -18,7 +18,7 @@ use lunfs_api::request;
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::location;
 use crate::client::location::shown;
@@ -202,7 +202,9 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
     }
     location::call(&mount, request::ResizeDisk { path, size })?;
     match json {
-        true => out::json(json!({ "path": absolute(disk)?, "size": size, "previous_size": now })),
+        true => out::json(
+            json!({ "path": location::absolute(disk)?, "size": size, "previous_size": now }),
+        ),
         false => outln!("{shown} has {} now, it had {}", Size(size), Size(now)),
     }
     Ok(ExitCode::SUCCESS)
@@ -400,13 +402,4 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
     let [size, allocated, kept, shared] =
         [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
     outln!("{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {path}");
-}
-
-/// A number of bytes for people, or "-" if it is unknown.
-fn bytes(value: &Value) -> String {
-    or_dash(value.as_u64().map(Size))
-}
-
-fn absolute(path: &Path) -> Result<Value> {
-    Ok(location::absolute(path)?.into())
 }

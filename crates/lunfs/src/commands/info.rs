@@ -109,7 +109,7 @@ fn print(info: &Description) {
     if info.mount.as_ref().is_some_and(|mount| mount.lease_expired) {
         outln!("{:14}expired: I/O waits for the storage", "lease");
     }
-    version::print(&json!(info.mount));
+    version::print(info.mount.as_ref());
     info.reservation.iter().for_each(sharing::print_report);
     line("size", Some(size(info.properties.volume_blocks)));
     info.mount.iter().for_each(print_space);

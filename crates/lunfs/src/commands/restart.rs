@@ -56,7 +56,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
                 if !options.json {
                     outln!(
                         "restarted the daemon of {point}; it runs {}",
-                        version::of_daemon(&json!(info))
+                        version::of_daemon(&info)
                     );
                 }
                 restarted.push(json!({ "mountpoint": encode(&mount.point), "pid": info.pid }));

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use lunfs_core::env::IoError;
 
 use crate::array::path::Path;
-use crate::array::paths::TIMEOUT;
+use crate::array::paths::{TIMEOUT, no_path};
 use crate::array::protocol::Blocks;
 use crate::array::self_test::SCRATCH_BLOCK;
 use crate::array::{Array, Command, Outcome};
@@ -48,7 +48,7 @@ impl Array {
         let working = all.into_iter().zip(answers).filter(|(_, answer)| answer.is_ok());
         let paths: Vec<_> = working.map(|(path, _)| path).take(PATHS_MAX).collect();
         match paths.is_empty() {
-            true => Err(error.unwrap_or(IoError::Failed("the LUN has no path".into()))),
+            true => Err(error.unwrap_or_else(no_path)),
             false => Ok(paths),
         }
     }

@@ -11,15 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use lunfs_api::request;
 use lunfs_format::SIZE_MAX;
-use lunfs_host::control::Request;
 use lunfs_host::{Mount, Signals};
 use lunfs_image::detect::driver_of;
 
+use super::checked_size;
 use super::fill::{Fill, Format, ensure_room};
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::target::{Partial, Target};
-use super::{absolute, bytes, checked_size};
 use crate::client::location;
 use crate::output::out::{self, outln};
 use crate::output::size::Size;
@@ -69,18 +69,18 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     let image = from.map(|from| Opened::of(from, &options.import_options()?)).transpose()?;
     let mut reply = match (image, options.size) {
         (None, Some(Size(size))) if options.format == Format::Thin => {
-            location::call(&mount, &Request::CreateDisk { path, size })?
+            location::call(&mount, request::CreateDisk { path, size })?
         }
         (image, _) => {
             runtime::block_on(create_and_fill(&mount, Arc::new(target), options, image))?;
-            location::call(&mount, &Request::Disk { path })?
+            location::call(&mount, request::Disk { path })?
         }
     };
     if options.json {
-        reply["path"] = absolute(&options.path)?;
+        reply.path = location::absolute(&options.path)?;
         out::json(reply);
     } else {
-        let (size, allocated) = (bytes(&reply["size"]), bytes(&reply["allocated"]));
+        let (size, allocated) = (Size(reply.size), Size(reply.allocated));
         outln!("{} is a disk of {size}, {allocated} are allocated", location::shown(&options.path));
     }
     Ok(ExitCode::SUCCESS)

@@ -4,13 +4,13 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_host::control::Request;
-use serde_json::Value;
+use lunfs_api::reply::MappedRun;
+use lunfs_api::request;
 
 use crate::client::location;
-use crate::client::runs::RunPrinter;
+use crate::client::runs::RunList;
 use crate::output::name::DiskAt;
-use crate::output::out::outln;
+use crate::output::out::{or_dash, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -28,10 +28,10 @@ pub fn run(Options { disk: DiskAt { disk, snapshot }, json }: &Options) -> Resul
     let (mount, path) = location::file(disk)?;
     let fetch = |from| {
         let (path, snapshot) = (path.clone(), snapshot.clone());
-        location::call(&mount, &Request::Map { path, snapshot, from })
+        location::call(&mount, request::Map { path, snapshot, from })
     };
     let json = json.then_some("map");
-    RunPrinter { start: "start", physical: "offset", head, json, line }.print_all(disk, fetch)?;
+    RunList { head, json, line: &line }.print_all(disk, fetch)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -39,11 +39,8 @@ fn head() {
     outln!("{:>16}  {:>16}  {:>5}  {:>16}", "offset", "length", "depth", "on the volume");
 }
 
-fn line(run: &Value) {
-    let text = |key: &str| run[key].to_string();
-    if run["data"] == true {
-        let (start, length, depth, physical) =
-            (text("start"), text("length"), text("depth"), text("offset"));
-        outln!("{start:>16}  {length:>16}  {depth:>5}  {physical:>16}");
+fn line(MappedRun { start, length, depth, data, offset, .. }: &MappedRun) {
+    if *data {
+        outln!("{start:>16}  {length:>16}  {depth:>5}  {:>16}", or_dash(*offset));
     }
 }

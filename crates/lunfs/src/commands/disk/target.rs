@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::request;
 use lunfs_host::Mount;
-use lunfs_host::control::Request;
 use lunfs_host::sys::trusted_path::PinnedPath;
 use rustix::fs::{
     AtFlags, Mode, OFlags, RenameFlags, StatVfs, fstatvfs, openat, renameat_with, statat, unlinkat,
@@ -116,7 +116,7 @@ impl Target {
     pub fn create_partial(&self, mount: &Mount, size: u64) -> Result<Partial> {
         let began = SystemTime::now();
         let path = format!("{}{PARTIAL}", self.path);
-        location::call(mount, &Request::CreateDisk { path, size })?;
+        location::call(mount, request::CreateDisk { path, size })?;
         let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = openat(&self.dir, self.with_suffix(PARTIAL), flags, Mode::empty());
         let file = File::from(file.with_context(|| self.replaced_error())?);
