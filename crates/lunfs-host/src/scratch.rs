@@ -1,54 +1,17 @@
-//! Temporary image files and child processes for the tests of this crate.
+//! Volumes of one slot, failing system calls and child processes for the tests of this crate.
 
-use std::fs::{File, OpenOptions};
 use std::future::Future;
 use std::io::Read;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command, Stdio};
 
 use lunfs_format::{
     Geometry, Heartbeat, HeartbeatState, Incarnation, SUPERBLOCK_COPIES, SlotNo, Superblock,
     Timing, VolumeId,
 };
+pub use lunfs_harness::{LoopDevice, Scratch};
 
 use crate::sys::identity::{identity, process_start};
-
-/// A temporary image in `LUNFS_TEST_DIR` or the system's temporary directory, removed on drop.
-pub struct Scratch {
-    path: PathBuf,
-}
-
-impl Scratch {
-    /// A sparse image of `size` bytes.
-    pub fn image(name: &str, size: u64) -> Scratch {
-        let dir = std::env::var_os("LUNFS_TEST_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-        let unique = u64::from_le_bytes(crate::sys::rng::random_bytes());
-        let path = dir.join(format!("lunfs-host-{name}-{unique:016x}.img"));
-        let file = File::create_new(&path).expect("a scratch image can be made");
-        file.set_len(size).expect("and sized");
-        Scratch { path }
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Opens a new description of it, without direct I/O.
-    pub fn open(&self) -> File {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).custom_flags(libc::O_CLOEXEC);
-        options.open(&self.path).expect("the scratch image opens")
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if let Err(e) = std::fs::remove_file(&self.path) {
-            eprintln!("cannot remove {}: {e}", self.path.display());
-        }
-    }
-}
 
 /// A superblock of a volume labelled `ds1`.
 pub fn superblock(volume: VolumeId, geometry: Geometry) -> Superblock {
@@ -98,35 +61,6 @@ pub fn heartbeat_of(slot: SlotNo, pid: u32) -> Heartbeat {
         pid_namespace: us.pid_namespace,
         timing: Timing::FAST,
         ..Heartbeat::free(slot, Incarnation(1), 1)
-    }
-}
-
-/// A loop device over an image, detached at the end of the test.
-pub struct LoopDevice {
-    pub node: PathBuf,
-}
-
-impl LoopDevice {
-    /// Returns `None`, and reports the test as skipped, if no loop device is available.
-    pub fn attach(image: &Path, logical_block: u32) -> Option<LoopDevice> {
-        let mut command = Command::new("losetup");
-        command.args(["--find", "--show", "--direct-io=on"]);
-        let made = command.args(["--sector-size", &logical_block.to_string()]).arg(image).output();
-        let node = made.ok().filter(|made| made.status.success());
-        let Some(node) = node.and_then(|made| String::from_utf8(made.stdout).ok()) else {
-            eprintln!("skipped: losetup gives no loop device (root is needed)");
-            return None;
-        };
-        Some(LoopDevice { node: node.trim().into() })
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        let detached = Command::new("losetup").arg("--detach").arg(&self.node).status();
-        if !detached.is_ok_and(|status| status.success()) {
-            eprintln!("cannot remove {}", self.node.display());
-        }
     }
 }
 

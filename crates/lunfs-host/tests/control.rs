@@ -11,11 +11,12 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
 
 use hosts::{Host, TestVolume, send_request};
+use lunfs_harness::LIMIT;
 use lunfs_host::MountExit;
 use lunfs_host::control::Request;
+use lunfs_testkit::XorShift;
 use serde_json::Value;
 
 /// The connection limit of control/server.rs.
@@ -25,8 +26,8 @@ fn connect(host: &Host) -> UnixStream {
     let device = fs::metadata(&host.point).unwrap().dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let stream = UnixStream::connect(format!("/run/lunfs/{major}-{minor}.sock")).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
-    stream.set_write_timeout(Some(Duration::from_secs(120))).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_write_timeout(Some(LIMIT)).unwrap();
     stream
 }
 
@@ -71,14 +72,13 @@ fn a_mount_survives_malformed_requests() {
         let response = send_raw(&host, bytes);
         assert!(!response.contains("\"ok\""), "{response}");
     }
-    let mut noise = 0x9E37_79B9_7F4A_7C15_u64;
+    let noise = XorShift::default();
     let request = br#"{"op":"locks","path":"a/b"}"#;
     for round in 0..300 {
         let mut line = request.to_vec();
         for _ in 0..=round % 4 {
-            noise = noise.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
-            let at = (noise >> 40) as usize % line.len();
-            line[at] = (noise >> 32) as u8;
+            let at = noise.below(line.len() as u64) as usize;
+            line[at] = noise.below(256) as u8;
         }
         send_raw(&host, &[line, b"\n".to_vec()].concat());
     }

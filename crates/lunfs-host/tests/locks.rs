@@ -8,9 +8,10 @@ mod hosts;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hosts::{Host, TestVolume};
+use lunfs_harness::wait_until;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
@@ -32,17 +33,6 @@ fn is_locked(file: &File) -> bool {
     }
 }
 
-/// Anything slower counts as a hang.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-fn wait_until(condition: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < TIMEOUT, "timed out");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn flock_holds_between_hosts_until_the_last_close() {
     let Some(fixture) = TestVolume::new() else { return };
@@ -58,7 +48,7 @@ fn flock_holds_between_hosts_until_the_last_close() {
     drop(here);
     assert!(is_locked(&there), "it is still open");
     drop(second);
-    wait_until(|| !is_locked(&there));
+    wait_until("the lock is free", || !is_locked(&there));
     drop(there);
     a.unmount();
     b.unmount();
@@ -99,14 +89,6 @@ fn spawn_waiter(host: &Host) -> Option<Child> {
     }
 }
 
-fn wait_for_exit(child: &mut Child) {
-    let began = Instant::now();
-    while child.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < TIMEOUT, "the process is unkillable");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// The kernel delivers no signal, not even SIGKILL, while it waits for our reply.
 #[test]
 fn a_process_that_waits_for_a_lock_can_be_killed() {
@@ -119,11 +101,11 @@ fn a_process_that_waits_for_a_lock_can_be_killed() {
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(child.try_wait().unwrap(), None, "it waits");
         child.kill().unwrap();
-        wait_for_exit(&mut child);
+        wait_until("the waiter exits", || child.try_wait().unwrap().is_some());
     }
     here.unlock().unwrap();
     let there = open(&b, "f");
-    wait_until(|| !is_locked(&there));
+    wait_until("the lock is free", || !is_locked(&there));
     drop((here, there));
     a.unmount();
     b.unmount();

@@ -289,7 +289,7 @@ fn a_writer_without_privileges_loses_set_id_bits() {
     fs::write(&name, b"x").unwrap();
     fs::set_permissions(&name, fs::Permissions::from_mode(0o6777)).unwrap();
     fs::set_permissions(&host.point, fs::Permissions::from_mode(0o777)).unwrap();
-    fs::set_permissions(&fixture.dir, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::set_permissions(fixture.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     let script = format!("printf y >> {}", name.display());
     let mut command = std::process::Command::new("sh");
     std::os::unix::process::CommandExt::uid(&mut command, 65534);

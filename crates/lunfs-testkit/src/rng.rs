@@ -7,6 +7,18 @@ use lunfs_core::env::Rng;
 /// A xorshift generator with a fixed seed.
 pub struct XorShift(Cell<u64>);
 
+impl XorShift {
+    /// A generator with another seed, which must not be zero.
+    pub fn new(seed: u64) -> XorShift {
+        XorShift(Cell::new(seed))
+    }
+
+    /// The next number in `0..end`.
+    pub fn below(&self, end: u64) -> u64 {
+        (self.next() >> 11) % end
+    }
+}
+
 impl Default for XorShift {
     fn default() -> XorShift {
         XorShift(Cell::new(0x1234_5678_9ABC_DEF1))

@@ -1,15 +1,13 @@
 //! `unmount` reports the users of a busy mount and leaves them intact. Skipped without root and
 //! /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use support::{Fixture, Host, Mounted, stderr_of, wait_until};
+use lunfs_harness::{Fixture, Host, LoopDevice, Mounted, stderr_of, wait_until};
 
 /// A namespace created by one test would pin the mounts of all concurrent tests.
 fn one_at_a_time() -> MutexGuard<'static, ()> {
@@ -170,12 +168,8 @@ fn loop_device_is_reported_and_its_mount_is_kept() {
     let disk = a.point.join("disk.img");
     File::create(&disk).and_then(|file| file.set_len(32 << 20)).expect("a disk");
     assert!(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&disk).status().is_ok());
-    let made = Command::new("losetup").args(["--find", "--show"]).arg(&disk).output();
-    let Some(made) = made.ok().filter(|made| made.status.success()) else {
-        eprintln!("skipped: losetup gives no loop device");
-        return;
-    };
-    let node = String::from_utf8_lossy(&made.stdout).trim().to_owned();
+    let device = LoopDevice::attach(&disk, 512);
+    let node = device.0.clone();
     fs::create_dir(fixture.0.join("ext4")).expect("a mount point");
     let ext4 = Mounted::at(fixture.0.join("ext4"), &[&node]);
     let message = fixture.refused(&["unmount", "--force", "--deadline", "300ms", "a"]);
@@ -192,7 +186,7 @@ fn loop_device_is_reported_and_its_mount_is_kept() {
         "{message}"
     );
     let forced = fixture.lunfs(&["unmount", "--force", "--deadline", "300ms", "a"]);
-    assert!(Command::new("losetup").args(["-d", &node]).status().is_ok_and(|s| s.success()));
+    drop(device);
     let message = stderr_of(&forced);
     assert!(
         forced.status.success() && message.contains(&format!("taken from {node}")),

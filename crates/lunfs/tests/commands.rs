@@ -2,89 +2,53 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lunfs_format::{BLOCK, BlockNo, Heartbeat, HeartbeatState, Incarnation, SlotNo, Superblock};
+use lunfs_harness::{Fixture, run_ok, stderr_of};
 
-/// A test's directory, removed on drop.
-struct Fixture(PathBuf);
-
-impl Fixture {
-    fn new(test: &str) -> Fixture {
-        // Not in /tmp, which may be tmpfs without direct I/O.
-        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(test);
-        let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).expect("a directory for the test");
-        Fixture(dir)
-    }
-
-    fn lunfs(&self, arguments: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_lunfs"))
-            .args(arguments)
-            .current_dir(&self.0)
-            .output()
-            .expect("lunfs starts")
-    }
-
-    /// Runs a command that must succeed and returns its stdout.
-    fn run_ok(&self, arguments: &[&str]) -> String {
-        let output = self.lunfs(arguments);
-        let message = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {message}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    }
-
-    /// Exit code and stderr of a command that is expected to fail.
-    fn run_err(&self, arguments: &[&str]) -> (i32, String) {
-        let output = self.lunfs(arguments);
-        let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        (output.status.code().expect("it ended by itself"), message)
-    }
-}
-
-impl Drop for Fixture {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
+/// Exit code and stderr of a command that is expected to fail.
+fn run_err(fixture: &Fixture, arguments: &[&str]) -> (i32, String) {
+    let output = fixture.lunfs(arguments);
+    (output.status.code().expect("it ended by itself"), stderr_of(&output))
 }
 
 #[test]
 fn a_formatted_image_is_an_empty_clean_volume() {
-    let fixture = Fixture::new("formatted");
-    let message = fixture.run_ok(&["format", "--label", "ds1", "--size", "256M", "volume.img"]);
+    let fixture = Fixture::empty("formatted");
+    let message = run_ok(&fixture, &["format", "--label", "ds1", "--size", "256M", "volume.img"]);
     assert!(message.contains("\"ds1\", 256 MiB"), "{message}");
     assert!(message.contains("next: lunfs mount"), "{message}");
 
-    let message = fixture.run_ok(&["check", "--offline", "volume.img"]);
+    let message = run_ok(&fixture, &["check", "--offline", "volume.img"]);
     let lines: Vec<&str> = message.lines().collect();
     assert_eq!(lines[0], "0 files, 1 directories, 0 symlinks, 0 others");
     assert_eq!(lines.last(), Some(&"clean"));
 
-    let message = fixture.run_ok(&["info", "volume.img", "--json"]);
+    let message = run_ok(&fixture, &["info", "volume.img", "--json"]);
     assert!(message.contains("\"label\":\"ds1\""), "{message}");
     assert!(message.contains("\"slots_in_use\":0"), "{message}");
-    let message = fixture.run_ok(&["hosts", "volume.img", "--json"]);
+    let message = run_ok(&fixture, &["hosts", "volume.img", "--json"]);
     assert_eq!(message.trim(), "{\"hosts\":[]}");
-    let message = fixture.run_ok(&["inspect", "volume.img"]);
+    let message = run_ok(&fixture, &["inspect", "volume.img"]);
     assert!(message.starts_with("block 0: Superblock {"), "{message}");
     assert!(message.contains("\nblock 256: Superblock {"), "{message}");
 }
 
 #[test]
 fn format_refuses_a_source_with_data() {
-    let fixture = Fixture::new("holds_data");
+    let fixture = Fixture::empty("holds_data");
     fs::write(fixture.0.join("letter.img"), vec![b'x'; 64 << 20]).expect("a file");
-    let (code, message) = fixture.run_err(&["format", "letter.img"]);
+    let (code, message) = run_err(&fixture, &["format", "letter.img"]);
     assert_eq!(code, 1);
     assert!(message.contains("letter.img holds data: unknown data"), "{message}");
     assert!(message.contains("add --force"), "{message}");
-    fixture.run_ok(&["format", "--force", "letter.img"]);
-    fixture.run_ok(&["check", "--offline", "letter.img"]);
+    run_ok(&fixture, &["format", "--force", "letter.img"]);
+    run_ok(&fixture, &["check", "--offline", "letter.img"]);
 
-    let (code, message) = fixture.run_err(&["format", "letter.img"]);
+    let (code, message) = run_err(&fixture, &["format", "letter.img"]);
     assert_eq!(code, 1);
     assert!(message.contains("the lunfs volume"), "{message}");
 }
@@ -92,12 +56,13 @@ fn format_refuses_a_source_with_data() {
 /// Regression: `format` erased the image before it validated the geometry.
 #[test]
 fn forced_format_validates_before_erasing() {
-    let fixture = Fixture::new("by_force");
+    let fixture = Fixture::empty("by_force");
     let letter = vec![b'x'; 64 << 20];
     fs::write(fixture.0.join("letter.img"), &letter).expect("a file");
     for impossible in [["--slots", "100"], ["--size", "1M"]] {
         let [option, value] = impossible;
-        let (code, message) = fixture.run_err(&["format", "--force", option, value, "letter.img"]);
+        let (code, message) =
+            run_err(&fixture, &["format", "--force", option, value, "letter.img"]);
         assert_eq!(code, 1, "{message}");
         assert!(message.contains("nothing was written"), "{message}");
         assert!(fs::read(fixture.0.join("letter.img")).expect("exists") == letter);
@@ -108,8 +73,8 @@ fn forced_format_validates_before_erasing() {
 /// guest that uses the image as its LUN.
 #[test]
 fn forced_format_does_not_truncate_a_mounted_volume() {
-    let fixture = Fixture::new("by_force_cut");
-    fixture.run_ok(&["format", "--size", "256M", "volume.img"]);
+    let fixture = Fixture::empty("by_force_cut");
+    run_ok(&fixture, &["format", "--size", "256M", "volume.img"]);
     let image = fs::File::options().read(true).write(true).open(fixture.0.join("volume.img"));
     let image = image.expect("the image");
     let mut bytes = vec![0; BLOCK];
@@ -133,7 +98,7 @@ fn forced_format_does_not_truncate_a_mounted_volume() {
             }
         });
         let (code, message) =
-            fixture.run_err(&["format", "--force", "--size", "128M", "volume.img"]);
+            run_err(&fixture, &["format", "--force", "--size", "128M", "volume.img"]);
         stop.store(true, Ordering::Relaxed);
         assert!(code == 1 && message.contains("nothing was written"), "{message}");
     });
@@ -141,23 +106,23 @@ fn forced_format_does_not_truncate_a_mounted_volume() {
 
     let left = Heartbeat::free(SlotNo(1), Incarnation(2), 1);
     image.write_all_at(&left.encode(volume.volume)[..], at).expect("a write");
-    fixture.run_ok(&["format", "--force", "--size", "128M", "volume.img"]);
+    run_ok(&fixture, &["format", "--force", "--size", "128M", "volume.img"]);
     assert_eq!(image.metadata().expect("exists").len(), 128 << 20);
-    fixture.run_ok(&["check", "--offline", "volume.img"]);
+    run_ok(&fixture, &["check", "--offline", "volume.img"]);
 }
 
 #[test]
 fn format_needs_a_size_to_create_an_image_and_leaves_nothing_when_it_fails() {
-    let fixture = Fixture::new("needs_size");
-    let (code, message) = fixture.run_err(&["format", "new.img"]);
+    let fixture = Fixture::empty("needs_size");
+    let (code, message) = run_err(&fixture, &["format", "new.img"]);
     assert_eq!(code, 1);
     assert_eq!(message, "lunfs: new.img does not exist; give --size to create an image");
-    let (code, message) = fixture.run_err(&["format", "--size", "1M", "new.img"]);
+    let (code, message) = run_err(&fixture, &["format", "--size", "1M", "new.img"]);
     assert_eq!(code, 1);
     assert!(message.contains("1 MiB is too small") && message.contains("MiB ("), "{message}");
     assert!(!fixture.0.join("new.img").exists());
     // Larger than the file system's maximum file size.
-    let (code, message) = fixture.run_err(&["format", "--size", "8000P", "new.img"]);
+    let (code, message) = run_err(&fixture, &["format", "--size", "8000P", "new.img"]);
     assert_eq!(code, 1);
     assert!(message.contains("cannot hold a file of"), "{message}");
     assert!(!fixture.0.join("new.img").exists());
@@ -166,9 +131,9 @@ fn format_needs_a_size_to_create_an_image_and_leaves_nothing_when_it_fails() {
 /// Regression: `format` reported that nothing was written, but had grown the file to 64 MiB.
 #[test]
 fn refused_format_leaves_the_file_unchanged() {
-    let fixture = Fixture::new("as_it_was");
+    let fixture = Fixture::empty("as_it_was");
     fs::write(fixture.0.join("letter"), "hello\n").expect("a file");
-    let (code, message) = fixture.run_err(&["format", "--size", "64M", "letter"]);
+    let (code, message) = run_err(&fixture, &["format", "--size", "64M", "letter"]);
     assert_eq!(code, 1);
     assert!(message.contains("holds data") && message.contains("nothing was written"), "{message}");
     assert_eq!(fs::read_to_string(fixture.0.join("letter")).expect("exists"), "hello\n");
@@ -176,11 +141,11 @@ fn refused_format_leaves_the_file_unchanged() {
 
 #[test]
 fn check_exits_with_2_if_it_cannot_run() {
-    let fixture = Fixture::new("cannot_run");
-    let (code, message) = fixture.run_err(&["check", "missing.img"]);
+    let fixture = Fixture::empty("cannot_run");
+    let (code, message) = run_err(&fixture, &["check", "missing.img"]);
     assert_eq!(code, 2, "{message}");
     fs::write(fixture.0.join("zeroes.img"), vec![0; 8 << 20]).expect("a file");
-    let (code, message) = fixture.run_err(&["check", "zeroes.img"]);
+    let (code, message) = run_err(&fixture, &["check", "zeroes.img"]);
     assert_eq!(code, 2, "{message}");
     // With `--json` the error is JSON too.
     let output = fixture.lunfs(&["check", "--json", "zeroes.img"]);
@@ -196,9 +161,9 @@ fn check_exits_with_2_if_it_cannot_run() {
 fn check_exits_with_1_if_it_finds_errors() {
     use std::os::unix::fs::FileExt as _;
 
-    let fixture = Fixture::new("finds");
-    fixture.run_ok(&["format", "--size", "256M", "volume.img"]);
-    let info = fixture.run_ok(&["inspect", "volume.img", "superblock"]);
+    let fixture = Fixture::empty("finds");
+    run_ok(&fixture, &["format", "--size", "256M", "volume.img"]);
+    let info = run_ok(&fixture, &["inspect", "volume.img", "superblock"]);
     let root = info.lines().find_map(|line| line.trim().strip_prefix("root: BlockNo("));
     let root = root.and_then(|rest| rest.trim_end_matches("),").parse::<u64>().ok());
     let image = fs::File::options().write(true).open(fixture.0.join("volume.img"));
@@ -220,22 +185,22 @@ fn check_exits_with_1_if_it_finds_errors() {
 
 #[test]
 fn control_characters_in_names_are_refused() {
-    let fixture = Fixture::new("names");
+    let fixture = Fixture::empty("names");
     let (code, message) =
-        fixture.run_err(&["format", "--size", "64M", "--label", "a\nb", "volume.img"]);
+        run_err(&fixture, &["format", "--size", "64M", "--label", "a\nb", "volume.img"]);
     assert_eq!(code, 2);
     assert!(message.contains("a line break or another control character"), "{message}");
     assert!(!fixture.0.join("volume.img").exists());
-    let (code, message) = fixture.run_err(&["mount", "--host", "a\u{1b}b", "volume.img", "."]);
+    let (code, message) = run_err(&fixture, &["mount", "--host", "a\u{1b}b", "volume.img", "."]);
     assert_eq!(code, 2);
     assert!(message.contains("control character"), "{message}");
 }
 
 #[test]
 fn path_outside_a_mount_is_reported() {
-    let fixture = Fixture::new("not_mounted");
+    let fixture = Fixture::empty("not_mounted");
     for command in ["unmount", "info", "hosts", "locks"] {
-        let (code, message) = fixture.run_err(&[command, "."]);
+        let (code, message) = run_err(&fixture, &[command, "."]);
         assert_eq!(code, 1);
         assert!(message.contains("is not on a mounted lunfs volume"), "{command}: {message}");
     }
@@ -243,8 +208,8 @@ fn path_outside_a_mount_is_reported() {
 
 #[test]
 fn invalid_size_is_refused_before_any_change() {
-    let fixture = Fixture::new("no_size");
-    let (code, message) = fixture.run_err(&["format", "--size", "huge", "volume.img"]);
+    let fixture = Fixture::empty("no_size");
+    let (code, message) = run_err(&fixture, &["format", "--size", "huge", "volume.img"]);
     assert_eq!(code, 2);
     assert!(message.contains("a size is a number and K, M, G, T or P"), "{message}");
     assert!(!fixture.0.join("volume.img").exists());
@@ -252,15 +217,15 @@ fn invalid_size_is_refused_before_any_change() {
 
 #[test]
 fn a_deadline_without_force_is_refused() {
-    let fixture = Fixture::new("deadline");
-    let (code, message) = fixture.run_err(&["unmount", "--deadline", "1s", "."]);
+    let fixture = Fixture::empty("deadline");
+    let (code, message) = run_err(&fixture, &["unmount", "--deadline", "1s", "."]);
     assert_eq!(code, 2, "{message}");
     assert!(message.contains("--force"), "{message}");
 }
 
 #[test]
 fn demo_checks_its_requirements_first() {
-    let fixture = Fixture::new("demo_lacks");
+    let fixture = Fixture::empty("demo_lacks");
     let output = Command::new(env!("CARGO_BIN_EXE_lunfs"))
         .arg("demo")
         .current_dir(&fixture.0)
@@ -278,18 +243,18 @@ fn demo_checks_its_requirements_first() {
 
 #[test]
 fn help_explains_sizes_and_mount_points() {
-    let fixture = Fixture::new("help");
-    let message = fixture.run_ok(&["format", "--help"]);
+    let fixture = Fixture::empty("help");
+    let message = run_ok(&fixture, &["format", "--help"]);
     assert!(message.contains("powers of 1024"), "{message}");
-    let message = fixture.run_ok(&["mount", "--help"]);
+    let message = run_ok(&fixture, &["mount", "--help"]);
     assert!(message.contains("Empty directory") && message.contains("--nonempty"), "{message}");
 }
 
 /// Runs the examples of docs/troubleshooting.md verbatim.
 #[test]
 fn inspect_examples_of_the_manual_work() {
-    let fixture = Fixture::new("operating");
-    fixture.run_ok(&["format", "--size", "256M", "SOURCE"]);
+    let fixture = Fixture::empty("operating");
+    run_ok(&fixture, &["format", "--size", "256M", "SOURCE"]);
     let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/troubleshooting.md");
     let document = fs::read_to_string(document).expect("the document");
     let commands = document.lines().filter_map(|line| line.strip_prefix("    lunfs inspect "));
@@ -297,7 +262,7 @@ fn inspect_examples_of_the_manual_work() {
     for command in commands {
         let words = command.split('#').next().unwrap_or(command).split_whitespace();
         let words: Vec<&str> = ["inspect"].into_iter().chain(words).collect();
-        let message = fixture.run_ok(&words);
+        let message = run_ok(&fixture, &words);
         let is_shown = match words[2] {
             "superblock" => message.contains("root: BlockNo(2050)"),
             "slot" => message.contains("Heartbeat {") && message.contains("doorbell 6"),

@@ -1,13 +1,11 @@
 //! Deleting a file that is open on another host. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
+use lunfs_harness::{Fixture, Host, wait_until};
 use rustix::fs::statvfs;
 use rustix::io::Errno;
-use support::{Fixture, Host, wait_until};
 
 const MIB: usize = 1 << 20;
 

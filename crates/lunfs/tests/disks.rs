@@ -1,16 +1,14 @@
 //! Disks, snapshots and clones on two hosts. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::{Command, Stdio};
 
+use lunfs_harness::{Fixture, json, open, run_ok, stderr_of, wait_until};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::{Fixture, json, open, run_ok, stderr_of, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -212,7 +210,7 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
     let message = fixture.refused(&["disk", "delete", "a/d"]);
     assert!(message.contains("a process on this host uses the disk"), "{message}");
     let message = fixture.refused(&["disk", "delete", "b/d"]);
-    let slot = support::slot_of(&fixture, "a");
+    let slot = lunfs_harness::slot_of(&fixture, "a");
     let why = format!("b/d: the disk is in use on host \"a\", in slot {slot}");
     assert!(message.contains(&why), "{message}");
     assert!(message.contains("nothing was done") && message.contains("`lunfs hosts "), "{message}");

@@ -1,19 +1,17 @@
 //! Image locks, format checks and serials of exports. Skipped without root and /dev/fuse; some
 //! tests also need qemu-io.
 
-mod support;
-
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use lunfs_harness::guest::{GET_ID, Guest, WRITE};
+use lunfs_harness::nbd::{Client, FUA};
+use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
 use rustix::fs::{FlockOperation, flock, listxattr, removexattr};
 use serde_json::{Value, json};
-use support::guest::{GET_ID, Guest, WRITE};
-use support::nbd::{Client, FUA};
-use support::{Fixture, Host, run_ok, stderr_of, wait_until};
 
 const MIB: u64 = 1 << 20;
 const HEADER: &[u8] = b"QFI\xfb\0\0\0\x03";
@@ -133,7 +131,7 @@ fn image_locks_end_with_the_host_and_are_restored_at_remount() {
     }
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     drop(image(&a, "vm.raw"));
-    let mut guest = Guest::connect(&support::guest::export(&fixture, "a/vm.raw", &[]));
+    let mut guest = Guest::connect(&lunfs_harness::guest::export(&fixture, "a/vm.raw", &[]));
     guest.execute(WRITE, 0, &[1; 512], 0).expect("a write");
     assert!(!qemu_writes(&b.point.join("vm.raw")).is_empty());
     let a = guest.restart_daemon(&fixture, a);
@@ -188,12 +186,12 @@ fn a_raw_disk_stays_raw_whatever_its_guest_writes() {
     let footer = vhd_footer().to_vec();
     let writes = [("a/head.raw", 0, &header), ("a/end.raw", MIB - 512, &footer)];
     for (path, at, sector) in writes.into_iter().chain([("a/disk", 0, &header)]) {
-        let socket = support::guest::export(&fixture, path, &[]);
+        let socket = lunfs_harness::guest::export(&fixture, path, &[]);
         let mut guest = Guest::connect(&socket);
         // The first write allocates; later ones use direct I/O.
         for _ in 0..2 {
             guest.execute(WRITE, at / 4096 * 8, &[0; 4096], 0).expect("a write");
-            guest.execute(support::guest::FLUSH, 0, b"", 0).expect("a flush");
+            guest.execute(lunfs_harness::guest::FLUSH, 0, b"", 0).expect("a flush");
         }
         guest.execute(WRITE, at / 512, sector, 0).expect("a write");
         drop(guest);
@@ -232,7 +230,7 @@ fn copy_volume(fixture: &Fixture) {
 }
 
 fn serial(fixture: &Fixture, path: &str) -> String {
-    support::json(fixture, &["disk", "serial", path])["serial"]
+    lunfs_harness::json(fixture, &["disk", "serial", path])["serial"]
         .as_str()
         .expect("a serial")
         .to_owned()
@@ -261,7 +259,7 @@ fn disks_of_different_volumes_have_different_serials() {
     assert!(seen.iter().all(|serial| (1..=20).contains(&serial.len())), "{seen:?}");
 
     // The guest sees this serial. It is the same on every host and survives changes to the disk.
-    let mut guest = Guest::connect(&support::guest::export(&one, "a/disk", &[]));
+    let mut guest = Guest::connect(&lunfs_harness::guest::export(&one, "a/disk", &[]));
     let name = guest.execute(GET_ID, 0, b"", 20).expect("a name");
     assert_eq!(String::from_utf8_lossy(&name).trim_end_matches('\0'), seen[0]);
     drop(guest);
@@ -294,7 +292,7 @@ fn snapshot_has_its_own_serial_and_duplicates_are_reported() {
     run_ok(&fixture, &["disk", "adopt", "a/vm.raw"]);
     run_ok(&fixture, &["snapshot", "create", "a/vm.raw@s"]);
     let export = |path: &str, socket: &str| {
-        support::json(&fixture, &["export", "nbd", path, "--read-only", "--socket", socket])
+        lunfs_harness::json(&fixture, &["export", "nbd", path, "--read-only", "--socket", socket])
     };
     let of_snapshot = export("a/vm.raw@s", "s.sock");
     assert_ne!(of_snapshot["serial"], serial(&fixture, "a/vm.raw"));
@@ -341,7 +339,7 @@ fn disks_made_after_resignature_differ_from_those_of_the_original() {
         run_ok(&fixture, &["snapshot", "create", &at("new@s")]);
         let socket = format!("{host}.sock");
         let export = ["export", "nbd", &at("new@s"), "--socket", &socket];
-        seen.push(support::json(&fixture, &export)["serial"].to_string());
+        seen.push(lunfs_harness::json(&fixture, &export)["serial"].to_string());
     }
     let mut different = seen.clone();
     different.sort();
@@ -367,9 +365,11 @@ fn disks_made_by_version_0_1_0_keep_their_serials() {
     let disk = a.point.join("disk");
     removexattr(&disk, "trusted.lunfs-serial").expect("a new disk has it");
     for path in ["a/disk", "a/disk@s"] {
-        let reply = support::json(&fixture, &["export", "nbd", path, "--socket", "a.sock"]);
+        let reply = lunfs_harness::json(&fixture, &["export", "nbd", path, "--socket", "a.sock"]);
         let id = match path.ends_with("@s") {
-            true => &support::json(&fixture, &["snapshot", "list", "a/disk"])["snapshots"][0]["id"],
+            true => {
+                &lunfs_harness::json(&fixture, &["snapshot", "list", "a/disk"])["snapshots"][0]["id"]
+            }
             false => &reply["file"],
         };
         assert_eq!(&reply["serial"], id, "{path}");
@@ -406,7 +406,7 @@ fn a_disk_that_is_locked_on_another_host_is_neither_deleted_nor_rolled_back() {
     assert_refused(vm.0.id());
     drop(vm);
     run_ok(&fixture, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
-    assert_refused(support::daemon_of(&fixture, &a).as_raw_nonzero().get().cast_unsigned());
+    assert_refused(lunfs_harness::daemon_of(&fixture, &a).as_raw_nonzero().get().cast_unsigned());
     run_ok(&fixture, &["unexport", "vm.sock"]);
     for command in commands.iter().rev() {
         run_ok(&fixture, command);

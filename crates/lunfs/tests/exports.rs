@@ -1,15 +1,15 @@
 //! NBD exports. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use support::nbd::{BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES};
-use support::{Fixture, Host, run_ok, stderr_of, wait_until};
+use lunfs_harness::nbd::{
+    BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES,
+};
+use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
 
 const MIB: u64 = 1 << 20;
 const EPERM: u64 = 1;
@@ -101,7 +101,7 @@ fn the_cached_map_follows_snapshots_trims_and_writes_through_the_mount() {
     overwrite(&mut client, 3);
     client.execute(TRIM, 0, MIB, 1 << 20, b"").expect("a trim");
     assert!(client.read(MIB, 8192) == Ok(vec![0; 8192]));
-    let file = support::open(&fixture, "a/vm");
+    let file = lunfs_harness::open(&fixture, "a/vm");
     file.write_all_at(&[4; 8192], MIB).expect("a write through the mount");
     assert!(client.read(MIB, 8192) == Ok(vec![4; 8192]));
     for byte in 1..=2 {
@@ -126,7 +126,7 @@ fn cached_and_logged_writes_survive_the_daemon_in_their_order() {
     let first_writes =
         [4, 5, 6].map(|n| client.request(WRITE, 0, n * MIB, 1 << 20, &bytes(1 << 20)));
     first_writes.iter().for_each(|_| drop(client.reply()));
-    support::guest::kill_daemon(&fixture, &mut a);
+    lunfs_harness::guest::kill_daemon(&fixture, &mut a);
     drop(a);
     let _a = fixture.mount("a");
     run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "vm.sock"]);
@@ -281,7 +281,7 @@ fn probing_an_export_does_not_acquire_its_disk() {
         drop(UnixStream::connect(&socket).expect("connect"));
     }
     wait_until("their end", || listed(&fixture).contains("\"clients\":0"));
-    let write = || support::open(&fixture, "b/vm.raw").write_all_at(b"b", 0);
+    let write = || lunfs_harness::open(&fixture, "b/vm.raw").write_all_at(b"b", 0);
     write().expect("the other host may use it");
     let client = Client::connect(&socket);
     write().expect_err("a client uses it");
@@ -405,7 +405,7 @@ fn self_fence_disconnects_clients() {
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
     client.write(FUA, 0, b"kept").expect("a write");
-    fixture.corrupt_heartbeat(support::slot_of(&fixture, "a"));
+    fixture.corrupt_heartbeat(lunfs_harness::slot_of(&fixture, "a"));
     client.assert_disconnected();
     a.wait_for_exit();
     assert!(!socket.exists());

@@ -1,10 +1,8 @@
 //! `lunfs fence` and `lunfs tune` on a volume of one machine. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 
-use support::{Fixture, json, run_ok};
+use lunfs_harness::{Fixture, json, run_ok};
 
 #[test]
 fn fence_ends_a_live_host_and_keeps_its_synced_data() {

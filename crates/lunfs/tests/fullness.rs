@@ -1,12 +1,10 @@
 //! Low space is reported before VMs stall.
 
-mod support;
-
 use std::fs;
 use std::process::Command;
 
+use lunfs_harness::{Fixture, json, run_ok, stderr_of, wait_until};
 use serde_json::Value;
-use support::{Fixture, json, run_ok, stderr_of, wait_until};
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;

@@ -1,16 +1,15 @@
 //! vhost-user-blk exports. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use support::guest::{
+use lunfs_harness::guest::{
     DISCARD, FLUSH, GET_ID, Guest, READ, WRITE, ZERO, bytes, disk, export, listed,
 };
-use support::{Fixture, is_blocked_on_socket, stderr_of, wait_until};
+use lunfs_harness::{Fixture, is_blocked_on_socket, stderr_of, wait_until};
+use lunfs_testkit::XorShift;
 
 const MIB: u64 = 1 << 20;
 const FAILED: u8 = 1;
@@ -122,7 +121,7 @@ fn daemon_survives_truncated_guest_memory() {
     let socket = export(&fixture, "a/vm.raw", &[]);
     let mut guest = Guest::connect(&socket);
     guest.begin(1, WRITE, 0, &[9; 4096], 0);
-    guest.done_within(support::LIMIT).expect("completes");
+    guest.done_within(lunfs_harness::LIMIT).expect("completes");
     // Truncate the buffers but not the ring. Missing pages must not be written as zeroes.
     guest.memory.set_len(5 << 20).expect("it is cut");
     guest.offer(4);
@@ -152,7 +151,7 @@ fn snapshot_export_is_read_only() {
     assert_eq!(guest.execute(WRITE, 8, &[1; 512], 0), Err(FAILED));
     assert_eq!(guest.clear(DISCARD, 8, 8, 0), Err(FAILED));
     expect_success(&["export", "nbd", "a/db.raw@monday", "--socket", "nbd.sock"]);
-    let mut client = support::nbd::Client::connect(&fixture.0.join("nbd.sock"));
+    let mut client = lunfs_harness::nbd::Client::connect(&fixture.0.join("nbd.sock"));
     assert_eq!(client.size, 8 * MIB);
     assert!(client.read(4096, 8192).expect("a read") == bytes(8192));
     assert_eq!(client.write(0, 0, b"no"), Err(1));
@@ -205,24 +204,12 @@ fn io_counts(fixture: &Fixture) -> (u64, u64) {
     (count("moved"), count("copied"))
 }
 
-/// A deterministic xorshift generator.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % end
-    }
-}
-
 /// Keeps eight guest requests in flight on disjoint regions, mixed with I/O through the mount.
 /// `contents` is the expected data.
 fn run_workload(guest: &mut Guest, file: &File, contents: &mut [u8], rounds: u64) {
     const PARTS: u16 = 8;
     let part = contents.len() / usize::from(PARTS);
-    let mut rng = Rng(29);
+    let rng = XorShift::new(29);
     for round in 0..rounds {
         let mut begun = Vec::new();
         for slot in 0..PARTS {
@@ -247,7 +234,7 @@ fn run_workload(guest: &mut Guest, file: &File, contents: &mut [u8], rounds: u64
             }
         }
         for _ in 0..PARTS {
-            let (slot, status, read) = guest.done_within(support::LIMIT).expect("completes");
+            let (slot, status, read) = guest.done_within(lunfs_harness::LIMIT).expect("completes");
             assert_eq!(status, 0, "round {round}, slot {slot}");
             if let Some(range) = begun[usize::from(slot)].clone() {
                 assert!(read == contents[range.clone()], "round {round}: {range:?}");
@@ -357,7 +344,7 @@ fn disconnect_releases_all_grants() {
         file.sync_all().expect("sync does not block");
         guest.reconnect(&socket);
         for _ in 0..16 {
-            let (slot, status, _) = guest.done_within(support::LIMIT).expect("completes");
+            let (slot, status, _) = guest.done_within(lunfs_harness::LIMIT).expect("completes");
             assert_eq!(status, 0);
             let mut seen = vec![0; 128 << 10];
             file.read_exact_at(&mut seen, at(slot)).expect("through FUSE");
@@ -400,8 +387,8 @@ fn client_that_blocks_the_export_thread_pins_no_lock() {
         });
         sender.send(synced)
     });
-    receiver.recv_timeout(support::LIMIT).expect("sync does not block").expect("durable");
-    let mut done: Vec<_> = (0..16).map(|_| guest.done_within(support::LIMIT)).collect();
+    receiver.recv_timeout(lunfs_harness::LIMIT).expect("sync does not block").expect("durable");
+    let mut done: Vec<_> = (0..16).map(|_| guest.done_within(lunfs_harness::LIMIT)).collect();
     assert!(done.drain(..).all(|done| done.expect("completes").1 == 0));
     assert!(io_counts(&fixture).0 > 0, "no direct I/O: {:?}", io_counts(&fixture));
 }

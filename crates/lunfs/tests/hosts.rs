@@ -1,21 +1,18 @@
 //! Dead hosts, and volume copies that list the hosts of the original. Skipped without root and
 //! /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Output, Stdio};
 
 use lunfs_format::{BlockNo, Heartbeat, JOURNAL_RING, SECTOR, SlotNo, Superblock};
+use lunfs_harness::{
+    Fixture, Host, LoopDevice, Mount, daemon_of, is_blocked_in_fuse, number_after, open, run_ok,
+    slot_of, stderr_of, wait_until,
+};
 use rustix::io::Errno;
 use rustix::process::Signal;
-use support::disks::{LoopDevice, Mount};
-use support::{
-    Fixture, Host, daemon_of, is_blocked_in_fuse, number_after, open, run_ok, slot_of, stderr_of,
-    wait_until,
-};
 
 /// Makes a point-in-time copy of the mounted volume, like an array snapshot. A plain `cp` may read
 /// a file's map and later its reallocated blocks, and so silently show one file's data in another.
@@ -150,8 +147,8 @@ fn copy_and_original_are_not_both_writable() {
 #[test]
 fn second_path_to_a_mounted_lun_is_not_a_copy() {
     let Some(fixture) = Fixture::new("paths") else { return };
-    let Some(device) = LoopDevice::new(&fixture, "volume.img", 512) else { return };
-    let Some(path) = LoopDevice::new(&fixture, &device.0, 512) else { return };
+    let device = LoopDevice::new(&fixture, "volume.img", 512);
+    let path = LoopDevice::new(&fixture, &device.0, 512);
     let (host, second) =
         (Mount::new(&fixture, &path.0, "host"), Mount::new(&fixture, &path.0, "beside"));
     fs::create_dir(fixture.0.join("view")).expect("a mount point");

@@ -1,10 +1,8 @@
 //! ID-mapped mounts, and the privileges of callers whose requests carry no IDs. Skipped without
 //! root, /dev/fuse and Python.
 
-mod support;
-
-use support::Fixture;
-use support::python::run;
+use lunfs_harness::Fixture;
+use lunfs_harness::python::run;
 
 /// The new mount shows the IDs from 0 on the volume as those from 70000.
 #[test]

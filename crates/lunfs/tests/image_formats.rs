@@ -1,12 +1,10 @@
 //! Unusual valid images and similar invalid ones: each is imported exactly or refused. Skipped
 //! without root, /dev/fuse and qemu-img.
 
-mod support;
-
 use std::fs;
 
-use support::images::{import, read, refused, setup, shell};
-use support::{json, run_ok};
+use lunfs_harness::images::{import, read, refused, setup, shell};
+use lunfs_harness::{json, run_ok};
 
 #[test]
 fn unusual_valid_images_are_imported() {

@@ -1,14 +1,12 @@
 //! `disk create --from` yields an exact copy of the image or no disk. Skipped without root,
 //! /dev/fuse and qemu-img.
 
-mod support;
-
 use std::fs;
 use std::process::Stdio;
 
+use lunfs_harness::images::{MIB, assert_volume_empty, import, read, refused, setup, shell};
+use lunfs_harness::{stderr_of, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
-use support::images::{MIB, assert_volume_empty, import, read, refused, setup, shell};
-use support::{stderr_of, wait_until};
 
 #[test]
 fn packed_image_is_unpacked_regardless_of_its_name() {

@@ -1,8 +1,6 @@
 //! Users modify their images and directories while root works on them. Root must access only the
 //! files that it specified. Skipped without root, /dev/fuse and qemu-img.
 
-mod support;
-
 use std::fs;
 use std::io::Read as _;
 use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
@@ -10,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 
+use lunfs_harness::images::{assert_volume_empty, import, read, setup, shell};
+use lunfs_harness::{Fixture, json, run_ok, stderr_of};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use support::images::{assert_volume_empty, import, read, setup, shell};
-use support::{Fixture, json, run_ok, stderr_of};
 
 const ALICE: u32 = 61_234;
 

@@ -1,15 +1,13 @@
 //! Importing local and remote images. Skipped without root, /dev/fuse and qemu-img.
 
-mod support;
-
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::process::{Child, Command, Output, Stdio};
 
+use lunfs_harness::images::{MIB, assert_volume_empty, data, qemu_img, read, setup, shell};
+use lunfs_harness::{Fixture, Host, json, run_ok, stderr_of, wait_until, web};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use support::images::{MIB, assert_volume_empty, data, qemu_img, read, setup, shell};
-use support::{Fixture, Host, json, run_ok, stderr_of, wait_until, web};
 
 #[test]
 fn an_image_becomes_a_disk() {

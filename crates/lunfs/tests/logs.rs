@@ -1,14 +1,12 @@
 //! Log rotation on a running mount. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Command;
 
+use lunfs_harness::{Fixture, Host, daemon_of, json, parent_of, run_ok, stderr_of, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::{Fixture, Host, daemon_of, json, parent_of, run_ok, stderr_of, wait_until};
 
 /// The manual, whose logrotate configuration is tested.
 const MANUAL: &str = include_str!("../../../docs/logs.md");

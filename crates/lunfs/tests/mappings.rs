@@ -1,13 +1,11 @@
 //! Shared mappings and the page cache, on one and two hosts. Skipped without root, /dev/fuse and
 //! Python.
 
-mod support;
-
 use std::io::{BufRead as _, BufReader};
 
-use support::nbd::Client;
-use support::python::{run, start};
-use support::{Fixture, Host, run_ok, wait_until};
+use lunfs_harness::nbd::Client;
+use lunfs_harness::python::{run, start};
+use lunfs_harness::{Fixture, Host, run_ok, wait_until};
 
 /// Regression: the kernel wrote back the last page, clipped at the old EOF, after the file had
 /// grown. A store beyond the old EOF in the meantime was treated as missing from the page.

@@ -1,16 +1,14 @@
 //! Block maps, changed ranges and space usage of disks. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use lunfs_harness::nbd::{BLOCK_STATUS, Client};
+use lunfs_harness::{Fixture, json, open, run_ok, stderr_of};
 use rustix::fs::{FallocateFlags, fallocate};
 use serde_json::{Value, json};
-use support::nbd::{BLOCK_STATUS, Client};
-use support::{Fixture, json, open, run_ok, stderr_of};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u64 = 4096;

@@ -1,13 +1,10 @@
 //! A volume mounts on any medium, and other tools recognise it. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
-use support::disks::{LoopDevice, Mount};
-use support::{Fixture, Mounted, run_ok, stderr_of};
+use lunfs_harness::{Fixture, LoopDevice, Mount, Mounted, run_ok, stderr_of};
 
 fn assert_clean(fixture: &Fixture, source: &str) {
     assert!(run_ok(fixture, &["check", "--offline", source]).ends_with("clean\n"), "{source}");
@@ -79,13 +76,13 @@ fn volume_mounts_with_another_sector_size() {
     for (made, moved) in [(512, 4096), (4096, 512)] {
         let image = format!("{made}.img");
         File::create(fixture.0.join(&image)).and_then(|f| f.set_len(256 << 20)).expect("an image");
-        let Some(device) = LoopDevice::new(&fixture, &image, made) else { return };
+        let device = LoopDevice::new(&fixture, &image, made);
         run_ok(&fixture, &["format", &device.0]);
         let host = Mount::new(&fixture, &device.0, "made");
         host.write("made");
         host.unmount();
         drop(device);
-        let Some(device) = LoopDevice::new(&fixture, &image, moved) else { return };
+        let device = LoopDevice::new(&fixture, &image, moved);
         let hosts =
             [Mount::new(&fixture, &device.0, "moved"), Mount::new(&fixture, &device.0, "beside")];
         hosts[0].write("moved");
@@ -106,7 +103,7 @@ fn other_tools_detect_the_volume() {
     let Some(fixture) = Fixture::new("signature") else { return };
     let image = File::create_new(fixture.0.join("disk.img")).expect("an image");
     image.set_len(256 << 20).expect("its size");
-    let Some(device) = LoopDevice::new(&fixture, "disk.img", 512) else { return };
+    let device = LoopDevice::new(&fixture, "disk.img", 512);
     // The second superblock of a ZFS member, a LUKS device or a RAID would do as well.
     let plant_signature = || {
         let device = File::options().write(true).open(&device.0).expect("the device");
@@ -131,7 +128,7 @@ fn other_tools_detect_the_volume() {
     plant_signature();
     assert!(!device.blkid().contains("lunfs"), "{}", device.blkid());
     let host = Mount::new(&fixture, &device.0, "a");
-    support::wait_until("the signature", || device.blkid().contains("LABEL=\"lunfs:ds1\""));
+    lunfs_harness::wait_until("the signature", || device.blkid().contains("LABEL=\"lunfs:ds1\""));
     host.unmount();
     assert_clean(&fixture, &device.0);
 }

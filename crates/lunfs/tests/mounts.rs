@@ -1,18 +1,16 @@
 //! Mounting and unmounting, also with a hung daemon. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use rustix::process::{Pid, Signal};
-use support::{
+use lunfs_harness::{
     Fixture, Host, daemon_of, is_blocked_in_fuse, is_blocked_on_socket, is_mounted, is_running,
     parent_of, slot_of, stderr_of, wait_until,
 };
+use rustix::process::{Pid, Signal};
 
 /// Regression: a mount hid /etc.
 #[test]

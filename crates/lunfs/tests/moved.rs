@@ -2,14 +2,11 @@
 //!
 //! The test needs its own binary: its mount namespaces would pin the mounts of concurrent tests.
 
-mod support;
-
 use std::fs;
 use std::process::{Command, Output, Stdio};
 
+use lunfs_harness::{Fixture, LoopDevice, Mount, json, stderr_of, wait_until};
 use rustix::process::{Pid, Signal};
-use support::disks::{LoopDevice, Mount};
-use support::{Fixture, json, stderr_of, wait_until};
 
 /// Runs commands in a private mount namespace with a different boot ID and machine ID.
 fn on_another_server(fixture: &Fixture, commands: &str) -> Output {
@@ -31,7 +28,7 @@ fn on_another_server(fixture: &Fixture, commands: &str) -> Output {
 #[test]
 fn a_device_whose_dead_host_cannot_be_recovered_is_not_mounted() {
     let Some(fixture) = Fixture::new("moved") else { return };
-    let Some(device) = LoopDevice::new(&fixture, "volume.img", 512) else { return };
+    let device = LoopDevice::new(&fixture, "volume.img", 512);
     let a = Mount::new(&fixture, &device.0, "a");
     a.write("letter");
     let daemon = json(&fixture, &["info", "a"])["pid"].as_i64().expect("the daemon's PID");
@@ -53,7 +50,7 @@ fn a_device_whose_dead_host_cannot_be_recovered_is_not_mounted() {
     let gone = gone.split('`').next().expect("an incarnation");
 
     // Each suggested remedy gives access to the files.
-    let Some(copy) = LoopDevice::new(&fixture, "copy.img", 512) else { return };
+    let copy = LoopDevice::new(&fixture, "copy.img", 512);
     for commands in [
         format!("{mount} --copy {} b; {read}", copy.0),
         format!("\"$LUNFS\" resignature --others-are-gone {0}; {mount} {0} b; {read}", copy.0),

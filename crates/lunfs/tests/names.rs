@@ -1,8 +1,6 @@
 //! Untrusted names in all commands: no control sequence reaches the terminal, and every name that
 //! Linux allows works. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -10,9 +8,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
+use lunfs_harness::{Fixture, stderr_of, wait_until};
 use lunfs_host::sys::text::printable;
 use serde_json::Value;
-use support::{Fixture, stderr_of, wait_until};
 
 /// A colour escape, BEL, a bidi override, a C1 escape, a newline and invalid UTF-8.
 const EVIL: &[u8] = b"e\x1b[31m\x07\xe2\x80\xae\xc2\x9b2J\nINJECTED\xff";

@@ -1,14 +1,12 @@
 //! Options of mount(8). Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use lunfs_harness::{Fixture, json, run_ok, stderr_of};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::io::Errno;
-use support::{Fixture, json, run_ok, stderr_of};
 
 /// The options of the mount `a` in the mount table.
 fn mount_options(fixture: &Fixture) -> String {

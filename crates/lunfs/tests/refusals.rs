@@ -1,12 +1,10 @@
 //! Errors of `lunfs mount`. Skipped without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::Command;
 
-use support::{Fixture, Mounted, stderr_of};
+use lunfs_harness::{Fixture, Mounted, stderr_of};
 
 #[test]
 fn dead_mount_is_reported() {

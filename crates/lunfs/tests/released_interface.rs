@@ -3,14 +3,12 @@
 //!
 //! `released_schema.rs` has the options and keys that 0.2.0 added.
 
-mod support;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
+use lunfs_harness::{Fixture, stderr_of};
 use serde_json::Value;
-use support::{Fixture, stderr_of};
 
 /// Each command, with its options.
 const OPTIONS: &[(&str, &[&str])] = &[
@@ -183,7 +181,7 @@ fn act(fixture: &Fixture, what: &str, locked: &mut Option<Child>) {
             let mut lock = Command::new("flock");
             lock.args(["a/lock", "sh", "-c", "touch locked; read end"]).current_dir(&fixture.0);
             *locked = Some(lock.stdin(Stdio::piped()).spawn().expect("flock starts"));
-            support::wait_until("the lock", || fixture.0.join("locked").exists());
+            lunfs_harness::wait_until("the lock", || fixture.0.join("locked").exists());
         }
         "-unlock" => {
             // Waiting closes its stdin first.

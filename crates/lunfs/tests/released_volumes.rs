@@ -1,8 +1,6 @@
 //! Volumes written by released versions mount with all their contents (volumes/README.md). Skipped
 //! without root and /dev/fuse.
 
-mod support;
-
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::{self, DirEntry, File, FileType};
@@ -13,10 +11,10 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _}
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lunfs_harness::{Fixture, json, run_ok, stderr_of};
 use rustix::fs::{OFlags, SeekFrom, getxattr, listxattr, readlinkat, seek};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
-use support::{Fixture, json, run_ok, stderr_of};
 
 const PIECE: u64 = 64 << 10;
 /// Parallel readers: the first access to each file of a dead host waits for I/O.

@@ -1,10 +1,8 @@
 //! The kernel's cached file size under concurrent changes. Skipped without root, /dev/fuse and
 //! Python.
 
-mod support;
-
-use support::Fixture;
-use support::python::run;
+use lunfs_harness::Fixture;
+use lunfs_harness::python::run;
 
 /// Regression: a `stat` reply gave the kernel a stale size after a truncate. Reads returned zeroes
 /// beyond EOF, and mapped stores were refused.

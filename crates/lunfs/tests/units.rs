@@ -1,16 +1,14 @@
 //! What the package adds to the program: the helpers of mount(8) and umount(8), the order of mount
 //! units, and restarts. `cargo xtask prove package` tests the same under a real systemd.
 
-mod support;
-
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use support::guest::{FLUSH, Guest, READ, WRITE, bytes, create_disk, export};
-use support::{Fixture, Host, daemon_of, is_mounted, json, run_ok, stderr_of, wait_until};
+use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, bytes, create_disk, export};
+use lunfs_harness::{Fixture, Host, daemon_of, is_mounted, json, run_ok, stderr_of, wait_until};
 
 const LUNFS: &str = env!("CARGO_BIN_EXE_lunfs");
 /// The pages of the manual whose examples are tested.
@@ -118,13 +116,13 @@ fn listed_exports_start_despite_a_bad_line() {
         let message = fixture.refused(&["export", "all", "--config", "."]);
         assert!(message.contains("exports:1: ") && message.lines().count() == 1, "{message}");
     }
-    assert_eq!(support::problems(&fixture, "a"), ["export_missing"]);
+    assert_eq!(lunfs_harness::problems(&fixture, "a"), ["export_missing"]);
     fs::write(fixture.0.join("exports"), format!("{lines}nbd {dir}/a/none --socket {dir}/none"))
         .expect("a file");
-    assert_eq!(support::problems(&fixture, "a"), ["export_missing"]);
+    assert_eq!(lunfs_harness::problems(&fixture, "a"), ["export_missing"]);
     create_disk(&fixture, "a/none");
     run_ok(&fixture, &["export", "all", "--config", "."]);
-    assert_eq!(support::problems(&fixture, "a"), [""; 0]);
+    assert_eq!(lunfs_harness::problems(&fixture, "a"), [""; 0]);
     assert_eq!(access(&fixture.0.join("vms/vm.sock")), (1234, 0, 0o600));
     assert_eq!(access(&fixture.0.join("vms/db.sock")), (0, 0, 0o660));
     let unknown = ["export", "nbd", "a/vm.raw", "--socket", "s", "--owner", "no such user"];
@@ -178,13 +176,13 @@ fn restart_is_refused_while_it_would_take_a_disk_away() {
     );
     drop(file);
     // A shared export of a locked file takes no locks, which would protect its name.
-    let locked = support::guest::disk(&a, "shared.raw", 4096);
+    let locked = lunfs_harness::guest::disk(&a, "shared.raw", 4096);
     locked.lock().expect("it is free");
     run_ok(&fixture, &["export", "nbd", "a/shared.raw", "--shared", "--socket", "shared.sock"]);
     drop(locked);
     fs::remove_file(a.point.join("shared.raw")).expect("it is deleted");
     assert!(fixture.refused(&RESTART).contains("the file is deleted"));
-    assert_eq!(support::problems(&fixture, "a"), ["export_deleted"]);
+    assert_eq!(lunfs_harness::problems(&fixture, "a"), ["export_deleted"]);
     assert_eq!(daemon_of(&fixture, &a), old);
     guest.execute(WRITE, 0, &bytes(512), 0).expect("it still has its disk");
 }

@@ -1,19 +1,17 @@
 //! Guests that reconnect after their daemon died, or that replace an earlier guest. Skipped without
 //! root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal};
-use support::guest::{
+use lunfs_harness::guest::{
     FLUSH, Guest, READ, WRITE, bytes, create_disk, disk, export, kill_daemon, listed,
 };
-use support::nbd::Client;
-use support::{Fixture, Host, daemon_of, json, number_after, run_ok, stderr_of, wait_until};
+use lunfs_harness::nbd::Client;
+use lunfs_harness::{Fixture, Host, daemon_of, json, number_after, run_ok, stderr_of, wait_until};
+use rustix::process::{Pid, Signal};
 
 const MIB: u64 = 1 << 20;
 
@@ -48,7 +46,7 @@ fn next_daemon_resumes_requests_in_flight() {
     fs::remove_file(a.point.join("full")).expect("there is space");
     export(&fixture, "a/vm.raw", &[]);
     guest.reconnect(&socket);
-    let limit = support::LIMIT;
+    let limit = lunfs_harness::LIMIT;
     let mut done = [guest.done_within(limit), guest.done_within(limit)].map(|done| {
         let (slot, status, _) = done.expect("completes now");
         (slot, status)

@@ -1,8 +1,6 @@
 //! Who may write an exported file, who may read it, and what may become of its name. Skipped
 //! without root and /dev/fuse.
 
-mod support;
-
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
@@ -12,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use lunfs_harness::guest::{Guest, READ, WRITE, create_disk, disk, kill_daemon, memory};
+use lunfs_harness::nbd::{Client, FUA};
+use lunfs_harness::{Fixture, Host, LIMIT, problems, run_ok, stderr_of, wait_until};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use support::guest::{Guest, READ, WRITE, create_disk, disk, kill_daemon, memory};
-use support::nbd::{Client, FUA};
-use support::{Fixture, Host, LIMIT, problems, run_ok, stderr_of, wait_until};
 
 const MIB: u64 = 1 << 20;
 const NONE: [&str; 0] = [];
@@ -82,7 +80,7 @@ fn a_new_client_is_refused_if_the_name_leads_to_another_file() {
     assert_eq!(problems(&fixture, "a"), ["export_replaced"]);
     client.write(FUA, 0, b"old").expect("a running VM keeps its disk");
     drop((Client::connect(&socket), client));
-    wait_until("their end", || support::guest::listed(&fixture).contains("\"clients\":0"));
+    wait_until("their end", || lunfs_harness::guest::listed(&fixture).contains("\"clients\":0"));
     assert_refused(&socket);
     rename("vms", "restored").and_then(|()| rename("old", "vms")).expect("two renames");
     assert_eq!(Client::connect(&socket).read(0, 3).as_deref(), Ok(&b"old"[..]));
@@ -140,7 +138,7 @@ fn a_disk_that_another_host_deletes_stays_whole_for_its_reader() {
     let Some(fixture) = Fixture::new("reader-deleted") else { return };
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/vm");
-    support::open(&fixture, "a/vm").write_all_at(&[7; 1 << 20], 4 * MIB).expect("a write");
+    lunfs_harness::open(&fixture, "a/vm").write_all_at(&[7; 1 << 20], 4 * MIB).expect("a write");
     let mut file = File::open(b.point.join("vm")).expect("open");
     file.read_exact(&mut [0; 4096]).expect("a read");
     fs::remove_file(a.point.join("vm")).expect("nothing writes to it");

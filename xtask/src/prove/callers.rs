@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_harness::nbd;
 
 use super::world::{Host, World};
 use super::writer::Rng;
@@ -59,7 +60,6 @@ const REQUESTS: &[&str] = &[
 
 /// The client side of an NBD handshake.
 const HANDSHAKE: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x06\0\0\0\0\0\0";
-const REQUEST_MAGIC: [u8; 4] = [0x25, 0x60, 0x95, 0x13];
 
 /// Sends malformed requests to one mount and monitors its health.
 pub fn run(params: &Params) -> Result<Measurement> {
@@ -178,20 +178,14 @@ fn client(rng: &mut Rng) -> Vec<u8> {
         mutate(&mut bytes, rng);
     }
     for _ in 0..rng.below(24) {
-        let mut request = REQUEST_MAGIC.to_vec();
         let flags = if rng.below(4) == 0 { rng.below(1 << 16) } else { 0 };
-        let kind = rng.below(9);
-        request.extend((flags as u16).to_be_bytes());
-        request.extend((kind as u16).to_be_bytes());
-        request.extend(rng.below(u64::MAX).to_be_bytes());
+        let (kind, cookie) = (rng.below(9) as u16, rng.below(u64::MAX));
         let (at, len) = (number(rng, 64 << 20), number(rng, 1 << 16));
-        request.extend(at.to_be_bytes());
-        request.extend((len as u32).to_be_bytes());
-        if kind == 1 {
-            // The write payload. A short one simulates a client that disconnects.
-            request.extend(rng.bytes(len.min(1 << 16)));
+        bytes.extend(nbd::header(kind, flags as u16, cookie, at, len as u32));
+        if kind == nbd::WRITE {
+            // A short payload simulates a client that disconnects.
+            bytes.extend(rng.bytes(len.min(1 << 16)));
         }
-        bytes.extend(request);
     }
     if rng.below(8) == 0 {
         mutate(&mut bytes, rng);

@@ -47,6 +47,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Args;
+pub use lunfs_harness::{LIMIT as TIMEOUT, wait_within};
 
 use crate::TaskResult;
 use crate::vm::kernel;
@@ -231,10 +232,6 @@ fn provide(need: Prerequisite) -> Option<String> {
     (!condition).then(|| why.to_owned())
 }
 
-/// An operation that takes longer is considered hung. Shorter overruns never fail a scenario,
-/// because the machine may just be busy.
-pub const TIMEOUT: Duration = Duration::from_secs(120);
-
 /// Formats a duration and notes if it exceeded the plan.
 pub fn format_duration(took: Duration, planned: Duration) -> String {
     let late = if took > planned {
@@ -248,22 +245,4 @@ pub fn format_duration(took: Duration, planned: Duration) -> String {
 /// Polls `condition` every 5 ms until it holds. `what` names it in the timeout error.
 pub fn wait_until(what: &str, condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
     wait_within(what, TIMEOUT, condition)
-}
-
-/// Like [`wait_until`], with an explicit timeout.
-pub fn wait_within(
-    what: &str,
-    limit: Duration,
-    mut condition: impl FnMut() -> Result<bool>,
-) -> Result<Duration> {
-    let started = Instant::now();
-    loop {
-        if condition()? {
-            return Ok(started.elapsed());
-        }
-        if started.elapsed() > limit {
-            bail!("{what}: not within {} s", limit.as_secs());
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use lunfs_harness::LoopDevice;
 
 use super::world::World;
 use super::{Measurement, Params};
@@ -84,7 +85,7 @@ pub fn fsx(params: &Params) -> Result<Measurement> {
         File::create(&backing)?.set_len(1 << 20)?;
         let device = LoopDevice::over(&backing)?;
         let settings = "blockmode = true\n[opsize]\nalign = 4096\n[weights]\ntruncate = 0.0\n";
-        run("direct", settings, Path::new(&device.0), seed)?;
+        run("direct", settings, device.path(), seed)?;
     }
     world.unmount(host)?;
     world.check()?;
@@ -171,20 +172,4 @@ pub fn holetest(params: &Params) -> Result<Measurement> {
         bound: "0".into(),
         passed: bad_pages == 0 && rounds > 0,
     })
-}
-
-/// A loop device, detached on drop.
-struct LoopDevice(String);
-
-impl LoopDevice {
-    fn over(file: &Path) -> Result<LoopDevice> {
-        let mut losetup = shell::command("losetup", ["--find", "--show", "--direct-io=on"]);
-        Ok(LoopDevice(shell::output(losetup.arg(file))?.trim().to_owned()))
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        let _ = shell::output(&mut shell::command("losetup", ["--detach", &self.0]));
-    }
 }

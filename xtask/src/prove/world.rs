@@ -5,15 +5,15 @@
 //! run.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use rustix::mount::UnmountFlags;
+use lunfs_harness::{LoopDevice, mounts, process};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ pub struct World {
     dir: PathBuf,
     binary: PathBuf,
     source: PathBuf,
-    loop_device: Option<PathBuf>,
+    loop_device: Option<LoopDevice>,
     is_done: bool,
 }
 
@@ -78,10 +78,7 @@ impl World {
     pub fn format_loop(&mut self, bytes: u64) -> Result<()> {
         let backing = self.path("loop.img");
         fs::File::create(&backing)?.set_len(bytes)?;
-        let arguments = ["--find", "--show", "--direct-io=on"];
-        let device = shell::output(shell::command("losetup", arguments).arg(&backing))?;
-        self.source = device.trim().into();
-        self.loop_device = Some(self.source.clone());
+        self.source = self.loop_device.insert(LoopDevice::over(&backing)?).path().into();
         println!("loop device {} over {}", self.source.display(), backing.display());
         let source = self.source.clone();
         shell::run(self.lunfs(["format", "--label", "prove"]).arg(source))
@@ -102,7 +99,7 @@ impl World {
     pub fn mount(&self, name: &str) -> Result<Host> {
         let started = Instant::now();
         let mut host = self.begin_mount(name)?;
-        let line = first_line(&mut host.leader)?;
+        let line = process::first_line(&mut host.leader)?;
         if !line.starts_with("mounted") || started.elapsed() > TIMEOUT {
             let text = fs::read_to_string(host.log.with_extension("stderr")).unwrap_or_default();
             host.kill_group();
@@ -117,16 +114,9 @@ impl World {
         fs::create_dir_all(&dir)?;
         let log = self.path(&format!("logs/{name}-{}.jsonl", unique()));
         let text = fs::File::create(log.with_extension("stderr"))?;
-        let leader = self
-            .lunfs(["mount", "--foreground", "--host", name, "--log"])
-            .arg(&log)
-            .args([&self.source, &dir])
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(text)
-            .spawn()
-            .context("cannot start lunfs mount")?;
+        let mut mount = self.lunfs(["mount", "--foreground", "--host", name, "--log"]);
+        mount.args([&log, &self.source, &dir]).stderr(text);
+        let leader = process::start_group(&mut mount).context("cannot start lunfs mount")?;
         self.register_group(leader.id())?;
         Ok(Host { name: name.into(), dir, log, leader })
     }
@@ -183,10 +173,8 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         kill_groups(&self.dir);
-        unmount_below(&self.dir);
-        if let Some(device) = &self.loop_device {
-            let _ = shell::output(shell::command("losetup", ["--detach"]).arg(device));
-        }
+        mounts::detach_below(&self.dir);
+        drop(self.loop_device.take());
         if self.is_done {
             let _ = fs::remove_dir_all(&self.dir);
         } else {
@@ -199,24 +187,23 @@ impl Host {
     /// Kills all processes of this host at once. Returns the time just before the kill.
     pub fn kill_group(&mut self) -> Instant {
         let at = Instant::now();
-        self.signal_group(Signal::KILL);
-        let _ = self.leader.wait();
+        process::kill_group(&mut self.leader);
         at
     }
 
     /// Makes `command` start in this host's process group, so that it dies with the host.
     pub fn add_to_group(&self, command: &mut Command) {
-        command.process_group(self.group().as_raw_nonzero().get());
+        command.process_group(self.parent().as_raw_nonzero().get());
     }
 
     /// Sends a signal to every process of this host.
     pub fn signal_group(&self, signal: Signal) {
-        let _ = rustix::process::kill_process_group(self.group(), signal);
+        process::signal_group(&self.leader, signal);
     }
 
     /// The processes of this host that are still running, zombies not counted.
     pub fn running(&self) -> Vec<u32> {
-        members(self.leader.id())
+        process::members(self.leader.id())
     }
 
     /// The daemon: the process of this host that is not its leader.
@@ -232,8 +219,7 @@ impl Host {
 
     /// Whether its mount point has a mount, of a live host or a dead one.
     pub fn is_mounted(&self) -> bool {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        mounts.lines().any(|line| line.split(' ').nth(4).is_some_and(|at| *self.dir == *at))
+        mounts::is_mounted(&self.dir)
     }
 
     /// Reaps the leader if it has ended.
@@ -245,10 +231,6 @@ impl Host {
     pub fn log_lines(&self) -> Result<Vec<Value>> {
         let text = fs::read_to_string(&self.log)?;
         Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
-    }
-
-    fn group(&self) -> Pid {
-        Pid::from_child(&self.leader)
     }
 }
 
@@ -295,35 +277,6 @@ pub fn build(program: &str, is_slice: bool) -> Result<PathBuf> {
     Ok(crate::target_dir().join(folder).join(program))
 }
 
-/// The processes of a group that are still running, zombies not counted.
-fn members(group: u32) -> Vec<u32> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|pid| stat_of(*pid).is_some_and(|(state, of)| of == group && state != 'Z'))
-        .collect()
-}
-
-/// State and process group of a process.
-fn stat_of(pid: u32) -> Option<(char, u32)> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace();
-    let state = fields.next()?.chars().next()?;
-    let group = fields.nth(1)?.parse().ok()?;
-    Some((state, group))
-}
-
-fn first_line(child: &mut Child) -> Result<String> {
-    let stdout = child.stdout.take().context("stdout is piped")?;
-    let mut reader = BufReader::new(stdout);
-    let mut line = String::new();
-    reader.read_line(&mut line)?;
-    // Drain the rest, or a full pipe would block the host.
-    std::thread::spawn(move || std::io::copy(&mut reader, &mut std::io::sink()));
-    Ok(line.trim().to_owned())
-}
-
 /// A unique suffix for names.
 pub fn unique() -> u128 {
     std::time::SystemTime::now()
@@ -334,8 +287,8 @@ pub fn unique() -> u128 {
 fn clear(dir: &Path) -> Result<()> {
     if dir.exists() {
         kill_groups(dir);
-        unmount_below(dir);
-        detach_loops(dir);
+        mounts::detach_below(dir);
+        LoopDevice::detach_all(&dir.join("loop.img"));
         fs::remove_dir_all(dir).with_context(|| format!("cannot clear {}", dir.display()))?;
     }
     Ok(())
@@ -352,24 +305,8 @@ fn kill_groups(dir: &Path) {
     let noted = fs::read_to_string(dir.join("groups")).unwrap_or_default();
     for group in noted.lines().filter_map(|line| line.parse::<u32>().ok()) {
         let pid = i32::try_from(group).ok().and_then(Pid::from_raw);
-        if let (true, Some(pid)) = (members(group).iter().any(mentions_dir), pid) {
+        if let (true, Some(pid)) = (process::members(group).iter().any(mentions_dir), pid) {
             let _ = rustix::process::kill_process_group(pid, Signal::KILL);
         }
-    }
-}
-
-fn unmount_below(dir: &Path) {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    for point in points.filter(|point| Path::new(point).starts_with(dir)) {
-        let _ = rustix::mount::unmount(point, UnmountFlags::DETACH);
-    }
-}
-
-fn detach_loops(dir: &Path) {
-    let backing = dir.join("loop.img");
-    let listed = shell::output(shell::command("losetup", ["-nO", "NAME", "-j"]).arg(&backing));
-    for device in listed.unwrap_or_default().lines() {
-        let _ = shell::output(&mut shell::command("losetup", ["--detach", device.trim()]));
     }
 }

@@ -2,21 +2,24 @@
 
 use super::{File, Finding};
 
-/// The workspace crates that each crate may depend on. The core may use the testkit only in tests;
-/// cargo enforces that by rejecting cycles. `lunfs-array` is for tests only, too.
+/// The workspace crates that each crate may depend on.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-format", &[]),
     ("lunfs-array", &[]),
     ("lunfs-api", &[]),
-    ("lunfs-core", &["lunfs-format", "lunfs-testkit"]),
+    ("lunfs-harness", &[]),
+    ("lunfs-core", &["lunfs-format"]),
     ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
     ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-array"]),
+    ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api"]),
     ("lunfs-image", &["lunfs-host"]),
     ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image"]),
     ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host", "lunfs-image"]),
 ];
+
+/// Any crate may have these as development dependencies.
+const FOR_TESTS: &[&str] = &["lunfs-testkit", "lunfs-array", "lunfs-harness"];
 
 /// A separate workspace that contains only one-line fuzz binaries.
 const OWN_WORKSPACE: &str = "fuzz/Cargo.toml";
@@ -34,9 +37,13 @@ pub fn check(files: &[File]) -> Vec<Finding> {
         else {
             continue;
         };
+        let mut is_for_tests = false;
         for (number, line) in file.lines() {
+            if line.starts_with('[') {
+                is_for_tests = line == "[dev-dependencies]";
+            }
             let Some(named) = dependency(line) else { continue };
-            if !allowed.contains(&named) {
+            if !(allowed.contains(&named) || is_for_tests && FOR_TESTS.contains(&named)) {
                 let what = format!("{name} must not depend on {named}");
                 findings.push(file.finding(number, what));
             }

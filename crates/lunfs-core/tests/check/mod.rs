@@ -11,7 +11,7 @@ use std::cell::Cell;
 use lunfs_core::Kind;
 use lunfs_core::check::{Options, Repair, Report, Severity, check};
 use lunfs_format::{BlockNo, SlotNo};
-use lunfs_testkit::{Fault, MemoryLun};
+use lunfs_testkit::{Fault, MemoryLun, XorShift};
 use sample::Sample;
 use support::block_on;
 
@@ -133,15 +133,11 @@ fn any_flipped_byte_of_metadata_is_found_and_nothing_panics() {
     assert!(offline(&sample.lun).is_clean());
 }
 
-/// A xorshift generator.
-struct Random(u64);
+struct Random(XorShift);
 
 impl Random {
     fn below(&mut self, end: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from(self.0 >> 11).expect("fits") % end
+        self.0.below(end as u64) as usize
     }
 
     fn of<T: Copy>(&mut self, all: &[T]) -> T {
@@ -155,7 +151,7 @@ impl Random {
 
 #[test]
 fn random_damage_causes_no_panic_or_hang() {
-    let mut random = Random(0x9e37_79b9_7f4a_7c15);
+    let mut random = Random(XorShift::new(0x9e37_79b9_7f4a_7c15));
     let sample = Sample::new();
     let metadata = sample.metadata();
     let addresses: Vec<u64> =

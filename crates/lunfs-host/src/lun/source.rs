@@ -368,14 +368,14 @@ mod tests {
     #[test]
     fn a_block_device_is_reached_through_the_kernels_own_node() {
         let scratch = Scratch::image("device", 1 << 20);
-        let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-        let source = Source::open(&device.node, Access::ReadWrite).unwrap();
+        let device = LoopDevice::attach(scratch.path(), 512);
+        let source = Source::open(device.path(), Access::ReadWrite).unwrap();
         assert_eq!(source.kind(), SourceKind::BlockDevice);
         assert_eq!(source.capabilities(), Capabilities { logical_block: 512, size: 1 << 20 });
 
         // A second node for the device, on another file system, must yield the same locks.
         let alias = scratch.path().with_extension("node");
-        let number = fs::metadata(&device.node).unwrap().rdev();
+        let number = fs::metadata(device.path()).unwrap().rdev();
         rustix::fs::mknodat(
             rustix::fs::CWD,
             &alias,

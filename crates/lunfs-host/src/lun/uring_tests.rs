@@ -299,9 +299,9 @@ fn four_processes_that_race_lose_no_update() {
 fn block_devices_of_both_block_sizes_work_like_images() {
     for logical_block in [512, 4096] {
         let scratch = Scratch::image("device", SIZE);
-        let Some(device) = LoopDevice::attach(scratch.path(), logical_block) else { return };
+        let device = LoopDevice::attach(scratch.path(), logical_block);
         block_on(async {
-            let luns = [open(&device.node), open(&device.node)];
+            let luns = [open(device.path()), open(device.path())];
             assert_eq!(luns[0].capabilities(), Capabilities { logical_block, size: SIZE });
             let data = pattern(1, 1 << 20);
             luns[0].write(1 << 20, data.clone(), true, Instant::FAR).await.unwrap();
@@ -319,9 +319,9 @@ fn block_devices_of_both_block_sizes_work_like_images() {
 #[test]
 fn neighbours_in_one_sector_lose_no_update() {
     let scratch = Scratch::image("neighbours", SIZE);
-    let Some(device) = LoopDevice::attach(scratch.path(), 4096) else { return };
+    let device = LoopDevice::attach(scratch.path(), 4096);
     block_on(async {
-        let luns: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
+        let luns: Vec<UringLun> = (0..4).map(|_| open(device.path())).collect();
         let sectors = || (0..8).map(|index| 4096 + index * 512);
         let own = sectors().zip(luns.iter().cycle());
         let own = own.map(|(at, lun)| count_up(lun, (at, SECTOR), 10));
@@ -344,17 +344,17 @@ fn neighbours_in_one_sector_lose_no_update() {
 #[test]
 fn a_failed_write_keeps_neighbouring_sectors_locked() {
     let scratch = Scratch::image("adjacent", SIZE);
-    let Some(device) = LoopDevice::attach(scratch.path(), 4096) else { return };
+    let device = LoopDevice::attach(scratch.path(), 4096);
     block_on(async {
         let caw = |lun: &UringLun, at, old: u8, new: u8| {
             lun.compare_and_write(at, vec![old; 512], vec![new; 512], Instant::FAR)
         };
-        let other = open(&device.node);
+        let other = open(device.path());
         assert_eq!(caw(&other, 4096, 0, 1).await, Ok(Compared::Written));
         if !fail_syscall(libc::SYS_pwrite64, libc::EIO) {
             return;
         }
-        let failing = open(&device.node);
+        let failing = open(device.path());
         let alone = caw(&failing, 8192, 0, 1).await;
         assert!(matches!(alone, Err(IoError::Stray(_))), "it has no neighbours: {alone:?}");
         let adjacent = caw(&failing, 4096 + 512, 0, 1).await;
@@ -372,9 +372,9 @@ fn a_failed_write_keeps_neighbouring_sectors_locked() {
 #[test]
 fn a_block_of_several_sectors_is_compared_and_written_whole() {
     let scratch = Scratch::image("sectors", SIZE);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
+    let device = LoopDevice::attach(scratch.path(), 512);
     block_on(async {
-        let luns: Vec<UringLun> = (0..4).map(|_| open(&device.node)).collect();
+        let luns: Vec<UringLun> = (0..4).map(|_| open(device.path())).collect();
         join_all(luns.iter().map(|lun| count_up(lun, (4096, BLOCK), 10))).await;
         assert_eq!(counted(&luns[0], 4096).await, 40);
     });

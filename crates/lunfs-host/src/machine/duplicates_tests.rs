@@ -69,7 +69,7 @@ fn advancing_heartbeats_identify_the_same_lun() {
     let (id, host) = (VolumeId(random_bytes()), sleeper());
     let heartbeat = scratch::heartbeat_of(SLOT, host.id());
     let scratch = volume(id, &heartbeat);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return end(host) };
+    let device = LoopDevice::attach(scratch.path(), 512);
     let lock = locked(&scratch);
     let writer = scratch.open();
     let (stop, stopped) = channel::<()>();
@@ -83,7 +83,7 @@ fn advancing_heartbeats_identify_the_same_lun() {
             }
         }
     });
-    let found = find_duplicate(&open(&device.node)).unwrap();
+    let found = find_duplicate(&open(device.path())).unwrap();
     drop(stop);
     heartbeats.join().unwrap();
     drop(lock);

@@ -163,8 +163,8 @@ fn io_that_does_not_land_is_not_fenced() {
 #[test]
 fn a_free_liveness_lock_proves_nothing_about_another_machine() {
     let scratch = Scratch::image("device", 1 << 20);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-    let fence = fence_on(&device.node);
+    let device = LoopDevice::attach(scratch.path(), 512);
+    let fence = fence_on(device.path());
     let mut gone = std::process::Command::new("true").spawn().unwrap();
     let dead = heartbeat_of(gone.id());
     gone.wait().unwrap();
@@ -181,7 +181,7 @@ fn a_free_liveness_lock_proves_nothing_about_another_machine() {
     let recorded = Heartbeat { state: HeartbeatState::Dead, io_clean: true, ..elsewhere.clone() };
     let refused = block_on(fence.fence(&recorded)).unwrap_err().to_string();
     assert!(refused.contains("died") && refused.contains("`--gone 5/1`"), "{refused}");
-    let source = Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
+    let source = Arc::new(Source::open(device.path(), Access::ReadWrite).unwrap());
     let off = Holder { slot: SLOT, incarnation: Incarnation(1) };
     let fence = ImageFence::new(source, identity(false).unwrap(), vec![off]);
     block_on(fence.fence(&elsewhere)).unwrap();

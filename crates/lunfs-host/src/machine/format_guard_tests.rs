@@ -63,8 +63,8 @@ fn zeroes_that_were_written_are_data_if_there_are_too_many_to_read() {
 #[test]
 fn a_device_is_sampled_between_its_ends() {
     let scratch = Scratch::image("device", 4 * SIZE);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-    assert_eq!(data_or_user(&device.node).unwrap(), None);
+    let device = LoopDevice::attach(scratch.path(), 512);
+    assert_eq!(data_or_user(device.path()).unwrap(), None);
     let size = 4 * SIZE;
     let offsets: Vec<u64> = sample_offsets(size).collect();
     assert_eq!(offsets.len(), 256);
@@ -72,10 +72,10 @@ fn a_device_is_sampled_between_its_ends() {
     assert!(offsets.is_sorted() && offsets[255] > size - END - (2 << 20));
     for at in [END - 1, offsets[0] + 5, offsets[128], offsets[255] + 7, size - END, size - 1] {
         // Write through the device, since the guard reads it with direct I/O.
-        let node = OpenOptions::new().write(true).open(&device.node).unwrap();
+        let node = OpenOptions::new().write(true).open(device.path()).unwrap();
         node.write_all_at(&[1], at).unwrap();
         node.sync_all().unwrap();
-        let found = data_or_user(&device.node).unwrap().expect("it holds data");
+        let found = data_or_user(device.path()).unwrap().expect("it holds data");
         assert_eq!(found, format!("unknown data: byte {at} is not zero"));
         node.write_all_at(&[0], at).unwrap();
         node.sync_all().unwrap();
@@ -132,9 +132,9 @@ fn a_mounted_volume_is_in_use() {
 #[test]
 fn an_image_behind_a_loop_device_is_in_use() {
     let scratch = Scratch::image("looped", SIZE);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
+    let device = LoopDevice::attach(scratch.path(), 512);
     assert!(data_or_user(scratch.path()).unwrap().unwrap().contains("loop device"));
-    assert_eq!(data_or_user(&device.node).unwrap(), None, "the device itself is free");
+    assert_eq!(data_or_user(device.path()).unwrap(), None, "the device itself is free");
 }
 
 #[test]
@@ -146,12 +146,12 @@ fn a_mounted_device_is_in_use() {
         return;
     }
     assert!(data_or_user(scratch.path()).unwrap().unwrap().contains("ext4"));
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
+    let device = LoopDevice::attach(scratch.path(), 512);
     let point = scratch.path().with_extension("mnt");
     fs::create_dir(&point).unwrap();
-    let mounted = Command::new("mount").arg(&device.node).arg(&point).status().unwrap();
+    let mounted = Command::new("mount").arg(device.path()).arg(&point).status().unwrap();
     assert!(mounted.success());
-    let found = in_use(&device.node);
+    let found = in_use(device.path());
     Command::new("umount").arg(&point).status().unwrap();
     fs::remove_dir(&point).unwrap();
     assert!(found.unwrap().unwrap().contains("mounted at"));
@@ -160,31 +160,31 @@ fn a_mounted_device_is_in_use() {
 #[test]
 fn hosts_on_an_image_are_seen_from_its_loop_device() {
     let scratch = Scratch::image("beneath", SIZE);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
+    let device = LoopDevice::attach(scratch.path(), 512);
     let host = scratch.open();
     assert!(ofd::try_lock(&host, ofd::LIVENESS_BASE + 2).unwrap());
-    assert!(foreign_user(&device.node).unwrap().unwrap().contains("slot 2"));
+    assert!(foreign_user(device.path()).unwrap().unwrap().contains("slot 2"));
     drop(host);
-    assert_eq!(foreign_user(&device.node).unwrap(), None);
+    assert_eq!(foreign_user(device.path()).unwrap(), None);
 
     // A host on the device itself is not a foreign user.
-    let source = Source::open(&device.node, Access::ReadWrite).unwrap();
+    let source = Source::open(device.path(), Access::ReadWrite).unwrap();
     assert!(ofd::try_lock(&source, ofd::LIVENESS_BASE).unwrap());
-    assert_eq!(foreign_user(&device.node).unwrap(), None);
-    assert!(in_use(&device.node).unwrap().unwrap().contains("slot 0"));
+    assert_eq!(foreign_user(device.path()).unwrap(), None);
+    assert!(in_use(device.path()).unwrap().unwrap().contains("slot 0"));
     // Seen from a second loop device on the same image, it is.
-    let Some(twin) = LoopDevice::attach(scratch.path(), 512) else { return };
-    assert!(foreign_user(&twin.node).unwrap().unwrap().contains("slot 0"));
+    let twin = LoopDevice::attach(scratch.path(), 512);
+    assert!(foreign_user(twin.path()).unwrap().unwrap().contains("slot 0"));
 }
 
 /// `mkfs` treated the device of a mounted volume as unused.
 #[test]
 fn mkfs_refuses_the_device_of_a_mounted_volume() {
     let scratch = Scratch::image("kept", 64 << 20);
-    let Some(device) = LoopDevice::attach(scratch.path(), 512) else { return };
-    let open = || Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
+    let device = LoopDevice::attach(scratch.path(), 512);
+    let open = || Arc::new(Source::open(device.path(), Access::ReadWrite).unwrap());
     let mkfs = || {
-        let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&device.node).output();
+        let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(device.path()).output();
         made.map_or(true, |made| made.status.success())
     };
     block_on(tokio::task::LocalSet::new().run_until(async {
@@ -198,9 +198,9 @@ fn mkfs_refuses_the_device_of_a_mounted_volume() {
             assert!(!mkfs(), "it is busy");
         }
         // The liveness lock distinguishes a host from a foreign user.
-        assert!(in_use(&device.node).unwrap().unwrap().contains("something else uses"));
+        assert!(in_use(device.path()).unwrap().unwrap().contains("something else uses"));
         assert!(ofd::try_lock(&*one, ofd::LIVENESS_BASE).unwrap());
-        assert_eq!(foreign_user(&device.node).unwrap(), None);
+        assert_eq!(foreign_user(device.path()).unwrap(), None);
         drop(first);
         while !second.is_held() {
             tokio::time::sleep(Duration::from_millis(10)).await;

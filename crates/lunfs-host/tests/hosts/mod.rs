@@ -1,4 +1,4 @@
-//! Hosts for tests: an image, mounts served by threads, and mounts served by processes.
+//! Mounts that this library serves without the program, in a thread or in a child process.
 
 #![allow(dead_code, reason = "each file of tests uses a part of it")]
 
@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use lunfs_core::env::Env;
 use lunfs_core::{FormatOptions, MountOptions, Volume, format_volume};
 use lunfs_format::{Sizes, Timing};
+use lunfs_harness::{Scratch, mounts, wait_until};
 use lunfs_host::MountConfig;
 use lunfs_host::control::{Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::lun::{Access, IoEngine, Source, UringLun};
-use lunfs_host::{HostClock, HostRng, ImageFence, MountExit, identity, random_bytes, serve_mount};
+use lunfs_host::{HostClock, HostRng, ImageFence, MountExit, identity, serve_mount};
 use rustix::mount::MountFlags;
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ pub fn send_request(path: &Path, request: &Request) -> lunfs_host::Result<Value>
 
 /// A temporary directory with a formatted image and mount points.
 pub struct TestVolume {
-    pub dir: PathBuf,
+    dir: Scratch,
 }
 
 impl TestVolume {
@@ -37,10 +37,7 @@ impl TestVolume {
             eprintln!("skipped: root and /dev/fuse are needed");
             return None;
         }
-        let unique = u64::from_le_bytes(random_bytes());
-        let dir = std::env::temp_dir().join(format!("lunfs-mounted-{unique:016x}"));
-        fs::create_dir(&dir).unwrap();
-        let fixture = TestVolume { dir };
+        let fixture = TestVolume { dir: Scratch::dir("mounted") };
         File::create(fixture.image()).unwrap().set_len(1 << 30).unwrap();
         let image = fixture.image();
         on_core_thread(async move {
@@ -56,22 +53,18 @@ impl TestVolume {
         Some(fixture)
     }
 
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
     pub fn image(&self) -> PathBuf {
-        self.dir.join("image")
+        self.path("image")
     }
 
     pub fn mount(&self, name: &str) -> Host {
-        let point = self.dir.join(name);
+        let point = self.path(name);
         fs::create_dir_all(&point).unwrap();
         Host::start(&self.image(), name, point)
-    }
-}
-
-impl Drop for TestVolume {
-    fn drop(&mut self) {
-        if let Err(e) = fs::remove_dir_all(&self.dir) {
-            eprintln!("cannot remove {}: {e}", self.dir.display());
-        }
     }
 }
 
@@ -145,7 +138,7 @@ impl Drop for Host {
             // A failed test: do not leave a mount behind.
             let force = Request::Unmount { force: true, deadline_ms: 0 };
             if send_request(&self.point, &force).is_err() {
-                let _ = rustix::mount::unmount(&self.point, rustix::mount::UnmountFlags::DETACH);
+                mounts::detach(&self.point);
             }
         }
     }
@@ -160,16 +153,13 @@ pub struct HostProcess {
 impl HostProcess {
     /// Runs the calling test again, which must call `run_if_child` first.
     pub fn start(fixture: &TestVolume, test: &str, name: &str) -> HostProcess {
-        let point = fixture.dir.join(name);
+        let point = fixture.path(name);
         fs::create_dir_all(&point).unwrap();
         let mut command = std::process::Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", test, "--nocapture"]).env("LUNFS_HOST", name);
         command.env("LUNFS_IMAGE", fixture.image()).env("LUNFS_POINT", &point);
         let process = command.stdout(std::process::Stdio::null()).spawn().unwrap();
-        while !fs::read_to_string("/proc/self/mountinfo").unwrap().contains(point.to_str().unwrap())
-        {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until("the mount", || mounts::is_mounted(&point));
         HostProcess { point, process }
     }
 
@@ -187,7 +177,7 @@ impl Drop for HostProcess {
     fn drop(&mut self) {
         drop(self.process.kill());
         drop(self.process.wait());
-        let _ = rustix::mount::unmount(&self.point, rustix::mount::UnmountFlags::DETACH);
+        mounts::detach(&self.point);
     }
 }
 

@@ -1,9 +1,10 @@
 //! Runs cases on both a volume and a reference ext4 file system.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
+use lunfs_harness::Mounted;
 use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
@@ -24,7 +25,7 @@ pub fn case(name: impl Into<String>, run: impl Fn(&Path) -> String + 'static) ->
 /// Runs all cases on both file systems, and panics with those whose outcomes differ.
 pub fn compare(cases: &[Case]) {
     let Some(fixture) = TestVolume::new() else { return };
-    let Some(ext4) = Ext4::new(&fixture) else { return };
+    let ext4 = mount_ext4(&fixture);
     let host = fixture.mount("a");
     let mut different = Vec::new();
     for (number, case) in cases.iter().enumerate() {
@@ -48,32 +49,13 @@ pub fn compare(cases: &[Case]) {
 }
 
 /// A file system in an image, mounted through a loop device.
-struct Ext4(PathBuf);
-
-impl Ext4 {
-    /// Returns `None` if ext4 or loop devices are unavailable.
-    fn new(fixture: &TestVolume) -> Option<Ext4> {
-        let (image, point) = (fixture.dir.join("ext4.img"), fixture.dir.join("ext4"));
-        File::create(&image).unwrap().set_len(256 << 20).unwrap();
-        fs::create_dir(&point).unwrap();
-        let run = |program: &str, arguments: &[&str], last: &[&Path]| {
-            let status = Command::new(program).args(arguments).args(last).status();
-            status.is_ok_and(|status| status.success())
-        };
-        let is_mounted = run("mkfs.ext4", &["-q", "-b", "4096"], &[&image])
-            && run("mount", &["-o", "loop"], &[&image, &point]);
-        if !is_mounted {
-            eprintln!("skipped: mkfs.ext4 and loop devices are needed");
-            return None;
-        }
-        Some(Ext4(point))
-    }
-}
-
-impl Drop for Ext4 {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg(&self.0).status();
-    }
+fn mount_ext4(fixture: &TestVolume) -> Mounted {
+    let (image, point) = (fixture.path("ext4.img"), fixture.path("ext4"));
+    File::create(&image).unwrap().set_len(256 << 20).unwrap();
+    fs::create_dir(&point).unwrap();
+    let made = Command::new("mkfs.ext4").args(["-q", "-b", "4096"]).arg(&image).status();
+    assert!(made.unwrap().success());
+    Mounted::at(point, &["-o", "loop", image.to_str().unwrap()])
 }
 
 /// The credentials for a call.

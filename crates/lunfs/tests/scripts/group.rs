@@ -7,11 +7,11 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
 use rustix::fs::XattrFlags;
 use serde_json::{Value, json};
 
 use crate::namespace::{DIR, GROUP, PROGRAM, isolated};
-use crate::support::{self, Fixture, Host, run_ok, stderr_of, wait_until};
 use crate::words;
 
 const USER: u32 = 61_234;
@@ -104,7 +104,8 @@ fn query_as_member(fixture: &Fixture) {
 }
 
 fn queries_work_and_hide_the_identity(fixture: &Fixture) {
-    let identity = support::json(fixture, &["info", "a"])["volume"].as_str().unwrap().to_owned();
+    let identity =
+        lunfs_harness::json(fixture, &["info", "a"])["volume"].as_str().unwrap().to_owned();
     for line in [
         "df",
         "info a",
@@ -145,7 +146,8 @@ fn names_follow_the_permissions() {
 }
 
 fn changes_are_refused(fixture: &Fixture, host: &Host) {
-    let state = || ["disk list a", "exports"].map(|line| support::json(fixture, &words(line)));
+    let state =
+        || ["disk list a", "exports"].map(|line| lunfs_harness::json(fixture, &words(line)));
     let before = state();
     for line in ["disk delete a/open/open.raw", "unmount --force a", "fence b a", "locks a open"] {
         let output = as_member(line);

@@ -3,10 +3,10 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
+use lunfs_harness::{Fixture, run_ok, wait_until};
 use serde_json::Value;
 
 use crate::namespace::{DIR, isolated};
-use crate::support::{self, Fixture, run_ok, wait_until};
 use crate::words;
 
 /// Hooks do not depend on the level of the log.
@@ -69,7 +69,7 @@ fn low_space_reaches_a_hook_while_another_one_hangs() {
         install("1-hangs", 0o755, "echo $1 >> hangs; while test -e hangs; do sleep 0.2; done");
         install("2-good", 0o755, "echo $1 $2 >> good");
         let _a = fixture.mount_with("a", &QUIET);
-        let info = support::json(fixture, &["info", "a"]);
+        let info = lunfs_harness::json(fixture, &["info", "a"]);
         let [total, available] =
             ["blocks_total", "blocks_available_to_root"].map(|key| info[key].as_u64().unwrap());
         let mib = (available - total * 6 / 100) / 256;

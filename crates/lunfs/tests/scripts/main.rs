@@ -11,8 +11,6 @@ mod schema;
 mod server;
 mod snapshots;
 mod status;
-#[path = "../support/mod.rs"]
-mod support;
 mod ui;
 mod wording;
 
@@ -20,8 +18,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
 use lunfs_format::JOURNAL_RING;
+use lunfs_harness::{Fixture, Host};
 use rustix::process::Signal;
-use support::{Fixture, Host};
 
 /// Ends a mount whose processes are not children of the test, also after a failure.
 struct Detached<'f>(&'f Fixture, &'f str);
@@ -38,8 +36,8 @@ fn words(line: &str) -> Vec<&str> {
 
 /// Kills a newly mounted host, and damages a journal record that it has synced.
 fn kill_with_damaged_journal(fixture: &Fixture, host: &mut Host, name: &str) {
-    let slot = support::slot_of(fixture, name).to_string();
-    let slot = support::json(fixture, &["inspect", "volume.img", "slot", &slot]);
+    let slot = lunfs_harness::slot_of(fixture, name).to_string();
+    let slot = lunfs_harness::json(fixture, &["inspect", "volume.img", "slot", &slot]);
     let journal = slot["structures"][0]["fields"]["journal"].as_u64().unwrap();
     for name in ["first", "last"] {
         File::create(host.point.join(name)).unwrap().sync_all().unwrap();
@@ -51,5 +49,5 @@ fn kill_with_damaged_journal(fixture: &Fixture, host: &mut Host, name: &str) {
 }
 
 fn overwrite_block(fixture: &Fixture, block: u64) {
-    support::open(fixture, "volume.img").write_all_at(&[7; 4096], block * 4096).unwrap();
+    lunfs_harness::open(fixture, "volume.img").write_all_at(&[7; 4096], block * 4096).unwrap();
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use lunfs_harness::guest::{self, Guest};
+use lunfs_harness::{Fixture, run_ok, wait_until};
 use rustix::process::Signal;
 
 use crate::namespace::{DIR, isolated};
 use crate::server::Server;
-use crate::support::guest::{self, Guest};
-use crate::support::{self, Fixture, run_ok, wait_until};
 use crate::words;
 
 const ALERTS: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
@@ -17,7 +17,7 @@ const MANUAL: &str = include_str!("../../../../docs/monitoring.md");
 
 /// The sum of the samples of a host that have this name and a label with this value.
 fn metric(fixture: &Fixture, host: &str, name: &str, label: &str) -> f64 {
-    let all = support::json(fixture, &["metrics", host]);
+    let all = lunfs_harness::json(fixture, &["metrics", host]);
     let samples = all["metrics"].as_array().unwrap().iter().filter(|sample| {
         let mut labels = sample["labels"].as_object().unwrap().values();
         sample["name"] == name && (label.is_empty() || labels.any(|value| value == label))

@@ -4,9 +4,8 @@
 use std::fs;
 use std::process::Command;
 
+use lunfs_harness::{Fixture, stderr_of};
 use rustix::mount::UnmountFlags;
-
-use crate::support::{Fixture, stderr_of};
 
 /// The ID of the group `lunfs`.
 pub const GROUP: u32 = 61_235;

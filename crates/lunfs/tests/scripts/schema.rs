@@ -9,11 +9,11 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use lunfs_api::reply::{Machine, Reservation};
 use lunfs_format::SUPERBLOCK_COPIES;
+use lunfs_harness::{Fixture, stderr_of};
 use serde_json::{Value, json};
 
 use crate::namespace::isolated;
 use crate::server::Server;
-use crate::support::{self, Fixture, stderr_of};
 use crate::{Detached, hooks, kill_with_damaged_journal, overwrite_block, words};
 
 /// Keys that an image file cannot show: command, key, and why.
@@ -206,7 +206,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
         "hosts volume.img",
         "df",
         "check a",
-        &format!("inspect volume.img journal {}", support::slot_of(fixture, "a")),
+        &format!("inspect volume.img journal {}", lunfs_harness::slot_of(fixture, "a")),
     ]);
     run_disk_commands(all);
     run_export_commands(all);
@@ -223,7 +223,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
 
 fn run_disk_commands(all: &mut Comparison<'_>) {
     let fixture = all.fixture;
-    let write = || support::open(fixture, "a/d").write_all_at(&[1; 4096], 0).unwrap();
+    let write = || lunfs_harness::open(fixture, "a/d").write_all_at(&[1; 4096], 0).unwrap();
     all.run(&["disk create a/d --size 1M"]);
     write();
     all.run(&["snapshot create a/d@s"]);
@@ -265,7 +265,7 @@ fn run_export_commands(all: &mut Comparison<'_>) {
         "export nbd a/e --socket e",
         "locks a a/e",
     ]);
-    let used_elsewhere = support::open(all.fixture, "b/d");
+    let used_elsewhere = lunfs_harness::open(all.fixture, "b/d");
     used_elsewhere.write_all_at(&[1; 4096], 0).unwrap();
     all.run(&[
         "export nbd a/d --socket d",

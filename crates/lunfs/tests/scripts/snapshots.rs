@@ -2,9 +2,9 @@
 
 use std::fs;
 
+use lunfs_harness::{Fixture, json, run_ok, stderr_of};
 use serde_json::Value;
 
-use crate::support::{Fixture, json, run_ok, stderr_of};
 use crate::words;
 
 /// Each snapshot in the output as `DISK@NAME`, relative to the test's directory.

@@ -5,14 +5,13 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use lunfs_harness::guest::{self, Guest};
+use lunfs_harness::{Fixture, Host, LoopDevice, wait_until};
 use rustix::fs::FallocateFlags;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::namespace::isolated;
-use crate::support::disks::LoopDevice;
-use crate::support::guest::{self, Guest};
-use crate::support::{self, Fixture, Host, wait_until};
 use crate::{Detached, kill_with_damaged_journal, words};
 
 /// Waits until `status` exits with `exit_code` and reports exactly these problems.
@@ -50,7 +49,7 @@ fn status_follows_a_mount_from_healthy_to_dead() {
 
         run_out_of_space(fixture, &a);
 
-        let daemon = support::daemon_of(fixture, &a);
+        let daemon = lunfs_harness::daemon_of(fixture, &a);
         a.signal(Signal::STOP);
         expect(fixture, "--timeout 1", 2, &["daemon_hung"]);
         a.signal(Signal::CONT);
@@ -74,7 +73,7 @@ fn run_out_of_space(fixture: &Fixture, a: &Host) {
     let mut steps = (0..256).map(|step| allocate(step << 20, 1 << 20));
     assert!(steps.by_ref().take(160).all(|step| step.is_ok()));
     wait_until("low space", || {
-        let df = support::json(fixture, &["df", "a"]);
+        let df = lunfs_harness::json(fixture, &["df", "a"]);
         if df["mounts"][0]["fullness"] == "enough" {
             steps.by_ref().take(4).for_each(Result::unwrap);
         }
@@ -113,7 +112,7 @@ fn messages_name_a_device_as_the_user_did() {
     isolated(|fixture| {
         // Other tests have the same path in their namespaces, and would find it behind the device.
         fs::rename(fixture.0.join("volume.img"), fixture.0.join("device.img")).unwrap();
-        let Some(device) = LoopDevice::new(fixture, "device.img", 512) else { return };
+        let device = LoopDevice::new(fixture, "device.img", 512);
         std::os::unix::fs::symlink(&device.0, "/run/lun").unwrap();
         fs::create_dir(fixture.0.join("a")).unwrap();
         let _unmount = Detached(fixture, "a");
@@ -130,6 +129,6 @@ fn messages_name_a_device_as_the_user_did() {
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             assert!(text.contains("/run/lun") && !text.contains(&device.0), "{line}: {text}");
         }
-        assert_eq!(support::json(fixture, &["info", "/run/lun"])["source"], device.0);
+        assert_eq!(lunfs_harness::json(fixture, &["info", "/run/lun"])["source"], device.0);
     });
 }

@@ -4,11 +4,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::process::Command;
 
+use lunfs_harness::{Fixture, run_ok, wait_until};
 use serde_json::{Value, json};
 
 use crate::namespace::{DIR, GROUP, PROGRAM, isolated};
 use crate::server::Server;
-use crate::support::{self, Fixture, run_ok, wait_until};
 use crate::words;
 
 /// Asks as a page that was just opened, until the status satisfies `is_wanted`.
@@ -47,12 +47,12 @@ fn disks_of_another_host_are_shown_without_a_lock_or_a_request_to_it() {
                 "export nbd a/base --socket nbd.sock",
             ],
         );
-        let _client = support::nbd::Client::connect(&fixture.0.join("nbd.sock"));
-        let disk = support::open(fixture, "a/vms/\u{202e}clone");
+        let _client = lunfs_harness::nbd::Client::connect(&fixture.0.join("nbd.sock"));
+        let disk = lunfs_harness::open(fixture, "a/vms/\u{202e}clone");
         disk.write_all_at(&[1; 8192], 0).unwrap();
         disk.sync_all().unwrap();
         let locking = || {
-            let counters = support::json(fixture, &["info", "b"])["counters"].take();
+            let counters = lunfs_harness::json(fixture, &["info", "b"])["counters"].take();
             [counters["locks_acquired"].clone(), counters["rings"].clone()]
         };
         let before = locking();

@@ -1,6 +1,7 @@
 //! Retired terms stay in JSON, but not in text for people.
 
-use crate::support::{Fixture, json, run_ok};
+use lunfs_harness::{Fixture, json, run_ok};
+
 use crate::words;
 
 const RETIRED: [&str; 6] = ["pulse", "pulses", "life", "rings", "cluster", "clusters"];

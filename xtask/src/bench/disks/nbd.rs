@@ -8,17 +8,14 @@ use std::io::{ErrorKind, IoSlice, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use lunfs_harness::nbd::{self, HEADER_LEN};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::client::{Client, PATTERN, Request};
 use crate::prove::TIMEOUT;
 
-const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
-const OPTION_EXPORT_NAME: u32 = 1;
-const REQUEST_MAGIC: u32 = 0x2560_9513;
 const REPLY_MAGIC: u32 = 0x6744_6698;
-const REQUEST_LEN: usize = 28;
 const REPLY_LEN: usize = 16;
 /// The largest read or write.
 const PAYLOAD_MAX: usize = 1 << 20;
@@ -27,7 +24,7 @@ const PAYLOAD_MAX: usize = 1 << 20;
 pub struct NbdClient {
     socket: UnixStream,
     /// Header and payload length of each request that is not completely sent.
-    unsent: VecDeque<([u8; REQUEST_LEN], usize)>,
+    unsent: VecDeque<([u8; HEADER_LEN], usize)>,
     /// The bytes of the first of them that are sent.
     sent: usize,
     serial: u32,
@@ -39,9 +36,7 @@ pub struct NbdClient {
 impl NbdClient {
     /// Connects to the default export of a Unix socket.
     pub fn connect(path: &Path) -> Result<NbdClient> {
-        let mut socket = UnixStream::connect(path)
-            .with_context(|| format!("cannot connect to {}", path.display()))?;
-        negotiate(&mut socket).context("NBD negotiation")?;
+        let socket = nbd::Client::connect_simple(path);
         socket.set_nonblocking(true)?;
         Ok(NbdClient {
             socket,
@@ -68,7 +63,7 @@ impl NbdClient {
             sent => sent?,
         };
         while let Some(rest) =
-            self.unsent.front().and_then(|(_, len)| self.sent.checked_sub(REQUEST_LEN + len))
+            self.unsent.front().and_then(|(_, len)| self.sent.checked_sub(HEADER_LEN + len))
         {
             self.sent = rest;
             self.unsent.pop_front();
@@ -116,37 +111,20 @@ impl Client for NbdClient {
 impl Drop for NbdClient {
     fn drop(&mut self) {
         // Without a disconnect request, a server logs an error or expects a reconnect.
-        let mut disconnect = encode(Request::Flush, 0);
-        disconnect[7] = 2;
         if self.unsent.is_empty() {
-            let _ = self.socket.write_all(&disconnect);
+            let _ = self.socket.write_all(&nbd::header(nbd::DISCONNECT, 0, 0, 0, 0));
         }
     }
 }
 
-fn negotiate(socket: &mut UnixStream) -> Result<()> {
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    let mut greeting = [0; 18];
-    socket.read_exact(&mut greeting)?;
-    ensure!(greeting.starts_with(b"NBDMAGICIHAVEOPT"), "not a newstyle NBD server");
-    let [flags, option, name_len] =
-        [FIXED_NEWSTYLE_NO_ZEROES, OPTION_EXPORT_NAME, 0].map(u32::to_be_bytes);
-    socket.write_all(&[&flags[..], b"IHAVEOPT", &option, &name_len].concat())?;
-    let mut size_and_flags = [0; 10];
-    Ok(socket.read_exact(&mut size_and_flags)?)
-}
-
 /// The cookie is `serial`, followed by the payload length of the reply.
-fn encode(request: Request, serial: u32) -> [u8; REQUEST_LEN] {
+fn encode(request: Request, serial: u32) -> [u8; HEADER_LEN] {
     let (command, at, len, reply_len) = match request {
-        Request::Read { at, len } => (0, at, len as u32, len as u32),
-        Request::Write { at, len } => (1, at, len as u32, 0),
-        Request::Flush => (3, 0, 0, 0),
+        Request::Read { at, len } => (nbd::READ, at, len as u32, len as u32),
+        Request::Write { at, len } => (nbd::WRITE, at, len as u32, 0),
+        Request::Flush => (nbd::FLUSH, 0, 0, 0),
     };
-    let words = [REQUEST_MAGIC, command, serial, reply_len, (at >> 32) as u32, at as u32, len];
-    let mut header = [0; REQUEST_LEN];
-    header.copy_from_slice(words.map(u32::to_be_bytes).as_flattened());
-    header
+    nbd::header(command, 0, u64::from(serial) << 32 | u64::from(reply_len), at, len)
 }
 
 /// The parser of the reply stream.

@@ -1,27 +1,11 @@
 //! Ratios of medians, their geometric mean, and its confidence interval.
 
 use crate::prove::median;
+use crate::prove::writer::Rng;
 
+/// Seeds every random order and sample of the benchmark.
+pub const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 const RESAMPLES: usize = 2000;
-
-/// A xorshift generator with a fixed seed.
-pub struct Random(u64);
-
-impl Default for Random {
-    fn default() -> Random {
-        Random(0x9e37_79b9_7f4a_7c15)
-    }
-}
-
-impl Random {
-    /// The next number in `0..bound`.
-    pub fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 32) as usize % bound
-    }
-}
 
 /// The rates of lunfs and of its baseline at one point, for each round.
 pub type Pairs = Vec<(f64, f64)>;
@@ -34,8 +18,8 @@ pub fn mean_ratio(points: &[Pairs]) -> f64 {
 /// The 95 % percentile bootstrap interval of [`mean_ratio`]. Whole rounds are resampled, because
 /// the rates of one round share the machine's state.
 pub fn interval(points: &[Pairs]) -> (f64, f64) {
-    let (count, mut random) = (points[0].len(), Random::default());
-    let mut resample = || Vec::from_iter((0..count).map(|_| random.below(count)));
+    let (count, mut random) = (points[0].len(), Rng(SEED));
+    let mut resample = || Vec::from_iter((0..count).map(|_| random.below(count as u64) as usize));
     let mut means: Vec<f64> = (0..RESAMPLES).map(|_| mean_ratio_in(points, &resample())).collect();
     means.sort_by(f64::total_cmp);
     let tail = RESAMPLES / 40;

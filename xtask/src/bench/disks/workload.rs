@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::client::{Client, Request};
-use super::statistics::Random;
+use super::statistics::SEED;
+use crate::prove::writer::Rng;
 
 /// The size of each disk.
 pub const DISK_SIZE: u64 = 512 << 20;
@@ -16,8 +17,8 @@ const MIB: usize = 1 << 20;
 /// The numbers of all blocks of a disk, in random order.
 static SHUFFLED: LazyLock<Vec<u64>> = LazyLock::new(|| {
     let mut blocks: Vec<u64> = (0..DISK_SIZE / BLOCK as u64).collect();
-    let mut random = Random::default();
-    (1..blocks.len()).for_each(|last| blocks.swap(last, random.below(last + 1)));
+    let mut random = Rng(SEED);
+    (1..blocks.len()).for_each(|last| blocks.swap(last, random.below(last as u64 + 1) as usize));
     blocks
 });
 
@@ -102,13 +103,13 @@ pub struct Load {
     client: Box<dyn Client>,
     /// The requests so far, by `Access`.
     positions: [usize; 2],
-    random: Random,
+    random: Rng,
 }
 
 impl Load {
     pub fn new(client: Box<dyn Client>) -> Load {
         LazyLock::force(&SHUFFLED);
-        Load { client, positions: [0; 2], random: Random::default() }
+        Load { client, positions: [0; 2], random: Rng(SEED) }
     }
 
     /// Submits requests for `duration`, or until the disk is covered once. Returns their number

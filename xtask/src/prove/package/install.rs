@@ -69,12 +69,12 @@ pub fn install(system: &Container) -> Result<()> {
 
 /// `mount` and `umount` of a block device that is not in fstab.
 pub fn mount_by_hand(system: &Container, bed: &Bed) -> Result<()> {
-    let device = bed.device.0.display();
+    let device = bed.device.path().display();
     system.run("mkdir /mnt/by-hand /mnt/bind")?;
     system
         .expect_failure(&format!("mount -t lunfs {device} /mnt/by-hand"), "nothing was mounted")?;
     system.run(&format!("lunfs format --label ds0 {device}"))?;
-    let name = bed.device.0.file_name().unwrap_or_default().display();
+    let name = bed.device.path().file_name().unwrap_or_default().display();
     system.expect(&format!("udevadm test /sys/class/block/{name}"), "LUNFS_VOLUME=1")?;
     system.run(&format!("mount -t lunfs {device} /mnt/by-hand -o host=b,ro"))?;
     system.expect("findmnt -nro FSTYPE,VFS-OPTIONS /mnt/by-hand", "fuse.lunfs ro,")?;
@@ -107,8 +107,8 @@ fn clean(source: &impl std::fmt::Display) -> String {
 
 /// Sets up the next boot. The volume stays mounted by hand, so the shutdown must order that too.
 pub fn configure(system: &Container, bed: &Bed) -> Result<()> {
-    shell::output(shell::command("mke2fs", ["-q", "-F", "-t", "ext4"]).arg(&bed.device.0))?;
-    let device = bed.device.0.display();
+    shell::output(shell::command("mke2fs", ["-q", "-F", "-t", "ext4"]).arg(bed.device.path()))?;
+    let device = bed.device.path().display();
     system.run(STAND_INS)?;
     system.run(&format!(
         "systemctl start iscsid open-iscsi multipathd

@@ -19,9 +19,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use lunfs_harness::LoopDevice;
 
 use super::{Measurement, Params};
-use crate::{package, shell, target_dir};
+use crate::{package, target_dir};
 use container::Container;
 
 const RELEASES: [&str; 2] = ["bookworm", "trixie"];
@@ -38,7 +39,7 @@ struct Bed {
 
 impl Bed {
     fn boot(&self) -> Result<Container> {
-        Container::boot(&self.tree, &self.dir, &self.device.0)
+        Container::boot(&self.tree, &self.dir, self.device.path())
     }
 }
 
@@ -74,7 +75,9 @@ fn prepare(release: &str, dir: &Path, packages: &[PathBuf; 2], seed: u64) -> Res
     fs::copy(&packages[0], shared.join("old.deb"))?;
     fs::copy(&packages[1], shared.join("new.deb"))?;
     guest::prepare(&shared)?;
-    let device = LoopDevice::new(&dir.join("device.img"))?;
+    let image = dir.join("device.img");
+    fs::File::create(&image)?.set_len(2 << 30)?;
+    let device = LoopDevice::over(&image)?;
     Ok(Bed { tree: tree::get(release)?, dir: dir.to_owned(), shared, device, seed })
 }
 
@@ -104,21 +107,4 @@ fn run_on(bed: &Bed) -> Result<[(&'static str, Duration); 2]> {
     install::remove(&system)?;
     system.power_off()?;
     Ok([("vhost-user-blk", vhost), ("NBD", nbd)])
-}
-
-/// A loop device over a new file, detached on drop.
-struct LoopDevice(PathBuf);
-
-impl LoopDevice {
-    fn new(file: &Path) -> Result<LoopDevice> {
-        fs::File::create(file)?.set_len(2 << 30)?;
-        let mut losetup = shell::command("losetup", ["--find", "--show", "--direct-io=on"]);
-        Ok(LoopDevice(shell::output(losetup.arg(file))?.trim().into()))
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        let _ = shell::output(shell::command("losetup", ["--detach"]).arg(&self.0));
-    }
 }

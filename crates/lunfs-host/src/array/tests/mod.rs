@@ -403,9 +403,9 @@ fn logical_blocks_of_either_size_work_on_luns_of_either_size() {
         assert_eq!((written, a.read(AT, 4096).await), (Ok(Compared::Written), Ok(new)));
     });
     let san = San::new(Config { block_size: 4096, ..Config::default() });
-    let Some(device) = LoopDevice::attach(san.image.path(), 4096) else { return };
+    let device = LoopDevice::attach(san.image.path(), 4096);
     block_on(async {
-        let source = Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
+        let source = Arc::new(Source::open(device.path(), Access::ReadWrite).unwrap());
         let a = join(
             array(Array::over(Box::new(san.cables("a")), &source, scsi::probe).await.unwrap()),
             1,

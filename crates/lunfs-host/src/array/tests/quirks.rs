@@ -94,9 +94,9 @@ fn a_lun_without_fua_is_flushed_only_if_it_has_a_cache() {
 #[test]
 fn a_block_smaller_than_that_of_the_lun_is_not_written() {
     let san = San::new(Config { block_size: 4096, ..Config::default() });
-    let Some(device) = LoopDevice::attach(san.image.path(), 4096) else { return };
+    let device = LoopDevice::attach(san.image.path(), 4096);
     block_on(async {
-        let source = Arc::new(Source::open(&device.node, Access::ReadWrite).unwrap());
+        let source = Arc::new(Source::open(device.path(), Access::ReadWrite).unwrap());
         let a = array(Array::over(Box::new(san.cables("a")), &source, scsi::probe).await.unwrap());
         let result = a.write_once(PathId(0), AT, vec![1; 512], Instant::FAR).await;
         assert!(matches!(result, Err(IoError::Failed(why)) if why.contains("blocks of 4096")));

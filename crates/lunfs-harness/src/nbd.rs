@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use super::LIMIT;
+use crate::LIMIT;
 
 pub const READ: u16 = 0;
 pub const WRITE: u16 = 1;
@@ -14,6 +14,8 @@ pub const TRIM: u16 = 4;
 pub const WRITE_ZEROES: u16 = 6;
 pub const BLOCK_STATUS: u16 = 7;
 pub const FUA: u16 = 1;
+
+pub const HEADER_LEN: usize = 28;
 
 const GO: u32 = 7;
 const STRUCTURED: u32 = 8;
@@ -41,12 +43,7 @@ impl Client {
 
     /// The same with other metadata contexts, all of which must be there.
     pub fn connect_for(socket: &Path, contexts: &[&str]) -> Client {
-        let stream = UnixStream::connect(socket).expect("connect");
-        stream.set_read_timeout(Some(LIMIT)).expect("a limit");
-        stream.set_write_timeout(Some(LIMIT)).expect("a limit");
-        let mut client = Client { stream, size: 0, cookie: 0 };
-        assert_eq!(client.receive(18), b"NBDMAGICIHAVEOPT\0\x03");
-        client.send(&[0, 0, 0, 3]);
+        let mut client = Client::greet(socket);
         client.option(STRUCTURED, b"");
         let word = |len: usize| u32::try_from(len).expect("short").to_be_bytes();
         let mut wanted = [[0; 4], word(contexts.len())].concat();
@@ -55,10 +52,29 @@ impl Client {
         }
         let set = client.option(SET_CONTEXT, &wanted).into_iter().filter(|(kind, _)| *kind == 4);
         assert_eq!(set.count(), contexts.len(), "the contexts are set");
-        let reply = client.option(GO, &[0; 6]);
-        let export = reply.iter().find(|(kind, data)| *kind == 3 && data[..2] == [0, 0]);
-        client.size = number(&export.expect("NBD_INFO_EXPORT").1[2..10]);
+        client.go()
+    }
+
+    /// Connects without structured replies. The caller parses the simple ones.
+    pub fn connect_simple(socket: &Path) -> UnixStream {
+        Client::greet(socket).go().stream
+    }
+
+    fn greet(socket: &Path) -> Client {
+        let stream = UnixStream::connect(socket).expect("connect");
+        stream.set_read_timeout(Some(LIMIT)).expect("a limit");
+        stream.set_write_timeout(Some(LIMIT)).expect("a limit");
+        let mut client = Client { stream, size: 0, cookie: 0 };
+        assert_eq!(client.receive(18), b"NBDMAGICIHAVEOPT\0\x03");
+        client.send(&[0, 0, 0, 3]);
         client
+    }
+
+    fn go(mut self) -> Client {
+        let reply = self.option(GO, &[0; 6]);
+        let export = reply.iter().find(|(kind, data)| *kind == 3 && data[..2] == [0, 0]);
+        self.size = number(&export.expect("NBD_INFO_EXPORT").1[2..10]);
+        self
     }
 
     /// Sends an option and returns the type and data of each reply.
@@ -91,15 +107,7 @@ impl Client {
     /// Sends a request; returns its cookie.
     pub fn request(&mut self, kind: u16, flags: u16, at: u64, len: u32, payload: &[u8]) -> u64 {
         self.cookie += 1;
-        let head = [
-            &0x2560_9513_u32.to_be_bytes()[..],
-            &flags.to_be_bytes(),
-            &kind.to_be_bytes(),
-            &self.cookie.to_be_bytes(),
-            &at.to_be_bytes(),
-            &len.to_be_bytes(),
-        ];
-        self.send(&[&head.concat(), payload].concat());
+        self.send(&[&header(kind, flags, self.cookie, at, len), payload].concat());
         self.cookie
     }
 
@@ -171,6 +179,14 @@ impl Client {
             Err(e) => assert_eq!(e.kind(), std::io::ErrorKind::ConnectionReset),
         }
     }
+}
+
+/// Encodes a request without its payload.
+pub fn header(kind: u16, flags: u16, cookie: u64, at: u64, len: u32) -> [u8; HEADER_LEN] {
+    let command = u32::from(flags) << 16 | u32::from(kind);
+    let [cookie, at] = [cookie, at].map(|number| [(number >> 32) as u32, number as u32]);
+    let words = [0x2560_9513, command, cookie[0], cookie[1], at[0], at[1], len];
+    words.map(u32::to_be_bytes).as_flattened().try_into().expect("seven words")
 }
 
 fn number(bytes: &[u8]) -> u64 {

@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use super::{Fixture, wait_until};
+use crate::{Fixture, program, wait_until};
 
 /// Starts a script with the path of one file on each host. `None` if Python is missing.
 pub fn start(fixture: &Fixture, script: &str, hosts: &[&str]) -> Option<Child> {
@@ -11,7 +11,7 @@ pub fn start(fixture: &Fixture, script: &str, hosts: &[&str]) -> Option<Child> {
     command
         .args(["-c", script])
         .args(paths)
-        .env("LUNFS", env!("CARGO_BIN_EXE_lunfs"))
+        .env("LUNFS", program())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());

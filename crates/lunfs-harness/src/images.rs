@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
-use super::{Fixture, Host, run_ok, stderr_of};
+use crate::{Fixture, Host, run_ok, stderr_of};
 
 pub const MIB: u64 = 1 << 20;
 
 /// A mounted volume, and an `image.raw` with 1 MiB of data in 8 MiB.
+#[track_caller]
 pub fn setup(test: &str) -> Option<(Fixture, Host)> {
     if Command::new("qemu-img").arg("--version").output().is_err() {
         eprintln!("skipped: qemu-img is needed");

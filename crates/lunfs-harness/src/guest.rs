@@ -19,7 +19,7 @@ use rustix::net::{
 };
 use rustix::process::Signal;
 
-use super::{Fixture, Host, LIMIT, daemon_of, stderr_of};
+use crate::{Fixture, Host, LIMIT, daemon_of, stderr_of};
 
 pub const READ: u32 = 0;
 pub const WRITE: u32 = 1;

@@ -1,28 +1,14 @@
-//! Fixtures for tests on real mounts: an image, its hosts, and command runners.
-
-#![allow(dead_code, reason = "each file of tests uses a part of it")]
-
-pub mod disks;
-pub mod guest;
-pub mod images;
-pub mod nbd;
-pub mod python;
-pub mod web;
+//! A test's directory with an image, its hosts, and the commands on them. Failures panic.
 
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
-use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-/// Timeout for detecting a hang, generous enough for a loaded system.
-pub const LIMIT: Duration = Duration::from_secs(120);
+use crate::{mounts, process, wait_until};
 
 /// A test's directory, with a formatted image and mount points.
 pub struct Fixture(pub PathBuf);
@@ -50,23 +36,29 @@ impl Fixture {
             eprintln!("skipped: root and /dev/fuse are needed");
             return None;
         }
-        // Not in /tmp, which may be tmpfs without direct I/O. The file name is included because
-        // test binaries run concurrently and may use the same test name.
-        let file = Path::new(std::panic::Location::caller().file()).file_stem();
-        let dir = format!("{}-{test}", file.and_then(|file| file.to_str()).unwrap_or_default());
-        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(dir);
-        let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).expect("a directory for the test");
-        let fixture = Fixture(dir);
+        let fixture = Fixture::empty(test);
         let made = fixture.lunfs(&["format", "--size", "256M", "volume.img"]);
         assert!(made.status.success(), "{}", stderr_of(&made));
         Some(fixture)
     }
 
+    /// A directory without an image.
+    #[track_caller]
+    pub fn empty(test: &str) -> Fixture {
+        // Not in /tmp, which may be tmpfs without direct I/O. The file name is included because
+        // test programs run concurrently and may use the same test name.
+        let file = Path::new(std::panic::Location::caller().file()).file_stem();
+        let name = format!("{}-{test}", file.unwrap_or_default().display());
+        let dir = profile_dir().with_file_name("tmp").join(name);
+        let _ = fs::remove_dir_all(&dir);
+        fs::create_dir_all(&dir).expect("a directory for the test");
+        Fixture(dir)
+    }
+
     pub fn command(&self, arguments: &[&str]) -> Command {
         // Under nohup, child processes would inherit an ignored SIGHUP.
         let mut command = Command::new("env");
-        command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_lunfs")]);
+        command.arg("--default-signal=HUP").arg(program());
         command.args(arguments).current_dir(&self.0).stdin(Stdio::null());
         command
     }
@@ -96,18 +88,11 @@ impl Fixture {
         let point = self.0.join(name);
         fs::create_dir_all(&point).expect("a mount point");
         let log = self.0.join(format!("{name}.log"));
-        let mut leader = self
-            .command(&["mount", "--foreground", "--host", name, "volume.img", name, "--log"])
-            .arg(log)
-            .envs(variables.iter().copied())
-            .process_group(0)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("lunfs starts");
-        let mut line = String::new();
-        let message = leader.stdout.take().expect("it is piped");
-        BufReader::new(message).read_line(&mut line).expect("read a line");
+        let mut command =
+            self.command(&["mount", "--foreground", "--host", name, "volume.img", name, "--log"]);
+        command.arg(log).envs(variables.iter().copied()).stderr(Stdio::null());
+        let mut leader = process::start_group(&mut command).expect("lunfs starts");
+        let line = process::first_line(&mut leader).expect("a line");
         assert!(line.starts_with("mounted"), "{line}");
         Host { point, leader }
     }
@@ -131,16 +116,15 @@ impl Drop for Fixture {
 
 impl Host {
     pub fn signal(&self, signal: Signal) {
-        let _ = rustix::process::kill_process_group(Pid::from_child(&self.leader), signal);
+        process::signal_group(&self.leader, signal);
     }
 
     pub fn kill(&mut self) {
-        self.signal(Signal::KILL);
-        let _ = self.leader.wait();
+        process::kill_group(&mut self.leader);
     }
 
     pub fn is_mounted(&self) -> bool {
-        is_mounted(&self.point)
+        mounts::is_mounted(&self.point)
     }
 
     /// Waits for the parent, which also exits after its daemon was killed.
@@ -152,43 +136,59 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         self.kill();
-        let _ = rustix::mount::unmount(&self.point, UnmountFlags::FORCE | UnmountFlags::DETACH);
+        mounts::detach(&self.point);
     }
 }
 
-/// A mount(8) mount, unmounted on drop.
-pub struct Mounted(pub PathBuf);
+/// A background mount, unmounted on drop.
+pub struct Mount<'p>(&'p Fixture, &'static str);
 
-impl Mounted {
-    pub fn at(point: PathBuf, arguments: &[&str]) -> Mounted {
-        let made = Command::new("mount").args(arguments).arg(&point).status();
-        assert!(made.expect("mount starts").success(), "{arguments:?}");
-        Mounted(point)
+impl<'p> Mount<'p> {
+    pub fn new(fixture: &'p Fixture, source: &str, name: &'static str) -> Mount<'p> {
+        fs::create_dir_all(fixture.0.join(name)).expect("a mount point");
+        let log = format!("{name}.log");
+        run_ok(fixture, &["mount", source, name, "--host", name, "--log", &log]);
+        Mount(fixture, name)
+    }
+
+    pub fn write(&self, name: &str) {
+        let file = File::create(self.0.0.join(self.1).join(name)).expect("a file");
+        file.write_all_at(name.as_bytes(), 0).and_then(|()| file.sync_all()).expect("a write");
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.0.0.join(self.1)).expect("a directory");
+        let mut names: Vec<String> = entries
+            .map(|e| e.expect("an entry").file_name().into_string().expect("UTF-8"))
+            .collect();
+        names.sort();
+        names
+    }
+
+    pub fn unmount(self) {
+        run_ok(self.0, &["unmount", self.1]);
     }
 }
 
-impl Drop for Mounted {
+impl Drop for Mount<'_> {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg(&self.0).status();
+        let _ = self.0.lunfs(&["unmount", "--force", self.1]);
     }
 }
 
-pub fn is_mounted(point: &Path) -> bool {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").expect("the mount table");
-    let point = format!(" {} ", point.display());
-    mounts.lines().any(|line| line.contains(&point))
+/// The `lunfs` that cargo has built for the running test program.
+pub fn program() -> PathBuf {
+    profile_dir().join("lunfs")
+}
+
+/// Test programs are in `target/debug/deps`.
+fn profile_dir() -> PathBuf {
+    let test = std::env::current_exe().expect("a test has a program");
+    test.ancestors().nth(2).expect("it is in cargo's directory").to_owned()
 }
 
 pub fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).trim().to_owned()
-}
-
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !condition() {
-        assert!(began.elapsed() < LIMIT, "{what}: not within {LIMIT:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 pub fn daemon_of(fixture: &Fixture, host: &Host) -> Pid {
@@ -197,17 +197,6 @@ pub fn daemon_of(fixture: &Fixture, host: &Host) -> Pid {
     number_after(&String::from_utf8_lossy(&info.stdout), "\"pid\":")
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
         .expect("the daemon's PID")
-}
-
-pub fn parent_of(process: Pid) -> Pid {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
-    let parent = number_after(&status, "PPid:\t").expect("it has one");
-    i32::try_from(parent).ok().and_then(Pid::from_raw).expect("a process")
-}
-
-pub fn is_running(process: Pid) -> bool {
-    let status = fs::read_to_string(format!("/proc/{process}/status"));
-    status.is_ok_and(|status| !status.contains("State:\tZ"))
 }
 
 pub fn slot_of(fixture: &Fixture, name: &str) -> u64 {
@@ -221,12 +210,6 @@ pub fn slot_of(fixture: &Fixture, name: &str) -> u64 {
 pub fn number_after(text: &str, key: &str) -> Option<u64> {
     let (_, rest) = text.split_once(key)?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
-}
-
-/// Whether the process is blocked in a FUSE request.
-pub fn is_blocked_in_fuse(process: &Child) -> bool {
-    let stack = fs::read_to_string(format!("/proc/{}/wchan", process.id())).unwrap_or_default();
-    stack.contains("request_wait_answer") || stack.contains("fuse")
 }
 
 /// Runs a command that must succeed and returns its stdout.
@@ -253,10 +236,4 @@ pub fn problems(fixture: &Fixture, mount: &str) -> Vec<String> {
 /// Opens a file in the test's directory for reading and writing.
 pub fn open(fixture: &Fixture, path: &str) -> File {
     File::options().read(true).write(true).open(fixture.0.join(path)).expect("it can be opened")
-}
-
-/// Whether the process is blocked on a Unix socket.
-pub fn is_blocked_on_socket(process: &Child) -> bool {
-    let stack = fs::read_to_string(format!("/proc/{}/wchan", process.id())).unwrap_or_default();
-    stack.contains("unix_stream")
 }

@@ -1,0 +1,37 @@
+//! What tests and scenarios on real mounts share.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `wait` | polling, and the time after which anything counts as hung |
+//! | `scratch`, `loop_device`, [`mounts`] | temporary files, devices and mounts, removed on drop |
+//! | [`process`] | starting, signalling and observing the processes of a host |
+//! | `fixture` | a test's directory with a volume, its hosts, and the `lunfs` commands on it |
+//! | [`nbd`], [`guest`] | clients of the exports |
+//! | [`images`], [`python`], [`web`] | images to import, scripts, and a web server |
+//!
+//! Invariant: it depends on no other crate of the workspace, so xtask builds without the core.
+
+#![forbid(unsafe_code)]
+#![expect(missing_docs, reason = "the constants and accessors of fixtures need no comment")]
+
+mod fixture;
+pub mod guest;
+pub mod images;
+mod loop_device;
+pub mod mounts;
+pub mod nbd;
+pub mod process;
+pub mod python;
+mod scratch;
+mod wait;
+pub mod web;
+
+pub use fixture::{
+    Fixture, Host, Mount, daemon_of, json, number_after, open, problems, program, run_ok, slot_of,
+    stderr_of,
+};
+pub use loop_device::LoopDevice;
+pub use mounts::{Mounted, is_mounted};
+pub use process::{is_blocked_in_fuse, is_blocked_on_socket, is_running, parent_of};
+pub use scratch::Scratch;
+pub use wait::{LIMIT, wait_until, wait_within};

@@ -1,0 +1,83 @@
+//! The processes of a host: a process group whose leader is `lunfs mount --foreground`.
+
+use std::fs;
+use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal};
+
+/// Starts `command` as the leader of a new group.
+pub fn start_group(command: &mut Command) -> io::Result<Child> {
+    command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()
+}
+
+/// Waits for the first line of a leader, which starts with `mounted` if the mount works.
+pub fn first_line(leader: &mut Child) -> io::Result<String> {
+    let mut reader = BufReader::new(leader.stdout.take().expect("stdout is piped"));
+    let mut line = String::new();
+    reader.read_line(&mut line)?;
+    // Drain the rest, or a full pipe would block the host.
+    std::thread::spawn(move || io::copy(&mut reader, &mut io::sink()));
+    Ok(line.trim().to_owned())
+}
+
+/// Sends a signal to every process of a group.
+pub fn signal_group(leader: &Child, signal: Signal) {
+    let _ = rustix::process::kill_process_group(Pid::from_child(leader), signal);
+}
+
+/// Kills all processes of a group at once, and reaps the leader.
+pub fn kill_group(leader: &mut Child) {
+    signal_group(leader, Signal::KILL);
+    let _ = leader.wait();
+}
+
+/// The processes of a group that are still running, zombies not counted.
+pub fn members(group: u32) -> Vec<u32> {
+    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
+    entries
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .filter(|pid| stat(pid).is_some_and(|stat| stat.group == group && !stat.is_zombie))
+        .collect()
+}
+
+pub fn parent_of(process: Pid) -> Pid {
+    Pid::from_raw(stat(process).expect("it runs").parent).expect("it has a parent")
+}
+
+pub fn is_running(process: Pid) -> bool {
+    stat(process).is_some_and(|stat| !stat.is_zombie)
+}
+
+/// Whether the process is blocked in a FUSE request.
+pub fn is_blocked_in_fuse(process: &Child) -> bool {
+    let function = wait_channel(process);
+    function.contains("request_wait_answer") || function.contains("fuse")
+}
+
+/// Whether the process is blocked on a Unix socket.
+pub fn is_blocked_on_socket(process: &Child) -> bool {
+    wait_channel(process).contains("unix_stream")
+}
+
+fn wait_channel(process: &Child) -> String {
+    fs::read_to_string(format!("/proc/{}/wchan", process.id())).unwrap_or_default()
+}
+
+struct Stat {
+    is_zombie: bool,
+    parent: i32,
+    group: u32,
+}
+
+fn stat(pid: impl std::fmt::Display) -> Option<Stat> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let is_zombie = fields.next()? == "Z";
+    Some(Stat {
+        is_zombie,
+        parent: fields.next()?.parse().ok()?,
+        group: fields.next()?.parse().ok()?,
+    })
+}
