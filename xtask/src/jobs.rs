@@ -109,7 +109,7 @@ impl Job {
     }
 }
 
-/// Isolation needs root. Without it, the tests that mount are skipped anyway.
+/// Isolation needs root. Without it, the tests that mount are ignored anyway.
 fn isolated(program: &Path) -> Command {
     if !rustix::process::geteuid().is_root() {
         return Command::new(program);

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use crate::{mounts, process, wait_until};
+use crate::{mounts, needs, process, wait_until};
 
 /// A test's directory, with a formatted image and mount points.
 pub struct Fixture(pub PathBuf);
@@ -28,18 +28,14 @@ impl Fixture {
         });
     }
 
-    /// `None` if mounting is not possible.
+    /// A directory with a formatted `volume.img`. Needs `fuse`.
     #[track_caller]
-    pub fn new(test: &str) -> Option<Fixture> {
-        let fuse = File::options().read(true).write(true).open("/dev/fuse");
-        if !rustix::process::geteuid().is_root() || fuse.is_err() {
-            eprintln!("skipped: root and /dev/fuse are needed");
-            return None;
-        }
+    pub fn new(test: &str) -> Fixture {
+        assert_eq!(needs::unmet("fuse"), None);
         let fixture = Fixture::empty(test);
         let made = fixture.lunfs(&["format", "--size", "256M", "volume.img"]);
         assert!(made.status.success(), "{}", stderr_of(&made));
-        Some(fixture)
+        fixture
     }
 
     /// A directory without an image.

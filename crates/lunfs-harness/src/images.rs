@@ -10,16 +10,12 @@ pub const MIB: u64 = 1 << 20;
 
 /// A mounted volume, and an `image.raw` with 1 MiB of data in 8 MiB.
 #[track_caller]
-pub fn setup(test: &str) -> Option<(Fixture, Host)> {
-    if Command::new("qemu-img").arg("--version").output().is_err() {
-        eprintln!("skipped: qemu-img is needed");
-        return None;
-    }
-    let fixture = Fixture::new(test)?;
+pub fn setup(test: &str) -> (Fixture, Host) {
+    let fixture = Fixture::new(test);
     let image = File::create(fixture.0.join("image.raw")).expect("an image");
     image.set_len(8 * MIB).and_then(|()| image.write_all_at(&data(), MIB)).expect("a write");
     let mount = fixture.mount("a");
-    Some((fixture, mount))
+    (fixture, mount)
 }
 
 pub fn data() -> Vec<u8> {

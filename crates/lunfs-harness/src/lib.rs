@@ -2,6 +2,7 @@
 //!
 //! | module | owns |
 //! |---|---|
+//! | [`needs`] | probes for root, devices and programs |
 //! | `wait` | polling, and the time after which anything counts as hung |
 //! | `scratch`, `loop_device`, [`mounts`] | temporary files, devices and mounts, removed on drop |
 //! | [`process`] | starting, signalling and observing the processes of a host |
@@ -20,6 +21,7 @@ pub mod images;
 mod loop_device;
 pub mod mounts;
 pub mod nbd;
+pub mod needs;
 pub mod process;
 pub mod python;
 mod scratch;

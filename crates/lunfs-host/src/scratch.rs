@@ -65,13 +65,12 @@ pub fn heartbeat_of(slot: SlotNo, pid: u32) -> Heartbeat {
 }
 
 /// Makes `fdatasync` fail with EIO in this thread and its future children. io_uring is unaffected.
-pub fn fail_flushes() -> bool {
-    fail_syscall(libc::SYS_fdatasync, libc::EIO)
+pub fn fail_flushes() {
+    fail_syscall(libc::SYS_fdatasync, libc::EIO);
 }
 
-/// Makes a system call fail with `error` in this thread and its future children. Returns `false`,
-/// and reports the test as skipped, if seccomp is unavailable.
-pub fn fail_syscall(call: libc::c_long, error: i32) -> bool {
+/// Makes a system call fail with `error` in this thread and its future children.
+pub fn fail_syscall(call: libc::c_long, error: i32) {
     let step = |code: u32, jf: u8, k: u32| libc::sock_filter {
         code: u16::try_from(code).expect("a small number"),
         jt: 0,
@@ -94,11 +93,7 @@ pub fn fail_syscall(call: libc::c_long, error: i32) -> bool {
     let mode = libc::SECCOMP_MODE_FILTER;
     // SAFETY: the program and the filter it points to are valid for the whole call.
     let set = unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) };
-    if no_new_privs != 0 || set != 0 {
-        eprintln!("skipped: seccomp is unavailable");
-        return false;
-    }
-    true
+    assert_eq!((no_new_privs, set), (0, 0), "seccomp is unavailable");
 }
 
 /// Runs the test `name` of this crate again as a process of its own, with `LUNFS_CHILD` set to

@@ -1,6 +1,4 @@
 //! The control socket with misbehaving clients.
-//!
-//! Needs root and /dev/fuse; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -16,6 +14,7 @@ use hosts::{Host, TestVolume, send_request};
 use lunfs_harness::LIMIT;
 use lunfs_host::MountExit;
 use lunfs_host::control::Request;
+use lunfs_needs::test_needs;
 use lunfs_testkit::XorShift;
 use serde_json::Value;
 
@@ -50,9 +49,9 @@ fn assert_alive(host: &Host) {
     assert_eq!(fs::read(host.path("alive")).unwrap(), b"yes");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_mount_survives_malformed_requests() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let deep = [b"[".repeat(50_000), b"\n".to_vec()].concat();
     let long = [b"x".repeat(3 << 20), b"\n".to_vec()].concat();
@@ -87,9 +86,9 @@ fn a_mount_survives_malformed_requests() {
 }
 
 /// Each client used a descriptor and a buffer, forever if it never read its response.
-#[test]
+#[test_needs(fuse)]
 fn idle_clients_are_limited_and_release_their_connections() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let mut idle: Vec<UnixStream> = (0..CALLERS_MAX).map(|_| connect(&host)).collect();
     for stream in idle.iter_mut().take(20) {

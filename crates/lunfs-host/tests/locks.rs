@@ -1,6 +1,4 @@
 //! Cluster-wide `flock` and `fcntl` locks.
-//!
-//! Needs root and /dev/fuse; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -12,6 +10,7 @@ use std::time::Duration;
 
 use hosts::{Host, TestVolume};
 use lunfs_harness::wait_until;
+use lunfs_needs::test_needs;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
@@ -33,9 +32,9 @@ fn is_locked(file: &File) -> bool {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn flock_holds_between_hosts_until_the_last_close() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (here, there) = (open(&a, "f"), open(&b, "f"));
     here.lock_shared().unwrap();
@@ -55,9 +54,9 @@ fn flock_holds_between_hosts_until_the_last_close() {
 }
 
 /// `fcntl` locks belong to a process. This process is a separate lock owner on each host.
-#[test]
+#[test_needs(fuse)]
 fn fcntl_locks_hold_between_hosts_until_any_close() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (here, there) = (open(&a, "f"), open(&b, "f"));
     let lock = FlockOperation::NonBlockingLockExclusive;
@@ -77,27 +76,21 @@ fn fcntl_locks_hold_between_hosts_until_any_close() {
 }
 
 /// `flock` of util-linux, which waits for the lock and then runs `sleep`.
-fn spawn_waiter(host: &Host) -> Option<Child> {
+fn spawn_waiter(host: &Host) -> Child {
     let mut command = Command::new("flock");
     command.arg(host.path("f")).args(["sleep", "100"]).stdin(Stdio::null());
-    match command.spawn() {
-        Ok(child) => Some(child),
-        Err(e) => {
-            eprintln!("skipped: flock(1): {e}");
-            None
-        }
-    }
+    command.spawn().unwrap()
 }
 
 /// The kernel delivers no signal, not even SIGKILL, while it waits for our reply.
-#[test]
+#[test_needs(fuse)]
 fn a_process_that_waits_for_a_lock_can_be_killed() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let here = open(&a, "f");
     here.lock().unwrap();
     for host in [&a, &b] {
-        let Some(mut child) = spawn_waiter(host) else { return };
+        let mut child = spawn_waiter(host);
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(child.try_wait().unwrap(), None, "it waits");
         child.kill().unwrap();

@@ -1,6 +1,4 @@
 //! A volume in an image file, mounted through FUSE and used by ordinary system calls.
-//!
-//! Needs root and /dev/fuse; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -18,13 +16,14 @@ use lunfs_host::MountConfig;
 use lunfs_host::control::{Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::{MountExit, serve_mount};
+use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// Such a request was delivered to the enclosing mount.
-#[test]
+#[test_needs(fuse)]
 fn a_request_for_a_mount_that_is_gone_reaches_no_other() {
-    let Some(fixture) = TestVolume::new() else { return };
-    let (outer, other) = (fixture.mount("a"), TestVolume::new().expect("there was one"));
+    let fixture = TestVolume::new();
+    let (outer, other) = (fixture.mount("a"), TestVolume::new());
     fs::create_dir(outer.path("inner")).unwrap();
     let inner = Host::start(&other.image(), "b", outer.path("inner"));
     let mount = find_mount(&inner.point).unwrap();
@@ -34,9 +33,9 @@ fn a_request_for_a_mount_that_is_gone_reaches_no_other() {
     assert_eq!(send_request(&outer.path("inner"), &Request::Info).unwrap()["name"], "a");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn files_survive_an_unmount() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     fs::create_dir(host.path("dir")).unwrap();
     let data = pattern(7, 5 << 20);
@@ -60,9 +59,9 @@ fn files_survive_an_unmount() {
     assert_eq!(host.unmount(), MountExit::Unmounted);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn two_mounts_of_one_image_see_each_other_at_once() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for round in 0..5_u32 {
         let (here, there) = if round % 2 == 0 { (&a, &b) } else { (&b, &a) };
@@ -88,9 +87,9 @@ fn two_mounts_of_one_image_see_each_other_at_once() {
     assert_eq!(b.unmount(), MountExit::Unmounted);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn an_open_append_handle_follows_remote_appends() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let open =
         |host: &Host| OpenOptions::new().append(true).create(true).open(host.path("log")).unwrap();
@@ -107,9 +106,9 @@ fn an_open_append_handle_follows_remote_appends() {
 
 /// A name that another host creates between the kernel's lookup and create must open normally, and
 /// O_EXCL must succeed on only one host.
-#[test]
+#[test_needs(fuse)]
 fn hosts_that_create_the_same_name_at_once_agree() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let race = |exclusive: bool| {
         let start = std::sync::Barrier::new(2);
@@ -140,9 +139,9 @@ fn hosts_that_create_the_same_name_at_once_agree() {
     b.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn basic_system_calls_follow_posix() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let name = host.path("file");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&name).unwrap();
@@ -187,9 +186,9 @@ fn basic_system_calls_follow_posix() {
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn copy_file_range_keeps_holes_and_sees_remote_writes() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let open = |host: &Host, name: &str| {
         let mut options = OpenOptions::new();
@@ -229,9 +228,9 @@ fn copy_file_range_keeps_holes_and_sees_remote_writes() {
     b.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn extended_attributes_keep_their_sizes() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let name = host.path("file");
     fs::write(&name, b"x").unwrap();
@@ -263,9 +262,9 @@ fn extended_attributes_keep_their_sizes() {
 }
 
 /// As docs/guarantees.md lists it.
-#[test]
+#[test_needs(fuse)]
 fn unsupported_fallocate_modes_are_refused() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let file = File::create(host.path("file")).unwrap();
     file.write_all_at(&[1; 8192], 0).unwrap();
@@ -281,9 +280,9 @@ fn unsupported_fallocate_modes_are_refused() {
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_writer_without_privileges_loses_set_id_bits() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let name = host.path("program");
     fs::write(&name, b"x").unwrap();
@@ -299,26 +298,23 @@ fn a_writer_without_privileges_loses_set_id_bits() {
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse, python)]
 fn shared_memory_maps_reach_the_volume() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     fs::write(host.path("mapped"), vec![b'.'; 8192]).unwrap();
     let script = "import mmap,sys\nf=open(sys.argv[1],'r+b')\nm=mmap.mmap(f.fileno(),8192)\n\
                   m[4096:4100]=b'mmap'\nm.flush()\n";
     let path = host.path("mapped");
     let status = std::process::Command::new("python3").args(["-c", script]).arg(&path).status();
-    match status {
-        Ok(status) => assert!(status.success()),
-        Err(e) => eprintln!("skipped in part: no python3: {e}"),
-    }
+    assert!(status.unwrap().success());
     assert_eq!(&fs::read(&path).unwrap()[4096..4100], b"mmap");
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_busy_mount_names_its_user_and_can_be_forced() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     fs::write(host.path("held"), b"x").unwrap();
     let mut user = std::process::Command::new("sleep").arg("60").current_dir(&host.point).spawn();
@@ -336,9 +332,9 @@ fn a_busy_mount_names_its_user_and_can_be_forced() {
     user.wait().unwrap();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn umount_by_the_administrator_frees_the_slot() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let mut host = fixture.mount("a");
     fs::write(host.path("kept"), b"x").unwrap();
     let status = std::process::Command::new("umount").arg(&host.point).status().unwrap();
@@ -349,9 +345,9 @@ fn umount_by_the_administrator_frees_the_slot() {
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn the_control_socket_serves_queries() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::create_dir(a.path("dir")).unwrap();
     fs::write(a.path("dir/file"), b"x").unwrap();
@@ -375,9 +371,9 @@ fn the_control_socket_serves_queries() {
     b.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn many_files_are_listed_once_each() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     for index in 0..500 {
         File::create(host.path(&format!("a rather long name of a file, number {index:04}")))
@@ -392,9 +388,9 @@ fn many_files_are_listed_once_each() {
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_second_mount_on_a_mount_point_is_refused() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let image = fixture.image();
     let point = host.point.clone();
@@ -428,9 +424,9 @@ fn a_second_mount_on_a_mount_point_is_refused() {
     host.unmount();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn files_support_o_direct() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).custom_flags(0x4000);
@@ -444,10 +440,10 @@ fn files_support_o_direct() {
 
 /// After SIGKILL during writes, the other host continues and sees all durable data, and the dead
 /// mount returns ENOTCONN.
-#[test]
+#[test_needs(fuse)]
 fn a_killed_host_is_taken_over() {
     HostProcess::run_if_child();
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let mut victim = HostProcess::start(&fixture, "a_killed_host_is_taken_over", "victim");
     let survivor = fixture.mount("survivor");
     fs::create_dir(victim.point.join("dir")).unwrap();
@@ -479,10 +475,10 @@ fn a_killed_host_is_taken_over() {
 }
 
 /// The daemon must implement O_SYNC and O_DSYNC: the kernel only passes the flags on.
-#[test]
+#[test_needs(fuse)]
 fn a_synchronous_write_survives_a_kill() {
     HostProcess::run_if_child();
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let mut victim = HostProcess::start(&fixture, "a_synchronous_write_survives_a_kill", "victim");
     let survivor = fixture.mount("survivor");
     let mut options = OpenOptions::new();
@@ -498,19 +494,19 @@ fn a_synchronous_write_survives_a_kill() {
 
 /// After a failed asynchronous extending write, the kernel truncates the file to the size it knows.
 /// That lost data appended by another host.
-#[test]
+#[test_needs(fuse)]
 fn a_failed_direct_write_preserves_remote_appends() {
     an_asynchronous_write_that_fails(libc::O_DIRECT);
 }
 
 /// Since Linux 6.16 the same happens without O_DIRECT.
-#[test]
+#[test_needs(fuse)]
 fn a_failed_write_preserves_remote_appends() {
     an_asynchronous_write_that_fails(0);
 }
 
 fn an_asynchronous_write_that_fails(flags: i32) {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let mut options = OpenOptions::new();
@@ -543,9 +539,9 @@ fn filled(path: &Path) -> File {
 
 /// The kernel does not truncate after a synchronous write. A much later truncate by the application
 /// was mistaken for the kernel's, and succeeded without effect.
-#[test]
+#[test_needs(fuse)]
 fn an_explicit_truncate_after_a_failed_write_takes_effect() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let a = fixture.mount("a");
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let file = OpenOptions::new().write(true).open(a.path("log")).unwrap();

@@ -1,5 +1,4 @@
-//! `unmount` reports the users of a busy mount and leaves them intact. Skipped without root and
-//! /dev/fuse.
+//! `unmount` reports the users of a busy mount and leaves them intact.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -8,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lunfs_harness::{Fixture, Host, LoopDevice, Mounted, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 
 /// A namespace created by one test would pin the mounts of all concurrent tests.
 fn one_at_a_time() -> MutexGuard<'static, ()> {
@@ -72,10 +72,10 @@ fn text(path: &Path) -> &str {
 }
 
 /// Regression: `unmount` reported success, and the process in the container lost its file.
-#[test]
+#[test_needs(fuse)]
 fn process_in_another_namespace_keeps_its_files() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("namespace") else { return };
+    let fixture = Fixture::new("namespace");
     let mut a = fixture.mount("a");
     let mut writer = NamespacedProcess::start(&a, "exec 3>>$1/file");
     let message = fixture.refused(&["unmount", "a"]);
@@ -91,10 +91,10 @@ fn process_in_another_namespace_keeps_its_files() {
 }
 
 /// A namespace without open files may still access its copy of the mount later.
-#[test]
+#[test_needs(fuse)]
 fn idle_namespace_is_reported() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("copy") else { return };
+    let fixture = Fixture::new("copy");
     let a = fixture.mount("a");
     let mut idle = NamespacedProcess::start(&a, "exec 3>/dev/null");
     let message = fixture.refused(&["unmount", "a"]);
@@ -107,10 +107,10 @@ fn idle_namespace_is_reported() {
     assert!(!a.is_mounted(), "{message}");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn bind_mount_is_reported() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("bind") else { return };
+    let fixture = Fixture::new("bind");
     let a = fixture.mount("a");
     fs::create_dir(fixture.0.join("other")).expect("a mount point");
     let other = Mounted::at(fixture.0.join("other"), &["--bind", text(&a.point)]);
@@ -122,10 +122,10 @@ fn bind_mount_is_reported() {
 }
 
 /// umount(8) leaves bind mounts in place; the daemon exits after the last one.
-#[test]
+#[test_needs(fuse)]
 fn daemon_serves_bind_mounts_after_umount() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("plain") else { return };
+    let fixture = Fixture::new("plain");
     let mut a = fixture.mount("a");
     fs::create_dir(fixture.0.join("other")).expect("a mount point");
     let other = Mounted::at(fixture.0.join("other"), &["--bind", text(&a.point)]);
@@ -141,10 +141,10 @@ fn daemon_serves_bind_mounts_after_umount() {
     assert_eq!(fs::read_to_string(b.point.join("alive")).expect("the file persists"), "still");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn submount_is_reported_and_never_detached() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("below") else { return };
+    let fixture = Fixture::new("below");
     let mut a = fixture.mount("a");
     fs::create_dir(a.point.join("tmp")).expect("a mount point");
     let tmp = Mounted::at(a.point.join("tmp"), &["-t", "tmpfs", "tmpfs"]);
@@ -160,10 +160,10 @@ fn submount_is_reported_and_never_detached() {
     a.wait_for_exit();
 }
 
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn loop_device_is_reported_and_its_mount_is_kept() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("loops") else { return };
+    let fixture = Fixture::new("loops");
     let mut a = fixture.mount("a");
     let disk = a.point.join("disk.img");
     File::create(&disk).and_then(|file| file.set_len(32 << 20)).expect("a disk");
@@ -197,10 +197,10 @@ fn loop_device_is_reported_and_its_mount_is_kept() {
 
 /// Regression: every path appears to be below a container's root. With such a root on the mount,
 /// any mounted loop device prevented the unmount.
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn chroot_on_the_mount_does_not_match_unrelated_loop_devices() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("container") else { return };
+    let fixture = Fixture::new("container");
     let mut a = fixture.mount("a");
     let disk = fixture.0.join("disk.img");
     File::create(&disk).and_then(|file| file.set_len(32 << 20)).expect("a disk");
@@ -219,10 +219,10 @@ fn chroot_on_the_mount_does_not_match_unrelated_loop_devices() {
     a.wait_for_exit();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_path_inside_is_not_the_mount() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("path") else { return };
+    let fixture = Fixture::new("path");
     let a = fixture.mount("a");
     fs::create_dir(a.point.join("dir")).expect("a directory");
     let message = fixture.refused(&["unmount", "a/dir"]);
@@ -247,18 +247,19 @@ fn a_path_inside_is_not_the_mount() {
 }
 
 /// A namespace pinned by a file has no process, so it cannot be discovered.
-#[test]
+#[test_needs(fuse)]
 fn daemon_serves_an_undiscovered_namespace() {
     let _alone = one_at_a_time();
-    let Some(fixture) = Fixture::new("unseen") else { return };
+    let fixture = Fixture::new("unseen");
     let mut a = fixture.mount("a");
-    let kept = fixture.0.join("namespace");
+    // The kernel pins a namespace only on a mount that is not shared.
+    let dir = fixture.0.join("private");
+    fs::create_dir(&dir).expect("a mount point");
+    let _private = Mounted::at(dir.clone(), &["--bind", "--make-private", text(&dir)]);
+    let kept = dir.join("namespace");
     File::create(&kept).expect("a file for it");
     let made = Command::new("unshare").arg(format!("--mount={}", text(&kept))).arg("true").status();
-    if !made.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: no namespace can be kept where mounts are shared");
-        return;
-    }
+    assert!(made.expect("unshare starts").success());
     let kept = Mounted(kept);
     let message = fixture.refused(&["unmount", "a"]);
     assert!(message.contains("is gone, but the file system is in use elsewhere"), "{message}");

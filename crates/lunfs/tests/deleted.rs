@@ -1,9 +1,10 @@
-//! Deleting a file that is open on another host. Skipped without root and /dev/fuse.
+//! Deleting a file that is open on another host.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use lunfs_harness::{Fixture, Host, wait_until};
+use lunfs_needs::test_needs;
 use rustix::fs::statvfs;
 use rustix::io::Errno;
 
@@ -20,9 +21,9 @@ fn open(host: &Host, name: &str) -> File {
 }
 
 /// Regression: a VM got ESTALE when its open and locked image was deleted on another host.
-#[test]
+#[test_needs(fuse)]
 fn an_open_and_locked_file_outlives_its_deletion_on_another_host() {
-    let Some(fixture) = Fixture::new("deleted") else { return };
+    let fixture = Fixture::new("deleted");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(b.point.join("first"), "").expect("writes");
     let before = free(&b);

@@ -1,4 +1,4 @@
-//! Disks, snapshots and clones on two hosts. Skipped without root and /dev/fuse.
+//! Disks, snapshots and clones on two hosts.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::{Command, Stdio};
 
 use lunfs_harness::{Fixture, json, open, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -26,9 +27,9 @@ fn wait_until_released(fixture: &Fixture, path: &str) {
     wait_until("the end of its use", || open(fixture, path).read_at(&mut [0], 0).is_ok());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_clone_on_another_host_begins_with_the_snapshot() {
-    let Some(fixture) = Fixture::new("disk-clone") else { return };
+    let fixture = Fixture::new("disk-clone");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/vm.raw", "--size", "8M"]);
     let (first, second) = (bytes(3 * MIB, 1), bytes(2 * MIB, 9));
@@ -94,9 +95,9 @@ fn a_clone_on_another_host_begins_with_the_snapshot() {
 }
 
 /// Regression: `disk delete` only counted the deleted snapshots, and `mv` over a disk was silent.
-#[test]
+#[test_needs(fuse)]
 fn deleted_snapshots_are_named_and_can_be_kept() {
-    let Some(fixture) = Fixture::new("disk-deleted-snapshots") else { return };
+    let fixture = Fixture::new("disk-deleted-snapshots");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     for disk in ["a/vm", "a/db", "a/bare"] {
         run_ok(&fixture, &["disk", "create", disk, "--size", "1M"]);
@@ -133,10 +134,10 @@ fn deleted_snapshots_are_named_and_can_be_kept() {
 }
 
 /// Only a plain rename logged them.
-#[test]
+#[test_needs(fuse)]
 fn a_whiteout_rename_over_a_disk_logs_the_deleted_snapshots() {
     use rustix::fs::{CWD, RenameFlags, renameat_with};
-    let Some(fixture) = Fixture::new("disk-whiteout") else { return };
+    let fixture = Fixture::new("disk-whiteout");
     let a = fixture.mount("a");
     run_ok(&fixture, &["disk", "create", "a/vm", "--size", "1M"]);
     run_ok(&fixture, &["snapshot", "create", "a/vm@monday"]);
@@ -146,9 +147,9 @@ fn a_whiteout_rename_over_a_disk_logs_the_deleted_snapshots() {
     fixture.wait_for_log("a", |line| line.contains("was deleted") && line.contains("monday"));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_disk_is_a_file_on_the_mount() {
-    let Some(fixture) = Fixture::new("disk-file") else { return };
+    let fixture = Fixture::new("disk-file");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/d", "--size", "4M"]);
     let info = fs::metadata(fixture.0.join("b/d")).expect("exists");
@@ -187,9 +188,9 @@ fn a_disk_is_a_file_on_the_mount() {
     assert_eq!(&seen, b"open");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_disk_belongs_to_the_host_that_uses_it() {
-    let Some(fixture) = Fixture::new("disk-busy") else { return };
+    let fixture = Fixture::new("disk-busy");
     let (mut a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/d", "--size", "4M"]);
     run_ok(&fixture, &["disk", "create", "a/other", "--size", "4M"]);
@@ -239,9 +240,9 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
     run_ok(&fixture, &["disk", "delete", "b/d"]);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn rollback_requires_an_unused_disk() {
-    let Some(fixture) = Fixture::new("disk-rollback") else { return };
+    let fixture = Fixture::new("disk-rollback");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/d", "--size", "4M"]);
     open(&fixture, "a/d").write_all_at(&bytes(4 * MIB, 1), 0).expect("a write");
@@ -269,9 +270,9 @@ fn rollback_requires_an_unused_disk() {
     assert!(read(&fixture, "b/d") == bytes(8 * MIB, 2));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn disk_grows_and_shrinks() {
-    let Some(fixture) = Fixture::new("disk-resize") else { return };
+    let fixture = Fixture::new("disk-resize");
     let _a = fixture.mount("a");
     run_ok(&fixture, &["disk", "create", "a/d", "--size", "4M"]);
     open(&fixture, "a/d").write_all_at(&bytes(4 * MIB, 1), 0).expect("a write");
@@ -297,9 +298,9 @@ fn disk_grows_and_shrinks() {
     assert_eq!(len(), 4 * MIB);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn allocation_follows_the_provisioning_mode() {
-    let Some(fixture) = Fixture::new("disk-formats") else { return };
+    let fixture = Fixture::new("disk-formats");
     let _a = fixture.mount("a");
     let allocated = |format| {
         let path = format!("a/{format}");
@@ -321,9 +322,9 @@ fn allocation_follows_the_provisioning_mode() {
 }
 
 /// A partial disk must never pass for a complete one.
-#[test]
+#[test_needs(fuse)]
 fn interrupted_create_publishes_no_disk() {
-    let Some(fixture) = Fixture::new("disk-signal") else { return };
+    let fixture = Fixture::new("disk-signal");
     let _a = fixture.mount("a");
     let (disk, partial) = (fixture.0.join("a/d"), fixture.0.join("a/d.partial"));
     let eager = ["disk", "create", "a/d", "--size", "200M", "--format", "eager"];
@@ -356,9 +357,9 @@ fn interrupted_create_publishes_no_disk() {
     assert!(disk.exists() && !partial.exists());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn disks_are_listed_recursively() {
-    let Some(fixture) = Fixture::new("disk-list") else { return };
+    let fixture = Fixture::new("disk-list");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     fs::create_dir_all(fixture.0.join("a/deep/er")).expect("directories");
     // More names than fit into one reply.
@@ -390,9 +391,9 @@ fn disks_are_listed_recursively() {
     assert!(message.contains("not on a mounted lunfs volume"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn invalid_commands_change_nothing() {
-    let Some(fixture) = Fixture::new("disk-refused") else { return };
+    let fixture = Fixture::new("disk-refused");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/d", "--size", "1M"]);
     run_ok(&fixture, &["snapshot", "create", "a/d@s"]);
@@ -446,9 +447,9 @@ fn invalid_commands_change_nothing() {
 
 /// Regression: another host renamed and recreated a shell's working directory, and `lunfs disk
 /// delete` deleted the disk in the new one.
-#[test]
+#[test_needs(fuse)]
 fn renamed_working_directory_is_not_confused_with_its_replacement() {
-    let Some(fixture) = Fixture::new("renamed") else { return };
+    let fixture = Fixture::new("renamed");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::create_dir(a.point.join("vms")).expect("a directory");
     let here = a.point.join("vms");
@@ -471,9 +472,9 @@ fn renamed_working_directory_is_not_confused_with_its_replacement() {
 }
 
 /// Regression: `disk resize --shrink` followed a user's symlink and truncated another user's disk.
-#[test]
+#[test_needs(fuse)]
 fn symlink_to_another_users_disk_is_not_followed() {
-    let Some(fixture) = Fixture::new("disk-links") else { return };
+    let fixture = Fixture::new("disk-links");
     let _a = fixture.mount("a");
     for (name, user) in [("alice", 61_234), ("bob", 61_235)] {
         let dir = fixture.0.join("a").join(name);
@@ -518,9 +519,9 @@ fn symlink_to_another_users_disk_is_not_followed() {
     assert_eq!(json(&fixture, &["disk", "info", "a/bob/disk"])["size"], MIB);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn proxmox_plugin_passes_its_tests() {
-    let Some(fixture) = Fixture::new("proxmox") else { return };
+    let fixture = Fixture::new("proxmox");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/proxmox/test/plugin.t");
     let output = Command::new("timeout")

@@ -1,5 +1,4 @@
-//! Image locks, format checks and serials of exports. Skipped without root and /dev/fuse; some
-//! tests also need qemu-io.
+//! Image locks, format checks and serials of exports.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -10,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use lunfs_harness::guest::{GET_ID, Guest, WRITE};
 use lunfs_harness::nbd::{Client, FUA};
 use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::fs::{FlockOperation, flock, listxattr, removexattr};
 use serde_json::{Value, json};
 
@@ -56,14 +56,6 @@ impl Drop for QemuIo {
     }
 }
 
-fn lacks_qemu() -> bool {
-    let lacks = Command::new("qemu-io").arg("--version").output().is_err();
-    if lacks {
-        eprintln!("skipped: qemu-io is needed");
-    }
-    lacks
-}
-
 /// Writes to an image with qemu-io and returns the error; empty on success.
 fn qemu_writes(image: &Path) -> String {
     let output =
@@ -73,12 +65,9 @@ fn qemu_writes(image: &Path) -> String {
 }
 
 /// Regression: any host could export the image of a running VM for writing.
-#[test]
+#[test_needs(fuse, qemu)]
 fn exports_and_qemu_exclude_each_other_on_every_host() {
-    let Some(fixture) = Fixture::new("image-locks") else { return };
-    if lacks_qemu() {
-        return;
-    }
+    let fixture = Fixture::new("image-locks");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     drop(image(&a, "vm.raw"));
     let (on_a, on_b) = (a.point.join("vm.raw"), b.point.join("vm.raw"));
@@ -123,12 +112,9 @@ fn exports_and_qemu_exclude_each_other_on_every_host() {
 }
 
 /// A dead host's locks are released. After a remount, the image is locked for the waiting VM again.
-#[test]
+#[test_needs(fuse, qemu)]
 fn image_locks_end_with_the_host_and_are_restored_at_remount() {
-    let Some(fixture) = Fixture::new("image-host-dies") else { return };
-    if lacks_qemu() {
-        return;
-    }
+    let fixture = Fixture::new("image-host-dies");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     drop(image(&a, "vm.raw"));
     let mut guest = Guest::connect(&lunfs_harness::guest::export(&fixture, "a/vm.raw", &[]));
@@ -141,9 +127,9 @@ fn image_locks_end_with_the_host_and_are_restored_at_remount() {
     wait_until("the end of the dead host", || qemu_writes(&b.point.join("vm.raw")).is_empty());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn locked_file_is_not_exported() {
-    let Some(fixture) = Fixture::new("image-flock") else { return };
+    let fixture = Fixture::new("image-flock");
     let a = fixture.mount("a");
     let file = image(&a, "vm.raw");
     flock(&file, FlockOperation::NonBlockingLockExclusive).expect("it is free");
@@ -157,9 +143,9 @@ fn locked_file_is_not_exported() {
 }
 
 /// Regression: the guest saw a corrupt disk, or one with an extra sector.
-#[test]
+#[test_needs(fuse)]
 fn non_raw_image_needs_an_explicit_format() {
-    let Some(fixture) = Fixture::new("image-format") else { return };
+    let fixture = Fixture::new("image-format");
     let a = fixture.mount("a");
     image(&a, "vm.qcow2").write_all_at(HEADER, 0).expect("a write");
     image(&a, "vm.vhd").write_all_at(&vhd_footer(), MIB - 512).expect("a write");
@@ -176,9 +162,9 @@ fn non_raw_image_needs_an_explicit_format() {
 }
 
 /// A guest may write any header to its disk, which must remain exportable.
-#[test]
+#[test_needs(fuse)]
 fn a_raw_disk_stays_raw_whatever_its_guest_writes() {
-    let Some(fixture) = Fixture::new("image-raw") else { return };
+    let fixture = Fixture::new("image-raw");
     let a = fixture.mount("a");
     drop((image(&a, "head.raw"), image(&a, "end.raw")));
     run_ok(&fixture, &["disk", "create", "a/disk", "--size", "1M"]);
@@ -204,9 +190,9 @@ fn a_raw_disk_stays_raw_whatever_its_guest_writes() {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn the_last_sector_of_a_shrunk_file_is_inspected_although_it_was_cached() {
-    let Some(fixture) = Fixture::new("image-shrunk") else { return };
+    let fixture = Fixture::new("image-shrunk");
     let a = fixture.mount("a");
     let file = image(&a, "vm.raw");
     file.write_all_at(&vec![1; 2 << 20], 0).expect("a write");
@@ -237,12 +223,9 @@ fn serial(fixture: &Fixture, path: &str) -> String {
 }
 
 /// Regression: the first disks of two volumes had one serial, and a guest mounted the wrong one.
-#[test]
+#[test_needs(fuse)]
 fn disks_of_different_volumes_have_different_serials() {
-    let (Some(one), Some(other)) = (Fixture::new("serial-one"), Fixture::new("serial-other"))
-    else {
-        return;
-    };
+    let (one, other) = (Fixture::new("serial-one"), Fixture::new("serial-other"));
     let (a, _other) = (one.mount("a"), other.mount("a"));
     let mut seen = Vec::new();
     for fixture in [&one, &other] {
@@ -284,9 +267,9 @@ fn disks_of_different_volumes_have_different_serials() {
 
 /// Regression: a converted disk shared its serial with its first snapshot, which is the former
 /// plain file. Duplicate serials in a copy of the volume gave no warning.
-#[test]
+#[test_needs(fuse)]
 fn snapshot_has_its_own_serial_and_duplicates_are_reported() {
-    let Some(fixture) = Fixture::new("serial-copy") else { return };
+    let fixture = Fixture::new("serial-copy");
     let a = fixture.mount("a");
     drop(image(&a, "vm.raw"));
     run_ok(&fixture, &["disk", "adopt", "a/vm.raw"]);
@@ -309,9 +292,9 @@ fn snapshot_has_its_own_serial_and_duplicates_are_reported() {
 }
 
 /// Regression: new disks of a volume and its copy got the same addresses, and so the same serials.
-#[test]
+#[test_needs(fuse)]
 fn disks_made_after_resignature_differ_from_those_of_the_original() {
-    let Some(fixture) = Fixture::new("serial-resignature") else { return };
+    let fixture = Fixture::new("serial-resignature");
     {
         let before = fixture.mount("a");
         run_ok(&fixture, &["disk", "create", "a/old", "--size", "1M"]);
@@ -355,9 +338,9 @@ fn disks_made_after_resignature_differ_from_those_of_the_original() {
 
 /// Regression: old disks were recognised by the time of the first mount after an upgrade. With a
 /// slow clock, or for a disk that 0.1.0 created later, the serial changed under the guest.
-#[test]
+#[test_needs(fuse)]
 fn disks_made_by_version_0_1_0_keep_their_serials() {
-    let Some(fixture) = Fixture::new("serial-old") else { return };
+    let fixture = Fixture::new("serial-old");
     let a = fixture.mount("a");
     run_ok(&fixture, &["disk", "create", "a/disk", "--size", "1M"]);
     run_ok(&fixture, &["snapshot", "create", "a/disk@s"]);
@@ -385,12 +368,9 @@ fn disks_made_by_version_0_1_0_keep_their_serials() {
 
 /// Regression: QEMU locks a disk at open, but a host owns it only from the first I/O. In between,
 /// another host could delete it with its snapshots.
-#[test]
+#[test_needs(fuse, qemu)]
 fn a_disk_that_is_locked_on_another_host_is_neither_deleted_nor_rolled_back() {
-    let Some(fixture) = Fixture::new("image-locked-disk") else { return };
-    if lacks_qemu() {
-        return;
-    }
+    let fixture = Fixture::new("image-locked-disk");
     let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/vm", "--size", "1M"]);
     run_ok(&fixture, &["snapshot", "create", "a/vm@s"]);

@@ -1,4 +1,4 @@
-//! NBD exports. Skipped without root and /dev/fuse.
+//! NBD exports.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -10,6 +10,7 @@ use lunfs_harness::nbd::{
     BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES,
 };
 use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 
 const MIB: u64 = 1 << 20;
 const EPERM: u64 = 1;
@@ -40,9 +41,9 @@ fn bytes(len: usize) -> Vec<u8> {
     (0..len).map(|at| u8::try_from(at % 251).expect("small") + 1).collect()
 }
 
-#[test]
+#[test_needs(fuse)]
 fn client_writes_reach_the_file() {
-    let Some(fixture) = Fixture::new("nbd-file") else { return };
+    let fixture = Fixture::new("nbd-file");
     let a = fixture.mount("a");
     let socket = export(&fixture, &a, 8 * MIB, &[]);
     let info = fs::metadata(&socket).expect("exists");
@@ -86,9 +87,9 @@ fn overwrite(client: &mut Client, byte: u8) {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn the_cached_map_follows_snapshots_trims_and_writes_through_the_mount() {
-    let Some(fixture) = Fixture::new("nbd-cache") else { return };
+    let fixture = Fixture::new("nbd-cache");
     let a = fixture.mount("a");
     run_ok(&fixture, &["disk", "create", "a/vm", "--size", "8M"]);
     run_ok(&fixture, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
@@ -112,9 +113,9 @@ fn the_cached_map_follows_snapshots_trims_and_writes_through_the_mount() {
     drop((client, file, a));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn cached_and_logged_writes_survive_the_daemon_in_their_order() {
-    let Some(fixture) = Fixture::new("nbd-restart") else { return };
+    let fixture = Fixture::new("nbd-restart");
     let mut a = fixture.mount("a");
     let socket = export(&fixture, &a, 8 * MIB, &[]);
     let mut client = Client::connect(&socket);
@@ -135,9 +136,9 @@ fn cached_and_logged_writes_survive_the_daemon_in_their_order() {
     assert!(client.read(4 * MIB, 3 << 20) == Ok(bytes(1 << 20).repeat(3)));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn trim_and_write_zeroes_change_the_allocation() {
-    let Some(fixture) = Fixture::new("nbd-holes") else { return };
+    let fixture = Fixture::new("nbd-holes");
     let a = fixture.mount("a");
     let mut client = Client::connect(&export(&fixture, &a, 16 * MIB, &[]));
     let all = 16 << 20;
@@ -165,9 +166,9 @@ fn trim_and_write_zeroes_change_the_allocation() {
     assert_eq!(client.execute(WRITE_ZEROES, 0, 5, 9, b"").err(), None);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn invalid_requests_affect_only_their_connection() {
-    let Some(fixture) = Fixture::new("nbd-garbage") else { return };
+    let fixture = Fixture::new("nbd-garbage");
     let a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
@@ -196,9 +197,9 @@ fn invalid_requests_affect_only_their_connection() {
     assert_eq!(client.read(0, 4).as_deref(), Ok(&[0; 4][..]), "the others are unaffected");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn stalled_client_does_not_block_others() {
-    let Some(fixture) = Fixture::new("nbd-deaf") else { return };
+    let fixture = Fixture::new("nbd-deaf");
     let a = fixture.mount("a");
     let socket = export(&fixture, &a, 64 * MIB, &[]);
     let mut client = Client::connect(&socket);
@@ -215,9 +216,9 @@ fn stalled_client_does_not_block_others() {
     assert!(cookies.is_empty(), "each was completed once");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn writes_fail_on_a_read_only_export_and_a_full_volume() {
-    let Some(fixture) = Fixture::new("nbd-refused") else { return };
+    let fixture = Fixture::new("nbd-refused");
     let a = fixture.mount("a");
     let socket = export(&fixture, &a, 1 << 30, &["--read-only"]);
     let mut client = Client::connect(&socket);
@@ -234,9 +235,9 @@ fn writes_fail_on_a_read_only_export_and_a_full_volume() {
     client.write(FUA, 0, &some).expect("and can be used");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn only_a_stale_socket_is_replaced() {
-    let Some(fixture) = Fixture::new("nbd-socket") else { return };
+    let fixture = Fixture::new("nbd-socket");
     let mut a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     let again = ["export", "nbd", "a/vm.raw", "--socket", "vm.sock"];
@@ -270,9 +271,9 @@ fn only_a_stale_socket_is_replaced() {
 
 /// Regression: probing the socket, as a refused export does, acquired the disk and excluded all
 /// other hosts until `unexport`.
-#[test]
+#[test_needs(fuse)]
 fn probing_an_export_does_not_acquire_its_disk() {
-    let Some(fixture) = Fixture::new("nbd-look") else { return };
+    let fixture = Fixture::new("nbd-look");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     run_ok(&fixture, &["disk", "create", "a/vm.raw", "--size", "1M"]);
     run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "vm.sock"]);
@@ -289,9 +290,9 @@ fn probing_an_export_does_not_acquire_its_disk() {
     wait_until("the end of its use", || write().is_ok());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn unexport_accepts_a_socket_or_a_file() {
-    let Some(fixture) = Fixture::new("nbd-unexport") else { return };
+    let fixture = Fixture::new("nbd-unexport");
     let a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     assert!(fixture.lunfs(&["unexport", "vm.sock"]).status.success());
@@ -314,9 +315,9 @@ fn unexport_accepts_a_socket_or_a_file() {
 }
 
 /// Regression: a trailing `@` was stripped, and the export of another file was stopped.
-#[test]
+#[test_needs(fuse)]
 fn unexport_takes_names_as_exports_shows_them() {
-    let Some(fixture) = Fixture::new("nbd-names") else { return };
+    let fixture = Fixture::new("nbd-names");
     let a = fixture.mount("a");
     for (name, named, socket) in [("vm", "a/vm", "1.sock"), ("vm@", "a/vm@@", "2.sock")] {
         fs::write(a.point.join(name), "a disk").expect("a file");
@@ -326,9 +327,9 @@ fn unexport_takes_names_as_exports_shows_them() {
     assert!(fixture.0.join("1.sock").exists() && !fixture.0.join("2.sock").exists());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn new_client_sees_the_grown_size() {
-    let Some(fixture) = Fixture::new("nbd-grown") else { return };
+    let fixture = Fixture::new("nbd-grown");
     let a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     let mut before = Client::connect(&socket);
@@ -346,9 +347,14 @@ fn new_client_sees_the_grown_size() {
 }
 
 /// A disconnected client retries, and its first attempt must not land after the second.
-#[test]
+#[test_needs(fuse)]
 fn file_with_requests_in_flight_is_not_exported_again() {
-    let Some(fixture) = Fixture::new("nbd-past") else { return };
+    assert!((0..5).any(|_| export_again_behind_a_stopped_host()), "the machine is too slow");
+}
+
+/// Returns `false` if the stopped host may have been taken over before the second export.
+fn export_again_behind_a_stopped_host() -> bool {
+    let fixture = Fixture::new("nbd-past");
     let a = fixture.mount("a");
     let b = fixture.mount("b");
     let socket = export(&fixture, &a, MIB, &[]);
@@ -362,8 +368,7 @@ fn file_with_requests_in_flight_is_not_exported_again() {
     let again = ["export", "nbd", "a/vm.raw", "--socket", "vm.sock"];
     let early = fixture.lunfs(&again);
     if stopped.elapsed() > TAKEOVER_MIN {
-        println!("skipped: too slow, the stopped host was already taken over");
-        return;
+        return false;
     }
     let message = stderr_of(&early);
     assert_eq!(early.status.code(), Some(1), "{message}");
@@ -372,11 +377,12 @@ fn file_with_requests_in_flight_is_not_exported_again() {
     wait_until("old requests complete", || fixture.lunfs(&again).status.success());
     let seen = Client::connect(&socket).read(0, 4096);
     assert!(seen == Ok(vec![1; 4096]), "the old write completed");
+    true
 }
 
-#[test]
+#[test_needs(fuse)]
 fn unmount_waits_for_clients_unless_it_is_forced() {
-    let Some(fixture) = Fixture::new("nbd-unmount") else { return };
+    let fixture = Fixture::new("nbd-unmount");
     let mut a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
@@ -398,9 +404,9 @@ fn unmount_waits_for_clients_unless_it_is_forced() {
 }
 
 /// Another host may already own the files, so no further request may be acknowledged.
-#[test]
+#[test_needs(fuse)]
 fn self_fence_disconnects_clients() {
-    let Some(fixture) = Fixture::new("nbd-stop") else { return };
+    let fixture = Fixture::new("nbd-stop");
     let mut a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
@@ -412,9 +418,9 @@ fn self_fence_disconnects_clients() {
 }
 
 /// umount(8) does not know about clients. A lingering daemon is better than a VM losing its disk.
-#[test]
+#[test_needs(fuse)]
 fn daemon_serves_clients_after_umount() {
-    let Some(fixture) = Fixture::new("nbd-umount") else { return };
+    let fixture = Fixture::new("nbd-umount");
     let mut a = fixture.mount("a");
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);

@@ -1,12 +1,13 @@
-//! `lunfs fence` and `lunfs tune` on a volume of one machine. Skipped without root and /dev/fuse.
+//! `lunfs fence` and `lunfs tune` on a volume of one machine.
 
 use std::fs::{self, File};
 
 use lunfs_harness::{Fixture, json, run_ok};
+use lunfs_needs::test_needs;
 
-#[test]
+#[test_needs(fuse)]
 fn fence_ends_a_live_host_and_keeps_its_synced_data() {
-    let Some(fixture) = Fixture::new("fence") else { return };
+    let fixture = Fixture::new("fence");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(b.point.join("letter"), "precious").expect("a file");
     let held = File::open(b.point.join("letter")).expect("it exists");
@@ -22,9 +23,9 @@ fn fence_ends_a_live_host_and_keeps_its_synced_data() {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn tune_changes_the_timing_of_an_unmounted_volume_only() {
-    let Some(fixture) = Fixture::new("tune") else { return };
+    let fixture = Fixture::new("tune");
     let mut a = fixture.mount("a");
     fixture.refused(&["tune", "--timing", "quick", "volume.img"]);
     run_ok(&fixture, &["unmount", a.point.to_str().expect("UTF-8")]);

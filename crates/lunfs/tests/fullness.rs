@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use lunfs_harness::{Fixture, json, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use serde_json::Value;
 
 const BLOCK: u64 = 4096;
@@ -17,9 +18,9 @@ fn space_events(fixture: &Fixture) -> Vec<String> {
     reply.map(|reply| reply["fullness"].as_str().expect("a word").to_owned()).collect()
 }
 
-#[test]
+#[test_needs(fuse)]
 fn low_space_is_reported() {
-    let Some(fixture) = Fixture::new("fullness") else { return };
+    let fixture = Fixture::new("fullness");
     let _a = fixture.mount("a");
     let info = json(&fixture, &["info", "a"]);
     assert_eq!(info["fullness"], "enough");
@@ -39,9 +40,9 @@ fn low_space_is_reported() {
 }
 
 /// Regression: `df` reported unusable space, and one user could consume the root reserve.
-#[test]
+#[test_needs(fuse)]
 fn df_reports_the_space_of_users_and_root() {
-    let Some(fixture) = Fixture::new("fullness-df") else { return };
+    let fixture = Fixture::new("fullness-df");
     let _a = fixture.mount("a");
     let dir = fixture.0.join("a/theirs");
     fs::create_dir(&dir).expect("a directory");

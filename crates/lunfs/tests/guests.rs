@@ -1,4 +1,4 @@
-//! vhost-user-blk exports. Skipped without root and /dev/fuse.
+//! vhost-user-blk exports.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -9,15 +9,16 @@ use lunfs_harness::guest::{
     DISCARD, FLUSH, GET_ID, Guest, READ, WRITE, ZERO, bytes, disk, export, listed,
 };
 use lunfs_harness::{Fixture, is_blocked_on_socket, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use lunfs_testkit::XorShift;
 
 const MIB: u64 = 1 << 20;
 const FAILED: u8 = 1;
 const UNKNOWN: u8 = 2;
 
-#[test]
+#[test_needs(fuse)]
 fn guest_writes_reach_the_file() {
-    let Some(fixture) = Fixture::new("guest-file") else { return };
+    let fixture = Fixture::new("guest-file");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -53,9 +54,9 @@ fn guest_writes_reach_the_file() {
     assert_eq!(guest.clear(DISCARD, 0, 1, 1), Err(UNKNOWN), "a flag that is not offered");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn guest_is_notified_of_a_new_size() {
-    let Some(fixture) = Fixture::new("guest-grown") else { return };
+    let fixture = Fixture::new("guest-grown");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", MIB);
     let mut guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));
@@ -73,9 +74,9 @@ fn guest_is_notified_of_a_new_size() {
     assert_eq!(guest.sectors(), 6144);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn protocol_error_disconnects_only_the_client() {
-    let Some(fixture) = Fixture::new("guest-garbage") else { return };
+    let fixture = Fixture::new("guest-garbage");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -112,9 +113,9 @@ fn protocol_error_disconnects_only_the_client() {
 }
 
 /// Accessing a truncated mapping raises SIGBUS, which the daemon must survive.
-#[test]
+#[test_needs(fuse)]
 fn daemon_survives_truncated_guest_memory() {
-    let Some(fixture) = Fixture::new("guest-memory") else { return };
+    let fixture = Fixture::new("guest-memory");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 8 * MIB);
     file.write_all_at(&bytes(4096), 0).expect("a write");
@@ -132,9 +133,9 @@ fn daemon_survives_truncated_guest_memory() {
     assert_eq!(seen, [9; 4096]);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn snapshot_export_is_read_only() {
-    let Some(fixture) = Fixture::new("guest-snapshot") else { return };
+    let fixture = Fixture::new("guest-snapshot");
     let a = fixture.mount("a");
     let expect_success = |arguments: &[&str]| {
         let output = fixture.lunfs(arguments);
@@ -168,9 +169,9 @@ fn snapshot_export_is_read_only() {
     assert!(listed(&fixture).contains("\"exports\":[]"), "{}", listed(&fixture));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_disk_has_one_guest_and_loses_it_by_force_only() {
-    let Some(fixture) = Fixture::new("guest-alone") else { return };
+    let fixture = Fixture::new("guest-alone");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", MIB);
     let socket = export(&fixture, "a/vm.raw", &["--queues", "2", "--read-only"]);
@@ -253,9 +254,9 @@ fn run_workload(guest: &mut Guest, file: &File, contents: &mut [u8], rounds: u64
     assert!(seen == contents, "the mount shows the same");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn direct_and_copied_io_are_coherent() {
-    let Some(fixture) = Fixture::new("guest-ways") else { return };
+    let fixture = Fixture::new("guest-ways");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 8 * MIB);
     let mut contents = vec![0; 8 << 20];
@@ -278,9 +279,9 @@ fn direct_and_copied_io_are_coherent() {
 
 /// The mount allocated a block, the guest overwrote it directly, and the daemon died before the map
 /// was committed. The guest then read zeroes.
-#[test]
+#[test_needs(fuse)]
 fn a_write_to_an_uncommitted_block_survives_the_daemon() {
-    let Some(fixture) = Fixture::new("guest-uncommitted") else { return };
+    let fixture = Fixture::new("guest-uncommitted");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -293,9 +294,9 @@ fn a_write_to_an_uncommitted_block_survives_the_daemon() {
     assert_eq!(guest.execute(READ, MIB / 512, b"", 4096), Ok(vec![2; 4096]));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_migration_learns_of_every_page_that_the_server_writes() {
-    let Some(fixture) = Fixture::new("guest-dirty-log") else { return };
+    let fixture = Fixture::new("guest-dirty-log");
     let a = fixture.mount("a");
     let _file = disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -325,9 +326,9 @@ fn a_migration_learns_of_every_page_that_the_server_writes() {
 
 /// In-flight requests are repeated after a reconnect, acknowledged writes persist, and the direct
 /// I/O grants of the old connection block no one.
-#[test]
+#[test_needs(fuse)]
 fn disconnect_releases_all_grants() {
-    let Some(fixture) = Fixture::new("guest-leaves") else { return };
+    let fixture = Fixture::new("guest-leaves");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 32 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -361,9 +362,9 @@ fn disconnect_releases_all_grants() {
 
 /// The export thread blocks on an eventfd that the client has filled, while it holds direct I/O
 /// grants.
-#[test]
+#[test_needs(fuse)]
 fn client_that_blocks_the_export_thread_pins_no_lock() {
-    let Some(fixture) = Fixture::new("guest-deaf") else { return };
+    let fixture = Fixture::new("guest-deaf");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 32 * MIB);
     let mut guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));
@@ -394,9 +395,9 @@ fn client_that_blocks_the_export_thread_pins_no_lock() {
 }
 
 /// Regression: `unexport` right after a VM was killed was refused because of the dead client.
-#[test]
+#[test_needs(fuse)]
 fn unexport_waits_for_a_disconnecting_guest() {
-    let Some(fixture) = Fixture::new("guest-just-leaves") else { return };
+    let fixture = Fixture::new("guest-just-leaves");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", MIB);
     let guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));

@@ -1,5 +1,4 @@
-//! Dead hosts, and volume copies that list the hosts of the original. Skipped without root and
-//! /dev/fuse.
+//! Dead hosts, and volume copies that list the hosts of the original.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -11,6 +10,7 @@ use lunfs_harness::{
     Fixture, Host, LoopDevice, Mount, daemon_of, is_blocked_in_fuse, number_after, open, run_ok,
     slot_of, stderr_of, wait_until,
 };
+use lunfs_needs::test_needs;
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -39,9 +39,9 @@ fn read(fixture: &Fixture, name: &str) -> Option<String> {
 }
 
 /// Regression: the mount was refused, with the advice to mount the original.
-#[test]
+#[test_needs(fuse)]
 fn copy_of_a_mounted_volume_is_mounted_read_only() {
-    let Some(fixture) = Fixture::new("copy") else { return };
+    let fixture = Fixture::new("copy");
     let a = fixture.mount("a");
     write_durably(&a, "letter", "precious");
     take_snapshot(&fixture, &a);
@@ -69,9 +69,9 @@ fn copy_of_a_mounted_volume_is_mounted_read_only() {
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn resignatured_copy_is_an_independent_volume() {
-    let Some(fixture) = Fixture::new("resignature") else { return };
+    let fixture = Fixture::new("resignature");
     let a = fixture.mount("a");
     write_durably(&a, "letter", "precious");
     take_snapshot(&fixture, &a);
@@ -107,9 +107,9 @@ fn resignatured_copy_is_an_independent_volume() {
 
 /// Regression: after the original was remounted, the copy listed no live process, and both were
 /// silently mounted for writing with one identity.
-#[test]
+#[test_needs(fuse)]
 fn copy_and_original_are_not_both_writable() {
-    let Some(fixture) = Fixture::new("twins") else { return };
+    let fixture = Fixture::new("twins");
     let a = fixture.mount("a");
     write_durably(&a, "letter", "precious");
     take_snapshot(&fixture, &a);
@@ -144,9 +144,9 @@ fn copy_and_original_are_not_both_writable() {
 }
 
 /// Regression: `--copy` assumed an unchanging LUN and read blocks reallocated to other files.
-#[test]
+#[test_needs(fuse, loop_device)]
 fn second_path_to_a_mounted_lun_is_not_a_copy() {
-    let Some(fixture) = Fixture::new("paths") else { return };
+    let fixture = Fixture::new("paths");
     let device = LoopDevice::new(&fixture, "volume.img", 512);
     let path = LoopDevice::new(&fixture, &device.0, 512);
     let (host, second) =
@@ -170,9 +170,9 @@ fn second_path_to_a_mounted_lun_is_not_a_copy() {
 }
 
 /// Simulates another server, which sees no local locks, mounting the copy for writing.
-#[test]
+#[test_needs(fuse)]
 fn copy_mount_ends_when_a_host_writes_to_it() {
-    let Some(fixture) = Fixture::new("written") else { return };
+    let fixture = Fixture::new("written");
     let a = fixture.mount("a");
     take_snapshot(&fixture, &a);
     let copy = Mount::new(&fixture, "copy.img", "view");
@@ -195,9 +195,9 @@ fn copy_mount_ends_when_a_host_writes_to_it() {
 }
 
 /// Regression: a dead host was shown as `live` until it was recovered.
-#[test]
+#[test_needs(fuse)]
 fn a_dead_host_is_not_live() {
-    let Some(fixture) = Fixture::new("dead") else { return };
+    let fixture = Fixture::new("dead");
     let mut a = fixture.mount("a");
     let state = |source| {
         let hosts = run_ok(&fixture, &["hosts", "--json", source]);
@@ -218,9 +218,9 @@ fn a_dead_host_is_not_live() {
 }
 
 /// Regression: `ls` hung forever and could not be killed.
-#[test]
+#[test_needs(fuse)]
 fn wait_for_an_unrecoverable_host_is_killable() {
-    let Some(fixture) = Fixture::new("killed") else { return };
+    let fixture = Fixture::new("killed");
     let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
     let slot = slot_of(&fixture, "a").to_string();
     let slot = run_ok(&fixture, &["inspect", "volume.img", "slot", &slot]);
@@ -252,9 +252,9 @@ fn wait_for_an_unrecoverable_host_is_killable() {
 
 /// Regression: with one bad block in a dead host's journal, the root directory was inaccessible,
 /// `check` reported a clean volume, and no repair existed.
-#[test]
+#[test_needs(fuse)]
 fn a_volume_with_a_bad_block_in_a_dead_hosts_journal_can_be_used_again() {
-    let Some(fixture) = Fixture::new("bad-journal") else { return };
+    let fixture = Fixture::new("bad-journal");
     let mut a = fixture.mount("a");
     let slot = slot_of(&fixture, "a").to_string();
     let slot = run_ok(&fixture, &["inspect", "volume.img", "slot", &slot]);

@@ -1,32 +1,22 @@
-//! ID-mapped mounts, and the privileges of callers whose requests carry no IDs. Skipped without
-//! root, /dev/fuse and Python.
+//! ID-mapped mounts, and the privileges of callers whose requests carry no IDs.
 
 use lunfs_harness::Fixture;
 use lunfs_harness::python::run;
+use lunfs_needs::test_needs;
 
 /// The new mount shows the IDs from 0 on the volume as those from 70000.
-#[test]
+#[test_needs(fuse, linux_6_12, python)]
 fn an_id_mapped_mount_shifts_owners_and_grants_no_privilege() {
-    let Some(fixture) = Fixture::new("shift") else { return };
-    if !has_id_mapped_fuse() {
-        eprintln!("skipped: Linux 6.12 is needed");
-        return;
-    }
+    let fixture = Fixture::new("shift");
     let _host = fixture.mount("a");
     run(&fixture, &[AS_USER, SHIFTED].concat(), &["a"]);
 }
 
-#[test]
+#[test_needs(fuse, python)]
 fn writes_keep_set_id_bits_according_to_their_caller() {
-    let Some(fixture) = Fixture::new("set-id") else { return };
+    let fixture = Fixture::new("set-id");
     let _hosts = [fixture.mount("a"), fixture.mount("b")];
     run(&fixture, &[AS_USER, SET_IDS].concat(), &["a", "b"]);
-}
-
-fn has_id_mapped_fuse() -> bool {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a release");
-    let numbers = release.split(['.', '-']).map_while(|number| number.trim().parse::<u32>().ok());
-    numbers.ge([6, 12])
 }
 
 const AS_USER: &str = "

@@ -1,14 +1,14 @@
-//! Unusual valid images and similar invalid ones: each is imported exactly or refused. Skipped
-//! without root, /dev/fuse and qemu-img.
+//! Unusual valid images and similar invalid ones: each is imported exactly or refused.
 
 use std::fs;
 
 use lunfs_harness::images::{import, read, refused, setup, shell};
 use lunfs_harness::{json, run_ok};
+use lunfs_needs::test_needs;
 
-#[test]
+#[test_needs(fuse, python, packers, qemu)]
 fn unusual_valid_images_are_imported() {
-    let Some((fixture, _a)) = setup("formats-rare") else { return };
+    let (fixture, _a) = setup("formats-rare");
     let raw = read(&fixture, "image.raw");
     for (what, script) in [
         (
@@ -62,9 +62,9 @@ fn unusual_valid_images_are_imported() {
 }
 
 /// Regression: each was imported with missing or foreign data.
-#[test]
+#[test_needs(fuse, python, packers, qemu)]
 fn parts_and_damaged_images_are_refused() {
-    let Some((fixture, _a)) = setup("formats-parts") else { return };
+    let (fixture, _a) = setup("formats-parts");
     let partitioned = "python3 - <<'END'\nimport struct\n\
                        b = bytearray(8 << 20)\nb[446 + 4] = 0x83\n\
                        b[454:462] = struct.pack('<II', 2048, 14336)\nb[510:512] = b'\\x55\\xaa'\n\
@@ -171,9 +171,9 @@ fn parts_and_damaged_images_are_refused() {
 }
 
 /// Complete disks are numbered too, and a data disk need not have partitions.
-#[test]
+#[test_needs(fuse, qemu)]
 fn numbered_data_disks_are_imported() {
-    let Some((fixture, _a)) = setup("formats-data") else { return };
+    let (fixture, _a) = setup("formats-data");
     shell(
         &fixture,
         "cp image.raw vm-100-disk-0.raw; cp image.raw vm-100-disk-1.raw
@@ -195,9 +195,9 @@ fn numbered_data_disks_are_imported() {
 }
 
 /// Matches QEMU, which resolves the name relative to the symlink.
-#[test]
+#[test_needs(fuse, qemu)]
 fn backing_file_is_resolved_relative_to_the_symlink() {
-    let Some((fixture, _a)) = setup("formats-linked") else { return };
+    let (fixture, _a) = setup("formats-linked");
     shell(
         &fixture,
         "mkdir A B; cp image.raw A/base.raw; truncate -s 8M B/base.raw
@@ -213,9 +213,9 @@ fn backing_file_is_resolved_relative_to_the_symlink() {
     assert!(import(&fixture, "A/over.qcow2", &[]).expect("a disk") == read(&fixture, "B/base.raw"));
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn non_raw_file_is_not_converted() {
-    let Some((fixture, _a)) = setup("formats-adopt") else { return };
+    let (fixture, _a) = setup("formats-adopt");
     shell(
         &fixture,
         "qemu-img convert -O vpc -o subformat=fixed,force_size=on image.raw a/fixed.vhd
@@ -230,9 +230,9 @@ fn non_raw_file_is_not_converted() {
 }
 
 /// Regression: the commands printed an internal escape sequence.
-#[test]
+#[test_needs(fuse, qemu)]
 fn disk_commands_preserve_non_utf8_names() {
-    let Some((fixture, _a)) = setup("formats-names") else { return };
+    let (fixture, _a) = setup("formats-names");
     let script = "$lunfs disk create a/$(printf 'caf\\351') --size 1M > made
                   $lunfs disk serial a/$(printf 'caf\\351') --json > serial
                   $lunfs disk delete a/$(printf 'caf\\351') --json > deleted";

@@ -1,16 +1,16 @@
-//! `disk create --from` yields an exact copy of the image or no disk. Skipped without root,
-//! /dev/fuse and qemu-img.
+//! `disk create --from` yields an exact copy of the image or no disk.
 
 use std::fs;
 use std::process::Stdio;
 
 use lunfs_harness::images::{MIB, assert_volume_empty, import, read, refused, setup, shell};
 use lunfs_harness::{stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal, kill_process};
 
-#[test]
+#[test_needs(fuse, packers, qemu)]
 fn packed_image_is_unpacked_regardless_of_its_name() {
-    let Some((fixture, _a)) = setup("images-packed") else { return };
+    let (fixture, _a) = setup("images-packed");
     shell(
         &fixture,
         "qemu-img convert -O vmdk -o subformat=streamOptimized image.raw disk1.vmdk
@@ -45,9 +45,9 @@ fn packed_image_is_unpacked_regardless_of_its_name() {
     assert!(packed.starts_with(&read(&fixture, "in/a.zst")), "it was asked for as it is");
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn from_member_selects_among_several_disks() {
-    let Some((fixture, _a)) = setup("images-several") else { return };
+    let (fixture, _a) = setup("images-several");
     shell(
         &fixture,
         "qemu-img convert -O qcow2 image.raw one.qcow2
@@ -69,9 +69,9 @@ fn from_member_selects_among_several_disks() {
     assert!(message.contains("a link or directory"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse, packers, qemu)]
 fn decompression_bomb_does_not_fill_the_volume() {
-    let Some((fixture, _a)) = setup("images-bomb") else { return };
+    let (fixture, _a) = setup("images-bomb");
     shell(
         &fixture,
         "head -c 64M /dev/zero | gzip > zeroes.gz
@@ -87,9 +87,9 @@ fn decompression_bomb_does_not_fill_the_volume() {
 
 /// Regression: an impossible size was refused only after the image had been unpacked. Unpacking
 /// this image would fail with another message.
-#[test]
+#[test_needs(fuse, qemu)]
 fn impossible_size_is_refused_before_unpacking() {
-    let Some((fixture, _a)) = setup("images-limits") else { return };
+    let (fixture, _a) = setup("images-limits");
     shell(&fixture, "gzip < image.raw | head -c 2000 > cut.gz");
     for (options, why) in [
         (&["--size", "1000"][..], "whole sectors of 512 bytes"),
@@ -103,17 +103,17 @@ fn impossible_size_is_refused_before_unpacking() {
 }
 
 /// Regression: "the image has 8 MiB, more than 8 MiB".
-#[test]
+#[test_needs(fuse, qemu)]
 fn a_size_just_below_that_of_the_image_is_shown_in_bytes() {
-    let Some((fixture, _a)) = setup("images-close") else { return };
+    let (fixture, _a) = setup("images-close");
     shell(&fixture, "truncate -s +512 image.raw");
     let message = refused(&fixture, "image.raw", &["--size", "8 MiB"]);
     assert!(message.contains("(8389120 bytes), more than 8 MiB (8388608 bytes)"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn unpacking_that_is_interrupted_leaves_nothing() {
-    let Some((fixture, _a)) = setup("images-signal") else { return };
+    let (fixture, _a) = setup("images-signal");
     shell(
         &fixture,
         "head -c 16M /dev/zero | gzip -1 > z; for i in $(seq 2000); do cat z; done > zz",
@@ -164,9 +164,9 @@ const FORMATS: &[(&str, &str)] = &[
     ("zip", "rm -f whole; zip -q - image.raw > whole"),
 ];
 
-#[test]
+#[test_needs(fuse, packers, qemu)]
 fn truncated_image_is_refused() {
-    let Some((fixture, _a)) = setup("images-cut") else { return };
+    let (fixture, _a) = setup("images-cut");
     // Put data at the end, so that truncation loses something.
     shell(
         &fixture,
@@ -224,9 +224,9 @@ const REFERENCES: &[(&str, &str)] = &[
 ];
 
 /// The image's author could name any file on this server, which a guest would then read.
-#[test]
+#[test_needs(fuse, qemu)]
 fn references_outside_the_image_directory_are_refused() {
-    let Some((fixture, _a)) = setup("images-stranger") else { return };
+    let (fixture, _a) = setup("images-stranger");
     for (way, script) in REFERENCES {
         let secret = fixture.0.join("secret");
         fs::copy(fixture.0.join("image.raw"), &secret).expect("a file");
@@ -245,9 +245,9 @@ fn references_outside_the_image_directory_are_refused() {
 }
 
 /// The image is harmless when checked, and refers to a local file when copied.
-#[test]
+#[test_needs(fuse, qemu)]
 fn image_modified_during_the_copy_is_refused() {
-    let Some((fixture, _a)) = setup("images-changed") else { return };
+    let (fixture, _a) = setup("images-changed");
     shell(
         &fixture,
         "mkdir in bin; qemu-img create -f qcow2 in/image 8M
@@ -266,9 +266,9 @@ fn image_modified_during_the_copy_is_refused() {
     assert_volume_empty(&fixture);
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn references_within_the_image_directory_are_followed() {
-    let Some((fixture, _a)) = setup("images-files") else { return };
+    let (fixture, _a) = setup("images-files");
     let raw = read(&fixture, "image.raw");
     for (way, script) in [
         ("below", "mkdir s; cp ../image.raw s/b; qemu-img create -f qcow2 -b s/b -F raw i"),
@@ -306,9 +306,9 @@ fn references_within_the_image_directory_are_followed() {
     }
 }
 
-#[test]
+#[test_needs(fuse, python, qemu)]
 fn unusable_image_is_refused_with_the_cause() {
-    let Some((fixture, _a)) = setup("images-refused") else { return };
+    let (fixture, _a) = setup("images-refused");
     for (script, cause) in [
         ("printf '<!DOCTYPE html>\\n<html><body>Log in</body></html>' > i", "a web page"),
         ("printf '<?xml version=\"1.0\"?><Envelope/>' > i", "an OVF descriptor"),
@@ -365,9 +365,9 @@ fn unusable_image_is_refused_with_the_cause() {
 }
 
 /// A disk may contain anything, including text.
-#[test]
+#[test_needs(fuse, qemu)]
 fn raw_disk_may_have_any_contents() {
-    let Some((fixture, _a)) = setup("images-raw") else { return };
+    let (fixture, _a) = setup("images-raw");
     for script in [
         "yes 'a line that a test wrote to its disk' | head -c 1M > i",
         "head -c 64K /dev/zero | tr '\\0' a > i",

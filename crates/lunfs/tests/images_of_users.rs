@@ -1,5 +1,5 @@
 //! Users modify their images and directories while root works on them. Root must access only the
-//! files that it specified. Skipped without root, /dev/fuse and qemu-img.
+//! files that it specified.
 
 use std::fs;
 use std::io::Read as _;
@@ -10,6 +10,7 @@ use std::thread;
 
 use lunfs_harness::images::{assert_volume_empty, import, read, setup, shell};
 use lunfs_harness::{Fixture, json, run_ok, stderr_of};
+use lunfs_needs::test_needs;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
 const ALICE: u32 = 61_234;
@@ -31,9 +32,9 @@ fn with_qemu_img(fixture: &Fixture, before: &str) -> String {
 }
 
 /// Regression: a guest wrote a qcow2 header to its disk and obtained the named backing file.
-#[test]
+#[test_needs(fuse, qemu)]
 fn a_guest_cannot_have_the_disks_of_others_copied() {
-    let Some((fixture, _a)) = setup("users-guest") else { return };
+    let (fixture, _a) = setup("users-guest");
     run_ok(&fixture, &["disk", "create", "a/alice", "--size", "8M"]);
     shell(
         &fixture,
@@ -90,9 +91,9 @@ open('go').read()
 ";
 
 /// Regression: the image was harmless when checked, and named a local file when QEMU opened it.
-#[test]
+#[test_needs(fuse, python, qemu)]
 fn undetected_header_change_leaks_no_file() {
-    let Some((fixture, _a)) = setup("users-mapped") else { return };
+    let (fixture, _a) = setup("users-mapped");
     let dir = InMemory(format!("/dev/shm/lunfs-mapped-{}", std::process::id()).into());
     fs::create_dir_all(&dir.0).expect("a directory in memory");
     let here = dir.0.display();
@@ -146,9 +147,9 @@ fn is_precious(victim: &[u8]) -> bool {
 }
 
 /// Regression: root overwrote one of its own files with the image.
-#[test]
+#[test_needs(fuse, qemu)]
 fn replacing_the_partial_disk_does_not_redirect_writes() {
-    let Some((fixture, _a)) = setup("users-create") else { return };
+    let (fixture, _a) = setup("users-create");
     shell(&fixture, "yes precious | head -c 9M > victim; chmod 600 victim; mkdir a/alice");
     lchown(fixture.0.join("a/alice"), Some(ALICE), Some(ALICE)).expect("owned by the user");
     let path = with_qemu_img(
@@ -187,9 +188,9 @@ fn exchange(dir: &Path, after: usize) -> thread::JoinHandle<()> {
 }
 
 /// Regression: the name was replaced between the check and the write.
-#[test]
+#[test_needs(fuse)]
 fn format_writes_only_the_checked_file() {
-    let Some(fixture) = Fixture::new("users-format") else { return };
+    let fixture = Fixture::new("users-format");
     let dir = fixture.0.join("alice");
     for (after, is_there) in (1..8).flat_map(|after| [(after, true), (after, false)]) {
         let _ = fs::remove_dir_all(&dir);
@@ -211,9 +212,9 @@ fn format_writes_only_the_checked_file() {
 }
 
 /// Regression: root followed such symlinks, leaking its files or changing other users' disks.
-#[test]
+#[test_needs(fuse, qemu)]
 fn user_symlinks_are_followed_only_to_their_own_files() {
-    let Some((fixture, _a)) = setup("users-links") else { return };
+    let (fixture, _a) = setup("users-links");
     run_ok(&fixture, &["disk", "create", "a/bob", "--size", "1M"]);
     shell(
         &fixture,

@@ -1,4 +1,4 @@
-//! Importing local and remote images. Skipped without root, /dev/fuse and qemu-img.
+//! Importing local and remote images.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -7,11 +7,12 @@ use std::process::{Child, Command, Output, Stdio};
 
 use lunfs_harness::images::{MIB, assert_volume_empty, data, qemu_img, read, setup, shell};
 use lunfs_harness::{Fixture, Host, json, run_ok, stderr_of, wait_until, web};
+use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn an_image_becomes_a_disk() {
-    let Some((fixture, _a)) = setup("import") else { return };
+    let (fixture, _a) = setup("import");
     let raw = read(&fixture, "image.raw");
     for format in ["raw", "qcow2", "vmdk", "vhdx", "vdi"] {
         let image = format!("image.{format}");
@@ -35,9 +36,9 @@ fn an_image_becomes_a_disk() {
 
 /// A disk need not end on a block boundary. A partial sector means truncation, unless the user
 /// declares the image raw.
-#[test]
+#[test_needs(fuse, qemu)]
 fn an_image_of_any_number_of_sectors_becomes_a_disk() {
-    let Some((fixture, _a)) = setup("import-odd") else { return };
+    let (fixture, _a) = setup("import-odd");
     let odd = &data()[..1_000_001];
     fs::write(fixture.0.join("odd.raw"), odd).expect("an image");
     let message = fixture.refused(&["disk", "create", "a/d", "--from", "odd.raw"]);
@@ -53,9 +54,9 @@ fn an_image_of_any_number_of_sectors_becomes_a_disk() {
     assert!(disk.len() == 1_000_448 && disk.starts_with(odd));
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn backing_chain_is_flattened() {
-    let Some((fixture, _a)) = setup("import-chain") else { return };
+    let (fixture, _a) = setup("import-chain");
     qemu_img(&fixture, &["create", "-f", "qcow2", "-b", "image.raw", "-F", "raw", "top.qcow2"]);
     let mut write = Command::new("qemu-io");
     write.args(["-c", "write -P 7 4M 64k", "top.qcow2"]).current_dir(&fixture.0);
@@ -71,9 +72,9 @@ fn backing_chain_is_flattened() {
     assert!(message.contains("image.raw") && message.contains("nothing was done"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn invalid_imports_are_refused() {
-    let Some((fixture, _a)) = setup("import-refused") else { return };
+    let (fixture, _a) = setup("import-refused");
     qemu_img(&fixture, &["convert", "-f", "raw", "-O", "qcow2", "image.raw", "image.qcow2"]);
     let import =
         |more: &[&str]| fixture.refused(&[&["disk", "create", "a/d", "--from"], more].concat());
@@ -100,9 +101,9 @@ fn invalid_imports_are_refused() {
 }
 
 /// The copy would be inconsistent, since the VM writes during it.
-#[test]
+#[test_needs(fuse, qemu)]
 fn image_in_use_is_refused() {
-    let Some((fixture, _a)) = setup("import-busy") else { return };
+    let (fixture, _a) = setup("import-busy");
     qemu_img(&fixture, &["convert", "-f", "raw", "-O", "qcow2", "image.raw", "image.qcow2"]);
     for format in ["raw", "qcow2"] {
         let image = format!("image.{format}");
@@ -123,10 +124,10 @@ fn image_in_use_is_refused() {
 }
 
 /// A mounted volume and a web server for the test's directory.
-fn setup_with_server(test: &str) -> Option<(Fixture, Host, SocketAddr)> {
-    let (fixture, host) = setup(test)?;
-    let server = has_nbdkit().then(|| web::serve(&fixture.0))?;
-    Some((fixture, host, server))
+fn setup_with_server(test: &str) -> (Fixture, Host, SocketAddr) {
+    let (fixture, host) = setup(test);
+    let server = web::serve(&fixture.0);
+    (fixture, host, server)
 }
 
 /// Creates `based.qcow2` and returns the absolute path of its backing file.
@@ -136,19 +137,9 @@ fn create_overlay(fixture: &Fixture) -> String {
     secret
 }
 
-/// Whether the HTTP fallback for qemu-img is installed.
-fn has_nbdkit() -> bool {
-    let asked = Command::new("nbdkit").args(["curl", "--dump-plugin"]).output();
-    let is_there = asked.is_ok_and(|answer| answer.status.success());
-    if !is_there {
-        eprintln!("skipped: nbdkit with its curl plugin is needed");
-    }
-    is_there
-}
-
-#[test]
+#[test_needs(fuse, qemu, nbdkit)]
 fn image_is_imported_over_http() {
-    let Some((fixture, _a, server)) = setup_with_server("import-web") else { return };
+    let (fixture, _a, server) = setup_with_server("import-web");
     for format in ["raw", "qcow2", "vmdk"] {
         let image = format!("image.{format}");
         if format != "raw" {
@@ -161,9 +152,9 @@ fn image_is_imported_over_http() {
     }
 }
 
-#[test]
+#[test_needs(fuse, packers, qemu, nbdkit)]
 fn packed_image_is_imported_over_http() {
-    let Some((fixture, _a, server)) = setup_with_server("import-web-packed") else { return };
+    let (fixture, _a, server) = setup_with_server("import-web-packed");
     let packed =
         Command::new("xz").args(["-0", "-k", "image.raw"]).current_dir(&fixture.0).status();
     assert!(packed.expect("xz starts").success());
@@ -179,9 +170,9 @@ fn packed_image_is_imported_over_http() {
 }
 
 /// The image's author could name any file on this server, which a guest would then read.
-#[test]
+#[test_needs(fuse, qemu, nbdkit)]
 fn remote_image_cannot_refer_to_local_files() {
-    let Some((fixture, _a, server)) = setup_with_server("import-foreign") else { return };
+    let (fixture, _a, server) = setup_with_server("import-foreign");
     let secret = create_overlay(&fixture);
     let flat = ["convert", "-O", "vmdk", "-o", "subformat=monolithicFlat", "image.raw"];
     qemu_img(&fixture, &[&flat[..], &["flat.vmdk"]].concat());
@@ -200,9 +191,9 @@ fn remote_image_cannot_refer_to_local_files() {
 
 /// Regression: the server sent a harmless image for the check, and one that names a local file for
 /// the copy.
-#[test]
+#[test_needs(fuse, qemu, nbdkit)]
 fn swapped_remote_image_cannot_refer_to_local_files() {
-    let Some((fixture, _a, server)) = setup_with_server("import-changed") else { return };
+    let (fixture, _a, server) = setup_with_server("import-changed");
     create_overlay(&fixture);
     qemu_img(&fixture, &["create", "-f", "qcow2", "image.qcow2", "8M"]);
     let (based, image) = (fixture.0.join("based.qcow2"), fixture.0.join("image.qcow2"));
@@ -218,9 +209,9 @@ fn swapped_remote_image_cannot_refer_to_local_files() {
     assert_volume_empty(&fixture);
 }
 
-#[test]
+#[test_needs(fuse, qemu, nbdkit)]
 fn failed_download_leaves_nothing() {
-    let Some((fixture, _a, server)) = setup_with_server("import-torn") else { return };
+    let (fixture, _a, server) = setup_with_server("import-torn");
     let import = |image: &str| {
         let url = format!("http://{server}/{image}");
         let message = fixture.refused(&["disk", "create", "a/d", "--from", &url]);
@@ -240,14 +231,9 @@ fn failed_download_leaves_nothing() {
     assert_volume_empty(&fixture);
 }
 
-#[test]
+#[test_needs(fuse, qemu, qemu_without_http)]
 fn missing_protocol_driver_names_its_package() {
-    let Some((fixture, _a)) = setup("import-no-curl") else { return };
-    let asked = Command::new("qemu-img").args(["info", "http://127.0.0.1:1/"]).output();
-    if !stderr_of(&asked.expect("qemu-img starts")).contains("Unknown protocol") {
-        eprintln!("skipped: this qemu-img speaks HTTP itself");
-        return;
-    }
+    let (fixture, _a) = setup("import-no-curl");
     let path = std::env::var_os("PATH").expect("a path");
     let tool = std::env::split_paths(&path).map(|dir| dir.join("qemu-img")).find(|it| it.exists());
     let bin = fixture.0.join("bin");
@@ -280,9 +266,9 @@ fn serve_nbd(fixture: &Fixture, image: &str) -> (Child, String) {
 }
 
 /// Regression: the footer was never examined, and the disk was 512 bytes too large.
-#[test]
+#[test_needs(fuse, qemu)]
 fn tail_of_a_remote_image_is_examined() {
-    let Some((fixture, _a)) = setup("import-nbd-end") else { return };
+    let (fixture, _a) = setup("import-nbd-end");
     let fixed = "subformat=fixed,force_size=on";
     qemu_img(&fixture, &["convert", "-O", "vpc", "-o", fixed, "image.raw", "fixed"]);
     fs::write(fixture.0.join("page"), "<p>Not found</p>\n".repeat(20_000)).expect("a file");
@@ -297,9 +283,9 @@ fn tail_of_a_remote_image_is_examined() {
 }
 
 /// Regression: qemu-img pads the last sector, so a truncated image appeared complete.
-#[test]
+#[test_needs(fuse, qemu, nbdkit)]
 fn incomplete_remote_image_is_refused() {
-    let Some((fixture, _a, server)) = setup_with_server("import-web-part") else { return };
+    let (fixture, _a, server) = setup_with_server("import-web-part");
     fs::write(fixture.0.join("odd.raw"), &data()[..1_000_001]).expect("an image");
     shell(
         &fixture,
@@ -317,9 +303,9 @@ fn incomplete_remote_image_is_refused() {
     run_ok(&fixture, &[&["disk", "create", "a/e", "--from", &url("odd.raw")], &raw[..]].concat());
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn image_is_imported_over_nbd() {
-    let Some((fixture, _a)) = setup("import-nbd") else { return };
+    let (fixture, _a) = setup("import-nbd");
     let (mut server, url) = serve_nbd(&fixture, "image.raw");
     run_ok(&fixture, &["disk", "create", "a/d", "--from", &url]);
     assert!(read(&fixture, "a/d") == read(&fixture, "image.raw"));
@@ -328,9 +314,9 @@ fn image_is_imported_over_nbd() {
     assert!(message.contains(&url) && message.contains("nothing was done"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn an_image_that_does_not_fit_leaves_nothing() {
-    let Some((fixture, _a)) = setup("import-full") else { return };
+    let (fixture, _a) = setup("import-full");
     let image = File::create(fixture.0.join("large.raw")).expect("an image");
     (0..300).for_each(|at| image.write_all_at(&data(), at * MIB).expect("a write"));
     let message = fixture.refused(&["disk", "create", "a/d", "--from", "large.raw"]);
@@ -390,9 +376,9 @@ fn signal_and_wait(mut child: Child, signal: Signal) -> Output {
     child.wait_with_output().expect("it has ended")
 }
 
-#[test]
+#[test_needs(fuse, qemu)]
 fn an_import_that_is_interrupted_leaves_nothing() {
-    let Some((fixture, _a)) = setup("import-signal") else { return };
+    let (fixture, _a) = setup("import-signal");
     let (child, tool) = start_hung_import(&fixture);
     let output = signal_and_wait(child, Signal::INT);
     assert_eq!(output.status.code(), Some(1));
@@ -406,9 +392,9 @@ fn an_import_that_is_interrupted_leaves_nothing() {
 }
 
 /// The disk cannot be cleaned up, but keeps its partial name and is no longer written.
-#[test]
+#[test_needs(fuse, qemu)]
 fn an_import_that_is_killed_leaves_a_partial_disk() {
-    let Some((fixture, _a)) = setup("import-killed") else { return };
+    let (fixture, _a) = setup("import-killed");
     let (child, tool) = start_hung_import(&fixture);
     signal_and_wait(child, Signal::KILL);
     wait_until("the end of qemu-img", || test_kill_process(tool).is_err());

@@ -1,10 +1,11 @@
-//! Log rotation on a running mount. Skipped without root and /dev/fuse.
+//! Log rotation on a running mount.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Command;
 
 use lunfs_harness::{Fixture, Host, daemon_of, json, parent_of, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -51,9 +52,9 @@ impl Drop for Detached<'_> {
 }
 
 /// Regression: SIGHUP unmounted the volume under running VMs.
-#[test]
+#[test_needs(fuse)]
 fn sighup_reopens_the_log() {
-    let Some(fixture) = Fixture::new("rotate") else { return };
+    let fixture = Fixture::new("rotate");
     let a = Detached::mount(&fixture, "a.log");
     for pid in [a.daemon, a.parent] {
         for is_created in [false, true] {
@@ -75,9 +76,9 @@ fn sighup_reopens_the_log() {
     assert!(log.starts_with('{') && log.contains("\"unmounted\""), "{log}");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn mount_survives_a_missing_log_directory() {
-    let Some(fixture) = Fixture::new("rotate-gone") else { return };
+    let fixture = Fixture::new("rotate-gone");
     fs::create_dir(fixture.0.join("logs")).expect("a directory");
     let a = Detached::mount(&fixture, "logs/a.log");
     fs::rename(fixture.0.join("logs"), fixture.0.join("old")).expect("a directory");
@@ -92,9 +93,9 @@ fn mount_survives_a_missing_log_directory() {
     wait_until("the new log", || a.read().contains("continues in a new file"));
 }
 
-#[test]
+#[test_needs(fuse, logrotate)]
 fn logrotate_works_as_the_manual_configures_it() {
-    let Some(fixture) = Fixture::new("logrotate") else { return };
+    let fixture = Fixture::new("logrotate");
     let a = Detached::mount(&fixture, "a.jsonl");
     let (_, config) = MANUAL.split_once("# /etc/logrotate.d/lunfs\n").expect("exists");
     let (config, _) = config.split_once("```").expect("it ends");
@@ -117,9 +118,9 @@ fn logrotate_works_as_the_manual_configures_it() {
 }
 
 /// A service manager sends SIGHUP to its main process, which has no terminal.
-#[test]
+#[test_needs(fuse)]
 fn a_mount_in_the_foreground_without_a_terminal_reopens_its_log() {
-    let Some(fixture) = Fixture::new("reload") else { return };
+    let fixture = Fixture::new("reload");
     let a: Host = fixture.mount("a");
     let log = fixture.0.join("a.log");
     fs::rename(&log, fixture.0.join("a.log.1")).expect("the log is there");

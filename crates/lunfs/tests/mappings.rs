@@ -1,17 +1,17 @@
-//! Shared mappings and the page cache, on one and two hosts. Skipped without root, /dev/fuse and
-//! Python.
+//! Shared mappings and the page cache, on one and two hosts.
 
 use std::io::{BufRead as _, BufReader};
 
 use lunfs_harness::nbd::Client;
 use lunfs_harness::python::{run, start};
 use lunfs_harness::{Fixture, Host, run_ok, wait_until};
+use lunfs_needs::test_needs;
 
 /// Regression: the kernel wrote back the last page, clipped at the old EOF, after the file had
 /// grown. A store beyond the old EOF in the meantime was treated as missing from the page.
-#[test]
+#[test_needs(fuse, python)]
 fn store_beyond_old_eof_survives_a_write_back_in_flight() {
-    let Some(fixture) = Fixture::new("mappings-longer") else { return };
+    let fixture = Fixture::new("mappings-longer");
     let _host = fixture.mount("a");
     run(&fixture, STORE_BEYOND_OLD_END, &["a"]);
 }
@@ -40,16 +40,16 @@ for n in range(1, 9):
     assert os.pread(f, 1, last + 150) == b'M', n
 ";
 
-fn two_hosts(test: &str) -> Option<(Fixture, [Host; 2])> {
-    let fixture = Fixture::new(test)?;
+fn two_hosts(test: &str) -> (Fixture, [Host; 2]) {
+    let fixture = Fixture::new(test);
     let hosts = [fixture.mount("a"), fixture.mount("b")];
-    Some((fixture, hosts))
+    (fixture, hosts)
 }
 
 /// Regression: the whole page was written back with its contents from before the write.
-#[test]
+#[test_needs(fuse, python)]
 fn write_survives_concurrent_mapped_stores() {
-    let Some(fixture) = Fixture::new("mappings-one") else { return };
+    let fixture = Fixture::new("mappings-one");
     let _host = fixture.mount("a");
     run(&fixture, WRITE_DURING_STORES, &["a"]);
 }
@@ -83,9 +83,9 @@ assert os.pread(f, 4096, 0) == page[:]
 assert os.pread(f, 100, 4096) == bytes(range(1, 61))
 ";
 
-#[test]
+#[test_needs(fuse, python)]
 fn a_store_through_a_mapping_is_read_on_another_host_at_once() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-two") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-two");
     run(&fixture, STORE_HERE_READ_THERE, &["a", "b"]);
 }
 
@@ -115,9 +115,9 @@ page.flush()
 ";
 
 /// The kernel drops pages when size or modification time have changed; here neither has.
-#[test]
+#[test_needs(fuse, python)]
 fn a_reader_sees_a_change_whose_time_was_set_back() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-time") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-time");
     run(&fixture, CHANGE_AND_SET_BACK, &["a", "b"]);
 }
 
@@ -150,9 +150,9 @@ assert f.read() == what[:100]
 ";
 
 /// Each writer has its own bytes in pages that all writers share.
-#[test]
+#[test_needs(fuse, python)]
 fn concurrent_mappings_and_writes_of_two_hosts_lose_nothing() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-load") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-load");
     run(&fixture, ALL_AT_ONCE, &["a", "b"]);
 }
 
@@ -197,9 +197,9 @@ for path in here, there:
         assert struct.unpack_from('<6Q', data, at) == (ROUNDS,) * 6, (path, at)
 ";
 
-#[test]
+#[test_needs(fuse, python)]
 fn sqlite_refuses_a_second_host_instead_of_losing_commits() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-sqlite") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-sqlite");
     run(&fixture, SQLITE_ON_TWO_HOSTS, &["a", "b"]);
 }
 
@@ -224,13 +224,11 @@ assert c.execute('pragma integrity_check').fetchone() == ('ok',)
 ";
 
 /// An export bypasses the page cache, so a previously cached page may be stale.
-#[test]
+#[test_needs(fuse, python)]
 fn a_late_store_through_a_mapping_is_an_error_and_logged() {
-    let Some(fixture) = Fixture::new("mappings-late") else { return };
+    let fixture = Fixture::new("mappings-late");
     let _host = fixture.mount("a");
-    if !run(&fixture, STORE_DURING_EXPORT, &["a"]) {
-        return;
-    }
+    run(&fixture, STORE_DURING_EXPORT, &["a"]);
     fixture.wait_for_log("a", |line| line.contains("late_write_back"));
 }
 
@@ -260,9 +258,9 @@ assert os.pread(f, 1, 0) == b'\\x09'
 
 /// Regression: the first host's kernel zeroed its page beyond the stale EOF, and wrote the zeroes
 /// back once it learned the new size.
-#[test]
+#[test_needs(fuse, python)]
 fn remote_append_survives_a_local_mapping() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-append") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-append");
     run(&fixture, APPEND_THERE_STORE_HERE, &["a", "b"]);
 }
 
@@ -298,9 +296,9 @@ for n, probe in enumerate(probes * 3):
 
 /// Regression: a `stat` between the append and the invalidation of the last page gave the kernel
 /// the new size, and its write-back zeroed the appended bytes.
-#[test]
+#[test_needs(fuse, python)]
 fn append_survives_a_mapping_of_the_last_page() {
-    let Some(fixture) = Fixture::new("mappings-last") else { return };
+    let fixture = Fixture::new("mappings-last");
     let _host = fixture.mount("a");
     run(&fixture, APPEND_DURING_STORES, &["a"]);
 }
@@ -341,9 +339,9 @@ for child in children:
 with open(path, 'rb') as g: assert g.read()[100:] == expected[100:]
 ";
 
-#[test]
+#[test_needs(fuse, python)]
 fn store_beyond_old_eof_works_right_after_growth() {
-    let Some(fixture) = Fixture::new("mappings-behind") else { return };
+    let fixture = Fixture::new("mappings-behind");
     let _host = fixture.mount("a");
     run(&fixture, STORE_BEYOND_THE_OLD_END, &["a"]);
 }
@@ -372,9 +370,9 @@ for n, grow in enumerate(ways * 4):
 ";
 
 /// Regression: the reader's cached pages made those of the second process count as stale.
-#[test]
+#[test_needs(fuse, python)]
 fn store_survives_stale_pages_of_an_earlier_reader() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-reader") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-reader");
     run(&fixture, STORE_AFTER_A_READER, &["a", "b"]);
 }
 
@@ -397,9 +395,9 @@ assert (found[0], found[9000:9002]) == (ord('c'), b'bc'), found[9000:9002]
 ";
 
 /// Regression: all pages of the failed write counted as stale.
-#[test]
+#[test_needs(fuse, python)]
 fn stores_survive_a_failed_write_to_the_same_pages() {
-    let Some(fixture) = Fixture::new("mappings-full") else { return };
+    let fixture = Fixture::new("mappings-full");
     let _host = fixture.mount("a");
     run(&fixture, STORE_AND_FAIL, &["a"]);
 }
@@ -432,9 +430,9 @@ assert (found[5], found[4100], found[4101]) == (7, 7, ord('a'))
 ";
 
 /// Regression: the first `lseek` returned 20,000.
-#[test]
+#[test_needs(fuse, python)]
 fn reader_sees_a_remote_truncate() {
-    let Some((fixture, _hosts)) = two_hosts("mappings-cut") else { return };
+    let (fixture, _hosts) = two_hosts("mappings-cut");
     run(&fixture, CUT_THERE_SEEK_HERE, &["a", "b"]);
 }
 
@@ -452,11 +450,11 @@ for size in 300, 9000, 100:
 ";
 
 /// Regression: a backup read the byte from before the store.
-#[test]
+#[test_needs(fuse, python)]
 fn read_only_export_sees_mapped_stores() {
-    let Some(fixture) = Fixture::new("mappings-export") else { return };
+    let fixture = Fixture::new("mappings-export");
     let _host = fixture.mount("a");
-    let Some(mut child) = start(&fixture, STORE_AND_WAIT, &["a"]) else { return };
+    let mut child = start(&fixture, STORE_AND_WAIT, &["a"]);
     let mut message = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut next = || {
         let mut line = String::new();

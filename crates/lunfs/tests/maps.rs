@@ -1,4 +1,4 @@
-//! Block maps, changed ranges and space usage of disks. Skipped without root and /dev/fuse.
+//! Block maps, changed ranges and space usage of disks.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -7,6 +7,7 @@ use std::process::Command;
 
 use lunfs_harness::nbd::{BLOCK_STATUS, Client};
 use lunfs_harness::{Fixture, json, open, run_ok, stderr_of};
+use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate};
 use serde_json::{Value, json};
 
@@ -26,9 +27,9 @@ fn changed_disk(fixture: &Fixture) -> File {
     disk
 }
 
-#[test]
+#[test_needs(fuse)]
 fn diff_lists_changed_ranges() {
-    let Some(fixture) = Fixture::new("maps-diff") else { return };
+    let fixture = Fixture::new("maps-diff");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let disk = changed_disk(&fixture);
     let run = |offset: u64, length: u64, data: bool| -> Value {
@@ -58,9 +59,9 @@ fn diff_lists_changed_ranges() {
     assert!(message.contains("the disk is in use on host"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse, qemu, nbdinfo)]
 fn nbd_dirty_bitmap_lists_changed_ranges() {
-    let Some(fixture) = Fixture::new("maps-nbd") else { return };
+    let fixture = Fixture::new("maps-nbd");
     let _a = fixture.mount("a");
     let disk = changed_disk(&fixture);
     let export = |what: &str, socket: &str| {
@@ -88,29 +89,26 @@ fn nbd_dirty_bitmap_lists_changed_ranges() {
 
     let uri = |socket: &Path| format!("nbd+unix:///?socket={}", socket.display());
     let map = format!("--map={name}");
-    match Command::new("nbdinfo").args([&map, "--json", &uri(&then)]).output() {
-        Ok(output) => {
-            let runs: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            let of = |run: &Value| (run["offset"].as_u64(), run["description"].clone());
-            let runs: Vec<_> = runs.as_array().expect("a list").iter().map(of).collect();
-            assert_eq!(runs[1], (Some(MIB), json!("dirty")), "{}", stderr_of(&output));
-            assert_eq!((runs[2].0, runs.len()), (Some(2 * MIB), 5));
-        }
-        Err(_) => eprintln!("skipped: nbdinfo is needed"),
-    }
+    let output = Command::new("nbdinfo")
+        .args([&map, "--json", &uri(&then)])
+        .output()
+        .expect("nbdinfo starts");
+    let runs: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let of = |run: &Value| (run["offset"].as_u64(), run["description"].clone());
+    let runs: Vec<_> = runs.as_array().expect("a list").iter().map(of).collect();
+    assert_eq!(runs[1], (Some(MIB), json!("dirty")), "{}", stderr_of(&output));
+    assert_eq!((runs[2].0, runs.len()), (Some(2 * MIB), 5));
     let options =
         format!("driver=nbd,server.type=unix,server.path={},x-dirty-bitmap={name}", then.display());
-    match Command::new("qemu-img").args(["map", "--output=json", "--image-opts", &options]).output()
-    {
-        Ok(output) => {
-            let runs: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            // QEMU reports dirty ranges as `data: false`.
-            let dirty = runs.as_array().expect("a list").iter().filter(|run| run["data"] == false);
-            let starts: Vec<_> = dirty.map(|run| run["start"].as_u64()).collect();
-            assert_eq!(starts, [Some(MIB), Some(8 * MIB)], "{}", stderr_of(&output));
-        }
-        Err(_) => eprintln!("skipped: qemu-img is needed"),
-    }
+    let output = Command::new("qemu-img")
+        .args(["map", "--output=json", "--image-opts", &options])
+        .output()
+        .expect("qemu-img starts");
+    let runs: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    // QEMU reports dirty ranges as `data: false`.
+    let dirty = runs.as_array().expect("a list").iter().filter(|run| run["data"] == false);
+    let starts: Vec<_> = dirty.map(|run| run["start"].as_u64()).collect();
+    assert_eq!(starts, [Some(MIB), Some(8 * MIB)], "{}", stderr_of(&output));
 
     // A new snapshot with the same name is a different snapshot.
     run_ok(&fixture, &["snapshot", "delete", "a/d@monday"]);
@@ -120,9 +118,9 @@ fn nbd_dirty_bitmap_lists_changed_ranges() {
     fs::remove_file(fixture.0.join("a/d")).expect("it is removed");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn disk_reports_its_map_and_space_usage() {
-    let Some(fixture) = Fixture::new("maps-space") else { return };
+    let fixture = Fixture::new("maps-space");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let _disk = changed_disk(&fixture);
     let map = json(&fixture, &["disk", "map", "a/d"]);
@@ -166,9 +164,9 @@ fn disk_reports_its_map_and_space_usage() {
     assert!(run_ok(&fixture, &["disk", "info", "a/d"]).contains("for snapshots"));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_plain_file_becomes_a_disk() {
-    let Some(fixture) = Fixture::new("maps-adopt") else { return };
+    let fixture = Fixture::new("maps-adopt");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let bytes: Vec<u8> = (0..3 << 20).map(|at: u32| at.to_le_bytes()[1] | 1).collect();
     fs::write(fixture.0.join("a/old.raw"), &bytes).expect("a file");

@@ -1,10 +1,11 @@
-//! A volume mounts on any medium, and other tools recognise it. Skipped without root and /dev/fuse.
+//! A volume mounts on any medium, and other tools recognise it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
 use lunfs_harness::{Fixture, LoopDevice, Mount, Mounted, run_ok, stderr_of};
+use lunfs_needs::test_needs;
 
 fn assert_clean(fixture: &Fixture, source: &str) {
     assert!(run_ok(fixture, &["check", "--offline", source]).ends_with("clean\n"), "{source}");
@@ -12,36 +13,24 @@ fn assert_clean(fixture: &Fixture, source: &str) {
 
 /// Regression: after a reflink copy on XFS, direct I/O needs whole file system blocks, and neither
 /// original nor copy could be mounted.
-#[test]
+#[test_needs(fuse, loop_device, xfs)]
 fn an_image_and_its_copy_with_shared_extents_are_mounted_as_before() {
     share_extents("reflink", "4096");
 }
 
 /// The same with file system blocks larger than any sector, possible since Linux 6.12.
-#[test]
+#[test_needs(fuse, loop_device, linux_6_12, xfs)]
 fn an_image_with_shared_extents_on_large_blocks_is_mounted_as_before() {
-    let version = fs::read_to_string("/proc/sys/kernel/osrelease").expect("the version");
-    let mut numbers = version.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
-    if (numbers.next(), numbers.next()) < (Some(6), Some(12)) {
-        eprintln!("skipped: Linux 6.12 is needed");
-        return;
-    }
     share_extents("reflink-large", "16384");
 }
 
 fn share_extents(name: &str, block_size: &str) {
-    let Some(fixture) = Fixture::new(name) else { return };
+    let fixture = Fixture::new(name);
     File::create(fixture.0.join("xfs.img")).and_then(|file| file.set_len(1 << 30)).expect("a disk");
     let xfs = fixture.0.join("xfs.img");
-    if !Command::new("mkfs.xfs")
-        .args(["-q", "-b", &format!("size={block_size}")])
-        .arg(&xfs)
-        .status()
-        .is_ok_and(|s| s.success())
-    {
-        eprintln!("skipped: mkfs.xfs is needed");
-        return;
-    }
+    let block_size = format!("size={block_size}");
+    let made = Command::new("mkfs.xfs").args(["-q", "-b", &block_size]).arg(&xfs).status();
+    assert!(made.expect("mkfs.xfs starts").success());
     fs::create_dir(fixture.0.join("x")).expect("a mount point");
     let _xfs = Mounted::at(fixture.0.join("x"), &["-o", "loop", xfs.to_str().expect("UTF-8")]);
     run_ok(&fixture, &["format", "--size", "256M", "x/a.img"]);
@@ -70,9 +59,9 @@ fn share_extents(name: &str, block_size: &str) {
 }
 
 /// Moves a volume between devices with 512-byte and 4096-byte sectors.
-#[test]
+#[test_needs(fuse, loop_device)]
 fn volume_mounts_with_another_sector_size() {
-    let Some(fixture) = Fixture::new("sectors") else { return };
+    let fixture = Fixture::new("sectors");
     for (made, moved) in [(512, 4096), (4096, 512)] {
         let image = format!("{made}.img");
         File::create(fixture.0.join(&image)).and_then(|f| f.set_len(256 << 20)).expect("an image");
@@ -98,9 +87,9 @@ fn volume_mounts_with_another_sector_size() {
 }
 
 /// Regression: `blkid`, `wipefs` and `mkfs` saw an empty device, or its previous signature.
-#[test]
+#[test_needs(fuse, loop_device, xfs)]
 fn other_tools_detect_the_volume() {
-    let Some(fixture) = Fixture::new("signature") else { return };
+    let fixture = Fixture::new("signature");
     let image = File::create_new(fixture.0.join("disk.img")).expect("an image");
     image.set_len(256 << 20).expect("its size");
     let device = LoopDevice::new(&fixture, "disk.img", 512);
@@ -119,9 +108,8 @@ fn other_tools_detect_the_volume() {
         message.contains("LABEL=\"lunfs:ds1\"") && message.contains("TYPE=\"ocfs\""),
         "{message}"
     );
-    if let Ok(made) = Command::new("mkfs.xfs").arg(&device.0).output() {
-        assert!(stderr_of(&made).contains("existing filesystem"), "{}", stderr_of(&made));
-    }
+    let made = Command::new("mkfs.xfs").arg(&device.0).output().expect("mkfs.xfs starts");
+    assert!(stderr_of(&made).contains("existing filesystem"), "{}", stderr_of(&made));
     assert_clean(&fixture, &device.0);
 
     // The state left by an earlier version.

@@ -1,4 +1,4 @@
-//! Mounting and unmounting, also with a hung daemon. Skipped without root and /dev/fuse.
+//! Mounting and unmounting, also with a hung daemon.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -10,12 +10,13 @@ use lunfs_harness::{
     Fixture, Host, daemon_of, is_blocked_in_fuse, is_blocked_on_socket, is_mounted, is_running,
     parent_of, slot_of, stderr_of, wait_until,
 };
+use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal};
 
 /// Regression: a mount hid /etc.
-#[test]
+#[test_needs(fuse)]
 fn non_empty_mount_point_needs_a_flag() {
-    let Some(fixture) = Fixture::new("nonempty") else { return };
+    let fixture = Fixture::new("nonempty");
     let point = fixture.0.join("full");
     fs::create_dir(&point).expect("a directory");
     fs::write(point.join("letter"), "mine").expect("a file");
@@ -34,9 +35,9 @@ fn non_empty_mount_point_needs_a_flag() {
     assert_eq!(fs::read_to_string(point.join("letter")).expect("seen again"), "mine");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_volume_is_not_mounted_inside_itself() {
-    let Some(fixture) = Fixture::new("inside") else { return };
+    let fixture = Fixture::new("inside");
     let a = fixture.mount("a");
     fs::create_dir(a.point.join("empty")).expect("a directory on the volume");
     for dir in ["a/empty", "a"] {
@@ -50,9 +51,9 @@ fn a_volume_is_not_mounted_inside_itself() {
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn log_in_a_missing_directory_is_refused() {
-    let Some(fixture) = Fixture::new("log") else { return };
+    let fixture = Fixture::new("log");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
     let message = fixture.refused(&["mount", "--log", "no/such/log", "volume.img", "a"]);
     assert!(
@@ -62,9 +63,9 @@ fn log_in_a_missing_directory_is_refused() {
     assert!(!fixture.0.join("no").exists());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn missing_path_component_is_reported() {
-    let Some(fixture) = Fixture::new("locks") else { return };
+    let fixture = Fixture::new("locks");
     let _a = fixture.mount("a");
     let message = fixture.refused(&["locks", "a", "no/such"]);
     assert!(message.starts_with("lunfs: no/such below "), "{message}");
@@ -72,9 +73,9 @@ fn missing_path_component_is_reported() {
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
 }
 
-#[test]
+#[test_needs(fuse)]
 fn unprivileged_user_gets_a_clear_error() {
-    let Some(fixture) = Fixture::new("nobody") else { return };
+    let fixture = Fixture::new("nobody");
     let a = fixture.mount("a");
     // The build directory may be accessible only to root.
     let program = std::env::temp_dir().join(format!("lunfs-nobody-{}", std::process::id()));
@@ -88,9 +89,9 @@ fn unprivileged_user_gets_a_clear_error() {
 }
 
 /// A stopped daemon answers neither the kernel nor its control socket.
-#[test]
+#[test_needs(fuse)]
 fn forced_unmount_kills_a_hung_daemon() {
-    let Some(fixture) = Fixture::new("stopped") else { return };
+    let fixture = Fixture::new("stopped");
     let mut a = fixture.mount("a");
     fs::write(a.point.join("durable"), "kept").expect("a file");
     File::open(a.point.join("durable")).expect("it opens").sync_all().expect("an fsync");
@@ -109,9 +110,9 @@ fn forced_unmount_kills_a_hung_daemon() {
 
 /// Regression: a forced unmount resumed after a new mount had reused the device number, and aborted
 /// the new mount.
-#[test]
+#[test_needs(fuse)]
 fn forced_unmount_spares_the_next_mount() {
-    let Some(fixture) = Fixture::new("numbers") else { return };
+    let fixture = Fixture::new("numbers");
     let mut a = fixture.mount("a");
     let open = File::create(a.point.join("open")).expect("it is in use");
     let mut command = fixture.command(&["unmount", "--force", "--deadline", "60s", "a"]);
@@ -131,9 +132,9 @@ fn forced_unmount_spares_the_next_mount() {
 
 /// Regression: Ctrl-C ended only the command. The volume was mounted a moment later, without a
 /// parent to write its exit record.
-#[test]
+#[test_needs(fuse)]
 fn abandoned_mount_is_undone() {
-    let Some(fixture) = Fixture::new("given-up") else { return };
+    let fixture = Fixture::new("given-up");
     let point = fixture.0.join("a");
     fs::create_dir(&point).expect("a mount point");
     let mount = ["mount", "--detached", "--host", "a", "--log", "a.log", "volume.img", "a"];
@@ -146,9 +147,9 @@ fn abandoned_mount_is_undone() {
 }
 
 /// Regression: four processes, two mounts and an image were left over.
-#[test]
+#[test_needs(fuse)]
 fn a_demonstration_that_is_interrupted_leaves_nothing() {
-    let Some(fixture) = Fixture::new("demo") else { return };
+    let fixture = Fixture::new("demo");
     for signal in [Signal::INT, Signal::TERM] {
         let demo = fixture.command(&["demo"]).stdout(Stdio::null()).spawn();
         let mut demo = demo.expect("lunfs starts");
@@ -161,9 +162,9 @@ fn a_demonstration_that_is_interrupted_leaves_nothing() {
 }
 
 /// Regression: the commands waited forever, or for two minutes.
-#[test]
+#[test_needs(fuse)]
 fn requests_to_a_hung_daemon_time_out() {
-    let Some(fixture) = Fixture::new("silent") else { return };
+    let fixture = Fixture::new("silent");
     let a = fixture.mount("a");
     fs::create_dir(a.point.join("dir")).expect("a directory");
     let daemon = daemon_of(&fixture, &a);
@@ -190,9 +191,9 @@ fn requests_to_a_hung_daemon_time_out() {
 
 /// Regressions: closing an ssh session killed the parent and left the daemon unmonitored. Later,
 /// any SIGHUP, even from `logrotate`, ended a busy mount that had a terminal.
-#[test]
+#[test_needs(fuse)]
 fn a_mount_ends_when_its_terminal_closes_and_not_when_logs_are_rotated() {
-    let Some(fixture) = Fixture::new("hangup") else { return };
+    let fixture = Fixture::new("hangup");
     let (point, log) = (fixture.0.join("a"), fixture.0.join("a.log"));
     fs::create_dir(&point).expect("a mount point");
     for (hang_up, is_nohup) in [("--default-signal=HUP", false), ("--ignore-signal=HUP", true)] {
@@ -228,9 +229,9 @@ fn a_mount_ends_when_its_terminal_closes_and_not_when_logs_are_rotated() {
 }
 
 /// Regression: a stalled pager or journald blocked the host until it was taken over.
-#[test]
+#[test_needs(fuse)]
 fn stalled_terminal_does_not_block_the_host() {
-    let Some(fixture) = Fixture::new("pager") else { return };
+    let fixture = Fixture::new("pager");
     let (_reader, mut terminal) = std::io::pipe().expect("a pipe");
     terminal.write_all(&[b'\n'; 64 << 10]).expect("as much as it takes");
     let point = fixture.0.join("a");
@@ -247,9 +248,9 @@ fn stalled_terminal_does_not_block_the_host() {
     assert!(log.contains("\"unmounted\""), "{log}");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn daemon_logs_and_survives_the_death_of_its_parent() {
-    let Some(fixture) = Fixture::new("orphan") else { return };
+    let fixture = Fixture::new("orphan");
     let mut a = fixture.mount("a");
     let log = || fs::read_to_string(fixture.0.join("a.log")).expect("the log");
     assert!(!log().contains("parent_gone"));
@@ -263,9 +264,9 @@ fn daemon_logs_and_survives_the_death_of_its_parent() {
 /// A dead host with an unreadable slot holds a directory's lock. It cannot be taken over, so access
 /// to the directory blocks. The unmount must still finish; it is clean only if the daemon aborts
 /// the operation before the deadline.
-#[test]
+#[test_needs(fuse)]
 fn forced_unmount_aborts_blocked_operations() {
-    let Some(fixture) = Fixture::new("unreadable") else { return };
+    let fixture = Fixture::new("unreadable");
     let mut a = fixture.mount("a");
     let mut b = fixture.mount("b");
     fs::create_dir(b.point.join("dir")).expect("b makes a directory and keeps its lock");
@@ -300,9 +301,9 @@ sys.stdin.read()
 
 /// Regression: the healthy host could not send heartbeats, its lease expired, and it never counted
 /// the silence of the stopped host.
-#[test]
+#[test_needs(fuse, python)]
 fn host_with_a_blocked_slot_fences_a_stopped_host() {
-    let Some(fixture) = Fixture::new("blocked") else { return };
+    let fixture = Fixture::new("blocked");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(b.point.join("of-b"), "kept").expect("b makes a file and keeps its lock");
     File::open(b.point.join("of-b")).expect("it opens").sync_all().expect("an fsync");

@@ -1,4 +1,4 @@
-//! Moving a LUN to another server. Skipped without root and /dev/fuse.
+//! Moving a LUN to another server.
 //!
 //! The test needs its own binary: its mount namespaces would pin the mounts of concurrent tests.
 
@@ -6,6 +6,7 @@ use std::fs;
 use std::process::{Command, Output, Stdio};
 
 use lunfs_harness::{Fixture, LoopDevice, Mount, json, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal};
 
 /// Runs commands in a private mount namespace with a different boot ID and machine ID.
@@ -25,9 +26,9 @@ fn on_another_server(fixture: &Fixture, commands: &str) -> Output {
 
 /// Regression: the daemon died, and its server rebooted or the LUN moved to another one. The mount
 /// succeeded, but every access to the root directory failed with EIO.
-#[test]
+#[test_needs(fuse, loop_device)]
 fn a_device_whose_dead_host_cannot_be_recovered_is_not_mounted() {
-    let Some(fixture) = Fixture::new("moved") else { return };
+    let fixture = Fixture::new("moved");
     let device = LoopDevice::new(&fixture, "volume.img", 512);
     let a = Mount::new(&fixture, &device.0, "a");
     a.write("letter");

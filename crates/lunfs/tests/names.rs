@@ -1,5 +1,5 @@
 //! Untrusted names in all commands: no control sequence reaches the terminal, and every name that
-//! Linux allows works. Skipped without root and /dev/fuse.
+//! Linux allows works.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -10,6 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use lunfs_harness::{Fixture, stderr_of, wait_until};
 use lunfs_host::sys::text::printable;
+use lunfs_needs::test_needs;
 use serde_json::Value;
 
 /// A colour escape, BEL, a bidi override, a C1 escape, a newline and invalid UTF-8.
@@ -87,9 +88,9 @@ fn bytes_of(value: &Value, key: &str) -> Vec<u8> {
     decode.output().expect("base64 starts").stdout
 }
 
-#[test]
+#[test_needs(fuse)]
 fn untrusted_names_are_escaped_and_work_in_all_commands() {
-    let Some(fixture) = Fixture::new("names") else { return };
+    let fixture = Fixture::new("names");
     let mut all = Commands { fixture, tried: Vec::new() };
     all.run_ok(&format!("format --size 256M --label {LABEL} %.img"));
     fs::create_dir(all.path("%mnt")).expect("a mount point");

@@ -1,10 +1,11 @@
-//! Options of mount(8). Skipped without root and /dev/fuse.
+//! Options of mount(8).
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use lunfs_harness::{Fixture, json, run_ok, stderr_of};
+use lunfs_needs::test_needs;
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::io::Errno;
 
@@ -21,9 +22,9 @@ fn error_of<T>(result: std::io::Result<T>) -> Option<Errno> {
 }
 
 /// Without these options, root on one server is root on all that share the volume.
-#[test]
+#[test_needs(fuse)]
 fn mount_options_are_enforced() {
-    let Some(fixture) = Fixture::new("options") else { return };
+    let fixture = Fixture::new("options");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
     let log = fixture.0.join("log");
     let log = log.to_str().expect("UTF-8");
@@ -70,9 +71,9 @@ fn mount_options_are_enforced() {
     run_ok(&fixture, &["unmount", "a"]);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn unknown_option_is_refused() {
-    let Some(fixture) = Fixture::new("unknown-option") else { return };
+    let fixture = Fixture::new("unknown-option");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
     let message = fixture.refused(&["mount", "-o", "nodev,nosiud", "volume.img", "a"]);
     assert!(message.contains("\"nosiud\" is not known; nothing was done"), "{message}");
@@ -82,9 +83,9 @@ fn unknown_option_is_refused() {
 }
 
 /// `/etc/fstab` with the type `fuse.lunfs`, where libfuse's helper of mount(8) is installed.
-#[test]
+#[test_needs(fuse)]
 fn the_helper_of_libfuse_can_mount() {
-    let Some(fixture) = Fixture::new("helper") else { return };
+    let fixture = Fixture::new("helper");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
     run_ok(&fixture, &["volume.img", "a", "-o", "rw,nosuid,dev,allow_other,x-systemd.automount"]);
     assert_eq!(mount_options(&fixture), "rw,nosuid,relatime");

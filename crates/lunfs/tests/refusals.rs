@@ -1,14 +1,15 @@
-//! Errors of `lunfs mount`. Skipped without root and /dev/fuse.
+//! Errors of `lunfs mount`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::Command;
 
 use lunfs_harness::{Fixture, Mounted, stderr_of};
+use lunfs_needs::test_needs;
 
-#[test]
+#[test_needs(fuse)]
 fn dead_mount_is_reported() {
-    let Some(fixture) = Fixture::new("dead") else { return };
+    let fixture = Fixture::new("dead");
     let mut a = fixture.mount("a");
     a.kill();
     let message = fixture.refused(&["mount", "volume.img", "a"]);
@@ -18,9 +19,9 @@ fn dead_mount_is_reported() {
     assert!(message.contains("not a directory"), "{message}");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_log_below_the_mount_point_is_refused() {
-    let Some(fixture) = Fixture::new("log-below") else { return };
+    let fixture = Fixture::new("log-below");
     fs::create_dir_all(fixture.0.join("a/logs")).expect("a mount point");
     for log in ["a/log", "a/logs/log"] {
         let message = fixture.refused(&["mount", "--nonempty", "--log", log, "volume.img", "a"]);
@@ -29,9 +30,9 @@ fn a_log_below_the_mount_point_is_refused() {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn read_only_storage_is_reported() {
-    let Some(fixture) = Fixture::new("unwritable") else { return };
+    let fixture = Fixture::new("unwritable");
     for dir in ["a", "shown"] {
         fs::create_dir(fixture.0.join(dir)).expect("a directory");
     }
@@ -44,16 +45,13 @@ fn read_only_storage_is_reported() {
 }
 
 /// The file system under a sparse image fills up before the volume does.
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn full_storage_is_reported_and_loses_nothing() {
-    let Some(fixture) = Fixture::new("full") else { return };
+    let fixture = Fixture::new("full");
     let ext4 = fixture.0.join("ext4.img");
     File::create(&ext4).and_then(|file| file.set_len(48 << 20)).expect("a disk");
-    if !Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&ext4).status().is_ok_and(|s| s.success())
-    {
-        eprintln!("skipped: mkfs.ext4 is needed");
-        return;
-    }
+    let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&ext4).status();
+    assert!(made.expect("mkfs.ext4 starts").success());
     fs::create_dir(fixture.0.join("low")).expect("a mount point");
     let low = Mounted::at(fixture.0.join("low"), &["-o", "loop", ext4.to_str().expect("UTF-8")]);
     fs::create_dir(fixture.0.join("a")).expect("a mount point");

@@ -8,6 +8,7 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 
 use lunfs_harness::{Fixture, stderr_of};
+use lunfs_needs::test_needs;
 use serde_json::Value;
 
 /// Each command, with its options.
@@ -200,9 +201,9 @@ impl Drop for UnmountGuard<'_> {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn released_commands_keep_their_exit_codes_and_keys() {
-    let Some(fixture) = Fixture::new("interface") else { return };
+    let fixture = Fixture::new("interface");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
     let _end = UnmountGuard(&fixture);
     let mut locked = None;

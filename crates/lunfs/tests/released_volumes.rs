@@ -1,5 +1,4 @@
-//! Volumes written by released versions mount with all their contents (volumes/README.md). Skipped
-//! without root and /dev/fuse.
+//! Volumes written by released versions mount with all their contents (volumes/README.md).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lunfs_harness::{Fixture, json, run_ok, stderr_of};
+use lunfs_needs::test_needs;
 use rustix::fs::{OFlags, SeekFrom, getxattr, listxattr, readlinkat, seek};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
@@ -216,9 +216,9 @@ fn compare(fixture: &Fixture, volume: &Path) {
     );
 }
 
-#[test]
+#[test_needs(fuse, packers)]
 fn released_volumes_keep_their_contents() {
-    let Some(fixture) = Fixture::new("released") else { return };
+    let fixture = Fixture::new("released");
     // A concurrent run would mount a second copy of the same volume, which is refused.
     let one_run = File::create(std::env::temp_dir().join("lunfs-released-volumes.lock"));
     let one_run = one_run.expect("a file");

@@ -1,14 +1,14 @@
-//! The kernel's cached file size under concurrent changes. Skipped without root, /dev/fuse and
-//! Python.
+//! The kernel's cached file size under concurrent changes.
 
 use lunfs_harness::Fixture;
 use lunfs_harness::python::run;
+use lunfs_needs::test_needs;
 
 /// Regression: a `stat` reply gave the kernel a stale size after a truncate. Reads returned zeroes
 /// beyond EOF, and mapped stores were refused.
-#[test]
+#[test_needs(fuse, python)]
 fn truncate_survives_concurrent_stat() {
-    let Some(fixture) = Fixture::new("sizes-cut") else { return };
+    let fixture = Fixture::new("sizes-cut");
     let _host = fixture.mount("a");
     run(&fixture, TRUNCATE_AND_STAT, &["a"]);
 }
@@ -42,9 +42,9 @@ for is_mapped in False, True:
 
 /// Regression: an in-flight write-back of the old last page marked a store beyond the old EOF as
 /// missing.
-#[test]
+#[test_needs(fuse, python)]
 fn store_beyond_old_eof_survives_fallocate() {
-    let Some(fixture) = Fixture::new("sizes-longer") else { return };
+    let fixture = Fixture::new("sizes-longer");
     let _host = fixture.mount("a");
     run(&fixture, ALLOCATE_AND_STORE, &["a"]);
 }
@@ -76,7 +76,7 @@ for n in range(60):
 #[test]
 #[cfg(target_arch = "x86_64")]
 fn failed_write_does_not_truncate_a_remote_append() {
-    let Some(fixture) = Fixture::new("sizes-failed") else { return };
+    let fixture = Fixture::new("sizes-failed");
     let _hosts = [fixture.mount("a"), fixture.mount("b")];
     run(&fixture, FAIL_HERE_APPEND_THERE, &["a", "b"]);
 }

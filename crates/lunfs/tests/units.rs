@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 
 use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, bytes, create_disk, export};
 use lunfs_harness::{Fixture, Host, daemon_of, is_mounted, json, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 
 const LUNFS: &str = env!("CARGO_BIN_EXE_lunfs");
 /// The pages of the manual whose examples are tested.
@@ -66,9 +67,9 @@ fn packaged_logrotate_configuration_is_the_tested_one() {
     assert_eq!(packaged, file_of_manual("/etc/logrotate.d/lunfs"));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn helpers_mount_and_unmount_durably() {
-    let Some(fixture) = Fixture::new("helpers") else { return };
+    let fixture = Fixture::new("helpers");
     let point = fixture.0.join("a");
     fs::create_dir(&point).expect("a mount point");
     let options = format!("rw,_netdev,nofail,host=first,log={}/a.log", fixture.0.display());
@@ -98,9 +99,9 @@ fn helpers_mount_and_unmount_durably() {
     assert_eq!(json(&fixture, &["info", "volume.img"])["slots_in_use"], 0);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn listed_exports_start_despite_a_bad_line() {
-    let Some(fixture) = Fixture::new("listed") else { return };
+    let fixture = Fixture::new("listed");
     let _a = fixture.mount("a");
     for disk in ["a/vm.raw", "a/old db.raw"] {
         create_disk(&fixture, disk);
@@ -134,9 +135,9 @@ fn access(socket: &Path) -> (u32, u32, u32) {
     (found.uid(), found.gid(), found.mode() & 0o7777)
 }
 
-#[test]
+#[test_needs(fuse)]
 fn restart_keeps_exports_and_unflushed_writes() {
-    let Some(fixture) = Fixture::new("restart") else { return };
+    let fixture = Fixture::new("restart");
     let a = fixture.mount("a");
     create_disk(&fixture, "a/vm.raw");
     let socket = export(&fixture, "a/vm.raw", &["--group", "77"]);
@@ -161,9 +162,9 @@ fn restart_keeps_exports_and_unflushed_writes() {
     assert!(!log.contains("\"recovered\""), "to other hosts it is a clean unmount: {log}");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn restart_is_refused_while_it_would_take_a_disk_away() {
-    let Some(fixture) = Fixture::new("obstacles") else { return };
+    let fixture = Fixture::new("obstacles");
     let a = fixture.mount("a");
     create_disk(&fixture, "a/vm.raw");
     let old = daemon_of(&fixture, &a);
@@ -188,9 +189,9 @@ fn restart_is_refused_while_it_would_take_a_disk_away() {
 }
 
 /// Regression: `umount` removed the dead mount and succeeded, and the next daemon mounted again.
-#[test]
+#[test_needs(fuse)]
 fn unmount_between_two_daemons_is_not_undone() {
-    let Some(fixture) = Fixture::new("undone") else { return };
+    let fixture = Fixture::new("undone");
     let point = fixture.0.join("a");
     fs::create_dir(&point).expect("a mount point");
     let resume = ["mount", "--resume", "--foreground", "--log=a.log", "volume.img", "a"];
@@ -200,9 +201,9 @@ fn unmount_between_two_daemons_is_not_undone() {
 }
 
 /// Regression: the export came back by the snapshot's name, which another snapshot had by then.
-#[test]
+#[test_needs(fuse)]
 fn export_of_a_replaced_snapshot_is_not_restored() {
-    let Some(fixture) = Fixture::new("replaced") else { return };
+    let fixture = Fixture::new("replaced");
     let _a = fixture.mount("a");
     create_disk(&fixture, "a/vm.raw");
     for (snapshot, socket) in [("a/vm.raw@kept", "kept.sock"), ("a/vm.raw@daily", "daily.sock")] {
@@ -220,9 +221,9 @@ fn export_of_a_replaced_snapshot_is_not_restored() {
 }
 
 /// The new program is a script that lets another host write before it runs lunfs.
-#[test]
+#[test_needs(fuse)]
 fn guest_is_refused_if_another_host_writes_during_a_restart() {
-    let Some(fixture) = Fixture::new("between") else { return };
+    let fixture = Fixture::new("between");
     let _b = fixture.mount("b");
     let (program, point) = (fixture.0.join("lunfs"), fixture.0.join("a"));
     fs::hard_link(LUNFS, &program).expect("a link");

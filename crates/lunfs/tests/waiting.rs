@@ -1,5 +1,4 @@
-//! Guests that reconnect after their daemon died, or that replace an earlier guest. Skipped without
-//! root and /dev/fuse.
+//! Guests that reconnect after their daemon died, or that replace an earlier guest.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -11,6 +10,7 @@ use lunfs_harness::guest::{
 };
 use lunfs_harness::nbd::Client;
 use lunfs_harness::{Fixture, Host, daemon_of, json, number_after, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal};
 
 const MIB: u64 = 1 << 20;
@@ -26,9 +26,9 @@ fn fill(host: &Host) {
 }
 
 /// Requests that wait for space stay in flight as long as the test needs.
-#[test]
+#[test_needs(fuse)]
 fn next_daemon_resumes_requests_in_flight() {
-    let Some(fixture) = Fixture::new("guest-restart") else { return };
+    let fixture = Fixture::new("guest-restart");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", 1 << 30);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -61,9 +61,9 @@ fn next_daemon_resumes_requests_in_flight() {
 
 /// Regression: a write was acknowledged, the daemon died, and the next daemon completed a flush
 /// without it. The guest silently lost the write.
-#[test]
+#[test_needs(fuse)]
 fn acknowledged_writes_survive_a_daemon_restart() {
-    let Some(fixture) = Fixture::new("guest-answered") else { return };
+    let fixture = Fixture::new("guest-answered");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -82,9 +82,9 @@ fn acknowledged_writes_survive_a_daemon_restart() {
 
 /// Regression: a standby export on another local mount had checked for unflushed writes while the
 /// first daemon was alive. Acknowledged writes were lost, and the next flush succeeded.
-#[test]
+#[test_needs(fuse)]
 fn acknowledged_writes_survive_with_a_standby_export() {
-    let Some(fixture) = Fixture::new("guest-ready") else { return };
+    let fixture = Fixture::new("guest-ready");
     let (mut a, _b) = (fixture.mount("a"), fixture.mount("b"));
     disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -105,9 +105,9 @@ fn acknowledged_writes_survive_with_a_standby_export() {
 
 /// Regression: a new VM was refused while its predecessor's writes were being flushed, and a
 /// starting VM does not retry.
-#[test]
+#[test_needs(fuse)]
 fn restarted_guest_waits_for_its_predecessor() {
-    let Some(fixture) = Fixture::new("guest-next") else { return };
+    let fixture = Fixture::new("guest-next");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -123,9 +123,9 @@ fn restarted_guest_waits_for_its_predecessor() {
 
 /// Regression: a guest wrote and disconnected, and its disk was restored through the mount. After a
 /// later daemon crash, the guest's writes were replayed over the restored data.
-#[test]
+#[test_needs(fuse)]
 fn writes_of_a_disconnected_guest_are_not_replayed() {
-    let Some(fixture) = Fixture::new("guest-restored") else { return };
+    let fixture = Fixture::new("guest-restored");
     let mut a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &[]);
@@ -145,9 +145,9 @@ fn writes_of_a_disconnected_guest_are_not_replayed() {
 
 /// Regression: a read by a backup or `qemu-img info` counted as use of the disk, and the waiting
 /// guest was refused.
-#[test]
+#[test_needs(fuse)]
 fn reconnect_after_another_reader_succeeds() {
-    let Some(fixture) = Fixture::new("guest-read") else { return };
+    let fixture = Fixture::new("guest-read");
     let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/d");
     let mut guest = Guest::connect(&export(&fixture, "a/d", &[]));
@@ -177,9 +177,9 @@ fn reconnect_after_another_reader_succeeds() {
 
 /// Regression: the daemon died, and another host wrote to the disk. The guest later resumed with
 /// memory older than its disk.
-#[test]
+#[test_needs(fuse)]
 fn reconnect_after_another_writer_is_refused() {
-    let Some(fixture) = Fixture::new("guest-elsewhere") else { return };
+    let fixture = Fixture::new("guest-elsewhere");
     let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/d");
     let mut guest = Guest::connect(&export(&fixture, "a/d", &[]));
@@ -209,9 +209,9 @@ fn reconnect_after_another_writer_is_refused() {
 
 /// Regression: a full volume prevented the replay of acknowledged writes. The disk was then
 /// restored through the same host's mount, and the guest resumed on top of it.
-#[test]
+#[test_needs(fuse)]
 fn reconnect_delayed_by_enospc_still_detects_other_writers() {
-    let Some(fixture) = Fixture::new("guest-waits") else { return };
+    let fixture = Fixture::new("guest-waits");
     let mut a = fixture.mount("a");
     for is_restored in [false, true] {
         let (name, path) = if is_restored { ("e", "a/e") } else { ("d", "a/d") };
@@ -242,9 +242,9 @@ fn reconnect_delayed_by_enospc_still_detects_other_writers() {
 
 /// Regression: while a guest waited, its disk was restored or its file converted. It was treated as
 /// a new client: its acknowledged writes were lost, and its next flush succeeded.
-#[test]
+#[test_needs(fuse)]
 fn reconnect_to_a_different_file_is_refused() {
-    let Some(fixture) = Fixture::new("waiting-replaced") else { return };
+    let fixture = Fixture::new("waiting-replaced");
     let mut a = fixture.mount("a");
     create_disk(&fixture, "a/d");
     run_ok(&fixture, &["snapshot", "create", "a/d@s"]);
@@ -302,9 +302,9 @@ fn rename_logs_as_released(volume: &str) {
 
 /// Regression: after its redo log was removed or hidden by a mount, a guest looked like a new one.
 /// It resumed without its unflushed writes, and its next flush succeeded.
-#[test]
+#[test_needs(fuse)]
 fn a_guest_is_refused_until_its_missing_redo_log_returns() {
-    let Some(fixture) = Fixture::new("waiting-missing") else { return };
+    let fixture = Fixture::new("waiting-missing");
     let a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB);
     let info = json(&fixture, &["info", "a"]);
@@ -324,9 +324,9 @@ fn a_guest_is_refused_until_its_missing_redo_log_returns() {
     assert!(guest.execute(READ, 2048, b"", 8192).expect("a read") == bytes(8192));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn former_guests_may_return_after_an_unmount_and_have_not_changed_the_file() {
-    let Some(fixture) = Fixture::new("waiting-former") else { return };
+    let fixture = Fixture::new("waiting-former");
     let mut a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB).sync_all().expect("fsync");
     let ctime = |host: &Host| {
@@ -349,9 +349,9 @@ fn former_guests_may_return_after_an_unmount_and_have_not_changed_the_file() {
 /// Regression: a copy shares the volume identity and inode numbers, so its daemon took the
 /// unflushed writes of a guest of the original. It replayed them onto the copy if the same process
 /// connected, and deleted them otherwise.
-#[test]
+#[test_needs(fuse)]
 fn unflushed_writes_are_not_replayed_onto_a_copy() {
-    let Some(fixture) = Fixture::new("waiting-copy") else { return };
+    let fixture = Fixture::new("waiting-copy");
     let mut a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB);
     let volume =
@@ -405,10 +405,10 @@ fn unflushed_writes_are_not_replayed_onto_a_copy() {
 }
 
 /// Regression: a guest that an unmount had cut off resumed on a disk that had changed since.
-#[test]
+#[test_needs(fuse)]
 fn a_guest_resumes_after_a_forced_unmount_only_on_an_unchanged_disk() {
     for (is_changed, name) in [(false, "guest-forced"), (true, "guest-forced-changed")] {
-        let Some(fixture) = Fixture::new(name) else { return };
+        let fixture = Fixture::new(name);
         let mut a = fixture.mount("a");
         create_disk(&fixture, "a/vm.raw");
         let mut guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));
@@ -432,9 +432,9 @@ fn a_guest_resumes_after_a_forced_unmount_only_on_an_unchanged_disk() {
 
 /// Regression: the image was restored while a guest waited. It resumed with memory newer than its
 /// disk, and its next flush succeeded.
-#[test]
+#[test_needs(fuse)]
 fn reconnect_to_a_restored_volume_is_refused() {
-    let Some(fixture) = Fixture::new("waiting-backup") else { return };
+    let fixture = Fixture::new("waiting-backup");
     let mut a = fixture.mount("a");
     drop(disk(&a, "f", MIB));
     create_disk(&fixture, "a/d");
@@ -471,13 +471,9 @@ fn reconnect_to_a_restored_volume_is_refused() {
 
 /// Regression: two mounts exported a shared file. After one daemon died, a write by the other
 /// client deleted the first client's unflushed-write log.
-#[test]
+#[test_needs(fuse, qemu)]
 fn reconnect_after_a_shared_writer_is_refused() {
-    let Some(fixture) = Fixture::new("waiting-shared") else { return };
-    if Command::new("qemu-io").arg("--version").output().is_err() {
-        eprintln!("skipped: qemu-io is needed");
-        return;
-    }
+    let fixture = Fixture::new("waiting-shared");
     let (mut a, _b) = (fixture.mount("a"), fixture.mount("b"));
     disk(&a, "vm.raw", 8 * MIB);
     let socket = export(&fixture, "a/vm.raw", &["--shared"]);
@@ -497,9 +493,9 @@ fn reconnect_after_a_shared_writer_is_refused() {
 
 /// Regression: after `resignature`, a waiting guest's file was not locked, while a guest waiting
 /// for the original locked the copy. `unexport` reported the file as not exported.
-#[test]
+#[test_needs(fuse)]
 fn waiting_guest_locks_its_file_only_on_its_own_volume() {
-    let Some(fixture) = Fixture::new("waiting-resignature") else { return };
+    let fixture = Fixture::new("waiting-resignature");
     let mut a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB);
     run_ok(&fixture, &["unmount", "a"]);

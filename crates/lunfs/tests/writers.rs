@@ -1,5 +1,4 @@
-//! Who may write an exported file, who may read it, and what may become of its name. Skipped
-//! without root and /dev/fuse.
+//! Who may write an exported file, who may read it, and what may become of its name.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -13,6 +12,7 @@ use std::time::Duration;
 use lunfs_harness::guest::{Guest, READ, WRITE, create_disk, disk, kill_daemon, memory};
 use lunfs_harness::nbd::{Client, FUA};
 use lunfs_harness::{Fixture, Host, LIMIT, problems, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 const MIB: u64 = 1 << 20;
@@ -36,9 +36,9 @@ fn assert_refused(socket: &Path) {
 }
 
 /// Regression: a disk was restored by a rename, and the next VM wrote to the deleted one.
-#[test]
+#[test_needs(fuse)]
 fn an_exported_file_keeps_its_name_on_every_host() {
-    let Some(fixture) = Fixture::new("name") else { return };
+    let fixture = Fixture::new("name");
     let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/disk");
     drop((disk(&a, "plain", MIB), disk(&a, "new", MIB)));
@@ -63,9 +63,9 @@ fn an_exported_file_keeps_its_name_on_every_host() {
     fs::remove_file(b.point.join("disk")).expect("the export has ended with its host");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_new_client_is_refused_if_the_name_leads_to_another_file() {
-    let Some(fixture) = Fixture::new("directory") else { return };
+    let fixture = Fixture::new("directory");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let rename = |from: &str, to: &str| fs::rename(b.point.join(from), b.point.join(to));
     for dir in ["vms", "restored"] {
@@ -87,9 +87,9 @@ fn a_new_client_is_refused_if_the_name_leads_to_another_file() {
     assert_eq!(problems(&fixture, "a"), NONE);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn the_export_of_a_lost_snapshot_refuses_clients_and_shows_in_status() {
-    let Some(fixture) = Fixture::new("snapshot") else { return };
+    let fixture = Fixture::new("snapshot");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
     for (name, command) in [("d", ["snapshot", "delete", "b/d@s"]), ("e", ["disk", "rm", "b/e"])] {
         create_disk(&fixture, &format!("a/{name}"));
@@ -106,9 +106,9 @@ fn the_export_of_a_lost_snapshot_refuses_clients_and_shows_in_status() {
 
 /// Regression: the reads of a backup failed after its open had succeeded, and rsync stored zeroes.
 /// A reader that came first kept the VM from starting.
-#[test]
+#[test_needs(fuse)]
 fn a_reader_on_another_host_and_a_vm_do_not_exclude_each_other() {
-    let Some(fixture) = Fixture::new("reader") else { return };
+    let fixture = Fixture::new("reader");
     let (_a, b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/vm");
     let socket = export(&fixture, "nbd", "a/vm", "vm.sock");
@@ -133,9 +133,9 @@ fn a_reader_on_another_host_and_a_vm_do_not_exclude_each_other() {
     Client::connect(&standby).write(FUA, 0, b"moved").expect("the first host has no client");
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_disk_that_another_host_deletes_stays_whole_for_its_reader() {
-    let Some(fixture) = Fixture::new("reader-deleted") else { return };
+    let fixture = Fixture::new("reader-deleted");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/vm");
     lunfs_harness::open(&fixture, "a/vm").write_all_at(&[7; 1 << 20], 4 * MIB).expect("a write");
@@ -149,9 +149,9 @@ fn a_disk_that_another_host_deletes_stays_whole_for_its_reader() {
 }
 
 /// Regression: the export was not restored. The new program is a script that starts the reader.
-#[test]
+#[test_needs(fuse)]
 fn a_guest_resumes_after_a_reader_has_locked_its_disk_during_a_restart() {
-    let Some(fixture) = Fixture::new("restart") else { return };
+    let fixture = Fixture::new("restart");
     let _b = fixture.mount("b");
     let (program, point) = (fixture.0.join("lunfs"), fixture.0.join("a"));
     let lunfs = env!("CARGO_BIN_EXE_lunfs");
@@ -184,9 +184,9 @@ fn a_guest_resumes_after_a_reader_has_locked_its_disk_during_a_restart() {
     assert!(guest.execute(READ, 0, b"", 4096) == Ok(vec![1; 4096]));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_second_export_warns_and_writes_beside_the_first_only_on_a_plain_file() {
-    let Some(fixture) = Fixture::new("second") else { return };
+    let fixture = Fixture::new("second");
     let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
     create_disk(&fixture, "a/disk");
     drop(disk(&a, "plain", MIB));
@@ -222,9 +222,9 @@ fn assert_held(fixture: &Fixture, mount: &str, guest: &mut Guest, code: &str) {
     assert_eq!(guest.done_within(Duration::from_millis(100)), None);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_second_guest_waits_until_the_first_has_gone_even_if_that_is_paused() {
-    let Some(fixture) = Fixture::new("standby") else { return };
+    let fixture = Fixture::new("standby");
     let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let (mut first, mut second) = source_and_destination(&fixture, &a);
     let base = first.stop();
@@ -238,9 +238,9 @@ fn a_second_guest_waits_until_the_first_has_gone_even_if_that_is_paused() {
 }
 
 /// Regression: QEMU sends no flush, so the last writes died with the source's daemon.
-#[test]
+#[test_needs(fuse)]
 fn a_migration_makes_acknowledged_writes_durable() {
-    let Some(fixture) = Fixture::new("migrated") else { return };
+    let fixture = Fixture::new("migrated");
     let (mut a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let (mut source, mut destination) = source_and_destination(&fixture, &a);
     let _log = source.send_dirty_log();
@@ -252,9 +252,9 @@ fn a_migration_makes_acknowledged_writes_durable() {
 }
 
 /// Regression: QEMU completed the migration, and the guest ran on without its last writes.
-#[test]
+#[test_needs(fuse)]
 fn a_guest_whose_source_did_not_hand_over_is_refused() {
-    let Some(fixture) = Fixture::new("source-died") else { return };
+    let fixture = Fixture::new("source-died");
     let (mut a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let (mut source, mut destination) = source_and_destination(&fixture, &a);
     kill_daemon(&fixture, &mut a);
@@ -271,9 +271,9 @@ fn a_guest_whose_source_did_not_hand_over_is_refused() {
 }
 
 /// Regression: after `cont` on the source, both copies of the guest wrote.
-#[test]
+#[test_needs(fuse)]
 fn the_source_continues_only_if_the_destination_never_ran() {
-    let Some(fixture) = Fixture::new("cont") else { return };
+    let fixture = Fixture::new("cont");
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (mut source, mut destination) = source_and_destination(&fixture, &a);
     let migrate = |source: &mut Guest| {
@@ -297,9 +297,9 @@ fn the_source_continues_only_if_the_destination_never_ran() {
     assert!(seen == [3; 4096]);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_guest_that_finds_another_on_its_file_after_a_disconnect_is_refused() {
-    let Some(fixture) = Fixture::new("rival") else { return };
+    let fixture = Fixture::new("rival");
     let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let (mut first, mut second) = source_and_destination(&fixture, &a);
     first.stream.shutdown(std::net::Shutdown::Both).expect("it leaves");
@@ -310,10 +310,10 @@ fn a_guest_that_finds_another_on_its_file_after_a_disconnect_is_refused() {
 }
 
 /// Regression: the destination repeated a finished request, and never ran the one that had waited.
-#[test]
+#[test_needs(fuse)]
 fn a_paused_guest_migrates_unless_its_requests_wait_for_space() {
     for (is_full, name) in [(false, "paused"), (true, "paused-full")] {
-        let Some(fixture) = Fixture::new(name) else { return };
+        let fixture = Fixture::new(name);
         let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
         let (mut source, mut destination) = source_and_destination(&fixture, &a);
         if is_full {

@@ -45,8 +45,9 @@ use list::SCENARIOS;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Args;
+use lunfs_harness::needs;
 pub use lunfs_harness::{LIMIT as TIMEOUT, wait_within};
 
 use crate::TaskResult;
@@ -193,43 +194,21 @@ fn missing(needs: &[Prerequisite]) -> Option<String> {
 
 /// Installs a prerequisite if possible; otherwise returns why it is unmet.
 fn provide(need: Prerequisite) -> Option<String> {
-    let (condition, why) = match need {
-        Prerequisite::Root => (rustix::process::geteuid().is_root(), "root is needed to mount"),
-        Prerequisite::Fuse => (
-            std::fs::File::options().read(true).write(true).open("/dev/fuse").is_ok(),
-            "/dev/fuse is missing or inaccessible: `modprobe fuse`",
-        ),
-        Prerequisite::Loop => (
-            std::path::Path::new("/dev/loop-control").exists(),
-            "/dev/loop-control is missing: `modprobe loop`",
-        ),
-        Prerequisite::Qemu => {
-            return crate::tools::install_qemu().err().map(|why| format!("{why:#}"));
-        }
-        Prerequisite::Nbd => {
-            return crate::tools::install_nbd().err().map(|why| format!("{why:#}"));
-        }
-        Prerequisite::Suites => {
-            return crate::tools::install_suites().err().map(|why| format!("{why:#}"));
-        }
-        Prerequisite::Prometheus => {
-            return crate::tools::prometheus("promtool").err().map(|why| format!("{why:#}"));
-        }
-        Prerequisite::Chromium => {
-            return crate::tools::chromium().err().map(|why| format!("{why:#}"));
-        }
-        Prerequisite::San => return crate::san::install().err().map(|why| format!("{why:#}")),
-        Prerequisite::Tools => return crate::tools::install().err().map(|why| format!("{why:#}")),
-        Prerequisite::Fio => {
-            return crate::tools::install_fio().err().map(|why| format!("{why:#}"));
-        }
-        Prerequisite::Guest => {
-            return kernel::get(kernel::Release::Stable)
-                .err()
-                .map(|why| format!("no kernel: {why:#}"));
-        }
+    let failure = match need {
+        Prerequisite::Root => return needs::unmet("root"),
+        Prerequisite::Fuse => return needs::unmet("fuse"),
+        Prerequisite::Loop => return needs::unmet("loop_device"),
+        Prerequisite::Qemu => crate::tools::install_qemu().err(),
+        Prerequisite::Nbd => crate::tools::install_nbd().err(),
+        Prerequisite::Suites => crate::tools::install_suites().err(),
+        Prerequisite::Prometheus => crate::tools::prometheus("promtool").err(),
+        Prerequisite::Chromium => crate::tools::chromium().err(),
+        Prerequisite::San => crate::san::install().err(),
+        Prerequisite::Tools => crate::tools::install().err(),
+        Prerequisite::Fio => crate::tools::install_fio().err(),
+        Prerequisite::Guest => kernel::get(kernel::Release::Stable).context("no kernel").err(),
     };
-    (!condition).then(|| why.to_owned())
+    failure.map(|why| format!("{why:#}"))
 }
 
 /// Formats a duration and notes if it exceeded the plan.

@@ -1,5 +1,6 @@
 //! Builds the workspace's test binaries and runs them in parallel.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -18,6 +19,8 @@ struct Count {
     passed: u64,
     failed: u64,
     ignored: u64,
+    /// How many tests were ignored for each reason.
+    reasons: BTreeMap<String, u64>,
     /// Names of tests that ran for over a minute.
     slow: Vec<String>,
 }
@@ -61,7 +64,8 @@ pub fn run() -> Result<String> {
     });
     let failed = done.iter().filter(|done| done.code != Some(0));
     let failed: Vec<&str> = failed.map(|done| done.name.as_str()).collect();
-    let Count { passed, failed: tests, ignored, slow } = count;
+    let Count { passed, failed: tests, ignored, reasons, slow } = count;
+    reasons.iter().for_each(|(reason, tests)| println!("{tests:7} ignored: {reason}"));
     if !failed.is_empty() {
         bail!("{tests} tests failed, in {}", failed.join(", "));
     }
@@ -71,11 +75,14 @@ pub fn run() -> Result<String> {
 
 impl Count {
     /// Parses lines such as
-    /// `test result: ok. 3 passed; 0 failed; 1 ignored; ...` and
+    /// `test result: ok. 3 passed; 0 failed; 1 ignored; ...`, `test a ... ignored, needs root` and
     /// `test a::b has been running for over 60 seconds`.
     fn add(&mut self, line: &str) {
         if let Some((test, _)) = line.split_once(" has been running for over ") {
             self.slow.push(test.trim_start_matches("test ").to_owned());
+        }
+        if let Some((_, reason)) = line.split_once(" ... ignored, ") {
+            *self.reasons.entry(reason.to_owned()).or_default() += 1;
         }
         let Some(result) = line.strip_prefix("test result: ") else { return };
         let number_before = |what: &str| {
@@ -98,9 +105,11 @@ mod tests {
         let mut count = Count::default();
         count.add("test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out");
         count.add("running 3 tests");
+        count.add("test two ... ignored, needs root");
         count.add("test disks::one has been running for over 60 seconds");
         count.add("test result: FAILED. 2 passed; 4 failed; 0 ignored; 0 measured");
         assert_eq!((count.passed, count.failed, count.ignored), (5, 4, 1));
+        assert_eq!(count.reasons, [("needs root".to_owned(), 1)].into());
         assert_eq!(count.slow, ["disks::one"]);
     }
 

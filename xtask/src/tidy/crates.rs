@@ -8,6 +8,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-array", &[]),
     ("lunfs-api", &[]),
     ("lunfs-harness", &[]),
+    ("lunfs-needs", &[]),
     ("lunfs-core", &["lunfs-format"]),
     ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
     ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
@@ -19,7 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Any crate may have these as development dependencies.
-const FOR_TESTS: &[&str] = &["lunfs-testkit", "lunfs-array", "lunfs-harness"];
+const FOR_TESTS: &[&str] = &["lunfs-testkit", "lunfs-array", "lunfs-harness", "lunfs-needs"];
 
 /// A separate workspace that contains only one-line fuzz binaries.
 const OWN_WORKSPACE: &str = "fuzz/Cargo.toml";

@@ -352,6 +352,8 @@ fn is_on_devtmpfs(device: u64) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use lunfs_needs::test_needs;
+
     use super::*;
     use crate::scratch::{LoopDevice, Scratch};
 
@@ -365,7 +367,7 @@ mod tests {
         assert_eq!(source.read_blocking(4096, 8192).unwrap(), vec![0; 8192]);
     }
 
-    #[test]
+    #[test_needs(loop_device)]
     fn a_block_device_is_reached_through_the_kernels_own_node() {
         let scratch = Scratch::image("device", 1 << 20);
         let device = LoopDevice::attach(scratch.path(), 512);

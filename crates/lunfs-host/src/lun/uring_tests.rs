@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lunfs_needs::test_needs;
 
 use super::*;
 use crate::scratch::{
@@ -199,12 +200,10 @@ fn a_contended_window_lock_is_awaited_with_a_timeout() {
 /// The flush of a compare-and-write failed. The host got "in doubt" and flushed again, which
 /// succeeded because the kernel reports an error only once. Data that it then considered durable
 /// was lost at the next power failure.
-#[test]
+#[test_needs(seccomp)]
 fn a_failed_flush_fails_all_later_flushes() {
     let scratch = Scratch::image("unflushed", SIZE);
-    if !fail_flushes() {
-        return;
-    }
+    fail_flushes();
     block_on(async {
         let lun = open(scratch.path());
         let block = lun.capabilities().logical_block as usize;
@@ -295,7 +294,7 @@ fn four_processes_that_race_lose_no_update() {
     assert_eq!(block_on(counted(&lun, 8192)), 160);
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn block_devices_of_both_block_sizes_work_like_images() {
     for logical_block in [512, 4096] {
         let scratch = Scratch::image("device", SIZE);
@@ -316,7 +315,7 @@ fn block_devices_of_both_block_sizes_work_like_images() {
 
 /// A volume with 512-byte logical blocks was refused on a 4Kn device, where eight sectors of
 /// several hosts share one unit.
-#[test]
+#[test_needs(loop_device)]
 fn neighbours_in_one_sector_lose_no_update() {
     let scratch = Scratch::image("neighbours", SIZE);
     let device = LoopDevice::attach(scratch.path(), 4096);
@@ -341,7 +340,7 @@ fn neighbours_in_one_sector_lose_no_update() {
 
 /// A failed write of a unit may land later and revert the neighbouring sectors, so they must stay
 /// locked until this process exits.
-#[test]
+#[test_needs(loop_device, seccomp)]
 fn a_failed_write_keeps_neighbouring_sectors_locked() {
     let scratch = Scratch::image("adjacent", SIZE);
     let device = LoopDevice::attach(scratch.path(), 4096);
@@ -351,9 +350,7 @@ fn a_failed_write_keeps_neighbouring_sectors_locked() {
         };
         let other = open(device.path());
         assert_eq!(caw(&other, 4096, 0, 1).await, Ok(Compared::Written));
-        if !fail_syscall(libc::SYS_pwrite64, libc::EIO) {
-            return;
-        }
+        fail_syscall(libc::SYS_pwrite64, libc::EIO);
         let failing = open(device.path());
         let alone = caw(&failing, 8192, 0, 1).await;
         assert!(matches!(alone, Err(IoError::Stray(_))), "it has no neighbours: {alone:?}");
@@ -369,7 +366,7 @@ fn a_failed_write_keeps_neighbouring_sectors_locked() {
 }
 
 /// The other way round: a volume with logical blocks of 4096 bytes on sectors of 512.
-#[test]
+#[test_needs(loop_device)]
 fn a_block_of_several_sectors_is_compared_and_written_whole() {
     let scratch = Scratch::image("sectors", SIZE);
     let device = LoopDevice::attach(scratch.path(), 512);
@@ -381,12 +378,10 @@ fn a_block_of_several_sectors_is_compared_and_written_whole() {
 }
 
 /// EPERM is the result with `kernel.io_uring_disabled`, and in containers.
-#[test]
+#[test_needs(seccomp)]
 fn a_kernel_without_io_uring_is_served_through_threads() {
     let scratch = Scratch::image("refused", SIZE);
-    if !fail_syscall(libc::SYS_io_uring_setup, libc::EPERM) {
-        return;
-    }
+    fail_syscall(libc::SYS_io_uring_setup, libc::EPERM);
     block_on(async {
         let lun = open(scratch.path());
         assert_eq!(lun.engine(), IoEngine::Threads);

@@ -6,6 +6,7 @@ use std::sync::mpsc::channel;
 
 use lunfs_core::env::Fence as _;
 use lunfs_format::{Geometry, Sizes, VolumeId};
+use lunfs_needs::test_needs;
 
 use super::*;
 use crate::machine::fence::ImageFence;
@@ -64,7 +65,7 @@ fn a_host_on_another_path_to_the_lun_is_reported() {
 }
 
 /// The slot matches the host's on every read, so only its advance tells an alias from a copy.
-#[test]
+#[test_needs(loop_device)]
 fn advancing_heartbeats_identify_the_same_lun() {
     let (id, host) = (VolumeId(random_bytes()), sleeper());
     let heartbeat = scratch::heartbeat_of(SLOT, host.id());

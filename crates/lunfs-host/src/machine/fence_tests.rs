@@ -6,6 +6,7 @@ use std::process::Child;
 
 use futures_util::FutureExt as _;
 use lunfs_format::Incarnation;
+use lunfs_needs::test_needs;
 
 use super::*;
 use crate::lun::Access;
@@ -160,7 +161,7 @@ fn io_that_does_not_land_is_not_fenced() {
     assert!(refused.contains("not landed"), "{refused}");
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn a_free_liveness_lock_proves_nothing_about_another_machine() {
     let scratch = Scratch::image("device", 1 << 20);
     let device = LoopDevice::attach(scratch.path(), 512);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_format::{BlockNo, Geometry, Sizes, VolumeId};
+use lunfs_needs::test_needs;
 
 use super::*;
 use crate::lun::ExclusiveOpen;
@@ -60,7 +61,7 @@ fn zeroes_that_were_written_are_data_if_there_are_too_many_to_read() {
     assert!(found.starts_with("more than 64 MiB that were written"), "{found}");
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn a_device_is_sampled_between_its_ends() {
     let scratch = Scratch::image("device", 4 * SIZE);
     let device = LoopDevice::attach(scratch.path(), 512);
@@ -129,7 +130,7 @@ fn a_mounted_volume_is_in_use() {
     assert_eq!(data_or_user(scratch.path()).unwrap(), None);
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn an_image_behind_a_loop_device_is_in_use() {
     let scratch = Scratch::image("looped", SIZE);
     let device = LoopDevice::attach(scratch.path(), 512);
@@ -137,14 +138,11 @@ fn an_image_behind_a_loop_device_is_in_use() {
     assert_eq!(data_or_user(device.path()).unwrap(), None, "the device itself is free");
 }
 
-#[test]
+#[test_needs(loop_device, ext4)]
 fn a_mounted_device_is_in_use() {
     let scratch = Scratch::image("ext4", SIZE);
     let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(scratch.path()).status();
-    if !made.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: there is no mkfs.ext4");
-        return;
-    }
+    assert!(made.unwrap().success());
     assert!(data_or_user(scratch.path()).unwrap().unwrap().contains("ext4"));
     let device = LoopDevice::attach(scratch.path(), 512);
     let point = scratch.path().with_extension("mnt");
@@ -157,7 +155,7 @@ fn a_mounted_device_is_in_use() {
     assert!(found.unwrap().unwrap().contains("mounted at"));
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn hosts_on_an_image_are_seen_from_its_loop_device() {
     let scratch = Scratch::image("beneath", SIZE);
     let device = LoopDevice::attach(scratch.path(), 512);
@@ -178,14 +176,14 @@ fn hosts_on_an_image_are_seen_from_its_loop_device() {
 }
 
 /// `mkfs` treated the device of a mounted volume as unused.
-#[test]
+#[test_needs(loop_device, ext4)]
 fn mkfs_refuses_the_device_of_a_mounted_volume() {
     let scratch = Scratch::image("kept", 64 << 20);
     let device = LoopDevice::attach(scratch.path(), 512);
     let open = || Arc::new(Source::open(device.path(), Access::ReadWrite).unwrap());
     let mkfs = || {
         let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(device.path()).output();
-        made.map_or(true, |made| made.status.success())
+        made.unwrap().status.success()
     };
     block_on(tokio::task::LocalSet::new().run_until(async {
         let (one, two) = (open(), open());

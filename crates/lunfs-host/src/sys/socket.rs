@@ -246,22 +246,20 @@ fn is_stale(entry: &Entry) -> io::Result<bool> {
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
+    use lunfs_needs::test_needs;
+
     use super::*;
 
     /// A temporary directory for the sockets of one test.
-    fn test_dir(test: &str) -> Option<PathBuf> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: root is needed for {DIRECTORY}");
-            return None;
-        }
+    fn test_dir(test: &str) -> PathBuf {
         let path = std::env::temp_dir().join(format!("lunfs-{test}-{}", std::process::id()));
         fs::create_dir_all(&path).unwrap();
-        Some(path)
+        path
     }
 
-    #[test]
+    #[test_needs(root)]
     fn nothing_but_a_stale_socket_is_replaced() {
-        let Some(dir) = test_dir("socket") else { return };
+        let dir = test_dir("socket");
         let owner = Owner { uid: 1234, gid: 5678 };
         let path = dir.join("a.sock");
         let refused = |path: &Path| {
@@ -285,9 +283,9 @@ mod tests {
     }
 
     /// The owner of the directory may replace it with a link at any time.
-    #[test]
+    #[test_needs(root)]
     fn a_directory_that_is_replaced_by_a_link_changes_nothing_elsewhere() {
-        let Some(dir) = test_dir("socket-link") else { return };
+        let dir = test_dir("socket-link");
         let (theirs, others) = (dir.join("theirs"), dir.join("others"));
         fs::create_dir(&theirs).unwrap();
         fs::create_dir(&others).unwrap();

@@ -321,17 +321,15 @@ mod tests {
     use std::io::Write as _;
     use std::os::unix::fs::{lchown, symlink};
 
+    use lunfs_needs::test_needs;
+
     use super::*;
 
     const ALICE: u32 = 61_234;
     const BOB: u32 = 61_235;
 
     /// A root-owned directory with one subdirectory per user.
-    fn users(test: &str) -> Option<PathBuf> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: root is needed to have files of others");
-            return None;
-        }
+    fn users(test: &str) -> PathBuf {
         let root = std::env::temp_dir().join(format!("lunfs-{test}-{}", std::process::id()));
         for (name, user) in [("alice", ALICE), ("bob", BOB)] {
             fs::create_dir_all(root.join(name)).unwrap();
@@ -339,7 +337,7 @@ mod tests {
             lchown(root.join(name).join("letter"), Some(user), Some(user)).unwrap();
             lchown(root.join(name), Some(user), Some(user)).unwrap();
         }
-        Some(root)
+        root
     }
 
     fn link(target: &Path, link: &Path, owner: u32) {
@@ -347,9 +345,9 @@ mod tests {
         lchown(link, Some(owner), Some(owner)).unwrap();
     }
 
-    #[test]
+    #[test_needs(root)]
     fn a_user_link_is_followed_only_to_that_users_files() {
-        let Some(root) = users("links") else { return };
+        let root = users("links");
         let (alice, bob) = (root.join("alice"), root.join("bob"));
         link(&bob.join("letter"), &alice.join("file"), ALICE);
         link(Path::new("../bob"), &alice.join("dir"), ALICE);
@@ -369,9 +367,9 @@ mod tests {
     }
 
     /// A file was checked, and another one that had taken its name was overwritten.
-    #[test]
+    #[test_needs(root)]
     fn a_pinned_path_survives_replacement_of_its_name() {
-        let Some(root) = users("held") else { return };
+        let root = users("held");
         let (letter, bob) = (root.join("alice/letter"), root.join("bob/letter"));
         let held = PinnedPath::find(&letter).expect("a file");
         fs::rename(&letter, root.join("alice/old")).unwrap();
@@ -383,9 +381,9 @@ mod tests {
         fs::remove_dir_all(root).unwrap();
     }
 
-    #[test]
+    #[test_needs(root)]
     fn a_hard_link_of_a_user_is_not_appended_to() {
-        let Some(root) = users("hard-links") else { return };
+        let root = users("hard-links");
         fs::hard_link(root.join("bob/letter"), root.join("alice/log")).unwrap();
         let error = append(&root.join("alice/log")).expect_err("a hard link").to_string();
         assert!(error.contains("hard link"), "{error}");

@@ -2,7 +2,7 @@
 
 #![allow(dead_code, reason = "each file of tests uses a part of it")]
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use lunfs_core::env::Env;
 use lunfs_core::{FormatOptions, MountOptions, Volume, format_volume};
 use lunfs_format::{Sizes, Timing};
-use lunfs_harness::{Scratch, mounts, wait_until};
+use lunfs_harness::{Scratch, mounts, needs, wait_until};
 use lunfs_host::MountConfig;
 use lunfs_host::control::{Request, call, find_mount};
 use lunfs_host::fuse::FuseOptions;
@@ -31,12 +31,8 @@ pub struct TestVolume {
 }
 
 impl TestVolume {
-    pub fn new() -> Option<TestVolume> {
-        let fuse = OpenOptions::new().read(true).write(true).open("/dev/fuse");
-        if !rustix::process::geteuid().is_root() || fuse.is_err() {
-            eprintln!("skipped: root and /dev/fuse are needed");
-            return None;
-        }
+    pub fn new() -> TestVolume {
+        assert_eq!(needs::unmet("fuse"), None);
         let fixture = TestVolume { dir: Scratch::dir("mounted") };
         File::create(fixture.image()).unwrap().set_len(1 << 30).unwrap();
         let image = fixture.image();
@@ -50,7 +46,7 @@ impl TestVolume {
             };
             format_volume(&env, &options).await.unwrap();
         });
-        Some(fixture)
+        fixture
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

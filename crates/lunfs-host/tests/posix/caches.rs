@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use lunfs_core::CACHE_TIME;
+use lunfs_needs::test_needs;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
@@ -52,9 +53,9 @@ fn exchange(one: &Path, other: &Path) -> std::io::Result<()> {
     Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_change_on_one_host_is_seen_at_once_by_the_host_that_had_cached_it() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for (index, (local, remote)) in CASES.iter().cycle().take(2 * CASES.len()).enumerate() {
         let [on_a, on_b] = [&a, &b].map(|host| host.path(&index.to_string()));
@@ -93,9 +94,9 @@ fn is_cached(file: &File) -> bool {
     is_resident & 1 == 1
 }
 
-#[test]
+#[test_needs(fuse)]
 fn pages_outlive_a_close_only_until_the_file_may_have_changed() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for (index, writer) in [&a, &b].into_iter().enumerate() {
         let path = a.path(&index.to_string());
@@ -128,12 +129,12 @@ fn spawn(call: impl FnOnce() + Send + 'static) -> Receiver<()> {
     is_done
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires() {
     const NAME: &str =
         "caches::a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires";
     HostProcess::run_if_child();
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = HostProcess::start(&fixture, NAME, "a");
     let (daemon, dir) = (Pid::from_child(&host.process), host.point.join("dir"));
     fs::create_dir(&dir).unwrap();

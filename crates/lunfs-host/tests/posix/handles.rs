@@ -6,6 +6,8 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use lunfs_needs::test_needs;
+
 use super::hosts::{Host, TestVolume};
 
 /// Maximum size of a file handle.
@@ -50,9 +52,9 @@ fn contents(host: &Host, handle: Handle) -> String {
 }
 
 /// An NFS client got ESTALE for files that exist, as soon as its server had forgotten them.
-#[test]
+#[test_needs(fuse)]
 fn a_handle_finds_its_file_after_a_remount_and_on_another_host() {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let host = fixture.mount("a");
     fs::create_dir_all(host.path("dir/below")).unwrap();
     fs::write(host.path("dir/below/file"), "contents").unwrap();

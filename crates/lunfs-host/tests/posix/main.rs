@@ -1,7 +1,5 @@
 //! Differential tests: the same system calls must give the same results on lunfs and on ext4.
 //! `caches` tests what the kernel remembers between them.
-//!
-//! Needs root, /dev/fuse, loop devices and `mkfs.ext4`; otherwise the tests are skipped.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -16,24 +14,25 @@ mod privileges;
 mod reference;
 mod unnamed;
 
+use lunfs_needs::test_needs;
 use reference::compare;
 
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn writes_and_changes_of_owner_clear_privileges_as_on_ext4() {
     compare(&privileges::cases());
 }
 
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn calls_fail_with_the_errors_of_ext4() {
     compare(&errors::cases());
 }
 
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn acls_behave_as_on_ext4() {
     compare(&acls::cases());
 }
 
-#[test]
+#[test_needs(fuse, loop_device, ext4)]
 fn tmpfiles_and_whiteouts_behave_as_on_ext4() {
     compare(&unnamed::cases());
 }

@@ -24,7 +24,7 @@ pub fn case(name: impl Into<String>, run: impl Fn(&Path) -> String + 'static) ->
 
 /// Runs all cases on both file systems, and panics with those whose outcomes differ.
 pub fn compare(cases: &[Case]) {
-    let Some(fixture) = TestVolume::new() else { return };
+    let fixture = TestVolume::new();
     let ext4 = mount_ext4(&fixture);
     let host = fixture.mount("a");
     let mut different = Vec::new();

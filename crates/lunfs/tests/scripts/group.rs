@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
+use lunfs_needs::test_needs;
 use rustix::fs::XattrFlags;
 use serde_json::{Value, json};
 
@@ -64,7 +65,7 @@ fn set_acl(path: &Path, user: u16, others: u16) {
     rustix::fs::setxattr(path, "system.posix_acl_access", &value, XattrFlags::empty()).unwrap();
 }
 
-#[test]
+#[test_needs(fuse)]
 fn members_see_what_they_may_read_and_change_nothing() {
     isolated(query_as_member);
 }

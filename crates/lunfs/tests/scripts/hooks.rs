@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
 use lunfs_harness::{Fixture, run_ok, wait_until};
+use lunfs_needs::test_needs;
 use serde_json::Value;
 
 use crate::namespace::{DIR, isolated};
@@ -32,7 +33,7 @@ fn calls(name: &str) -> Vec<String> {
     text.lines().map(String::from).collect()
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_takeover_reaches_each_hook_despite_failures_and_a_crash_of_the_daemon() {
     isolated(|fixture| {
         install("good", 0o755, "cat > stdin; echo $* $LUNFS_HOST $LUNFS_MOUNTPOINT >> good");
@@ -63,7 +64,7 @@ fn a_takeover_reaches_each_hook_despite_failures_and_a_crash_of_the_daemon() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn low_space_reaches_a_hook_while_another_one_hangs() {
     isolated(|fixture| {
         install("1-hangs", 0o755, "echo $1 >> hangs; while test -e hangs; do sleep 0.2; done");
@@ -86,7 +87,7 @@ fn low_space_reaches_a_hook_while_another_one_hangs() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_slow_hook_is_killed_and_an_unsafe_one_is_ignored() {
     isolated(|fixture| {
         install("plain", 0o644, "echo >> called");
@@ -101,7 +102,7 @@ fn a_slow_hook_is_killed_and_an_unsafe_one_is_ignored() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_hook_that_others_can_replace_on_its_path_is_ignored() {
     isolated(|fixture| {
         let chmod = |path: &str, mode| {

@@ -5,6 +5,7 @@ use std::fs;
 
 use lunfs_harness::guest::{self, Guest};
 use lunfs_harness::{Fixture, run_ok, wait_until};
+use lunfs_needs::test_needs;
 use rustix::process::Signal;
 
 use crate::namespace::{DIR, isolated};
@@ -30,7 +31,7 @@ fn names_in(text: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("lunfs_")).collect()
 }
 
-#[test]
+#[test_needs(fuse)]
 fn alerts_dashboard_and_manual_name_only_series_that_exist() {
     isolated(|fixture| {
         let _a = fixture.mount("a");
@@ -49,7 +50,7 @@ fn alerts_dashboard_and_manual_name_only_series_that_exist() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn a_hung_or_dead_daemon_is_reported_with_the_waits_and_the_takeover_of_the_other_host() {
     isolated(|fixture| {
         let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
@@ -82,7 +83,7 @@ fn a_hung_or_dead_daemon_is_reported_with_the_waits_and_the_takeover_of_the_othe
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn direct_io_of_a_guest_is_counted() {
     isolated(|fixture| {
         let _a = fixture.mount("a");
@@ -98,7 +99,7 @@ fn direct_io_of_a_guest_is_counted() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn the_endpoint_serves_both_formats_and_escapes_names() {
     isolated(|fixture| {
         let line = format!("metrics --listen {DIR}/metrics.sock \"\\\n");

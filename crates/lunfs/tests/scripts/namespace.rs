@@ -20,7 +20,7 @@ pub fn isolated(body: impl FnOnce(&Fixture)) {
     let test = std::thread::current().name().unwrap().to_owned();
     let namespace = fs::read_link("/proc/self/ns/mnt").unwrap();
     let Some(outer) = std::env::var_os(OUTER) else {
-        let Some(fixture) = Fixture::new(&test.replace("::", "-")) else { return };
+        let fixture = Fixture::new(&test.replace("::", "-"));
         let mut again = Command::new("unshare");
         again.args(["--mount", "--propagation=private"]).arg(std::env::current_exe().unwrap());
         again.args(["--exact", &test]).env(OUTER, namespace).current_dir(&fixture.0);

@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use lunfs_api::reply::{Machine, Reservation};
 use lunfs_format::SUPERBLOCK_COPIES;
 use lunfs_harness::{Fixture, stderr_of};
+use lunfs_needs::test_needs;
 use serde_json::{Value, json};
 
 use crate::namespace::isolated;
@@ -163,7 +164,7 @@ impl Comparison<'_> {
     }
 }
 
-#[test]
+#[test_needs(fuse)]
 fn the_schema_matches_the_output_of_every_command() {
     isolated(|fixture| {
         // More than fits into the pipe of `Fixture::lunfs`.

@@ -3,6 +3,7 @@
 use std::fs;
 
 use lunfs_harness::{Fixture, json, run_ok, stderr_of};
+use lunfs_needs::test_needs;
 use serde_json::Value;
 
 use crate::words;
@@ -17,9 +18,9 @@ fn names(fixture: &Fixture, printed: &Value) -> Vec<String> {
     printed["snapshots"].as_array().unwrap().iter().map(name).collect()
 }
 
-#[test]
+#[test_needs(fuse)]
 fn snapshots_are_listed_by_directory_and_deleted_by_several_names() {
-    let Some(fixture) = Fixture::new("several") else { return };
+    let fixture = Fixture::new("several");
     let _a = fixture.mount("a");
     fs::create_dir(fixture.0.join("a/sub")).unwrap();
     fs::write(fixture.0.join("a/plain"), "x").unwrap();
@@ -54,9 +55,9 @@ fn snapshots_are_listed_by_directory_and_deleted_by_several_names() {
 }
 
 /// Every name was resolved first, and thousands of them ended in an error about the request.
-#[test]
+#[test_needs(fuse)]
 fn too_many_new_snapshots_are_refused_before_any_disk_is_looked_up() {
-    let Some(fixture) = Fixture::new("too-many") else { return };
+    let fixture = Fixture::new("too-many");
     let refusal = |count| {
         let names: String = (0..count).map(|number| format!(" missing{number}@s")).collect();
         fixture.refused(&words(&format!("snapshot create{names}")))

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use lunfs_harness::guest::{self, Guest};
 use lunfs_harness::{Fixture, Host, LoopDevice, wait_until};
+use lunfs_needs::test_needs;
 use rustix::fs::FallocateFlags;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -32,7 +33,7 @@ fn expect(fixture: &Fixture, arguments: &str, exit_code: i32, codes: &[&str]) {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn status_follows_a_mount_from_healthy_to_dead() {
     isolated(|fixture| {
         expect(fixture, "--timeout 60", 3, &[]);
@@ -85,7 +86,7 @@ fn run_out_of_space(fixture: &Fixture, a: &Host) {
     expect(fixture, "a", 2, &["exports_waiting", "space_critical"]);
 }
 
-#[test]
+#[test_needs(fuse)]
 fn status_reports_a_failed_takeover_and_a_replaced_program() {
     isolated(|fixture| {
         // A second name for the program, which is removed as an upgrade would.
@@ -107,7 +108,7 @@ fn status_reports_a_failed_takeover_and_a_replaced_program() {
     });
 }
 
-#[test]
+#[test_needs(fuse, loop_device)]
 fn messages_name_a_device_as_the_user_did() {
     isolated(|fixture| {
         // Other tests have the same path in their namespaces, and would find it behind the device.

@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::process::Command;
 
 use lunfs_harness::{Fixture, run_ok, wait_until};
+use lunfs_needs::test_needs;
 use serde_json::{Value, json};
 
 use crate::namespace::{DIR, GROUP, PROGRAM, isolated};
@@ -33,7 +34,7 @@ fn run_all(fixture: &Fixture, lines: &[&str]) {
     lines.iter().for_each(|line| drop(run_ok(fixture, &words(line))));
 }
 
-#[test]
+#[test_needs(fuse)]
 fn disks_of_another_host_are_shown_without_a_lock_or_a_request_to_it() {
     isolated(|fixture| {
         let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
@@ -72,7 +73,7 @@ fn disks_of_another_host_are_shown_without_a_lock_or_a_request_to_it() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn data_needs_the_token_and_nothing_can_be_changed() {
     isolated(|fixture| {
         let start = || Server::start(fixture.command(&words("ui --listen 0 --token-file token")));
@@ -102,7 +103,7 @@ fn data_needs_the_token_and_nothing_can_be_changed() {
     });
 }
 
-#[test]
+#[test_needs(fuse)]
 fn members_of_the_group_see_only_names_that_they_could_list() {
     isolated(|fixture| {
         let a = fixture.mount("a");

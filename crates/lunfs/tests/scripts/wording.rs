@@ -1,14 +1,15 @@
 //! Retired terms stay in JSON, but not in text for people.
 
 use lunfs_harness::{Fixture, json, run_ok};
+use lunfs_needs::test_needs;
 
 use crate::words;
 
 const RETIRED: [&str; 6] = ["pulse", "pulses", "life", "rings", "cluster", "clusters"];
 
-#[test]
+#[test_needs(fuse)]
 fn text_has_the_standard_terms_and_json_the_released_ones() {
-    let Some(fixture) = Fixture::new("terms") else { return };
+    let fixture = Fixture::new("terms");
     let _a = fixture.mount("a");
     for line in [
         "format --size 256M other.img",

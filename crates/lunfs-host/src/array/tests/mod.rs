@@ -18,6 +18,7 @@ use lunfs_core::env::ReservationType::{AllRegistrants, RegistrantsOnly};
 use lunfs_core::env::{Compared, Env, Instant, IoError, Lun as _, PathId, Reservations as _};
 use lunfs_core::{FormatOptions, MountOptions, Volume, exclude_hosts, format_volume};
 use lunfs_format::{Locking, ReservationKey, Sizes, Timing};
+use lunfs_needs::test_needs;
 
 use super::outcome::Outcome;
 use super::protocol::{Command, Transfer, Transport};
@@ -393,7 +394,7 @@ fn more_keys_than_the_usual_buffer_holds_are_all_read() {
     });
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn logical_blocks_of_either_size_work_on_luns_of_either_size() {
     let san = San::new(Config::default());
     block_on(async {

@@ -1,5 +1,7 @@
 //! Arrays that lack a feature, have a limit, or read the standard in their own way.
 
+use lunfs_needs::test_needs;
+
 use super::*;
 use crate::array::Firmware;
 
@@ -91,7 +93,7 @@ fn a_lun_without_fua_is_flushed_only_if_it_has_a_cache() {
     }
 }
 
-#[test]
+#[test_needs(loop_device)]
 fn a_block_smaller_than_that_of_the_lun_is_not_written() {
     let san = San::new(Config { block_size: 4096, ..Config::default() });
     let device = LoopDevice::attach(san.image.path(), 4096);

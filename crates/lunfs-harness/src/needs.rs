@@ -1,0 +1,68 @@
+//! What a test or a scenario may need from its machine.
+//!
+//! The build script of `lunfs-needs` includes this file, so it uses only the standard library.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Command;
+
+/// The name in `#[test_needs(..)]`, the words after "needs" in a report, and the probe.
+pub const ALL: &[(&str, &str, fn() -> bool)] = &[
+    ("root", "root", is_root),
+    ("fuse", "root and /dev/fuse", || is_root() && opens("/dev/fuse")),
+    ("loop_device", "root and loop devices", || is_root() && opens("/dev/loop-control")),
+    ("seccomp", "seccomp", || read("/proc/self/status").contains("Seccomp:")),
+    ("huge_pages", "huge pages", || read("/proc/filesystems").contains("hugetlbfs")),
+    ("linux_6_12", "Linux 6.12", || kernel_release() >= vec![6, 12]),
+    ("ext4", "mkfs.ext4", || has("mkfs.ext4")),
+    ("xfs", "mkfs.xfs", || has("mkfs.xfs")),
+    ("python", "python3", || has("python3")),
+    ("logrotate", "logrotate", || has("logrotate")),
+    ("packers", "xz, zstd, bzip2 and zip", || ["xz", "zstd", "bzip2", "zip"].into_iter().all(has)),
+    ("qemu", "qemu-img, qemu-io and qemu-nbd", || {
+        ["qemu-img", "qemu-io", "qemu-nbd"].into_iter().all(has)
+    }),
+    ("qemu_without_http", "a qemu-img without HTTP", || {
+        let error = output("qemu-img", &["info", "http://"]);
+        error.contains("Unknown protocol") || error.contains("Unable to load module curl")
+    }),
+    ("nbdinfo", "nbdinfo", || has("nbdinfo")),
+    ("nbdkit", "nbdkit with its curl plugin", || {
+        output("nbdkit", &["curl", "--dump-plugin"]).contains("name=curl")
+    }),
+];
+
+/// Probes one need of [`ALL`], and returns the reason if it is not met.
+pub fn unmet(name: &str) -> Option<String> {
+    let (_, what, is_met) = ALL.iter().find(|need| need.0 == name).expect("a known need");
+    (!is_met()).then(|| format!("needs {what}"))
+}
+
+fn is_root() -> bool {
+    fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0)
+}
+
+fn opens(device: &str) -> bool {
+    File::options().read(true).write(true).open(device).is_ok()
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+fn kernel_release() -> Vec<u32> {
+    let release = read("/proc/sys/kernel/osrelease");
+    release.split(['.', '-']).map_while(|number| number.trim().parse().ok()).collect()
+}
+
+fn has(program: &str) -> bool {
+    let path = std::env::var("PATH").unwrap_or_default();
+    path.split(':').any(|dir| Path::new(dir).join(program).is_file())
+}
+
+fn output(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output();
+    let text = output.map(|output| [output.stdout, output.stderr].concat()).unwrap_or_default();
+    String::from_utf8_lossy(&text).into_owned()
+}
