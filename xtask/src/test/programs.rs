@@ -11,7 +11,8 @@ use crate::jobs::{self, Job};
 use crate::shell;
 
 /// Started first, so that they do not end up running alone.
-const LONGEST: &[&str] = &["lunfs-core all", "lunfs images", "lunfs-core lunfs_core"];
+const LONGEST: &[&str] =
+    &["lunfs-core all", "lunfs images", "lunfs-host all", "lunfs-core lunfs_core"];
 
 /// Tests counted over all programs.
 #[derive(Default)]

@@ -1,11 +1,6 @@
 //! Differential tests: the same system calls must give the same results on lunfs and on ext4.
 //! `caches` tests what the kernel remembers between them.
 
-#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
-
-#[path = "../hosts/mod.rs"]
-mod hosts;
-
 mod acls;
 mod caches;
 mod errors;

@@ -132,7 +132,7 @@ fn spawn(call: impl FnOnce() + Send + 'static) -> Receiver<()> {
 #[test_needs(fuse)]
 fn a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires() {
     const NAME: &str =
-        "caches::a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires";
+        "posix::caches::a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires";
     HostProcess::run_if_child();
     let fixture = TestVolume::new();
     let host = HostProcess::start(&fixture, NAME, "a");

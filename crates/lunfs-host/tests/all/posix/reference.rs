@@ -9,7 +9,7 @@ use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use super::hosts::TestVolume;
+use crate::hosts::TestVolume;
 
 /// One step that is tried on both file systems, in an empty directory of its own.
 pub struct Case {

@@ -1,7 +1,5 @@
 //! Mounts that this library serves without the program, in a thread or in a child process.
 
-#![allow(dead_code, reason = "each file of tests uses a part of it")]
-
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;

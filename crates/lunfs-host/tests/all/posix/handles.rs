@@ -8,7 +8,7 @@ use std::path::Path;
 
 use lunfs_needs::test_needs;
 
-use super::hosts::{Host, TestVolume};
+use crate::hosts::{Host, TestVolume};
 
 /// Maximum size of a file handle.
 const LEN: usize = 128;

@@ -1,18 +1,15 @@
 //! Cluster-wide `flock` and `fcntl` locks.
 
-#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
-
-mod hosts;
-
 use std::fs::{File, OpenOptions, TryLockError};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use hosts::{Host, TestVolume};
 use lunfs_harness::wait_until;
 use lunfs_needs::test_needs;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
+
+use crate::hosts::{Host, TestVolume};
 
 fn open(host: &Host, name: &str) -> File {
     OpenOptions::new()

@@ -1,16 +1,11 @@
 //! A volume in an image file, mounted through FUSE and used by ordinary system calls.
 
-#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
-
-mod hosts;
-
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::time::Duration;
 
-use hosts::{Host, HostProcess, TestVolume, on_core_thread, open_env, pattern, send_request};
 use lunfs_core::{MountOptions, Volume};
 use lunfs_host::MountConfig;
 use lunfs_host::control::{Request, call, find_mount};
@@ -18,6 +13,10 @@ use lunfs_host::fuse::FuseOptions;
 use lunfs_host::{MountExit, serve_mount};
 use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::hosts::{
+    Host, HostProcess, TestVolume, on_core_thread, open_env, pattern, send_request,
+};
 
 /// Such a request was delivered to the enclosing mount.
 #[test_needs(fuse)]
@@ -444,7 +443,7 @@ fn files_support_o_direct() {
 fn a_killed_host_is_taken_over() {
     HostProcess::run_if_child();
     let fixture = TestVolume::new();
-    let mut victim = HostProcess::start(&fixture, "a_killed_host_is_taken_over", "victim");
+    let mut victim = HostProcess::start(&fixture, "mounted::a_killed_host_is_taken_over", "victim");
     let survivor = fixture.mount("survivor");
     fs::create_dir(victim.point.join("dir")).unwrap();
     let durable = File::create(victim.point.join("dir/durable")).unwrap();
@@ -479,7 +478,8 @@ fn a_killed_host_is_taken_over() {
 fn a_synchronous_write_survives_a_kill() {
     HostProcess::run_if_child();
     let fixture = TestVolume::new();
-    let mut victim = HostProcess::start(&fixture, "a_synchronous_write_survives_a_kill", "victim");
+    let mut victim =
+        HostProcess::start(&fixture, "mounted::a_synchronous_write_survives_a_kill", "victim");
     let survivor = fixture.mount("survivor");
     let mut options = OpenOptions::new();
     options.write(true).create(true).custom_flags(libc::O_DSYNC);

@@ -1,22 +1,19 @@
 //! The control socket with misbehaving clients.
 
-#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
-
-mod hosts;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
-use hosts::{Host, TestVolume, send_request};
 use lunfs_harness::LIMIT;
 use lunfs_host::MountExit;
 use lunfs_host::control::Request;
 use lunfs_needs::test_needs;
 use lunfs_testkit::XorShift;
 use serde_json::Value;
+
+use crate::hosts::{Host, TestVolume, send_request};
 
 /// The connection limit of control/server.rs.
 const CALLERS_MAX: usize = 64;
