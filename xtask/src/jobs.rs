@@ -13,8 +13,8 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use lunfs_harness::wait_within;
 
-use crate::prove::wait_within;
 use crate::root;
 
 /// A job that runs longer is considered hung.

@@ -36,4 +36,4 @@ pub use loop_device::LoopDevice;
 pub use mounts::{Mounted, is_mounted};
 pub use process::{is_blocked_in_fuse, is_blocked_on_socket, is_running, parent_of};
 pub use scratch::Scratch;
-pub use wait::{LIMIT, wait_until, wait_within};
+pub use wait::{LIMIT, try_wait_until, wait_until, wait_within};

@@ -21,8 +21,13 @@ pub fn wait_within(
     Ok(started.elapsed())
 }
 
+/// [`wait_within`] the [`LIMIT`].
+pub fn try_wait_until(what: &str, condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
+    wait_within(what, LIMIT, condition)
+}
+
 /// Panics unless `condition` holds within [`LIMIT`].
 #[track_caller]
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    wait_within(what, LIMIT, || Ok(condition())).expect("a hang");
+    try_wait_until(what, || Ok(condition())).expect("a hang");
 }

@@ -4,22 +4,18 @@
 //! the volume's image.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
 use anyhow::Result;
 use clap::Args;
 
-use super::table::{Side, Table};
+use super::subject::Subject;
+use super::table::Table;
 use super::{Binary, one_host, two_hosts};
-use crate::prove::wait_until;
-use crate::prove::world::{Host, World};
 use crate::{shell, tools};
 
 /// The tree that is archived.
 const TREE: &str = "/usr/share/doc";
-/// A host counts as idle if it commits nothing for this long; longer than its commit delay.
-const IDLE: Duration = Duration::from_millis(1200);
 
 /// Options of `bench files`.
 #[derive(Args)]
@@ -43,55 +39,6 @@ enum Part {
     Append,
     Tree,
     TwoHosts,
-}
-
-/// A mounted file system under test.
-pub struct Subject<'a> {
-    world: &'a World,
-    /// `None` for the baseline.
-    host: Option<Host>,
-    table: &'a mut Table,
-}
-
-impl Subject<'_> {
-    /// The mount point.
-    pub fn dir(&self) -> PathBuf {
-        self.host.as_ref().map_or_else(|| self.world.path("bindfs"), |host| host.dir.clone())
-    }
-
-    /// Records a rate, then waits for background work, so that it does not slow the next workload.
-    /// On both sides, the kernel's cached names and attributes expire meanwhile.
-    pub fn record(&mut self, name: &str, rate: f64) -> Result<()> {
-        let side = if self.host.is_some() { Side::Lunfs } else { Side::Baseline };
-        self.table.add(name, side, rate);
-        rustix::fs::sync();
-        match &self.host {
-            Some(host) => wait_until_idle(self.world, host)?,
-            None => std::thread::sleep(IDLE),
-        }
-        Ok(())
-    }
-
-    /// Empties all caches.
-    pub fn make_cold(&mut self) -> Result<()> {
-        if let Some(host) = self.host.take() {
-            self.world.unmount(host)?;
-            self.host = Some(self.world.mount("a")?);
-        }
-        rustix::fs::sync();
-        Ok(fs::write("/proc/sys/vm/drop_caches", "3")?)
-    }
-}
-
-/// Waits until a host stops committing, as it does while it frees deleted files.
-pub fn wait_until_idle(world: &World, host: &Host) -> Result<()> {
-    let commits = || anyhow::Ok(world.json(["info"], &host.dir)?["counters"]["commits"].take());
-    let is_idle = || {
-        let before = commits()?;
-        std::thread::sleep(IDLE);
-        Ok(commits()? == before)
-    };
-    wait_until("an idle host", is_idle).map(drop)
 }
 
 pub fn run(options: &Options) -> Result<()> {

@@ -3,6 +3,7 @@
 mod disks;
 mod files;
 mod one_host;
+mod subject;
 mod table;
 mod two_hosts;
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use super::files::Subject;
+use super::subject::Subject;
 use crate::prove::world::unique;
 use crate::shell;
 

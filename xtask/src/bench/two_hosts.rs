@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use rustix::fs::{Mode, OFlags};
 
-use super::files::wait_until_idle;
 use super::one_host::{append_block, rate, rate_in};
+use super::subject::wait_until_idle;
 use super::table::{Side, Table};
 use crate::prove::world::World;
 

@@ -11,9 +11,7 @@
 use anyhow::{Result, ensure};
 
 use super::find::Point;
-use super::sources::Sources;
-
-pub const MARKER: &str = "// Equivalent mutation";
+use super::sources::{MARKER, Sources};
 
 pub struct Annotation {
     file: String,

@@ -5,10 +5,11 @@ use std::fs;
 
 use anyhow::Result;
 
-use super::equivalent::MARKER;
 use super::hash;
 use crate::{root, tidy};
 
+/// Starts the annotation of a mutation that cannot make a difference.
+pub const MARKER: &str = "// Equivalent mutation";
 pub const CORE: &str = "crates/lunfs-core/src/";
 pub const TESTS: &str = "crates/lunfs-core/tests/";
 

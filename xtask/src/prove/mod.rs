@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_harness::needs;
-pub use lunfs_harness::{LIMIT as TIMEOUT, wait_within};
+pub use lunfs_harness::{LIMIT as TIMEOUT, try_wait_until as wait_until, wait_within};
 
 use crate::TaskResult;
 use crate::vm::kernel;
@@ -219,9 +219,4 @@ pub fn format_duration(took: Duration, planned: Duration) -> String {
         String::new()
     };
     format!("{:.2} s{late}", took.as_secs_f64())
-}
-
-/// Polls `condition` every 5 ms until it holds. `what` names it in the timeout error.
-pub fn wait_until(what: &str, condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
-    wait_within(what, TIMEOUT, condition)
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_array::control::Client;
+use lunfs_harness::{try_wait_until, wait_within};
 use serde_json::{Value, json};
 
 use super::guests::{ARRAY, Guest};
 use super::job::Shell;
 use super::{Bed, LUN_IMAGE, Layout, PATHS, Settings, build, iscsi, nvme, processes, setup};
-use crate::prove::{wait_until, wait_within};
 use crate::shell;
 
 const PROGRAM: &str = "lunfs-array";
@@ -126,6 +126,6 @@ impl Bed {
             ensure!(exists, "{}", processes::output(&self.dir, ARRAY).trim());
             Ok(self.portal_ports().is_ok())
         };
-        wait_until("lunfs-array", is_ready).map(drop)
+        try_wait_until("lunfs-array", is_ready).map(drop)
     }
 }

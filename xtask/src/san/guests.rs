@@ -6,12 +6,12 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_harness::{try_wait_until, wait_within};
 use serde_json::{Value, json};
 
 use super::image::{self, Role};
 use super::setup::{links, path_network, product_uuid};
 use super::{Bed, LUN_IMAGE, Layout, Machine, PATHS, agent, free_port, nvme, processes};
-use crate::prove::{wait_until, wait_within};
 use crate::vm::qmp::Qmp;
 use crate::vm::{BOOT_LIMIT, GUEST_PREFIX, NO_TRACING};
 
@@ -103,7 +103,7 @@ impl<'a> Guest<'a> {
     pub fn qmp(&self, command: &str, arguments: Value) -> Result<Value> {
         ensure!(self.exists(), "{} is off", self.name);
         let socket = self.bed.path(&format!("{}.qmp", self.name));
-        wait_until("the QMP socket", || Ok(socket.exists()))?;
+        try_wait_until("the QMP socket", || Ok(socket.exists()))?;
         let result = Qmp::connect(&socket).and_then(|mut qmp| qmp.execute(command, arguments));
         result.with_context(|| self.name.clone())
     }

@@ -9,10 +9,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
+use lunfs_harness::try_wait_until;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
-use crate::prove::wait_until;
 use crate::shell;
 
 /// Starts `command` as the process `name`. Its output goes to `NAME.out`.
@@ -43,7 +43,7 @@ pub fn kill(dir: &Path, name: &str) -> Result<()> {
         Ok(()) | Err(Errno::SRCH) => {}
         Err(error) => return Err(error).context(format!("cannot kill {name}")),
     }
-    wait_until(&format!("the end of {name}"), || Ok(!exists(dir, name))).map(drop)
+    try_wait_until(&format!("the end of {name}"), || Ok(!exists(dir, name))).map(drop)
 }
 
 /// Kills all processes of the bed in `dir`.

@@ -44,7 +44,6 @@ mod server;
 mod threads;
 mod translate;
 mod uncached;
-mod xattr_request;
 mod xattrs;
 
 pub use mount::{FuseMount, FuseOptions};

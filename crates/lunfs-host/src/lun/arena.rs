@@ -13,7 +13,8 @@ use std::{io, ptr};
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
 
-use super::buffer::ALIGNMENT;
+/// Alignment of every buffer, sufficient for all supported storage.
+pub const ALIGNMENT: usize = 4096;
 
 /// The size of the region. Its pages take memory once they are used or registered.
 const SIZE: usize = 32 << 20;

@@ -5,10 +5,8 @@ use std::sync::Mutex;
 
 use lunfs_core::env::Bytes;
 
-use super::arena;
+use super::arena::{self, ALIGNMENT};
 
-/// Alignment of every buffer, sufficient for all supported storage.
-pub const ALIGNMENT: usize = 4096;
 /// Most bytes of the heap that are cached in the pool.
 const CACHED_MAX: usize = 32 << 20;
 /// The largest buffer that the arena serves: that of a guest's request.

@@ -41,7 +41,8 @@ use lunfs_core::env::{Compared, Instant, IoError};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-use super::buffer::{ALIGNMENT, AlignedBuffer};
+use super::arena::ALIGNMENT;
+use super::buffer::AlignedBuffer;
 use super::source::Source;
 use super::unit::Window;
 use crate::sys::clock::boottime;

@@ -10,7 +10,7 @@ use lunfs_format::BLOCK;
 
 use super::UringLun;
 use super::buffer::Buffer;
-use super::request::Op;
+use super::errno::Op;
 use crate::sys::clock::boottime;
 
 impl UringLun {

@@ -2,10 +2,17 @@
 
 use std::{fs, io};
 
-use lunfs_core::env::IoError;
+use lunfs_core::env::{Instant, IoError};
 
-use super::request::Op;
 use super::source::{Source, SourceKind};
+
+/// The operation of a request.
+#[derive(Clone, Copy)]
+pub enum Op {
+    Read,
+    Write { fua: bool, until: Instant },
+    Flush,
+}
 
 /// What is known about the storage below a failed request.
 #[derive(Clone, Copy, Debug)]
@@ -53,8 +60,6 @@ pub fn translate(errno: i32, (op, what): (Op, &str), storage: Storage) -> IoErro
 
 #[cfg(test)]
 mod tests {
-    use lunfs_core::env::Instant;
-
     use super::*;
 
     #[test]

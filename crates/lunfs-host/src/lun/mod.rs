@@ -38,9 +38,8 @@ mod uring;
 
 pub(crate) use buffer::Buffer;
 pub use caw::{Exchange, compare_and_write_blocking};
-pub(crate) use errno::{Storage, translate};
+pub(crate) use errno::{Op, Storage, translate};
 pub use exclusive::ExclusiveOpen;
-pub(crate) use request::Op;
 pub use source::{Access, FileKey, Source, SourceKind};
 pub(crate) use unit::Window;
 pub use uring::{IoEngine, UringLun};

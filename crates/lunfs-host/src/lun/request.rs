@@ -9,24 +9,16 @@
 //!
 //! Invariant: the deadline is checked before each submission, also of a remainder (R1).
 
-use lunfs_core::env::{Instant, IoError};
+use lunfs_core::env::IoError;
 use tokio::sync::oneshot;
 
 use super::buffer::Buffer;
-use super::errno::{Storage, translate};
+use super::errno::{Op, Storage, translate};
 use super::source::Source;
 use crate::sys::clock::boottime;
 
 /// Most resubmissions of one request after EAGAIN or EINTR.
 const ATTEMPTS_MAX: u32 = 100;
-
-/// The operation of a request.
-#[derive(Clone, Copy)]
-pub enum Op {
-    Read,
-    Write { fua: bool, until: Instant },
-    Flush,
-}
 
 /// The buffer of a completed request, and its result.
 pub type Completion = (Buffer, Result<(), IoError>);

@@ -1,5 +1,7 @@
 //! State transitions of a request, without real I/O.
 
+use lunfs_core::env::Instant;
+
 use super::*;
 
 fn request(op: Op, len: usize) -> Request {

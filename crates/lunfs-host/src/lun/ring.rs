@@ -22,8 +22,8 @@ use io_uring::{IoUring, Probe, opcode, types};
 use lunfs_core::env::Instant;
 
 use super::arena;
-use super::errno::Storage;
-use super::request::{Op, Request};
+use super::errno::{Op, Storage};
+use super::request::Request;
 use super::source::Source;
 use crate::sys::clock::boottime;
 

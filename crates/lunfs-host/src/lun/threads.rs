@@ -12,10 +12,9 @@ use lunfs_core::env::IoError;
 use rustix::io::ReadWriteFlags;
 
 use super::driver::AbortOnPanic;
-use super::errno::Storage;
-use super::request::{Op, Request};
+use super::errno::{Op, Storage};
+use super::request::Request;
 use super::source::Source;
-use super::uring::spawn;
 
 /// The number of threads, and so the queue depth.
 const THREADS: usize = 32;
@@ -72,4 +71,8 @@ fn submit(source: &Source, request: &mut Request) -> i32 {
         Ok(count) => i32::try_from(count).expect("the kernel moves less than 2 GiB at once"),
         Err(e) => -e.raw_os_error(),
     }
+}
+
+pub(super) fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(body).map(drop)
 }

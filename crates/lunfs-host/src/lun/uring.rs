@@ -6,7 +6,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::thread;
 
 use lunfs_core::env::{Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun};
 use lunfs_format::{BLOCK, SECTOR};
@@ -16,9 +15,10 @@ use super::buffer::Buffer;
 use super::caw::{self, Exchange};
 use super::driver::Driver;
 use super::inline::InlineRing;
-use super::request::{self, Completion, Request};
+use super::request::{Completion, Request};
 use super::source::{Access, Source};
-use super::{threads, unmap};
+use super::threads::{self, spawn};
+use super::{errno, unmap};
 use crate::error::{HostError, Result};
 use crate::sys::latency::{Op, Timer, timed};
 use crate::sys::wakeup::Wakeup;
@@ -209,15 +209,15 @@ impl UringLun {
     }
 
     /// Reads into a buffer or writes it, in whole units of the storage, or flushes.
-    pub(crate) async fn transfer(&self, op: request::Op, at: u64, buffer: Buffer) -> Completion {
+    pub(crate) async fn transfer(&self, op: errno::Op, at: u64, buffer: Buffer) -> Completion {
         let len = buffer.len() as u64;
         if let Err(error) = self.ensure_inside(at, len) {
             return (buffer, Err(error));
         }
         let timer = Timer::start(match op {
-            request::Op::Read => Op::Read,
-            request::Op::Write { .. } => Op::Write,
-            request::Op::Flush => Op::Flush,
+            errno::Op::Read => Op::Read,
+            errno::Op::Write { .. } => Op::Write,
+            errno::Op::Flush => Op::Flush,
         });
         let (reply, replied) = oneshot::channel();
         self.channels.send(Request::new(op, at, buffer, reply));
@@ -267,10 +267,6 @@ fn cannot_start(source: &Source, e: io::Error) -> HostError {
     HostError::io(format!("cannot start the I/O threads of {}", source.path().display()), e)
 }
 
-pub(super) fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    thread::Builder::new().name(name.to_owned()).spawn(body).map(drop)
-}
-
 impl Channels {
     fn send(&self, request: Request) {
         if let Some(ring) = self.inline.get() {
@@ -308,7 +304,7 @@ impl Lun for UringLun {
             // Before the allocation: the length may be corrupt.
             lun.ensure_inside(window.start, window.len as u64)?;
             let buffer = Buffer::unfilled(window.len);
-            let (wide, outcome) = lun.transfer(request::Op::Read, window.start, buffer).await;
+            let (wide, outcome) = lun.transfer(errno::Op::Read, window.start, buffer).await;
             outcome.map(|()| wide[window.inner(at, len)].to_vec())
         })
     }
@@ -333,13 +329,13 @@ impl Lun for UringLun {
         if self.source.window(at, data.len()).len > data.len() {
             return self.write_part(at, data, until);
         }
-        let (lun, op) = (self.clone(), request::Op::Write { fua, until });
+        let (lun, op) = (self.clone(), errno::Op::Write { fua, until });
         Box::pin(async move { lun.transfer(op, at, data.into()).await.1 })
     }
 
     fn flush(&self) -> IoFuture<Result<(), IoError>> {
         let lun = self.clone();
-        Box::pin(async move { lun.transfer(request::Op::Flush, 0, Vec::new().into()).await.1 })
+        Box::pin(async move { lun.transfer(errno::Op::Flush, 0, Vec::new().into()).await.1 })
     }
 
     fn compare_and_write(

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 
 use super::escape;
-use super::service::MountRequest;
+use super::request::MountRequest;
 
 /// Where systemd lets generators write.
 const OUTPUT: &str = "/run/systemd/generator";

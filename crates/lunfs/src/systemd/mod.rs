@@ -11,6 +11,7 @@
 
 pub mod generator;
 pub mod notify;
+pub mod request;
 pub mod service;
 
 use std::fmt::Write as _;

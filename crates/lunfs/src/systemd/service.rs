@@ -4,10 +4,9 @@
 //! Invariant: the service mounts only on a new request, or in place of a dead mount. So systemd's
 //! restart after a crash never undoes a forced unmount.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime};
 
@@ -15,14 +14,12 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_host::control;
 use lunfs_host::daemon::force;
-use lunfs_host::sys::text::{decode, encode};
-use serde::{Deserialize, Serialize};
 
+use super::request::{MountRequest, REQUESTS, path};
 use super::{escape, generator, query, systemctl};
 use crate::output::out::lines_to_stderr;
 use crate::runtime::poll;
 
-const REQUESTS: &str = "/run/lunfs/mounts";
 /// How long the service of the previous mount may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -31,62 +28,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Options {
     /// Instance name of the service
     name: String,
-}
-
-/// The arguments of a mount. They stay in `/run` for restarts and for the generator.
-pub struct MountRequest {
-    /// The source, as an absolute path.
-    pub source: PathBuf,
-    /// The canonical mount point.
-    pub dir: PathBuf,
-    /// The list of mount options.
-    pub options: String,
-    /// No mount unit has asked for it.
-    pub is_by_hand: bool,
-}
-
-/// A `MountRequest` in its file, with encoded paths.
-#[derive(Serialize, Deserialize)]
-struct Stored {
-    source: String,
-    dir: String,
-    options: String,
-    #[serde(default)]
-    by_hand: bool,
-}
-
-impl MountRequest {
-    /// The last request for each mount point.
-    pub(super) fn all() -> Vec<MountRequest> {
-        let paths = fs::read_dir(REQUESTS).into_iter().flatten().flatten().map(|it| it.path());
-        paths.filter_map(|path| MountRequest::read(&path)).collect()
-    }
-
-    fn read(path: &Path) -> Option<MountRequest> {
-        let fields: Stored = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-        Some(MountRequest {
-            source: decode(&fields.source).into(),
-            dir: decode(&fields.dir).into(),
-            options: fields.options,
-            is_by_hand: fields.by_hand,
-        })
-    }
-
-    fn write(&self, name: &str) -> std::io::Result<()> {
-        let fields = Stored {
-            source: encode(&self.source),
-            dir: encode(&self.dir),
-            options: self.options.clone(),
-            by_hand: self.is_by_hand,
-        };
-        DirBuilder::new().recursive(true).mode(0o700).create(REQUESTS)?;
-        fs::write(path(name, "json"), serde_json::to_vec(&fields)?)?;
-        fs::write(path(name, "new"), "")
-    }
-}
-
-fn path(name: &str, extension: &str) -> PathBuf {
-    Path::new(REQUESTS).join(format!("{name}.{extension}"))
 }
 
 fn unit_of(dir: &Path) -> String {

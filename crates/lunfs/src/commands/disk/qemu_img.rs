@@ -1,18 +1,18 @@
 //! Runs qemu-img and collects its output, progress and errors.
 
-use std::io::{BufReader, ErrorKind, PipeReader, Read as _};
+use std::io::{BufReader, PipeReader, Read as _};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, ExitStatus};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use lunfs_host::kill_on_parent_exit;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
-use super::source::{Call, Nbdkit};
+use super::source::{Call, Nbdkit, missing};
 use crate::output::progress::Progress;
 
 /// Interval for polling the child. There is no timeout: a copy takes as long as the image requires,
@@ -133,16 +133,6 @@ fn read_output(what: &'static str, messages: PipeReader, has_failed: &AtomicBool
 fn percent(line: &str) -> Option<u64> {
     let (done, _) = line.strip_prefix('(')?.strip_suffix("/100%)")?.split_once('.')?;
     done.parse().ok()
-}
-
-/// The error for a command that cannot be started.
-pub fn missing(command: &Command, error: &std::io::Error) -> anyhow::Error {
-    let name = command.get_program().to_string_lossy();
-    let packages = if name == "qemu-img" { " (Debian: qemu-utils, Fedora: qemu-img)" } else { "" };
-    match error.kind() {
-        ErrorKind::NotFound => anyhow!("{name} is not installed{packages}"),
-        _ => anyhow!("{name} cannot be started: {error}"),
-    }
 }
 
 #[cfg(test)]

@@ -8,19 +8,17 @@
 //! ```
 
 use std::ffi::OsString;
-use std::io::Read as _;
+use std::io::{ErrorKind, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use lunfs_host::kill_on_parent_exit;
 use lunfs_image::chain::Graph;
 use serde_json::{Value, json};
-
-use super::qemu_img::missing;
 
 /// Schemes that qemu-img and nbdkit fetch with curl.
 const BY_CURL: &[&str] = &["http", "https", "ftp", "ftps"];
@@ -194,6 +192,16 @@ fn scheme(name: &str) -> Option<&str> {
     let is_word = scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     let has_short_form = matches!(scheme, "nbd" | "json");
     (is_word && (rest.starts_with("//") || has_short_form)).then_some(scheme)
+}
+
+/// The error for a command that cannot be started.
+pub fn missing(command: &Command, error: &std::io::Error) -> anyhow::Error {
+    let name = command.get_program().to_string_lossy();
+    let packages = if name == "qemu-img" { " (Debian: qemu-utils, Fedora: qemu-img)" } else { "" };
+    match error.kind() {
+        ErrorKind::NotFound => anyhow!("{name} is not installed{packages}"),
+        _ => anyhow!("{name} cannot be started: {error}"),
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use lunfs_host::daemon::force;
 use super::{MountOptions, point};
 use crate::client::{location, version};
 use crate::output::out::outln;
-use crate::systemd::service::{self, MountRequest};
+use crate::systemd::request::MountRequest;
+use crate::systemd::service;
 
 /// The type of autofs in statfs(2).
 const AUTOFS_MAGIC: rustix::fs::FsWord = 0x0187;
