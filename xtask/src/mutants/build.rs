@@ -119,7 +119,7 @@ pub fn build(
     };
 
     // One invocation for both, so that cargo unifies features and builds the core once.
-    let mut arguments = vec!["build", "-p", "lunfs-core", "-p", "lunfs-sim"];
+    let mut arguments = vec!["build", "-p", "lunfs-core-tests", "-p", "lunfs-sim"];
     if !options.simulator_only {
         arguments.extend(["--test", "mutated"]);
     }
@@ -171,7 +171,7 @@ fn copy_workspace(sources: &Sources) -> Result<()> {
     }
     fs::write(listing, sources.files.keys().cloned().collect::<Vec<_>>().join("\n"))?;
     for (path, bytes) in &sources.files {
-        if path == "crates/lunfs-core/Cargo.toml" {
+        if path.strip_prefix(TESTS) == Some("Cargo.toml") {
             // `--test all` would also build the simulator's tests.
             write(path, str::from_utf8(bytes)?.replace("name = \"all\"", "name = \"mutated\""))?;
         } else if path.strip_prefix(TESTS) == Some("main.rs") {
@@ -253,8 +253,12 @@ fn cargo(arguments: &[&str]) -> Result<Vec<Value>> {
     // A directory of its own, so that this long build blocks no other.
     cargo.env("CARGO_TARGET_DIR", work_dir().join("build"));
     cargo.env("CARGO_INCREMENTAL", "0");
-    for package in ["lunfs-core", "lunfs-sim"] {
+    for package in ["lunfs-core", "lunfs-core-tests", "lunfs-sim"] {
         cargo.arg(format!("--config=profile.dev.package.{package}.debug=0"));
+    }
+    // Here the tests run thousands of times, which repays optimising them.
+    for setting in ["opt-level=1", "codegen-units=1"] {
+        cargo.arg(format!("--config=profile.dev.package.lunfs-core-tests.{setting}"));
     }
     println!("$ cargo {}", arguments.join(" "));
     let started = Instant::now();

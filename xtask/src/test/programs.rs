@@ -46,7 +46,8 @@ fn program(message: &str) -> Option<Job> {
     }
     let program = artifact["executable"].as_str()?.into();
     let dir = Path::new(artifact["manifest_path"].as_str()?).parent()?.to_owned();
-    let package = dir.file_name()?.to_str()?;
+    // The core's tests are a package in its directory.
+    let package = dir.iter().rfind(|name| *name != "tests")?.to_str()?;
     let name = format!("{package} {}", artifact["target"]["name"].as_str()?);
     Some(Job { name, program, arguments: Vec::new(), dir })
 }
