@@ -41,10 +41,8 @@ const ADVICE: &[(&str, &str)] = &[
     ("SSL certificate", "Add the certificate to this server's trust store, or download the image"),
     ("nbdkit is not installed", INSTALL_CURL),
     ("cannot open plugin 'curl'", INSTALL_CURL),
-    (
-        "Unknown protocol 'ssh'",
-        "Install the qemu-img driver (Debian: qemu-block-extra, Fedora: qemu-block-ssh)",
-    ),
+    ("Unknown protocol 'ssh'", INSTALL_SSH),
+    ("Unable to load module ssh", INSTALL_SSH),
     ("Unknown protocol", DOWNLOAD),
     (EXTERNAL_FILES, "Download the image with all its files, and import it locally"),
     ("after its end", "Unpack it manually and import its contents"),
@@ -58,6 +56,8 @@ const ADVICE: &[(&str, &str)] = &[
 const DOWNLOAD: &str = "Download the image, and import the file";
 const INSTALL_CURL: &str = "Install the qemu-img driver (Debian: qemu-block-extra, Fedora: \
      qemu-block-curl), or nbdkit with its curl plugin";
+const INSTALL_SSH: &str =
+    "Install the qemu-img driver (Debian: qemu-block-extra, Fedora: qemu-block-ssh)";
 /// qemu-img's error when its curl driver is missing.
 const NO_CURL: &str = "Unknown driver";
 
