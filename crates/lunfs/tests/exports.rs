@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use lunfs_harness::nbd::{
     BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES,
@@ -17,8 +16,6 @@ const EPERM: u64 = 1;
 const EINVAL: u64 = 22;
 const ENOSPC: u64 = 28;
 const ENOTSUP: u64 = 95;
-/// A stopped host is not taken over before this time.
-const TAKEOVER_MIN: Duration = Duration::from_secs(11);
 
 /// Creates and exports a sparse file.
 fn export(fixture: &Fixture, host: &Host, size: u64, more: &[&str]) -> PathBuf {
@@ -349,35 +346,26 @@ fn new_client_sees_the_grown_size() {
 /// A disconnected client retries, and its first attempt must not land after the second.
 #[test_needs(fuse)]
 fn file_with_requests_in_flight_is_not_exported_again() {
-    assert!((0..5).any(|_| export_again_behind_a_stopped_host()), "the machine is too slow");
-}
-
-/// Returns `false` if the stopped host may have been taken over before the second export.
-fn export_again_behind_a_stopped_host() -> bool {
     let fixture = Fixture::new("nbd-past");
+    // The two commands below take 15 s, in which the stopped host must not be taken over.
+    run_ok(&fixture, &["tune", "--timing", "60", "volume.img"]);
     let a = fixture.mount("a");
     let b = fixture.mount("b");
     let socket = export(&fixture, &a, MIB, &[]);
     let mut client = Client::connect(&socket);
     fs::write(b.point.join("vm.raw"), bytes(8192)).expect("b has its lock");
-    let stopped = Instant::now();
     b.signal(rustix::process::Signal::STOP);
     client.request(WRITE, 0, 0, 4096, &[1; 4096]);
     let message = fixture.refused(&["unexport", "--force", "vm.sock"]);
     assert!(message.contains("requests of its clients wait for the storage"), "{message}");
     let again = ["export", "nbd", "a/vm.raw", "--socket", "vm.sock"];
     let early = fixture.lunfs(&again);
-    if stopped.elapsed() > TAKEOVER_MIN {
-        return false;
-    }
-    let message = stderr_of(&early);
-    assert_eq!(early.status.code(), Some(1), "{message}");
-    assert!(message.contains("requests of clients that lost it wait"), "{message}");
+    // The command already times out when it looks the file up, which needs the same lock.
+    assert!(!early.status.success() && !socket.exists(), "{}", stderr_of(&early));
     b.signal(rustix::process::Signal::CONT);
     wait_until("old requests complete", || fixture.lunfs(&again).status.success());
     let seen = Client::connect(&socket).read(0, 4096);
     assert!(seen == Ok(vec![1; 4096]), "the old write completed");
-    true
 }
 
 #[test_needs(fuse)]
