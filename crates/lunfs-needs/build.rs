@@ -1,5 +1,5 @@
-//! Probes the machine, and passes `name=reason;` for each need as `LUNFS_NEEDS`. The reason is empty
-//! if the need is met.
+//! Probes the machine, and passes `name=reason;` for each need as `LUNFS_NEEDS`. The reason is
+//! empty if the need is met.
 
 #[path = "../lunfs-harness/src/needs.rs"]
 mod needs;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
-/// An image or a directory in `LUNFS_TEST_DIR` or the system's temporary directory, removed on drop.
+/// A file or directory in `LUNFS_TEST_DIR` or the system's temporary directory, removed on drop.
 pub struct Scratch(PathBuf);
 
 impl Scratch {

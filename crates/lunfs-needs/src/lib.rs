@@ -1,14 +1,14 @@
 //! The attribute of tests that cannot run on every machine.
 //!
-//! The test runner cannot ignore a test at run time, so the build script probes the machine. It does
-//! so again for another user, and after programs were installed while a need was unmet. This crate is
-//! apart from `lunfs-harness`, so that a new probe rebuilds only tests.
+//! The test runner cannot ignore a test at run time, so the build script probes the machine. It
+//! probes again for another user, and after programs were installed while a need was unmet. This
+//! crate is apart from `lunfs-harness`, so that a new probe rebuilds only tests.
 
 #![forbid(unsafe_code)]
 
 use proc_macro::{Delimiter, Group, TokenStream, TokenTree};
 
-/// Replaces `#[test]`, as in `#[test_needs(fuse, qemu)]`; `needs.rs` of `lunfs-harness` has the names.
+/// Replaces `#[test]`, as in `#[test_needs(fuse, qemu)]`; `lunfs_harness::needs` has the names.
 /// If a need is unmet, the test is ignored with the reason. With `CI=true` it fails instead.
 #[proc_macro_attribute]
 pub fn test_needs(names: TokenStream, function: TokenStream) -> TokenStream {

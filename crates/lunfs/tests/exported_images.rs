@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use lunfs_harness::guest::{GET_ID, Guest, WRITE};
 use lunfs_harness::nbd::{Client, FUA};
-use lunfs_harness::{Fixture, Host, run_ok, stderr_of, wait_until};
+use lunfs_harness::{Fixture, Host, json, run_ok, stderr_of, wait_until};
 use lunfs_needs::test_needs;
 use rustix::fs::{FlockOperation, flock, listxattr, removexattr};
 use serde_json::{Value, json};
@@ -216,10 +216,7 @@ fn copy_volume(fixture: &Fixture) {
 }
 
 fn serial(fixture: &Fixture, path: &str) -> String {
-    lunfs_harness::json(fixture, &["disk", "serial", path])["serial"]
-        .as_str()
-        .expect("a serial")
-        .to_owned()
+    json(fixture, &["disk", "serial", path])["serial"].as_str().expect("a serial").to_owned()
 }
 
 /// Regression: the first disks of two volumes had one serial, and a guest mounted the wrong one.
@@ -275,7 +272,7 @@ fn snapshot_has_its_own_serial_and_duplicates_are_reported() {
     run_ok(&fixture, &["disk", "adopt", "a/vm.raw"]);
     run_ok(&fixture, &["snapshot", "create", "a/vm.raw@s"]);
     let export = |path: &str, socket: &str| {
-        lunfs_harness::json(&fixture, &["export", "nbd", path, "--read-only", "--socket", socket])
+        json(&fixture, &["export", "nbd", path, "--read-only", "--socket", socket])
     };
     let of_snapshot = export("a/vm.raw@s", "s.sock");
     assert_ne!(of_snapshot["serial"], serial(&fixture, "a/vm.raw"));
@@ -322,7 +319,7 @@ fn disks_made_after_resignature_differ_from_those_of_the_original() {
         run_ok(&fixture, &["snapshot", "create", &at("new@s")]);
         let socket = format!("{host}.sock");
         let export = ["export", "nbd", &at("new@s"), "--socket", &socket];
-        seen.push(lunfs_harness::json(&fixture, &export)["serial"].to_string());
+        seen.push(json(&fixture, &export)["serial"].to_string());
     }
     let mut different = seen.clone();
     different.sort();
@@ -348,11 +345,9 @@ fn disks_made_by_version_0_1_0_keep_their_serials() {
     let disk = a.point.join("disk");
     removexattr(&disk, "trusted.lunfs-serial").expect("a new disk has it");
     for path in ["a/disk", "a/disk@s"] {
-        let reply = lunfs_harness::json(&fixture, &["export", "nbd", path, "--socket", "a.sock"]);
+        let reply = json(&fixture, &["export", "nbd", path, "--socket", "a.sock"]);
         let id = match path.ends_with("@s") {
-            true => {
-                &lunfs_harness::json(&fixture, &["snapshot", "list", "a/disk"])["snapshots"][0]["id"]
-            }
+            true => &json(&fixture, &["snapshot", "list", "a/disk"])["snapshots"][0]["id"],
             false => &reply["file"],
         };
         assert_eq!(&reply["serial"], id, "{path}");

@@ -18,7 +18,7 @@ pub fn check(files: &[File]) -> Vec<Finding> {
     files.flat_map(findings).collect()
 }
 
-/// Relies on the layout of rustfmt. A `return` that is nested deeper belongs to a loop or a closure.
+/// Relies on the layout of rustfmt. A `return` nested deeper belongs to a loop or a closure.
 fn early_returns(file: &File) -> Vec<usize> {
     let (mut test_indent, mut found) = (None, Vec::new());
     for (number, line) in file.lines() {
