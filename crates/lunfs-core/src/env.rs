@@ -311,7 +311,7 @@ pub trait Clock {
     fn now(&self) -> Instant;
     /// Sleeps at least until `at`.
     fn sleep_until(&self, at: Instant) -> IoFuture<()>;
-    /// The time of day, for file times only. No decision depends on it.
+    /// The time of day, for file times only.
     fn wall(&self) -> Timestamp;
 
     /// Sleeps for `d`.

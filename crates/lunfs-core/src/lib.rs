@@ -24,12 +24,13 @@
 //! | `vdisk` | snapshots, clones, merging |
 //! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
 //! | `survey` | hosts and disks for display, read without locks |
+//! | `export` | the redo log, flush and admission of exports (R23..R26) |
 //!
 //! Three modules work without a mount: `format` creates a volume, `resignature` changes its
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R22 and write ordering: docs/protocol.md.
+//! Rules R1..R26 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -41,6 +42,7 @@ mod device;
 mod directory;
 pub mod env;
 mod error;
+pub mod export;
 mod file;
 mod format;
 mod inode;
@@ -69,11 +71,12 @@ mod waits;
 pub use counters::Counters;
 pub use data::DataPath;
 pub use data::direct::DirectIo;
+pub use data::transfer::{DirectEnd, DirectGrant, DirectLun, is_whole_blocks};
 pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
-pub use file::attributes::{GUEST_XATTR, SERVED_XATTR};
+pub use file::attributes::{GUEST_XATTR, RAW_XATTR, SERVED_XATTR};
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};

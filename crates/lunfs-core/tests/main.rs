@@ -44,6 +44,7 @@ mod overlaps;
 mod page_cache;
 mod races;
 mod range_locks;
+mod redo_log;
 mod repair;
 mod reservations;
 mod reserve;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, select};
 use lunfs_core::env::Env;
-use lunfs_core::{CachedIo, Fallocate, FileId, MapCache, SetAttr, Volume};
+use lunfs_core::{CachedIo, DirectEnd, DirectGrant, Fallocate, FileId, MapCache, SetAttr, Volume};
 use lunfs_format::Timestamp;
 
 use crate::support::disks::*;
@@ -236,7 +236,7 @@ fn a_cache_ends_with_its_lease_and_with_a_self_fence() {
         .await;
         let write = guest.begin(0..B, true).expect("cached");
         assert!(guest.cache.begin(0..B, false, write.until).is_none());
-        a.data.fail_cached_write(write, "it failed");
+        a.data.end_direct(DirectGrant::Cached(write), &DirectEnd::InDoubt("it failed".into()));
         assert!(a.stopped().is_some() && !guest.hits(0, false) && !guest.hits(0, true));
     });
 }

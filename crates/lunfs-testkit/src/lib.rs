@@ -6,6 +6,7 @@
 //! | [`MemoryLun`] | `Lun` | write cache, fault injection, request log |
 //! | [`Time`] | `Clock` | virtual time and the executor that advances it |
 //! | [`MemoryFence`] | `Fence` | a table of liveness locks |
+//! | [`MemoryMachine`] | `Machine` | processes and redo logs, also for the simulator |
 //! | [`Registrations`] | | the keys and the reservation of an array, also for the simulator |
 //! | [`XorShift`] | `Rng` | fixed seed |
 //!
@@ -19,6 +20,7 @@ mod fence;
 mod host;
 mod image;
 mod lun;
+mod machine;
 mod registrations;
 mod rng;
 mod time;
@@ -27,6 +29,7 @@ pub use fence::MemoryFence;
 pub use host::{mount, sleep};
 pub use image::Image;
 pub use lun::{Event, Fault, Latency, MemoryLun, Op, Request, Stage, Stats};
+pub use machine::{Daemon, MemoryMachine};
 pub use registrations::{Nexus, Registrations};
 pub use rng::XorShift;
 pub use time::{Hang, Limits, Time};

@@ -30,7 +30,9 @@ const CORE: Layers = &[
     &["directory"],
     &["range_lock"],
     &["vdisk"],
-    &["volume", "upcalls", "tasks", "join", "leave", "survey", "lib"],
+    &["volume", "upcalls", "tasks", "join", "leave", "survey"],
+    &["export"],
+    &["lib"],
 ];
 
 const HOST: Layers = &[

@@ -18,7 +18,7 @@ use crate::chain::lookup::Chain;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, extent_bytes};
 use crate::inode::state::InodeState;
-use crate::map_cache::{CachedIo, MapCache, Run, Segment};
+use crate::map_cache::{MapCache, Run, Segment};
 use crate::types::{Boxed, FileId};
 
 /// Extents that are cached together, for guests that read or write sequentially.
@@ -72,13 +72,6 @@ impl DataPath {
             cache.open(until, self.device.env.lun.capabilities().logical_block.into(), is_write);
             Ok(())
         })
-    }
-
-    /// Self-fences after a cached write that failed but may have landed, or may still land.
-    pub fn fail_cached_write(&self, write: CachedIo, why: &str) {
-        // Before the write ends, which lets the file's lock go.
-        self.device.self_fence(why);
-        drop(write);
     }
 
     /// Renews the extents of a range, and adds the missing ones around them.

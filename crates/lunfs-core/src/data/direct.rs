@@ -2,7 +2,7 @@
 //! the LUN and memory that the core never touches.
 //!
 //! ```text
-//!  lookup: guards, LUN ranges, `until` -> I/O by the caller -> `complete_write`, `confirm_read`
+//!  lookup: guards, LUN ranges, `until` -> I/O by the caller -> `end`, `confirm_read`
 //! ```
 //!
 //! Invariants:
@@ -21,6 +21,7 @@ use lunfs_format::{Access, Content, Inode, MapEntry};
 
 use super::DataPath;
 use super::read::own_runs;
+use super::transfer::DirectEnd;
 use crate::chain::SharedContents;
 use crate::chain::lookup::{BlockRun, Chain};
 use crate::device::InFlight;
@@ -73,9 +74,13 @@ impl DirectIo {
         self.data.note_written(&writes.state, self.contents.id, 0);
     }
 
-    /// Self-fences after a write that failed but may have landed, or may still land.
-    pub fn self_fence(self, why: &str) {
-        self.data.device.self_fence(why);
+    /// Acts on the end of its I/O.
+    pub fn end(self, end: &DirectEnd) {
+        match end {
+            // Also before a repetition: the next flush must cover the parts that have landed.
+            DirectEnd::Complete | DirectEnd::Repeat => self.complete_write(),
+            DirectEnd::InDoubt(why) => drop(self.data.device.self_fence(why)),
+        }
     }
 
     /// Waits for a valid lease after a read (R1): a host that was fenced meanwhile must not deliver

@@ -127,13 +127,6 @@ pub fn decide(error: &IoError, failed: Failed) -> Action {
     }
 }
 
-/// Whether direct I/O that has failed may be repeated through the core. Otherwise the caller must
-/// self-fence.
-pub fn may_repeat_direct(error: &IoError, request: Request) -> bool {
-    let failed = Failed { origin: Origin::Direct, request, failures: 0, is_array: false };
-    decide(error, failed) == Action::OtherPath
-}
-
 #[cfg(test)]
 mod tests {
     use Action::{Fail, LoseWrites, OtherPath, Repeat, SelfFence, Settle};

@@ -44,6 +44,8 @@ pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 /// Says whether a vhost-user-blk guest may have unflushed writes. It keeps the change time too.
 pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
+/// Set on a raw file whose client wrote data that resembles an image header or footer.
+pub const RAW_XATTR: &[u8] = b"trusted.lunfs-raw";
 
 impl Files {
     pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {

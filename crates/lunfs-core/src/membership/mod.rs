@@ -83,7 +83,7 @@ pub struct Membership {
     device: Rc<Device>,
     lifecycle: Rc<Lifecycle>,
     sb: Rc<Superblock>,
-    options: Rc<MountOptions>,
+    pub(crate) options: Rc<MountOptions>,
     listener: Weak<dyn Recovered>,
     /// The heartbeat region.
     pub region: Region,

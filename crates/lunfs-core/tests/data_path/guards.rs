@@ -102,7 +102,7 @@ fn direct_io_needs_a_lease_and_a_failed_write_self_fences() {
         assert!(is_blocked(env, 10, v.data.map_direct_write(id, 0, B)).await);
         let mut confirmed = pin!(read.confirm_read());
         assert!(is_blocked(env, 10, &mut confirmed).await);
-        write.self_fence("a direct write failed");
+        write.end(&lunfs_core::DirectEnd::InDoubt("a direct write failed".into()));
         assert!(fence_reason(v.stopped().expect("self-fenced")).contains("a direct write failed"));
         assert_eq!(error_kind(confirmed.await), Some(Kind::Stopped));
     });
@@ -150,7 +150,7 @@ fn hold_each_read(meanwhile: impl AsyncFn(&Env, Host, FileId, lunfs_core::Boxed<
 fn a_read_or_seek_that_overlaps_a_self_fence_fails() {
     hold_each_read(async |_, host, other, rest| {
         let io = host.volume.data.map_direct_write(other, 0, B).await.expect("map");
-        io.expect("direct").self_fence("a direct write failed");
+        io.expect("direct").end(&lunfs_core::DirectEnd::InDoubt("a direct write failed".into()));
         assert_eq!(error_kind(rest.await), Some(Kind::Stopped));
     });
 }
@@ -180,7 +180,7 @@ fn a_hole_is_not_reported_after_a_self_fence() {
         assert!(is_blocked(env, 1, &mut read).await);
         let mut seek = v.data.seek(ids[0], B, Seek::Data);
         assert!(is_blocked(env, 0, &mut seek).await, "a seek yields between scans");
-        io.self_fence("a direct write failed");
+        io.end(&lunfs_core::DirectEnd::InDoubt("a direct write failed".into()));
         lun.release(&lun.held()[0]);
         assert_eq!(error_kind(read.await.1), Some(Kind::Stopped));
         assert_eq!(error_kind(seek.await), Some(Kind::Stopped));

@@ -103,7 +103,7 @@ fn a_cached_read_fails_if_the_host_self_fences_while_it_waits_for_the_guard() {
     with_pair(async |p| {
         let io = p.direct_read(p.id).await;
         let writer = p.a.files.open(p.id, Access::Write);
-        let fence = async { io.self_fence("a test") };
+        let fence = async { io.end(&lunfs_core::DirectEnd::InDoubt("a test".into())) };
         let (_, read, ()) = join3(writer, p.a.files.getattr(p.id), fence).await;
         assert_eq!(read.expect_err("no lease").kind, Kind::Stopped);
     });

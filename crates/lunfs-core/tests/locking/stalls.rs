@@ -30,7 +30,7 @@ fn a_request_ends_at_the_first_lock_that_cannot_be_written() {
 fn a_cached_name_is_not_reported_as_existing_after_a_self_fence() {
     with_pair(async |p| {
         let io = p.direct_read(p.id).await;
-        let fence = async { io.self_fence("a test") };
+        let fence = async { io.end(&lunfs_core::DirectEnd::InDoubt("a test".into())) };
         let (linked, ()) = join(p.a.dirs.link(p.id, p.a.root(), b"f"), fence).await;
         assert_eq!(linked.expect_err("no lease").kind, Kind::Stopped);
     });
@@ -182,7 +182,7 @@ fn a_count_of_free_space_fails_if_the_host_self_fences_meanwhile() {
         p.path_a.once(Fault::Hold, move |request| request.op == Op::Read && request.at >= first);
         let mut space = p.a.store.space();
         let [read] = while_serving(&mut space, p.lun.wait_held()).await;
-        io.self_fence("a test");
+        io.end(&lunfs_core::DirectEnd::InDoubt("a test".into()));
         p.lun.release(&read);
         assert_eq!(space.await.expect_err("no lease").kind, Kind::Stopped);
     });

@@ -1,8 +1,6 @@
 //! A file or snapshot as a block device: the operations that all export protocols share.
 //!
-//! A write takes one of two paths. An overwrite of committed blocks goes straight to the LUN
-//! (`direct`). Every other write goes to both the volume and the redo log (`logged`). `sync` is
-//! the flush for both paths.
+//! The rules of writes, flushes and admission are those of the core's `BlockFile`.
 //!
 //! Invariants:
 //! - No call of the volume copies more than a FUSE request does (`PIECE`). A longer read or write
@@ -10,34 +8,16 @@
 //! - Reading beyond the end of a truncated file is an error, not zeroes.
 //! - A snapshot is identified by its origin, so a later snapshot of the same name is never read.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lunfs_core::env::Bytes;
-use lunfs_core::{
-    Access, DiskVersion, Error, Fallocate, FileId, Kind, MapCache, Result, Seek, SnapshotStatus,
-    Volume,
-};
+use lunfs_core::export::{Admission, BlockFile};
+use lunfs_core::{DiskVersion, Error, FileId, Kind, Result, Seek, SnapshotStatus, Volume};
 
 use super::connections::Connections;
-use super::redo_log::{Client, RedoLog};
 use crate::lun::{Buffer, Source, UringLun};
-
-mod admission;
-mod direct;
-mod flush;
-mod guest;
-mod logged;
-mod served;
-mod writer;
-
-pub use admission::is_restored;
-use direct::FirstWrites;
-use flush::FullFlushes;
-pub use guest::{Admission, Guest, Origin, forget_guest};
-pub use served::unlist_all;
 
 /// Bytes per read or write of the volume, as with FUSE.
 const PIECE: u64 = 1 << 20;
@@ -56,44 +36,33 @@ pub struct StatusRun {
 
 /// An open file of the volume; closed when dropped.
 pub struct ExportedFile {
-    pub(super) volume: Rc<Volume>,
-    pub(super) id: FileId,
+    block: BlockFile,
     snapshot: Option<SnapshotStatus>,
     /// The base snapshot for changed-block queries.
     since: Option<SnapshotStatus>,
-    /// The last component of its path when it was exported.
-    pub name: String,
-    pub read_only: bool,
     pub connections: Connections,
     pub counts: Rc<IoCounts>,
-    /// The LUN for direct I/O; `None` disables it.
-    pub lun: Option<Arc<Source>>,
-    /// The same for direct I/O from the daemon's own buffers.
-    pub direct: Option<UringLun>,
-    /// The map for that I/O. A guest thread has a cache of its own.
-    cache: Arc<MapCache>,
-    full_flushes: FullFlushes,
-    first_writes: FirstWrites,
-    /// Present if the export is writable.
-    pub redo_log: Option<Rc<RedoLog>>,
+    /// The LUN for the direct I/O of guest threads.
+    pub lun: Arc<Source>,
+    /// The same for direct I/O from the daemon's own buffers; `None` disables it.
+    direct: Option<UringLun>,
     /// Identifies the disk to the guest.
     pub serial: String,
-    /// Writes to the first and last sector are checked for image headers (see `raw`).
-    pub is_probed: Cell<bool>,
-    /// The size last reported to clients.
-    pub(super) end: Cell<u64>,
     /// The export number that owns its image locks.
     pub locked: Cell<Option<u64>>,
-    pub is_disk: bool,
-    /// The export number that owns its writer lock. `None`: it is read-only or shared.
-    pub writer_lock: Option<u64>,
-    /// The connections that are admitted, and how many more are being admitted.
-    admitted: RefCell<Vec<Option<Client>>>,
-    entering: Cell<usize>,
-    /// Its handle is writable, and marked as idle.
-    is_idle: Cell<bool>,
     /// The last answer to the connected guest.
     pub guest: Cell<Option<Admission>>,
+}
+
+/// The LUN as guest threads and as the core thread reach it.
+pub type Luns = (Arc<Source>, Option<UringLun>);
+
+impl std::ops::Deref for ExportedFile {
+    type Target = BlockFile;
+
+    fn deref(&self) -> &BlockFile {
+        &self.block
+    }
 }
 
 /// Counts client reads and writes by the path that they took.
@@ -138,57 +107,28 @@ impl IoCounts {
 }
 
 impl ExportedFile {
-    pub async fn open(
-        volume: &Rc<Volume>,
-        id: FileId,
-        name: String,
-        read_only: bool,
-    ) -> Result<ExportedFile> {
-        volume.files.open(id, access(read_only)).await?;
-        if !read_only {
-            volume.inodes.begin_uncached_writes(id).await;
-        }
-        let file = ExportedFile::new(volume, id, name, read_only);
-        file.set_idle(true);
-        Ok(file)
-    }
-
-    /// Opens a snapshot without opening its disk. Other hosts may use the disk, or delete it
-    /// together with the snapshot.
-    pub async fn open_snapshot(volume: &Rc<Volume>, disk: FileId, name: &str) -> Result<Self> {
-        let snapshot = Some(snapshot_named(volume, disk, name).await?);
-        let mut file = ExportedFile::new(volume, disk, name.to_owned(), true);
-        file.snapshot = snapshot;
-        Ok(file)
-    }
-
-    fn new(volume: &Rc<Volume>, id: FileId, name: String, read_only: bool) -> ExportedFile {
-        ExportedFile {
-            volume: Rc::clone(volume),
-            id,
-            snapshot: None,
+    /// Serves `block`, or that snapshot of it.
+    pub async fn new(
+        block: BlockFile,
+        snapshot: Option<&str>,
+        (lun, direct): Luns,
+    ) -> Result<Self> {
+        let snapshot = match snapshot {
+            Some(name) => Some(snapshot_named(&block.volume, block.id, name).await?),
+            None => None,
+        };
+        Ok(ExportedFile {
+            block,
+            snapshot,
             since: None,
-            name,
-            read_only,
             connections: Connections::default(),
             counts: Rc::default(),
-            lun: None,
-            direct: None,
-            cache: Arc::default(),
-            full_flushes: FullFlushes::default(),
-            first_writes: FirstWrites::default(),
-            redo_log: None,
+            lun,
+            direct,
             serial: String::new(),
-            is_probed: Cell::new(false),
-            end: Cell::new(0),
             locked: Cell::new(None),
-            is_disk: false,
-            writer_lock: None,
-            admitted: RefCell::default(),
-            entering: Cell::new(0),
-            is_idle: Cell::new(false),
             guest: Cell::new(None),
-        }
+        })
     }
 
     pub fn snapshot(&self) -> Option<&SnapshotStatus> {
@@ -221,15 +161,10 @@ impl ExportedFile {
     }
 
     pub async fn size(&self) -> Result<u64> {
-        let size = match &self.snapshot {
-            Some(snapshot) => snapshot.size,
-            None => self.volume.files.getattr(self.id).await?.size,
-        };
-        if self.end.replace(size) != size {
-            // Another extent now has the last sector, whose writes may be inspected.
-            self.cache.clear();
+        match &self.snapshot {
+            Some(snapshot) => Ok(snapshot.size),
+            None => self.block.size().await,
         }
-        Ok(size)
     }
 
     /// Writes consecutive pieces, starting at `at`. Returns whether all were direct overwrites.
@@ -238,10 +173,7 @@ impl ExportedFile {
         let mut are_overwrites = true;
         for piece in pieces {
             let len = piece.len() as u64;
-            if let Some(piece) = self.try_overwrite(at, piece).await? {
-                are_overwrites = false;
-                self.write_logged(at, Bytes::from_owner(piece)).await?;
-            }
+            are_overwrites &= self.block.write(self.direct.as_ref(), at, piece).await?;
             at += len;
         }
         Ok(are_overwrites)
@@ -253,7 +185,9 @@ impl ExportedFile {
         self.write_back_mappings(at, len.into()).await;
         let mut read = Vec::new();
         for (at, len) in pieces(at, len) {
-            if let Some(segments) = self.try_read_direct(at, len).await? {
+            if let Some(lun) = &self.direct
+                && let Some(segments) = self.read_direct(lun, at..at + len as u64).await?
+            {
                 read.extend(segments);
                 continue;
             }
@@ -272,14 +206,6 @@ impl ExportedFile {
         Ok(read)
     }
 
-    /// Writes back pages that local processes dirtied through `mmap`. A writable export excludes
-    /// such mappings (`begin_uncached_writes`).
-    async fn write_back_mappings(&self, at: u64, len: u64) {
-        if self.read_only && self.snapshot.is_none() {
-            self.volume.inodes.flush_pages(self.id, at, len).await;
-        }
-    }
-
     /// A layer is named only once, so if the name still refers to our snapshot, it did during the
     /// read.
     async fn ensure_same_snapshot(&self) -> Result<()> {
@@ -288,17 +214,6 @@ impl ExportedFile {
             Some(found) if found.origin == ours.origin => Ok(()),
             _ => Err(Error::new(Kind::Stale, format!("the snapshot \"{}\" is gone", self.name))),
         }
-    }
-
-    async fn zero(&self, at: u64, len: u64, allocate: bool) -> Result<()> {
-        if !allocate {
-            return self.volume.data.fallocate(self.id, at, len, Fallocate::PunchHole).await;
-        }
-        self.volume
-            .data
-            .fallocate(self.id, at, len, Fallocate::ZeroRange { keep_size: true })
-            .await?;
-        self.volume.data.fallocate(self.id, at, len, Fallocate::Allocate { keep_size: true }).await
     }
 
     /// The allocation status of at most `len` bytes from `at`, in one to about `count_max` runs.
@@ -376,23 +291,11 @@ impl ExportedFile {
 
 impl Drop for ExportedFile {
     fn drop(&mut self) {
-        self.close_redo_log();
-        self.set_idle(false);
-        for export in self.locked.get().into_iter().chain(self.writer_lock) {
+        if let Some(export) = self.locked.get() {
             // The export failed to start, or ended with requests in flight.
             self.volume.file_locks.spawn_unlock_image(self.id, export);
         }
-        if self.snapshot.is_none() {
-            if !self.read_only {
-                self.volume.inodes.end_uncached_writes(self.id);
-            }
-            self.volume.files.close(self.id, access(self.read_only));
-        }
     }
-}
-
-fn access(read_only: bool) -> Access {
-    if read_only { Access::Read } else { Access::Write }
 }
 
 /// Fails if a snapshot's name now refers to another snapshot.

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_core::{FileId, Kind, Volume};
+use lunfs_core::export::redo_log::WaitingVm;
+use lunfs_core::{FileId, Volume};
 use tokio::task;
 
-use super::file::is_restored;
 use super::locks::{holders, image_use};
-use super::redo_log::{LogPaths, WaitingVm};
+use super::log_paths::LogPaths;
 
 /// How often to check whether a VM has reconnected or exited.
 const POLL: Duration = Duration::from_secs(1);
@@ -42,8 +42,9 @@ impl HeldFiles {
     /// allocates export numbers.
     pub async fn lock_all(self: &Rc<Self>, names: &LogPaths, number: impl Fn() -> u64) {
         let locking = async {
-            for vm in WaitingVm::all(names) {
-                if !self.refuse_if_restored(&vm).await {
+            for vm in Vec::from_iter(names.all().filter_map(|(file, log)| WaitingVm::at(log, file)))
+            {
+                if !vm.refuse_if_restored(&self.volume).await {
                     self.lock(Rc::new(vm), number()).await;
                 }
             }
@@ -51,28 +52,6 @@ impl HeldFiles {
         if tokio::time::timeout(LOCK_MAX, locking).await.is_err() {
             tracing::warn!(event = "export", "timed out locking the disks of waiting VMs");
         }
-    }
-
-    /// Refuses a VM whose file was restored. The refusal persists when the file changes again.
-    async fn refuse_if_restored(&self, vm: &WaitingVm) -> bool {
-        let is_older = match self.volume.files.getattr(vm.file).await {
-            Ok(attr) => is_restored(&attr, vm.durable_ctime),
-            // The file was created after the restored state, or deleted by another host. A new file
-            // may get the same ID.
-            Err(e) => matches!(e.kind, Kind::NotFound | Kind::Stale),
-        };
-        if is_older {
-            tracing::error!(
-                event = "export",
-                "the disk of {} is missing or older than its last flush: the volume was \
-                 restored; the disk is refused to it: stop this VM and start it again",
-                vm.label()
-            );
-            if let Err(e) = vm.refuse() {
-                tracing::error!(event = "export", "cannot store the refusal: {e}");
-            }
-        }
-        is_older
     }
 
     async fn lock(self: &Rc<Self>, vm: Rc<WaitingVm>, export: u64) {
@@ -91,7 +70,7 @@ impl HeldFiles {
                 );
                 let held = Rc::clone(self);
                 task::spawn_local(async move {
-                    while vm.clients().next().is_some() {
+                    while !vm.clients().is_empty() {
                         tokio::time::sleep(POLL).await;
                     }
                     held.release(file).await;

@@ -6,16 +6,16 @@
 //!                                    nbd              a task per request
 //!                                    vhost_user_blk   a thread per guest
 //!                                       |
-//!                                    file             read, write, zero, sync -> redo_log
+//!                                    file             buffers, reads, block status
+//!                                       |
+//!                                    lunfs_core::export   writes, flushes, admission -> machine
 //! ```
 //!
 //! - All calls of the volume run on the core thread, concurrently with FUSE requests.
 //! - A file stays open while it is exported, and until the export's last request has completed.
 //! - An operation on the volume is never cancelled. A lost connection loses only the replies.
-//! - Acknowledged writes survive a crash of the daemon even before a flush (`redo_log`).
 //! - An export holds the same image locks as QEMU, from before its socket exists until its last
 //!   request has completed (`locks`).
-//! - One export at a time writes a disk, and one guest any file (`file/writer.rs`).
 //! - A new protocol needs a module here and a variant of `Protocol` in `lunfs-api`.
 //!
 //! Guarantees to clients: docs/guarantees.md#exports.
@@ -24,15 +24,16 @@ mod connections;
 mod file;
 mod held;
 mod locks;
+mod log_paths;
+mod machine;
 mod nbd;
 mod raw;
-mod redo_log;
 mod registry;
 mod serials;
 mod sockets;
 mod vhost_user_blk;
 
-pub(crate) use file::forget_guest;
 pub(crate) use locks::holders;
+pub(crate) use lunfs_core::export::forget_guest;
 pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};

@@ -26,24 +26,26 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
 pub(super) use lunfs_api::request::Protocol;
+use lunfs_core::export::redo_log::{RedoLog, sweep};
+use lunfs_core::export::{BlockFile, Writable, unlist_all};
 use lunfs_core::{FileId, Kind, Volume, Writer};
 use rustix::fs::{OFlags, fcntl_getfl};
 use tokio::sync::{Notify, watch};
 use tokio::task;
 
-use super::file::{ExportedFile, IoCounts, unlist_all};
+use super::file::{ExportedFile, IoCounts, Luns};
 use super::held::HeldFiles;
-use super::redo_log::{LogPaths, REDO_LOGS, RedoLog, sweep};
+use super::log_paths::LogPaths;
+use super::machine::REDO_LOGS;
+use super::raw::resembles_image;
 use super::serials::{Serials, legacy_serial};
 use super::sockets::{REMOVE_MAX, bind, remove, remove_now};
 use super::{ensure_raw, locks, vhost_user_blk};
 use crate::error::{HostError, Result};
-use crate::lun::{Source, UringLun};
 use crate::sys::socket::{Owner, Socket};
 use crate::sys::text::encode;
 use accept::accept;
@@ -98,13 +100,10 @@ pub(crate) enum ExportSelector {
     File(String, Option<FileId>),
 }
 
-type Luns = (Arc<Source>, Option<UringLun>);
-
 /// All exports of one mount.
 pub(crate) struct Exports {
     volume: Rc<Volume>,
-    lun: Arc<Source>,
-    direct: Option<UringLun>,
+    luns: Luns,
     read_only: bool,
     list: RefCell<Vec<Rc<Export>>>,
     log_paths: LogPaths,
@@ -146,14 +145,14 @@ struct Export {
 
 impl Exports {
     /// `read_only` applies to the whole mount.
-    pub fn new(volume: &Rc<Volume>, (lun, direct): Luns, read_only: bool) -> Rc<Exports> {
-        sweep(Path::new(REDO_LOGS));
+    pub fn new(volume: &Rc<Volume>, luns: Luns, read_only: bool) -> Rc<Exports> {
         let identity = volume.superblock().identity;
+        let log_paths = LogPaths::new(Path::new(REDO_LOGS), identity, &luns.0, luns.1.clone());
+        sweep(&log_paths.machine);
         Rc::new(Exports {
             volume: Rc::clone(volume),
-            log_paths: LogPaths::new(Path::new(REDO_LOGS), identity, &lun),
-            lun,
-            direct,
+            log_paths,
+            luns,
             read_only,
             list: RefCell::default(),
             redo_log: RefCell::default(),
@@ -213,7 +212,7 @@ impl Exports {
                 Some(name) => format!("{}@{name}", options.path),
                 None => options.path,
             },
-            read_only: file.read_only,
+            read_only: file.is_read_only(),
             queues,
             socket,
             clients: Cell::new(0),
@@ -230,7 +229,7 @@ impl Exports {
         self.list.borrow_mut().push(Rc::clone(&export));
         self.save();
         let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
-        let not_yet = match file.read_only {
+        let not_yet = match file.is_read_only() {
             true => None,
             false => self.volume.disks.ensure_no_other_user(id).await.err().map(|e| e.what),
         };
@@ -257,8 +256,8 @@ impl Exports {
         let lock = async |writes| {
             locks::lock(&self.volume, file.id, &locks::image_use(number, writes, shared)).await
         };
-        match lock(!file.read_only).await {
-            Err(e) if e.kind == Kind::Locked && is_restored && !file.read_only => {
+        match lock(!file.is_read_only()).await {
+            Err(e) if e.kind == Kind::Locked && is_restored && !file.is_read_only() => {
                 lock(false).await.map(|()| false)
             }
             locked => locked.map(|()| true),
@@ -267,7 +266,7 @@ impl Exports {
 
     /// Logs and returns a warning if another export, on any host, can write the same file.
     async fn warn_of_other_writers(&self, export: &Export, file: &ExportedFile) -> Option<String> {
-        file.writer_lock?;
+        file.writer_lock()?;
         let own = [Some(export.number), self.held.number_of(file.id)];
         let others = locks::other_writable_exports(&self.volume, file.id, &own).await?;
         let effect = match file.is_disk {
@@ -286,7 +285,7 @@ impl Exports {
     /// Locks the files of VMs whose daemon died. Runs before the mount serves requests.
     pub async fn hold_for_waiting_vms(&self) {
         // A LUN that is opened read-only is a copy, for which no VM waits.
-        if fcntl_getfl(&self.lun).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
+        if fcntl_getfl(&self.luns.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
             return;
         }
         self.log_paths.rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
@@ -325,36 +324,29 @@ impl Exports {
     }
 
     async fn open(&self, id: FileId, options: &ExportOptions) -> lunfs_core::Result<ExportedFile> {
-        let mut file = match &options.snapshot {
-            Some(snapshot) => ExportedFile::open_snapshot(&self.volume, id, snapshot).await?,
-            None => {
-                let read_only = options.read_only || self.read_only;
-                let name = options.path.rsplit('/').next().unwrap_or_default().to_owned();
-                // First, before any other await, so that no other user can get the file.
-                ExportedFile::open(&self.volume, id, name, read_only).await?
-            }
-        };
-        if !file.read_only {
+        let snapshot = options.snapshot.as_deref();
+        // First, before any other await, so that no other user can get the file.
+        let block = self.open_block(id, options).await?;
+        let mut file = ExportedFile::new(block, snapshot, self.luns.clone()).await?;
+        if !file.is_read_only() {
             // The clients' credentials are unknown, so assume no privileges.
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
             self.volume.files.clear_privileges(id, client).await?;
         }
-        file.is_disk = self.volume.files.getattr(id).await?.is_disk;
-        if options.snapshot.is_none() && !options.raw {
+        if snapshot.is_none() && !options.raw {
             ensure_raw(&self.volume, id).await?;
-            file.is_probed.set(!file.read_only && !file.is_disk);
+            if !file.is_read_only() && !file.is_disk {
+                file.probe.set(Some(resembles_image));
+            }
         }
-        file.writer_lock = (!file.read_only && !options.shared).then(|| self.next_number());
         file.serial = self.serials.of_export(&file).await?;
-        (file.lun, file.direct) = (Some(Arc::clone(&self.lun)), self.direct.clone());
-        if let Some(lun) = &self.direct {
+        if let (_, Some(lun)) = &self.luns {
             lun.register_arena().await;
         }
-        if !file.read_only {
+        if !file.is_read_only() {
             // Another mount, of an older version, may have served the file and died since.
             self.log_paths
                 .rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
-            file.redo_log = Some(self.redo_log(id));
         }
         if let Some(since) = &options.since {
             file.compare_with(since).await?;
@@ -362,12 +354,32 @@ impl Exports {
         Ok(file)
     }
 
+    async fn open_block(
+        &self,
+        id: FileId,
+        options: &ExportOptions,
+    ) -> lunfs_core::Result<BlockFile> {
+        let (volume, machine) = (&self.volume, &self.log_paths.machine);
+        let is_writable = !options.read_only && !self.read_only;
+        let writable = || Writable {
+            redo_log: self.redo_log(id),
+            writer_lock: (!options.shared).then(|| self.next_number()),
+        };
+        let mut block = match options.snapshot {
+            Some(_) => BlockFile::of_snapshot(volume, machine, id),
+            None => BlockFile::open(volume, machine, id, is_writable.then(writable)).await?,
+        };
+        let name = options.snapshot.as_deref().or(options.path.rsplit('/').next());
+        block.name = name.unwrap_or_default().to_owned();
+        Ok(block)
+    }
+
     /// All exports of a file share one redo log, which orders their changes.
     fn redo_log(&self, id: FileId) -> Rc<RedoLog> {
         let mut all = self.redo_log.borrow_mut();
         // Another mount may have served the file meanwhile, and died.
         all.retain(|_, log| Rc::strong_count(log) > 1 || log.owns_file());
-        let new = || Rc::new(RedoLog::new(self.log_paths.path(id)));
+        let new = || Rc::new(RedoLog::new(self.log_paths.location(id)));
         Rc::clone(all.entry(id).or_insert_with(new))
     }
 

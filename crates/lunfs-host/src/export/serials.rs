@@ -55,7 +55,7 @@ impl Serials {
         if let Some(snapshot) = file.snapshot() {
             return self.of_snapshot(file.id, snapshot).await;
         }
-        if !file.read_only
+        if !file.is_read_only()
             && let Err(e) = self.persist(file.id).await
         {
             // A full volume must not prevent the export.

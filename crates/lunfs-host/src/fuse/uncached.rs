@@ -1,19 +1,19 @@
 //! Reads and writes that bypass the page cache. Whole, mapped blocks bypass the core's copies too.
 
-use lunfs_core::{FileId, Result};
+use lunfs_core::{FileId, Result, is_whole_blocks};
 
 use super::server::Server;
 use crate::lun::UringLun;
 
 impl Server {
     fn direct_for(&self, at: u64, len: usize) -> Option<&UringLun> {
-        self.direct.as_ref().filter(|_| UringLun::is_direct_range(at, len))
+        self.direct.as_ref().filter(|_| is_whole_blocks(&(at..at.saturating_add(len as u64))))
     }
 
     pub(super) async fn read_uncached(&self, file: FileId, at: u64, len: usize) -> Result<Vec<u8>> {
         if let Some(lun) = self.direct_for(at, len)
             && let Some(direct) = self.volume.data.map_direct_read(file, at, len as u64).await?
-            && let Some(pieces) = Box::pin(lun.read_direct(direct)).await?
+            && let Some(pieces) = Box::pin(self.volume.data.read_direct(lun, direct.into())).await?
         {
             return Ok(pieces.concat());
         }
@@ -25,7 +25,8 @@ impl Server {
         if let Some(lun) = self.direct_for(at, data.len())
             && let Some(direct) = volume.data.map_direct_write(file, at, data.len() as u64).await?
         {
-            return match Box::pin(lun.write_direct(direct, data.into())).await? {
+            return match Box::pin(volume.data.write_direct(lun, direct.into(), data.into())).await?
+            {
                 Some(refused) => volume.data.write(file, at, refused.to_vec()).await,
                 None => Ok(()),
             };

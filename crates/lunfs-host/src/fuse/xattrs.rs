@@ -1,12 +1,11 @@
 //! Extended attributes, including those that carry ACLs.
 
-use lunfs_core::XattrMode;
+use lunfs_core::{RAW_XATTR, XattrMode};
 use rustix::io::Errno;
 
 use super::encode;
 use super::server::{FuseResult, Server};
 use super::translate::{OrErrno as _, acl_kind};
-use crate::sys::image_format::IS_RAW;
 
 impl Server {
     pub async fn get_xattr(&self, node: u64, name: Vec<u8>, size: u32) -> FuseResult<Vec<u8>> {
@@ -17,7 +16,9 @@ impl Server {
                 acl.inspect(|_| self.nodes.borrow_mut().mark_uncacheable(node))
             }
             // Lets a process identify a disk by descriptor, since its path may have been replaced.
-            None if name == IS_RAW && self.volume.files.getattr(file).await.or_errno()?.is_disk => {
+            None if name == RAW_XATTR
+                && self.volume.files.getattr(file).await.or_errno()?.is_disk =>
+            {
                 Ok(b"1".to_vec())
             }
             None => self.volume.files.get_xattr(file, &name).await,

@@ -177,9 +177,6 @@ pub fn is_vhd_footer(footer: &[u8]) -> bool {
     stored.is_some_and(|stored| stored == (!(sum(footer) - sum(stored))).to_be_bytes())
 }
 
-/// Set on a raw file whose client wrote data that resembles an image header or footer.
-pub(crate) const IS_RAW: &[u8] = b"trusted.lunfs-raw";
-
 #[cfg(test)]
 mod tests {
     use super::*;

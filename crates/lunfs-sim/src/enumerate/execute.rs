@@ -191,7 +191,8 @@ impl Host {
                     let offset = piece.at.expect("a direct write is mapped");
                     let written = env.lun.write(offset, some.to_vec(), false, transfer.until).await;
                     if let Err(e) = written {
-                        transfer.self_fence("a guest's write failed");
+                        transfer
+                            .end(&lunfs_core::DirectEnd::InDoubt("a guest's write failed".into()));
                         return Err(Error::new(Kind::Stopped, e.to_string()));
                     }
                 }

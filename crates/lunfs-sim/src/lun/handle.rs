@@ -2,8 +2,9 @@
 
 use std::rc::Rc;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, Lun, Reservations};
+use lunfs_core::{DirectLun, Segment};
 
 use super::SharedLun;
 use super::array::HostReservations;
@@ -72,6 +73,30 @@ impl HostLun {
             let outcome = wait.await?;
             Ok(open(outcome).expect("the outcome matches the kind of request"))
         })
+    }
+}
+
+impl DirectLun for HostLun {
+    type Buffer = Vec<u8>;
+    const UNIT: u64 = 512;
+
+    async fn read_range(&self, at: u64, len: usize) -> Result<Vec<u8>, IoError> {
+        self.read(at, len).await
+    }
+
+    async fn write_segments(
+        &self,
+        segments: &[Segment],
+        until: Instant,
+        data: Vec<u8>,
+    ) -> (Vec<u8>, Vec<IoError>) {
+        let mut rest = &data[..];
+        let writes = segments.iter().map(|Segment { at, len }| {
+            let part = rest.split_off(..*len as usize).expect("the segments match the data");
+            self.write(at.expect("a direct write has no holes"), part.to_vec(), false, until)
+        });
+        let errors = join_all(writes).await.into_iter().filter_map(Result::err).collect();
+        (data, errors)
     }
 }
 

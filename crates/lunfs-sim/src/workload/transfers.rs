@@ -2,13 +2,18 @@
 
 use std::ops::Range;
 
-use lunfs_core::env::{Instant, IoError};
-use lunfs_core::{CachedIo, DirectIo, Error, FileId, Kind, Segment};
+use lunfs_core::env::Clock as _;
+use lunfs_core::{DirectEnd, DirectGrant, DirectLun as _, Error, FileId, Kind};
 
 use super::Worker;
+use crate::lun::HostLun;
 use crate::lun::faults::MILLISECOND;
 
 impl Worker {
+    fn direct_lun(&self) -> HostLun {
+        HostLun::new(&self.world.lun, self.owner, self.world.clock(self.process.host))
+    }
+
     /// Writes whole blocks directly. Returns `false` if the copying path is needed.
     pub(super) async fn map_direct_write(
         &self,
@@ -16,25 +21,32 @@ impl Worker {
         at: u64,
         bytes: &[u8],
     ) -> Result<bool, Error> {
+        let (data, lun) = (&self.volume.data, self.direct_lun());
         if let Some(cached) = self.begin_cached(id, at..at + bytes.len() as u64, true).await {
-            let written = self.write_segments(&cached.segments, cached.until, bytes).await;
-            self.world.count(|stats| stats.cached_writes += u64::from(written == Ok(true)));
-            return written.inspect_err(|e| self.volume.data.fail_cached_write(cached, &e.what));
+            let is_written = data.write_direct(&lun, cached, bytes.to_vec()).await?.is_none();
+            self.world.count(|stats| stats.cached_writes += u64::from(is_written));
+            return Ok(is_written);
         }
-        let Some(transfer) = self.volume.data.map_direct_write(id, at, bytes.len() as u64).await?
-        else {
+        let Some(direct) = data.map_direct_write(id, at, bytes.len() as u64).await? else {
             return Ok(false);
         };
-        let written = self.write_segments(&transfer.segments, transfer.until, bytes).await;
-        match &written {
-            Ok(true) => {
-                self.world.count(|stats| stats.direct_writes += 1);
-                self.report_completion(transfer);
-            }
-            Ok(false) => {}
-            Err(error) => transfer.self_fence(&error.what),
+        let (_, errors) = lun.write_segments(&direct.segments, direct.until, bytes.to_vec()).await;
+        let end = DirectEnd::decide(true, &errors, || false);
+        self.world.count(|stats| stats.direct_writes += u64::from(end == DirectEnd::Complete));
+        if end == DirectEnd::Complete && self.rng.percent(50) {
+            // The core learns of it only after the guest has been acknowledged.
+            let later = self.world.executor.sleep(self.rng.below(20 * MILLISECOND));
+            self.world.executor.spawn(self.owner, async move {
+                later.await;
+                direct.end(&end);
+            });
+            return Ok(true);
         }
-        written
+        direct.end(&end);
+        match end {
+            DirectEnd::InDoubt(why) => Err(Error::new(Kind::Stopped, why)),
+            end => Ok(end == DirectEnd::Complete),
+        }
     }
 
     /// Begins an I/O from the file's map cache, which outlives any number of other operations.
@@ -43,50 +55,16 @@ impl Worker {
         id: FileId,
         range: Range<u64>,
         is_write: bool,
-    ) -> Option<CachedIo> {
+    ) -> Option<DirectGrant> {
         let cache = self.map_caches.borrow_mut().entry(id).or_default().clone();
         if self.rng.percent(50) {
             let access = (range.clone(), is_write);
             self.volume.data.fill_cache((id, &cache), access, &|_| true).await.ok()?;
             self.world.executor.sleep(self.rng.below(5 * MILLISECOND)).await;
         }
-        cache.begin(range, is_write, self.world.env(self.owner).clock.now())
-    }
-
-    /// Returns `false` if a write was refused. After an error it may still land.
-    async fn write_segments(
-        &self,
-        segments: &[Segment],
-        until: Instant,
-        mut rest: &[u8],
-    ) -> Result<bool, Error> {
-        let lun = self.world.env(self.owner).lun;
-        for piece in segments {
-            let (some, remainder) = rest.split_at(usize::try_from(piece.len).unwrap_or(0));
-            rest = remainder;
-            match lun.write(piece.at.unwrap_or(u64::MAX), some.to_vec(), false, until).await {
-                Ok(()) => {}
-                Err(IoError::LeaseExpired | IoError::Refused(_) | IoError::PoolFull(_)) => {
-                    return Ok(false);
-                }
-                Err(e) => {
-                    return Err(Error::new(Kind::Stopped, format!("a guest's write failed: {e}")));
-                }
-            }
-        }
-        Ok(true)
-    }
-
-    /// Reports the completion to the core, sometimes only after the guest has been acknowledged.
-    fn report_completion(&self, transfer: DirectIo) {
-        if self.rng.percent(50) {
-            return transfer.complete_write();
-        }
-        let later = self.world.executor.sleep(self.rng.below(20 * MILLISECOND));
-        self.world.executor.spawn(self.owner, async move {
-            later.await;
-            transfer.complete_write();
-        });
+        cache
+            .begin(range, is_write, self.world.clock(self.process.host).now())
+            .map(DirectGrant::Cached)
     }
 
     /// Reads directly where possible.
@@ -96,30 +74,16 @@ impl Worker {
         at: u64,
         len: usize,
     ) -> Result<Vec<u8>, Error> {
-        if let Some(cached) = self.begin_cached(id, at..at + len as u64, false).await
-            && let Some(found) = self.read_segments(&cached.segments).await
-            && self.world.env(self.owner).clock.now() < cached.until
+        let data = &self.volume.data;
+        let grant = match self.begin_cached(id, at..at + len as u64, false).await {
+            None => data.map_direct_read(id, at, len as u64).await?.map(DirectGrant::from),
+            cached => cached,
+        };
+        if let Some(grant) = grant
+            && let Some(pieces) = data.read_direct(&self.direct_lun(), grant).await?
         {
-            return Ok(found);
+            return Ok(pieces.concat());
         }
-        if let Some(transfer) = self.volume.data.map_direct_read(id, at, len as u64).await?
-            && let Some(found) = self.read_segments(&transfer.segments).await
-        {
-            return transfer.confirm_read().await.map(|()| found);
-        }
-        self.volume.data.read(id, at, len).await
-    }
-
-    async fn read_segments(&self, segments: &[Segment]) -> Option<Vec<u8>> {
-        let lun = self.world.env(self.owner).lun;
-        let mut found = Vec::new();
-        for piece in segments {
-            let len = usize::try_from(piece.len).unwrap_or(0);
-            match piece.at {
-                Some(at) => found.extend(lun.read(at, len).await.ok()?),
-                None => found.resize(found.len() + len, 0),
-            }
-        }
-        Some(found)
+        data.read(id, at, len).await
     }
 }

@@ -160,7 +160,7 @@ async fn negotiate(
         // Reread, so that a new client sees a file that has grown.
         let size = size(&file).await?;
         let offer =
-            Offer { name: &file.name, size, read_only: file.read_only, since: file.since() };
+            Offer { name: &file.name, size, read_only: file.is_read_only(), since: file.since() };
         match options::respond(option, &data, &offer, &mut negotiated) {
             Step::Continue(bytes) => writer.write_all(&bytes).await?,
             Step::Transmit(bytes) => {
@@ -242,7 +242,8 @@ impl Transmission {
         {
             self.size.set(now.max(self.size.get()));
         }
-        let action = request.validate(&self.negotiated, self.size.get(), self.file.read_only)?;
+        let action =
+            request.validate(&self.negotiated, self.size.get(), self.file.is_read_only())?;
         execute(&self.file, action, payload).await.map_err(refusal)
     }
 }
@@ -275,17 +276,17 @@ async fn execute(
             is_durable
         }
         Action::Trim { at, len, is_durable } => {
-            file.zero_logged(at, len.into(), false).await?;
+            file.zero(at, len.into(), false).await?;
             is_durable
         }
         Action::Zero { at, len, allocate, is_durable } => {
-            file.zero_logged(at, len.into(), allocate).await?;
+            file.zero(at, len.into(), allocate).await?;
             is_durable
         }
         Action::Flush => true,
     };
     if is_durable {
-        file.sync().await?;
+        file.flush_for_client().await?;
     }
     Ok(Outcome::Done)
 }

@@ -6,13 +6,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_core::Kind;
+use lunfs_core::export::Attachment;
 use tokio::net::UnixStream;
 use tokio::task;
 
 use super::clients::Connected;
 use super::{Export, Protocol};
 use crate::export::file::ExportedFile;
-use crate::export::redo_log::Client;
+use crate::export::machine::client_of;
 use crate::export::sockets::wait_for_first_byte;
 use crate::export::{nbd, vhost_user_blk};
 
@@ -61,10 +62,14 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
         if !is_client {
             return;
         }
-        let peer = Client::of(&stream);
+        let peer = client_of(&stream);
         let admitting = async {
             client.0.ensure_admissible(&file, peer).await?;
-            file.enter(peer, client.0.protocol).await
+            let attachment = match client.0.protocol {
+                Protocol::Nbd => Attachment::Client,
+                Protocol::VhostUserBlk => Attachment::Guest,
+            };
+            file.enter(peer, attachment).await
         };
         match admitting.await {
             Ok(()) => {}

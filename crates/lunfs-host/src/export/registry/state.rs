@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_api::reply::{self, ExportState as State};
+use lunfs_core::export::Admission;
+use lunfs_core::export::machine::Client;
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use tokio::task;
 
 use super::{Export, Exports};
-use crate::export::file::{Admission, ExportedFile};
+use crate::export::file::ExportedFile;
 use crate::export::locks::{holders, image_use};
-use crate::export::redo_log::Client;
 use crate::sys::text::decode;
 
 /// How long a listing waits for the checks.

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use lunfs_core::{CachedIo, DirectIo, Kind, MapCache};
+use lunfs_core::export::{Admission, Guest, Origin};
+use lunfs_core::{CachedIo, DirectEnd, DirectGrant, DirectIo, Kind, MapCache};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
@@ -28,7 +29,7 @@ use super::direct::Grant;
 use super::guest_thread::GuestThread;
 use super::uring::GuestUring;
 use super::virtio_blk::BlkDevice;
-use crate::export::file::{Admission, Counter, ExportedFile, Guest, Origin};
+use crate::export::file::{Counter, ExportedFile};
 use crate::lun::Buffer;
 use crate::sys::wakeup::Wakeup;
 
@@ -61,7 +62,7 @@ pub enum Op {
     /// Returns a grant. There is no reply.
     EndDirect(DirectEnd),
     /// Ends a cached write that failed and may still land. There is no reply.
-    FailCached(CachedIo, String),
+    EndCached(CachedIo, DirectEnd),
     /// Zeroes a range and frees its space, or with `allocate` leaves it allocated.
     Zero {
         at: u64,
@@ -75,19 +76,6 @@ pub enum Op {
     StopGuest {
         is_migrating: bool,
     },
-}
-
-/// How a direct I/O ended. The kernel has completed all its submissions.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DirectEnd {
-    /// Nothing was written, and no read data is delivered.
-    Unused,
-    /// Written completely, or read completely before the deadline.
-    Complete,
-    /// Possibly written in part.
-    Torn,
-    /// A write failed and may still land.
-    InDoubt(String),
 }
 
 /// The result of an operation, with the data of a read.
@@ -140,10 +128,10 @@ pub async fn serve(
     let (socket, mailbox) = (client.try_clone()?, Arc::new(Mailbox::new(&file.counts.direct)?));
     let (commands, mut received) = mpsc::unbounded_channel();
     let (exit, mut exited) = oneshot::channel();
-    let device = (BlkDevice::new(size, file.read_only, queues), file.serial.clone());
-    let (lun, shared) = (file.lun.clone(), Arc::clone(&mailbox));
+    let device = (BlkDevice::new(size, file.is_read_only(), queues), file.serial.clone());
+    let (lun, shared) = (Arc::clone(&file.lun), Arc::clone(&mailbox));
     let body = move || {
-        let uring = lun.and_then(|lun| GuestUring::new(lun).map_err(warn_no_uring).ok());
+        let uring = GuestUring::new(lun).map_err(warn_no_uring).ok();
         let server = GuestThread::new(client, shared, commands, device, uring);
         // The receiver below outlives this thread's work.
         drop(exit.send(server.run()));
@@ -151,7 +139,7 @@ pub async fn serve(
     let thread = std::thread::Builder::new().name("lunfs-guest".into()).spawn(body)?;
     let thread = Interruptible::new(thread);
 
-    let (grants, guest) = (Grants::default(), Guest::new());
+    let (grants, guest) = (Grants::default(), file.new_guest());
     let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ticks = tokio::time::interval(TICK);
     let (mut is_polling_size, mut size) = (false, size);
@@ -208,6 +196,7 @@ pub async fn serve(
         }
     };
     tokio::join!(finishing, fills.count());
+    file.guest.set(None);
     file.end_guest(&guest).await;
     outcome.map_err(|_| io::Error::other("the guest thread panicked"))?
 }
@@ -250,7 +239,8 @@ async fn execute(
 }
 
 async fn start_guest(file: &ExportedFile, guest: &Guest, origin: Origin) -> Reply {
-    let admitted = file.start_guest(guest, origin).await.map(|it| it == Admission::Admitted);
+    let admission = file.start_guest(guest, origin).await.inspect(|it| file.guest.set(Some(*it)));
+    let admitted = admission.map(|it| it == Admission::Admitted);
     if admitted == Ok(false) {
         tokio::time::sleep(TICK).await;
     }
@@ -281,18 +271,18 @@ async fn execute_forwarded(
             is_durable
         }
         Op::Zero { at, len, allocate, is_durable } => {
-            Box::pin(file.zero_logged(at, len, allocate)).await?;
+            file.zero(at, len, allocate).await?;
             is_durable
         }
         Op::Flush => true,
         Op::Map { .. }
         | Op::EndDirect(_)
-        | Op::FailCached(..)
+        | Op::EndCached(..)
         | Op::StartGuest(_)
         | Op::StopGuest { .. } => unreachable!("handled earlier"),
     };
     if is_durable {
-        Box::pin(file.sync()).await?;
+        file.flush_for_client().await?;
     }
     Ok(Vec::new())
 }
@@ -338,22 +328,16 @@ impl Grants {
     /// Executes a command that ends a direct I/O, and returns any other.
     fn end_or_pass(&self, file: &ExportedFile, command: Command) -> Option<Command> {
         match command.op {
-            Op::EndDirect(end) => self.end(command.tag, &end),
-            Op::FailCached(write, why) => file.volume.data.fail_cached_write(write, &why),
+            Op::EndDirect(end) => {
+                let direct = self.0.borrow_mut().remove(&command.tag);
+                direct.into_iter().for_each(|it| it.end(&end));
+            }
+            Op::EndCached(write, end) => {
+                file.volume.data.end_direct(DirectGrant::Cached(write), &end)
+            }
             _ => return Some(command),
         }
         None
-    }
-
-    /// Releases a grant whose I/O has completed.
-    fn end(&self, tag: usize, end: &DirectEnd) {
-        let Some(direct) = self.0.borrow_mut().remove(&tag) else { return };
-        match end {
-            DirectEnd::Unused => {}
-            // Part of a torn write may be visible already, so the next flush must cover it.
-            DirectEnd::Complete | DirectEnd::Torn => direct.complete_write(),
-            DirectEnd::InDoubt(why) => direct.self_fence(why),
-        }
     }
 
     /// Releases all grants after the guest thread has exited. Any of its writes may have landed.

@@ -9,13 +9,13 @@
 
 use std::io;
 
-use lunfs_core::env::Instant;
-use lunfs_core::{CachedIo, Segment};
+use lunfs_core::env::{Instant, IoError};
+use lunfs_core::{CachedIo, DirectEnd, Segment};
 
-use super::core_thread::{DirectEnd, Op};
+use super::core_thread::Op;
 use super::guest_thread::GuestThread;
 use super::memory::Span;
-use super::uring::{GuestUring, IoStatus, RUN_MAX, Run};
+use super::uring::{GuestUring, RUN_MAX, Run};
 use super::virtio_blk::{Action, Request};
 use crate::export::file::{BLOCK, DIRECT_MAX};
 use crate::sys::clock::boottime;
@@ -84,7 +84,7 @@ impl GuestThread {
         active.grant = grant;
         if self.mailbox.is_closed() {
             // The socket may be closed already, and the client then considers guest memory unused.
-            self.return_grant(tag, DirectEnd::Unused);
+            self.return_grant(tag, DirectEnd::Repeat);
             return Ok(());
         }
         let Some((segments, until)) = active.grant.as_ref().map(Grant::parts) else {
@@ -92,13 +92,13 @@ impl GuestThread {
         };
         let runs = runs_of(&active.request, is_write, segments)?;
         if runs.is_empty() {
-            return self.finish_direct(tag, IoStatus::Complete);
+            return self.finish_direct(tag, &[]);
         }
         let uring = self.uring.as_mut().expect("the ring outlives all grants");
         if uring.queue(tag, is_write, runs, until)? {
             return Ok(());
         }
-        self.return_grant(tag, DirectEnd::Unused);
+        self.return_grant(tag, DirectEnd::Repeat);
         self.fall_back_to_copying(tag)
     }
 
@@ -107,31 +107,32 @@ impl GuestThread {
         let completed = self.uring.as_mut().map(GuestUring::reap).unwrap_or_default();
         // Handle all of them even if one fails, because a later one may be in doubt.
         let outcomes: Vec<_> =
-            completed.into_iter().map(|(tag, status)| self.finish_direct(tag, status)).collect();
+            completed.into_iter().map(|(tag, errors)| self.finish_direct(tag, &errors)).collect();
         outcomes.into_iter().collect()
     }
 
-    fn finish_direct(&mut self, tag: usize, mut status: IoStatus) -> io::Result<()> {
-        let active = self.in_flight.get(tag);
-        let is_write = matches!(active.action, Action::Write { .. });
-        let grant = active.grant.as_ref().expect("direct I/O has a grant");
-        if !is_write && boottime() >= grant.parts().1 {
-            // R1: this host may have been fenced during the read. The core repeats it.
-            status = IoStatus::Partial;
-        }
-        let is_whole = status == IoStatus::Complete;
-        let is_in_doubt = matches!(status, IoStatus::InDoubt(_));
-        self.return_grant(tag, direct_end(is_write, status));
-        match is_whole {
+    fn finish_direct(&mut self, tag: usize, errors: &[IoError]) -> io::Result<()> {
+        let is_write = matches!(self.in_flight.get(tag).action, Action::Write { .. });
+        match self.end_direct(tag, errors) {
             // Disconnect, as for `Failure::Stopped`.
-            false if is_in_doubt => Err(io::ErrorKind::ConnectionAborted.into()),
-            false => self.fall_back_to_copying(tag),
-            true if is_write && self.device.is_write_through() => {
+            DirectEnd::InDoubt(_) => Err(io::ErrorKind::ConnectionAborted.into()),
+            DirectEnd::Repeat => self.fall_back_to_copying(tag),
+            DirectEnd::Complete if is_write && self.device.is_write_through() => {
                 self.send_to_core(tag, Op::Flush);
                 Ok(())
             }
-            true => self.finish(tag, Ok(Vec::new())),
+            DirectEnd::Complete => self.finish(tag, Ok(Vec::new())),
         }
+    }
+
+    /// Judges a request that has no submission left in flight, and returns its grant.
+    fn end_direct(&mut self, tag: usize, errors: &[IoError]) -> DirectEnd {
+        let active = self.in_flight.get(tag);
+        let is_write = matches!(active.action, Action::Write { .. });
+        let (_, until) = active.grant.as_ref().expect("direct I/O has a grant").parts();
+        let end = DirectEnd::decide(is_write, errors, || boottime() >= until);
+        self.return_grant(tag, end.clone());
+        end
     }
 
     fn return_grant(&mut self, tag: usize, end: DirectEnd) {
@@ -140,8 +141,8 @@ impl GuestThread {
         }
         match (self.in_flight.get_mut(tag).grant.take(), end) {
             (Some(Grant::FromCore { .. }), end) => self.send_to_core(tag, Op::EndDirect(end)),
-            (Some(Grant::FromCache(write)), DirectEnd::InDoubt(why)) => {
-                self.send_to_core(tag, Op::FailCached(write, why));
+            (Some(Grant::FromCache(write)), end @ DirectEnd::InDoubt(_)) => {
+                self.send_to_core(tag, Op::EndCached(write, end));
             }
             (Some(Grant::FromCache(_)) | None, _) => {}
         }
@@ -151,9 +152,8 @@ impl GuestThread {
     pub(super) fn drain_direct(&mut self) {
         while self.uring.as_ref().is_some_and(GuestUring::wait) {
             let completed = self.uring.as_mut().map(GuestUring::reap).unwrap_or_default();
-            for (tag, status) in completed {
-                let is_write = matches!(self.in_flight.get(tag).action, Action::Write { .. });
-                self.return_grant(tag, direct_end(is_write, status));
+            for (tag, errors) in completed {
+                self.end_direct(tag, &errors);
             }
         }
     }
@@ -183,14 +183,5 @@ fn io_range(action: &Action) -> Option<(u64, u32, bool)> {
         Action::Read { at, len } => Some((at, len, false)),
         Action::Write { at, len } => Some((at, len, true)),
         _ => None,
-    }
-}
-
-fn direct_end(is_write: bool, status: IoStatus) -> DirectEnd {
-    match status {
-        IoStatus::InDoubt(why) => DirectEnd::InDoubt(why),
-        IoStatus::Complete => DirectEnd::Complete,
-        IoStatus::Partial if is_write => DirectEnd::Torn,
-        IoStatus::Partial => DirectEnd::Unused,
     }
 }

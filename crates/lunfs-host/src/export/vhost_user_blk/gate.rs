@@ -1,4 +1,4 @@
-//! Holds a guest's requests until the core thread has admitted it (`file/guest.rs`), and the reply
+//! Holds a guest's requests until the core thread has admitted it (R26), and the reply
 //! that stops its last ring until its writes are durable.
 //!
 //! ```text
@@ -13,10 +13,11 @@
 
 use std::io;
 
+use lunfs_core::export::Origin;
+
 use super::core_thread::Op;
 use super::guest_thread::GuestThread;
 use super::virtqueue::Queue;
-use crate::export::file::Origin;
 
 /// See the module's diagram. The origin is kept, since rings stop one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,8 +14,7 @@ use std::sync::Arc;
 
 use io_uring::squeue::Entry;
 use io_uring::{IoUring, opcode, types};
-use lunfs_core::env::Instant;
-use lunfs_core::policy::{Request, may_repeat_direct};
+use lunfs_core::env::{Instant, IoError};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::memory::Span;
@@ -41,16 +40,6 @@ pub struct Run {
     pub memory: Vec<Span>,
 }
 
-/// The result of a request's direct I/O.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum IoStatus {
-    Complete,
-    /// Incomplete, with nothing left in flight. The copying path may still succeed.
-    Partial,
-    /// A write failed and may still land.
-    InDoubt(String),
-}
-
 struct Submission {
     tag: usize,
     is_write: bool,
@@ -70,9 +59,9 @@ pub struct GuestUring {
     submissions: BTreeMap<u64, Submission>,
     next: u64,
     /// Requests that have ended since the last `reap`.
-    ended: Vec<(usize, IoStatus)>,
-    /// By tag: the number of outstanding submissions, and the worst result so far.
-    requests: BTreeMap<usize, (usize, IoStatus)>,
+    ended: Vec<(usize, Vec<IoError>)>,
+    /// By tag: the number of outstanding submissions, and the errors so far.
+    requests: BTreeMap<usize, (usize, Vec<IoError>)>,
 }
 
 impl GuestUring {
@@ -107,7 +96,7 @@ impl GuestUring {
         if is_write {
             runs.iter().flat_map(|run| &run.memory).try_for_each(Span::prefault)?;
         }
-        self.requests.insert(tag, (runs.len(), IoStatus::Complete));
+        self.requests.insert(tag, (runs.len(), Vec::new()));
         self.queued.extend(runs.into_iter().map(|run| {
             let vectors = run.memory.iter().map(Span::iovec).collect();
             Submission {
@@ -123,7 +112,7 @@ impl GuestUring {
     }
 
     /// Submits the queued requests in one system call, in which the kernel merges adjacent ones.
-    /// Those whose deadline has passed end as `Partial`.
+    /// Those whose deadline has passed fail.
     pub fn submit(&mut self) -> io::Result<()> {
         if self.queued.is_empty() {
             return Ok(());
@@ -132,7 +121,7 @@ impl GuestUring {
         for submission in queued.drain(..) {
             match now < submission.until {
                 true => self.push(submission),
-                false => self.end(submission.tag, IoStatus::Partial),
+                false => self.end(submission.tag, Some(IoError::LeaseExpired)),
             }
         }
         self.queued = queued;
@@ -142,7 +131,7 @@ impl GuestUring {
         // one.
         let accepted = first + submitted.as_ref().map_or(0, |count| *count as u64);
         for submission in self.submissions.split_off(&accepted).into_values() {
-            self.end(submission.tag, IoStatus::Partial);
+            self.end(submission.tag, Some(IoError::Failed("not submitted".into())));
         }
         submitted?;
         if accepted == self.next { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
@@ -183,29 +172,26 @@ impl GuestUring {
         !self.ended.is_empty() || !self.ring.completion().is_empty()
     }
 
-    /// Reaps completions, and returns the requests that have no submission left in flight.
-    pub fn reap(&mut self) -> Vec<(usize, IoStatus)> {
+    /// Reaps completions, and returns the requests that have no submission left in flight, with
+    /// their errors.
+    pub fn reap(&mut self) -> Vec<(usize, Vec<IoError>)> {
         while let Some(completion) = { self.ring.completion().next() } {
             let submission = self.submissions.remove(&completion.user_data());
             let submission = submission.expect("each submission completes once");
             submission.timer.finish(u64::try_from(completion.result()).ok());
-            self.end(submission.tag, submission.outcome(completion.result(), &self.source));
+            self.end(submission.tag, submission.error(completion.result(), &self.source));
         }
         std::mem::take(&mut self.ended)
     }
 
     /// Ends one submission of a request.
-    fn end(&mut self, tag: usize, outcome: IoStatus) {
+    fn end(&mut self, tag: usize, error: Option<IoError>) {
         let request = self.requests.get_mut(&tag);
-        let (outstanding, worst) = request.expect("a request outlives its submissions");
+        let (outstanding, errors) = request.expect("a request outlives its submissions");
         *outstanding -= 1;
-        match outcome {
-            IoStatus::Complete => {}
-            IoStatus::Partial if matches!(worst, IoStatus::InDoubt(_)) => {}
-            outcome => *worst = outcome,
-        }
+        errors.extend(error);
         if *outstanding == 0 {
-            self.ended.extend(self.requests.remove(&tag).map(|(_, status)| (tag, status)));
+            self.ended.extend(self.requests.remove(&tag).map(|(_, errors)| (tag, errors)));
         }
     }
 
@@ -239,26 +225,22 @@ impl AsFd for GuestUring {
 }
 
 impl Submission {
-    fn outcome(&self, result: i32, source: &Source) -> IoStatus {
+    fn error(&self, result: i32, source: &Source) -> Option<IoError> {
         let len = self.run.memory.iter().map(Span::len).sum();
         if usize::try_from(result) == Ok(len) {
-            return IoStatus::Complete;
+            return None;
         }
         // Short I/O, lost or unsuitable memory and transient errors do not come from the LUN.
         if result >= 0 || [libc::EAGAIN, libc::EINTR, libc::EFAULT, libc::EINVAL].contains(&-result)
         {
-            return IoStatus::Partial;
+            return Some(IoError::Failed(format!("io_uring returned {result}")));
         }
-        let (op, request, name) = match self.is_write {
-            true => (Op::Write { fua: false, until: self.until }, Request::Write, "write"),
-            false => (Op::Read, Request::Read, "read"),
+        let (op, name) = match self.is_write {
+            true => (Op::Write { fua: false, until: self.until }, "write"),
+            false => (Op::Read, "read"),
         };
         let what = format!("a guest's {name} of {len} bytes at {}", self.run.at);
-        let error = translate(-result, (op, &what), Storage::of(source));
-        match may_repeat_direct(&error, request) {
-            true => IoStatus::Partial,
-            false => IoStatus::InDoubt(error.to_string()),
-        }
+        Some(translate(-result, (op, &what), Storage::of(source)))
     }
 }
 
@@ -267,6 +249,7 @@ mod tests {
     use std::fs::File;
     use std::os::unix::fs::FileExt as _;
 
+    use lunfs_core::DirectEnd;
     use rustix::fs::{FallocateFlags, MemfdFlags};
 
     use super::*;
@@ -302,12 +285,14 @@ mod tests {
         uring.submit().map(|()| has_room)
     }
 
-    fn reap_all(uring: &mut GuestUring) -> Vec<(usize, IoStatus)> {
+    /// Judges each request as a write.
+    fn reap_all(uring: &mut GuestUring) -> Vec<(usize, DirectEnd)> {
         let mut ended = Vec::new();
         while uring.wait() {
             ended.extend(uring.reap());
         }
-        ended
+        let judge = |(tag, errors): (_, Vec<_>)| (tag, DirectEnd::decide(true, &errors, || false));
+        ended.into_iter().map(judge).collect()
     }
 
     fn bytes_at(file: &File, at: u64) -> [u8; 4096] {
@@ -329,16 +314,16 @@ mod tests {
         };
         assert!(uring.supports(&runs()[0].memory));
         assert!(submit(&mut uring, 7, true, runs(), boottime()).unwrap());
-        assert_eq!(reap_all(&mut uring), [(7, IoStatus::Partial)], "the deadline has passed");
+        assert_eq!(reap_all(&mut uring), [(7, DirectEnd::Repeat)], "the deadline has passed");
         assert_eq!(bytes_at(&image.open(), 8192), [0; 4096], "nothing was written");
         assert!(submit(&mut uring, 7, true, runs(), FAR).unwrap());
-        assert_eq!(reap_all(&mut uring), [(7, IoStatus::Complete)], "one result for both runs");
+        assert_eq!(reap_all(&mut uring), [(7, DirectEnd::Complete)], "one result for both runs");
         let found = [8192, 12288, 65536].map(|at| bytes_at(&image.open(), at)[9]);
         assert_eq!(found, [2, 1, 1]);
         assert!(
             submit(&mut uring, 8, false, vec![run(12288, &span, &[(8192, 4096)])], FAR).unwrap()
         );
-        assert_eq!(reap_all(&mut uring), [(8, IoStatus::Complete)]);
+        assert_eq!(reap_all(&mut uring), [(8, DirectEnd::Complete)]);
         assert_eq!(bytes_at(&file, 8192), [1; 4096]);
     }
 
@@ -351,7 +336,7 @@ mod tests {
         file.set_len(4096).unwrap();
         let gone = || run(0, &span, &[(8192, 4096)]);
         assert!(submit(&mut uring, 1, false, vec![gone()], FAR).unwrap());
-        assert_eq!(reap_all(&mut uring), [(1, IoStatus::Partial)], "falls back to copying");
+        assert_eq!(reap_all(&mut uring), [(1, DirectEnd::Repeat)], "falls back to copying");
         assert!(submit(&mut uring, 2, true, vec![gone()], FAR).is_err());
         assert!(!uring.wait());
         // The guarded mapping now holds zeroes, but the direct I/O mapping must not.
@@ -372,7 +357,7 @@ mod tests {
         for byte in [1, 2] {
             file.write_all_at(&[byte; 4096], 0).unwrap();
             assert!(submit(&mut uring, 1, true, vec![run(0, &span, &[(0, 4096)])], FAR).unwrap());
-            assert_eq!(reap_all(&mut uring), [(1, IoStatus::Complete)]);
+            assert_eq!(reap_all(&mut uring), [(1, DirectEnd::Complete)]);
             assert_eq!(bytes_at(&image.open(), 0), [byte; 4096]);
             let discard = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             rustix::fs::fallocate(&file, discard, 0, 4096).unwrap();
@@ -385,11 +370,11 @@ mod tests {
         let (span, _file) = memory();
         let mut uring = uring(&image, Access::ReadOnly);
         assert!(submit(&mut uring, 1, true, vec![run(0, &span, &[(0, 4096)])], FAR).unwrap());
-        assert!(matches!(&reap_all(&mut uring)[..], [(1, IoStatus::InDoubt(_))]));
+        assert!(matches!(&reap_all(&mut uring)[..], [(1, DirectEnd::InDoubt(_))]));
         assert!(
             submit(&mut uring, 2, false, vec![run(1 << 20, &span, &[(0, 4096)])], FAR).unwrap()
         );
-        assert_eq!(reap_all(&mut uring), [(2, IoStatus::Partial)], "short read beyond the end");
+        assert_eq!(reap_all(&mut uring), [(2, DirectEnd::Repeat)], "short read beyond the end");
     }
 
     #[test]

@@ -17,9 +17,10 @@ use std::fs::File;
 use std::io;
 use std::sync::atomic::{Ordering, fence};
 
+use lunfs_core::export::Origin;
+
 use super::inflight_log::InflightLog;
 use super::memory::{Lost, Memory, Span};
-use crate::export::file::Origin;
 
 /// A virtqueue, running or stopped.
 #[derive(Debug, Default)]

@@ -1,25 +1,20 @@
 //! Admission of clients: acquiring the disk, and replaying the redo log of a dead daemon for a
-//! client that reconnects.
+//! client that reconnects (R25).
 
-use std::path::Path;
-
-use lunfs_core::env::Clock as _;
-use lunfs_core::{Attr, Error, Kind, Result};
-use lunfs_format::Timestamp;
-
-use super::ExportedFile;
-use crate::export::redo_log::{Change, Client, DeadLog, REDO_LOGS, RedoLog, had_another_file};
-use crate::sys::clock::HostClock;
+use super::BlockFile;
+use super::machine::Client;
+use super::redo_log::{DeadLog, had_another_file, is_restored, nanoseconds};
+use crate::error::{Error, Kind, Result};
 
 /// How many daemons of other mounts may die during one admission.
 const DEATHS_MAX: u32 = 8;
 
-impl ExportedFile {
+impl BlockFile {
     /// Runs before a client's first request. On success the disk has every write that a dead daemon
     /// acknowledged to this client, and no other writer has changed it since.
     pub(super) async fn admit(&self, client: Option<Client>) -> Result<()> {
         self.ensure_same_file(client)?;
-        let Some(log) = &self.redo_log else { return Ok(()) };
+        let Some(log) = self.redo_log() else { return Ok(()) };
         let _admission = log.admission.lock().await;
         for _ in 0..DEATHS_MAX {
             if log.is_refused(client) {
@@ -29,7 +24,7 @@ impl ExportedFile {
             if dead.is_none() {
                 self.ensure_log_is_present(log, client).await?;
             }
-            let dead = self.acquire_and_replay(log, dead).await?;
+            let dead = self.acquire_and_replay(dead).await?;
             // Another mount on this machine may have held the log during `lock_dead_log` and died
             // since.
             if dead.is_none() && log.dead_log_lists(client) {
@@ -49,8 +44,8 @@ impl ExportedFile {
     /// converted to a disk. Its acknowledged writes would be missing, yet its next flush would
     /// succeed.
     fn ensure_same_file(&self, client: Option<Client>) -> Result<()> {
-        let log = self.redo_log.as_ref().map(|log| log.path());
-        if client.is_some_and(|client| had_another_file(Path::new(REDO_LOGS), log, client)) {
+        let log = self.redo_log().map(|log| log.location.path.as_path());
+        if client.is_some_and(|client| had_another_file(&self.machine, log, client)) {
             let why = "when its daemon died, it had another file or write access at this socket: \
                        restore that export, or stop the VM and start it again";
             return Err(Error::new(Kind::Invalid, why));
@@ -65,11 +60,7 @@ impl ExportedFile {
     /// earlier writes through the mount must be durable; and other clients' log entries must not be
     /// replayed over them. The client is registered only afterwards, because a refused client never
     /// calls `leave`.
-    async fn acquire_and_replay(
-        &self,
-        log: &RedoLog,
-        dead: Option<DeadLog>,
-    ) -> Result<Option<DeadLog>> {
+    async fn acquire_and_replay(&self, dead: Option<DeadLog>) -> Result<Option<DeadLog>> {
         let Some(mut dead) = dead else {
             self.volume.disks.acquire_disk(self.id, None).await?;
             self.flush().await?;
@@ -78,8 +69,9 @@ impl ExportedFile {
         // Log this incarnation before it becomes the disk's user, in case it dies during the
         // replay.
         let incarnations = dead.header.incarnations.clone();
-        dead.add_incarnation(self.volume.me());
-        log.save_dead_header(&dead);
+        dead.header.incarnations.retain(|it| *it != self.volume.me());
+        dead.header.incarnations.insert(0, self.volume.me());
+        dead.save_header();
         let acquiring = async {
             let matches_log = self.matches_log(&dead).await?;
             Ok::<_, Error>(
@@ -89,7 +81,7 @@ impl ExportedFile {
         match acquiring.await {
             Ok(true) => {}
             Ok(false) => {
-                log.refuse_dead_clients(dead);
+                dead.refuse();
                 let why = "the disk was written or replaced by an older one since its daemon \
                            died, or is a plain file that another machine may have written, so the \
                            guest's caches may not match it: stop this VM and start it again";
@@ -98,7 +90,7 @@ impl ExportedFile {
             Err(error) => {
                 if error.kind == Kind::Busy {
                     dead.header.incarnations = incarnations;
-                    log.save_dead_header(&dead);
+                    dead.save_header();
                 }
                 return Err(error);
             }
@@ -106,7 +98,7 @@ impl ExportedFile {
         // This incarnation is now the disk's user. If it dies during the replay, no other writer
         // has changed the disk, and the next daemon starts over.
         dead.header.partial_replay_mtime = 0;
-        log.save_dead_header(&dead);
+        dead.save_header();
         if let Err(error) = self.replay(&dead).await {
             // The disk's user field would not reveal a local write before the VM reconnects, so
             // store the modification time. A stopped volume accepts no such write.
@@ -114,15 +106,15 @@ impl ExportedFile {
                 Err(e) if e.kind == Kind::Stopped => 0,
                 changed => changed.unwrap_or(u64::MAX),
             };
-            log.save_dead_header(&dead);
+            dead.save_header();
             return Err(error);
         }
-        if !dead.entries.is_empty() {
+        if !dead.changes.is_empty() {
             tracing::info!(
                 event = "export",
                 "{}: replayed {} unflushed changes of a dead daemon",
                 self.name,
-                dead.entries.len()
+                dead.changes.len()
             );
         }
         Ok(Some(dead))
@@ -132,7 +124,8 @@ impl ExportedFile {
     /// too, when the disk is acquired.
     async fn matches_log(&self, dead: &DeadLog) -> Result<bool> {
         let (since, durable) = (dead.header.partial_replay_mtime, dead.header.durable_ctime);
-        let is_older = is_restored(&self.volume.files.getattr(self.id).await?, durable);
+        let ctime = self.volume.files.getattr(self.id).await?.ctime;
+        let is_older = is_restored(&self.volume, ctime, durable);
         Ok(!is_older && (since == 0 || since == self.synced_mtime().await?))
     }
 
@@ -144,16 +137,11 @@ impl ExportedFile {
 
     async fn replay(&self, dead: &DeadLog) -> Result<()> {
         let size = self.size().await?;
-        for entry in &dead.entries {
+        for change in &dead.changes {
             // The file may have been truncated since.
-            match entry.change() {
-                Change::Write { at, bytes } if at + bytes.len() as u64 <= size => {
-                    self.volume.data.write(self.id, at, bytes.into()).await?;
-                }
-                Change::Zero { at, len, allocate } if at + len <= size => {
-                    self.zero(at, len, allocate).await?;
-                }
-                _ => {}
+            let (at, len) = change.range();
+            if at.checked_add(len).is_some_and(|end| end <= size) {
+                self.apply(change.clone()).await?;
             }
         }
         self.flush().await
@@ -162,7 +150,7 @@ impl ExportedFile {
     /// Flushes and unregisters a client, so that its entries are never replayed over the data of
     /// the next writer on any host.
     pub(super) async fn leave(&self, client: Option<Client>) {
-        let Some(log) = &self.redo_log else { return };
+        let Some(log) = self.redo_log() else { return };
         // The next client's first write must recheck the ownership of the log.
         self.cache.clear();
         let leaving = async {
@@ -177,28 +165,4 @@ impl ExportedFile {
             );
         }
     }
-
-    /// Leaves in the redo log only the state that must outlive this daemon.
-    pub(super) fn close_redo_log(&self) {
-        let Some(log) = &self.redo_log else { return };
-        if self.volume.has_lost_writes() {
-            log.set_lost_writes();
-        }
-        log.close();
-    }
-}
-
-/// A file's change time in nanoseconds since the epoch. Unlike `mtime`, no process can set it.
-pub(super) fn change_time(attr: &Attr) -> u64 {
-    nanoseconds(attr.ctime)
-}
-
-/// Whether the file is older than a change time that a flush made durable. If the clock was set
-/// back since, change times prove nothing.
-pub fn is_restored(attr: &Attr, durable_ctime: u64) -> bool {
-    change_time(attr) < durable_ctime && durable_ctime <= nanoseconds(HostClock.wall())
-}
-
-fn nanoseconds(at: Timestamp) -> u64 {
-    at.seconds.cast_unsigned().wrapping_mul(1_000_000_000).wrapping_add(at.nanos.into())
 }

@@ -9,19 +9,21 @@
 //! - The list names one log of one boot. To other machines and copies of the volume it is empty.
 
 use std::hash::Hasher as _;
-use std::os::unix::ffi::OsStrExt as _;
 
-use lunfs_core::{Error, FileId, Kind, Result, SERVED_XATTR, Volume, XattrMode};
 use siphasher::sip::SipHasher24;
 
-use super::ExportedFile;
-use crate::export::redo_log::{Client, RedoLog};
-use crate::sys::identity::boot_id;
+use super::BlockFile;
+use super::machine::Client;
+use super::redo_log::RedoLog;
+use crate::error::{Error, Kind, Result};
+use crate::file::attributes::SERVED_XATTR;
+use crate::types::{FileId, XattrMode};
+use crate::volume::Volume;
 
 /// Listed processes, so that the attribute fits the inode.
 const PROCESSES_MAX: usize = 16;
 
-impl ExportedFile {
+impl BlockFile {
     /// Refuses a client that a dead daemon has served, but that no log lists.
     pub(super) async fn ensure_log_is_present(
         &self,
@@ -40,7 +42,7 @@ impl ExportedFile {
             "its daemon has died, and the redo log {} is missing, so its last writes may be lost: \
              if a mount hides the log, remove that; otherwise stop this VM, start it again and \
              check its file systems",
-            log.path().display()
+            log.location.path.display()
         );
         Err(Error::new(Kind::Invalid, why))
     }
@@ -54,7 +56,7 @@ impl ExportedFile {
             if all.iter().any(|it| it.is(Some(client))) {
                 return Ok(());
             }
-            all.retain(Client::is_alive);
+            all.retain(|it| self.machine.is_alive(it));
             all.insert(0, client);
             all.truncate(PROCESSES_MAX);
             self.store_served(log, &all).await
@@ -77,7 +79,7 @@ impl ExportedFile {
             let mut all = self.served(log).await?;
             let is_last_connection = log.clients().iter().filter(|it| it.is(client)).count() == 1;
             if is_last_connection && all.iter().any(|it| it.is(client)) {
-                all.retain(|it| !it.is(client) && it.is_alive());
+                all.retain(|it| !it.is(client) && self.machine.is_alive(it));
                 self.store_served(log, &all).await.inspect_err(warn_still_listed)?;
             }
         }
@@ -122,9 +124,10 @@ fn warn_still_listed(error: &Error) {
 
 /// Identifies the boot, the LUN and the file.
 fn log_key(log: &RedoLog) -> Result<u64> {
-    let boot = boot_id().map_err(|error| Error::new(Kind::Io, error.to_string()))?;
+    let boot = log.location.machine.boot_id();
+    let boot = boot.map_err(|error| Error::new(Kind::Io, error.to_string()))?;
     let mut hasher = SipHasher24::new_with_key(&boot);
-    hasher.write(log.path().as_os_str().as_bytes());
+    hasher.write(log.location.path.as_os_str().as_encoded_bytes());
     Ok(hasher.finish())
 }
 

@@ -7,14 +7,11 @@
 //!  counts, clients, refused         each a PID, a start time and a socket
 //! ```
 
-use std::os::unix::ffi::OsStrExt as _;
-
 use lunfs_format::{Holder, Incarnation, SlotNo};
-use tokio::net::UnixStream;
 
-use crate::sys::identity::process_start;
+use crate::export::machine::Client;
 
-pub const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
+const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
 /// Size of the header.
 pub const HEADER_LEN: u64 = 4096;
 /// One further pair holds the change time. Version 0.1.0 shares the directory, and ignores that
@@ -25,42 +22,7 @@ const FIXED_FIELDS: usize = 4 + 2 * (INCARNATIONS_MAX + 1) + 2;
 /// Capacity for served and refused clients together.
 const ALL_MAX: usize = (HEADER_LEN as usize / 8 - FIXED_FIELDS) / 3;
 
-/// A process that connected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Client {
-    pub pid: u64,
-    /// Start time in ticks since boot.
-    pub start: u64,
-    /// Hash of the path of the export's socket.
-    pub socket: u64,
-}
-
-impl Client {
-    /// `None` if the peer process cannot be identified.
-    pub fn of(stream: &UnixStream) -> Option<Client> {
-        let pid = u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)?;
-        let (start, address) = (process_start(pid).ok()??, stream.local_addr().ok()?);
-        let name = address.as_pathname().map_or(&[][..], |path| path.as_os_str().as_bytes());
-        Some(Client { pid: pid.into(), start, socket: hash_path(name) })
-    }
-
-    pub fn is_alive(&self) -> bool {
-        let pid = u32::try_from(self.pid).unwrap_or(0);
-        matches!(process_start(pid), Ok(Some(start)) if start == self.start)
-    }
-
-    /// Whether it is the same process, at any socket.
-    pub fn is(&self, other: Option<Client>) -> bool {
-        other.is_some_and(|other| (self.pid, self.start) == (other.pid, other.start))
-    }
-}
-
-/// FNV-1a, which must stay the same in all versions.
-fn hash_path(name: &[u8]) -> u64 {
-    let mixed = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    name.iter().fold(0xcbf2_9ce4_8422_2325, mixed)
-}
-
+/// The first page of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// One for each connection.
@@ -80,16 +42,21 @@ pub struct Header {
 }
 
 impl Header {
+    /// The incarnation that last served the clients. Those that only attempted a replay precede it.
+    pub fn served_by(&self) -> Option<Holder> {
+        self.incarnations.last().copied()
+    }
+
     /// Served clients, then refused ones.
-    pub fn all(&self) -> impl Iterator<Item = &Client> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &Client> {
         self.clients.iter().chain(&self.refused)
     }
 
-    pub fn has_room(&self) -> bool {
+    pub(super) fn has_room(&self) -> bool {
         self.clients.len() + self.refused.len() < ALL_MAX
     }
 
-    pub fn encode(&self, seal: u64, durable: u64) -> Vec<u8> {
+    pub(super) fn encode(&self, seal: u64, durable: u64) -> Vec<u8> {
         let incarnations =
             self.incarnations.iter().map(|it| [u64::from(it.slot.0), it.incarnation.0]);
         let mut fields: Vec<u64> =
@@ -104,7 +71,7 @@ impl Header {
     }
 
     /// Also returns the durable sequence number. `None` if incomplete or from another boot.
-    pub fn decode(bytes: &[u8], seal: u64) -> Option<(Header, u64)> {
+    pub(super) fn decode(bytes: &[u8], seal: u64) -> Option<(Header, u64)> {
         let (fields, _) = bytes.get(..HEADER_LEN as usize)?.as_chunks();
         let fields: Vec<u64> = fields.iter().copied().map(u64::from_le_bytes).collect();
         let [
@@ -146,5 +113,21 @@ impl Header {
             durable_ctime,
         };
         (*magic == MAGIC ^ seal).then_some((header, *durable))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Version 0.1.0 reads and writes logs in the same directory.
+    #[test]
+    fn older_versions_ignore_the_change_time() {
+        let incarnations = vec![Holder { slot: SlotNo(3), incarnation: Incarnation(5) }];
+        let header = Header { incarnations, durable_ctime: u64::MAX, ..Header::default() };
+        let bytes = header.encode(1, 2);
+        assert_eq!(Header::decode(&bytes, 1), Some((header, 2)));
+        let at = 8 * (4 + 2 * 63);
+        assert_eq!(bytes[at..at + 16], [[0xff; 8], [0; 8]].concat(), "it is of incarnation 0");
     }
 }

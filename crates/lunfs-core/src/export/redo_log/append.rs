@@ -1,37 +1,32 @@
 //! Appends entries to a redo log while the LUN executes their changes.
 //!
 //! ```text
-//!  begin: position and sequence number --> queue --> append_queued --> wait_until_appended
+//!  begin: position and sequence number --> queue --> append_queued --> wait_until_appended --> end
 //! ```
 //!
 //! One task writes the queue in order, so an entry is readable only if all before it in its half
 //! are. A half with a torn entry takes no further one until it is rewound.
 
-use std::fs::File;
-use std::io::{self, IoSlice};
+use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::rc::Rc;
 
-use lunfs_core::env::Bytes;
-use rustix::fs::fstatvfs;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::header::HEADER_LEN;
-use super::{Change, ENTRY_HEADER, ENTRY_TRAILER, HALF, Half, RedoLog, SMALL, State, chunks};
+use super::{Change, ENTRY_HEADER, ENTRY_TRAILER, FAILED, Half, RedoLog, SMALL, State, chunks};
+use crate::env::Bytes;
+use crate::export::machine::Batch;
 
-/// The kernel needs about as long to store data as a fast LUN to write it. So another thread writes
-/// a queue of this size. For less, waking it costs too much.
-const OFFLOAD_MIN: u64 = 256 << 10;
-/// A batch ends at this size or number of entries. `pwritev` takes 1,024 buffers, three per entry.
+/// A batch ends at this size or number of entries.
 const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_ENTRIES: usize = 256;
 /// A change of more chunks counts as covering the file: a guest may discard its whole disk.
-pub(super) const CHUNKS_MAX: u64 = 1024;
+const CHUNKS_MAX: u64 = 1024;
 /// The same limit for the whole index.
-pub(super) const INDEX_MAX: usize = 100_000;
+const INDEX_MAX: usize = 100_000;
 
 /// An entry that waits to be written.
-#[derive(Debug)]
 pub(super) struct QueuedEntry {
     sequence: u64,
     half: usize,
@@ -41,45 +36,12 @@ pub(super) struct QueuedEntry {
     data: Bytes,
 }
 
-/// Consecutive entries for one system call; at least one.
-#[derive(Default)]
-struct Batch {
-    entries: Vec<QueuedEntry>,
-    size: u64,
-}
-
-impl Batch {
-    fn is_full(&self) -> bool {
-        self.size >= BATCH_BYTES || self.entries.len() >= BATCH_ENTRIES
-    }
-
-    fn sequences(&self) -> Range<u64> {
-        let first = self.entries[0].sequence;
-        first..first + self.entries.len() as u64
-    }
-
-    fn write(&self, file: &File) -> io::Result<()> {
-        let parts = self.entries.iter().flat_map(|QueuedEntry { fields, data, .. }| {
-            [fields.as_flattened(), data, &fields[0]].map(IoSlice::new)
-        });
-        let written = rustix::io::pwritev(file, &Vec::from_iter(parts), self.entries[0].offset)?;
-        if written as u64 == self.size { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
-    }
-}
-
-/// Writes batches in order until one fails, and sends the result of each.
-fn write_batches(file: Arc<File>, batches: Vec<Batch>, results: UnboundedSender<io::Result<()>>) {
-    let is_small = batches.iter().map(|batch| batch.size).sum::<u64>() < OFFLOAD_MIN;
-    let write = move || {
-        for batch in batches {
-            let written = batch.write(&file);
-            let has_failed = written.is_err();
-            if results.send(written).is_err() || has_failed {
-                return;
-            }
-        }
-    };
-    if is_small { write() } else { drop(tokio::task::spawn_blocking(write)) }
+/// The oldest entries of the queue that are in one half.
+struct Taken {
+    half: usize,
+    batches: Vec<Batch>,
+    /// The sequence numbers of each batch.
+    sequences: Vec<Range<u64>>,
 }
 
 /// The size of an entry with this data.
@@ -90,31 +52,31 @@ fn size(data: &[u8]) -> u64 {
 impl RedoLog {
     /// Queues the entry of a change that is about to start, and returns its sequence number.
     /// `None`: the log is full until the next flush.
-    pub fn begin(&self, change: &Change) -> io::Result<Option<u64>> {
+    pub fn begin(self: &Rc<Self>, change: &Change) -> io::Result<Option<u64>> {
         let mut state = self.state.borrow_mut();
         state.is_changed = true;
         // First, so that a dead daemon's log is never replayed over this change, logged or not.
-        let made = state.acquire_file(&self.path, true);
+        let made = state.acquire_file(&self.location, true);
         if state.unknown > 0 {
             // The next daemon could not replay the log for such a client.
             let why = "a client's process is not visible: run lunfs in the VMs' PID namespace";
             return Err(io::Error::other(why));
         }
         made?;
-        state.queue(change).inspect(|sequence| state.lacks_room = sequence.is_none())
-    }
-
-    /// Returns `true` if no task appends entries. The caller must then run `append_queued`.
-    pub fn try_start_appending(&self) -> bool {
-        !std::mem::replace(&mut self.state.borrow_mut().is_appending, true)
+        let sequence = state.queue(change)?;
+        state.lacks_room = sequence.is_none();
+        if sequence.is_some() && !std::mem::replace(&mut state.is_appending, true) {
+            // It runs after the tasks that are ready, so their entries share one system call.
+            self.location.machine.spawn_appender(Box::pin(Rc::clone(self).append_queued()));
+        }
+        Ok(sequence)
     }
 
     /// Writes entries until the queue is empty.
-    pub async fn append_queued(&self) {
-        while let Some((half, batches)) = self.take_batches() {
-            let ranges = Vec::from_iter(batches.iter().map(Batch::sequences));
+    async fn append_queued(self: Rc<Self>) {
+        while let Some(Taken { half, batches, sequences }) = self.take_batches() {
             let mut results = self.start_writing(half, batches);
-            for sequences in ranges {
+            for sequences in sequences {
                 let written = results.recv().await.map(|it| it.inspect_err(|e| self.warn(e)));
                 let mut state = self.state.borrow_mut();
                 if !matches!(written, Some(Ok(()))) {
@@ -127,27 +89,31 @@ impl RedoLog {
         self.state.borrow_mut().is_appending = false;
     }
 
-    /// Takes the oldest entries of the queue that are in one half.
-    fn take_batches(&self) -> Option<(usize, Vec<Batch>)> {
+    fn take_batches(&self) -> Option<Taken> {
         let queued = &mut self.state.borrow_mut().queued;
-        let (half, mut batches) = (queued.front()?.half, Vec::<Batch>::new());
-        while let Some(entry) = queued.pop_front_if(|entry| entry.half == half) {
-            if batches.last().is_none_or(Batch::is_full) {
-                batches.push(Batch::default());
+        let (half, mut batches, mut sequences) = (queued.front()?.half, Vec::new(), Vec::new());
+        while let Some(first) = queued.front().filter(|entry| entry.half == half) {
+            let (mut batch, start) =
+                (Batch { at: first.offset, len: 0, entries: Vec::new() }, first.sequence);
+            while batch.len < BATCH_BYTES
+                && batch.entries.len() < BATCH_ENTRIES
+                && let Some(entry) = queued.pop_front_if(|entry| entry.half == half)
+            {
+                batch.len += size(&entry.data);
+                batch.entries.push((entry.fields, entry.data));
             }
-            let batch = batches.last_mut().expect("there is one");
-            batch.size += size(&entry.data);
-            batch.entries.push(entry);
+            sequences.push(start..start + batch.entries.len() as u64);
+            batches.push(batch);
         }
-        Some((half, batches))
+        Some(Taken { half, batches, sequences })
     }
 
     /// The results end before the first batch that is not attempted.
     fn start_writing(&self, half: usize, batches: Vec<Batch>) -> UnboundedReceiver<io::Result<()>> {
         let ((sender, results), state) = (unbounded_channel(), self.state.borrow());
         if state.halves[half].failed_from.is_none() {
-            let file = state.file.clone().expect("a log with changes in flight is open");
-            write_batches(file, batches, sender);
+            let file = state.file.as_ref().expect("a log with changes in flight is open");
+            file.append(batches, sender);
         }
         results
     }
@@ -163,6 +129,19 @@ impl RedoLog {
             |half: &Half| half.failed_from.is_some_and(|it| (it..=half.last).contains(&sequence));
         !state.halves.iter().any(is_lost)
     }
+
+    /// Reports that a logged change has completed or failed.
+    pub fn end(&self, sequence: u64, is_done: bool) {
+        let mut state = self.state.borrow_mut();
+        assert!(sequence < state.appended_before, "R23: a change ends only after its entry");
+        let offset = state.in_flight.remove(&sequence).expect("a change ends once");
+        if !is_done {
+            let file = state.file.as_ref().expect("the entry is in the log");
+            let failed = file.write(offset + 9, &FAILED.to_le_bytes()[1..2]);
+            failed.unwrap_or_else(|error| self.location.warn(&error));
+        }
+        self.ended.notify_waiters();
+    }
 }
 
 impl State {
@@ -173,6 +152,7 @@ impl State {
             Change::Zero { allocate, .. } => (1 + u64::from(*allocate), Bytes::new()),
         };
         let size = size(&data);
+        assert!(size <= self.half_len, "an entry of {size} bytes fits an empty half");
         if self.is_full(size)? {
             let other = 1 - self.half;
             if self.halves[other].at > 0 {
@@ -181,7 +161,7 @@ impl State {
             self.half = other;
         }
         let (sequence, (at, len), half) = (self.next, change.range(), &mut self.halves[self.half]);
-        let offset = HEADER_LEN + self.half as u64 * HALF + half.at;
+        let offset = HEADER_LEN + self.half as u64 * self.half_len + half.at;
         (half.at, half.last) = (half.at + size, sequence);
         let fields = [sequence ^ self.seal, kind, at, len].map(u64::to_le_bytes);
         self.queued.push_back(QueuedEntry { sequence, half: self.half, offset, fields, data });
@@ -206,17 +186,23 @@ impl State {
     /// Whether the current half lacks room for `more` bytes.
     fn is_full(&self, more: u64) -> io::Result<bool> {
         let Half { at, failed_from, .. } = self.halves[self.half];
-        if at + more > HALF || failed_from.is_some() {
+        if at + more > self.half_len || failed_from.is_some() {
             return Ok(true);
         }
         let grows = at >= SMALL && at / SMALL < (at + more) / SMALL;
-        let Some(file) = self.file.as_ref().filter(|_| grows) else { return Ok(false) };
-        is_short_of_space(file)
+        self.file.as_ref().filter(|_| grows).map_or(Ok(false), |file| file.is_short_of_space())
     }
 }
 
-/// Whether the log's file system, which other programs need too, is three quarters full.
-pub(super) fn is_short_of_space(log: &File) -> io::Result<bool> {
-    let room = fstatvfs(log)?;
-    Ok(room.f_bavail < room.f_blocks / 4)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_discard_of_everything_takes_little_memory() {
+        let mut state = State::default();
+        (0..1000).for_each(|n| state.index(n + 1, n << 27, 1 << 27));
+        assert!(state.chunks.len() <= INDEX_MAX + CHUNKS_MAX as usize);
+        assert!(state.last_of(0, 4096) >= 1 && state.last_of(999 << 27, 4096) == 1000);
+    }
 }

@@ -1,4 +1,4 @@
-//! Admission of a vhost-user-blk guest to its disk, each time its rings start.
+//! Admission of a vhost-user-blk guest to its disk, each time its rings start (R26).
 //!
 //! QEMU sends this device no flush before a migration, completes the migration although the daemon
 //! is dead, and lets the source run again afterwards. So a guest's requests start only while it has
@@ -15,12 +15,13 @@
 //! - A pause keeps the writer lock. A migration gives it up before QEMU sends the rings' state.
 
 use std::cell::Cell;
-use std::hash::{BuildHasher as _, RandomState};
 
-use lunfs_core::range_lock::ignores_writer_lock;
-use lunfs_core::{Error, FileId, GUEST_XATTR, Kind, Result, Volume, XattrMode};
-
-use super::ExportedFile;
+use super::BlockFile;
+use crate::error::{Error, Kind, Result};
+use crate::file::attributes::GUEST_XATTR;
+use crate::range_lock::ignores_writer_lock;
+use crate::types::{FileId, XattrMode};
+use crate::volume::Volume;
 
 /// Where a guest comes from, judging by its rings. With several rings the greatest value counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +40,7 @@ pub enum Origin {
 /// The answer to a guest whose rings start. Unless it is admitted, its requests wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
+    /// Its requests may start.
     Admitted,
     /// Another export has the writer lock.
     Waits,
@@ -85,11 +87,13 @@ enum Phase {
 pub struct Guest {
     id: u64,
     phase: Cell<Phase>,
+    /// The last one that it got.
+    answer: Cell<Option<Admission>>,
 }
 
 impl Guest {
-    pub fn new() -> Guest {
-        Guest { id: RandomState::new().hash_one(()), phase: Cell::new(Phase::New) }
+    fn new(id: u64) -> Guest {
+        Guest { id, phase: Cell::new(Phase::New), answer: Cell::new(None) }
     }
 
     /// Why the guest's memory does not match the disk, if so.
@@ -112,7 +116,12 @@ impl Guest {
     }
 }
 
-impl ExportedFile {
+impl BlockFile {
+    /// The guest of a new connection.
+    pub fn new_guest(&self) -> Guest {
+        Guest::new(self.volume.device.env.rng.next())
+    }
+
     /// Decides whether a guest's requests may start.
     pub async fn start_guest(&self, guest: &Guest, origin: Origin) -> Result<Admission> {
         let (admission, why) = match self.try_start_guest(guest, origin).await {
@@ -121,7 +130,7 @@ impl ExportedFile {
             Err(e) if e.kind == Kind::Stopped => return Err(e),
             Err(e) => (Admission::Waits, Some(format!("waits: {e}"))),
         };
-        if self.guest.replace(Some(admission)) != Some(admission)
+        if guest.answer.replace(Some(admission)) != Some(admission)
             && let Some(why) = why
         {
             tracing::error!(event = "export", "{}: a guest {why}", self.name);
@@ -132,12 +141,12 @@ impl ExportedFile {
     /// Returns the reason for a refusal.
     async fn try_start_guest(&self, guest: &Guest, origin: Origin) -> Result<Option<&'static str>> {
         let is_decided = guest.phase.get() == Phase::Refused && origin != Origin::Boot;
-        if is_decided || self.writer_lock.is_none() {
+        if is_decided || self.writer_lock().is_none() {
             return Ok(guest.mismatch(origin, None));
         }
         let locked = self.lock_writer().await;
         // Only at the second attempt: a guest that is refused has the lock for a moment.
-        let has_rival = self.guest.get() == Some(Admission::Waits)
+        let has_rival = guest.answer.get() == Some(Admission::Waits)
             && locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
         let rival = (has_rival && origin == Origin::SameProcess)
             .then_some("another guest has taken the disk while it was disconnected");
@@ -155,7 +164,7 @@ impl ExportedFile {
 
     /// Makes the writes of an admitted guest durable after its last ring has drained.
     pub async fn stop_guest(&self, guest: &Guest, is_migrating: bool) -> Result<()> {
-        let Some(log) = &self.redo_log else { return Ok(()) };
+        let Some(log) = self.redo_log() else { return Ok(()) };
         self.flush().await?;
         if log.take_lost_writes() {
             // The guest's next flush reports it, which a destination could not.
@@ -176,7 +185,6 @@ impl ExportedFile {
 
     /// Removes the attribute if it says that this guest, which has disconnected, had stopped.
     pub async fn end_guest(&self, guest: &Guest) {
-        self.guest.set(None);
         let is_ours = async || self.record().await == Ok(Some(Record::Stopped(guest.id)));
         if matches!(guest.phase.get(), Phase::Writer | Phase::Migrated)
             && is_ours().await
@@ -242,7 +250,7 @@ mod tests {
             (Phase::Refused, Migration, None, false),
             (Phase::Refused, Boot, None, true),
         ] {
-            let guest = Guest { id: 1, phase: Cell::new(phase) };
+            let guest = Guest { phase: Cell::new(phase), ..Guest::new(1) };
             let found = guest.mismatch(origin, record);
             assert_eq!(found.is_none(), matches, "{phase:?} {origin:?} {record:?}");
             assert_eq!(record.and_then(|it| Record::decode(&it.encode())), record);

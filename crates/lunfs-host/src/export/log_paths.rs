@@ -16,39 +16,55 @@
 //! A dead daemon's log may have an outdated name while its clients still wait. Version
 //! 0.1.0 uses `IDENTITY-ADDRESS-BIRTH`, and a reattached LUN may have a new device number.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use lunfs_core::FileId;
+use lunfs_core::export::machine::{Machine, Open};
+use lunfs_core::export::redo_log::LogLocation;
 use lunfs_format::{BlockNo, Holder, VolumeId};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
 
-use super::recovery::{lock_abandoned, was_served_by};
-use crate::lun::Source;
+use super::machine::HostMachine;
+use crate::lun::{Source, UringLun};
 use crate::machine::duplicates::identity_at;
 use crate::sys::mount_table::{Mount, mounts};
 
 /// The log paths of one mounted volume.
-#[derive(Clone, Debug)]
 pub struct LogPaths {
+    pub machine: Rc<dyn Machine>,
     directory: PathBuf,
     volume: String,
     storage: String,
 }
 
 impl LogPaths {
-    pub fn new(directory: &Path, identity: VolumeId, lun: &Source) -> LogPaths {
+    pub fn new(
+        directory: &Path,
+        identity: VolumeId,
+        lun: &Source,
+        direct: Option<UringLun>,
+    ) -> LogPaths {
         let stat = fstat(lun).expect("fstat succeeds on an open file");
         let (device, inode) = match FileType::from_raw_mode(stat.st_mode) {
             FileType::BlockDevice => (stat.st_rdev, 0),
             _ => (stat.st_dev, stat.st_ino),
         };
         let (volume, storage) = (identity.to_string(), format!("{device:x}-{inode:x}"));
-        LogPaths { directory: directory.to_owned(), volume, storage }
+        let machine = Rc::new(HostMachine { directory: directory.to_owned(), lun: direct });
+        LogPaths { machine, directory: directory.to_owned(), volume, storage }
     }
 
-    /// The path of a file's log.
-    pub fn path(&self, FileId { addr, birth }: FileId) -> PathBuf {
+    /// Where a file's log is.
+    pub fn location(&self, file: FileId) -> LogLocation {
+        self.at(self.path(file))
+    }
+
+    fn at(&self, path: PathBuf) -> LogLocation {
+        LogLocation { machine: Rc::clone(&self.machine), path }
+    }
+
+    fn path(&self, FileId { addr, birth }: FileId) -> PathBuf {
         self.directory.join(format!("{}-{:x}-{birth:x}-{}", self.volume, addr.0, self.storage))
     }
 
@@ -58,21 +74,21 @@ impl LogPaths {
     }
 
     /// All logs of this volume.
-    pub fn all(&self) -> impl Iterator<Item = (FileId, PathBuf)> {
+    pub fn all(&self) -> impl Iterator<Item = (FileId, LogLocation)> {
         self.entries().filter_map(|(name, path)| {
             let file = self.of_volume(&name)?.strip_suffix(&self.storage)?.strip_suffix('-')?;
-            Some((file_id(file)?, path))
+            Some((file_id(file)?, self.at(path)))
         })
     }
 
     /// Renames the logs of dead daemons that served this LUN to their current names. `is_ours`
     /// decides whether an incarnation has mounted this LUN.
     pub fn rename_served_by(&self, is_ours: impl Fn(Holder) -> bool) {
-        self.rename_outdated(|log| was_served_by(log, &is_ours));
+        self.rename_outdated(|served_by| served_by.is_some_and(&is_ours));
     }
 
-    /// `is_ours` decides from a log whether its daemon served this LUN rather than a copy.
-    fn rename_outdated(&self, is_ours: impl Fn(&fs::File) -> bool) {
+    /// `is_ours` decides whether a log's last daemon served this LUN rather than a copy.
+    fn rename_outdated(&self, is_ours: impl Fn(Option<Holder>) -> bool) {
         for (name, path) in self.entries() {
             let Some((file, storage)) = self.of_volume(&name).and_then(parts) else { continue };
             if storage
@@ -81,8 +97,9 @@ impl LogPaths {
                 continue;
             }
             // A live daemon keeps using the old name.
-            let Ok(Some(log)) = lock_abandoned(&path) else { continue };
-            if !is_ours(&log) {
+            let Ok(Some(log)) = self.machine.open_log(&path, Open::Locked) else { continue };
+            let header = self.at(path.clone()).header_of(&*log).ok().flatten();
+            if !is_ours(header.and_then(|header| header.served_by())) {
                 continue;
             }
             let new = self.path(file);
@@ -110,8 +127,8 @@ impl LogPaths {
     }
 
     fn entries(&self) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
+        let logs = self.machine.logs().into_iter();
+        logs.filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)))
     }
 
     fn of_volume<'n>(&self, name: &'n str) -> Option<&'n str> {
@@ -138,7 +155,7 @@ fn file_id(text: &str) -> Option<FileId> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
+    use std::fs::{self, File};
 
     use super::*;
     use crate::lun::Access;
@@ -155,7 +172,7 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         let names = |image: &Scratch| {
             let lun = Source::open(image.path(), Access::ReadOnly).unwrap();
-            LogPaths::new(&directory, VolumeId([7; 16]), &lun)
+            LogPaths::new(&directory, VolumeId([7; 16]), &lun, None)
         };
         let [one, copy] = [&one, &copy].map(names);
         assert_ne!(one.path(FILE), copy.path(FILE));

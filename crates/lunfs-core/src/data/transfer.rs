@@ -1,0 +1,172 @@
+//! Direct I/O from its grant to its end. The buffers and the requests are the caller's.
+//!
+//! Invariants:
+//! - Every caller of direct I/O, on any thread, acts on `DirectEnd::decide`.
+//! - The futures are never dropped early: the blocks could then move with I/O in flight.
+
+use std::ops::Range;
+
+use futures_util::future::join_all;
+
+use super::DataPath;
+use super::direct::DirectIo;
+use crate::device::policy::{Action, Failed, Origin, Request, decide};
+use crate::env::{Instant, IoError};
+use crate::error::{Error, Kind, Result};
+use crate::inode::map::BLOCK_SIZE;
+use crate::map_cache::{CachedIo, Segment};
+
+/// Requests to the LUN that bypass the core, with the caller's buffers.
+pub trait DirectLun {
+    /// Data to write, or data that was read.
+    type Buffer: AsRef<[u8]> + From<Vec<u8>> + Send + 'static;
+    /// The alignment of its reads, in bytes.
+    const UNIT: u64;
+    /// Reads aligned bytes.
+    fn read_range(
+        &self,
+        at: u64,
+        len: usize,
+    ) -> impl Future<Output = std::result::Result<Self::Buffer, IoError>>;
+    /// Writes consecutive parts of `data` to the segments, submitting none at or after `until`
+    /// (R1). Returns the data and the errors once no part is in flight.
+    fn write_segments(
+        &self,
+        segments: &[Segment],
+        until: Instant,
+        data: Self::Buffer,
+    ) -> impl Future<Output = (Self::Buffer, Vec<IoError>)>;
+}
+
+/// Permission for one direct I/O. It must outlive the I/O, or the blocks could move meanwhile.
+pub enum DirectGrant {
+    /// From a lookup under the file's guards.
+    Mapped(Box<DirectIo>),
+    /// From a map cache.
+    Cached(CachedIo),
+}
+
+impl From<DirectIo> for DirectGrant {
+    fn from(direct: DirectIo) -> DirectGrant {
+        DirectGrant::Mapped(Box::new(direct))
+    }
+}
+
+impl DirectGrant {
+    fn parts(&self) -> (&[Segment], Instant) {
+        match self {
+            DirectGrant::Mapped(direct) => (&direct.segments, direct.until),
+            DirectGrant::Cached(cached) => (&cached.segments, cached.until),
+        }
+    }
+}
+
+/// What follows direct I/O once none of its requests is in flight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DirectEnd {
+    /// The client may be answered.
+    Complete,
+    /// It must be repeated through the core. Parts of a write may have landed.
+    Repeat,
+    /// A write failed and may still land, so the host must self-fence.
+    InDoubt(String),
+}
+
+impl DirectEnd {
+    /// Judges the errors of all its requests. Here `Failed` also stands for short I/O, of which
+    /// nothing lands later. `is_late`: the grant's deadline has passed.
+    pub fn decide(is_write: bool, errors: &[IoError], is_late: impl FnOnce() -> bool) -> DirectEnd {
+        let request = if is_write { Request::Write } else { Request::Read };
+        let failed = Failed { origin: Origin::Direct, request, failures: 0, is_array: false };
+        if let Some(error) = errors.iter().find(|it| decide(it, failed) != Action::OtherPath) {
+            return DirectEnd::InDoubt(format!("a write of file data failed: {error}"));
+        }
+        // R1: this host may have been fenced during a late read.
+        let is_complete = errors.is_empty() && (is_write || !is_late());
+        if is_complete { DirectEnd::Complete } else { DirectEnd::Repeat }
+    }
+}
+
+/// Whether a range qualifies for direct I/O through a `DirectLun`.
+pub fn is_whole_blocks(range: &Range<u64>) -> bool {
+    !range.is_empty() && [range.start, range.end].iter().all(|n| n.is_multiple_of(BLOCK_SIZE))
+}
+
+impl DataPath {
+    /// Returns the grant of a direct I/O that has ended.
+    pub fn end_direct(&self, grant: DirectGrant, end: &DirectEnd) {
+        match (grant, end) {
+            (DirectGrant::Mapped(direct), end) => direct.end(end),
+            // While the grant lives: its end lets the file's lock go.
+            (DirectGrant::Cached(_write), DirectEnd::InDoubt(why)) => {
+                drop(self.device.self_fence(why))
+            }
+            (DirectGrant::Cached(_), _) => {}
+        }
+    }
+
+    /// Reads a buffer for each segment. `None`: the caller must use `read`.
+    pub async fn read_direct<L: DirectLun>(
+        &self,
+        lun: &L,
+        grant: DirectGrant,
+    ) -> Result<Option<Vec<L::Buffer>>> {
+        let (segments, until) = grant.parts();
+        let is_whole = |it: &Segment| (it.at.unwrap_or(0) | it.len).is_multiple_of(L::UNIT);
+        if !segments.iter().all(is_whole) {
+            return Ok(None);
+        }
+        let reads = segments.iter().map(async |&Segment { at, len }| match at {
+            Some(at) => lun.read_range(at, len as usize).await,
+            None => Ok(vec![0; len as usize].into()),
+        });
+        let read: std::result::Result<Vec<_>, _> = join_all(reads).await.into_iter().collect();
+        let errors = read.as_ref().err().map(std::slice::from_ref).unwrap_or_default();
+        let end = DirectEnd::decide(false, errors, || self.device.now() >= until);
+        if let DirectGrant::Mapped(direct) = grant {
+            Box::pin(direct.confirm_read()).await?;
+        }
+        Ok(read.ok().filter(|_| end == DirectEnd::Complete))
+    }
+
+    /// Overwrites the permitted blocks. Returns the data if the caller must use `write`.
+    pub async fn write_direct<L: DirectLun>(
+        &self,
+        lun: &L,
+        grant: DirectGrant,
+        data: L::Buffer,
+    ) -> Result<Option<L::Buffer>> {
+        let (segments, until) = grant.parts();
+        assert!(segments.iter().all(|it| it.at.is_some()), "R10: a direct write has no holes");
+        let (data, errors) = lun.write_segments(segments, until, data).await;
+        let end = DirectEnd::decide(true, &errors, || false);
+        self.end_direct(grant, &end);
+        match end {
+            DirectEnd::Complete => Ok(None),
+            DirectEnd::Repeat => Ok(Some(data)),
+            DirectEnd::InDoubt(why) => Err(Error::new(Kind::Stopped, why)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DirectEnd::{Complete, InDoubt, Repeat};
+    use super::*;
+
+    #[test]
+    fn only_a_write_that_may_still_land_self_fences() {
+        let (refused, doubt) = (IoError::Refused(String::new()), IoError::InDoubt("t".into()));
+        let fences = InDoubt("a write of file data failed: in doubt: t".into());
+        for (is_write, errors, is_late, end) in [
+            (true, vec![], true, Complete),
+            (false, vec![], false, Complete),
+            (false, vec![], true, Repeat),
+            (false, vec![doubt.clone()], false, Repeat),
+            (true, vec![refused.clone(), IoError::LeaseExpired], false, Repeat),
+            (true, vec![refused, doubt], false, fences),
+        ] {
+            assert_eq!(DirectEnd::decide(is_write, &errors, || is_late), end, "{errors:?}");
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! One export's handle of a file.
+//!
+//! Invariant: a write to a sector that tools probe for an image format is never direct, and
+//! `RAW_XATTR` is durable before it makes the file resemble an image.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use lunfs_format::{Access, SECTOR};
+
+use super::machine::{Client, Machine};
+use super::redo_log::RedoLog;
+use crate::env::Instant;
+use crate::error::Result;
+use crate::file::attributes::RAW_XATTR;
+use crate::map_cache::MapCache;
+use crate::types::{Boxed, FileId, XattrMode};
+use crate::volume::Volume;
+
+/// Whether a file with this first and last sector resembles an image of another format.
+pub type ImageProbe = fn(&[u8], &[u8]) -> bool;
+
+/// What a writable export has besides.
+pub struct Writable {
+    /// The file's log on this mount.
+    pub redo_log: Rc<RedoLog>,
+    /// The export number that owns its writer lock. `None`: the file is shared on purpose.
+    pub writer_lock: Option<u64>,
+}
+
+/// A file as a block device; closed when dropped.
+pub struct BlockFile {
+    /// Its volume.
+    pub volume: Rc<Volume>,
+    /// The file, or the disk of a snapshot.
+    pub id: FileId,
+    /// The last component of its path when it was exported, for messages.
+    pub name: String,
+    /// It is a disk, which has one writer.
+    pub is_disk: bool,
+    /// Set while a raw file may come to resemble an image.
+    pub probe: Cell<Option<ImageProbe>>,
+    pub(super) machine: Rc<dyn Machine>,
+    /// Of the handle. A snapshot has none, since other hosts may use or delete its disk.
+    pub(super) access: Option<Access>,
+    pub(super) writable: Option<Writable>,
+    /// The map for direct I/O on the core thread. A guest thread has a cache of its own.
+    pub(super) cache: Arc<MapCache>,
+    /// The size last reported to clients.
+    end: Cell<u64>,
+    /// The start of the current period of flushes, and its full ones.
+    pub(super) full_flushes: Cell<Option<(Instant, u32)>>,
+    /// The writes since the last flush or uncached overwrite.
+    pub(super) first_writes: Cell<u32>,
+    /// The connections that are admitted, and how many more are being admitted.
+    pub(super) admitted: RefCell<Vec<Option<Client>>>,
+    pub(super) entering: Cell<usize>,
+    /// Its handle is writable, and marked as idle.
+    is_idle: Cell<bool>,
+}
+
+impl BlockFile {
+    /// The disk of a snapshot, which is not opened.
+    pub fn of_snapshot(volume: &Rc<Volume>, machine: &Rc<dyn Machine>, id: FileId) -> BlockFile {
+        BlockFile::new(volume, machine, id)
+    }
+
+    fn new(volume: &Rc<Volume>, machine: &Rc<dyn Machine>, id: FileId) -> BlockFile {
+        BlockFile {
+            volume: Rc::clone(volume),
+            id,
+            name: String::new(),
+            is_disk: false,
+            probe: Cell::new(None),
+            machine: Rc::clone(machine),
+            access: None,
+            writable: None,
+            cache: Arc::default(),
+            end: Cell::new(0),
+            full_flushes: Cell::new(None),
+            first_writes: Cell::new(0),
+            admitted: RefCell::default(),
+            entering: Cell::new(0),
+            is_idle: Cell::new(false),
+        }
+    }
+
+    /// Opens a file, without becoming the user of a disk.
+    pub fn open<'a>(
+        volume: &'a Rc<Volume>,
+        machine: &'a Rc<dyn Machine>,
+        id: FileId,
+        writable: Option<Writable>,
+    ) -> Boxed<'a, Result<BlockFile>> {
+        Box::pin(async move {
+            let access = if writable.is_some() { Access::Write } else { Access::Read };
+            volume.files.open(id, access).await?;
+            if access == Access::Write {
+                volume.inodes.begin_uncached_writes(id).await;
+            }
+            let mut file = BlockFile::new(volume, machine, id);
+            (file.access, file.writable) = (Some(access), writable);
+            file.set_idle(true);
+            file.is_disk = volume.files.getattr(id).await?.is_disk;
+            Ok(file)
+        })
+    }
+
+    /// Whether clients may only read.
+    pub fn is_read_only(&self) -> bool {
+        self.writable.is_none()
+    }
+
+    /// The export number that owns its writer lock. `None`: it is read-only or shared.
+    pub fn writer_lock(&self) -> Option<u64> {
+        self.writable.as_ref()?.writer_lock
+    }
+
+    pub(super) fn redo_log(&self) -> Option<&Rc<RedoLog>> {
+        self.writable.as_ref().map(|writable| &writable.redo_log)
+    }
+
+    /// The file's current size.
+    pub async fn size(&self) -> Result<u64> {
+        let size = self.volume.files.getattr(self.id).await?.size;
+        if self.end.replace(size) != size {
+            // Another extent now has the last sector, whose writes may be inspected.
+            self.cache.clear();
+        }
+        Ok(size)
+    }
+
+    /// Writes back pages that local processes dirtied through `mmap`. A writable export excludes
+    /// such mappings (`begin_uncached_writes`).
+    pub async fn write_back_mappings(&self, at: u64, len: u64) {
+        if self.access == Some(Access::Read) {
+            self.volume.inodes.flush_pages(self.id, at, len).await;
+        }
+    }
+
+    pub(super) fn set_idle(&self, is_idle: bool) {
+        if !self.is_read_only() && self.is_idle.replace(is_idle) != is_idle {
+            self.volume.files.set_idle(self.id, is_idle);
+        }
+    }
+
+    /// Whether a write touches a probed sector and must be inspected first.
+    pub(super) fn touches_probed_sector(&self, at: u64, len: u64) -> bool {
+        let reaches_tail = at.saturating_add(len) > self.last_sector();
+        self.probe.get().is_some() && (at < SECTOR as u64 || reaches_tail)
+    }
+
+    fn last_sector(&self) -> u64 {
+        self.end.get().saturating_sub(SECTOR as u64)
+    }
+
+    /// Sets `RAW_XATTR` if this write would make the file resemble an image.
+    pub(super) fn keep_raw<'a>(&'a self, at: u64, bytes: &'a [u8]) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let head = self.sector_after(0, at, bytes).await?;
+            let tail = self.sector_after(self.last_sector(), at, bytes).await?;
+            if self.probe.get().is_some_and(|resembles_image| resembles_image(&head, &tail)) {
+                // Durable before the write. In the opposite order, a crash between the two would
+                // leave a raw file that is indistinguishable from an image.
+                self.volume.files.set_xattr(self.id, RAW_XATTR, b"1", XattrMode::Any).await?;
+                self.volume.data.fsync(self.id).await?;
+                self.probe.set(None);
+            }
+            Ok(())
+        })
+    }
+
+    /// The sector at `start` as it will be once `bytes` are written at `at`.
+    async fn sector_after(&self, start: u64, at: u64, bytes: &[u8]) -> Result<Vec<u8>> {
+        let mut sector = self.volume.data.read(self.id, start, SECTOR).await?;
+        sector.resize(SECTOR, 0);
+        for (offset, byte) in (start..).zip(&mut sector) {
+            let written = offset.checked_sub(at).and_then(|i| bytes.get(usize::try_from(i).ok()?));
+            *byte = written.copied().unwrap_or(*byte);
+        }
+        Ok(sector)
+    }
+}
+
+impl Drop for BlockFile {
+    fn drop(&mut self) {
+        if let Some(log) = self.redo_log() {
+            if self.volume.has_lost_writes() {
+                log.set_lost_writes();
+            }
+            log.close();
+        }
+        self.set_idle(false);
+        if let Some(export) = self.writer_lock() {
+            // The export ended with requests in flight.
+            self.volume.file_locks.spawn_unlock_image(self.id, export);
+        }
+        if !self.is_read_only() {
+            self.volume.inodes.end_uncached_writes(self.id);
+        }
+        if let Some(access) = self.access {
+            self.volume.files.close(self.id, access);
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! The clients of a redo log, and the ownership of its file.
+//!
+//! Invariants:
+//! - A log is replayed only for a client of the dead daemon, before its first request. Once another
+//!   client has written to the file through any mount of this machine, the log is discarded and
+//!   the process is refused for its lifetime, because its caches are older than the file (R25).
+//! - A daemon holds the lock of its logs. It reuses a dead daemon's log file, so the clients listed
+//!   there are known at every moment, and it never removes a log that it has not locked.
+
+use std::io;
+
+use lunfs_format::Holder;
+
+use super::header::{HEADER_LEN, Header};
+use super::{DeadLog, LogLocation, RedoLog, State};
+use crate::export::machine::{Client, LogFile, Open};
+
+impl RedoLog {
+    /// Whether another writer has used the file since this client's daemon died.
+    pub fn is_refused(&self, client: Option<Client>) -> bool {
+        let state = self.state.borrow();
+        let is_known = |header: &Header| header.refused.iter().any(|it| it.is(client));
+        // Another mount, dead or alive, may have the log.
+        let elsewhere = || self.location.header().is_some_and(|header| is_known(&header));
+        is_known(&state.header) || (state.file.is_none() && elsewhere())
+    }
+
+    /// Reads a dead daemon's log for a reconnecting client. The result keeps the log locked.
+    pub fn lock_dead_log(&self, client: Option<Client>) -> Option<DeadLog> {
+        let client = client.filter(|_| !self.owns_file())?;
+        self.location.read_dead_log(client).unwrap_or_else(|error| self.unreadable(&error))
+    }
+
+    /// Whether a daemon that served or refused this client has died since `lock_dead_log`.
+    pub fn dead_log_lists(&self, client: Option<Client>) -> bool {
+        let Some(client) = client.filter(|_| !self.owns_file()) else { return false };
+        self.location.dead_log_lists(client).unwrap_or_else(|error| self.unreadable(&error))
+    }
+
+    fn unreadable<T: Default>(&self, error: &io::Error) -> T {
+        let label = self.location.path.display();
+        tracing::error!(
+            event = "export",
+            "a VM's unflushed writes are lost because {label} cannot be read: {error}; \
+             restart the VM on this disk and check its file systems"
+        );
+        T::default()
+    }
+
+    /// Registers a client that has acquired the disk. The `dead` log is replayed and durable, and
+    /// is emptied because another replay would undo later writes.
+    pub fn join(&self, client: Option<Client>, dead: Option<DeadLog>, me: Holder) {
+        let (mut state, location) = (self.state.borrow_mut(), &self.location);
+        if let Some(dead) = &dead {
+            assert!(state.file.is_none(), "R25: no write takes a log over during its replay");
+            // The dead daemon's other clients may reconnect too.
+            state.header.clients.extend(location.alive(&dead.header.clients));
+            state.header.clients.retain(|it| !it.is(client));
+            state.header.refused.extend(&dead.header.refused);
+            state.header.has_lost_writes |= dead.header.has_lost_writes;
+        }
+        state.header.incarnations = vec![me];
+        match client.filter(|_| state.header.has_room()) {
+            Some(client) => state.header.clients.push(client),
+            None => state.unknown += 1,
+        }
+        let written = match dead {
+            Some(dead) => state.own(location, dead.file),
+            None if state.file.is_some() => state.write_header(),
+            // A log that another client waits for stays until the first write.
+            None => state.acquire_file(location, false),
+        };
+        written.unwrap_or_else(|error| location.warn(&error));
+    }
+
+    /// Unregisters a client whose acknowledged writes are all durable.
+    pub fn leave(&self, client: Option<Client>) {
+        let mut state = self.state.borrow_mut();
+        match state.header.clients.iter().position(|it| Some(*it) == client) {
+            Some(at) => drop(state.header.clients.remove(at)),
+            None => state.unknown = state.unknown.saturating_sub(1),
+        }
+        state.write_header_or_warn(&self.location);
+    }
+
+    /// The process of each connection that the log lists, whichever daemon has it.
+    pub fn clients(&self) -> Vec<Client> {
+        let state = self.state.borrow();
+        let elsewhere = state.file.is_none().then(|| self.location.header()).flatten();
+        elsewhere.iter().chain([&state.header]).flat_map(|header| header.clients.clone()).collect()
+    }
+
+    /// Whether this daemon owns the log file.
+    pub fn owns_file(&self) -> bool {
+        self.state.borrow().file.is_some()
+    }
+
+    /// Stores that a flush failed, so that no later one succeeds before a client has seen an error.
+    pub fn set_lost_writes(&self) {
+        let mut state = self.state.borrow_mut();
+        if state.file.is_some() && !state.header.has_lost_writes {
+            state.header.has_lost_writes = true;
+            state.write_header_or_warn(&self.location);
+        }
+    }
+
+    /// Returns and clears an unreported flush failure.
+    pub fn take_lost_writes(&self) -> bool {
+        let mut state = self.state.borrow_mut();
+        let has_lost = std::mem::take(&mut state.header.has_lost_writes);
+        if has_lost {
+            state.write_header_or_warn(&self.location);
+        }
+        has_lost
+    }
+
+    /// Called when the export ends. Removes the log unless it has unflushed entries or names a
+    /// client.
+    pub fn close(&self) {
+        let (mut state, location) = (self.state.borrow_mut(), &self.location);
+        if state.file.is_none() {
+            return;
+        }
+        state.header.refused = location.alive(&state.header.refused);
+        let is_unused = state.header.clients.is_empty() && state.header.refused.is_empty();
+        if state.durable == state.next && is_unused && state.in_flight.is_empty() {
+            // Remove before unlocking, after which another mount may own a log at this path.
+            location.remove();
+            (state.file, state.halves) = (None, Default::default());
+        } else {
+            state.write_header_or_warn(location);
+        }
+    }
+
+    /// Discards the log after a clean unmount, when everything is durable.
+    pub fn forget(&self) {
+        let mut state = self.state.borrow_mut();
+        (state.durable, state.header.clients) = (state.next, Vec::new());
+        drop(state);
+        self.close();
+    }
+}
+
+impl State {
+    /// Creates the log or takes over a dead daemon's, whose waiting clients are then refused.
+    /// Without `refuse_waiting` it does nothing if there are any.
+    pub(super) fn acquire_file(
+        &mut self,
+        location: &LogLocation,
+        refuse_waiting: bool,
+    ) -> io::Result<()> {
+        if self.file.is_some() {
+            return Ok(());
+        }
+        let in_use = || io::Error::new(io::ErrorKind::WouldBlock, "another mount holds this log");
+        let file = location.open(Open::Created)?.ok_or_else(in_use)?;
+        if let Some(header) = location.header_of(&*file)? {
+            let waiting = location.alive(&header.clients);
+            if !waiting.is_empty() && !refuse_waiting {
+                return Ok(());
+            }
+            for client in &waiting {
+                tracing::warn!(
+                    event = "export",
+                    "{}: another client writes to a disk whose VM (process {}) has not \
+                     reconnected and is refused from now on: stop this VM",
+                    location.path.display(),
+                    client.pid
+                );
+            }
+            self.header.refused.extend(waiting.iter().chain(&header.refused));
+            self.header.refused = location.alive(&self.header.refused);
+        }
+        self.own(location, file)
+    }
+
+    /// Takes ownership of a locked log file and discards its entries.
+    fn own(&mut self, location: &LogLocation, file: Box<dyn LogFile>) -> io::Result<()> {
+        self.seal = location.seal()?;
+        // After a crash between any of these steps, no entry is replayed and the next daemon still
+        // knows all clients.
+        file.write(0, &self.header.encode(self.seal, u64::MAX))?;
+        file.truncate(HEADER_LEN)?;
+        file.write(0, &self.header.encode(self.seal, self.durable))?;
+        self.file = Some(file);
+        Ok(())
+    }
+
+    fn write_header(&self) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        file.write(0, &self.header.encode(self.seal, self.durable))
+    }
+
+    pub(super) fn write_header_or_warn(&self, location: &LogLocation) {
+        self.write_header().unwrap_or_else(|error| location.warn(&error));
+    }
+}

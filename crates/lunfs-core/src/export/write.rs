@@ -1,0 +1,267 @@
+//! The two paths of a client's change (R23), and direct reads.
+//!
+//! | path | for | after the daemon's death |
+//! |---|---|---|
+//! | direct | overwrites of committed blocks that the redo log does not name | the LUN has it |
+//! | logged | every other change | the next daemon replays its entry |
+//!
+//! The entry is written while the LUN executes the change. A crash between the two leaves one
+//! without the other, which is harmless: the client has no acknowledgement, and resubmits.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use lunfs_format::Access;
+
+use super::BlockFile;
+use super::redo_log::{Change, RedoLog};
+use crate::data::direct::DirectIo;
+use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
+use crate::env::Bytes;
+use crate::error::Result;
+use crate::map_cache::MapCache;
+use crate::types::{Boxed, Fallocate};
+
+/// After this many logged writes in a row, only one in `LOOKUP_INTERVAL` tries the direct path.
+/// That spares a client that fills its disk one of two lookups. An overwrite among them may be
+/// logged, which is merely slower.
+const STREAK_MIN: u32 = 16;
+/// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
+const LOOKUP_INTERVAL: u32 = 7;
+
+fn is_lookup_due(streak: u32) -> bool {
+    streak < STREAK_MIN || streak.is_multiple_of(LOOKUP_INTERVAL)
+}
+
+impl BlockFile {
+    /// Writes within the file's size, directly if `lun` is given and the range allows it. Returns
+    /// whether it was direct.
+    pub async fn write<L: DirectLun>(
+        &self,
+        lun: Option<&L>,
+        at: u64,
+        mut data: L::Buffer,
+    ) -> Result<bool> {
+        let range = at..at.saturating_add(data.as_ref().len() as u64);
+        if let Some(lun) = lun.filter(|_| is_whole_blocks(&range))
+            && let Some(grant) = self.grant_overwrite(&range).await?
+        {
+            // Boxed, since it would bloat the future of every first write.
+            match Box::pin(self.overwrite(lun, (grant, range), data)).await? {
+                Some(unwritten) => data = unwritten,
+                None => return Ok(true),
+            }
+        }
+        self.change_logged(Change::Write { at, bytes: Bytes::from_owner(data) }).await?;
+        Ok(false)
+    }
+
+    /// Zeroes a range and frees its space where possible. With `allocate` it is allocated instead,
+    /// so that a later write there cannot run out of space.
+    pub fn zero(&self, at: u64, len: u64, allocate: bool) -> Boxed<'_, Result<()>> {
+        Box::pin(self.change_logged(Change::Zero { at, len, allocate }))
+    }
+
+    /// Reads a buffer for each segment. `None`: the caller must read through the volume.
+    pub async fn read_direct<L: DirectLun>(
+        &self,
+        lun: &L,
+        range: Range<u64>,
+    ) -> Result<Option<Vec<L::Buffer>>> {
+        if !is_whole_blocks(&range) {
+            return Ok(None);
+        }
+        let data = &self.volume.data;
+        if let Some(cached) = self.cache.begin(range.clone(), false, self.volume.device.now()) {
+            return data.read_direct(lun, DirectGrant::Cached(cached)).await;
+        }
+        let Some(direct) = self.map_direct(range.clone(), false).await? else { return Ok(None) };
+        let read = data.read_direct(lun, direct.into()).await?;
+        self.fill_cache(&self.cache, (range, false)).await;
+        Ok(read)
+    }
+
+    /// `None`: the write must be logged.
+    async fn grant_overwrite(&self, range: &Range<u64>) -> Result<Option<DirectGrant>> {
+        let cached = self.cache.begin(range.clone(), true, self.volume.device.now());
+        // The cache drops an extent only when a logged write to it completes.
+        let is_unlogged = || self.log().is_range_durable(range.start, range.end - range.start);
+        if let Some(cached) = cached.filter(|_| is_unlogged()) {
+            return Ok(Some(DirectGrant::Cached(cached)));
+        }
+        if !is_lookup_due(self.first_writes.replace(self.first_writes.get().wrapping_add(1))) {
+            return Ok(None);
+        }
+        let direct = self.map_direct(range.clone(), true).await?;
+        Ok(direct.inspect(|_| self.first_writes.set(0)).map(DirectGrant::from))
+    }
+
+    /// Returns the data if it must be logged after all.
+    async fn overwrite<L: DirectLun>(
+        &self,
+        lun: &L,
+        (grant, range): (DirectGrant, Range<u64>),
+        data: L::Buffer,
+    ) -> Result<Option<L::Buffer>> {
+        let has_missed = matches!(grant, DirectGrant::Mapped(_));
+        let unwritten = self.volume.data.write_direct(lun, grant, data).await?;
+        if has_missed {
+            self.fill_cache(&self.cache, (range, true)).await;
+        }
+        Ok(unwritten)
+    }
+
+    /// Maps a range for direct I/O. `None`: the caller must copy it.
+    pub fn map_direct(
+        &self,
+        range: Range<u64>,
+        is_write: bool,
+    ) -> Boxed<'_, Result<Option<DirectIo>>> {
+        Box::pin(async move {
+            let (at, len) = (range.start, range.end - range.start);
+            let needs_log = || is_write && self.log().divert_direct_write(at, len);
+            let is_probed = || is_write && self.touches_probed_sector(at, len);
+            if self.access.is_none() || needs_log() || is_probed() {
+                return Ok(None);
+            }
+            self.write_back_mappings(at, len).await;
+            let direct = match is_write {
+                true => self.volume.data.map_direct_write(self.id, at, len).await?,
+                false => self.volume.data.map_direct_read(self.id, at, len).await?,
+            };
+            let Some(direct) = direct else { return Ok(None) };
+            // The range may have been logged during the lookup. Replaying that entry would
+            // overwrite an unlogged direct write.
+            if needs_log() {
+                return Ok(None);
+            }
+            // After a crash of the daemon, the guest would read the old data of an uncommitted
+            // block.
+            if is_write && !direct.is_committed {
+                return Ok(None);
+            }
+            // A corrupt address would grow an image file. The copying path reports it instead.
+            let size = self.volume.device.env.lun.capabilities().size;
+            let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
+            let segments = &direct.segments;
+            let are_inside = segments.iter().all(|it| it.at.is_none_or(|at| is_inside(at, it.len)));
+            Ok(are_inside.then_some(direct))
+        })
+    }
+
+    /// Caches the map around a range that a client has just read or overwritten.
+    pub fn fill_cache<'a>(
+        &'a self,
+        cache: &'a Arc<MapCache>,
+        access: (Range<u64>, bool),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            // Each read of a read-only export must first write back the pages of local mappings.
+            let Some(log) = self.redo_log() else { return };
+            let may_write = |Range { start, end }| {
+                log.owns_file()
+                    && log.is_range_durable(start, end - start)
+                    && !self.touches_probed_sector(start, end - start)
+            };
+            let is_write = access.1;
+            // The next request for the range reports any failure.
+            let _ = self.volume.data.fill_cache((self.id, cache), access, &may_write).await;
+            if is_write {
+                log.note_changed();
+            }
+        })
+    }
+
+    fn log(&self) -> &Rc<RedoLog> {
+        assert_eq!(self.access, Some(Access::Write), "the protocols refuse writes otherwise");
+        self.redo_log().expect("a writable file has a log")
+    }
+
+    /// Applies a change. When this returns, it is in the log or durable.
+    async fn change_logged(&self, change: Change) -> Result<()> {
+        let (log, (at, len)) = (self.log(), change.range());
+        if let Change::Write { bytes, .. } = &change
+            && self.touches_probed_sector(at, len)
+        {
+            self.keep_raw(at, bytes).await?;
+        }
+        let entry = self.begin_entry(&change).await?;
+        let changed = self.apply(change).await;
+        let mut is_logged = false;
+        if let Some(sequence) = entry {
+            is_logged = log.wait_until_appended(sequence).await;
+            log.end(sequence, changed.is_ok());
+        }
+        changed?;
+        if !is_logged {
+            // Older entries for the range must be durable too, or their replay would overwrite this
+            // change.
+            self.flush_through(log.last_of(at, len)).await?;
+        } else if log.is_flush_due(&*self.volume.device.env.clock) {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Begins the entry of a change that is about to start. `None`: logging is unavailable. Each
+    /// round waits for a flush or a change, which frees room unless other writers take it first.
+    async fn begin_entry(&self, change: &Change) -> Result<Option<u64>> {
+        let log = self.log();
+        loop {
+            let ended = log.ended.notified();
+            // The replay of a dead daemon's log may be running, and must come first.
+            let admission = if log.owns_file() { None } else { Some(log.admission.lock().await) };
+            let begun = log.begin(change);
+            drop(admission);
+            match begun {
+                Ok(Some(sequence)) => return Ok(Some(sequence)),
+                Ok(None) if log.has_unflushed() => self.flush().await?,
+                // The log is full of changes in flight.
+                Ok(None) => ended.await,
+                Err(error) => {
+                    log.warn(&error);
+                    return Ok(None);
+                }
+            }
+        }
+    }
+
+    /// Executes a change in the volume, for a client or a replay.
+    pub(super) async fn apply(&self, change: Change) -> Result<()> {
+        let (data, file) = (&self.volume.data, self.id);
+        match change {
+            Change::Write { at, bytes } => data.write_within_size(file, at, bytes).await,
+            Change::Zero { at, len, allocate: false } => {
+                data.fallocate(file, at, len, Fallocate::PunchHole).await
+            }
+            Change::Zero { at, len, allocate: true } => {
+                data.fallocate(file, at, len, Fallocate::ZeroRange { keep_size: true }).await?;
+                data.fallocate(file, at, len, Fallocate::Allocate { keep_size: true }).await
+            }
+        }
+    }
+
+    /// Flushes until an entry is durable: at most once more than changes before it are in flight.
+    async fn flush_through(&self, sequence: u64) -> Result<()> {
+        loop {
+            let ended = self.log().ended.notified();
+            self.flush().await?;
+            if self.log().is_durable(sequence) {
+                return Ok(());
+            }
+            ended.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_streak_of_first_writes_thins_out_the_lookups() {
+        let lookups = |streaks: Range<u32>| streaks.filter(|it| is_lookup_due(*it)).count();
+        assert_eq!((lookups(0..16), lookups(16..86)), (16, 10));
+    }
+}

@@ -1,0 +1,286 @@
+//! This machine for the core's export rules: processes in `/proc`, and redo logs in `/run`.
+//!
+//! A log is locked with `flock`, which ends with its daemon.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, IoSlice};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunfs_core::env::IoFuture;
+use lunfs_core::export::machine::{Batch, Client, LogFile, Machine, Open};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, fstatvfs};
+use rustix::io::Errno;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::lun::UringLun;
+use crate::sys::identity::{boot_id, process_start};
+
+/// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
+pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
+/// The same in all versions.
+const HALF_LEN: u64 = 64 << 20;
+/// Attempts to lock a log, which other daemons may hold briefly to inspect it.
+const LOCK_TRIES: u32 = 10;
+const LOCK_PAUSE: Duration = Duration::from_millis(1);
+/// The kernel needs about as long to store data as a fast LUN to write it. So another thread writes
+/// a queue of this size. For less, waking it costs too much.
+const OFFLOAD_MIN: u64 = 256 << 10;
+
+pub struct HostMachine {
+    /// Of the redo logs.
+    pub directory: PathBuf,
+    /// Its queued requests are submitted before entries are appended, so that it works meanwhile.
+    pub lun: Option<UringLun>,
+}
+
+impl Machine for HostMachine {
+    fn boot_id(&self) -> io::Result<[u8; 16]> {
+        boot_id().map_err(io::Error::other)
+    }
+
+    fn is_alive(&self, client: &Client) -> bool {
+        let pid = u32::try_from(client.pid).unwrap_or(0);
+        matches!(process_start(pid), Ok(Some(start)) if start == client.start)
+    }
+
+    fn process_name(&self, pid: u64) -> Option<String> {
+        process_name(pid)
+    }
+
+    fn half_len(&self) -> u64 {
+        HALF_LEN
+    }
+
+    fn logs(&self) -> Vec<PathBuf> {
+        fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|it| it.path()).collect()
+    }
+
+    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Box<dyn LogFile>>> {
+        let mut options = File::options();
+        options.read(true).write(true);
+        let opened = match how {
+            Open::Unlocked => File::open(path).map(Some),
+            Open::Locked => lock(path, &options),
+            Open::LockedWithRetries => lock_with_retries(path, &options),
+            Open::Created => {
+                DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+                lock(path, options.create(true).truncate(false).mode(0o600))
+            }
+        };
+        match opened {
+            Err(e) if e.kind() == io::ErrorKind::NotFound && how != Open::Created => Ok(None),
+            opened => Ok(opened?.map(|file| Box::new(Log(Arc::new(file))) as _)),
+        }
+    }
+
+    fn remove_log(&self, path: &Path) -> io::Result<()> {
+        match fs::remove_file(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    fn spawn_appender(&self, task: IoFuture<()>) {
+        let lun = self.lun.clone();
+        tokio::task::spawn_local(async move {
+            lun.inspect(UringLun::submit_queued);
+            task.await;
+        });
+    }
+}
+
+/// Opens and locks a log. `None` if a live daemon holds it.
+fn lock(path: &Path, options: &OpenOptions) -> io::Result<Option<File>> {
+    for _ in 0..LOCK_TRIES {
+        let file = options.open(path)?;
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) => return Ok(None),
+            locked => locked?,
+        }
+        // The previous owner may have removed it between `open` and `flock`.
+        if file.metadata()?.nlink() > 0 {
+            return Ok(Some(file));
+        }
+    }
+    Ok(None)
+}
+
+fn lock_with_retries(path: &Path, options: &OpenOptions) -> io::Result<Option<File>> {
+    for _ in 0..LOCK_TRIES {
+        match lock(path, options)? {
+            None => std::thread::sleep(LOCK_PAUSE),
+            log => return Ok(log),
+        }
+    }
+    Ok(None)
+}
+
+struct Log(Arc<File>);
+
+impl LogFile for Log {
+    fn read(&self, len_max: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.0.metadata()?.len().min(len_max) as usize];
+        self.0.read_exact_at(&mut bytes, 0)?;
+        Ok(bytes)
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(bytes, at)
+    }
+
+    fn append(&self, batches: Vec<Batch>, results: UnboundedSender<io::Result<()>>) {
+        let is_small = batches.iter().map(|batch| batch.len).sum::<u64>() < OFFLOAD_MIN;
+        let file = Arc::clone(&self.0);
+        let write = move || {
+            for batch in batches {
+                let written = write_batch(&file, &batch);
+                let has_failed = written.is_err();
+                if results.send(written).is_err() || has_failed {
+                    return;
+                }
+            }
+        };
+        if is_small { write() } else { drop(tokio::task::spawn_blocking(write)) }
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn free(&self, at: u64, len: u64) -> io::Result<()> {
+        Ok(fallocate(&self.0, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len)?)
+    }
+
+    /// Whether its file system is three quarters full.
+    fn is_short_of_space(&self) -> io::Result<bool> {
+        let room = fstatvfs(&self.0)?;
+        Ok(room.f_bavail < room.f_blocks / 4)
+    }
+}
+
+fn write_batch(file: &File, batch: &Batch) -> io::Result<()> {
+    let parts = Vec::from_iter(batch.parts().map(IoSlice::new));
+    let written = rustix::io::pwritev(file, &parts, batch.at)?;
+    if written as u64 == batch.len { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+}
+
+/// `None` if the process has exited.
+pub fn process_name(pid: u64) -> Option<String> {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
+    Some(name.trim_end().to_owned()).filter(|name| !name.is_empty())
+}
+
+/// `None` if the peer process cannot be identified.
+pub fn client_of(stream: &UnixStream) -> Option<Client> {
+    let pid = u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)?;
+    let (start, address) = (process_start(pid).ok()??, stream.local_addr().ok()?);
+    let name = address.as_pathname().map_or(&[][..], |path| path.as_os_str().as_bytes());
+    Some(Client { pid: pid.into(), start, socket: hash_path(name) })
+}
+
+/// FNV-1a, which must stay the same in all versions.
+fn hash_path(name: &[u8]) -> u64 {
+    let mixed = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    name.iter().fold(0xcbf2_9ce4_8422_2325, mixed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use lunfs_core::env::Instant;
+    use lunfs_core::export::redo_log::{Change, LogLocation, RedoLog, sweep};
+    use lunfs_format::{Holder, Incarnation, SlotNo};
+
+    use super::*;
+    use crate::scratch::block_on;
+
+    /// A log in a directory of its own, whose client is this process.
+    struct Fixture(LogLocation, Client);
+
+    impl Fixture {
+        fn new() -> Fixture {
+            let unique = u64::from_le_bytes(crate::sys::rng::random_bytes());
+            let directory = Path::new("/dev/shm").join(format!("lunfs-unflushed-{unique:016x}"));
+            let (path, pid) = (directory.join("f"), std::process::id());
+            let machine = Rc::new(HostMachine { directory, lun: None });
+            let start = process_start(pid).unwrap().unwrap();
+            Fixture(LogLocation { machine, path }, Client { pid: pid.into(), start, socket: 1 })
+        }
+
+        fn serving(&self, client: Client) -> Rc<RedoLog> {
+            let log = Rc::new(RedoLog::new(self.0.clone()));
+            log.join(Some(client), None, Holder { slot: SlotNo(3), incarnation: Incarnation(5) });
+            log
+        }
+
+        /// `None`: no dead daemon has served the client.
+        fn replayed(&self) -> Option<Vec<u64>> {
+            let dead = RedoLog::new(self.0.clone()).lock_dead_log(Some(self.1))?;
+            Some(dead.changes.iter().map(|change| change.range().0).collect())
+        }
+
+        fn memory(&self) -> u64 {
+            fs::metadata(&self.0.path).unwrap().blocks() * 512
+        }
+    }
+
+    impl Drop for Fixture {
+        fn drop(&mut self) {
+            drop(fs::remove_dir_all(self.0.path.parent().unwrap()));
+        }
+    }
+
+    /// Returns `false` if the log is full.
+    fn write(log: &Rc<RedoLog>, at: u64, len: usize) -> bool {
+        block_on(async {
+            let change = Change::Write { at, bytes: vec![1; len].into() };
+            let Some(sequence) = log.begin(&change).unwrap() else { return false };
+            assert!(log.wait_until_appended(sequence).await);
+            log.end(sequence, true);
+            true
+        })
+    }
+
+    fn flush(log: &RedoLog) {
+        log.flushed(log.start_flush(Instant(0)), None);
+    }
+
+    #[test]
+    fn a_flush_frees_the_memory_of_a_log_unless_it_was_full() {
+        let fixture = Fixture::new();
+        let log = fixture.serving(fixture.1);
+        assert!((0..8).all(|n| write(&log, n, 1 << 20)) && fixture.memory() > 8 << 20);
+        flush(&log);
+        assert!(fixture.memory() <= 8192);
+        while write(&log, 0, 1 << 20) {}
+        flush(&log);
+        assert!(write(&log, 4096, 1 << 20) && fixture.memory() > 120 << 20);
+        flush(&log);
+        assert!(fixture.memory() <= 3 * 4096, "the header, and the last page of each half");
+        assert!(write(&log, 1, 10) && write(&log, 2, 1 << 20));
+        drop(log);
+        assert_eq!(fixture.replayed(), Some(vec![1, 2]));
+    }
+
+    #[test]
+    fn a_log_is_locked_while_its_daemon_lives_and_kept_while_its_client_does() {
+        let fixture = Fixture::new();
+        let log = fixture.serving(Client { start: 1, ..fixture.1 });
+        sweep(&fixture.0.machine);
+        assert!(fixture.0.path.exists(), "a live daemon may get new clients");
+        drop(log);
+        sweep(&fixture.0.machine);
+        assert!(!fixture.0.path.exists(), "its client has exited");
+        let log = fixture.serving(fixture.1);
+        assert_eq!(fixture.replayed(), None, "its daemon lives");
+        drop(log);
+        sweep(&fixture.0.machine);
+        assert_eq!(fixture.replayed(), Some(Vec::new()));
+    }
+}
