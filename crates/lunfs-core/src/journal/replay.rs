@@ -484,6 +484,8 @@ async fn apply_one(
         .map(|h| h.version);
     let decision = decide(dead, image, lock.as_ref(), version);
     if decision == Decision::Apply {
+        assert_eq!(lock.and_then(|it| it.holder), Some(dead), "no live host owns the block (R7)");
+        assert!(version < Some(image.version), "a replay never undoes a later change (R7)");
         let done = device.write_for(Origin::Replay, at, image.bytes.clone(), false).await;
         done.map_err(if on_disk.is_some() { ReplayError::Write } else { ReplayError::BadBlock })?;
     }

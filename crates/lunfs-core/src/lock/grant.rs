@@ -78,6 +78,11 @@ impl Locks {
             && now + REPLY_DELAY + CACHE_TIME <= self.device.lease_until()
     }
 
+    /// Whether a `Revocation` blocks new grants under this lock.
+    pub(super) fn is_revoked(&self, entry: &Entry) -> bool {
+        entry.grants.revocations.get() > 0
+    }
+
     pub(super) fn has_grant(&self, entry: &Entry) -> bool {
         self.kernel_cache().is_some_and(|cache| cache.has_grant(entry.file()))
     }

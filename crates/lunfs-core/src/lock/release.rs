@@ -240,8 +240,10 @@ impl Locks {
     async fn release_on_lun(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
         let Some(lock) = entry.held.get() else { return Ok(()) };
         assert!(entry.try_read().is_none(), "a release excludes all operations (R6)");
+        assert!(self.is_revoked(entry), "the kernel gets no grant during a release (R18)");
         let lvb = self.callbacks().lvb(entry.addr);
         let new = released(&lock, self.members.me().slot, successor, lvb, self.device.nonce());
+        assert!(new.generation > lock.generation, "replay tells the holders apart by it (R7)");
         self.swap_held(entry.addr, &lock, &new).await?;
         entry.held.set(None);
         self.callbacks().released(entry, &new);

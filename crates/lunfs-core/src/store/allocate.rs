@@ -175,6 +175,10 @@ impl Allocator {
         let start = space.find_run(request.len);
         let avail = match start {
             Some(start) => {
+                assert!(
+                    space.busy.is_run(start, request.len, false),
+                    "a block has one owner (R12)"
+                );
                 space.busy.set_run(start, request.len, true);
                 avail.less(request.len)
             }
@@ -204,6 +208,7 @@ impl Allocator {
         let first = start.0 - self.geometry.group_start(index).0;
         if let Some(space) = self.held.get_mut(&index) {
             let (first, len) = (first as u32, len as u32);
+            assert!(space.busy.is_run(first, len, true), "a block is given back once (R12)");
             space.busy.set_run(first, len, false);
             space.next = space.next.min(first);
             let free = self.summary.get(index).map_or(0, |avail| avail.free);

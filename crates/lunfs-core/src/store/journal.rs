@@ -363,6 +363,7 @@ impl Journal {
     pub async fn write_record(&self, device: &Device, cache: &RefCell<Cache>) -> Result<()> {
         assert_eq!(self.durable.get(), self.closed.get(), "one record is in flight at a time");
         let Some(closed) = self.close(cache) else { return Ok(()) };
+        assert!(self.in_flight.borrow().is_empty(), "the last record has left no image behind");
         *self.in_flight.borrow_mut() = closed.images.iter().map(|(at, ..)| *at).collect();
         let sequence = self.closed.get();
         let position = self.ring.borrow().position;
@@ -499,9 +500,10 @@ impl Journal {
             let ring = self.ring.borrow();
             (ring.sequence, ring.position, ring.previous, ring.used)
         };
-        assert_eq!(sequence, self.durable.get() + 1, "the tail passes durable records only (R9)");
+        assert_eq!(sequence, self.durable.get() + 1, "every record in the ring is durable");
         self.starved.set(false);
         if used == 0 {
+            assert!(self.dirty.borrow().is_empty(), "the tail never passes a dirty image (R9)");
             return Ok(());
         }
         let set: Vec<(BlockNo, Rc<Block>)> =
@@ -525,6 +527,8 @@ impl Journal {
         position: u64,
         previous: u64,
     ) -> Result<()> {
+        assert!(position < self.ring_blocks, "replay refuses a tail beyond the ring");
+        assert!(sequence <= self.durable.get() + 1, "the tail passes durable records only (R9)");
         let (at, image) = {
             let mut ring = self.ring.borrow_mut();
             ring.header_version += 1;

@@ -184,6 +184,8 @@ impl<'v> Transaction<'v> {
         assert!(self.freed.is_empty(), "`prepare` has classified all freed runs");
         assert!(self.listed.is_empty() && self.unlisted.is_empty(), "and staged all orphans");
         let freed_now = std::mem::take(&mut self.freed_now);
+        let is_revoked = |run: &Run| !run.metadata || self.revoked.contains(&run.start);
+        assert!(freed_now.iter().all(is_revoked), "freed metadata is never replayed (R7)");
         let mut headers: BTreeMap<u64, Group> = BTreeMap::new();
         for reservation in &self.reservations {
             self.set_bits(&mut headers, reservation.start, reservation.len, true);
@@ -204,6 +206,7 @@ impl<'v> Transaction<'v> {
             let alloc = self.store.alloc.borrow();
             let freed = |run: &Run| {
                 let epoch = alloc.epoch_of(run.start);
+                assert!(epoch > 0, "blocks are freed only under the lock of their group (R12)");
                 Freed { start: run.start, len: run.len, epoch }
             };
             freed_now.iter().map(freed).collect()
