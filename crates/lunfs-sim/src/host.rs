@@ -6,13 +6,14 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-use futures_util::future::select;
+use futures_util::future::{LocalBoxFuture, select};
 use lunfs_core::env::{Clock, Compared, Instant, IoError, Lun};
 use lunfs_core::exit_record::{ExitRecord, ExitStep};
 use lunfs_core::{Identity, MountOptions, StopReason, Volume, WriteBackLimits};
 use lunfs_format::{Heartbeat, SECTOR};
 
 use crate::executor::Owner;
+use crate::guests;
 use crate::lun::HostLun;
 use crate::lun::faults::{MILLISECOND, SECOND};
 use crate::workload::{self, kernel::Kernel};
@@ -120,12 +121,16 @@ async fn run_process(
 ) {
     let Some(volume) = mount(&world, owner, &process, has_parent).await else { return };
     if supervision.with_workers.get() {
-        for worker in world.workers_of(process.host) {
+        let start = |work: LocalBoxFuture<'static, ()>| {
             process.working.set(process.working.get() + 1);
-            let work = workload::work(Rc::clone(&world), owner, Rc::clone(&volume), worker);
-            world
-                .executor
-                .spawn(owner, until_recovered(Rc::clone(&world), Rc::clone(&process), work));
+            let work = until_recovered(Rc::clone(&world), Rc::clone(&process), work);
+            world.executor.spawn(owner, work);
+        };
+        for worker in world.workers_of(process.host) {
+            start(Box::pin(workload::work(Rc::clone(&world), owner, Rc::clone(&volume), worker)));
+        }
+        for file in 0..world.guests.files() {
+            start(Box::pin(guests::export(Rc::clone(&world), owner, Rc::clone(&volume), file)));
         }
     }
     if supervision.visits.get() > 0 {

@@ -11,6 +11,7 @@
 //! | `world`, `host` | starting and ending processes |
 //! | `model` | the results that reads may return |
 //! | `workload` | operations, each checked against the model |
+//! | `guests` | virtual machines on exports, which outlive their daemons |
 //! | `checkers` | rules checked on the LUN's requests and contents |
 //! | `schedule` | one run, from seed to verdict |
 //! | `story` | the events behind a finding |
@@ -24,6 +25,7 @@ pub mod enumerate;
 pub mod executor;
 pub mod fence;
 pub mod finding;
+pub mod guests;
 pub mod host;
 pub mod lun;
 pub mod model;

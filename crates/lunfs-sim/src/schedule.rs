@@ -129,6 +129,7 @@ impl Run<'_> {
         let world = &self.world;
         world.pace.set(self.parameters.pace);
         world.kinds.borrow_mut().clone_from(&self.parameters.kinds);
+        world.guests.options.set(self.parameters.guests);
         world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;
@@ -164,6 +165,7 @@ impl Run<'_> {
         let rng = SeededRng::stream(parameters.world.seed, "schedule");
         let end = world.executor.now() + parameters.duration;
         world.lun.set_rates(parameters.rates);
+        world.guests.has_faults.set(true);
         let mut events = 0;
         let is_running = || world.executor.now() < end && !self.is_over();
         while is_running() && world.operations() < parameters.operations_max {
@@ -182,6 +184,7 @@ impl Run<'_> {
             }
         }
         world.lun.set_rates(Rates::NONE);
+        world.guests.has_faults.set(false);
     }
 
     fn target_claimers(&self) {
@@ -546,6 +549,7 @@ impl Run<'_> {
                 let volume = Rc::clone(&volume);
                 audit::audit_as(Rc::clone(&inside), owner, volume, worker).await;
             }
+            crate::guests::audit(&inside, owner, &volume).await;
         });
         if !self.is_over() {
             check_offline(world, "after the final audit");

@@ -123,6 +123,22 @@ stats! {
     stale_range_locks,
     /// Revocations of cache grants.
     revocations,
+    /// Writes of guests that went straight to the LUN.
+    guest_overwrites,
+    /// Writes of guests that went through the volume.
+    guest_writes_logged,
+    /// Daemons killed at a change of a redo log.
+    deaths_at_redo_log,
+    /// Guests that outlived their daemon and were admitted again.
+    guests_resumed,
+    /// Guests that were refused instead.
+    guests_refused,
+    /// Guests that found the writer lock taken.
+    guests_kept_out,
+    /// Guests that were admitted after a migration.
+    guests_migrated,
+    /// Guests that were refused after one.
+    migrations_refused,
     /// Bytes compared with the model.
     bytes_checked,
 }

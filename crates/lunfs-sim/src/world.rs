@@ -17,6 +17,7 @@ use crate::clock::HostClock;
 use crate::executor::{Ended, Executor, Owner};
 use crate::fence::HostFence;
 use crate::finding::Findings;
+use crate::guests::Guests;
 use crate::lun::{HostLun, LunModel, SharedLun};
 use crate::model::Model;
 use crate::rng::SeededRng;
@@ -140,6 +141,8 @@ pub struct World {
     pub progress: Rc<Progress>,
     /// The workload's initial files and directories.
     pub fixture: RefCell<Fixture>,
+    /// The virtual machines.
+    pub guests: Guests,
     /// How busy workers are.
     pub pace: Cell<Pace>,
     /// The kind of each worker.
@@ -188,6 +191,7 @@ impl World {
             counters: Cell::default(),
             progress,
             fixture: RefCell::default(),
+            guests: Guests::default(),
             pace: Cell::new(Pace { think: 10_000_000, across: 40, names: NAMES_MAX }),
             kinds: RefCell::default(),
             corrupts_reads: Cell::new(false),
@@ -491,6 +495,7 @@ impl World {
 
     /// Drops tasks, timers and volumes to break reference cycles.
     pub fn close(&self) {
+        self.guests.has_faults.set(false);
         self.executor.clear();
         for process in self.processes.borrow().values() {
             process.volume.borrow_mut().take();

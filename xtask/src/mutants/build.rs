@@ -40,6 +40,8 @@ const CHANGED: &[&str] = &[
     "data/",
     "inode/",
     "vdisk/merge",
+    // Exports.
+    "export/",
 ];
 const CHECK_ROUNDS_MAX: u32 = 20;
 const SWITCH: &str = include_str!("switch.rs");

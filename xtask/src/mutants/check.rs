@@ -93,9 +93,10 @@ fn list(sources: &Sources, build: &Build, options: &Options) -> Result<Vec<Check
         }
     }
     if let Some(simulator) = &build.simulator {
+        let kind = if options.guests { "--guests" } else { "--short" };
         let short = (0..options.seeds)
             .step_by(SHORT_WORLDS_PER_CHECK)
-            .map(|seed| format!("--short --from {seed} --seeds {SHORT_WORLDS_PER_CHECK}"));
+            .map(|seed| format!("{kind} --from {seed} --seeds {SHORT_WORLDS_PER_CHECK}"));
         for worlds in short.chain((0..options.long_seeds).map(|seed| format!("--seed {seed}"))) {
             let (name, arguments) = (format!("lunfs-sim {worlds}"), worlds + " --no-shrink");
             checks.push(check(simulator, &name, &arguments, &["crates/lunfs-sim/src/"]));

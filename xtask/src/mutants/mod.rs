@@ -67,6 +67,9 @@ pub struct Options {
     /// Number of short simulator worlds
     #[arg(long, value_name = "N", default_value_t = 300)]
     seeds: u64,
+    /// Give each of them guests on exports
+    #[arg(long)]
+    guests: bool,
     /// Number of full-length simulator worlds
     #[arg(long, value_name = "N", default_value_t = 0)]
     long_seeds: u64,

@@ -6,6 +6,7 @@
 use lunfs_format::Timing;
 
 use super::array::ArrayParameters;
+use crate::guests::GuestOptions;
 use crate::lun::LunModel;
 use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::lun::medium::InitialContents;
@@ -31,6 +32,8 @@ pub struct Parameters {
     pub mode: Mode,
     /// Present if the LUN is an array that several machines share.
     pub array: Option<ArrayParameters>,
+    /// Present if virtual machines use exports.
+    pub guests: Option<GuestOptions>,
     /// The density of operations and faults.
     pub tempo: Tempo,
     /// Slots of the volume.
@@ -193,6 +196,9 @@ pub struct Reduction {
     /// Run only short, intense worlds.
     #[arg(long)]
     pub short: bool,
+    /// The same, all with guests on exports.
+    #[arg(long)]
+    pub guests: bool,
     /// Run every world on an array with persistent reservations.
     #[arg(long)]
     pub array: bool,
@@ -223,6 +229,7 @@ impl Reduction {
     /// Formats the overrides as command-line arguments, each preceded by a space.
     pub fn arguments(&self) -> String {
         let mut line = String::from(if self.short { " --short" } else { "" });
+        line.push_str(if self.guests { " --guests" } else { "" });
         line.push_str(if self.array { " --array" } else { "" });
         line.push_str(if self.intents { " --intents" } else { "" });
         let numbers = [
@@ -256,8 +263,10 @@ impl Reduction {
 
     /// Applies the overrides to `parameters`.
     pub fn apply(&self, parameters: &mut Parameters) {
-        if self.short {
-            *parameters = Parameters::draw_short(parameters.world.seed).sometimes_on_array();
+        if self.short || self.guests {
+            let short = Parameters::draw_short(parameters.world.seed);
+            *parameters =
+                if self.guests { short.with_guests() } else { short }.sometimes_on_array();
         }
         if self.array || self.intents {
             *parameters = parameters.clone().on_array();
@@ -309,6 +318,7 @@ impl Parameters {
             },
             mode,
             array: None,
+            guests: None,
             tempo,
             slots,
             timing: if rng.percent(70) { Timing::FAST } else { Timing::CALM },

@@ -6,11 +6,14 @@
 use lunfs_format::Timing;
 
 use super::parameters::{Event, GROUP, Mode, Parameters, Tempo};
+use crate::guests::GuestOptions;
 use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::rng::SeededRng;
 use crate::workload::Pace;
 use crate::workload::kinds::Kind;
 
+/// Percentage of short runs with guests.
+const GUEST_SHARE: u32 = 20;
 const KINDS: [Kind; 8] = [
     Kind::Database,
     Kind::Database,
@@ -36,7 +39,7 @@ impl Parameters {
         let main = *rng.pick(&KINDS);
         let kind = |_| if rng.percent(70) { main } else { *rng.pick(&Kind::ALL) };
         let rates = if rng.percent(25) { Rates::draw(&rng) } else { Rates::NONE };
-        Parameters {
+        let drawn = Parameters {
             mode: Mode::Sound,
             tempo: Tempo::Short,
             slots: 64,
@@ -61,6 +64,14 @@ impl Parameters {
             disturb_claims: *rng.pick(&[0, 0, 0, 60]),
             restart_max: 100 * MILLISECOND,
             ..long
-        }
+        };
+        if rng.percent(GUEST_SHARE) { drawn.with_guests() } else { drawn }
+    }
+
+    /// The same short run with guests. Its workers slow down, since their syncs would cover for the
+    /// redo log.
+    pub(super) fn with_guests(self) -> Parameters {
+        let pace = Pace { think: self.pace.think.max(200 * MILLISECOND), ..self.pace };
+        Parameters { guests: Some(GuestOptions::draw(self.world.seed)), pace, ..self }
     }
 }

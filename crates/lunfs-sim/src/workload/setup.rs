@@ -5,6 +5,7 @@ use lunfs_core::{FileKind, Result, SetAttr, Volume};
 use super::Fixture;
 use super::naming::new;
 use crate::executor::Owner;
+use crate::guests;
 use crate::model::file::Change;
 use crate::world::World;
 
@@ -61,6 +62,7 @@ pub async fn set_up(
         }
         fixture.pairs.push([pair[0], pair[1]]);
     }
+    guests::set_up(world, volume).await?;
     let tick = world.model.tick();
     volume.sync().await?;
     world.model.synced(owner, tick, &[]);

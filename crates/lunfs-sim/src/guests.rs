@@ -1,0 +1,210 @@
+//! Guests: virtual machines that use the core's exports, and outlive the daemons that serve them.
+//!
+//! ```text
+//!  boot --> waits --admitted--> connected --its daemon dies or restarts--> waits ...
+//!             |                     '--migrates--> a new process waits on any host
+//!             '--refused, killed, machine down--> gone; its unflushed writes may be lost
+//! ```
+//!
+//! Findings:
+//! - R23: a guest reads anything but its last acknowledged write, or a new guest anything older
+//!   than the last flush. Breaches of R24, and early migrations, end this way too.
+//! - R25: a guest resumes although another has written, or is refused without a reason.
+//! - R26: a guest is admitted beside a writer, or refused after a clean migration.
+
+mod connection;
+mod contents;
+mod daemon;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use lunfs_core::export::machine::Client;
+use lunfs_core::export::{Attachment, Origin};
+use lunfs_core::{FileId, FileKind, Result, SetAttr, Volume};
+use lunfs_testkit::MemoryMachine;
+
+use crate::executor::Owner;
+use crate::lun::faults::MILLISECOND;
+use crate::rng::{SeededRng, mix};
+use crate::workload::new_file;
+use crate::world::World;
+use contents::{Contents, DISK_SIZE, windows};
+pub use daemon::export;
+
+/// How the guests of a run behave.
+#[derive(Clone, Copy, Debug)]
+pub struct GuestOptions {
+    /// The number of exported files.
+    pub files: usize,
+    /// Bytes in each half of a redo log.
+    half_len: u64,
+    /// Requests that a guest has in flight.
+    depth: usize,
+    /// Mean pause between two of them, in nanoseconds.
+    think: u64,
+    /// Percentage of flushes among them.
+    flushes: u32,
+    /// Per million: a second guest starts on the disk of one that waits.
+    rivals: u32,
+    /// Per million changes of a redo log: its daemon dies before it, or in its middle.
+    deaths: u32,
+    /// Per million: an append to a redo log fails.
+    failed_appends: u32,
+}
+
+impl GuestOptions {
+    /// Draws the guests of a seed.
+    pub fn draw(seed: u64) -> GuestOptions {
+        let rng = SeededRng::stream(seed, "guests");
+        GuestOptions {
+            files: *rng.pick(&[1, 1, 2]),
+            half_len: *rng.pick(&[20 << 10, 64 << 10, 1 << 20]),
+            depth: *rng.pick(&[1, 2, 4]),
+            think: *rng.pick(&[1, 5, 40]) * MILLISECOND / 2,
+            flushes: *rng.pick(&[1, 8, 25]),
+            rivals: *rng.pick(&[0, 0, 20_000, 200_000]),
+            deaths: *rng.pick(&[10_000, 30_000]),
+            failed_appends: *rng.pick(&[0, 0, 100_000]),
+        }
+    }
+}
+
+/// The guests of a world, and what outlives their daemons.
+#[derive(Default)]
+pub struct Guests {
+    /// `None`: the run has no guests.
+    pub options: Cell<Option<GuestOptions>>,
+    /// Daemons die at changes of their logs, and appends fail.
+    pub has_faults: Cell<bool>,
+    disks: RefCell<Vec<Rc<Disk>>>,
+    /// By boot ID.
+    machines: RefCell<BTreeMap<[u8; 16], Rc<MemoryMachine>>>,
+}
+
+/// An exported disk or plain file.
+struct Disk {
+    id: FileId,
+    contents: Contents,
+    /// Those that run, connected or not.
+    vms: RefCell<Vec<Rc<Vm>>>,
+    /// The daemon with a connection. Only one guest at a time tries to connect.
+    served_by: Cell<Option<Owner>>,
+    /// That daemon and a number, while the connection has the writer lock and submits requests.
+    writer: Cell<Option<(Owner, u64)>>,
+    /// Another daemon, at which a guest tries to start meanwhile.
+    contested_by: Cell<Option<Owner>>,
+}
+
+/// The process of a guest.
+struct Vm {
+    client: Client,
+    /// Numbers the guests by their start. A migration keeps it.
+    guest: u64,
+    host: usize,
+    /// Of its machine; unknown before its first connection.
+    boot: Cell<Option<[u8; 16]>>,
+    attachment: Attachment,
+    origin: Cell<Origin>,
+    /// Its source has stopped without an error, and it has not asked for admission yet.
+    is_handed_over: Cell<bool>,
+    /// A redo log lists it, so it must resume intact or not at all.
+    is_logged: Cell<bool>,
+    /// The file lists it too, so the loss of that log must be noticed.
+    is_listed: Cell<bool>,
+    /// Since its last admission, another guest has tried to connect.
+    has_rival: Cell<bool>,
+    /// That guest has an acknowledged write.
+    is_stale: Cell<bool>,
+}
+
+impl Guests {
+    /// The number of exported files.
+    pub fn files(&self) -> usize {
+        self.disks.borrow().len()
+    }
+
+    fn machine(&self, boot: [u8; 16]) -> Rc<MemoryMachine> {
+        let half_len = self.options.get().expect("the run has guests").half_len;
+        let mut machines = self.machines.borrow_mut();
+        // A real boot ID is random, which the seal of a log relies on.
+        let id = u128::from_le_bytes(boot);
+        let random = u128::from(mix(id as u64 ^ mix((id >> 64) as u64))).to_le_bytes();
+        Rc::clone(machines.entry(boot).or_insert_with(|| MemoryMachine::new(random, half_len)))
+    }
+
+    /// Ends a guest's process.
+    fn kill(&self, disk: &Disk, vm: &Vm) {
+        disk.vms.borrow_mut().retain(|it| it.client != vm.client);
+        if let Some(boot) = vm.boot.get() {
+            self.machine(boot).processes.borrow_mut().remove(&vm.client.pid);
+        }
+    }
+}
+
+impl Disk {
+    /// Starts a process on a host: a new guest, or the destination of `source`.
+    fn start_vm(&self, world: &World, host: usize, source: Option<&Vm>) -> Rc<Vm> {
+        let pid = world.model.tick();
+        let drawn = *world.rng.pick(&[Attachment::Client, Attachment::Guest]);
+        let vm = Rc::new(Vm {
+            client: Client { pid, start: 1, socket: self.id.addr.0 },
+            guest: source.map_or(pid, |source| source.guest),
+            host,
+            boot: Cell::new(None),
+            attachment: source.map_or(drawn, |source| source.attachment),
+            origin: Cell::new(source.map_or(Origin::Boot, |_| Origin::Migration)),
+            is_handed_over: Cell::new(false),
+            is_logged: Cell::new(false),
+            is_listed: Cell::new(false),
+            has_rival: Cell::new(false),
+            is_stale: Cell::new(false),
+        });
+        self.vms.borrow_mut().push(Rc::clone(&vm));
+        vm
+    }
+
+    fn others(&self, vm: &Vm) -> Vec<Rc<Vm>> {
+        self.vms.borrow().iter().filter(|it| it.client != vm.client).cloned().collect()
+    }
+}
+
+/// Creates the exported files; most are disks.
+pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
+    for number in 0..world.guests.options.get().map_or(0, |options| options.files) {
+        let (root, name, new) = (volume.root(), format!("vm{number}"), new_file(FileKind::File));
+        let id = if world.rng.percent(75) {
+            volume.disks.create_disk(root, name.as_bytes(), new, DISK_SIZE).await?.id
+        } else {
+            let id = volume.dirs.create(root, name.as_bytes(), new).await?.id;
+            volume
+                .files
+                .setattr(id, SetAttr { size: Some(DISK_SIZE), ..SetAttr::default() })
+                .await?;
+            id
+        };
+        let (contents, vms, served_by, writer, contested_by) = Default::default();
+        world.guests.disks.borrow_mut().push(Rc::new(Disk {
+            id,
+            contents,
+            vms,
+            served_by,
+            writer,
+            contested_by,
+        }));
+    }
+    Ok(())
+}
+
+/// Checks that each file has all flushed writes, once no daemon is left.
+pub async fn audit(world: &World, owner: Owner, volume: &Volume) {
+    let disks = world.guests.disks.borrow().clone();
+    for (disk, window) in disks.iter().flat_map(|disk| windows().map(move |it| (disk, it))) {
+        let read = volume.data.read(disk.id, window.start, (window.end - window.start) as usize);
+        let checked = read.await.map_err(|error| format!("audit of a guest's disk: {error}"));
+        if let Err(what) = checked.and_then(|it| disk.contents.check(u64::MAX, &window, &it)) {
+            world.findings.add(owner, what);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The requests of an admitted guest. An NBD client's run on the core thread. A vhost-user-blk
+//! guest first tries direct I/O with a map cache of its own, as its thread does.
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use lunfs_core::env::Clock as _;
+use lunfs_core::export::redo_log::RedoLog;
+use lunfs_core::export::{Attachment, BlockFile};
+use lunfs_core::{DirectGrant, Kind, MapCache, Result, is_whole_blocks};
+
+use super::Vm;
+use super::contents::{EXTENT, ZEROES, bytes, windows};
+use super::daemon::Export;
+use crate::lun::HostLun;
+
+pub(super) struct Connection<'a> {
+    export: &'a Export,
+    file: &'a BlockFile,
+    log: &'a RedoLog,
+    vm: &'a Vm,
+    lun: HostLun,
+    cache: Arc<MapCache>,
+    /// The ranges of the requests in flight.
+    busy: RefCell<Vec<Range<u64>>>,
+    /// Requests until it disconnects.
+    left: Cell<u64>,
+}
+
+impl<'a> Connection<'a> {
+    pub fn new(export: &'a Export, (file, log): (&'a BlockFile, &'a RedoLog), vm: &'a Vm) -> Self {
+        let Export { world, owner, rng, .. } = export;
+        let lun = HostLun::new(&world.lun, *owner, world.clock(vm.host));
+        let (cache, busy, left) = (Arc::default(), RefCell::default(), Cell::new(rng.around(80)));
+        Connection { export, file, log, vm, lun, cache, busy, left }
+    }
+
+    /// Returns when the guest disconnects, or the daemon is about to unmount.
+    pub async fn run(&self) {
+        for window in windows() {
+            self.read(window).await;
+        }
+        let Export { world, rng, options, .. } = self.export;
+        let queue = async || {
+            while self.left.get() > 0 && !self.export.is_ending() {
+                self.left.set(self.left.get() - 1);
+                self.request().await;
+                world.count(|stats| stats.operations += 1);
+                world.executor.sleep(rng.around(options.think)).await;
+            }
+        };
+        join_all((0..options.depth).map(|_| queue())).await;
+    }
+
+    async fn request(&self) {
+        let (rng, range) = (&self.export.rng, self.draw_range());
+        if rng.percent(self.export.options.flushes) {
+            return self.flush().await;
+        }
+        if rng.percent(2) && self.file.is_disk {
+            return self.toggle_snapshot().await;
+        }
+        let start = range.start / EXTENT * EXTENT;
+        let (range, kind) = match rng.below(100) {
+            0..2 => (start..start + EXTENT, 0),
+            kind => (range, kind),
+        };
+        if self.busy.borrow().iter().any(|it| it.start < range.end && range.start < it.end) {
+            return;
+        }
+        self.busy.borrow_mut().push(range.clone());
+        match kind {
+            0..7 => self.change(&range, ZEROES).await,
+            7..25 => self.read(range.clone()).await,
+            _ => self.change(&range, self.export.world.model.tick()).await,
+        }
+        self.busy.borrow_mut().retain(|it| *it != range);
+    }
+
+    fn draw_range(&self) -> Range<u64> {
+        let rng = &self.export.rng;
+        let window = rng.pick(&Vec::from_iter(windows())).clone();
+        let unit = if rng.percent(85) { 4096 } else { 512 };
+        let start = window.start + rng.below((window.end - window.start) / unit) * unit;
+        start..window.end.min(start + rng.pick(&[1, 1, 2, 4]) * unit)
+    }
+
+    async fn change(&self, range: &Range<u64>, value: u64) {
+        let (Export { world, owner, disk, rng, .. }, guest) = (self.export, self.vm.guest);
+        world.log(*owner, || format!("guest {guest} submits write {value} to {range:?}"));
+        disk.contents.begin(guest, range, value);
+        let changing = async {
+            match value {
+                ZEROES => {
+                    self.file.zero(range.start, range.end - range.start, rng.percent(30)).await
+                }
+                _ => self.write(range, bytes(value, range)).await,
+            }
+        };
+        if self.export.attempt("a guest's write", changing).await.is_some() {
+            world.log(*owner, || format!("guest {guest} has written {value} to {range:?}"));
+            disk.contents.acknowledge(range, world.model.tick());
+            disk.others(self.vm).iter().for_each(|other| other.is_stale.set(true));
+            self.vm.is_logged.set(self.log.owns_file());
+        }
+    }
+
+    async fn write(&self, range: &Range<u64>, mut data: Vec<u8>) -> Result<()> {
+        if let Some(grant) = self.grant(range, true).await? {
+            let has_missed = matches!(grant, DirectGrant::Mapped(_));
+            let unwritten = self.file.volume.data.write_direct(&self.lun, grant, data).await?;
+            if has_missed {
+                self.file.fill_cache(&self.cache, (range.clone(), true)).await;
+            }
+            let Some(unwritten) = unwritten else { return self.count_write(true) };
+            data = unwritten;
+        }
+        self.count_write(self.file.write(Some(&self.lun), range.start, data).await?)
+    }
+
+    fn count_write(&self, is_direct: bool) -> Result<()> {
+        self.export.world.count(|stats| match is_direct {
+            true => stats.guest_overwrites += 1,
+            false => stats.guest_writes_logged += 1,
+        });
+        Ok(())
+    }
+
+    /// The grant of a guest thread. `None`: the core thread executes the request.
+    async fn grant(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectGrant>> {
+        if self.vm.attachment == Attachment::Client || !is_whole_blocks(range) {
+            return Ok(None);
+        }
+        let now = self.export.world.clock(self.vm.host).now();
+        match self.cache.begin(range.clone(), is_write, now) {
+            Some(cached) => Ok(Some(DirectGrant::Cached(cached))),
+            None => Ok(self.file.map_direct(range.clone(), is_write).await?.map(DirectGrant::from)),
+        }
+    }
+
+    async fn read(&self, range: Range<u64>) {
+        let (Export { world, owner, disk, .. }, data) = (self.export, &self.file.volume.data);
+        let reading = async {
+            let pieces = match self.grant(&range, false).await? {
+                Some(grant) => data.read_direct(&self.lun, grant).await?,
+                None => self.file.read_direct(&self.lun, range.clone()).await?,
+            };
+            match pieces {
+                Some(pieces) => Ok(pieces.concat()),
+                None => data.read(disk.id, range.start, (range.end - range.start) as usize).await,
+            }
+        };
+        let Some(read) = self.export.attempt("a guest's read", reading).await else { return };
+        if let Err(what) = disk.contents.check(self.vm.guest, &range, &read) {
+            world.findings.add(*owner, what);
+        }
+    }
+
+    async fn flush(&self) {
+        let (Export { world, owner, disk, .. }, guest) = (self.export, self.vm.guest);
+        let tick = world.model.tick();
+        if self.export.attempt("a guest's flush", self.file.flush_for_client()).await.is_some() {
+            world.log(*owner, || format!("guest {guest} has flushed up to {tick}"));
+            disk.contents.flushed(guest, tick);
+        }
+    }
+
+    /// After a snapshot every write is a first one again, and its deletion starts a merge.
+    async fn toggle_snapshot(&self) {
+        let (disks, id) = (&self.file.volume.disks, self.file.id);
+        let toggling = async {
+            let toggled = match disks.snapshot_all(&[(id, b"s")]).await {
+                Err(e) if e.kind == Kind::Exists => disks.delete_snapshot(id, b"s").await.map(drop),
+                taken => taken.map(drop),
+            };
+            toggled.or_else(|e| if e.kind == Kind::NotFound { Ok(()) } else { Err(e) })
+        };
+        self.export.attempt("a snapshot under a guest", toggling).await;
+    }
+}

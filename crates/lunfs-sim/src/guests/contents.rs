@@ -1,0 +1,116 @@
+//! The values that each sector of a guest's disk may have.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use lunfs_format::SECTOR;
+
+/// Bytes of an extent.
+pub const EXTENT: u64 = 256 << 10;
+pub const DISK_SIZE: u64 = 4 * EXTENT;
+/// The value of a sector of zeroes. Any other is the number of a write.
+pub const ZEROES: u64 = 0;
+
+/// The ranges that guests write. Each spans two extents.
+pub fn windows() -> impl Iterator<Item = Range<u64>> {
+    [EXTENT, 3 * EXTENT].into_iter().map(|middle| middle - (24 << 10)..middle + (24 << 10))
+}
+
+/// A change of one sector, which may or may not have taken effect until it is acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct Version {
+    value: u64,
+    guest: u64,
+    acknowledged: Option<u64>,
+}
+
+/// By offset: the sector's last durable version and all later ones.
+pub struct Contents(RefCell<BTreeMap<u64, Vec<Version>>>);
+
+impl Default for Contents {
+    fn default() -> Contents {
+        let first = Version { value: ZEROES, guest: 0, acknowledged: None };
+        let sectors = windows().flat_map(|window| window.step_by(SECTOR));
+        Contents(RefCell::new(sectors.map(|at| (at, vec![first])).collect()))
+    }
+}
+
+/// The bytes of a write.
+pub fn bytes(value: u64, range: &Range<u64>) -> Vec<u8> {
+    let sector = |at: u64| match value {
+        ZEROES => vec![0; SECTOR],
+        _ => [value, at].map(u64::to_le_bytes).concat().repeat(SECTOR / 16),
+    };
+    range.clone().step_by(SECTOR).map(sector).collect::<Vec<_>>().concat()
+}
+
+impl Contents {
+    fn each(&self, range: &Range<u64>, change: impl FnMut(&mut Vec<Version>)) {
+        self.0.borrow_mut().range_mut(range.clone()).map(|(_, versions)| versions).for_each(change);
+    }
+
+    /// A guest submits a change. None of its other requests overlaps it.
+    pub fn begin(&self, guest: u64, range: &Range<u64>, value: u64) {
+        self.each(range, |versions| versions.push(Version { value, guest, acknowledged: None }));
+    }
+
+    /// That change is acknowledged.
+    pub fn acknowledge(&self, range: &Range<u64>, tick: u64) {
+        self.each(range, |all| all.last_mut().expect("it has begun").acknowledged = Some(tick));
+    }
+
+    /// A flush that the guest submitted at `tick` has succeeded.
+    pub fn flushed(&self, guest: u64, tick: u64) {
+        self.each(&(0..DISK_SIZE), |versions| {
+            versions.drain(..last_acknowledged(versions, guest, tick));
+        });
+    }
+
+    /// Checks a read. A guest sees its own acknowledged changes, whatever earlier guests left, and
+    /// nothing of later ones.
+    pub fn check(&self, guest: u64, range: &Range<u64>, read: &[u8]) -> Result<(), String> {
+        if read.len() as u64 != range.end - range.start {
+            return Err(format!("a guest reads {} bytes of {range:?}", read.len()));
+        }
+        let sectors = self.0.borrow();
+        for ((&at, versions), found) in sectors.range(range.clone()).zip(read.chunks(SECTOR)) {
+            let value = u64::from_le_bytes(*found.first_chunk().expect("a whole sector"));
+            let allowed = &versions[last_acknowledged(versions, guest, u64::MAX)..];
+            let is_allowed = allowed.iter().any(|it| it.value == value && it.guest <= guest);
+            if !is_allowed || found != bytes(value, &(at..at + 1)) {
+                return Err(format!(
+                    "R23: guest {guest} reads write {value} at {at} instead of {allowed:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The index of the last version that was acknowledged to the guest before `tick`, or 0.
+fn last_acknowledged(versions: &[Version], guest: u64, tick: u64) -> usize {
+    let is_match = |it: &Version| it.guest == guest && it.acknowledged.is_some_and(|at| at < tick);
+    versions.iter().rposition(is_match).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_guest_may_miss_a_write_and_only_until_it_is_flushed() {
+        let (contents, sector) = (Contents::default(), EXTENT..EXTENT + 512);
+        let sees = |guest| {
+            [ZEROES, 7].map(|value| contents.check(guest, &sector, &bytes(value, &sector)).is_ok())
+        };
+        contents.begin(2, &sector, 7);
+        assert_eq!([sees(1), sees(2)], [[true, false], [true, true]]);
+        contents.acknowledge(&sector, 10);
+        contents.flushed(2, 9);
+        assert_eq!([sees(2), sees(3)], [[false, true], [true, true]]);
+        contents.flushed(2, 11);
+        assert_eq!(sees(3), [false, true]);
+        assert!(contents.check(3, &sector, &bytes(7, &(0..512))).is_err(), "of another sector");
+    }
+}

@@ -1,0 +1,342 @@
+//! One export of one daemon: the guests that connect to it, and their admission.
+
+use std::cell::Cell;
+use std::future::pending;
+use std::rc::{Rc, Weak};
+
+use lunfs_core::env::IoFuture;
+use lunfs_core::export::redo_log::{LogLocation, RedoLog, WaitingVm, sweep};
+use lunfs_core::export::{Admission, Attachment, BlockFile, Guest, Origin, Writable};
+use lunfs_core::{Error, Kind, Volume};
+use lunfs_testkit::Daemon;
+
+use super::connection::Connection;
+use super::{Disk, GuestOptions, Vm};
+use crate::executor::Owner;
+use crate::lun::faults::MILLISECOND;
+use crate::rng::SeededRng;
+use crate::world::{Death, Process, World};
+
+/// The tasks and the faults of a daemon's redo log.
+struct LogFaults {
+    world: Weak<World>,
+    owner: Owner,
+    options: GuestOptions,
+    /// It has died within its current poll. Nothing that it does from then on takes effect.
+    is_dying: Cell<bool>,
+}
+
+impl LogFaults {
+    fn hits(&self, rate: u32) -> Option<Rc<World>> {
+        self.world.upgrade().filter(|world| world.guests.has_faults.get() && world.rng.hits(rate))
+    }
+
+    fn maybe_die(&self) -> bool {
+        let Some(world) = self.hits(self.options.deaths) else { return false };
+        self.is_dying.set(true);
+        let (now, owner, executor) = (world.executor.now(), self.owner, Rc::clone(&world.executor));
+        // The LUN holds back the requests of a paused process, and drops them at its death.
+        executor.pause(owner, now + 1);
+        executor.at(now, move || {
+            world.count(|stats| stats.deaths_at_redo_log += 1);
+            world.kill(owner, Death::Crashed);
+        });
+        true
+    }
+
+    fn is_alive(&self) -> bool {
+        !self.is_dying.get() && self.world.upgrade().is_some_and(|it| it.is_alive(self.owner))
+    }
+}
+
+impl Daemon for LogFaults {
+    fn spawn(&self, task: IoFuture<()>) {
+        let Some(world) = self.world.upgrade() else { return };
+        let longest = *world.rng.pick(&[0, MILLISECOND / 10, 2 * MILLISECOND]);
+        let delay = world.executor.sleep(world.rng.below(longest));
+        world.executor.spawn(self.owner, async move {
+            delay.await;
+            task.await;
+        });
+    }
+
+    fn reaches_next_change(&self) -> bool {
+        self.is_alive() && !self.maybe_die()
+    }
+
+    fn appended_len(&self, len: u64) -> u64 {
+        let is_torn = self.maybe_die() || self.hits(self.options.failed_appends).is_some();
+        self.world.upgrade().filter(|_| is_torn).map_or(len, |world| world.rng.below(len))
+    }
+}
+
+pub(super) struct Export {
+    pub world: Rc<World>,
+    pub owner: Owner,
+    pub disk: Rc<Disk>,
+    pub rng: SeededRng,
+    pub options: GuestOptions,
+    process: Rc<Process>,
+    faults: Rc<LogFaults>,
+    location: LogLocation,
+}
+
+/// Exports the file of this index until the process unmounts or dies.
+pub async fn export(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
+    let (process, disk) = (world.host_process(owner), world.guests.disks.borrow()[index].clone());
+    let options = world.guests.options.get().expect("the run has guests");
+    let is_dying = Cell::new(false);
+    let faults = Rc::new(LogFaults { world: Rc::downgrade(&world), owner, options, is_dying });
+    let machine = world.guests.machine(process.boot).seen_by(Rc::<LogFaults>::clone(&faults));
+    let location = LogLocation { machine, path: format!("log{index}").into() };
+    let rng = world.rng.fork();
+    let export = Export { world, owner, disk, rng, options, process, faults, location };
+    sweep(&export.location.machine);
+    if let Some(vm) = WaitingVm::at(export.location.clone(), export.disk.id) {
+        vm.refuse_if_restored(&volume).await;
+    }
+    export.serve(&volume, 1 + index as u64).await;
+    export.process.working.set(export.process.working.get() - 1);
+}
+
+impl Export {
+    async fn serve(&self, volume: &Rc<Volume>, number: u64) {
+        let redo_log = Rc::new(RedoLog::new(self.location.clone()));
+        while !self.is_ending() {
+            let writable = Writable { redo_log: Rc::clone(&redo_log), writer_lock: Some(number) };
+            let opening =
+                BlockFile::open(volume, &self.location.machine, self.disk.id, Some(writable));
+            let file = self.attempt("export", opening).await;
+            while let Some(file) = file.as_ref().filter(|_| !self.is_ending()) {
+                if let Some(vm) = self.next_vm() {
+                    self.disk.served_by.set(Some(self.owner));
+                    self.connect((file, &redo_log), &vm).await;
+                    self.disk.served_by.set(None);
+                } else if self.rng.hits(self.options.rivals) {
+                    self.contest(file).await;
+                }
+                self.world.executor.sleep(self.rng.below(50 * MILLISECOND)).await;
+            }
+            // The release of the writer lock follows in the background.
+            self.world.executor.sleep(10 * MILLISECOND).await;
+        }
+    }
+
+    pub fn is_ending(&self) -> bool {
+        self.process.leave.is_raised() || self.world.is_idle.get()
+    }
+
+    fn is_serving(&self, daemon: Option<Owner>) -> bool {
+        let world = &self.world;
+        daemon.is_some_and(|by| world.is_alive(by) && !world.is_recovered(&world.host_process(by)))
+    }
+
+    /// Starts a guest here while another daemon's guest writes, which must keep it out.
+    async fn contest(&self, file: &BlockFile) {
+        let (world, disk, writer) = (&self.world, &self.disk, self.disk.writer.get());
+        let is_writing = || disk.writer.get() == writer && self.is_serving(writer.map(|it| it.0));
+        if !is_writing() || self.is_serving(disk.contested_by.get()) {
+            return;
+        }
+        disk.contested_by.set(Some(self.owner));
+        let (vm, guest) = (disk.start_vm(world, self.process.host, None), file.new_guest());
+        vm.has_rival.set(true);
+        self.announce(&vm);
+        if self.attempt("enter", file.enter(Some(vm.client), Attachment::Guest)).await.is_some() {
+            let admission =
+                self.attempt("start_guest", file.start_guest(&guest, Origin::Boot)).await;
+            if admission == Some(Admission::Admitted) && is_writing() {
+                self.report(26, &vm, "is admitted beside a writer");
+            }
+            world.count(|stats| stats.guests_kept_out += u64::from(is_writing()));
+            file.end_guest(&guest).await;
+            file.exit(Some(vm.client)).await;
+        }
+        world.guests.kill(disk, &vm);
+        disk.contested_by.set(None);
+    }
+
+    /// The guest's process is about to connect to this daemon.
+    fn announce(&self, vm: &Vm) {
+        vm.boot.set(Some(self.process.boot));
+        self.world.guests.machine(self.process.boot).processes.borrow_mut().insert(vm.client.pid);
+        self.disk.others(vm).iter().for_each(|other| other.has_rival.set(true));
+    }
+
+    /// The guest that connects now, if any. Guests also die and migrate while they wait.
+    fn next_vm(&self) -> Option<Rc<Vm>> {
+        let (world, disk, Process { host, boot, .. }) = (&self.world, &self.disk, &*self.process);
+        if [&disk.served_by, &disk.contested_by].iter().any(|by| self.is_serving(by.get())) {
+            return None;
+        }
+        let before = disk.vms.borrow().clone();
+        for vm in before.into_iter().filter(|vm| vm.host == *host) {
+            let has_rebooted = vm.boot.get().is_some_and(|own| own != *boot);
+            let is_unprotected = vm.has_rival.get() && !vm.is_logged.get();
+            if has_rebooted || is_unprotected || self.rng.percent(3) {
+                world.guests.kill(disk, &vm);
+            }
+        }
+        let all = disk.vms.borrow().clone();
+        let is_migrating = all.iter().any(|vm| vm.origin.get() == Origin::Migration);
+        if all.is_empty() || (all.len() < 3 && !is_migrating && self.rng.hits(self.options.rivals))
+        {
+            return Some(disk.start_vm(world, *host, None));
+        }
+        let vm = Some(Rc::clone(self.rng.pick(&all))).filter(|vm| vm.host == *host)?;
+        // QEMU completes a migration although the daemon is dead.
+        (!(self.rng.percent(5) && self.migrate(&vm, false))).then_some(vm)
+    }
+
+    fn may_migrate(&self, vm: &Vm) -> bool {
+        let is_alone = !vm.has_rival.get() && self.disk.others(vm).is_empty();
+        is_alone && vm.attachment == Attachment::Guest && vm.origin.get() == Origin::SameProcess
+    }
+
+    /// Moves the guest to a new process on any host, if it may.
+    fn migrate(&self, vm: &Vm, is_handed_over: bool) -> bool {
+        let may_migrate = self.may_migrate(vm);
+        if may_migrate {
+            self.world.guests.kill(&self.disk, vm);
+            let host = self.rng.index(self.world.options.hosts);
+            self.disk.start_vm(&self.world, host, Some(vm)).is_handed_over.set(is_handed_over);
+        }
+        may_migrate
+    }
+
+    /// Serves one connection.
+    async fn connect(&self, (file, log): (&BlockFile, &RedoLog), vm: &Vm) {
+        if !self.enter(file, vm).await {
+            return;
+        }
+        vm.is_logged.set(log.owns_file());
+        vm.is_listed.set(log.owns_file());
+        let guest = file.new_guest();
+        if vm.attachment == Attachment::Client || self.start(file, &guest, vm).await {
+            vm.origin.set(Origin::SameProcess);
+            vm.has_rival.set(false);
+            let has_lock = file.is_disk || vm.attachment == Attachment::Guest;
+            self.disk.writer.set(has_lock.then(|| (self.owner, self.world.model.tick())));
+            Connection::new(self, (file, log), vm).run().await;
+            self.disk.writer.set(None);
+            self.stop(file, &guest, vm).await;
+        }
+        file.end_guest(&guest).await;
+        self.confirm_alive().await;
+        vm.is_logged.set(false);
+        vm.is_listed.set(false);
+        let _step = self.world.progress.begin(self.owner, "a guest's exit");
+        file.exit(Some(vm.client)).await;
+        self.confirm_alive().await;
+        if self.rng.percent(30) && vm.origin.get() != Origin::Migration {
+            self.world.guests.kill(&self.disk, vm);
+        }
+    }
+
+    /// Returns whether the guest's process is admitted.
+    async fn enter(&self, file: &BlockFile, vm: &Vm) -> bool {
+        let (world, machine) = (&self.world, self.world.guests.machine(self.process.boot));
+        self.announce(vm);
+        let is_alone = !vm.has_rival.get() && self.disk.others(vm).is_empty();
+        let may_lose_log =
+            is_alone && vm.is_listed.get() && !machine.is_locked(&self.location.path);
+        if may_lose_log && self.rng.percent(4) {
+            world.log(self.owner, || format!("the log of guest {} vanishes", vm.guest));
+            machine.remove(&self.location.path);
+            // It stays refused, but this attempt may not get that far.
+            vm.has_rival.set(true);
+        }
+        let _step = world.progress.begin(self.owner, "a guest's admission");
+        let entered = file.enter(Some(vm.client), vm.attachment).await;
+        self.confirm_alive().await;
+        world.log(self.owner, || format!("guest {} enters: {entered:?}", vm.guest));
+        match entered {
+            Ok(()) if vm.is_stale.get() => self.report(25, vm, "resumes after another writer"),
+            Ok(()) => {
+                world.count(|stats| stats.guests_resumed += u64::from(vm.is_logged.get()));
+                return true;
+            }
+            Err(e) if matches!(e.kind, Kind::Invalid | Kind::Stale) => self.refused(file, vm, &e),
+            Err(error) => self.check_error("enter", &error).await,
+        }
+        false
+    }
+
+    fn refused(&self, file: &BlockFile, vm: &Vm, error: &Error) {
+        let has_no_user = !file.is_disk && self.world.lun.is_array();
+        if vm.is_logged.get() && !vm.has_rival.get() && !has_no_user {
+            self.report(25, vm, &format!("is refused without a reason: {error}"));
+        }
+        self.world.count(|stats| stats.guests_refused += 1);
+        self.world.guests.kill(&self.disk, vm);
+    }
+
+    fn report(&self, rule: u32, vm: &Vm, what: &str) {
+        self.world.findings.add(self.owner, format!("R{rule}: guest {} {what}", vm.guest));
+    }
+
+    /// Returns whether the guest's requests may start.
+    async fn start(&self, file: &BlockFile, guest: &Guest, vm: &Vm) -> bool {
+        let (origin, is_handed_over) = (vm.origin.get(), vm.is_handed_over.take());
+        let admission = self.attempt("start_guest", file.start_guest(guest, origin)).await;
+        self.world.log(self.owner, || format!("guest {}, {origin:?}: {admission:?}", vm.guest));
+        match (admission, origin) {
+            (Some(Admission::Refused), _) if is_handed_over => {
+                self.report(26, vm, "is refused after a clean migration");
+            }
+            (Some(Admission::Refused), Origin::Migration) => {
+                self.world.count(|stats| stats.migrations_refused += 1);
+                self.world.guests.kill(&self.disk, vm);
+            }
+            (Some(Admission::Refused), _) => self.report(26, vm, "is refused without a migration"),
+            (Some(Admission::Admitted), Origin::Migration) => {
+                self.world.count(|stats| stats.guests_migrated += 1);
+            }
+            _ => {}
+        }
+        admission == Some(Admission::Admitted)
+    }
+
+    /// Stops the rings of a guest, as before a pause or a migration.
+    async fn stop(&self, file: &BlockFile, guest: &Guest, vm: &Vm) {
+        if !self.may_migrate(vm) || self.rng.percent(30) {
+            return;
+        }
+        let is_migrating = self.rng.percent(70);
+        // QEMU does not learn of a failure.
+        let stopped = self.attempt("stop_guest", file.stop_guest(guest, is_migrating)).await;
+        if is_migrating {
+            self.migrate(vm, stopped.is_some());
+        }
+    }
+
+    /// Runs an operation that faults may fail. Never returns in a daemon that has ended.
+    pub async fn attempt<T>(
+        &self,
+        what: &'static str,
+        operation: impl Future<Output = Result<T, Error>>,
+    ) -> Option<T> {
+        let _step = self.world.progress.begin(self.owner, what);
+        let result = operation.await;
+        self.confirm_alive().await;
+        if let Err(error) = &result {
+            self.check_error(what, error).await;
+        }
+        result.ok()
+    }
+
+    async fn confirm_alive(&self) {
+        if !self.faults.is_alive() {
+            pending::<()>().await;
+        }
+    }
+
+    async fn check_error(&self, what: &str, error: &Error) {
+        self.world.log(self.owner, || format!("{what}: {:?}: {error}", error.kind));
+        match error.kind {
+            Kind::Stopped => pending().await,
+            Kind::Io | Kind::Busy | Kind::Locked | Kind::NoSpace => {}
+            kind => self.world.findings.add(self.owner, format!("{what} fails: {kind:?}: {error}")),
+        }
+    }
+}
