@@ -2,15 +2,9 @@
 
 use super::{File, Finding};
 
-/// Files that still have a test which returns early.
-const EXCEPTIONS: &[&str] = &[
-    "crates/lunfs-host/src/control/tests.rs",
-    "crates/lunfs-host/src/export/vhost_user_blk/tests.rs",
-];
-
 /// Finds tests that return before their end.
 pub fn check(files: &[File]) -> Vec<Finding> {
-    let files = files.iter().filter(|file| file.is_rust() && !EXCEPTIONS.contains(&&*file.path));
+    let files = files.iter().filter(|file| file.is_rust());
     let what = "a test that returns early passes: use #[test_needs(..)] of lunfs-needs";
     let findings = |file: &File| -> Vec<Finding> {
         early_returns(file).into_iter().map(|line| file.finding(line, what)).collect()

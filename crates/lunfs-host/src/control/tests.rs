@@ -14,12 +14,8 @@ fn paths_outside_a_lunfs_mount_are_refused() {
 
 /// The kernel reuses the device number of an unmounted file system at once, while the old daemon is
 /// still exiting.
-#[test]
+#[lunfs_needs::test_needs(root)]
 fn an_ending_mount_leaves_the_socket_of_its_successor_alone() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: root is needed for {DIRECTORY}");
-        return;
-    }
     crate::scratch::block_on(async {
         // No real mount has this device number.
         let path = socket_path((u32::MAX, std::process::id()));

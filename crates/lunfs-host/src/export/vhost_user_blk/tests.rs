@@ -102,13 +102,10 @@ fn truncated_memory_is_an_error_not_a_crash() {
 
 /// The kernel maps whole huge pages and cannot replace part of one. The handler failed to resolve
 /// the fault, and the daemon died with all its exports.
-#[test]
+#[lunfs_needs::test_needs(huge_pages)]
 fn truncated_huge_page_is_an_error_not_a_crash() {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::HUGETLB;
-    let Ok(file) = rustix::fs::memfd_create("huge", flags).map(File::from) else {
-        eprintln!("skipped: this kernel has no huge pages");
-        return;
-    };
+    let file = File::from(rustix::fs::memfd_create("huge", flags).unwrap());
     let span = Span::map(&file, 0, 4096).unwrap();
     file.set_len(0).unwrap();
     let mut bytes = [1; 4];
