@@ -60,7 +60,7 @@ fn a_live_host_on_another_machine_blocks_mounts() {
             let elsewhere = Env { fence: Rc::new(MemoryFence::default()), ..env.clone() };
             let refused = within(&env, 5_000, mount_after_boot(&elsewhere, "b")).await;
             let refused = refused.map(drop).expect_err("the host is alive");
-            assert_eq!(refused.kind, Kind::Busy);
+            assert_eq!(refused.kind, Kind::Unsupported);
             assert!(refused.what.contains("another machine"), "{refused}");
             sleep(&env, 20_000).await;
             a.dirs.create(a.root(), b"f", file()).await.expect("the host still works");

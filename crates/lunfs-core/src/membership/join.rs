@@ -168,8 +168,8 @@ impl Membership {
         heartbeat.boot != self.options.identity.boot && !self.is_silent(heartbeat)
     }
 
-    /// Fails if a possibly live host conflicts with this one. Dead hosts are recovered after
-    /// joining.
+    /// Fails if a possibly live host conflicts with this one: with `Unsupported` if that is on a
+    /// second machine, and the volume admits one. Dead hosts are recovered after joining.
     fn ensure_no_conflict<'p>(&self, others: impl Iterator<Item = &'p Heartbeat>) -> Result<()> {
         let (boot, is_local) = (self.options.identity.boot, self.array.is_none());
         let may_live = |heartbeat: &&Heartbeat| {
@@ -180,10 +180,12 @@ impl Membership {
         };
         let conflict = |other: &Heartbeat| {
             let machine = machine_conflict(other, boot).filter(|_| is_local);
-            machine.or_else(|| name_conflict(other, &self.options.name))
+            let name = || name_conflict(other, &self.options.name);
+            let machine = machine.map(|why| Error::new(Kind::Unsupported, why));
+            machine.or_else(|| name().map(|why| Error::new(Kind::Busy, why)))
         };
         let alive: Vec<&Heartbeat> = others.filter(may_live).collect();
-        alive.into_iter().find_map(conflict).map_or(Ok(()), |why| Err(Error::new(Kind::Busy, why)))
+        alive.into_iter().find_map(conflict).map_or(Ok(()), Err)
     }
 
     fn unwritable(&self, slot: SlotNo) -> Error {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_core::{MountOptions, Volume, ensure_may_write, read_superblock};
+use lunfs_core::{Kind, MountOptions, Volume, ensure_may_write, read_superblock};
 use lunfs_format::Holder;
 use lunfs_format::{Locking, Superblock};
 use lunfs_host::MountConfig;
@@ -205,7 +205,8 @@ async fn serve(options: &Options) -> Result<MountExit> {
     drop(wait);
     let volume = match joined {
         Ok(volume) => volume,
-        Err(error) if array.is_none() && error.what.contains("another machine") => {
+        // The features of the volume were accepted above, so it is the second machine.
+        Err(error) if error.kind == Kind::Unsupported && array.is_none() && !options.copy => {
             bail!("{error}{}", sharing::why_one_machine(&opened).await)
         }
         Err(error) => return Err(with_advice(error)),
