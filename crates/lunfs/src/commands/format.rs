@@ -179,11 +179,11 @@ fn ensure_valid_geometry(source: &Path, options: &Options) -> Result<()> {
     let why = match plan(&source, options) {
         Ok(_) => return Ok(()),
         Err(PlanError::TooSmall { need }) => {
-            let size = Size(size(&source, options));
+            let [size, _] = Size::contrasted(size(&source, options), need);
             format!("{size} is too small for a volume; the minimum is {}", exactly(need))
         }
         Err(PlanError::TooLarge { limit }) => {
-            let size = Size(size(&source, options));
+            let [size, _] = Size::contrasted(size(&source, options), limit);
             format!("{size} is too large for a volume; the maximum is {}", exactly(limit))
         }
         Err(error) => error.to_string(),
@@ -332,12 +332,11 @@ fn warn_if_overcommitted(source: &PinnedPath) {
     let Some(available) = available_space(source).filter(|_| stats.is_file()) else { return };
     let size = stats.len();
     if size > available {
+        let [size, available] = Size::contrasted(size, available);
         errln!(
-            "warning: the image is sparse; it may grow to {}, and the file system below has room \
-             for {}. If that fills up, hosts self-fence and unsynced data is lost: monitor its \
-             free space",
-            Size(size),
-            Size(available)
+            "warning: the image is sparse; it may grow to {size}, and the file system below has \
+             room for {available}. If that fills up, hosts self-fence and unsynced data is lost: \
+             monitor its free space"
         );
     }
 }
