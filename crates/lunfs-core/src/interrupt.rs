@@ -1,4 +1,4 @@
-//! Interrupting an operation that waits for another host.
+//! Interrupting an operation that waits for another host, and following or cancelling long work.
 //!
 //! An interrupted operation must have no later effect, or it could overwrite newer data. So its
 //! future is never dropped. It fails while waiting for an inode lock, before changing anything
@@ -9,6 +9,8 @@
 use std::cell::Cell;
 
 use tokio::sync::Notify;
+
+use crate::error::{Error, Kind, Result};
 
 /// Raised when the process waiting for an operation receives a signal.
 #[derive(Default)]
@@ -34,5 +36,52 @@ impl Interrupt {
 
     pub(crate) fn is_raised(&self) -> bool {
         self.is_raised.get()
+    }
+}
+
+/// Shared by long work and its observer. The work reports how far it is, and looks for a
+/// cancellation wherever it can stop.
+#[derive(Default)]
+pub struct Progress {
+    step: Cell<&'static str>,
+    done: Cell<u64>,
+    total: Cell<u64>,
+    pub(crate) cancellation: Interrupt,
+}
+
+impl Progress {
+    /// Begins a step of `total` bytes; zero if it cannot be measured.
+    pub fn begin(&self, step: &'static str, total: u64) {
+        self.step.set(step);
+        self.done.set(0);
+        self.total.set(total);
+    }
+
+    /// Reports that `done` bytes of the step are complete. An estimate never goes back.
+    pub fn reach(&self, done: u64) {
+        self.done.set(done.clamp(self.done.get(), self.total.get()));
+    }
+
+    /// The name of the current step, for people.
+    pub fn step(&self) -> &'static str {
+        self.step.get()
+    }
+
+    /// The bytes of the step that are complete, and all of them.
+    pub fn bytes(&self) -> (u64, u64) {
+        (self.done.get(), self.total.get())
+    }
+
+    /// Asks the work to stop.
+    pub fn cancel(&self) {
+        self.cancellation.raise();
+    }
+
+    /// Fails with `Interrupted` once the work is cancelled.
+    pub fn ensure_not_cancelled(&self) -> Result<()> {
+        match self.cancellation.is_raised() {
+            true => Err(Error::new(Kind::Interrupted, "cancelled")),
+            false => Ok(()),
+        }
     }
 }

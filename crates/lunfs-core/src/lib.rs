@@ -83,7 +83,7 @@ pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock
 pub use inode::Inodes;
 pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
-pub use interrupt::Interrupt;
+pub use interrupt::{Interrupt, Progress};
 pub use lock::grant::{CACHE_TIME, KernelCache, Revocation};
 pub use lunfs_format::Access;
 pub use map_cache::{CachedIo, MapCache, Segment};
@@ -105,6 +105,7 @@ pub use types::{
 pub use vdisk::Disks;
 pub use vdisk::diff::Change;
 pub use vdisk::map::{Mapping, MappingSource};
+pub use vdisk::merge::{MERGE_POSTPONEMENT, RunningMerge};
 pub use vdisk::snapshot::{DISKS_AT_ONCE_MAX, SnapshotStatus};
 pub use vdisk::space::{DiskSpace, SnapshotSpace};
 pub use vdisk::version::{DiskVersion, Page};

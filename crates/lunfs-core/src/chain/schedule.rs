@@ -1,6 +1,7 @@
 //! When backing chains are next examined for layers to merge.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::env::Instant;
 use crate::types::FileId;
@@ -10,6 +11,8 @@ use crate::types::FileId;
 pub(crate) struct MergeSchedule {
     pub disks: BTreeMap<FileId, Instant>,
     pub layers: BTreeMap<FileId, Instant>,
+    /// The disks whose merge was cancelled, and when it may resume.
+    pub postponed: BTreeMap<FileId, Instant>,
 }
 
 impl MergeSchedule {
@@ -19,6 +22,12 @@ impl MergeSchedule {
 
     pub fn is_due(&self, layer: FileId, now: Instant) -> bool {
         self.layers.get(&layer).is_none_or(|at| *at <= now)
+    }
+
+    /// How much longer the merge of a disk is postponed.
+    pub fn postponement(&mut self, disk: FileId, now: Instant) -> Option<Duration> {
+        self.postponed.retain(|_, until| *until > now);
+        self.postponed.get(&disk).map(|until| until.since(now))
     }
 
     /// A layer is down to one child, so listed layers below it may have become mergeable.

@@ -56,6 +56,20 @@ impl Directories {
         Box::pin(async move { self.rename_files(dir, name, to_dir, to_name, mode).await.map(drop) })
     }
 
+    /// Gives a file a free name in its directory, on a request that the kernel has not seen.
+    /// Returns the file.
+    pub fn rename_uncached<'a>(
+        &'a self,
+        dir: FileId,
+        name: &'a [u8],
+        to_name: &'a [u8],
+    ) -> Boxed<'a, Result<FileId>> {
+        Box::pin(async move {
+            let _revoked = self.locks.revoke_files(&[dir]).await;
+            Ok(self.rename_files(dir, name, dir, to_name, RenameMode::NoReplace).await?.0)
+        })
+    }
+
     /// Like `rename`. Returns the files that the two names had.
     pub fn rename_files<'a>(
         &'a self,

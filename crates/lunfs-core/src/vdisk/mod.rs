@@ -34,7 +34,7 @@ mod delete;
 pub(crate) mod diff;
 mod layer;
 pub(crate) mod map;
-mod merge;
+pub(crate) mod merge;
 mod read;
 mod resize;
 mod rollback;
@@ -47,8 +47,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{BlockNo, Holder, Superblock};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 
+use self::merge::RunningMerge;
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::data::DataPath;
@@ -82,6 +83,8 @@ pub struct Disks {
     file_locks: Rc<FileLocks>,
     /// Held during a merge.
     merging: Mutex<()>,
+    /// Receives the merges that start in the background.
+    merge_observer: RefCell<Option<mpsc::UnboundedSender<RunningMerge>>>,
     /// By disk: the layers that merges changed since this host acquired its lock.
     merged: RefCell<BTreeMap<BlockNo, BTreeSet<BlockNo>>>,
 }
@@ -115,6 +118,7 @@ impl Disks {
             dirs: dirs.clone(),
             file_locks: file_locks.clone(),
             merging: Mutex::default(),
+            merge_observer: RefCell::default(),
             merged: RefCell::default(),
         })
     }

@@ -7,6 +7,7 @@
 //! | `join` | combining two entries of one extent |
 //! | `step` | moving a batch of entries between the maps |
 //! | `end` | replacing both layers by one |
+//! | `report` | progress and result, for an observer |
 //!
 //! ```text
 //!   T --> U --> L --> M         L has no name, and U is its only child
@@ -23,6 +24,7 @@
 mod end;
 mod join;
 mod private;
+mod report;
 mod step;
 mod trigger;
 
@@ -33,12 +35,17 @@ use lunfs_format::BlockNo;
 
 use self::join::BlockCopy;
 use self::private::PrivateChain;
+pub use self::report::RunningMerge;
+use self::report::{Report, Share};
 use super::Disks;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
+use crate::interrupt::Progress;
 use crate::lock::table::WriteGuard;
 use crate::types::FileId;
 
+/// How long this host does not merge a disk in the background after a cancellation.
+pub const MERGE_POSTPONEMENT: Duration = Duration::from_secs(3600);
 /// Scans of one disk per round. A concurrent change to its layers forces a rescan.
 const SCANS_MAX: u32 = 4;
 const EXTENT_BLOCKS: u64 = 64;
@@ -60,6 +67,10 @@ struct Merge<'a> {
     down: u64,
     /// The copy already made for the next batch.
     copied: Option<BlockCopy>,
+    progress: &'a Progress,
+    share: Share,
+    /// The blocks of the upper and the lower layer at the start.
+    blocks: [u64; 2],
 }
 
 /// The outcome of a merge step.
@@ -77,41 +88,83 @@ impl Merge<'_> {
     fn direction(&self) -> (FileId, FileId) {
         if self.down > 0 { (self.upper, self.lower) } else { (self.lower, self.upper) }
     }
+
+    /// Reports that the source layer has `left` blocks.
+    fn report(&self, left: u64) {
+        let [above, below] = self.blocks;
+        let initial = if self.direction().0 == self.upper { above } else { below };
+        self.progress.reach(self.share.reached(initial, left));
+    }
 }
 
 impl Disks {
     /// Merges all mergeable layers of a disk, unless another host uses it. Returns the chain
     /// length.
-    async fn merge_disk(&self, disk: FileId) -> Result<usize> {
+    async fn merge_disk(&self, disk: FileId, report: Report) -> Result<usize> {
+        let merged = self.scan_and_merge(disk, &report).await;
+        if merged.as_ref().is_err_and(|e| e.kind == Kind::Interrupted) {
+            self.postpone_merge(disk);
+        }
+        report.end(match &merged {
+            Ok((_, true)) => Ok(()),
+            Ok((_, false)) => Err(Error::new(Kind::Busy, "its layers keep changing")),
+            Err(e) => Err(e.clone()),
+        });
+        merged.map(|(depth, _)| depth)
+    }
+
+    fn postpone_merge(&self, disk: FileId) {
+        let until = self.device.now() + MERGE_POSTPONEMENT;
+        self.chains.merge_schedule.borrow_mut().postponed.insert(disk, until);
+    }
+
+    /// Returns the chain length, and whether nothing is left to merge.
+    async fn scan_and_merge(&self, disk: FileId, report: &Report) -> Result<(usize, bool)> {
         let mut depth = 0;
         for _ in 0..SCANS_MAX {
-            let Some(private) = self.private_layers(disk).await? else { return Ok(0) };
+            let Some(private) = self.private_layers(disk).await? else { return Ok((0, true)) };
             depth = private.depth;
             if !private.is_mergeable() {
-                break;
+                return Ok((depth, true));
             }
+            report.progress.begin("merging", private.mergeable_bytes());
+            self.announce(report);
             // The snapshot's deletion may be uncommitted. A crash would then restore the snapshot,
             // so commit before changing its layer.
             self.store.journal().commit(&self.device).await?;
-            if self.merge_private(&private).await? {
-                break;
+            if self.merge_private(&private, &report.progress).await? {
+                return Ok((depth, true));
             }
         }
-        Ok(depth)
+        Ok((depth, false))
     }
 
     /// Returns `false` after a concurrent change.
-    async fn merge_private(&self, private: &PrivateChain) -> Result<bool> {
+    async fn merge_private(&self, private: &PrivateChain, progress: &Progress) -> Result<bool> {
         let (mut top, mut upper, mut name) = (private.top, private.top, None);
+        let mut start = 0;
         for layer in &private.below {
             if layer.name.is_some() {
                 (upper, name) = (layer.id, layer.name.as_deref());
                 continue;
             }
-            let merge = Merge { private, top, upper, lower: layer.id, name, down: 0, copied: None };
+            let merge = Merge {
+                private,
+                top,
+                upper,
+                lower: layer.id,
+                name,
+                down: 0,
+                copied: None,
+                progress,
+                share: Share { start, len: layer.bytes },
+                blocks: [0; 2],
+            };
             let Some(survivor) = self.merge_two(merge).await? else { return Ok(false) };
             top = if upper == top { survivor } else { top };
             upper = survivor;
+            start = start.saturating_add(layer.bytes);
+            progress.reach(start);
         }
         Ok(true)
     }
@@ -122,11 +175,13 @@ impl Disks {
         let Some(guards) = self.lock_layers(&[upper, lower]).await? else { return Ok(None) };
         let [above, below] = [upper, lower].map(|id| self.inodes.current(id).blocks);
         drop(guards);
+        merge.blocks = [above, below];
         merge.down = self.downward_budget(upper == top, above, below).await;
         loop {
             if self.lifecycle.is_closing() {
                 return Err(Error::new(Kind::Stopped, "the volume is being unmounted"));
             }
+            merge.progress.ensure_not_cancelled()?;
             if self.device.is_metadata_held() {
                 // A step would wait for the pool under its guards, and the disk's guest with it.
                 self.device.sleep(POOL_PAUSE).await;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use futures_util::future::join_all;
-use lunfs_format::{EntryBytes, Inode, Layer, Version};
+use lunfs_format::{BLOCK, EntryBytes, Inode, Layer, Version};
 
 use crate::chain::snapshot_table;
 use crate::error::{Kind, Result};
@@ -48,12 +48,20 @@ pub(super) struct PrivateLayer {
     pub id: FileId,
     /// The snapshot that names it.
     pub name: Option<Vec<u8>>,
+    /// Its allocated space at the scan.
+    pub bytes: u64,
 }
 
 impl PrivateChain {
     /// Whether any private layer is unnamed.
     pub fn is_mergeable(&self) -> bool {
         self.below.iter().any(|layer| layer.name.is_none())
+    }
+
+    /// The space of the unnamed layers.
+    pub fn mergeable_bytes(&self) -> u64 {
+        let unnamed = self.below.iter().filter(|layer| layer.name.is_none());
+        unnamed.fold(0, |sum, layer| sum.saturating_add(layer.bytes))
     }
 }
 
@@ -84,13 +92,14 @@ impl Disks {
             let inodes = join_all(batch.iter().map(|id| self.read_or_acquire_layer(*id))).await;
             for (id, inode) in batch.iter().zip(inodes) {
                 let name = named.get(id).cloned();
-                match inode {
-                    Ok(inode) if is_private(&inode.layer, above, name.is_some()) => {}
+                let blocks = match inode {
+                    Ok(inode) if is_private(&inode.layer, above, name.is_some()) => inode.blocks,
                     // The disk is unlocked, so the layer may be gone. Real errors surface when it
                     // is read.
                     Ok(_) | Err(_) => return Ok(Some(private)),
-                }
-                private.below.push(PrivateLayer { id: *id, name });
+                };
+                let bytes = blocks.saturating_mul(BLOCK as u64);
+                private.below.push(PrivateLayer { id: *id, name, bytes });
                 above = *id;
             }
             (rest, count) = (tail, (count * 2).min(READS_MAX));

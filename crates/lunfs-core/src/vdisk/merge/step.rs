@@ -53,6 +53,7 @@ impl Disks {
         if !self.may_merge(private, top, (upper, lower)) {
             return Ok(Step::Changed);
         }
+        merge.report(self.inodes.current(merge.direction().0).blocks);
         // Bring the guest's pending extents into the map.
         // Equivalent mutation (before the statement above): write-back changes nothing that
         // `may_merge` reads, and is due anyway.

@@ -1,17 +1,24 @@
-//! Starts merges. There are two triggers:
+//! Starts merges. There are three triggers:
 //!
 //! - A transaction that leaves a layer unnamed with one child puts it on the host's orphan list.
 //!   It is thus merged even if the disk is idle, or by the recovering host after a crash.
 //! - A disk's user scans the chain on first use and then periodically, since another host may have
 //!   deleted a snapshot or the last sibling clone.
+//! - An administrator asks for it.
 
 use std::ops::Bound;
+use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use lunfs_format::{BlockNo, Content, EntryBytes, Lock, LockMode};
 
+use super::MERGE_POSTPONEMENT;
+use super::report::{Report, RunningMerge};
 use crate::chain::LAYERS_MAX;
 use crate::error::{Error, Kind, Result};
+use crate::interrupt::Progress;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
 use crate::store::orphan::Orphan;
@@ -44,6 +51,33 @@ enum Above {
 }
 
 impl Disks {
+    /// Starts to merge a disk after the merges that are running, even if that was postponed.
+    pub fn start_merge(&self, disk: FileId, progress: Rc<Progress>) -> Result<RunningMerge> {
+        self.options.ensure_writable()?;
+        let (report, running) = Report::requested(disk, progress);
+        self.lifecycle.spawn(&self.weak, move |disks| async move {
+            disks.merge_on_request(disk, report).await;
+        });
+        Ok(running)
+    }
+
+    async fn merge_on_request(&self, disk: FileId, report: Report) {
+        let progress = Rc::clone(&report.progress);
+        progress.begin("waiting for another merge", 0);
+        let (turn, cancelled) = (pin!(self.merging.lock()), pin!(progress.cancellation.wait()));
+        let Either::Left((_merging, _)) = select(turn, cancelled).await else {
+            self.postpone_merge(disk);
+            return report.end(progress.ensure_not_cancelled());
+        };
+        if self.lifecycle.is_closing() {
+            return;
+        }
+        progress.begin("scanning", 0);
+        self.chains.merge_schedule.borrow_mut().postponed.remove(&disk);
+        // The report has the result.
+        drop(self.merge_disk(disk, report).await);
+    }
+
     /// Starts the merges that are due, unless one is running.
     pub(crate) fn merge_if_due(&self) {
         let is_due = self.store.may_have_orphans()
@@ -111,8 +145,23 @@ impl Disks {
         if self.lifecycle.is_closing() {
             return Ok(SCAN_INTERVAL_MIN);
         }
-        let next = match self.merge_disk(disk).await {
+        let next = self.merge_unless_postponed(disk).await?;
+        let mut merge_schedule = self.chains.merge_schedule.borrow_mut();
+        merge_schedule.disks.remove(&disk);
+        if self.inodes.is_open(disk) {
+            merge_schedule.disks.insert(disk, self.device.now() + next);
+        }
+        Ok(next)
+    }
+
+    async fn merge_unless_postponed(&self, disk: FileId) -> Result<Duration> {
+        let now = self.device.now();
+        if let Some(left) = self.chains.merge_schedule.borrow_mut().postponement(disk, now) {
+            return Ok(left);
+        }
+        Ok(match self.merge_disk(disk, Report::scheduled(disk)).await {
             Err(e) if e.kind == Kind::Stopped => return Err(e),
+            Err(e) if e.kind == Kind::Interrupted => MERGE_POSTPONEMENT,
             Err(e) if e.kind == Kind::Busy => SCAN_INTERVAL_LONG,
             Err(e) => {
                 tracing::warn!(event = "merge", disk = %disk.addr, error = %e, "postponed");
@@ -120,13 +169,7 @@ impl Disks {
             }
             Ok(layers) => SCAN_INTERVAL_MIN
                 .max(SCAN_INTERVAL_PER_LAYER * u32::try_from(layers).unwrap_or(u32::MAX)),
-        };
-        let mut merge_schedule = self.chains.merge_schedule.borrow_mut();
-        merge_schedule.disks.remove(&disk);
-        if self.inodes.is_open(disk) {
-            merge_schedule.disks.insert(disk, self.device.now() + next);
-        }
-        Ok(next)
+        })
     }
 
     /// The layers on this host's orphan list that are due.
